@@ -31,10 +31,10 @@ pub(super) fn rows(graph: &GraphProto, signature: &Signature) -> Vec<Arc<Checked
     let categories = categories(graph, signature);
     let row = |row: usize| {
         let required = signature.inputs.iter().enumerate().filter(|(_, spec)| !spec.optional);
-        let inputs = required.map(|(place, spec)| {
+        let inputs = required.map(|(index, spec)| {
             let mut raw = Vec::new();
             for element in 0..width(spec)? {
-                raw.extend(value(spec.data_type, categories.get(&(place, element)).copied(), row + element)?);
+                raw.extend(value(spec.data_type, categories.get(&(index, element)).copied(), row + element)?);
             }
             let shape = spec.shape.iter().map(|length| (*length).max(1)).collect();
             Some(TableInput { name: spec.name.clone(), shape, raw: raw.into() })
@@ -48,8 +48,8 @@ pub(super) fn rows(graph: &GraphProto, signature: &Signature) -> Vec<Arc<Checked
 /// Follows the columns of the inputs through the graph, and returns the categories of those that are encoded.
 fn categories<'a>(graph: &'a GraphProto, signature: &'a Signature) -> HashMap<Column, &'a AttributeProto> {
     let mut values: HashMap<&str, Vec<Column>> = HashMap::new();
-    for (place, spec) in signature.inputs.iter().enumerate() {
-        values.insert(&spec.name, (0..width(spec).unwrap_or(0)).map(|element| (place, element)).collect());
+    for (index, spec) in signature.inputs.iter().enumerate() {
+        values.insert(&spec.name, (0..width(spec).unwrap_or(0)).map(|element| (index, element)).collect());
     }
     let constants: HashMap<&str, &TensorProto> =
         graph.initializer.iter().map(|tensor| (tensor.name.as_str(), tensor)).collect();
@@ -97,10 +97,10 @@ fn width(spec: &TensorSpec) -> Option<usize> {
     lengths.try_fold(1, usize::checked_mul).filter(|width| *width <= COLUMNS_MAX)
 }
 
-/// Raw contents of one element: one of the `categories`, or else a small number. They differ by `turn`.
-fn value(data_type: DataType, categories: Option<&AttributeProto>, turn: usize) -> Option<Vec<u8>> {
-    let category = categories.and_then(|known| known.ints.get(turn.checked_rem(known.ints.len())?));
-    let number = category.copied().unwrap_or((turn % ROWS) as i64);
+/// Raw contents of one element: one of the `categories`, or else a small number. They differ by `variant`.
+fn value(data_type: DataType, categories: Option<&AttributeProto>, variant: usize) -> Option<Vec<u8>> {
+    let category = categories.and_then(|known| known.ints.get(variant.checked_rem(known.ints.len())?));
+    let number = category.copied().unwrap_or((variant % ROWS) as i64);
     Some(match data_type {
         DataType::Bool => vec![u8::from(number != 0)],
         DataType::Int32 => (number as i32).to_le_bytes().to_vec(),
@@ -108,7 +108,8 @@ fn value(data_type: DataType, categories: Option<&AttributeProto>, turn: usize) 
         DataType::Fp32 => (number as f32).to_le_bytes().to_vec(),
         DataType::Fp64 => (number as f64).to_le_bytes().to_vec(),
         DataType::Bytes => {
-            let text = categories.and_then(|known| known.strings.get(turn.checked_rem(known.strings.len())?));
+            let text =
+                categories.and_then(|known| known.strings.get(variant.checked_rem(known.strings.len())?));
             let text = text.map_or_else(|| number.to_string().into_bytes(), |text| text.to_vec());
             bytes_elements::single(text)
         }

@@ -102,7 +102,7 @@ mod tests {
     const NOT_FOUND: &str = "cannot open shared object file: No such file or directory";
 
     /// Builds an empty library that needs others by their names, and has no search path.
-    fn stand_in(file: &Path, needs: &[&Path]) {
+    fn fake_library(file: &Path, needs: &[&Path]) {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         let name = format!("-Wl,-soname,{}", file.file_name().unwrap().display());
         let mut compiler = Command::new("cc");
@@ -121,10 +121,10 @@ mod tests {
             ["libcudart.so.77", "libcublasLt.so.77", "libcublas.so.77", "libcufft.so.76"]
                 .map(|name| cuda.join(name));
         let provider = runtime.join("libonnxruntime_providers_stand_in.so");
-        stand_in(&cudart, &[]);
-        stand_in(&cublas_lt, &[&cudart]);
-        stand_in(&cublas, &[&cublas_lt]);
-        stand_in(&provider, &[&cublas, &cudart]);
+        fake_library(&cudart, &[]);
+        fake_library(&cublas_lt, &[&cudart]);
+        fake_library(&cublas, &[&cublas_lt]);
+        fake_library(&provider, &[&cublas, &cudart]);
         fs::write(&cufft, "a broken download").unwrap();
 
         fs::write(runtime.join(BUILD_INFO), "package_name = 'onnxruntime'\n").unwrap();

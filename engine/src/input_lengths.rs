@@ -64,9 +64,9 @@ pub fn evened(specs: &[TensorSpec], request: &CheckedRequest) -> Option<(String,
         shapes.push(shape);
     }
     let difference = difference?;
-    let mut room = request.bytes() + ADDED_BYTES_MAX;
+    let mut bytes_left = request.bytes() + ADDED_BYTES_MAX;
     let inputs = specs.iter().zip(&request.inputs).zip(shapes);
-    let inputs = inputs.map(|((spec, input), shape)| repeated(spec.data_type, input, shape, &mut room));
+    let inputs = inputs.map(|((spec, input), shape)| repeated(spec.data_type, input, shape, &mut bytes_left));
     let inputs = inputs.collect::<Option<_>>()?;
     let evened =
         CheckedRequest { id: String::new(), inputs, rows: 1, concatenable: false, raw: true, wanted: None };
@@ -84,12 +84,12 @@ fn open_axes<'a>(spec: &'a TensorSpec, input: &'a CheckedInput) -> impl Iterator
     open.map(|(axis, (_, length))| ((axis, if axis == 0 { &[][..] } else { &spec.shape[..] }), *length))
 }
 
-/// Repeats an input along each axis until it has `shape`, and takes its size from `room`.
+/// Repeats an input along each axis until it has `shape`, and takes its size from `bytes_left`.
 fn repeated(
     data_type: DataType,
     input: &CheckedInput,
     shape: Vec<i64>,
-    room: &mut usize,
+    bytes_left: &mut usize,
 ) -> Option<CheckedInput> {
     let raw = match &input.data {
         InputData::Raw(raw) => raw.clone(),
@@ -114,11 +114,11 @@ fn repeated(
             DataType::Bytes => bytes_elements::push(&mut contents, element),
             _ => contents.extend(element),
         }
-        if contents.len() > *room {
+        if contents.len() > *bytes_left {
             return None;
         }
     }
-    *room -= contents.len();
+    *bytes_left -= contents.len();
     Some(CheckedInput { shape, elements, data: InputData::Raw(contents.into()) })
 }
 

@@ -8,7 +8,7 @@ use std::{env, fs};
 const LIBRARY: &str = "libonnxruntime.so";
 const PYTHON_ANSWER_MAX: Duration = Duration::from_secs(5);
 /// Prints the folder of the installed package, or an empty line.
-const ASK_PYTHON: &str = "import importlib.util as u, os; s = u.find_spec('onnxruntime'); print(os.path.dirname(s.origin) if s and s.origin else '')";
+const PYTHON_QUERY: &str = "import importlib.util as u, os; s = u.find_spec('onnxruntime'); print(os.path.dirname(s.origin) if s and s.origin else '')";
 
 /// Libraries that exist, and all places that were searched.
 pub(crate) struct Candidates {
@@ -88,7 +88,7 @@ fn in_python(candidates: &mut Candidates) {
     if candidates.found.len() > found_before {
         return;
     }
-    match ask_python() {
+    match query_python() {
         Some(package) => candidates.folder(&package.join("capi")),
         None => candidates.looked_at.push("the package `onnxruntime` of python3".to_owned()),
     }
@@ -113,9 +113,9 @@ fn version(path: &Path) -> Vec<u64> {
     path.split(|c: char| !c.is_ascii_digit()).filter_map(|digits| digits.parse().ok()).collect()
 }
 
-fn ask_python() -> Option<PathBuf> {
+fn query_python() -> Option<PathBuf> {
     let mut python = Command::new("python3")
-        .args(["-c", ASK_PYTHON])
+        .args(["-c", PYTHON_QUERY])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -207,7 +207,7 @@ mod tests {
         in_python(&mut candidates);
         in_the_system(&mut candidates);
         assert_eq!(candidates.looked_at[0], binary.parent().unwrap().display().to_string());
-        assert!(candidates.looked_at.iter().any(|place| place.contains("onnxruntime")));
+        assert!(candidates.looked_at.iter().any(|index| index.contains("onnxruntime")));
         assert!(candidates.looked_at.contains(&"/usr/local/lib".to_owned()));
     }
 

@@ -125,8 +125,8 @@ impl OnnxSession {
 
     /// Fills the buffers for the next run with the contents of the requests.
     pub(super) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
-        for (place, column) in self.inputs.iter_mut().enumerate() {
-            column.fill(place, requests);
+        for (index, column) in self.inputs.iter_mut().enumerate() {
+            column.fill(index, requests);
         }
     }
 

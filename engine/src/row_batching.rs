@@ -104,7 +104,7 @@ impl Rows {
             return false;
         }
         let tried = ROWS_TRIED.min(self.count);
-        let mut rows = (0..tried).map(|place| place * (self.count - 1) / (tried - 1));
+        let mut rows = (0..tried).map(|index| index * (self.count - 1) / (tried - 1));
         rows.all(|row| {
             let is_same = |(alone, together): (&OutputColumn, &OutputColumn)| {
                 alone.rows() == Some(1)

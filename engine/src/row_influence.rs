@@ -284,7 +284,7 @@ mod tests {
         let one = VersionSettings { max_batch: 1, ..silent };
         let off = VersionSettings { batching_disabled: true, ..asks };
         let slight = RowInfluence::Slight(0.0123);
-        for (influence, settings, shared, said) in [
+        for (influence, settings, shared, message) in [
             (RowInfluence::Absent, silent, true, None),
             (RowInfluence::Absent, off, true, None),
             (RowInfluence::Unknown, silent, false, Some("no trial could show")),
@@ -305,8 +305,8 @@ mod tests {
         ] {
             let (decided, notice) = influence.lets_requests_share_runs(&settings);
             assert_eq!(decided, shared, "{influence:?} {settings:?}");
-            assert_eq!(notice.is_some(), said.is_some(), "{influence:?} {settings:?}: {notice:?}");
-            assert!(notice.unwrap_or_default().contains(said.unwrap_or_default()), "{influence:?}");
+            assert_eq!(notice.is_some(), message.is_some(), "{influence:?} {settings:?}: {notice:?}");
+            assert!(notice.unwrap_or_default().contains(message.unwrap_or_default()), "{influence:?}");
         }
     }
 }

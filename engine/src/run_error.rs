@@ -43,7 +43,7 @@ impl RunError {
     fn of_runtime(code: ErrorCode, text: &str) -> Self {
         // If operators are nested, the innermost one has failed.
         let operator = text.rsplit_once(OPERATOR_FAILED).map(|(_, operator)| operator);
-        let reason = |text| Reason::quoting("ONNX Runtime has reported an error", in_words(text));
+        let reason = |text| Reason::quoting("ONNX Runtime has reported an error", readable(text));
         let Some((operator, why)) = operator.and_then(|operator| operator.split_once(ITS_REASON)) else {
             return match code {
                 ErrorCode::InvalidArgument => Self::Invalid(reason(text)),
@@ -51,25 +51,25 @@ impl RunError {
             };
         };
         let operator = operator.split_whitespace().next().unwrap_or("?");
-        let said = Reason::quoting("an operator has failed", in_words(why));
-        let said = said.map(|text| format!("{text} (operator {operator})"));
+        let quoted = Reason::quoting("an operator has failed", readable(why));
+        let quoted = quoted.map(|text| format!("{text} (operator {operator})"));
         match BEYOND_THE_REQUEST.iter().any(|cause| why.contains(cause)) {
-            true => Self::Failed(said),
-            false => Self::Invalid(said),
+            true => Self::Failed(quoted),
+            false => Self::Invalid(quoted),
         }
     }
 }
 
 /// Removes the text that the runtime puts before a reason: its error codes, the file and line, the function,
 /// and the condition that did not hold.
-fn in_words(text: &str) -> &str {
-    let mut words = text.split("\nStacktrace:").next().unwrap_or(text).trim();
-    if let Some((_, coded)) = words.rsplit_once("[ONNXRuntimeError] : ") {
-        words = coded.splitn(3, " : ").last().unwrap_or(coded);
+fn readable(text: &str) -> &str {
+    let mut message = text.split("\nStacktrace:").next().unwrap_or(text).trim();
+    if let Some((_, coded)) = message.rsplit_once("[ONNXRuntimeError] : ") {
+        message = coded.splitn(3, " : ").last().unwrap_or(coded);
     }
-    let (place, rest) = words.split_once(' ').unwrap_or((words, ""));
-    if !is_place_in_source(place) {
-        return words;
+    let (location, rest) = message.split_once(' ').unwrap_or((message, ""));
+    if !is_source_location(location) {
+        return message;
     }
     let reason = match rest.rsplit_once(" was false. ") {
         Some((_, reason)) => reason,
@@ -79,7 +79,7 @@ fn in_words(text: &str) -> &str {
 }
 
 /// Whether the word is a source location such as `matmul_helper.h:59`, with or without folders.
-fn is_place_in_source(word: &str) -> bool {
+fn is_source_location(word: &str) -> bool {
     let Some((file, line)) = word.rsplit_once(':') else { return false };
     let is_source = [".h", ".hpp", ".cc", ".cpp", ".cu", ".cuh"].iter().any(|end| file.ends_with(end));
     is_source && line.parse::<u32>().is_ok()
@@ -127,8 +127,8 @@ mod tests {
                 "Input cannot be split evenly on selected axis. Input shape={3} Axis=0 NumOutputs=2 (operator Split)",
             ),
         ];
-        for (code, said, expected) in refused {
-            let RunError::Invalid(reason) = RunError::of_runtime(code, said) else { panic!("{said}") };
+        for (code, quoted, expected) in refused {
+            let RunError::Invalid(reason) = RunError::of_runtime(code, quoted) else { panic!("{quoted}") };
             assert_eq!(reason.with_quotation(), expected);
             assert!(reason.has_quotation());
         }
@@ -146,8 +146,8 @@ mod tests {
                 "Exiting due to terminate flag being set to true.",
             ),
         ];
-        for (said, expected) in failed {
-            let error = RunError::of_runtime(ErrorCode::GenericFailure, said);
+        for (quoted, expected) in failed {
+            let error = RunError::of_runtime(ErrorCode::GenericFailure, quoted);
             assert!(
                 matches!(&error, RunError::Failed(reason) if reason.with_quotation() == expected),
                 "{error:?}"

@@ -32,8 +32,8 @@ const REGISTERED_SIGNATURES_SINCE: FeatureLevel = FeatureLevel::new(13);
 #[derive(Clone)]
 pub struct OnnxRuntime {
     loaded: Arc<Loaded>,
-    equipment: Arc<OrtOptions>,
-    pub(super) words: Arc<RuntimeLog>,
+    runtime_options: Arc<OrtOptions>,
+    pub(super) log: Arc<RuntimeLog>,
     /// Counts the texts that were cut for the sessions of one version; `None` outside a node.
     pub(super) texts_cut: Option<IntCounter>,
     has_older_nodes: bool,
@@ -115,13 +115,13 @@ impl OnnxRuntime {
     }
 
     /// Returns the same library with this equipment, after trying every device and library. Blocking.
-    pub fn with_options(&self, equipment: OrtOptions) -> Result<Self, RuntimeSetupError> {
-        let equipped = Self { equipment: Arc::new(equipment), ..self.clone() };
-        session_options::check_custom_operators(&equipped).map_err(RuntimeSetupError::CustomOperators)?;
-        for device in equipped.devices() {
-            equipped.try_device(*device)?;
+    pub fn with_options(&self, runtime_options: OrtOptions) -> Result<Self, RuntimeSetupError> {
+        let configured = Self { runtime_options: Arc::new(runtime_options), ..self.clone() };
+        session_options::check_custom_operators(&configured).map_err(RuntimeSetupError::CustomOperators)?;
+        for device in configured.devices() {
+            configured.try_device(*device)?;
         }
-        Ok(equipped)
+        Ok(configured)
     }
 
     /// Tries whether sessions can run on the device. The error is the reason. Blocking.
@@ -132,21 +132,22 @@ impl OnnxRuntime {
     /// Returns the same library for the sessions of one version. Messages that the runtime logs about them
     /// carry the name of the version.
     pub fn for_version(&self, version: VersionKey, texts_cut: IntCounter) -> Self {
-        let words = Arc::new(RuntimeLog::about(version));
-        Self { words, texts_cut: Some(texts_cut), ..self.clone() }
+        let log = Arc::new(RuntimeLog::about(version));
+        Self { log, texts_cut: Some(texts_cut), ..self.clone() }
     }
 
     /// Returns the same library for opening a version that was registered with this signature, perhaps by an
     /// earlier release.
     pub fn with_registered(self, signature: Arc<Signature>) -> Self {
-        let equipment = Arc::new(OrtOptions { registered: Some(signature), ..(*self.equipment).clone() });
-        Self { equipment, ..self }
+        let runtime_options =
+            Arc::new(OrtOptions { registered: Some(signature), ..(*self.runtime_options).clone() });
+        Self { runtime_options, ..self }
     }
 
     /// The signature of the registered version that is being opened. An engine must then declare exactly these
     /// inputs and outputs, and must not refuse anything that an earlier release accepted.
     pub(crate) fn registered(&self) -> Option<&Signature> {
-        self.equipment.registered.as_deref()
+        self.runtime_options.registered.as_deref()
     }
 
     /// Returns the same library for inspecting a push to a cluster whose lowest feature level is `lowest`.
@@ -171,7 +172,7 @@ impl OnnxRuntime {
 
     /// Devices for sessions, in order of preference.
     pub fn devices(&self) -> &[Device] {
-        &self.equipment.devices
+        &self.runtime_options.devices
     }
 
     /// Devices for models of this kind, in order of preference.
@@ -184,15 +185,15 @@ impl OnnxRuntime {
     }
 
     pub(super) fn cuda_tf32(&self) -> bool {
-        self.equipment.cuda_tf32
+        self.runtime_options.cuda_tf32
     }
 
     pub(crate) fn custom_op_libraries(&self) -> &[PathBuf] {
-        &self.equipment.custom_op_libraries
+        &self.runtime_options.custom_op_libraries
     }
 
     pub(crate) fn has_data_beside(&self) -> bool {
-        self.equipment.has_data_beside
+        self.runtime_options.has_data_beside
     }
 
     /// Returns the version of the library, and its path.
@@ -224,7 +225,7 @@ impl OnnxRuntime {
 
     /// How Python models run here; `None` if none may.
     pub fn python(&self) -> Option<&PythonSettings> {
-        self.equipment.python.as_ref()
+        self.runtime_options.python.as_ref()
     }
 
     pub(crate) fn environment(&self) -> &Environment {
@@ -271,8 +272,8 @@ fn load(path: &Path) -> Result<OnnxRuntime, String> {
     let loaded = Arc::new(Loaded { environment, path: path.to_owned(), version });
     Ok(OnnxRuntime {
         loaded,
-        equipment: Arc::default(),
-        words: Arc::default(),
+        runtime_options: Arc::default(),
+        log: Arc::default(),
         texts_cut: None,
         has_older_nodes: false,
         has_tree_engine: true,
@@ -288,8 +289,9 @@ fn version_of(path: &Path) -> String {
     let mut head = Vec::new();
     let read = File::open(path).and_then(|file| file.take(SEARCHED_BYTES).read_to_end(&mut head));
     let marked = head.windows(MARK.len()).position(|window| window == MARK);
-    let (Ok(_), Some(place)) = (read, marked) else { return "unknown".to_owned() };
-    let digits = head[place + MARK.len()..].iter().take_while(|byte| byte.is_ascii_digit() || **byte == b'.');
+    let (Ok(_), Some(position)) = (read, marked) else { return "unknown".to_owned() };
+    let digits =
+        head[position + MARK.len()..].iter().take_while(|byte| byte.is_ascii_digit() || **byte == b'.');
     digits.map(|byte| char::from(*byte)).collect()
 }
 

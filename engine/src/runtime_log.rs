@@ -44,37 +44,37 @@ impl RuntimeLog {
 
     /// Returns the logger for a session. The runtime calls it in the middle of a run.
     pub(crate) fn logger(self: &Arc<Self>) -> LoggerFunction {
-        let words = Arc::clone(self);
-        Arc::new(move |level, _category: &str, _id: &str, place: &str, text: &str| {
-            words.hear(level, place, text);
+        let log = Arc::clone(self);
+        Arc::new(move |level, _category: &str, _id: &str, location: &str, text: &str| {
+            log.receive(level, location, text);
         })
     }
 
     // The target is that of the binding, which logs the messages that belong to no session. One filter covers
     // both.
-    fn hear(&self, level: LogLevel, place: &str, text: &str) {
+    fn receive(&self, level: LogLevel, location: &str, text: &str) {
         let model = self.about.as_ref().map(|version| version.model.as_str());
         let version = self.about.as_ref().map(|version| version.ordinal.get());
         match level {
             LogLevel::Error | LogLevel::Fatal => {
-                tracing::error!(target: "ort", model, version, place, "{text}");
+                tracing::error!(target: "ort", model, version, location, "{text}");
             }
             LogLevel::Warning if self.about.is_some() => {
-                let news = self.record(place, text);
-                if news != LogDecision::Old {
-                    tracing::warn!(target: "ort", model, version, place, "{text}");
+                let new_text = self.record(location, text);
+                if new_text != LogDecision::Old {
+                    tracing::warn!(target: "ort", model, version, location, "{text}");
                 }
-                if news == LogDecision::Last {
+                if new_text == LogDecision::Last {
                     tracing::warn!(target: "ort", model, version, "other warnings of this version are not logged");
                 }
             }
-            _ => tracing::debug!(target: "ort", model, version, place, "{text}"),
+            _ => tracing::debug!(target: "ort", model, version, location, "{text}"),
         }
     }
 
-    fn record(&self, place: &str, text: &str) -> LogDecision {
+    fn record(&self, location: &str, text: &str) -> LogDecision {
         let mut warned = self.warned.lock();
-        if warned.len() >= WARNINGS_MAX || !warned.insert(gist(place, text)) {
+        if warned.len() >= WARNINGS_MAX || !warned.insert(gist(location, text)) {
             return LogDecision::Old;
         }
         if warned.len() == WARNINGS_MAX { LogDecision::Last } else { LogDecision::New }
@@ -82,9 +82,9 @@ impl RuntimeLog {
 }
 
 /// Hashes a warning without its digits, because warnings name the shapes of the request.
-fn gist(place: &str, text: &str) -> u64 {
+fn gist(location: &str, text: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
-    place.hash(&mut hasher);
+    location.hash(&mut hasher);
     text.bytes().filter(|byte| !byte.is_ascii_digit()).for_each(|byte| byte.hash(&mut hasher));
     hasher.finish()
 }
@@ -94,16 +94,16 @@ mod tests {
     use super::*;
     use crate::testing::key;
 
-    const PLACE: &str = "execution_frame.cc:880 VerifyOutputSizes";
+    const LOCATION: &str = "execution_frame.cc:880 VerifyOutputSizes";
 
     #[test]
     fn a_warning_that_comes_with_every_request_is_news_once_whatever_its_shapes() {
-        let words = RuntimeLog::about(key("net"));
+        let log = RuntimeLog::about(key("net"));
         let of_rows = |rows: usize, output: &str| {
             let text = format!(
                 "Expected shape from model of {{1,2}} does not match actual shape of {{{rows},2}} for output {output}"
             );
-            words.record(PLACE, &text)
+            log.record(LOCATION, &text)
         };
         assert_eq!(of_rows(2, "y"), LogDecision::New);
         assert!((2..2_000).all(|rows| of_rows(rows, "y") == LogDecision::Old));
@@ -112,13 +112,12 @@ mod tests {
 
     #[test]
     fn of_many_warnings_the_first_are_logged_and_the_last_says_so() {
-        let words = RuntimeLog::about(key("net"));
-        let weights = ('a'..='z').map(|name| {
-            words.record("graph.cc:4093", &format!("Initializer {name} appears in graph inputs"))
-        });
-        let heard: Vec<LogDecision> = weights.collect();
-        assert!(heard[..WARNINGS_MAX - 1].iter().all(|news| *news == LogDecision::New));
-        assert_eq!(heard[WARNINGS_MAX - 1], LogDecision::Last);
-        assert!(heard[WARNINGS_MAX..].iter().all(|news| *news == LogDecision::Old));
+        let log = RuntimeLog::about(key("net"));
+        let weights = ('a'..='z')
+            .map(|name| log.record("graph.cc:4093", &format!("Initializer {name} appears in graph inputs")));
+        let seen: Vec<LogDecision> = weights.collect();
+        assert!(seen[..WARNINGS_MAX - 1].iter().all(|new_text| *new_text == LogDecision::New));
+        assert_eq!(seen[WARNINGS_MAX - 1], LogDecision::Last);
+        assert!(seen[WARNINGS_MAX..].iter().all(|new_text| *new_text == LogDecision::Old));
     }
 }

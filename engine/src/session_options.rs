@@ -46,12 +46,12 @@ impl SessionOptions {
         builder = with_custom_operators(builder, runtime)?;
         builder = with_device(builder, runtime, self.device)?;
         builder.commit_from_file(file).map_err(|error| match error.to_string() {
-            said if said.contains("is not a registered function/op") => {
+            message if message.contains("is not a registered function/op") => {
                 format!(
-                    "{said}; `custom_op_libraries` (STARLING_CUSTOM_OP_LIBRARIES) names libraries with more"
+                    "{message}; `custom_op_libraries` (STARLING_CUSTOM_OP_LIBRARIES) names libraries with more"
                 )
             }
-            said => said,
+            message => message,
         })
     }
 
@@ -70,16 +70,16 @@ impl SessionOptions {
             .map_err(|error| error.to_string())?;
         builder.commit_from_memory(graph).map_err(|error| match error.to_string() {
             // Older runtimes do not pass the folder on.
-            said if said.contains("model_path must not be empty") => {
-                format!("this model needs ONNX Runtime 1.22 or later: {said}")
+            message if message.contains("model_path must not be empty") => {
+                format!("this model needs ONNX Runtime 1.22 or later: {message}")
             }
-            said => said,
+            message => message,
         })
     }
 
     fn builder(&self, runtime: &OnnxRuntime) -> ort::Result<SessionBuilder> {
         Ok(Session::builder(runtime.environment())?
-            .with_logger(runtime.words.logger())?
+            .with_logger(runtime.log.logger())?
             .with_intra_threads(self.threads.max(1))?
             .with_intra_op_spinning(self.spinning)?
             .with_inter_op_spinning(self.spinning)?)
@@ -141,13 +141,13 @@ fn with_device(
                 "device {device} cannot be used: {library} is not in {}; install a build of ONNX Runtime with GPUs (`pip install 'onnxruntime-gpu[cuda,cudnn]'`) and set ORT_DYLIB_PATH to it: {error}",
                 folder.display()
             ),
-            None => format!("device {device} cannot be used: {}", preloaded.explain(loader_words(&error.to_string()))),
+            None => format!("device {device} cannot be used: {}", preloaded.explain(loader_message(&error.to_string()))),
         }
     })
 }
 
 /// Removes the source location that the runtime puts before the message of the loader.
-fn loader_words(error: &str) -> &str {
+fn loader_message(error: &str) -> &str {
     error.find("Failed to load library").map_or(error, |start| &error[start..])
 }
 
@@ -164,8 +164,8 @@ mod tests {
     use crate::OrtOptions;
     use crate::testing::{model_file, runtime};
 
-    fn refusal(equipment: OrtOptions) -> String {
-        runtime().with_options(equipment).err().expect("must be refused").to_string()
+    fn refusal(runtime_options: OrtOptions) -> String {
+        runtime().with_options(runtime_options).err().expect("must be refused").to_string()
     }
 
     /// The tests use the build of ONNX Runtime for CPUs.
@@ -217,9 +217,9 @@ mod tests {
                      [ONNXRuntimeError] : 1 : FAIL : Failed to load library libonnxruntime_providers_cuda.so with error: \
                      libcublasLt.so.13: cannot open shared object file: No such file or directory";
         assert_eq!(
-            loader_words(error),
+            loader_message(error),
             "Failed to load library libonnxruntime_providers_cuda.so with error: libcublasLt.so.13: cannot open shared object file: No such file or directory"
         );
-        assert_eq!(loader_words("no such device"), "no such device");
+        assert_eq!(loader_message("no such device"), "no such device");
     }
 }

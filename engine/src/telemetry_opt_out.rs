@@ -45,8 +45,8 @@ mod tests {
             let mut process = Command::new(std::env::current_exe().unwrap());
             process.args(["--ignored", "--nocapture", "telemetry_opt_out::tests::says_what_it_finds"]);
             process.env_remove(SWITCH).envs(given.map(|value| (SWITCH, value)));
-            let said = String::from_utf8(process.output().unwrap().stdout).unwrap();
-            assert!(said.contains(&format!("{MARK}Ok({found:?})")), "given {given:?}: {said}");
+            let message = String::from_utf8(process.output().unwrap().stdout).unwrap();
+            assert!(message.contains(&format!("{MARK}Ok({found:?})")), "given {given:?}: {message}");
         }
     }
 }

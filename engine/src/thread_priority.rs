@@ -52,14 +52,14 @@ pub async fn at_low_priority<T: Send + 'static>(
 }
 
 async fn on_its_own_thread<T: Send + 'static>(
-    give_way: fn() -> io::Result<()>,
+    lower_priority: fn() -> io::Result<()>,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
     // The thread ends with the work, because only the administrator can make a thread less nice again.
     // `spawn_blocking` waits for it, so a node that stops waits for the work as well.
     let on_its_own_thread = move || {
         let giving_way = move || {
-            if let Err(error) = give_way() {
+            if let Err(error) = lower_priority() {
                 tracing::warn!(%error, "work beside requests cannot give way to them");
             }
             work()

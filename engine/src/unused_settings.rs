@@ -58,9 +58,9 @@ mod tests {
             ),
             (VersionSettings { threads: 4, device: DeviceKind::Gpu, ..local }, true, None),
         ] {
-            let said = notice(&settings, batchable);
-            assert_eq!(said.is_some(), expected.is_some(), "{settings:?}: {said:?}");
-            assert!(said.unwrap_or_default().contains(expected.unwrap_or_default()), "{settings:?}");
+            let message = notice(&settings, batchable);
+            assert_eq!(message.is_some(), expected.is_some(), "{settings:?}: {message:?}");
+            assert!(message.unwrap_or_default().contains(expected.unwrap_or_default()), "{settings:?}");
         }
     }
 }

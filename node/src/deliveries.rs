@@ -15,13 +15,13 @@ impl Deliveries {
     pub fn of<'a>(changes: impl IntoIterator<Item = &'a ResourceChange>) -> Self {
         let mut answers = BTreeMap::new();
         for change in changes.into_iter().filter(|change| change.about == LAST_MESSAGE) {
-            let Ok(heard) = serde_json::from_str::<LastDelivery>(&change.json) else { continue };
-            let Some(entry) = heard.entry else { continue };
-            let known = answers.entry((change.name.clone(), entry, heard.thread.clone()));
+            let Ok(delivery) = serde_json::from_str::<LastDelivery>(&change.json) else { continue };
+            let Some(entry) = delivery.entry else { continue };
+            let known = answers.entry((change.name.clone(), entry, delivery.thread.clone()));
             // A new leader may send a message again that has already arrived.
-            let known = known.or_insert_with(|| heard.clone());
+            let known = known.or_insert_with(|| delivery.clone());
             if known.state != DeliveryResult::Told {
-                *known = heard;
+                *known = delivery;
             }
         }
         Self(answers)
@@ -38,14 +38,14 @@ impl Deliveries {
         let (mut told, mut not_told) = (Vec::new(), Vec::new());
         for name in names {
             let answer = self.0.get(&(name.clone(), change.log_index, thread.clone()));
-            if answer
-                .is_some_and(|heard| matches!(heard.state, DeliveryResult::Told | DeliveryResult::PartlyTold))
-            {
+            if answer.is_some_and(|delivery| {
+                matches!(delivery.state, DeliveryResult::Told | DeliveryResult::PartlyTold)
+            }) {
                 told.push(name.clone());
             }
             match answer {
-                Some(heard) if heard.state == DeliveryResult::Told => {}
-                Some(heard) => not_told.push(format!("{name} ({})", heard.why)),
+                Some(delivery) if delivery.state == DeliveryResult::Told => {}
+                Some(delivery) => not_told.push(format!("{name} ({})", delivery.why)),
                 None if declared.contains(&name) => not_told.push(format!("{name} (no result was recorded)")),
                 None => not_told.push(format!("{name} (there is no such contact)")),
             }
@@ -87,18 +87,18 @@ mod tests {
         let episode = json!({
             "state": "firing", "since": "then", "why": "diskFree is 4%", "notify": notify, "tell": "stillFires", "told": 7,
         });
-        let heard = |name: &str, entry: u64, state: &str, why: &str| {
+        let delivery = |name: &str, entry: u64, state: &str, why: &str| {
             let thread = "alert/7/works+refuses+list+silent+typo";
-            let heard =
+            let delivery =
                 json!({ "state": state, "why": why, "revision": 1, "entry": entry, "thread": thread });
-            detail(name, LAST_MESSAGE, entry + 1, &heard)
+            detail(name, LAST_MESSAGE, entry + 1, &delivery)
         };
         let answers = Deliveries::of(&[
-            heard("works", 9, "notTold", "no answer within 20s"),
-            heard("works", 9, "told", ""),
-            heard("refuses", 9, "notTold", "it answered with 403 Forbidden"),
-            heard("list", 9, "partlyTold", "gone@example.org was not notified: 550"),
-            heard("silent", 8, "told", ""),
+            delivery("works", 9, "notTold", "no answer within 20s"),
+            delivery("works", 9, "told", ""),
+            delivery("refuses", 9, "notTold", "it answered with 403 Forbidden"),
+            delivery("list", 9, "partlyTold", "gone@example.org was not notified: 550"),
+            delivery("silent", 8, "told", ""),
         ]);
         let declared = ["works", "refuses", "list", "silent"].map(str::to_owned).into();
         let (told, not_told) = answers.recipients(&detail("full", "node 1000", 9, &episode), &declared);

@@ -82,19 +82,19 @@ fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> 
         },
         row: item.row,
     };
-    let mut saids = Vec::new();
+    let mut outcomes = Vec::new();
     match item.value {
         None | Some(Value::Null) => {}
-        Some(Value::Bool(flag)) => saids.push(Said::Flag(flag)),
+        Some(Value::Bool(flag)) => outcomes.push(Said::Flag(flag)),
         Some(Value::Number(number)) => {
             let number = number.as_f64().ok_or("'value' is too large")?;
-            saids.push(Said::Value(number));
+            outcomes.push(Said::Value(number));
         }
         Some(_) => return Err("'value' must be a finite number, true or false".to_owned()),
     }
-    saids.extend(item.label.map(Said::Label));
-    saids.extend(item.flag.map(Said::Flag));
-    if saids.len() > 1 {
+    outcomes.extend(item.label.map(Said::Label));
+    outcomes.extend(item.flag.map(Said::Flag));
+    if outcomes.len() > 1 {
         return Err("only one of 'value', 'label' and 'flag' may be there".to_owned());
     }
     let observed_unix_us = match item.observed_at {
@@ -106,7 +106,7 @@ fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> 
         }
     };
     let feedback = FeedbackItem {
-        said: saids.pop(),
+        said: outcomes.pop(),
         unit: item.unit.unwrap_or_default(),
         retract: item.retract.unwrap_or_default(),
         observed_unix_us,

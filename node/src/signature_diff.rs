@@ -93,8 +93,8 @@ mod tests {
         let inputs: Vec<TensorSpec> = (0..1_000)
             .map(|number| spec(&format!("{number}-{}", "x".repeat(1_000)), DataType::Fp32, &[]))
             .collect();
-        let said = differences(&signature(&[], &[]), &signature(&inputs, &[]));
-        assert!(said.ends_with(", and 996 more"), "{said}");
-        assert!(said.len() < 500, "{said}");
+        let message = differences(&signature(&[], &[]), &signature(&inputs, &[]));
+        assert!(message.ends_with(", and 996 more"), "{message}");
+        assert!(message.len() < 500, "{message}");
     }
 }

@@ -21,9 +21,9 @@ pub(crate) fn python_files(
     let mut files = BTreeMap::new();
     let mut folders = vec![String::new()];
     while let Some(inner) = folders.pop() {
-        let place = folder.join(&inner);
-        let cannot_read = |error| BundleError::io(&place, error);
-        for entry in fs::read_dir(&place).map_err(cannot_read)? {
+        let path = folder.join(&inner);
+        let cannot_read = |error| BundleError::io(&path, error);
+        for entry in fs::read_dir(&path).map_err(cannot_read)? {
             let entry = entry.map_err(cannot_read)?;
             let refuse = |name: String, reason: &str| BundleError::Member { name, reason: reason.to_owned() };
             let name = match entry.file_name().into_string() {

@@ -83,9 +83,9 @@ fn a_python_model_is_packed_whole_without_what_tools_leave_beside_it() {
     let source = tempfile::tempdir().unwrap();
     let files = ["model.py", "golden/one.json", "weights/a.bin", "weights/__pycache__/x.pyc", ".git/HEAD"];
     for name in files {
-        let place = source.path().join(name);
-        fs::create_dir_all(place.parent().unwrap()).unwrap();
-        fs::write(place, name).unwrap();
+        let path = source.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, name).unwrap();
     }
     let bundle = tempfile::NamedTempFile::new().unwrap();
     fs::write(bundle.path(), packed(source.path(), &[])).unwrap();
@@ -372,15 +372,15 @@ proptest::proptest! {
     #[test]
     fn whatever_stands_in_a_file_is_walked_to_an_end(
         noise in proptest::collection::vec(proptest::num::u8::ANY, 0..200),
-        places in proptest::collection::vec((0_usize..400, proptest::num::u8::ANY), 0..8),
+        indexes in proptest::collection::vec((0_usize..400, proptest::num::u8::ANY), 0..8),
     ) {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), &noise).unwrap();
         let _ = external_data(file.path());
         let mut model = fs::read(model_file("external_in_branch")).unwrap();
-        for (place, byte) in places {
-            let place = place % model.len();
-            model[place] = byte;
+        for (path, byte) in indexes {
+            let path = path % model.len();
+            model[path] = byte;
         }
         fs::write(file.path(), &model).unwrap();
         let _ = external_data(file.path());
@@ -388,14 +388,14 @@ proptest::proptest! {
 
     #[test]
     fn a_tar_of_whatever_bytes_stays_in_its_folder(
-        places in proptest::collection::vec((0_usize..512, proptest::num::u8::ANY), 0..8),
+        indexes in proptest::collection::vec((0_usize..512, proptest::num::u8::ANY), 0..8),
     ) {
         let outer = tempfile::tempdir().unwrap();
         let folder = outer.path().join("folder");
         fs::create_dir(&folder).unwrap();
         let mut bytes = packed(&external_folder(), &[]);
-        for (place, byte) in places {
-            bytes[place] = byte;
+        for (path, byte) in indexes {
+            bytes[path] = byte;
         }
         let bundle = tempfile::NamedTempFile::new().unwrap();
         fs::write(bundle.path(), &bytes).unwrap();

@@ -52,19 +52,19 @@ pub fn unpack(bundle: &Path, folder: &Path) -> Result<(), BundleError> {
             EntryType::Regular => {}
             other => return Err(refuse(format!("it is {}", describe(other)))),
         }
-        let place = folder.join(inner);
-        let parent = place.parent().unwrap_or(folder);
+        let destination = folder.join(inner);
+        let parent = destination.parent().unwrap_or(folder);
         fs::create_dir_all(parent).map_err(|error| BundleError::io(parent, error))?;
-        let mut file = File::create_new(&place).map_err(|error| match error.kind() {
+        let mut file = File::create_new(&destination).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => refuse("it is there twice".to_owned()),
-            _ => BundleError::io(&place, error),
+            _ => BundleError::io(&destination, error),
         })?;
         let announced = member.size();
         let written = io::copy(&mut member, &mut file).map_err(damaged)?;
         if written != announced {
             return Err(refuse(format!("{written} of its {announced} bytes are there")));
         }
-        file.sync_all().map_err(|error| BundleError::io(&place, error))?;
+        file.sync_all().map_err(|error| BundleError::io(&destination, error))?;
     }
     Ok(())
 }

@@ -151,8 +151,8 @@ impl Random {
 
     fn shuffle(&mut self, order: &mut [usize]) {
         for end in (1..order.len()).rev() {
-            let place = self.below(end + 1);
-            order.swap(end, place);
+            let index = self.below(end + 1);
+            order.swap(end, index);
         }
     }
 }

@@ -33,7 +33,6 @@ pub use mixtures::ModelRunner;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_domain::Signature;
-use starling_domain::models::DataType;
 pub use table::Background;
 use table::InputRows;
 pub use target::{OutputChoice, OutputError, default_output, find_output, is_label, is_probability};

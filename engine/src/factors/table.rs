@@ -30,10 +30,10 @@ impl Background {
         let mut table = InputRows { rows: 0, inputs: vec![None; signature.inputs.len()] };
         for TableInput { name, shape, raw } in inputs {
             let refuse = |reason: &str| ExplainerError::Background(format!("input '{name}' {reason}"));
-            let Some(place) = signature.inputs.iter().position(|spec| spec.name == name) else {
+            let Some(index) = signature.inputs.iter().position(|spec| spec.name == name) else {
                 return Err(refuse("is not one of the model's"));
             };
-            let spec = &signature.inputs[place];
+            let spec = &signature.inputs[index];
             if spec.optional {
                 continue;
             }
@@ -66,7 +66,7 @@ impl Background {
                 return Err(ExplainerError::Texts);
             }
             table.rows = rows;
-            table.inputs[place] = Some(cells);
+            table.inputs[index] = Some(cells);
         }
         match table.columns() {
             0 => Err(ExplainerError::Background("it has none of the model's inputs".to_owned())),
@@ -137,10 +137,10 @@ impl InputRows {
     }
 
     /// Columns of one input.
-    pub(super) fn columns_of(&self, place: usize) -> Range<usize> {
+    pub(super) fn columns_of(&self, index: usize) -> Range<usize> {
         let width = |cells: &Option<Cells>| cells.as_ref().map_or(0, |cells| cells.width);
-        let first = self.inputs.iter().take(place).map(width).sum();
-        first..first + self.inputs.get(place).map_or(0, width)
+        let first = self.inputs.iter().take(index).map(width).sum();
+        first..first + self.inputs.get(index).map_or(0, width)
     }
 
     /// Returns these rows, and after them the only row of a request with raw contents.

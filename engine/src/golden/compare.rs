@@ -81,7 +81,7 @@ fn compare_elements(sample: &GoldenSample, expected: &ExpectedOutput, got: &Byte
         output: expected.name.clone(),
         differing,
         elements: expected_elements.len(),
-        at: place(&expected.shape, index),
+        at: coordinates(&expected.shape, index),
         numbers: format!("expected {}, got {}{error}", show(data_type, wanted), show(data_type, have)),
     })
 }
@@ -106,9 +106,9 @@ fn excess(data_type: DataType, expected: &[u8], got: &[u8], sample: &GoldenSampl
 }
 
 /// Converts an index to a position, in row-major order.
-fn place(shape: &[i64], index: usize) -> Vec<i64> {
+fn coordinates(shape: &[i64], index: usize) -> Vec<i64> {
     let mut rest = index as i64;
-    let mut place: Vec<i64> = shape
+    let mut coordinates: Vec<i64> = shape
         .iter()
         .rev()
         .map(|length| {
@@ -117,6 +117,6 @@ fn place(shape: &[i64], index: usize) -> Vec<i64> {
             at
         })
         .collect();
-    place.reverse();
-    place
+    coordinates.reverse();
+    coordinates
 }

@@ -32,7 +32,7 @@ pub(super) fn command(
     };
     let text =
         |path: &PathBuf| absolute(path).unwrap_or_else(|_| path.clone()).to_string_lossy().into_owned();
-    let order = serde_json::json!({
+    let arguments = serde_json::json!({
         "kind": kind,
         "file": file.map(text),
         "environments": settings.environments.as_ref().map(text),
@@ -42,7 +42,7 @@ pub(super) fn command(
     });
     let mut command = Command::new(&settings.interpreter);
     command
-        .args(["-u", "-X", "faulthandler", "-m", RUNNER, &order.to_string()])
+        .args(["-u", "-X", "faulthandler", "-m", RUNNER, &arguments.to_string()])
         .current_dir(folder.path())
         .env_clear()
         .envs(all)

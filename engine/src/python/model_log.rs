@@ -47,9 +47,9 @@ impl ModelLog {
                 }
                 if pace.admits(Instant::now()) {
                     if let Some(left_out) = pace.left_out() {
-                        say(about.as_ref(), &format!("{left_out} lines of one second were left out"));
+                        log_line(about.as_ref(), &format!("{left_out} lines of one second were left out"));
                     }
-                    say(about.as_ref(), &line);
+                    log_line(about.as_ref(), &line);
                 }
                 let mut last = kept.lock();
                 last.push_back(line);
@@ -64,23 +64,23 @@ impl ModelLog {
     /// Returns what the last lines say about the end of the process; empty if there are none.
     pub(super) fn last_error_lines(&self) -> String {
         let _ = self.output.recv_timeout(END_TIME_MAX);
-        words(&self.last.lock())
+        summary(&self.last.lock())
     }
 }
 
 /// Returns the reason of a crash with the line of the model, or else the last line.
-fn words(lines: &VecDeque<String>) -> String {
+fn summary(lines: &VecDeque<String>) -> String {
     let crash = lines.iter().skip_while(|line| !line.starts_with(CRASH));
     let Some(reason) = crash.clone().next() else { return lines.back().cloned().unwrap_or_default() };
     // The folder of the model is cut off, so only its own files have no path.
     let is_of_model = |line: &&String| line.trim_start().starts_with("File \"") && !line.contains("\"/");
     match crash.clone().find(is_of_model) {
-        Some(place) => format!("{reason}, {}", place.trim()),
+        Some(location) => format!("{reason}, {}", location.trim()),
         None => reason.clone(),
     }
 }
 
-fn say(about: Option<&VersionKey>, line: &str) {
+fn log_line(about: Option<&VersionKey>, line: &str) {
     if dispatcher::get_default(|log| log.is::<NoSubscriber>()) {
         // Commands such as `starling run` have no log.
         let _ = writeln!(io::stderr(), "{line}");
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn the_last_words_are_the_last_line_or_the_reason_of_a_crash() {
-        let lines = |lines: &[&str]| words(&lines.iter().map(|line| (*line).to_owned()).collect());
+        let lines = |lines: &[&str]| summary(&lines.iter().map(|line| (*line).to_owned()).collect());
         assert_eq!(lines(&[]), "");
         assert_eq!(lines(&["one", "terminate called"]), "terminate called");
         let crash = [

@@ -45,7 +45,7 @@ struct State {
     /// Reason for the end, once everything about it is known.
     ending: Option<String>,
     /// The last output of the process. It may be any caller's data, so it is no part of `ending`.
-    last_words: String,
+    last_output: String,
     when_lost: Option<Box<dyn FnOnce(String) + Send>>,
 }
 
@@ -98,9 +98,9 @@ impl ModelProcess {
     /// pushes the model.
     pub(super) fn end_loading(&self) -> Reason {
         let ending = self.end();
-        match self.fate.state.lock().last_words.as_str() {
+        match self.fate.state.lock().last_output.as_str() {
             "" => ending.into(),
-            words => Reason::quoting(&ending, format!("{ending}: {words}")),
+            output => Reason::quoting(&ending, format!("{ending}: {output}")),
         }
     }
 
@@ -150,11 +150,11 @@ impl Fate {
             Ok(status) => describe(status, is_killed_here),
             Err(error) => format!("nothing is known about its process: {error}"),
         };
-        let last_words = log.last_error_lines();
+        let last_output = log.last_error_lines();
         drop(folder);
         let when_lost = {
             let mut state = self.state.lock();
-            (state.ending, state.last_words) = (Some(ending.clone()), last_words);
+            (state.ending, state.last_output) = (Some(ending.clone()), last_output);
             state.when_lost.take()
         };
         self.ended.notify_all();

@@ -105,7 +105,7 @@ impl PythonSession {
         }
         let command = command(settings, &form, &folder, options);
         let memory = SharedMemory::new().map_err(|error| format!("no memory can be shared: {error}"))?;
-        let started = ModelProcess::start(command, memory.as_fd(), folder, runtime.words.version().cloned());
+        let started = ModelProcess::start(command, memory.as_fd(), folder, runtime.log.version().cloned());
         let (process, socket) = started.map_err(|error| {
             format!("{} cannot be started (config key `python`): {error}", settings.interpreter.display())
         })?;
@@ -135,7 +135,7 @@ impl PythonSession {
             socket.set_read_timeout(limit).map_err(|error| format!("its process cannot be asked: {error}"))
         };
         set_limit(self.socket.get_ref(), Some(LOAD_TIME_MAX))?;
-        let description = self.hear_while_loading()?;
+        let description = self.read_while_loading()?;
         let Description {
             inputs,
             outputs,
@@ -154,7 +154,7 @@ impl PythonSession {
             |tensors: Vec<DescribedTensor>| tensors.into_iter().map(spec).collect::<Result<Vec<_>, _>>();
         self.declared.inputs = specs(inputs)?;
         self.declared.outputs = specs(outputs)?;
-        let sample = self.hear_while_loading()?;
+        let sample = self.read_while_loading()?;
         (self.sample, _) = self.columns(&self.declared.inputs, &sample)?;
         let mut sample = self.declared.inputs.iter().zip(&self.sample);
         if !sample.all(|(spec, column)| spec.optional || column.rows() > Some(0)) {
@@ -165,7 +165,7 @@ impl PythonSession {
         Ok(set_limit(self.socket.get_ref(), None)?)
     }
 
-    fn hear_while_loading(&mut self) -> Result<Vec<u8>, Reason> {
+    fn read_while_loading(&mut self) -> Result<Vec<u8>, Reason> {
         match wire::read_reply(&mut self.socket) {
             Ok(Reply::Answer(contents)) => Ok(contents),
             Ok(Reply::Refused(reason) | Reply::WrongInput(reason) | Reply::Failed(reason)) => Err(reason),
@@ -253,15 +253,15 @@ impl PythonSession {
         // Requests share a run only if they agree in all of this.
         self.extras =
             requests.first().map(|first| RunExtras::of(self.inputs.len(), first)).unwrap_or_default();
-        for (place, input) in self.inputs.iter_mut().enumerate() {
+        for (index, input) in self.inputs.iter_mut().enumerate() {
             input.clear();
-            let TensorSpec { data_type, ref shape, .. } = self.declared.inputs[place];
-            if self.extras.absent.contains(&place) {
+            let TensorSpec { data_type, ref shape, .. } = self.declared.inputs[index];
+            if self.extras.absent.contains(&index) {
                 input.shape.resize(shape.len(), 0);
                 continue;
             }
             for request in requests {
-                let CheckedInput { shape, data, .. } = &request.inputs[place];
+                let CheckedInput { shape, data, .. } = &request.inputs[index];
                 input.pieces.push(match data {
                     InputData::Raw(raw) | InputData::Floats(raw) => raw.clone(),
                     InputData::Typed(contents) => {
@@ -284,12 +284,12 @@ impl PythonSession {
     ) {
         self.wrong_input = None;
         self.extras = RunExtras::default();
-        for (place, (input, column)) in self.inputs.iter_mut().zip(&self.sample).enumerate() {
+        for (index, (input, column)) in self.inputs.iter_mut().zip(&self.sample).enumerate() {
             input.clear();
             let rows = column.rows().unwrap_or_default();
             if rows == 0 {
                 input.shape.clone_from(&column.shape);
-                self.extras.absent.push(place);
+                self.extras.absent.push(index);
                 continue;
             }
             input.shape = with_rows(&column.shape, kinds.len());

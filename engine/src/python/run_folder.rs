@@ -77,7 +77,7 @@ impl RunFolder {
             let ignored = if may_link { IgnoreRules::of(model) } else { Ok(IgnoreRules::default()) };
             let files = ignored.and_then(|ignored| python_files(model, &ignored));
             for (name, file) in files.map_err(|error| error.to_string())? {
-                lend(&file, &folder.path().join(MODEL).join(name), may_link).map_err(cannot_fill)?;
+                link_or_copy(&file, &folder.path().join(MODEL).join(name), may_link).map_err(cannot_fill)?;
             }
         }
         Ok(Self { folder })
@@ -120,15 +120,15 @@ impl RunFolder {
     }
 }
 
-fn lend(file: &Path, place: &Path, may_link: bool) -> io::Result<()> {
-    if let Some(folder) = place.parent() {
+fn link_or_copy(file: &Path, destination: &Path, may_link: bool) -> io::Result<()> {
+    if let Some(folder) = destination.parent() {
         fs::create_dir_all(folder)?;
     }
     if may_link && file.metadata()?.len() > COPIED_BYTES_MAX {
-        return symlink(file.canonicalize()?, place);
+        return symlink(file.canonicalize()?, destination);
     }
     // Where the file system can, the copy takes no space of its own until it is changed.
-    fs::copy(file, place).map(drop)
+    fs::copy(file, destination).map(drop)
 }
 
 #[cfg(test)]
@@ -154,9 +154,9 @@ mod tests {
         }
         assert!(!model.join("__pycache__").exists());
         assert!(folder.path().join("starling_runner/__main__.py").is_file());
-        let place = folder.path().to_owned();
+        let destination = folder.path().to_owned();
         drop(folder);
-        assert!(!place.exists());
+        assert!(!destination.exists());
         let linked = RunFolder::make(pushed.path(), true).unwrap();
         assert!(linked.path().join("model/weights").is_symlink());
         assert!(!linked.path().join("model/data/counts.db").is_symlink());

@@ -175,8 +175,8 @@ fn errors_say_who_is_at_fault_and_the_process_lives_on() {
         (-3.0, "SystemExit", ": 3", 13),
         (-4.0, "MemoryError", "", 15),
     ] {
-        let place = format!("(model.py, line {line})");
-        let expected = Reason::quoting(format!("{kind} {place}"), format!("{kind}{message} {place}"));
+        let index = format!("(model.py, line {line})");
+        let expected = Reason::quoting(format!("{kind} {index}"), format!("{kind}{message} {index}"));
         assert_eq!(run(&mut session, &[number]), Err(RunError::Failed(expected)));
     }
     assert_eq!(run(&mut session, &[4.0, 0.5]).unwrap(), [8.0, 1.0]);

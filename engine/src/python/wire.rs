@@ -49,12 +49,16 @@ pub(super) struct RunExtras {
 impl RunExtras {
     /// Describes a request to a model that has this number of inputs.
     pub(super) fn of(inputs: usize, request: &CheckedRequest) -> Self {
-        let places = |is_it: fn(&CheckedInput) -> bool| {
-            (0..inputs).filter(|place| is_it(&request.inputs[*place])).collect()
+        let indexes = |is_it: fn(&CheckedInput) -> bool| {
+            (0..inputs).filter(|index| is_it(&request.inputs[*index])).collect()
         };
         let parameters =
             parameters_json(inputs, request).map(|json| String::from_utf8_lossy(json).into_owned());
-        Self { absent: places(CheckedInput::is_absent), floats: places(CheckedInput::has_floats), parameters }
+        Self {
+            absent: indexes(CheckedInput::is_absent),
+            floats: indexes(CheckedInput::has_floats),
+            parameters,
+        }
     }
 }
 

@@ -95,8 +95,8 @@ impl CheckedRequest {
     pub fn fits_with(&self, other: &Self) -> bool {
         self.concatenable
             && other.concatenable
-            && self.inputs.iter().zip(&other.inputs).all(|(ours, theirs)| {
-                ours.shape.get(1..) == theirs.shape.get(1..) && ours.has_floats() == theirs.has_floats()
+            && self.inputs.iter().zip(&other.inputs).all(|(left, right)| {
+                left.shape.get(1..) == right.shape.get(1..) && left.has_floats() == right.has_floats()
             })
     }
 }
@@ -120,15 +120,15 @@ pub fn check(
     let mut raw_contents = request.raw_input_contents.into_iter();
     let mut placed: Vec<Option<CheckedInput>> = signature.inputs.iter().map(|_| None).collect();
     for input in request.inputs {
-        let (place, spec) = find_input(model, signature, &input.name)?;
-        if placed[place].is_some() {
+        let (index, spec) = find_input(model, signature, &input.name)?;
+        if placed[index].is_some() {
             return Err(InferError::InvalidArgument(format!(
                 "inference input '{}' for model '{model}' came twice",
                 input.name
             )));
         }
         let checker = InputChecker { model, spec };
-        placed[place] = Some(checker.check(input, raw_contents.next())?);
+        placed[index] = Some(checker.check(input, raw_contents.next())?);
     }
     let checked = complete(model, signature, placed)?;
     Ok(CheckedRequest { id: request.id, raw, wanted, ..checked })
@@ -142,11 +142,11 @@ pub(crate) fn check_rows(
 ) -> Result<CheckedRequest, InferError> {
     let mut placed: Vec<Option<CheckedInput>> = signature.inputs.iter().map(|_| None).collect();
     for TableInput { name, shape, raw } in rows {
-        let (place, spec) = find_input(model, signature, &name)?;
+        let (index, spec) = find_input(model, signature, &name)?;
         let checker = InputChecker { model, spec };
         let elements = checker.elements(&shape)?;
         checker.check_raw(&raw, elements)?;
-        placed[place] = Some(CheckedInput { shape, elements, data: InputData::Raw(raw) });
+        placed[index] = Some(CheckedInput { shape, elements, data: InputData::Raw(raw) });
     }
     complete(model, signature, placed)
 }
@@ -219,7 +219,7 @@ fn wanted_outputs(
                 output.name
             )));
         }
-        let Some(place) = signature.outputs.iter().position(|spec| spec.name == output.name) else {
+        let Some(index) = signature.outputs.iter().position(|spec| spec.name == output.name) else {
             return Err(InferError::InvalidArgument(format!(
                 "unexpected inference output '{}' for model '{model}'; its outputs are {}",
                 output.name,
@@ -228,8 +228,8 @@ fn wanted_outputs(
         };
         // An output that is named several times is still returned once, as in Triton. Otherwise, an answer
         // could be as many times as large as its request has names.
-        if !wanted.contains(&place) {
-            wanted.push(place);
+        if !wanted.contains(&index) {
+            wanted.push(index);
         }
     }
     Ok(Some(wanted))

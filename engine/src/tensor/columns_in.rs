@@ -115,19 +115,19 @@ impl InputColumn {
         Self { present: true, shape: Vec::new(), values, in_place: None }
     }
 
-    /// Takes the input at `place` from every request, and joins them along axis 0.
-    pub(crate) fn fill(&mut self, place: usize, requests: &[Arc<CheckedRequest>]) {
+    /// Takes the input at `index` from every request, and joins them along axis 0.
+    pub(crate) fn fill(&mut self, index: usize, requests: &[Arc<CheckedRequest>]) {
         self.clear();
         if let [alone] = requests
-            && let InputData::Raw(raw) = &alone.inputs[place].data
+            && let InputData::Raw(raw) = &alone.inputs[index].data
             && each!(&self.values, values => is_readable_as(values, raw), _texts => false)
         {
-            self.shape.extend_from_slice(&alone.inputs[place].shape);
+            self.shape.extend_from_slice(&alone.inputs[index].shape);
             self.in_place = Some(raw.clone());
             return;
         }
         for request in requests {
-            let input = &request.inputs[place];
+            let input = &request.inputs[index];
             if input.is_absent() {
                 return self.leave_out();
             }

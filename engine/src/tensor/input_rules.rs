@@ -47,12 +47,12 @@ impl InputRules {
             check(model, signature, request)?
         } else {
             let mut widened = signature.clone();
-            floats.iter().for_each(|place| widened.inputs[*place].data_type = DataType::Fp64);
+            floats.iter().for_each(|index| widened.inputs[*index].data_type = DataType::Fp64);
             check(model, &widened, request)?
         };
-        for place in floats {
-            if let InputData::Raw(raw) = &checked.inputs[place].data {
-                checked.inputs[place].data = InputData::Floats(raw.clone());
+        for index in floats {
+            if let InputData::Raw(raw) = &checked.inputs[index].data {
+                checked.inputs[index].data = InputData::Floats(raw.clone());
             }
         }
         checked.raw = is_raw;
@@ -76,10 +76,10 @@ impl InputRules {
         let mut floats = Vec::new();
         for index in 0..request.inputs.len() {
             let input = &mut request.inputs[index];
-            let Some(place) = signature.inputs.iter().position(|spec| spec.name == input.name) else {
+            let Some(position) = signature.inputs.iter().position(|spec| spec.name == input.name) else {
                 continue;
             };
-            let spec = &signature.inputs[place];
+            let spec = &signature.inputs[position];
             let has_its_type = input.datatype == spec.data_type.name();
             if has_its_type || self.is_table {
                 input.parameters.remove(NULL_PARAMETER);
@@ -108,7 +108,7 @@ impl InputRules {
                     if convert_numbers(spec, input, raw) == Some(DataType::Fp64)
                         && spec.data_type != DataType::Fp64
                     {
-                        floats.push(place);
+                        floats.push(position);
                     }
                 }
             }

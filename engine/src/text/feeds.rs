@@ -56,11 +56,11 @@ pub(super) fn request(feeds: &[Feed], texts: &[&TokenizedText], filling: i64) ->
     let longest = texts.iter().map(|text| text.ids.len()).max().unwrap_or_default();
     let elements = texts.len() * longest;
     let input = |feed: &Feed| {
-        let number = |text: &TokenizedText, place: usize| match feed {
-            Feed::Tokens => text.ids.get(place).map_or(filling, |id| i64::from(*id)),
-            Feed::Mask => i64::from(place < text.ids.len()),
-            Feed::Types => text.types.get(place).map_or(0, |of_text| i64::from(*of_text)),
-            Feed::Positions { first } => first + place as i64,
+        let number = |text: &TokenizedText, index: usize| match feed {
+            Feed::Tokens => text.ids.get(index).map_or(filling, |id| i64::from(*id)),
+            Feed::Mask => i64::from(index < text.ids.len()),
+            Feed::Types => text.types.get(index).map_or(0, |of_text| i64::from(*of_text)),
+            Feed::Positions { first } => first + index as i64,
             Feed::EmptyCache { .. } | Feed::Nothing => 0,
         };
         if *feed == Feed::Nothing {
@@ -72,7 +72,7 @@ pub(super) fn request(feeds: &[Feed], texts: &[&TokenizedText], filling: i64) ->
         }
         let mut raw = Vec::with_capacity(elements * size_of::<i64>());
         for text in texts {
-            (0..longest).for_each(|place| raw.extend_from_slice(&number(text, place).to_le_bytes()));
+            (0..longest).for_each(|index| raw.extend_from_slice(&number(text, index).to_le_bytes()));
         }
         let shape = vec![texts.len() as i64, longest as i64];
         CheckedInput { shape, elements, data: InputData::Raw(Bytes::from(raw)) }
@@ -115,7 +115,7 @@ mod tests {
         let long = TokenizedText { ids: vec![101, 7, 102], types: vec![0, 0, 1], was_cut: false };
         let short = TokenizedText { ids: vec![101, 102], types: vec![0, 1], was_cut: false };
         let request = request(&[Feed::Tokens, Feed::Mask, Feed::Types], &[&long, &short], 1);
-        let numbers = |place: usize| match &request.inputs[place].data {
+        let numbers = |index: usize| match &request.inputs[index].data {
             InputData::Raw(raw) => int64_values(raw),
             _ => panic!("raw is expected"),
         };

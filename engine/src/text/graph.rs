@@ -169,7 +169,7 @@ impl<'a> GraphWriter<'a> {
             return Ok(as_fp32);
         }
         let file_name = tensor.file.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let place = [
+        let location = [
             ("location", file_name),
             ("offset", tensor.offset.to_string()),
             ("length", tensor.length_bytes.to_string()),
@@ -178,7 +178,7 @@ impl<'a> GraphWriter<'a> {
             dims: tensor.shape.clone(),
             data_type,
             name: name.clone(),
-            external_data: Vec::from(place.map(|(key, value)| StringEntry { key: key.to_owned(), value })),
+            external_data: Vec::from(location.map(|(key, value)| StringEntry { key: key.to_owned(), value })),
             data_location: EXTERNAL,
             ..TensorProto::default()
         });

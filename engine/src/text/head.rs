@@ -210,8 +210,8 @@ fn graph_output(outputs: &[TensorSpec], classifies: bool) -> Result<GraphOutput,
             names()
         )
     })?;
-    let (GraphOutput::States(place) | GraphOutput::OfTexts(place)) = found;
-    let output = &outputs[place];
+    let (GraphOutput::States(index) | GraphOutput::OfTexts(index)) = found;
+    let output = &outputs[index];
     if output.data_type != DataType::Fp32 {
         let data_type = output.data_type.name();
         return Err(format!(

@@ -12,9 +12,9 @@ pub(super) enum Pooling {
 }
 
 impl Pooling {
-    /// Decides by `1_Pooling/config.json`, unless the user has `asked` for something.
-    pub(super) fn of(config: Option<&Map<String, Value>>, asked: Option<&str>) -> Result<Self, String> {
-        let modes = match asked {
+    /// Decides by `1_Pooling/config.json`, unless the user has `requested` for something.
+    pub(super) fn of(config: Option<&Map<String, Value>>, requested: Option<&str>) -> Result<Self, String> {
+        let modes = match requested {
             Some(mode) => vec![mode],
             None => config.map(modes_of).unwrap_or_default(),
         };
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn the_folder_says_how_to_pool_or_the_user_is_asked() {
         let before = r#"{"word_embedding_dimension": 384, "pooling_mode_cls_token": false, "pooling_mode_mean_tokens": true}"#;
-        for (config, asked, expected) in [
+        for (config, requested, expected) in [
             (Some(before), None, Ok(Pooling::Mean)),
             (Some(r#"{"pooling_mode": "mean", "include_prompt": true}"#), None, Ok(Pooling::Mean)),
             (Some(r#"{"pooling_mode": "lasttoken"}"#), None, Ok(Pooling::Last)),
@@ -96,10 +96,10 @@ mod tests {
             (Some(r#"{"pooling_mode": ["cls", "mean"]}"#), None, Err("several poolings (cls, mean)")),
         ] {
             let config: Option<Map<String, Value>> = config.map(|text| serde_json::from_str(text).unwrap());
-            let decided = Pooling::of(config.as_ref(), asked);
+            let decided = Pooling::of(config.as_ref(), requested);
             match expected {
-                Ok(pooling) => assert_eq!(decided, Ok(pooling), "{config:?} {asked:?}"),
-                Err(reason) => assert!(decided.unwrap_err().contains(reason), "{config:?} {asked:?}"),
+                Ok(pooling) => assert_eq!(decided, Ok(pooling), "{config:?} {requested:?}"),
+                Err(reason) => assert!(decided.unwrap_err().contains(reason), "{config:?} {requested:?}"),
             }
         }
     }

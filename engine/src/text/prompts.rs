@@ -30,13 +30,13 @@ pub(super) struct Prompts {
 }
 
 impl Prompts {
-    /// Prompts that the user has `asked` for win over those of the folder.
-    pub(super) fn of(folder: PromptsConfig, asked: PromptsConfig) -> Result<Self, String> {
+    /// Prompts that the user has `requested` for win over those of the folder.
+    pub(super) fn of(folder: PromptsConfig, requested: PromptsConfig) -> Result<Self, String> {
         let mut by_name = folder.prompts.unwrap_or_default();
-        by_name.extend(asked.prompts.unwrap_or_default());
+        by_name.extend(requested.prompts.unwrap_or_default());
         let by_name = by_name.into_iter().map(|(name, prompt)| (name, prompt.unwrap_or_default())).collect();
         let mut prompts = Self { by_name, default: String::new() };
-        if let Some(name) = asked.default_prompt_name.or(folder.default_prompt_name) {
+        if let Some(name) = requested.default_prompt_name.or(folder.default_prompt_name) {
             prompts.default = prompts.named(&name)?.to_owned();
         }
         Ok(prompts)
@@ -97,8 +97,8 @@ mod tests {
         let reason = prompts.named("passage").unwrap_err();
         assert_eq!(reason, "the model has no prompt 'passage'; it has document, query");
 
-        let asked = r#"{"prompts": {"query": "search: "}, "default_prompt_name": "query"}"#;
-        let prompts = Prompts::of(config(folder), config(asked)).unwrap();
+        let requested = r#"{"prompts": {"query": "search: "}, "default_prompt_name": "query"}"#;
+        let prompts = Prompts::of(config(folder), config(requested)).unwrap();
         assert_eq!((prompts.unnamed(), prompts.named("document")), ("search: ", Ok("")));
 
         let passage = Prompts::of(config(folder), config(r#"{"prompts": {"passage": "p: "}}"#)).unwrap();

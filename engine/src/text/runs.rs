@@ -10,18 +10,18 @@ const RUN_COST_TOKENS: usize = 16;
 
 /// Returns the places of the texts in each run. A text that is too long for any run runs alone.
 pub(super) fn plan(lengths: &[usize], tokens_max: usize) -> Vec<Vec<usize>> {
-    let mut places: Vec<usize> = (0..lengths.len()).collect();
-    places.sort_by_key(|place| lengths[*place]);
+    let mut indexes: Vec<usize> = (0..lengths.len()).collect();
+    indexes.sort_by_key(|index| lengths[*index]);
     let mut runs: Vec<Vec<usize>> = Vec::new();
-    for place in places {
-        let length = lengths[place];
+    for index in indexes {
+        let length = lengths[index];
         let is_cheaper_in = |run: &[usize]| {
             let longer_by = run.last().map_or(0, |last| length - lengths[*last]);
             (run.len() + 1) * length <= tokens_max && run.len() * longer_by <= RUN_COST_TOKENS
         };
         match runs.last_mut() {
-            Some(run) if is_cheaper_in(run) => run.push(place),
-            _ => runs.push(vec![place]),
+            Some(run) if is_cheaper_in(run) => run.push(index),
+            _ => runs.push(vec![index]),
         }
     }
     runs

@@ -164,14 +164,14 @@ impl TextSession {
                 texts.map_err(|why| RunError::Invalid(Reason::quoting("a text cannot be read", why)))?;
             began.get_or_insert_with(Instant::now);
             let lengths: Vec<usize> = texts.iter().map(|text| text.ids.len()).collect();
-            for places in runs::plan(&lengths, model.tokens_per_run) {
-                let together: Vec<&TokenizedText> = places.iter().map(|place| &texts[*place]).collect();
+            for indexes in runs::plan(&lengths, model.tokens_per_run) {
+                let together: Vec<&TokenizedText> = indexes.iter().map(|index| &texts[*index]).collect();
                 graph.fill(&[Arc::new(feeds::request(&model.feeds, &together, model.filling))]);
                 let ran = graph.run(stop)?;
                 let numbers =
-                    model.numbers(&ran, places.len()).map_err(|why| RunError::Failed(why.into()))?;
-                for (place, numbers) in places.iter().zip(numbers.chunks(numbers.len() / places.len())) {
-                    vectors[*place] = model.head.embedding.vector(numbers, lengths[*place]);
+                    model.numbers(&ran, indexes.len()).map_err(|why| RunError::Failed(why.into()))?;
+                for (index, numbers) in indexes.iter().zip(numbers.chunks(numbers.len() / indexes.len())) {
+                    vectors[*index] = model.head.embedding.vector(numbers, lengths[*index]);
                 }
             }
             if let Some(long) = texts.iter().find(|text| text.ids.len() > WHOLE_TOKENS_MAX) {
@@ -263,8 +263,8 @@ impl TextModel {
     /// Divides a request into its texts. A single query, or name of a prompt, is for all of them.
     fn rows(&self, request: &CheckedRequest) -> Result<Vec<TextRow>, String> {
         let of_input = |name: &str| {
-            let place = self.declared.inputs.iter().position(|input| input.name == name)?;
-            elements(request.inputs.get(place)?)
+            let index = self.declared.inputs.iter().position(|input| input.name == name)?;
+            elements(request.inputs.get(index)?)
         };
         let texts = of_input("text").unwrap_or_default();
         let (queries, names) = (of_input("query"), of_input(PROMPT_NAME));
@@ -277,14 +277,14 @@ impl TextModel {
                 ));
             }
         }
-        let beside = |all: &Option<Vec<Bytes>>, place: usize| {
+        let beside = |all: &Option<Vec<Bytes>>, index: usize| {
             let all = all.as_ref()?;
-            all.get(place).or_else(|| all.first()).cloned()
+            all.get(index).or_else(|| all.first()).cloned()
         };
-        let row = |(place, text): (usize, &Bytes)| TextRow {
+        let row = |(index, text): (usize, &Bytes)| TextRow {
             text: text.clone(),
-            query: beside(&queries, place),
-            prompt_name: beside(&names, place),
+            query: beside(&queries, index),
+            prompt_name: beside(&names, index),
         };
         Ok(texts.iter().enumerate().map(row).collect())
     }

@@ -79,11 +79,11 @@ impl TreeModel {
         threads: usize,
         stop: &RunStop,
     ) -> Result<Vec<OutputColumn>, RunError> {
-        let floats = inputs.iter().enumerate().map(|(place, input)| self.floats(place, input));
+        let floats = inputs.iter().enumerate().map(|(index, input)| self.floats(index, input));
         let floats = floats.collect::<Result<Vec<_>, _>>()?;
         let mut columns = Vec::new();
-        for (place, (data_type, raw)) in floats.iter().enumerate().filter(|_| rows > 0) {
-            let stride = self.width(place);
+        for (index, (data_type, raw)) in floats.iter().enumerate().filter(|_| rows > 0) {
+            let stride = self.width(index);
             columns.extend((0..stride).map(|first| float_column(*data_type, raw, first, stride)));
         }
         self.predict_columns(&columns, rows, threads, stop)
@@ -102,8 +102,8 @@ impl TreeModel {
     }
 
     /// Floats are read where they are. Other types are converted to FP64.
-    fn floats<'a>(&self, place: usize, input: &'a Input) -> Result<(DataType, Cow<'a, [u8]>), RunError> {
-        let (data_type, codes) = (input.data_type, self.categories.get(place).and_then(Option::as_ref));
+    fn floats<'a>(&self, index: usize, input: &'a Input) -> Result<(DataType, Cow<'a, [u8]>), RunError> {
+        let (data_type, codes) = (input.data_type, self.categories.get(index).and_then(Option::as_ref));
         if codes.is_none() && matches!(data_type, DataType::Fp32 | DataType::Fp64) {
             return Ok((data_type, Cow::Borrowed(&input.raw)));
         }
@@ -115,7 +115,7 @@ impl TreeModel {
                 None => float(data_type, element).or_else(|| Some(integer(data_type, element)? as f64)),
             };
             if number.is_none() && self.refuses_unknown_categories {
-                let name = &self.declared.inputs[place].name;
+                let name = &self.declared.inputs[index].name;
                 return Err(RunError::Invalid(
                     format!("input '{name}' has a category that was not in the training data").into(),
                 ));

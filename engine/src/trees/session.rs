@@ -62,8 +62,8 @@ impl TreeSession {
 
     /// Made-up rows would not do for a model that refuses unknown categories.
     pub(crate) fn sample(&self) -> Option<CheckedRequest> {
-        let input = |place: usize| {
-            (self.model.sample.inputs[place].shape.clone(), self.input_of(&self.model.sample, place))
+        let input = |index: usize| {
+            (self.model.sample.inputs[index].shape.clone(), self.input_of(&self.model.sample, index))
         };
         let inputs = (0..self.model.declared.inputs.len()).map(input);
         self.model.categories.iter().any(Option::is_some).then(|| request(inputs.collect()))
@@ -115,20 +115,20 @@ impl TreeSession {
         }
         let began = Instant::now();
         let rows = self.requests.iter().map(|request| request.inputs[0].elements / self.model.width(0)).sum();
-        let inputs: Vec<Input> = (0..specs.len()).map(|place| self.joined_input(place)).collect();
+        let inputs: Vec<Input> = (0..specs.len()).map(|index| self.joined_input(index)).collect();
         let columns = self.model.predict(&inputs, rows, self.threads, stop)?;
         Ok(RunOutput { columns, began, ended: Instant::now() })
     }
 
     /// Requests share a run only if they agree in the types of their contents.
-    fn joined_input(&self, place: usize) -> Input {
-        let has_floats = self.requests.first().is_some_and(|first| first.inputs[place].has_floats());
-        let data_type = if has_floats { DataType::Fp64 } else { self.model.declared.inputs[place].data_type };
+    fn joined_input(&self, index: usize) -> Input {
+        let has_floats = self.requests.first().is_some_and(|first| first.inputs[index].has_floats());
+        let data_type = if has_floats { DataType::Fp64 } else { self.model.declared.inputs[index].data_type };
         let raw = match &self.requests[..] {
-            [alone] => self.input_of(alone, place),
+            [alone] => self.input_of(alone, index),
             several => several
                 .iter()
-                .map(|request| self.input_of(request, place))
+                .map(|request| self.input_of(request, index))
                 .collect::<Vec<_>>()
                 .concat()
                 .into(),
@@ -136,11 +136,11 @@ impl TreeSession {
         Input { data_type, raw }
     }
 
-    fn input_of(&self, request: &CheckedRequest, place: usize) -> Bytes {
-        match &request.inputs[place].data {
+    fn input_of(&self, request: &CheckedRequest, index: usize) -> Bytes {
+        match &request.inputs[index].data {
             InputData::Raw(raw) | InputData::Floats(raw) => raw.clone(),
             InputData::Typed(contents) => {
-                message_tensors::encode(self.model.declared.inputs[place].data_type, contents)
+                message_tensors::encode(self.model.declared.inputs[index].data_type, contents)
                     .unwrap_or_default()
             }
             InputData::Absent => Bytes::new(),

@@ -65,8 +65,8 @@ where
                 Some((server, Ok(reached))) => return Ok((server, reached)),
                 Some((_, Err(error))) => _ = first_error.get_or_insert(error),
                 None => {
-                    let nobody = || CliError::Local("no server is named".to_owned());
-                    return Err(first_error.unwrap_or_else(nobody));
+                    let no_server = || CliError::Local("no server is named".to_owned());
+                    return Err(first_error.unwrap_or_else(no_server));
                 }
             },
             () = tokio::time::sleep(head_start), if waiting.len() > 0 => {}

@@ -93,49 +93,49 @@ async fn connect_to(server: String) -> Result<Channel, CliError> {
 
 /// Whether a server that the login does not list has joined the login's cluster in the meantime.
 async fn has_joined_since(server: &str) -> bool {
-    let asked = async {
+    let lookup = async {
         let login = Login::read().ok()??;
         let credentials = login.clone().credentials().ok()?;
         let known = known_nodes::KnownNodes::of(&login).servers(&login);
-        let ask = |server: String| {
+        let connect = |server: String| {
             let credentials = &credentials;
             async move { connect_with(&server, credentials).await }
         };
-        let (_, channel) = any_node::first_of(known, any_node::HEAD_START, ask).await.ok()?;
-        Some(known_nodes::learn(&login, channel).await.have(server))
+        let (_, channel) = any_node::first_of(known, any_node::HEAD_START, connect).await.ok()?;
+        Some(known_nodes::refresh(&login, channel).await.have(server))
     };
-    tokio::time::timeout(CONNECT_TIMEOUT, asked).await.ok().flatten().unwrap_or(false)
+    tokio::time::timeout(CONNECT_TIMEOUT, lookup).await.ok().flatten().unwrap_or(false)
 }
 
 pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channel, CliError> {
     let wrong = || CliError::Local(format!("'{server}' is not HOST:GRPC_PORT"));
-    let private = server.strip_prefix(HTTPS);
-    let dialled = match private {
+    let tls_address = server.strip_prefix(HTTPS);
+    let host_port = match tls_address {
         Some(rest) => host_and_port(rest, HTTPS_PORT),
         None => host_and_port(server, GRPC_PORT),
     };
-    let dialled = dialled.ok_or_else(wrong)?;
-    let endpoint = Endpoint::from_shared(format!("http://{dialled}"))
+    let host_port = host_port.ok_or_else(wrong)?;
+    let endpoint = Endpoint::from_shared(format!("http://{host_port}"))
         .map_err(|_| wrong())?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .tcp_nodelay(true);
     let host = endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-    let token = credentials.token.as_ref().filter(|_| private.is_some() || is_loopback(&host));
+    let token = credentials.token.as_ref().filter(|_| tls_address.is_some() || is_loopback(&host));
     if token.is_none() && credentials.is_explicit {
         return Err(CliError::Local(format!(
-            "a token is sent only over TLS: give the server as {HTTPS}{dialled}"
+            "a token is sent only over TLS: give the server as {HTTPS}{host_port}"
         )));
     }
     let shown = token.map(|token| format!("Bearer {token}").parse()).transpose();
     let shown =
         shown.map_err(|_| CliError::Local("the token has characters that no token has".to_owned()))?;
-    let channel = match private {
+    let channel = match tls_address {
         None => endpoint.connect().await,
         Some(_) => {
             let connector = tls(credentials, b"h2")?;
             let name = ServerName::try_from(host).map_err(|_| wrong())?;
-            let address = dialled.clone();
+            let address = host_port.clone();
             let connect = move |_: Uri| {
                 let (connector, name, address) = (connector.clone(), name.clone(), address.clone());
                 async move { dial(&connector, name, &address).await.map(TokioIo::new) }
@@ -146,13 +146,13 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
     let unreachable = |error: tonic::transport::Error| match innermost(&error) {
         reason if reason.contains("certificate expired") || reason.contains("not valid yet") => {
             CliError::Local(format!(
-                "{dialled} shows a certificate that is out of date ({reason}): renew it there, or set the clock of this machine"
+                "{host_port} shows a certificate that is out of date ({reason}): renew it there, or set the clock of this machine"
             ))
         }
         reason if reason.contains("certificate") => CliError::Local(format!(
-            "{dialled} has a certificate that this machine does not trust ({reason}): name its authority with `starling login {HTTPS}{dialled} --ca FILE`, or in STARLING_CA; that of a cluster is what `starling secret certificate` prints on a node, and changes with its secret"
+            "{host_port} has a certificate that this machine does not trust ({reason}): name its authority with `starling login {HTTPS}{host_port} --ca FILE`, or in STARLING_CA; that of a cluster is what `starling secret certificate` prints on a node, and changes with its secret"
         )),
-        reason => CliError::Unreachable { server: dialled.clone(), reason },
+        reason => CliError::Unreachable { server: host_port.clone(), reason },
     };
     Ok(InterceptedService::new(channel.map_err(unreachable)?, Authorization(shown)))
 }

@@ -14,12 +14,12 @@ use super::private_file;
 use super::server_address::{GRPC_PORT, host_and_port};
 
 const FILE: &str = "nodes.json";
-const LEARN_EVERY: Duration = Duration::from_hours(24);
+const REFRESH_EVERY: Duration = Duration::from_hours(24);
 /// Longest time that a command waits for the list of nodes. After that it continues with the nodes that it
 /// knows.
-const LEARN_TIMEOUT: Duration = Duration::from_secs(2);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most nodes that may replace the one where the user has logged in.
-const STAND_INS_MAX: usize = 7;
+const FALLBACKS_MAX: usize = 7;
 
 /// The nodes that the cluster named last.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,22 +39,22 @@ struct KnownNode {
 impl KnownNodes {
     /// Returns the nodes for this login; none before a command has learnt them.
     pub fn of(login: &Login) -> Self {
-        let kept = private_file::path(FILE).and_then(|path| private_file::read(&path).ok().flatten());
-        let kept: Option<Self> = kept.and_then(|text| serde_json::from_str(&text).ok());
-        kept.filter(|kept| kept.login == login.server).unwrap_or_default()
+        let stored = private_file::path(FILE).and_then(|path| private_file::read(&path).ok().flatten());
+        let stored: Option<Self> = stored.and_then(|text| serde_json::from_str(&text).ok());
+        stored.filter(|stored| stored.login == login.server).unwrap_or_default()
     }
 
     /// Whether this server is one of the nodes, by its gRPC or its REST address.
     pub fn have(&self, server: &str) -> bool {
-        let Some((is_private, address)) = dialled(server) else { return false };
-        is_private == self.login.starts_with(HTTPS)
+        let Some((uses_tls, address)) = parse_server(server) else { return false };
+        uses_tls == self.login.starts_with(HTTPS)
             && self.nodes.iter().any(|node| node.grpc == address || node.rest == address)
     }
 
     /// Returns the REST address of the node with this gRPC address.
     pub fn rest_of(&self, server: &str) -> Option<String> {
-        let (is_private, address) = dialled(server)?;
-        let scheme = if is_private { HTTPS } else { "" };
+        let (uses_tls, address) = parse_server(server)?;
+        let scheme = if uses_tls { HTTPS } else { "" };
         let node = self.nodes.iter().find(|node| node.grpc == address)?;
         Some(format!("{scheme}{}", node.rest))
     }
@@ -62,15 +62,15 @@ impl KnownNodes {
     /// Returns the server of the login, and some nodes that can replace it.
     pub fn servers(&self, login: &Login) -> Vec<String> {
         let scheme = if login.server.starts_with(HTTPS) { HTTPS } else { "" };
-        let first = dialled(&login.server).map(|(_, address)| address);
+        let first = parse_server(&login.server).map(|(_, address)| address);
         let others = self.nodes.iter().filter(|node| Some(&node.grpc) != first.as_ref());
-        let others = others.take(STAND_INS_MAX).map(|node| format!("{scheme}{}", node.grpc));
+        let others = others.take(FALLBACKS_MAX).map(|node| format!("{scheme}{}", node.grpc));
         std::iter::once(login.server.clone()).chain(others).collect()
     }
 }
 
 /// Returns whether the server speaks TLS, and the address to connect to.
-fn dialled(server: &str) -> Option<(bool, String)> {
+fn parse_server(server: &str) -> Option<(bool, String)> {
     match server.strip_prefix(HTTPS) {
         Some(rest) => Some((true, host_and_port(rest, HTTPS_PORT)?)),
         None => Some((false, host_and_port(server, GRPC_PORT)?)),
@@ -79,15 +79,17 @@ fn dialled(server: &str) -> Option<(bool, String)> {
 
 /// Asks a node of the login's cluster for all nodes, and stores them. If that fails, a later command tries
 /// again, because the login works without them.
-pub async fn learn(login: &Login, channel: Channel) -> KnownNodes {
+pub async fn refresh(login: &Login, channel: Channel) -> KnownNodes {
     let request = ListRequest { model: String::new(), stale: true };
     let mut client = AdminClient::new(channel);
-    let told = match tokio::time::timeout(LEARN_TIMEOUT, client.list_nodes(request)).await {
-        Ok(Ok(told)) => told.into_inner().nodes,
+    let listed = match tokio::time::timeout(REFRESH_TIMEOUT, client.list_nodes(request)).await {
+        Ok(Ok(listed)) => listed.into_inner().nodes,
         _ => Vec::new(),
     };
-    let nodes: Vec<KnownNode> =
-        told.into_iter().map(|node| KnownNode { grpc: node.grpc_address, rest: node.rest_address }).collect();
+    let nodes: Vec<KnownNode> = listed
+        .into_iter()
+        .map(|node| KnownNode { grpc: node.grpc_address, rest: node.rest_address })
+        .collect();
     let known = match nodes.is_empty() {
         true => KnownNodes { login: login.server.clone(), ..KnownNodes::of(login) },
         false => KnownNodes { login: login.server.clone(), nodes },
@@ -102,10 +104,10 @@ pub async fn learn(login: &Login, channel: Channel) -> KnownNodes {
 pub async fn refresh_if_stale(server: &str, channel: &Channel) {
     let Some(login) = Login::read().ok().flatten().filter(|login| login.holds_for(server)) else { return };
     let is_fresh =
-        private_file::path(FILE).is_some_and(|path| age(&path).is_some_and(|age| age < LEARN_EVERY));
+        private_file::path(FILE).is_some_and(|path| age(&path).is_some_and(|age| age < REFRESH_EVERY));
     let is_known = KnownNodes::of(&login).login == login.server;
     if !is_fresh || !is_known {
-        learn(&login, channel.clone()).await;
+        refresh(&login, channel.clone()).await;
     }
 }
 

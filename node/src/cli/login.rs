@@ -62,7 +62,7 @@ pub async fn run(args: LoginArgs) -> Result<(), CliError> {
     AdminClient::new(channel.clone()).cluster_status(ClusterStatusRequest::default()).await?;
     login.token = credentials.token.unwrap_or_default();
     let file = login.write()?;
-    known_nodes::learn(&login, channel).await;
+    known_nodes::refresh(&login, channel).await;
     output::print_done(&format!(
         "logged in to {server} and all other nodes of its cluster; {} keeps it for this user",
         file.display()

@@ -201,7 +201,7 @@ fn add_split<'j>(
     // pandas numbers the columns of a table that has no names.
     let has_names = |columns: &Json<'_>| {
         let is_numbered =
-            || columns.elements().enumerate().all(|(place, name)| name.text().parse::<usize>() == Ok(place));
+            || columns.elements().enumerate().all(|(index, name)| name.text().parse::<usize>() == Ok(index));
         columns.kind() != JsonKind::Null && !(columns.kind() == JsonKind::List && is_numbered())
     };
     match columns.filter(has_names) {

@@ -58,10 +58,10 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     pub(super) fn add_rows(&mut self, rows: Json<'j>) -> Result<(), String> {
         let Some(first) = rows.elements().next() else { return Err("the list has no rows".to_owned()) };
         if !self.is_record(first) {
-            let place = self.only_field(first)?;
+            let index = self.only_field(first)?;
             return rows
                 .elements()
-                .try_for_each(|row| self.add_value(place, row).and_then(|()| self.end_row()));
+                .try_for_each(|row| self.add_value(index, row).and_then(|()| self.end_row()));
         }
         if self.add_as_matrix(rows.elements().map(Json::entries)).is_some() {
             return Ok(());
@@ -108,8 +108,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         for row in rows {
             for (next, (name, value)) in row.enumerate() {
                 let is_next = matrix.columns.get(next).is_some_and(|column| *column == name);
-                let place = if is_next { next } else { schema.position(&name)? };
-                if value.kind() == JsonKind::List || values[place].replace(value).is_some() {
+                let index = if is_next { next } else { schema.position(&name)? };
+                if value.kind() == JsonKind::List || values[index].replace(value).is_some() {
                     return None;
                 }
             }
@@ -126,38 +126,38 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let mut next = 0;
         for (name, value) in entries {
             // Callers usually send the fields in the order of the signature.
-            let place = match self.schema.fields.get(next) {
+            let index = match self.schema.fields.get(next) {
                 Some(field) if field.name == name => next,
-                _ => self.place_of(&name, Some(self.rows + 1))?,
+                _ => self.index_of(&name, Some(self.rows + 1))?,
             };
-            self.add_value(place, value)?;
-            next = place + 1;
+            self.add_value(index, value)?;
+            next = index + 1;
         }
         self.end_row()
     }
 
     /// Adds rows that are lists with one value for each of `names`.
     pub(super) fn add_split_rows(&mut self, names: Json<'j>, rows: Json<'j>) -> Result<(), String> {
-        let mut places = Vec::new();
+        let mut indexes = Vec::new();
         for name in names.elements() {
             let name = name.as_str().ok_or("'columns' must be a list of strings")?;
-            let place = self.place_of(&name, None)?;
-            if places.contains(&place) {
+            let index = self.index_of(&name, None)?;
+            if indexes.contains(&index) {
                 return Err(located(None, &name, "is in 'columns' twice"));
             }
-            places.push(place);
+            indexes.push(index);
         }
         for row in rows.elements() {
-            let (number, wanted) = (self.rows + 1, places.len());
+            let (number, wanted) = (self.rows + 1, indexes.len());
             let mut values = row.elements();
-            for place in &places {
+            for index in &indexes {
                 let missing = || {
                     let problem =
                         format!("is missing; the row must be a list of {wanted} values, as 'columns' is");
-                    located(Some(number), self.name_at(*place), problem)
+                    located(Some(number), self.name_at(*index), problem)
                 };
                 let value = values.next().ok_or_else(missing)?;
-                self.add_value(*place, value)?;
+                self.add_value(*index, value)?;
             }
             if values.next().is_some() {
                 return Err(format!("row {number}: has more values than the {wanted} of 'columns'"));
@@ -171,7 +171,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     pub(super) fn add_columns(&mut self, columns: Json<'j>) -> Result<(), String> {
         if self.is_record(columns) {
             for (name, tensor) in columns.entries() {
-                self.add_tensor(self.place_of(&name, None)?, tensor)?;
+                self.add_tensor(self.index_of(&name, None)?, tensor)?;
             }
         } else {
             self.add_tensor(self.only_field(columns)?, columns)?;
@@ -241,9 +241,9 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         self.fields.iter().flatten()
     }
 
-    fn add_value(&mut self, place: usize, value: Json<'j>) -> Result<(), String> {
-        let (row, name) = (self.rows + 1, self.name_at(place));
-        let field = self.field_at(place);
+    fn add_value(&mut self, index: usize, value: Json<'j>) -> Result<(), String> {
+        let (row, name) = (self.rows + 1, self.name_at(index));
+        let field = self.field_at(index);
         let added = match field.rows + 1 {
             next if next > row => Err("is in the row twice".to_owned()),
             next if next < row => Err("is not in row 1; all rows must have the same fields".to_owned()),
@@ -267,9 +267,9 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         if self.rows == 1 { self.check_required(Some(1)) } else { Ok(()) }
     }
 
-    fn add_tensor(&mut self, place: usize, tensor: Json<'j>) -> Result<(), String> {
-        let name = self.name_at(place);
-        let field = self.field_at(place);
+    fn add_tensor(&mut self, index: usize, tensor: Json<'j>) -> Result<(), String> {
+        let name = self.name_at(index);
+        let field = self.field_at(index);
         if field.shape.is_some() {
             return Err(located(None, name, "is in the object twice"));
         }
@@ -304,25 +304,25 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         missing.map_or(Ok(()), |(field, _)| Err(located(row, &field.name, "is missing")))
     }
 
-    fn name_at(&self, place: usize) -> &'s str {
-        match self.schema.fields.get(place) {
+    fn name_at(&self, index: usize) -> &'s str {
+        match self.schema.fields.get(index) {
             Some(field) => &field.name,
-            None => &self.schema.matrices[place - self.schema.fields.len()].input.name,
+            None => &self.schema.matrices[index - self.schema.fields.len()].input.name,
         }
     }
 
-    fn field_at(&mut self, place: usize) -> &mut SentField<'s, 'j> {
+    fn field_at(&mut self, index: usize) -> &mut SentField<'s, 'j> {
         let is_lenient = self.dialect == Dialect::CommandLine;
-        let (schema, name, width) = (self.schema, self.name_at(place), &mut self.width);
-        self.fields[place].get_or_insert_with(|| {
+        let (schema, name, width) = (self.schema, self.name_at(index), &mut self.width);
+        self.fields[index].get_or_insert_with(|| {
             *width += 1;
-            let described = schema.fields.get(place);
+            let described = schema.fields.get(index);
             let column = match described {
                 Some(field) => {
                     field.data_type.map(|data_type| JsonColumn::new(data_type, &field.shape, is_lenient))
                 }
                 None => {
-                    let matrix = &schema.matrices[place - schema.fields.len()].input;
+                    let matrix = &schema.matrices[index - schema.fields.len()].input;
                     // If versions differ in their columns, the one that answers checks the width.
                     let is_alone = schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
                     let shape: &[i64] = if is_alone { &matrix.shape } else { &[-1, -1] };
@@ -333,15 +333,15 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         })
     }
 
-    fn place_of(&self, name: &str, row: Option<usize>) -> Result<usize, String> {
+    fn index_of(&self, name: &str, row: Option<usize>) -> Result<usize, String> {
         let RequestSchema { fields, matrices, .. } = self.schema;
         let of_matrix = || Some(fields.len() + matrices.iter().position(|matrix| matrix.input.name == name)?);
         let in_other_case = || {
             let lower = Some(name).filter(|_| self.dialect == Dialect::CommandLine)?.to_lowercase();
-            only((0..fields.len()).filter(|place| fields[*place].name.to_lowercase() == lower))
+            only((0..fields.len()).filter(|index| fields[*index].name.to_lowercase() == lower))
         };
-        let place = self.schema.position(name).or_else(of_matrix).or_else(in_other_case);
-        place.ok_or_else(|| located(row, name, self.no_such_field(name)))
+        let index = self.schema.position(name).or_else(of_matrix).or_else(in_other_case);
+        index.ok_or_else(|| located(row, name, self.no_such_field(name)))
     }
 
     /// Finds the field for values that come without a name. The order of several inputs is never guessed.
@@ -350,8 +350,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         if value.kind() == JsonKind::List && !self.schema.matrices.is_empty() {
             return Ok(fields.len());
         }
-        let needed = only((0..fields.len()).filter(|place| fields[*place].presence != Presence::Optional));
-        needed.or_else(|| only((0..fields.len()).filter(|place| fields[*place].is_input()))).ok_or_else(
+        let needed = only((0..fields.len()).filter(|index| fields[*index].presence != Presence::Optional));
+        needed.or_else(|| only((0..fields.len()).filter(|index| fields[*index].is_input()))).ok_or_else(
             || {
                 format!(
                     "row 1: expected an object with the model's fields ({}), got {}",
@@ -410,8 +410,8 @@ fn first_unusual_rows(column: &JsonColumn<'_>) -> impl Iterator<Item = (String, 
     rows.into_iter().filter(|(_, row)| *row > 0).map(move |(name, row)| (name.to_owned(), parameter(row)))
 }
 
-fn only(mut places: impl Iterator<Item = usize>) -> Option<usize> {
-    places.next().filter(|_| places.next().is_none())
+fn only(mut indexes: impl Iterator<Item = usize>) -> Option<usize> {
+    indexes.next().filter(|_| indexes.next().is_none())
 }
 
 fn located(row: Option<usize>, field: &str, problem: impl Display) -> String {

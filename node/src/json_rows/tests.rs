@@ -150,8 +150,8 @@ impl Case {
             entry("data", &random.list(&lists)),
             entry("index", "[]"),
         ];
-        let column = |place: usize| self.cells.iter().map(|row| row[place].clone()).collect::<Vec<_>>();
-        let columns: Vec<String> = (0..names.len()).map(|place| random.list(&column(place))).collect();
+        let column = |index: usize| self.cells.iter().map(|row| row[index].clone()).collect::<Vec<_>>();
+        let columns: Vec<String> = (0..names.len()).map(|index| random.list(&column(index))).collect();
         let mut envelopes = vec![
             ("instances", records.clone(), AnswerForm::Predictions),
             ("dataframe_records", records.clone(), AnswerForm::Predictions),
@@ -219,15 +219,15 @@ fn a_wrong_value_is_located_and_not_repeated() {
     for seed in 0..SEEDS {
         let mut random = Random::new(seed);
         let mut case = Case::new(&mut random);
-        let (row, place) = (random.below(case.cells.len()), random.below(case.tensors.len()));
-        let (name, datatype, shape, _) = case.tensors[place].clone();
+        let (row, index) = (random.below(case.cells.len()), random.below(case.tensors.len()));
+        let (name, datatype, shape, _) = case.tensors[index].clone();
         let wrong = match (datatype.as_str(), random.below(3)) {
             (_, 0) => format!("[[[[\"{SECRET}\"]]]]"),
             ("BYTES" | "BOOL", _) => SECRET.to_owned(),
             (_, 1) => format!("{SECRET}e999"),
             _ => format!("\"{SECRET}\""),
         };
-        case.cells[row][place] =
+        case.cells[row][index] =
             if shape[1..].iter().all(|length| *length == 1) { wrong } else { format!("[{wrong}]") };
         for (body, _) in case.bodies(&mut random) {
             let error = predict(&body, &case.schema).unwrap_err();
@@ -256,11 +256,11 @@ fn a_damaged_body_is_refused_or_read_as_serde_json_reads_it() {
         let case = Case::new(&mut random);
         for (body, _) in case.bodies(&mut random) {
             let mut body = body.into_bytes();
-            let place = random.below(body.len());
+            let index = random.below(body.len());
             match random.below(3) {
-                0 => drop(body.remove(place)),
-                1 => body.insert(place, random.pick(b"[]{}\",:\\ 0e-\xff")),
-                _ => body[place] = random.pick(b"[]{}\",:\\ 0e-\xff"),
+                0 => drop(body.remove(index)),
+                1 => body.insert(index, random.pick(b"[]{}\",:\\ 0e-\xff")),
+                _ => body[index] = random.pick(b"[]{}\",:\\ 0e-\xff"),
             }
             if let Ok(tree) = serde_json::from_slice::<Value>(&body) {
                 assert_eq!(walked(Json::parse(&body).unwrap()), tree, "seed {seed}");

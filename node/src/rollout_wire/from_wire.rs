@@ -106,14 +106,14 @@ fn canary_step((index, step): (usize, &wire::CanaryStep)) -> WireResult<CanarySt
 }
 
 fn validation(path: &str, validation: &wire::RolloutValidation) -> WireResult<Validation> {
-    let said = |status: tonic::Status| status.message().to_owned();
+    let message_of = |status: tonic::Status| status.message().to_owned();
     let comparison = validation.comparison.as_ref();
     Ok(Validation {
         hold: Millis(validation.hold_ms),
         min_requests: validation.min_requests,
         portion: ppm(&format!("{path}.portion"), validation.portion_ppm)?,
-        when: route_in::conditions(&format!("{path}.when"), &validation.when).map_err(said)?,
-        comparison: route_in::comparison(&format!("{path}.comparison"), comparison).map_err(said)?,
+        when: route_in::conditions(&format!("{path}.when"), &validation.when).map_err(message_of)?,
+        comparison: route_in::comparison(&format!("{path}.comparison"), comparison).map_err(message_of)?,
     })
 }
 

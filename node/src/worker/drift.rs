@@ -9,7 +9,7 @@ use prost::Message;
 use starling_control::record::drift_reference::DriftReference;
 use starling_control::record::worker_protocol::{Baseline, DriftQuestion, DriftResult, RecordReply};
 use starling_rows::RowsError;
-use starling_rows::record::query::{ExtraTables, Recording, answer};
+use starling_rows::record::run_query::{ExtraTables, Recording, answer};
 use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 
@@ -26,8 +26,8 @@ pub(super) async fn for_alerts(
     recording: Recording,
     reference: Option<&str>,
 ) -> Result<DriftResult, RowsError> {
-    let ask = async |sql| query(&recording, sql).await;
-    let logged = LoggedRows { model: &recording.model, condition: None, ask };
+    let query = async |sql| run_query(&recording, sql).await;
+    let logged = LoggedRows { model: &recording.model, condition: None, query };
     let (before, now) = (SqlPeriod::between(ALERT_AGAINST, ALERT_LAST), SqlPeriod::last(ALERT_LAST));
     let mut reports = vec![logged.against_period(&before, &now, false).await];
     if let Some(reference) = reference {
@@ -62,8 +62,8 @@ pub(super) async fn compare(
     out: &Path,
 ) -> Result<RecordReply, RowsError> {
     let DriftQuestion { last, until_unix_us, baseline, condition } = question;
-    let ask = async |sql| query(&recording, sql).await;
-    let logged = LoggedRows { model: &recording.model, condition: condition.as_deref(), ask };
+    let query = async |sql| run_query(&recording, sql).await;
+    let logged = LoggedRows { model: &recording.model, condition: condition.as_deref(), query };
     let until = until_unix_us.and_then(|micros| Timestamp::from_microsecond(micros).ok());
     // Both times count back from the end of the current period.
     let period = |start: Duration, end: Duration| match until {
@@ -95,11 +95,11 @@ fn parse(reference: &str) -> Result<DriftReference, RowsError> {
         .map_err(|error| RowsError::Refused(format!("the reference cannot be read: {error}")))
 }
 
-async fn query(recording: &Recording, sql: String) -> Result<NamedTempFile, CliError> {
+async fn run_query(recording: &Recording, sql: String) -> Result<NamedTempFile, CliError> {
     let file = tempfile::Builder::new().suffix(".parquet").tempfile();
     let file = file.map_err(|error| CliError::Local(error.to_string()))?;
-    let (recordings, beside) = (std::slice::from_ref(recording), ExtraTables::default());
-    match Box::pin(answer(&sql, recordings, &beside, Some(SinkFormat::Parquet), file.path())).await {
+    let (recordings, extra_tables) = (std::slice::from_ref(recording), ExtraTables::default());
+    match Box::pin(answer(&sql, recordings, &extra_tables, Some(SinkFormat::Parquet), file.path())).await {
         Ok(_) => Ok(file),
         Err(RowsError::NothingRecorded) => Err(CliError::No(format!(
             "no prediction of {} has been logged yet; logging needs `capture` in the model's manifest",

@@ -22,34 +22,33 @@ pub fn run() -> Result<(), CliError> {
     // `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command().map_err(|error| CliError::Local(error.to_string()))?;
     let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
-    let order: ExplainTask = read_request(|_| false)?;
-    emit(&match execute(order) {
+    let task: ExplainTask = read_request(|_| false)?;
+    emit(&match execute(task) {
         Ok(()) => ExplainReply::Explained,
         Err(why) => ExplainReply::Failed(why),
     });
     Ok(())
 }
 
-fn execute(order: ExplainTask) -> Result<(), String> {
-    for library in &order.preload_libraries {
+fn execute(task: ExplainTask) -> Result<(), String> {
+    for library in &task.preload_libraries {
         preload::load_globally(library).map_err(|error| error.to_string())?;
     }
     let runtime = OnnxRuntime::find_and_load().map_err(|error| error.to_string())?;
-    let ExplainTask { custom_op_libraries, python, signature, .. } = order;
+    let ExplainTask { custom_op_libraries, python, signature, .. } = task;
     let registered = Some(Arc::new(signature));
-    let equipment = OrtOptions { custom_op_libraries, python, registered, ..OrtOptions::default() };
-    let runtime = runtime.with_options(equipment).map_err(|error| error.to_string())?;
-    let model =
-        LocalModel::open(&runtime, &order.model, Device::Cpu, 1).map_err(|error| error.to_string())?;
+    let runtime_options = OrtOptions { custom_op_libraries, python, registered, ..OrtOptions::default() };
+    let runtime = runtime.with_options(runtime_options).map_err(|error| error.to_string())?;
+    let model = LocalModel::open(&runtime, &task.model, Device::Cpu, 1).map_err(|error| error.to_string())?;
     let signature = model.signature();
-    let background = table_inputs(&read(&order.background)?);
+    let background = table_inputs(&read(&task.background)?);
     let background = Background::new(signature, background).map_err(|error| error.to_string())?;
-    let explainer = Explainer::open(&runtime, &order.model, signature, background, &order.options);
+    let explainer = Explainer::open(&runtime, &task.model, signature, background, &task.options);
     let explainer = explainer.map_err(|error| error.to_string())?;
-    let asked = table_inputs(&read(&order.request)?);
-    let factors = model.explain(&explainer, asked, order.seed).map_err(|error| error.to_string())?;
-    let factors = to_wire(signature, &explainer, "", factors, order.top);
-    std::fs::write(order.out, factors.encode_to_vec()).map_err(|error| error.to_string())
+    let inputs = table_inputs(&read(&task.request)?);
+    let factors = model.explain(&explainer, inputs, task.seed).map_err(|error| error.to_string())?;
+    let factors = to_wire(signature, &explainer, "", factors, task.top);
+    std::fs::write(task.out, factors.encode_to_vec()).map_err(|error| error.to_string())
 }
 
 fn read(path: &Path) -> Result<ModelInferRequest, String> {

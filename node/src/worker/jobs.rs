@@ -50,7 +50,7 @@ pub fn run() -> Result<(), CliError> {
     let scratch = scratch::of_command().map_err(|error| wrong(&error))?;
     let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
     let request = read_request(|request: &WorkerRequest| matches!(request.task, WorkerTask::Consume { .. }))?;
-    let folders = request.config.places.iter().filter(|place| place.starts_with('/'));
+    let folders = request.config.places.iter().filter(|location| location.starts_with('/'));
     storage::allow_only(&folders.map(PathBuf::from).collect::<Vec<_>>());
     database::configure(request.config.databases.clone());
     if let Some(bytes) = starling_engine::memory::memory_bytes() {
@@ -187,7 +187,7 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<Arc<Score
         let custom_op_libraries = request.config.custom_op_libraries.iter().map(PathBuf::from).collect();
         let python = request.config.python.clone();
         let python = python.map(|python| PythonSettings { devices: vec![device], ..python });
-        let equipment = OrtOptions {
+        let runtime_options = OrtOptions {
             devices: vec![device],
             cuda_tf32: request.config.cuda_tf32,
             custom_op_libraries,
@@ -195,7 +195,7 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<Arc<Score
             registered: request.signature.clone().map(Arc::new),
             ..OrtOptions::default()
         };
-        match ScoredBy::open(&path, ClusterModelOptions::NONE, equipment, threads).await {
+        match ScoredBy::open(&path, ClusterModelOptions::NONE, runtime_options, threads).await {
             Ok(model) => return Ok(Arc::new(model)),
             Err(error) => {
                 refused = Failure(Transient(logged(&Reason::quoting("the model cannot be loaded", error))))

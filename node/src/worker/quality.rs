@@ -32,7 +32,7 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
     };
     if request.query.labels.is_some() {
         // The inference log is open by now. The temporary folder is this process's own, and a replay needs it.
-        let folders = request.places.iter().filter(|place| place.starts_with('/')).map(PathBuf::from);
+        let folders = request.places.iter().filter(|location| location.starts_with('/')).map(PathBuf::from);
         storage::allow_only(&folders.chain([std::env::temp_dir()]).collect::<Vec<_>>());
         database::configure(request.databases);
     }

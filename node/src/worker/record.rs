@@ -33,15 +33,15 @@ pub fn run() -> Result<(), CliError> {
     // A replay may run a model that needs the locale. `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command();
     let _ = scratch.map(|scratch| text_locale::ensure(&scratch.join(scratch::LOCALE)));
-    let order: RecordRequest = read_request(RecordRequest::is_waited_for)?;
-    let may_quote = order.may_quote();
+    let request: RecordRequest = read_request(RecordRequest::is_waited_for)?;
+    let may_quote = request.may_quote();
     if let Some(bytes) = starling_engine::memory::memory_bytes() {
         memory::set_limit(bytes);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CliError::Local(error.to_string()))?;
-    emit(&match runtime.block_on(execute(order)) {
-        Ok(said) => said,
+    emit(&match runtime.block_on(execute(request)) {
+        Ok(reply) => reply,
         Err(error @ RowsError::NothingRecorded) => RecordReply::NothingRecorded { why: error.to_string() },
         Err(error) => RecordReply::Failed {
             why: if may_quote { error.to_string() } else { logged(&error.reason()) },
@@ -52,8 +52,8 @@ pub fn run() -> Result<(), CliError> {
     Ok(())
 }
 
-async fn execute(order: RecordRequest) -> Result<RecordReply, RowsError> {
-    let rows = match order {
+async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
+    let rows = match request {
         RecordRequest::Query { sql, tables, format, out, .. } => {
             let format = match format {
                 AnswerFormat::Table => None,
@@ -63,9 +63,11 @@ async fn execute(order: RecordRequest) -> Result<RecordReply, RowsError> {
             };
             let TablePaths { predictions, rewards, shadows, is_limited, events } = tables;
             let recordings = predictions.into_iter().map(|(model, tables)| Recording { model, tables });
-            let beside = ExtraTables { rewards: Some(rewards), shadows: Some(shadows), events, is_limited };
+            let extra_tables =
+                ExtraTables { rewards: Some(rewards), shadows: Some(shadows), events, is_limited };
             let recordings: Vec<_> = recordings.collect();
-            let QuerySummary { rows, columns } = answer(&sql, &recordings, &beside, format, &out).await?;
+            let QuerySummary { rows, columns } =
+                answer(&sql, &recordings, &extra_tables, format, &out).await?;
             return Ok(RecordReply::Done { rows, columns });
         }
         RecordRequest::Drift { model, tables, reference } => {

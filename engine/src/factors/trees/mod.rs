@@ -82,7 +82,7 @@ impl PreparedTrees {
             (0..background.rows).map(|row| numbers(background, &trees, &categories, |_| row)).collect();
         let passing = |split: &Split| {
             let passes = rows.iter().enumerate().filter(|(_, row)| split.passes(row));
-            passes.fold(0, |passing: Rows, (place, _)| passing | (1 << place))
+            passes.fold(0, |passing: Rows, (index, _)| passing | (1 << index))
         };
         let mut bases = vec![0.0; trees.scores.len()];
         for row in &rows {
@@ -175,9 +175,9 @@ fn of_graph(path: &Path, signature: &Signature, background: &InputRows) -> Optio
 }
 
 fn columns_of_inputs(background: &InputRows) -> Vec<Option<EnsembleFeatures>> {
-    let inputs = background.inputs.iter().enumerate().map(|(place, cells)| {
+    let inputs = background.inputs.iter().enumerate().map(|(index, cells)| {
         Some(EnsembleFeatures {
-            columns: background.columns_of(place).collect(),
+            columns: background.columns_of(index).collect(),
             data_type: cells.as_ref()?.data_type,
         })
     });

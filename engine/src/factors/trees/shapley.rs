@@ -79,8 +79,8 @@ impl ShapleyWalk<'_> {
         if rows == 0 {
             return Below::default();
         }
-        let place = match next {
-            Branch::Split(place) => place,
+        let index = match next {
+            Branch::Split(index) => index,
             Branch::Leaf(leaf) => {
                 let weight = self.trees.weight(leaf, self.sum) * f64::from(rows.count_ones());
                 return Below {
@@ -89,8 +89,8 @@ impl ShapleyWalk<'_> {
                 };
             }
         };
-        let split = &self.trees.splits[place];
-        let passing = self.passing[place] & rows;
+        let split = &self.trees.splits[index];
+        let passing = self.passing[index] & rows;
         let (own, other, together) = match split.passes(self.row) {
             true => (split.passed, split.failed, passing),
             false => (split.failed, split.passed, rows & !passing),

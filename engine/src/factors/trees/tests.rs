@@ -24,17 +24,17 @@ fn forest(random: &mut Random, count: usize, depth: usize, columns: usize) -> En
     let (mut splits, mut weights) = (Vec::new(), Vec::new());
     for tree in 0..count {
         let (first_split, first_leaf) = (tree * splits_of_tree, tree * (splits_of_tree + 1));
-        let next = |place: usize| match place.checked_sub(splits_of_tree) {
-            None => Branch::Split(first_split + place),
+        let next = |index: usize| match index.checked_sub(splits_of_tree) {
+            None => Branch::Split(first_split + index),
             Some(leaf) => Branch::Leaf(first_leaf + leaf),
         };
-        for place in 0..splits_of_tree {
+        for index in 0..splits_of_tree {
             splits.push(Split {
                 test: SplitTest::AtMost(number(random)),
                 column: random.below(columns),
                 missing_passes: random.below(2) == 1,
-                passed: next(2 * place + 1),
-                failed: next(2 * place + 2),
+                passed: next(2 * index + 1),
+                failed: next(2 * index + 2),
             });
         }
         let leaves = first_leaf..=first_leaf + splits_of_tree;

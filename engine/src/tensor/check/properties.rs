@@ -61,8 +61,8 @@ fn assert_fits(signature: &Signature, checked: &CheckedRequest) {
             InputData::Absent => assert!(spec.optional),
         }
     }
-    for place in checked.wanted.iter().flatten() {
-        assert!(*place < signature.outputs.len());
+    for index in checked.wanted.iter().flatten() {
+        assert!(*index < signature.outputs.len());
     }
 }
 
@@ -79,9 +79,9 @@ proptest! {
         is_cut: bool,
     ) {
         let mut bytes = good().encode_to_vec();
-        for (place, value) in changes {
-            let place = place.index(bytes.len());
-            bytes[place] = value;
+        for (index, value) in changes {
+            let index = index.index(bytes.len());
+            bytes[index] = value;
         }
         if is_cut {
             bytes.truncate(cut.index(bytes.len()));
@@ -103,14 +103,14 @@ proptest! {
     #[test]
     fn shapes_and_raw_contents_of_any_kind_are_checked_or_refused(
         data_type in prop::sample::select(&DataType::ALL[..]),
-        said in prop::sample::select(&["FP32", "BYTES", "UINT8", "INT64", "FP8", ""][..]),
+        declared in prop::sample::select(&["FP32", "BYTES", "UINT8", "INT64", "FP8", ""][..]),
         truthful: bool,
         expected in vec(-1_i64..4, 0..4),
         shape in vec(length(), 0..4),
         raw in vec(any::<u8>(), 0..64),
     ) {
         let signature = signature(&[(data_type, expected)]);
-        let datatype = if truthful { data_type.name() } else { said };
+        let datatype = if truthful { data_type.name() } else { declared };
         let input = InferInputTensor {
             name: "x0".into(),
             datatype: datatype.to_owned(),

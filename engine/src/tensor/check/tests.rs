@@ -108,12 +108,13 @@ fn a_wrong_type_says_both() {
 
 #[test]
 fn wrong_rank_and_shape_say_both_shapes() {
-    for (shape, said) in [(&[2_i64, 3][..], "[2,3]"), (&[4], "[4]"), (&[2, 2, 1], "[2,2,1]"), (&[], "[]")] {
+    for (shape, message) in [(&[2_i64, 3][..], "[2,3]"), (&[4], "[4]"), (&[2, 2, 1], "[2,2,1]"), (&[], "[]")]
+    {
         let mut request = good();
         request.inputs[0].shape = shape.to_vec();
         assert_eq!(
             refusal(&signature(), request),
-            format!("unexpected shape for input 'x' for model 'm'. Expected [-1,2], got {said}")
+            format!("unexpected shape for input 'x' for model 'm'. Expected [-1,2], got {message}")
         );
     }
 }
@@ -121,13 +122,13 @@ fn wrong_rank_and_shape_say_both_shapes() {
 /// Clients send a negative length if they copy the shape from the metadata.
 #[test]
 fn a_negative_length_says_what_it_means_there() {
-    for (shape, said) in [(&[-2_i64, 2][..], "[-2,2]"), (&[-1, 2], "[-1,2]")] {
+    for (shape, message) in [(&[-2_i64, 2][..], "[-2,2]"), (&[-1, 2], "[-1,2]")] {
         let mut request = good();
         request.inputs[0].shape = shape.to_vec();
         assert_eq!(
             refusal(&signature(), request),
             format!(
-                "the shape {said} of input 'x' for model 'm' has a negative length; -1 in the metadata [-1,2] stands for any length, and a request says which"
+                "the shape {message} of input 'x' for model 'm' has a negative length; -1 in the metadata [-1,2] stands for any length, and a request says which"
             )
         );
     }

@@ -167,14 +167,16 @@ fn output_like(column: &OutputColumn, node: &NodeProto, ensemble: &Ensemble) -> 
 
 fn agree(found: &OutputColumn, expected: &OutputColumn) -> bool {
     let data_type = expected.data_type;
-    let (ours, theirs) = (Elements::of(data_type, &found.raw), Elements::of(data_type, &expected.raw));
-    let is_close = |(ours, theirs): (&[u8], &[u8])| {
-        let numbers = float(data_type, ours).zip(float(data_type, theirs));
-        ours == theirs
-            || numbers
-                .is_some_and(|(ours, theirs)| (ours - theirs).abs() <= TOLERANCE * theirs.abs().max(1.0))
+    let (found_elements, expected_elements) =
+        (Elements::of(data_type, &found.raw), Elements::of(data_type, &expected.raw));
+    let is_close = |(found_elements, expected_elements): (&[u8], &[u8])| {
+        let numbers = float(data_type, found_elements).zip(float(data_type, expected_elements));
+        found_elements == expected_elements
+            || numbers.is_some_and(|(found_elements, expected_elements)| {
+                (found_elements - expected_elements).abs() <= TOLERANCE * expected_elements.abs().max(1.0)
+            })
     };
     found.shape == expected.shape
-        && ours.len() == theirs.len()
-        && ours.iter().zip(theirs.iter()).all(is_close)
+        && found_elements.len() == expected_elements.len()
+        && found_elements.iter().zip(expected_elements.iter()).all(is_close)
 }

@@ -39,18 +39,18 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
     let trees = attributes.integers("nodes_treeids");
     let ids = attributes.integers("nodes_nodeids");
     let mut roots = Vec::new();
-    let mut places = HashMap::with_capacity(modes.len());
+    let mut branches = HashMap::with_capacity(modes.len());
     let (mut splits, mut leaves) = (0, 0);
     for (index, mode) in modes.iter().enumerate() {
         let (tree, id) = (*trees.get(index)?, *ids.get(index)?);
         let count = if mode == LEAF { &mut leaves } else { &mut splits };
-        let place = if mode == LEAF { Branch::Leaf(*count) } else { Branch::Split(*count) };
+        let branch = if mode == LEAF { Branch::Leaf(*count) } else { Branch::Split(*count) };
         *count += 1;
         // The first node of a tree is its root.
         if index == 0 || trees[index - 1] != tree {
-            roots.push(place);
+            roots.push(branch);
         }
-        places.insert((tree, id), place);
+        branches.insert((tree, id), branch);
     }
     let (features, numbers) = (attributes.integers("nodes_featureids"), attributes.numbers("nodes_values")?);
     let passed = attributes.integers("nodes_truenodeids");
@@ -63,11 +63,11 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
             test: test_of_mode(mode, *numbers.get(index)?)?,
             column: *columns.get(usize::try_from(*features.get(index)?).ok()?)?,
             missing_passes: missing.get(index) == Some(&1),
-            passed: *places.get(&(trees[index], *passed.get(index)?))?,
-            failed: *places.get(&(trees[index], *failed.get(index)?))?,
+            passed: *branches.get(&(trees[index], *passed.get(index)?))?,
+            failed: *branches.get(&(trees[index], *failed.get(index)?))?,
         });
     }
-    let mut weights = weights_of_nodes(attributes, added_to, &places)?;
+    let mut weights = weights_of_nodes(attributes, added_to, &branches)?;
     match attributes.text("aggregate_function").unwrap_or("SUM") {
         "SUM" => {}
         "AVERAGE" => weights.iter_mut().for_each(|weight| weight.value /= roots.len() as f64),
@@ -95,7 +95,7 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
 fn weights_of_nodes(
     attributes: Attributes<'_>,
     added_to: &str,
-    places: &HashMap<(i64, i64), Branch>,
+    branches: &HashMap<(i64, i64), Branch>,
 ) -> Option<Vec<Weight>> {
     let of = |what: &str| format!("{added_to}_{what}");
     let (trees, ids) = (attributes.integers(&of("treeids")), attributes.integers(&of("nodeids")));
@@ -103,7 +103,7 @@ fn weights_of_nodes(
     let mut weights = Vec::with_capacity(values.len());
     for (index, sum) in attributes.integers(&of("ids")).iter().enumerate() {
         // Old exporters give weights to splits too, which the runtime ignores.
-        if let Branch::Leaf(leaf) = *places.get(&(*trees.get(index)?, *ids.get(index)?))? {
+        if let Branch::Leaf(leaf) = *branches.get(&(*trees.get(index)?, *ids.get(index)?))? {
             weights.push(Weight { leaf, sum: usize::try_from(*sum).ok()?, value: *values.get(index)? });
         }
     }
@@ -140,9 +140,9 @@ fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Ensemble
         (attributes.integers("nodes_truenodeids"), attributes.integers("nodes_trueleafs"));
     let (failed, failed_are_leaves) =
         (attributes.integers("nodes_falsenodeids"), attributes.integers("nodes_falseleafs"));
-    let next = |places: &[i64], are_leaves: &[i64], index: usize| {
-        let place = usize::try_from(*places.get(index)?).ok()?;
-        Some(if *are_leaves.get(index)? == 0 { Branch::Split(place) } else { Branch::Leaf(place) })
+    let next = |branches: &[i64], are_leaves: &[i64], index: usize| {
+        let branch = usize::try_from(*branches.get(index)?).ok()?;
+        Some(if *are_leaves.get(index)? == 0 { Branch::Split(branch) } else { Branch::Leaf(branch) })
     };
     let mut splits = Vec::with_capacity(modes.len());
     for (index, mode) in modes.iter().enumerate() {
@@ -176,7 +176,7 @@ fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Ensemble
         Some(2) => Link::Logistic,
         _ => return None,
     };
-    let root = |place: &i64| usize::try_from(*place).ok().map(Branch::Split);
+    let root = |branch: &i64| usize::try_from(*branch).ok().map(Branch::Split);
     let roots = roots.iter().map(root).collect::<Option<Vec<_>>>()?;
     let scores = scores(attributes.integer("n_targets")?, &[])?;
     Ensemble::new(roots, splits, weights.len(), weights, scores, transform).ok()

@@ -35,11 +35,11 @@ pub(crate) fn find<'a>(
 ) -> Option<(&'a NodeProto, EnsembleFeatures)> {
     let mut ensembles =
         graph.node.iter().enumerate().filter(|(_, node)| node.op_type.starts_with("TreeEnsemble"));
-    let (place, ensemble) = ensembles.next()?;
+    let (index, ensemble) = ensembles.next()?;
     if ensembles.next().is_some() {
         return None;
     }
-    let (before, after) = (&graph.node[..place], &graph.node[place + 1..]);
+    let (before, after) = (&graph.node[..index], &graph.node[index + 1..]);
     let features = features(before, signature, inputs, ensemble.input.first()?, 0)?;
     // A classifier gives the class first.
     let scores = ensemble.output.last()?;
@@ -54,15 +54,15 @@ fn features(
     value: &str,
     depth: usize,
 ) -> Option<EnsembleFeatures> {
-    if let Some(place) = signature.inputs.iter().position(|spec| spec.name == value) {
-        return inputs[place]
+    if let Some(index) = signature.inputs.iter().position(|spec| spec.name == value) {
+        return inputs[index]
             .clone()
             .filter(|input| !matches!(input.data_type, DataType::Bytes | DataType::Bool));
     }
-    let place = nodes.iter().rposition(|node| node.output.iter().any(|output| output == value))?;
-    let node = nodes.get(place).filter(|_| depth < DEPTH_MAX)?;
+    let index = nodes.iter().rposition(|node| node.output.iter().any(|output| output == value))?;
+    let node = nodes.get(index).filter(|_| depth < DEPTH_MAX)?;
     let mut operands =
-        node.input.iter().map(|input| features(&nodes[..place], signature, inputs, input, depth + 1));
+        node.input.iter().map(|input| features(&nodes[..index], signature, inputs, input, depth + 1));
     let attribute = |name: &str| node.attribute.iter().find(|attribute| attribute.name == name);
     match node.op_type.as_str() {
         "Identity" => operands.next()?,

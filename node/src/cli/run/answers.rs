@@ -96,7 +96,7 @@ enum Form {
 
 impl MessageScorer for MessageAnswers {
     fn score(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
-        let Some(path) = self.part.clone() else { return self.answer_all(incoming) };
+        let Some(path) = self.part.clone() else { return self.score_all(incoming) };
         let mut rows = Vec::with_capacity(incoming.len());
         let parts: Vec<Result<(), Outgoing>> = incoming
             .iter()
@@ -109,11 +109,11 @@ impl MessageScorer for MessageAnswers {
                 Err(why) => Err(Outgoing::Refused(why)),
             })
             .collect();
-        let mut answers = self.answer_all(&rows)?.into_iter();
-        let not_asked = || Outgoing::Refused("it was not asked".to_owned());
+        let mut answers = self.score_all(&rows)?.into_iter();
+        let not_scored = || Outgoing::Refused("it was not asked".to_owned());
         Ok(parts
             .into_iter()
-            .map(|part| part.err().or_else(|| answers.next()).unwrap_or_else(not_asked))
+            .map(|part| part.err().or_else(|| answers.next()).unwrap_or_else(not_scored))
             .collect())
     }
 
@@ -133,12 +133,12 @@ impl MessageScorer for MessageAnswers {
 }
 
 impl MessageAnswers {
-    fn answer_all(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+    fn score_all(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
         if let ModelLocation::Cluster(cluster) = &mut self.by {
             self.runtime.block_on(cluster.refresh_extra());
             cluster.begin_group();
         }
-        let answers = self.answer_in_parts(incoming);
+        let answers = self.score_in_parts(incoming);
         let was_refused =
             |answers: &Vec<Outgoing>| answers.iter().any(|answer| matches!(answer, Outgoing::Refused(_)));
         // The route may lead to a new version with other inputs by now.
@@ -147,7 +147,7 @@ impl MessageAnswers {
                 ModelLocation::Cluster(cluster) => self.runtime.block_on(cluster.refresh_inputs()),
                 ModelLocation::Here(_) => false,
             };
-        if has_other_inputs { self.answer_all(incoming) } else { self.with_ranks(answers?) }
+        if has_other_inputs { self.score_all(incoming) } else { self.with_ranks(answers?) }
     }
 
     /// Adds what the signature of each version says about the outputs of decoded rows.
@@ -168,7 +168,7 @@ impl MessageAnswers {
     }
 
     /// Uses all cores, here or of the node.
-    fn answer_in_parts(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+    fn score_in_parts(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
         let parts = match &self.by {
             ModelLocation::Cluster(cluster) => cluster.parts(),
             ModelLocation::Here(_) => std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
@@ -176,7 +176,7 @@ impl MessageAnswers {
         let for_each = incoming.len().div_ceil(parts).max(1);
         std::thread::scope(|scope| {
             let parts = incoming.chunks(for_each).enumerate();
-            let parts = parts.map(|(part, messages)| scope.spawn(move || self.answer_part(part, messages)));
+            let parts = parts.map(|(part, messages)| scope.spawn(move || self.score_part(part, messages)));
             let parts: Vec<_> = parts.collect();
             let mut answers = Vec::with_capacity(incoming.len());
             for part in parts {
@@ -187,10 +187,10 @@ impl MessageAnswers {
         })
     }
 
-    fn answer_part(&self, part: usize, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+    fn score_part(&self, part: usize, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
         let (mut requests, mut forms) = (Vec::with_capacity(incoming.len()), Vec::new());
-        for (asked, message) in self.runtime.block_on(self.read(incoming))?.into_iter().zip(incoming) {
-            forms.push(asked.map(|MessageRequest { mut request, form }| {
+        for (parsed, message) in self.runtime.block_on(self.read(incoming))?.into_iter().zip(incoming) {
+            forms.push(parsed.map(|MessageRequest { mut request, form }| {
                 if let ModelLocation::Cluster(cluster) = &self.by {
                     cluster.address(&mut request, message.key);
                 }
@@ -222,14 +222,14 @@ impl MessageAnswers {
             return messages::read(rows, as_matrix, options).await;
         }
         let mut read = messages::read(rows, self.by.inputs(), options).await?;
-        let (refused, places): (Vec<&[u8]>, Vec<usize>) =
-            rows.iter().copied().zip(0..).filter(|(_, place): &(_, usize)| read[*place].is_err()).unzip();
+        let (refused, indexes): (Vec<&[u8]>, Vec<usize>) =
+            rows.iter().copied().zip(0..).filter(|(_, index): &(_, usize)| read[*index].is_err()).unzip();
         let without_maps = MapOptions { maps: Vec::new(), keep: options.keep.clone() };
-        for (place, again) in
-            places.into_iter().zip(messages::read(&refused, as_matrix, &without_maps).await?)
+        for (index, again) in
+            indexes.into_iter().zip(messages::read(&refused, as_matrix, &without_maps).await?)
         {
             if again.is_ok() {
-                read[place] = again;
+                read[index] = again;
             }
         }
         Ok(read)
@@ -257,18 +257,19 @@ impl MessageAnswers {
         let rows: Vec<&[u8]> = rows.map(|(message, _)| message.value).collect();
         let (extra, mut options) = (self.by.extra(), self.options.clone());
         options.maps.retain(|(_, input)| !extra.iter().any(|field| field.name() == input));
-        let questions = self.read_rows(&rows, &options).await;
-        let mut questions = questions.map_err(|error| error.to_string())?;
+        let row_requests = self.read_rows(&rows, &options).await;
+        let mut row_requests = row_requests.map_err(|error| error.to_string())?;
         let added = messages::read_extra(&rows, extra, &self.options.maps).await;
-        for (question, added) in questions.iter_mut().zip(added.map_err(|error| error.to_string())?) {
-            question.iter_mut().for_each(|question| question.tensors.extend(added.iter().cloned()));
+        for (row_request, added) in row_requests.iter_mut().zip(added.map_err(|error| error.to_string())?) {
+            row_request.iter_mut().for_each(|row_request| row_request.tensors.extend(added.iter().cloned()));
         }
-        let mut questions = questions.into_iter();
+        let mut row_requests = row_requests.into_iter();
         let read = |(message, is_row): (&Incoming<'_>, bool)| {
             if is_row {
-                let mut question = questions.next().unwrap_or_else(|| Err("it was not read".to_owned()))?;
-                let request = table_request::request(std::mem::take(&mut question.tensors));
-                let form = if message.is_decoded { Form::Decoded } else { Form::Row(question) };
+                let mut row_request =
+                    row_requests.next().unwrap_or_else(|| Err("it was not read".to_owned()))?;
+                let request = table_request::request(std::mem::take(&mut row_request.tensors));
+                let form = if message.is_decoded { Form::Decoded } else { Form::Row(row_request) };
                 return Ok(MessageRequest { request, form });
             }
             let decoded = decode(&Bytes::copy_from_slice(message.value), None);
@@ -309,11 +310,11 @@ type Row = (RowRequest, ModelInferResponse);
 /// could be read.
 fn write(forms: Vec<Result<Form, String>>, answers: Vec<MessageResult>) -> Vec<Outgoing> {
     let (mut answers, mut rows) = (answers.into_iter(), Vec::with_capacity(forms.len()));
-    let mut settle = |form: Result<Form, String>| {
+    let mut finish = |form: Result<Form, String>| {
         let answer = form.and_then(|form| Ok((form, answers.next().ok_or("it was not asked")??)));
         match answer {
-            Ok((Form::Row(question), answer)) => {
-                rows.push((question, answer));
+            Ok((Form::Row(row_request), answer)) => {
+                rows.push((row_request, answer));
                 None
             }
             Ok((Form::Decoded, answer)) => Some(as_outputs(answer)),
@@ -323,7 +324,7 @@ fn write(forms: Vec<Result<Form, String>>, answers: Vec<MessageResult>) -> Vec<O
         }
     };
     // `None` stands for a row.
-    let others: Vec<Option<Outgoing>> = forms.into_iter().map(&mut settle).collect();
+    let others: Vec<Option<Outgoing>> = forms.into_iter().map(&mut finish).collect();
     let written = write_rows(&rows).into_iter().zip(&rows);
     let mut written = written.map(|(value, (_, answer))| outgoing(value, headers(answer)));
     let not_written = || Outgoing::Refused("it was not written".to_owned());
@@ -338,9 +339,9 @@ fn write_rows(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
 }
 
 fn write_alike(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
-    let questions: Vec<&RowRequest> = rows.iter().map(|(question, _)| question).collect();
+    let row_requests: Vec<&RowRequest> = rows.iter().map(|(row_request, _)| row_request).collect();
     let outputs = table_request::outputs(joined(rows));
-    match outputs.and_then(|outputs| messages::write(&questions, &outputs)) {
+    match outputs.and_then(|outputs| messages::write(&row_requests, &outputs)) {
         Ok(answers) => answers.into_iter().map(Ok).collect(),
         Err(why) if rows.len() == 1 => vec![Err(why)],
         // An odd answer must not spoil the others.
@@ -358,10 +359,10 @@ fn joined(rows: &[Row]) -> ModelInferResponse {
         };
         InferOutputTensor { shape: [&[rows.len() as i64][..], of_row].concat(), ..output.clone() }
     };
-    let raw = |place: usize| match rows {
-        [(_, alone)] => alone.raw_output_contents[place].clone(),
+    let raw = |index: usize| match rows {
+        [(_, alone)] => alone.raw_output_contents[index].clone(),
         _ => {
-            let raw = rows.iter().filter_map(|(_, answer)| answer.raw_output_contents.get(place));
+            let raw = rows.iter().filter_map(|(_, answer)| answer.raw_output_contents.get(index));
             raw.map(|raw| &raw[..]).collect::<Vec<&[u8]>>().concat().into()
         }
     };
@@ -404,7 +405,7 @@ fn outgoing(value: Result<Vec<u8>, String>, headers: Vec<(&'static str, String)>
 }
 
 fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
-    let said = |(name, header): &(&str, &'static str)| {
+    let header_of = |(name, header): &(&str, &'static str)| {
         let text = match answer.parameters.get(*name)?.parameter_choice.as_ref()? {
             ParameterChoice::StringParam(text) => text.clone(),
             ParameterChoice::Int64Param(number) => number.to_string(),
@@ -413,7 +414,7 @@ fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
         };
         Some((*header, text))
     };
-    HEADERS.iter().filter_map(said).collect()
+    HEADERS.iter().filter_map(header_of).collect()
 }
 
 #[cfg(test)]
@@ -458,8 +459,8 @@ mod tests {
             br#"{"id": 4, "x": 1}"#,
             br#"{"x": 1}"#,
         ];
-        let questions = messages::read(&messages, &[input], &MapOptions::default()).await.unwrap();
-        let forms = questions.into_iter().map(|question| question.map(Form::Row)).collect();
+        let row_requests = messages::read(&messages, &[input], &MapOptions::default()).await.unwrap();
+        let forms = row_requests.into_iter().map(|row_request| row_request.map(Form::Row)).collect();
         let answers = vec![
             answer("v1", "y", &[0.5]),
             answer("v1", "y", &[1.5]),

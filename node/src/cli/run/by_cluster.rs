@@ -37,7 +37,7 @@ const CONNECTIONS_MAX: usize = 4;
 /// Largest call with several requests. A core of the node reads it as a whole, while others wait.
 const CALL_BYTES: usize = 64 << 10;
 /// Most requests of one call that are asked again at the same time, each in a call of its own.
-const ASKED_AT_ONCE: usize = 32;
+const RETRIES_AT_ONCE: usize = 32;
 /// Most bytes of a request in a call besides its own: the number of its field, and its length.
 const FIELD_BYTES: usize = 8;
 const _: () = assert!(CALL_BYTES <= CALL_BYTES_MAX);
@@ -45,10 +45,10 @@ const _: () = assert!(CALL_BYTES <= CALL_BYTES_MAX);
 const SIGNATURES_MAX: usize = 64;
 const ROUTING_KEY_BYTES_MAX: usize = 1_024;
 /// After this time without an answer, the messages are given back and read again.
-const PATIENCE: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which the extra fields of the model are fetched again.
-const EXTRA_FIELDS_LAST: Duration = Duration::from_secs(2);
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const EXTRA_FIELDS_TTL: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 pub(super) type MessageResult = Result<ModelInferResponse, String>;
 
@@ -113,7 +113,7 @@ impl ClusterScorer {
 
     /// Notices new versions and pass-through fields, which cause no refusal.
     pub(super) async fn refresh_extra(&mut self) {
-        if self.extra_fetched.elapsed() >= EXTRA_FIELDS_LAST {
+        if self.extra_fetched.elapsed() >= EXTRA_FIELDS_TTL {
             self.fetch_extra().await;
         }
     }
@@ -123,7 +123,7 @@ impl ClusterScorer {
     async fn fetch_extra(&mut self) -> bool {
         let request = RequestSchemaRequest { model: self.model.clone(), version: self.version.clone() };
         let mut client = AdminClient::new(self.connections[0].clone());
-        let fetched = tokio::time::timeout(EXTRA_FIELDS_LAST, client.request_schema(request)).await;
+        let fetched = tokio::time::timeout(EXTRA_FIELDS_TTL, client.request_schema(request)).await;
         self.extra_fetched = Instant::now();
         let Ok(Ok(schema)) = fetched else { return false };
         let schema = RequestSchema::from_wire(schema.into_inner());
@@ -251,16 +251,16 @@ fn extra_fields(schema: &RequestSchema, inputs: &[ColumnSpec]) -> Vec<ExtraField
 
 /// Divides requests of these sizes among calls. Returns the number of requests in each.
 fn calls(sizes: impl Iterator<Item = usize>) -> Vec<usize> {
-    let (mut calls, mut room) = (Vec::new(), 0);
+    let (mut calls, mut bytes_left) = (Vec::new(), 0);
     for size in sizes.map(|size| size + FIELD_BYTES) {
         match calls.last_mut() {
-            Some(count) if *count < CALL_REQUESTS_MAX && size <= room => {
+            Some(count) if *count < CALL_REQUESTS_MAX && size <= bytes_left => {
                 *count += 1;
-                room -= size;
+                bytes_left -= size;
             }
             _ => {
                 calls.push(1);
-                room = CALL_BYTES.saturating_sub(size);
+                bytes_left = CALL_BYTES.saturating_sub(size);
             }
         }
     }
@@ -271,29 +271,32 @@ async fn call(connection: &Channel, requests: Vec<ModelInferRequest>) -> Result<
     // A request that is alone may be too large for a call with others.
     let mut answers = match requests.len() {
         1 => Vec::new(),
-        _ => ask_together(connection, requests.clone()).await,
+        _ => infer_together(connection, requests.clone()).await,
     };
     answers.resize_with(requests.len(), || None);
-    let until = Instant::now() + PATIENCE;
-    let open = answers.iter_mut().zip(requests).filter(|(answer, _)| answer.is_none());
-    let asked = open.map(|(answer, request)| async move {
-        *answer = Some(ask(connection, request, until).await?);
+    let until = Instant::now() + RESPONSE_TIMEOUT;
+    let unanswered = answers.iter_mut().zip(requests).filter(|(answer, _)| answer.is_none());
+    let calls = unanswered.map(|(answer, request)| async move {
+        *answer = Some(infer_with_retries(connection, request, until).await?);
         Ok::<(), String>(())
     });
-    futures::stream::iter(asked).buffer_unordered(ASKED_AT_ONCE).try_collect::<()>().await?;
+    futures::stream::iter(calls).buffer_unordered(RETRIES_AT_ONCE).try_collect::<()>().await?;
     Ok(answers.into_iter().flatten().collect())
 }
 
 /// Sends the requests in one call. `None` stands for a request that may get an answer later, or from another
 /// node. Nodes with an earlier version of Starling answer none.
-async fn ask_together(connection: &Channel, requests: Vec<ModelInferRequest>) -> Vec<Option<MessageResult>> {
+async fn infer_together(
+    connection: &Channel,
+    requests: Vec<ModelInferRequest>,
+) -> Vec<Option<MessageResult>> {
     let mut answers = Vec::with_capacity(requests.len());
     let mut client =
         MessagesClient::new(connection.clone()).max_decoding_message_size(connection::MESSAGE_BYTES_MAX);
-    let asked = tokio::time::timeout(PATIENCE, client.infer_all(InferAllRequest { requests })).await;
-    let Ok(Ok(told)) = asked else { return answers };
-    let mut told = told.into_inner();
-    while let Ok(Ok(Some(ready))) = tokio::time::timeout(PATIENCE, told.message()).await {
+    let calls = tokio::time::timeout(RESPONSE_TIMEOUT, client.infer_all(InferAllRequest { requests })).await;
+    let Ok(Ok(responses)) = calls else { return answers };
+    let mut responses = responses.into_inner();
+    while let Ok(Ok(Some(ready))) = tokio::time::timeout(RESPONSE_TIMEOUT, responses.message()).await {
         answers.extend(ready.answers.into_iter().map(answer_of));
     }
     answers
@@ -307,7 +310,7 @@ fn answer_of(answer: ModelStreamInferResponse) -> Option<MessageResult> {
     }
     let code = response.parameters.get(STREAM_STATUS_CODE).and_then(|code| code.parameter_choice.as_ref());
     match code {
-        Some(ParameterChoice::Int64Param(code)) if is_its_own_fault(Code::from(*code as i32)) => {
+        Some(ParameterChoice::Int64Param(code)) if is_permanent(Code::from(*code as i32)) => {
             Some(Err(error_message))
         }
         _ => None,
@@ -315,7 +318,7 @@ fn answer_of(answer: ModelStreamInferResponse) -> Option<MessageResult> {
 }
 
 /// Whether the request will never be answered, however often it is sent.
-fn is_its_own_fault(code: Code) -> bool {
+fn is_permanent(code: Code) -> bool {
     matches!(
         code,
         Code::InvalidArgument
@@ -328,7 +331,7 @@ fn is_its_own_fault(code: Code) -> bool {
 }
 
 /// Sends one request again and again until `until`.
-async fn ask(
+async fn infer_with_retries(
     connection: &Channel,
     request: ModelInferRequest,
     until: Instant,
@@ -339,13 +342,13 @@ async fn ask(
             Ok(answer) => return Ok(Ok(answer.into_inner())),
             Err(status) => status,
         };
-        if is_its_own_fault(status.code()) {
+        if is_permanent(status.code()) {
             return Ok(Err(status.message().to_owned()));
         }
         if Instant::now() >= until {
             return Err(status.message().to_owned());
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

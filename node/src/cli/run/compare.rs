@@ -28,7 +28,7 @@ use super::super::interruption::unless_interrupted;
 use super::super::resource::resources;
 use super::super::{CliError, output, query};
 use super::scored_by::{ClusterModelOptions, ScoredBy};
-use super::{equipment, logged_forms};
+use super::{logged_forms, runtime_options};
 
 /// Column with the id under which a request was recorded.
 pub(super) const DECISION: &str = "decision";
@@ -76,10 +76,10 @@ pub fn run(server: &str, args: CompareArgs) -> Result<(), CliError> {
 async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let CompareArgs { model, one, other, last, r#where, limit, trust_code } = args;
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let equipment = equipment(Device::Cpu)?;
+    let runtime_options = runtime_options(Device::Cpu)?;
     let open = async |version: &str| {
         let of_cluster = ClusterModelOptions { server, version, trusts_code: trust_code, max_batch: None };
-        ScoredBy::open(&model, of_cluster, equipment.clone(), threads).await
+        ScoredBy::open(&model, of_cluster, runtime_options.clone(), threads).await
     };
     let (first, second) = (open(&one).await?, open(&other).await?);
     let first = first.in_form_of(&second);

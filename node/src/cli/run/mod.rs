@@ -238,7 +238,7 @@ fn databases() -> Result<BTreeMap<String, PathBuf>, CliError> {
 
 /// Reads the custom operators in `STARLING_CUSTOM_OP_LIBRARIES=FILE,…` and what Python models need, as nodes do,
 /// and loads the libraries that the operators need.
-fn equipment(device: Device) -> Result<OrtOptions, CliError> {
+fn runtime_options(device: Device) -> Result<OrtOptions, CliError> {
     let named = |variable: &str| -> Vec<PathBuf> {
         let files = std::env::var(variable).unwrap_or_default();
         files.split(',').map(str::trim).filter(|file| !file.is_empty()).map(PathBuf::from).collect()
@@ -293,14 +293,14 @@ async fn run_to_the_end(
         return stream_here(server, args).await;
     }
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let equipment = equipment(args.device)?;
+    let runtime_options = runtime_options(args.device)?;
     let deployed = (!args.is_of_file()).then_some((args.model.as_str(), args.version.as_str()));
     let deployed_name = deployed.map(|(name, _)| name.to_owned());
     let factors = FactorPlan::of(&args.factors, server, deployed).await?;
     let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
     let of_cluster =
         ClusterModelOptions { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
-    let model = Arc::new(ScoredBy::open(args.model_to_open(), of_cluster, equipment, threads).await?);
+    let model = Arc::new(ScoredBy::open(args.model_to_open(), of_cluster, runtime_options, threads).await?);
     let _ = loaded.set(Arc::clone(&model));
     // The temporary file is deleted when this function returns.
     let recorded = match args.query.take_if(|_| args.from.is_empty()) {
@@ -458,9 +458,9 @@ async fn answers(server: &str, args: &RunArgs) -> Result<MessageAnswers, CliErro
         false => ModelLocation::cluster(server, &args.model, &args.version).await?,
         true => {
             let threads = std::thread::available_parallelism().map_or(1, usize::from);
-            let equipment = equipment(args.device)?;
+            let runtime_options = runtime_options(args.device)?;
             let of_file = ClusterModelOptions { max_batch: args.max_batch, ..ClusterModelOptions::NONE };
-            let model = ScoredBy::open(args.model_to_open(), of_file, equipment, threads).await?;
+            let model = ScoredBy::open(args.model_to_open(), of_file, runtime_options, threads).await?;
             model.remark_on_batching();
             ModelLocation::Here(Arc::new(model))
         }

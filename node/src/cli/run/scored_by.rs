@@ -61,21 +61,21 @@ impl ScoredBy {
     pub async fn open(
         model: &str,
         of_cluster: ClusterModelOptions<'_>,
-        equipment: OrtOptions,
+        runtime_options: OrtOptions,
         threads: usize,
     ) -> Result<Self, CliError> {
         let path = Path::new(model);
         let is_file =
             path.exists() || model.contains('/') || path.extension().is_some_and(|ending| ending == "onnx");
         if !is_file {
-            return Self::downloaded(model, of_cluster, equipment, threads).await;
+            return Self::downloaded(model, of_cluster, runtime_options, threads).await;
         }
         if !path.exists() {
             return Err(CliError::Local(format!("{model}: there is no such file")));
         }
         let (model, file) = (model.to_owned(), path.to_owned());
         let max_batch = of_cluster.max_batch;
-        let open = move || open(&model, &file, None, true, equipment, threads, max_batch);
+        let open = move || open(&model, &file, None, true, runtime_options, threads, max_batch);
         let opened = tokio::task::spawn_blocking(open).await;
         opened.map_err(|error| CliError::Local(format!("the model cannot be loaded: {error}")))?
     }
@@ -84,32 +84,33 @@ impl ScoredBy {
     pub(super) async fn downloaded(
         model: &str,
         of_cluster: ClusterModelOptions<'_>,
-        mut equipment: OrtOptions,
+        mut runtime_options: OrtOptions,
         threads: usize,
     ) -> Result<Self, CliError> {
         let ClusterModelOptions { server, version, trusts_code, max_batch } = of_cluster;
         let (pulled, header) = pulled_to_folder(server, model, version).await?;
         // An older node does not send the signature.
-        equipment.registered = serde_json::from_str(&header.signature_json).ok().map(Arc::new);
-        if let Some(python) = &mut equipment.python {
+        runtime_options.registered = serde_json::from_str(&header.signature_json).ok().map(Arc::new);
+        if let Some(python) = &mut runtime_options.python {
             python.max_memory_bytes = Some(header.max_memory_bytes).filter(|bytes| *bytes > 0);
             python.declared_rows = Some(header.declared_rows).filter(|rows| *rows > 0);
         }
         let (model, file) = (model.to_owned(), pulled.path().join(PULLED));
-        let open = move || open(&model, &file, Some(pulled), trusts_code, equipment, threads, max_batch);
+        let open =
+            move || open(&model, &file, Some(pulled), trusts_code, runtime_options, threads, max_batch);
         let opened = tokio::task::spawn_blocking(open).await;
         opened.map_err(|error| CliError::Local(format!("the model cannot be loaded: {error}")))?
     }
 
     /// Lets the model take the rows of `other`, if one takes a matrix and the other its named columns.
     pub(super) fn in_form_of(mut self, other: &Self) -> Self {
-        let (ours, theirs) = (self.signature(), other.signature());
-        let Some(matrix) = ours.matrix.as_ref().or(theirs.matrix.as_ref()) else { return self };
+        let (left, right) = (self.signature(), other.signature());
+        let Some(matrix) = left.matrix.as_ref().or(right.matrix.as_ref()) else { return self };
         let has_matrix = |model: &Self| model.inputs.iter().any(|input| matrix.is(&input.name, &input.shape));
         let has_columns = |model: &Self| model.inputs.iter().any(|input| matrix.has_column(&input.name));
         let is_other_form =
             (has_matrix(&self) && has_columns(other)) || (has_columns(&self) && has_matrix(other));
-        if is_other_form && first_difference(ours, theirs).is_none() {
+        if is_other_form && first_difference(left, right).is_none() {
             self.other_form = Some(matrix.clone());
             self.inputs.clone_from(&other.inputs);
         }
@@ -242,14 +243,14 @@ fn open(
     file: &Path,
     pulled: Option<TempDir>,
     may_be_code: bool,
-    equipment: OrtOptions,
+    runtime_options: OrtOptions,
     threads: usize,
     max_batch: Option<u32>,
 ) -> Result<ScoredBy, CliError> {
     file.metadata().map_err(|error| CliError::Local(format!("{name} cannot be read: {error}")))?;
     let wrong = |reason: String| CliError::Local(format!("{name}: {reason}"));
     let runtime = OnnxRuntime::find_and_load().map_err(|error| CliError::Local(error.to_string()))?;
-    let device = equipment.devices.first().copied().unwrap_or(Device::Cpu);
+    let device = runtime_options.devices.first().copied().unwrap_or(Device::Cpu);
     let (path, unpacked) =
         match file.is_file() && bundle::is_bundle(file).map_err(|error| wrong(error.to_string()))? {
             false => (file.to_owned(), pulled),
@@ -261,7 +262,7 @@ fn open(
                 (model, Some(folder))
             }
         };
-    let kind = ModelKind::running(&path, equipment.registered.as_deref(), true)
+    let kind = ModelKind::running(&path, runtime_options.registered.as_deref(), true)
         .map_err(|error| wrong(error.to_string()))?;
     if matches!(kind, ModelKind::Python) && !may_be_code {
         return Err(CliError::Local(format!(
@@ -269,9 +270,9 @@ fn open(
         )));
     }
     // ONNX Runtime need not know the device of a Python model.
-    let devices = if matches!(kind, ModelKind::Python) { vec![Device::Cpu] } else { equipment.devices };
-    let equipped = runtime.with_options(OrtOptions { devices, ..equipment });
-    let runtime = equipped.map_err(|error| CliError::Local(error.to_string()))?;
+    let devices = if matches!(kind, ModelKind::Python) { vec![Device::Cpu] } else { runtime_options.devices };
+    let configured = runtime.with_options(OrtOptions { devices, ..runtime_options });
+    let runtime = configured.map_err(|error| CliError::Local(error.to_string()))?;
     let model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
         .map_err(|error| wrong(error.to_string()))?;
     let signature = model.signature();

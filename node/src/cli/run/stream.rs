@@ -20,26 +20,27 @@ use super::answers::MessageAnswers;
 const LINES_AT_ONCE: usize = 1_000;
 
 /// Runs on a thread of its own, because Kafka's client blocks. Returns only if the stream can never work. With
-/// each report, `say` learns whether the stream continues in spite of the problem in it.
+/// each report, `report` learns whether the stream continues in spite of the problem in it.
 pub async fn run(
     stream: Stream,
     mut answers: MessageAnswers,
-    mut say: impl FnMut(StreamReport, bool) + Send + 'static,
-    hangs: fn() -> !,
+    mut report: impl FnMut(StreamReport, bool) + Send + 'static,
+    on_hang: fn() -> !,
 ) -> Result<(), RowsError> {
     let run = move || {
         let (mut before, mut at) = (0, Instant::now());
-        let mut say = |seen: &StreamStatus| {
+        let mut report = |status: &StreamStatus| {
             let seconds = at.elapsed().as_secs_f64().max(0.001);
-            let per_second = ((seen.messages - before) as f64 / seconds) as u64;
-            (before, at) = (seen.messages, Instant::now());
-            let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref why, is_warning } = *seen;
+            let per_second = ((status.messages - before) as f64 / seconds) as u64;
+            (before, at) = (status.messages, Instant::now());
+            let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref why, is_warning } =
+                *status;
             let (partitions, why) = (partitions.clone(), why.clone());
-            say(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why }, is_warning);
+            report(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why }, is_warning);
         };
         let parts = RowParts { part: answers.part.clone(), keep: answers.options.keep.clone() };
         let parts = Some(&parts).filter(|_| answers.values == Values::Json);
-        starling_rows::stream::run(&stream, parts, &mut answers, &mut say, hangs)
+        starling_rows::stream::run(&stream, parts, &mut answers, &mut report, on_hang)
     };
     let ended = tokio::task::spawn_blocking(run).await;
     ended.unwrap_or_else(|panic| Err(RowsError::Refused(panic.to_string())))
@@ -65,11 +66,11 @@ pub(super) async fn answer_lines(mut answers: MessageAnswers) -> Result<(), CliE
             let numbered = (number + 1..).zip(&read).filter(|(_, line)| !line.trim_ascii().is_empty());
             let numbered: Vec<(usize, &Vec<u8>)> = numbered.collect();
             number += read.len();
-            let asked: Vec<Incoming<'_>> = numbered
+            let incoming: Vec<Incoming<'_>> = numbered
                 .iter()
                 .map(|(_, line)| Incoming { key: None, value: line, is_decoded: false })
                 .collect();
-            let answered = answers.score(&asked).map_err(CliError::Local)?;
+            let answered = answers.score(&incoming).map_err(CliError::Local)?;
             let mut text = Vec::new();
             for ((number, _), answer) in numbered.iter().zip(answered) {
                 match answer {

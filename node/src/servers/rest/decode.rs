@@ -453,9 +453,9 @@ mod tests {
             // The mutation repeats brackets, digits and quotes too.
             let repeated = body[cut.clone()].repeat(3);
             body.splice(cut, repeated);
-            for (place, value) in changes {
-                let place = place.index(body.len());
-                body[place] = value;
+            for (index, value) in changes {
+                let index = index.index(body.len());
+                body[index] = value;
             }
             let _ = decode(&Bytes::from(body), None);
         }

@@ -36,7 +36,7 @@ use super::super::output::{self, OutputFormat};
 use super::super::push_from::{self, LocalCopy};
 use super::compare::{self, DECISION};
 use super::scored_by::{ClusterModelOptions, ScoredBy};
-use super::{CliError, equipment};
+use super::{CliError, runtime_options};
 
 /// Name of the check that asks the live version and the new one the same.
 const ANSWERS: &str = "answers";
@@ -178,20 +178,21 @@ async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
 async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Report) -> Result<(), CliError> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     // A node has only the files that were pushed.
-    let equipment = OrtOptions { has_data_beside: false, ..equipment(Device::Cpu)? };
+    let runtime_options = OrtOptions { has_data_beside: false, ..runtime_options(Device::Cpu)? };
     let found = tokio::task::spawn_blocking(OnnxRuntime::find_and_load).await;
     let found = found.map_err(|error| CliError::Local(error.to_string()))?;
     found.map_err(|error| CliError::Local(error.to_string()))?;
     // Temporary files are deleted when this function returns.
     let pushed =
         NamedTempFile::new().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
-    let candidate = match open(&model.path, pushed.path(), args, equipment.clone(), threads, report).await {
-        Ok(candidate) => candidate,
-        Err(error) => {
-            report.add(Check::failed("model", model.name_source(error).to_string()));
-            return Ok(());
-        }
-    };
+    let candidate =
+        match open(&model.path, pushed.path(), args, runtime_options.clone(), threads, report).await {
+            Ok(candidate) => candidate,
+            Err(error) => {
+                report.add(Check::failed("model", model.name_source(error).to_string()));
+                return Ok(());
+            }
+        };
     let measured = limits::measured_outputs(&candidate.signature().outputs, args.score.as_deref());
     let measured = measured.map_err(CliError::Local)?;
     let inspected = Arc::new(FiniteOutputs::new(candidate.clone()));
@@ -201,7 +202,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let live = match name {
         "" => None,
         name => live_version(
-            ScoredBy::downloaded(name, of_cluster, equipment, threads).await,
+            ScoredBy::downloaded(name, of_cluster, runtime_options, threads).await,
             &candidate,
             args.allow_new_model,
             report,
@@ -314,7 +315,7 @@ async fn open(
     model: &Path,
     pushed: &Path,
     args: &CiArgs,
-    equipment: OrtOptions,
+    runtime_options: OrtOptions,
     threads: usize,
     report: &mut Report,
 ) -> Result<Arc<ScoredBy>, CliError> {
@@ -323,7 +324,7 @@ async fn open(
     report.digest.clone_from(&artefact.sha256);
     artefact.save(pushed)?;
     let (pushed, typed) = (pushed.display().to_string(), model.display().to_string());
-    let opened = ScoredBy::open(&pushed, ClusterModelOptions::NONE, equipment, threads).await;
+    let opened = ScoredBy::open(&pushed, ClusterModelOptions::NONE, runtime_options, threads).await;
     let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&pushed, &typed)))?;
     let samples = match artefact.golden_samples() {
         Some(0) => "has no golden samples".to_owned(),

@@ -29,31 +29,37 @@ const IS_MISSING: &str = " is missing";
 #[derive(Debug, Clone)]
 pub struct SqlPeriod {
     condition: String,
-    words: String,
+    description: String,
 }
 
 fn ago(time: Duration) -> String {
     format!("now() - interval '{} seconds'", time.as_secs())
 }
 
-fn words(time: Duration) -> String {
+fn description(time: Duration) -> String {
     duration::from_millis(time.as_secs().saturating_mul(1_000))
 }
 
 impl SqlPeriod {
     pub fn last(length: Duration) -> Self {
-        Self { condition: format!("time > {}", ago(length)), words: format!("of the last {}", words(length)) }
+        Self {
+            condition: format!("time > {}", ago(length)),
+            description: format!("of the last {}", description(length)),
+        }
     }
 
     /// Both times count back from now.
     pub fn between(start: Duration, end: Duration) -> Self {
         let condition = format!("time > {} AND time <= {}", ago(start), ago(end));
-        Self { condition, words: format!("between {} and {} ago", words(start), words(end)) }
+        Self {
+            condition,
+            description: format!("between {} and {} ago", description(start), description(end)),
+        }
     }
 
     pub fn absolute(start: Timestamp, end: Timestamp) -> Self {
         let condition = format!("time > '{start}' AND time <= '{end}'");
-        Self { condition, words: format!("between {start:.0} and {end:.0}") }
+        Self { condition, description: format!("between {start:.0} and {end:.0}") }
     }
 }
 
@@ -79,14 +85,14 @@ pub struct DriftReport {
 
 /// The successful predictions of a model that match a condition. The methods fail with [`CliError::No`] if a period
 /// has too few rows.
-pub struct LoggedRows<'a, Ask> {
+pub struct LoggedRows<'a, Query> {
     pub model: &'a str,
     pub condition: Option<&'a str>,
     /// Runs SQL, and returns the result as a Parquet file.
-    pub ask: Ask,
+    pub query: Query,
 }
 
-impl<Ask: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Ask> {
+impl<Query: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Query> {
     /// Compares the inputs and outputs that both periods have. `with_shares` adds the numbers for plots.
     pub async fn against_period(
         &self,
@@ -188,7 +194,7 @@ impl<Ask: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Ask
         let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.condition);
         table.extend(version.map(|version| format!(" AND version = '{}'", version.replace('\'', "''"))));
         table.extend(self.condition.map(|condition| format!(" AND ({condition})")));
-        let counted = (self.ask)(format!("SELECT count(*) AS rows FROM {table}")).await?;
+        let counted = (self.query)(format!("SELECT count(*) AS rows FROM {table}")).await?;
         let counted = features::read(counted.path().display().to_string()).await?;
         let rows = match counted.by_name.get("rows") {
             Some(Feature { values: ColumnValues::Numbers(numbers), .. }) => {
@@ -200,13 +206,13 @@ impl<Ask: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Ask
             let of_version = version.map(|version| format!(" for version {version}")).unwrap_or_default();
             return Err(CliError::No(format!(
                 "there are {rows} logged rows {}{of_version}, and at least {ROWS_MIN} are needed; choose other times",
-                period.words
+                period.description
             )));
         }
         if rows > ROWS_MAX as f64 {
             table.push_str(&format!(" AND random() < {}", ROWS_MAX as f64 / rows));
         }
-        let file = (self.ask)(format!("SELECT {columns} FROM {table}")).await?;
+        let file = (self.query)(format!("SELECT {columns} FROM {table}")).await?;
         Ok((features::read(file.path().display().to_string()).await?, rows as u64))
     }
 }
@@ -228,21 +234,21 @@ fn logged_feature<'a>(logged: &'a FeatureSet, name: &str, reference: &DriftRefer
     let input = plain(input);
     let is_type =
         |word: &str| ["text", "boolean", "int", "float"].iter().any(|start| word.starts_with(start));
-    let is_meant = |(other, _): &(&String, &Feature)| {
+    let matches = |(other, _): &(&String, &Feature)| {
         let (other_input, other_element) = split_element(other);
         let rest = plain(other_input).strip_prefix(&input).map(str::to_owned);
         other_element == element
             && !reference.columns.contains_key(*other)
             && rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('_').is_some_and(is_type))
     };
-    let others = || logged.by_name.iter().filter(is_meant).map(|(_, feature)| feature);
+    let others = || logged.by_name.iter().filter(matches).map(|(_, feature)| feature);
     others().find(has_values).or(same).or_else(|| others().next())
 }
 
 pub(super) fn count(values: &ColumnValues) -> u64 {
     match values {
         ColumnValues::Numbers(numbers) => numbers.len() as u64,
-        ColumnValues::Words(words) => words.values().sum(),
+        ColumnValues::Words(description) => description.values().sum(),
     }
 }
 

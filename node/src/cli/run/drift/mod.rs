@@ -156,8 +156,8 @@ async fn with_earlier_period(
             "--against must be longer than --last: it is what came before".to_owned(),
         ));
     }
-    let ask = async |sql| recorded(server, sql).await;
-    let logged = LoggedRows { model: &args.model, condition: args.r#where.as_deref(), ask };
+    let query = async |sql| recorded(server, sql).await;
+    let logged = LoggedRows { model: &args.model, condition: args.r#where.as_deref(), query };
     let (before, now) = (SqlPeriod::between(against, args.last), SqlPeriod::last(args.last));
     Ok(logged.against_period(&before, &now, false).await?.into_response())
 }
