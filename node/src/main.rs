@@ -2,10 +2,8 @@
 
 mod allocator;
 mod cli;
-#[cfg(feature = "tables")]
-mod worker;
 
-use starling_node::exit;
+use starling_api::process::exit;
 
 fn main() {
     #[cfg(feature = "tables")]

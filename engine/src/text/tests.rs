@@ -29,12 +29,12 @@ fn folder(name: &str) -> PathBuf {
 }
 
 /// Copies a folder, or makes a folder of links to its files, as Hugging Face's cache has it.
-fn place_files(from: &Path, to: &Path, index: fn(&Path, &Path)) {
+fn place_files(from: &Path, to: &Path, copy: fn(&Path, &Path)) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let path = entry.unwrap().path();
         let target = to.join(path.file_name().unwrap());
-        if path.is_dir() { place_files(&path, &target, index) } else { index(&path, &target) }
+        if path.is_dir() { place_files(&path, &target, copy) } else { copy(&path, &target) }
     }
 }
 

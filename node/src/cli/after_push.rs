@@ -1,11 +1,10 @@
 //! Finds an equal version before a push, and describes the traffic after it. Pure.
 
-use starling_node::embedding_mix;
+use starling_api::{embedding_mix, version_settings};
 use starling_proto::admin::{Model, Version, VersionSettings};
 
 use super::artefact::LocalArtefact;
 use super::get::weights;
-use super::version_settings;
 
 /// Returns the newest version with the same bytes and settings.
 pub fn same_version<'a>(

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use futures::StreamExt;
 use serde_json::Value;
+use starling_api::client::connection::new_request_id;
 use starling_control::alerts::{Alert, Silence};
 use starling_control::catalog::KINDS;
 use starling_control::pass_through::PassThrough;
@@ -18,7 +19,6 @@ use starling_proto::admin::{
     GetResourceRequest, PutResourceRequest, TestAlertRequest, TestAlertResponse, TestContactRequest,
 };
 
-use super::connection::new_request_id;
 use super::resource::resources;
 use super::status::leaders_time;
 use super::{CliError, apply, duration, output};

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
+use starling_api::version_settings::{ModelOptions, VersionSpec};
 use starling_control::sources;
 use starling_engine::SAMPLE_TABLES;
 use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
-use starling_node::version_settings::{ModelOptions, VersionSpec};
 use starling_proto::admin::Origin;
 use tempfile::NamedTempFile;
 

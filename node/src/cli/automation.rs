@@ -1,11 +1,11 @@
 //! `starling automation`: starts runs of automations, pauses them, and shows what they did.
 
 use clap::Subcommand;
+use starling_api::client::connection::new_request_id;
 use starling_control::automations::run::AutomationRun;
 use starling_proto::admin::steer_automation_request::Action;
 use starling_proto::admin::{GetResourceRequest, SteerAutomationRequest, SteerAutomationResponse};
 
-use super::connection::new_request_id;
 use super::resource::resources;
 use super::{CliError, output};
 

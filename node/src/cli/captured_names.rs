@@ -4,12 +4,11 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use starling_api::client::connection::Channel;
 use starling_control::record::names;
 use starling_control::suggestions::did_you_mean;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{Model, RequestSchemaRequest};
-
-use crate::cli::connection::Channel;
 
 /// The names in a model's request schema, which include its pass-through fields. Empty if the node cannot tell.
 pub async fn request_fields(client: &mut AdminClient<Channel>, model: &str) -> Vec<String> {

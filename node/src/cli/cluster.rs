@@ -4,13 +4,13 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use starling_api::client::connection::admin;
 use starling_proto::admin::backup_response::Part;
 use starling_proto::admin::cluster_verify_response::NodeDigest;
 use starling_proto::admin::{
     BackupRequest, ClusterStatusRequest, ClusterStatusResponse, ClusterVerifyRequest, OverviewRequest,
 };
 
-use super::connection::admin;
 use super::interruption::unless_interrupted;
 use super::model::progress_bar;
 use super::output::{self, OutputFormat};

@@ -1,6 +1,7 @@
 //! `starling get decisions`: lists recent routing decisions of all nodes.
 
 use serde_json::{Map, Value as Json, json};
+use starling_api::client::connection::admin;
 use starling_domain::decision::Decision;
 use starling_proto::admin::decision_variable::Value;
 use starling_proto::admin::{
@@ -8,7 +9,6 @@ use starling_proto::admin::{
 };
 
 use super::CliError;
-use super::connection::admin;
 use super::output::{self, OutputFormat};
 
 const COLUMNS: &[&str] = &[

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 
 use clap::{Args, ValueEnum};
+use starling_api::client::connection::admin;
 use starling_proto::admin::{EventRecord, EventsRequest};
 
 use super::CliError;
-use super::connection::admin;
 use super::output::{self, OutputFormat};
 
 /// Most characters of an event that a table shows.

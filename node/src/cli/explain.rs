@@ -2,9 +2,9 @@
 //! reasoning.
 
 use clap::Args;
+use starling_api::client::connection::admin;
 use starling_proto::admin::{ExplainRequest, Explanation};
 
-use super::connection::admin;
 use super::output::{self, OutputFormat};
 use super::{CliError, factors};
 

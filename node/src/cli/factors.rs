@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use starling_api::client::connection::admin;
 use starling_engine::factors::FactorSign;
 use starling_proto::admin::{
     DecisionFactorsRequest, DecisionFactorsResponse, ModelFactorsRequest, ModelFactorsResponse, RowFactors,
 };
 
 use super::CliError;
-use super::connection::admin;
 use super::output::{self, OutputFormat};
 
 /// Of which model.

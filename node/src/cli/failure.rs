@@ -2,9 +2,8 @@
 
 use std::error::Error;
 
+use starling_api::protocol::PUSHBACK;
 use tonic::Code;
-
-use starling_node::servers::PUSHBACK;
 
 /// Exit code that a shell shows if a program's reader has gone: 128 and the number of SIGPIPE.
 const ENDED_BY_SIGPIPE: u8 = 141;
@@ -20,19 +19,6 @@ pub enum CliError {
     /// Wrong usage, or a local file that cannot be read.
     #[error("{0}")]
     Local(String),
-    #[error(
-        "{server} cannot be reached: {reason}; is a node running there? (`--server HOST:GRPC_PORT` or STARLING_SERVER names another)"
-    )]
-    Unreachable {
-        server: String,
-        /// The innermost error, usually the operating system's.
-        reason: String,
-    },
-    /// The connection broke while the node was working on the request.
-    #[error(
-        "the connection to the node was lost before it had answered: {0}; the request may have been carried out: check with `starling get`, then try again"
-    )]
-    Lost(String),
     /// The node answered with an error.
     #[error("{}", .0.message())]
     Refused(Box<tonic::Status>),
@@ -91,38 +77,9 @@ impl CliError {
     }
 }
 
-impl From<tonic::Status> for CliError {
-    fn from(status: tonic::Status) -> Self {
-        // tonic reports this if the bytes are not gRPC, such as the JSON of a REST port.
-        if status.message().contains("invalid compression flag") {
-            return Self::Local(
-                "the answer is not gRPC; is --server the REST port? It must be HOST:GRPC_PORT, by default port 8001"
-                    .to_owned(),
-            );
-        }
-        // Errors that a node sends have no source. A source means that the connection failed.
-        match status.source() {
-            None => Self::Refused(Box::new(status)),
-            Some(source) if chain(source).any(|error| error.is::<tonic::TimeoutExpired>()) => {
-                Self::TimedOut("the node has not answered in time; --timeout waits longer".to_owned())
-            }
-            Some(source) => Self::Lost(innermost(source)),
-        }
-    }
-}
-
 /// Limits of the cluster have the same code as full queues, but tell the client not to try again.
 fn is_final(status: &tonic::Status) -> bool {
     status.metadata().get(PUSHBACK).is_some_and(|pushback| pushback.as_bytes().starts_with(b"-"))
-}
-
-/// Returns the innermost error, because libraries wrap the message of the operating system several times.
-pub fn innermost(error: &(dyn Error + 'static)) -> String {
-    chain(error).last().map(ToString::to_string).unwrap_or_default()
-}
-
-fn chain<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |error| (*error).source())
 }
 
 #[cfg(test)]

@@ -4,13 +4,13 @@
 use std::future::Future;
 use std::time::{Duration, Instant};
 
+use starling_api::client::connection::Channel;
+use starling_api::route_text::waits_for;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{ListRequest, RouteFence, WriteResponse};
 use tonic::{Code, Response, Status};
 
-use super::route_text::waits_for;
 use super::{CliError, output};
-use crate::cli::connection::Channel;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 

@@ -1,16 +1,15 @@
 //! `starling get`: lists models, nodes, routes and everything else in the cluster.
 
 use clap::{Args, ValueEnum};
-use starling_node::rollout_text;
+use starling_api::client::connection::{admin, rollouts};
+pub(super) use starling_api::route_text::weights;
+use starling_api::{rollout_text, route_text, version_settings};
+pub(super) use starling_control::percent::percent;
 use starling_proto::admin::{ListRequest, ListRolloutsRequest, Model, Node, Route, Version, VersionTraffic};
 
-use super::connection::{admin, rollouts};
 use super::listing::{self, Listing};
 use super::output::{self, OutputFormat};
-use super::{CliError, decisions, resource, route_text, version_settings};
-
-pub(super) use super::percent::percent;
-pub(super) use super::route_text::weights;
+use super::{CliError, decisions, resource};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

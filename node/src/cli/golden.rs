@@ -5,13 +5,13 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::{Value, json};
+use starling_api::client::connection::{admin, inference};
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataRequest};
 use starling_tensors::missing::MISSING_PARAMETER;
 use starling_tensors::nested_json;
 
-use super::connection::{admin, inference};
 use super::request_file::RequestFile;
 use super::{CliError, output};
 

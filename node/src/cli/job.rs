@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use starling_api::client::connection::new_request_id;
+use starling_api::job_runs::RunView;
 use starling_control::jobs::run::RunStage;
-use starling_node::job_runs::RunView;
 use starling_proto::admin::steer_job_request::Action;
 use starling_proto::admin::{GetResourceRequest, SteerJobRequest};
 
-use super::connection::new_request_id;
 use super::describe::job::summary;
 use super::resource::resources;
 use super::{CliError, output};

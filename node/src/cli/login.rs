@@ -4,12 +4,15 @@ use std::io::{IsTerminal, Read};
 use std::path::PathBuf;
 
 use clap::Args;
+use starling_api::client::connection::connect_with;
+use starling_api::client::credentials::{
+    KnownSecrets, Login, UserAuth, authorities, read_authorities, secrets,
+};
+use starling_api::client::known_nodes;
 use starling_proto::admin::ClusterStatusRequest;
 use starling_proto::admin::admin_client::AdminClient;
 
-use super::connection::connect_with;
-use super::credentials::{KnownSecrets, Login, UserAuth, authorities, read_authorities, secrets};
-use super::{CliError, known_nodes, output};
+use super::{CliError, output};
 
 /// Tokens of identity providers are long, because they name all groups of a user.
 const TOKEN_BYTES_MAX: u64 = 64 << 10;

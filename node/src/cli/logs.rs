@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use starling_api::client::connection::{admin, admin_at};
 use starling_proto::admin::{ListRequest, LogsRequest, LogsResponse};
 
-use super::connection::{admin, admin_at};
 use super::{CliError, duration, output};
 
 /// Whose, and which.

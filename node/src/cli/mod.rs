@@ -5,7 +5,6 @@
 
 mod after_push;
 mod alert;
-mod any_node;
 mod apply;
 mod artefact;
 mod automation;
@@ -14,9 +13,7 @@ mod bench;
 mod captured_names;
 mod cluster;
 mod completions;
-mod connection;
 mod contact;
-mod credentials;
 mod decisions;
 mod describe;
 mod enum_arg;
@@ -33,7 +30,6 @@ mod help_groups;
 mod import_triton;
 mod interruption;
 mod job;
-mod known_nodes;
 mod listing;
 mod login;
 mod logs;
@@ -44,7 +40,6 @@ mod other_tools;
 mod output;
 mod packed_files;
 mod predict;
-mod private_file;
 mod pull;
 mod push_from;
 mod quality;
@@ -59,10 +54,7 @@ mod route;
 pub mod run;
 mod schema;
 mod secret;
-mod server_address;
 mod status;
-#[cfg(feature = "tables")]
-pub mod table_request;
 mod text_input;
 mod token;
 mod ui;
@@ -71,17 +63,14 @@ mod wait_ready;
 mod without_tables;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+pub use failure::CliError;
+use starling_api::process::exit;
 use starling_control::duration;
-
-use crate::allocator;
-#[cfg(feature = "tables")]
-use crate::worker;
-use starling_node::{exit, percent, route_text, serve, version_settings};
-
+use starling_node::serve;
 #[cfg(not(feature = "tables"))]
 use without_tables::{run, table_request, worker};
 
-pub use failure::CliError;
+use crate::allocator;
 
 /// The whole command line.
 #[derive(Debug, Parser)]

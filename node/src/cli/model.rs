@@ -7,14 +7,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
+use starling_api::client::connection::{Channel, admin, new_request_id};
+use starling_api::model_sources;
+use starling_api::version_settings::VersionSpec;
 use starling_control::sources::ModelSource;
-use starling_node::model_sources;
-use starling_node::version_settings::VersionSpec;
 use starling_proto::admin::admin_client::AdminClient;
-use starling_proto::admin::push_version_request::Part;
+use starling_proto::admin::push_version_request::{self, Part};
 use starling_proto::admin::{
     DeleteModelRequest, DeleteVersionRequest, ListRequest, PushVersionRequest, PushVersionResponse, Version,
-    VersionSettings, push_version_request,
+    VersionSettings,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,7 +23,6 @@ use tonic::Code;
 
 use super::after_push::{same_version, traffic_hint};
 use super::artefact::LocalArtefact;
-use super::connection::{admin, new_request_id};
 use super::export_onnx::{self, ExportOnnxArgs};
 use super::golden::{self, GoldenArgs};
 use super::import_triton::{self, ImportTritonArgs};
@@ -31,7 +31,6 @@ use super::pull::{self, PullArgs};
 use super::push_from::{self, LocalCopy};
 use super::wait_ready::wait_until_ready;
 use super::{CliError, duration, output};
-use crate::cli::connection::Channel;
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_IN_FLIGHT: usize = 4;

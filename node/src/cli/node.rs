@@ -1,9 +1,9 @@
 //! `starling node`: drains a node, gives it work again, or removes it from the cluster.
 
 use clap::{Args, Subcommand};
+use starling_api::client::connection::{admin, new_request_id};
 use starling_proto::admin::{DrainNodeRequest, RemoveNodeRequest, UndrainNodeRequest, WriteResponse};
 
-use super::connection::{admin, new_request_id};
 use super::{CliError, output};
 
 #[derive(Debug, Subcommand)]

@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::{ArgGroup, Args};
 use serde_json::{Map, Value, json};
+use starling_api::client::connection::{admin, inference};
+use starling_api::image_request;
 use starling_bench::payload::parameter_json;
 use starling_engine::tensor::input_rules::missing_positions;
-use starling_node::image_request;
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::{
     InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest,
@@ -18,10 +19,9 @@ use starling_tensors::missing::MISSING_PARAMETER;
 use starling_tensors::nested_json;
 use tonic::metadata::MetadataValue;
 
-use super::connection::{admin, inference};
 use super::output::{self, OutputFormat};
 use super::request_file::RequestFile;
-use super::{CliError, table_request};
+use super::{CliError, TABLE_FILE};
 
 #[derive(Debug, Args)]
 // `--version` names the model's version here.
@@ -80,8 +80,8 @@ pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
     let metadata_request = ModelMetadataRequest { name: args.model.clone(), version: args.version.clone() };
     let metadata = client.model_metadata(metadata_request).await?.into_inner();
     let mut request = match (file, args.input) {
-        (Err(_), Some(path)) if table_request::is_table(&path) => {
-            let request = table_request::read(&path, &metadata.inputs).await?;
+        (Err(_), Some(path)) if TABLE_FILE::is_table(&path) => {
+            let request = TABLE_FILE::read(&path, &metadata.inputs).await?;
             ModelInferRequest { model_name: args.model, model_version: args.version, ..request }
         }
         (file, _) => match file? {

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use sha2::{Digest, Sha256};
+use starling_api::client::connection::admin;
 use starling_proto::admin::PullVersionRequest;
 use starling_proto::admin::pull_version_response::{Header, Part};
 
-use super::connection::admin;
 use super::interruption::unless_interrupted;
 use super::model::progress_bar;
 use super::{CliError, output};

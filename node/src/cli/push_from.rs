@@ -5,9 +5,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use starling_api::{model_sources, version_settings};
 use starling_control::sources::{ModelSource, Poller, ResolvedSource, SourceError};
 use starling_engine::bundle::ModelKind;
-use starling_node::{model_sources, version_settings};
 use starling_proto::admin::{Version, VersionSettings};
 use tempfile::TempDir;
 use tonic::{Code, Status};

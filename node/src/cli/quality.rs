@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::HumanCount;
 use jiff::Timestamp;
+use starling_api::client::connection::admin;
 use starling_control::duration;
 use starling_control::signals::{Signal, decimals};
 use starling_proto::admin::{
@@ -12,7 +13,6 @@ use starling_proto::admin::{
 };
 
 use super::CliError;
-use super::connection::admin;
 use super::output::{self, OutputFormat};
 
 /// The metrics that the tables of periods and segments show without `--metric` or `-o wide`.

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde_json::{Value, json};
+use starling_api::client::connection::{Channel, connect, new_request_id};
 use starling_control::resources::KindInfo;
 use starling_proto::admin::resources_client::ResourcesClient;
 use starling_proto::admin::{
@@ -9,11 +10,9 @@ use starling_proto::admin::{
     WatchResourcesRequest,
 };
 
-use super::connection::{connect, new_request_id};
 use super::listing::{self, Listing};
 use super::output::{self, OutputFormat};
 use super::{CliError, model};
-use crate::cli::connection::Channel;
 
 const COLUMNS: &[&str] = &["name", "is", "state", "since"];
 /// Index of the column with a summary of the document.

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use starling_api::client::connection::{Channel, admin, new_request_id};
+use starling_api::route_text;
+use starling_control::percent::Percent;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{
     ListRequest, SetFenceRequest, SetRouteRequest, WeightedVersion, WhenCutOff, WriteResponse,
 };
 
-use super::connection::{admin, new_request_id};
 use super::get::weights as weights_shown;
-use super::output::OutputFormat;
-use super::percent::Percent;
-use super::{CliError, duration, fenced_write, output, route_text};
-use crate::cli::connection::Channel;
+use super::output::{self, OutputFormat};
+use super::{CliError, duration, fenced_write};
 
 #[derive(Debug, Subcommand)]
 pub enum RouteSubcommand {

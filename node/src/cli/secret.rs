@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use starling_api::certificates::write_secret;
+use starling_api::client::credentials::{authorities, secrets};
 use starling_raft::peers::secret::ClusterSecret;
 
-use super::credentials::{authorities, secrets};
 use super::{CliError, output};
-use starling_node::serve::tls::write_secret;
 
 #[derive(Debug, Subcommand)]
 pub enum SecretCommand {

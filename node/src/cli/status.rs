@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::Timestamp;
+use starling_api::client::connection::admin;
 use starling_control::alerts::Signal;
 use starling_control::duration::rounded;
 use starling_proto::admin::{Finding, OverviewRequest, OverviewResponse};
 
-use super::connection::admin;
 use super::output::{self, OutputFormat};
 use super::{CliError, duration};
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use serde_json::json;
+use starling_api::client::connection::new_request_id;
 use starling_control::{duration, tokens};
 use starling_proto::admin::PutResourceRequest;
 use tonic::{Code, Status};
 
-use super::connection::new_request_id;
 use super::resource::resources;
 use super::{CliError, output};
 

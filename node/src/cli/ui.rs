@@ -5,15 +5,15 @@ mod loopback_proxy;
 use std::process::Stdio;
 
 use clap::Args;
+use loopback_proxy::LoopbackProxy;
+use starling_api::client::connection::{HTTPS, connect_to_any};
+use starling_api::client::credentials::{UserAuth, variable};
+use starling_api::client::server_address::{GRPC_PORT, host_and_port};
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{OpenPageRequest, OpenPageResponse};
 use tokio::process::Command;
 
-use super::connection::{HTTPS, connect_to_any};
-use super::credentials::{UserAuth, variable};
-use super::server_address::{GRPC_PORT, host_and_port};
 use super::{CliError, output};
-use loopback_proxy::LoopbackProxy;
 
 #[derive(Debug, Args)]
 pub struct UiArgs {

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use starling_api::client::connection::Channel;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{ListRequest, Version};
 use starling_timing::Backoff;
 
 use super::{CliError, output};
-use crate::cli::connection::Channel;
 
 /// The pause doubles from poll to poll. A small model is ready within milliseconds, and `apply` may wait for
 /// thousands of them.

@@ -6,22 +6,16 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use rcgen::CertificateParams;
+use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use starling_raft::peers::secret::{Authority, CertifiedIdentity, ClusterSecret};
+use starling_api::certificates::{BadCertificate, authority};
+use starling_raft::peers::secret::{CertifiedIdentity, ClusterSecret};
 
-/// Name of the authority that signs the client ports of all nodes with the same secret.
-const AUTHORITY: &str = "Starling";
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The certificate that new connections get.
 pub(crate) struct Certificates(ArcSwap<ServerConfig>);
-
-/// The certificate or its key cannot be used.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct BadCertificate(String);
 
 impl Certificates {
     pub(crate) fn new(certified: CertifiedIdentity) -> Result<Self, BadCertificate> {
@@ -40,8 +34,7 @@ impl Certificates {
 }
 
 fn config(CertifiedIdentity { chain, key }: CertifiedIdentity) -> Result<Arc<ServerConfig>, BadCertificate> {
-    let bad =
-        |error: rustls::Error| BadCertificate(format!("the certificate and its key are of no use: {error}"));
+    let bad = BadCertificate::Unusable;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder =
         ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(bad)?;
@@ -52,8 +45,10 @@ fn config(CertifiedIdentity { chain, key }: CertifiedIdentity) -> Result<Arc<Ser
 
 /// Reads the user's certificate chain and key as PEM. The chain begins with the certificate of this node.
 pub(crate) fn read(certificate: &Path, key: &Path) -> Result<CertifiedIdentity, BadCertificate> {
-    let bad = |file: &Path, what: &str, error: &dyn std::fmt::Display| {
-        BadCertificate(format!("{} holds no {what} in PEM: {error}", file.display()))
+    let bad = |file: &Path, what: &'static str, error: &dyn std::fmt::Display| BadCertificate::NotPem {
+        file: file.to_owned(),
+        what,
+        reason: error.to_string(),
     };
     let chain: Vec<_> = CertificateDer::pem_file_iter(certificate)
         .and_then(Iterator::collect)
@@ -67,31 +62,8 @@ pub(crate) fn read(certificate: &Path, key: &Path) -> Result<CertifiedIdentity, 
 
 /// Makes a certificate for these names and addresses, signed with the secret.
 pub(crate) fn make(secret: &ClusterSecret, names: Vec<String>) -> Result<CertifiedIdentity, BadCertificate> {
-    let bad = |error: rcgen::Error| BadCertificate(format!("no certificate can be made: {error}"));
+    let bad = |error: rcgen::Error| BadCertificate::NotMade("certificate", error.to_string());
     authority(secret)?.certify(CertificateParams::new(names).map_err(bad)?).map_err(bad)
-}
-
-/// TLS configuration for clients that trust `authorities` and, if `trusts_machine` is set, the authorities of
-/// this machine.
-pub fn client_config(
-    trusts_machine: bool,
-    authorities: &[CertificateDer<'static>],
-) -> Result<ClientConfig, BadCertificate> {
-    let mut trusted = RootCertStore::empty();
-    if trusts_machine {
-        trusted.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    }
-    trusted.add_parsable_certificates(authorities.iter().cloned());
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| BadCertificate(format!("there is no TLS here: {error}")))?;
-    Ok(builder.with_root_certificates(trusted).with_no_client_auth())
-}
-
-/// The authority that signs the certificates. Clients need its certificate.
-pub fn authority(secret: &ClusterSecret) -> Result<Authority, BadCertificate> {
-    Authority::of(secret, AUTHORITY)
-        .map_err(|error| BadCertificate(format!("no authority can be made: {error}")))
 }
 
 #[cfg(test)]

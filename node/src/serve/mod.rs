@@ -22,13 +22,14 @@ use std::time::Duration;
 pub use args::ServeArgs;
 use listen::Listeners;
 use runtime_setup::{LoadedRuntime, load};
+use starling_api::process::{exit, scratch};
 use starling_engine::text_locale;
 use starling_raft::cluster_node::make_data_dir;
 use tls::NodeTls;
 
 use crate::config::Settings;
 use crate::telemetry::{self, Exporter, Gpus};
-use crate::{data_plane, exit, scratch, servers};
+use crate::{data_plane, servers};
 
 /// Threads for Raft, gossip and administration, which need little and are separate from the data plane.
 const CONTROL_THREADS: usize = 2;

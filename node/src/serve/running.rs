@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_api::process::{exit, scratch};
 use starling_control::catalog::ResourceControllers;
 use starling_control::contacts::cluster_link::node_url;
 use starling_control::feedback::{FeedbackHandle, NodeCounts, PeerFeedbackService};
@@ -33,7 +34,6 @@ use crate::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
 use crate::ready_file::{self, ReadyFile};
 use crate::servers::{self, Deployer, Node, PeerAdminService, PeerRolloutService};
 use crate::telemetry::{self, ExportTasks, Exporter, Gpus, Metrics};
-use crate::{exit, scratch};
 
 /// Number of connections for forwarded predictions that may wait until the data plane has started. Beyond it,
 /// peers forward by gRPC calls.

@@ -5,12 +5,12 @@ use std::env;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use starling_api::process::python;
 use starling_engine::devices::Device;
 use starling_engine::{OnnxRuntime, OrtOptions, PythonSettings, preload};
 
 use super::StartupError;
 use crate::config::Settings;
-use crate::python;
 
 /// The runtime, with messages to log once logging has started.
 pub(super) struct LoadedRuntime {

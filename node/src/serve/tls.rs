@@ -1,14 +1,14 @@
 //! TLS and the cluster's secret: which certificates the node shows to peers and clients, and the files that
 //! they come from. The files are read again when they change.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{ErrorKind, Write};
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use starling_api::certificates::{SECRET_FILE, write_secret};
 use starling_domain::Addresses;
 use starling_raft::cluster_node::make_data_dir;
 use starling_raft::membership::identity::IDENTITY_FILE;
@@ -22,8 +22,6 @@ use crate::data_plane::certificates::{self, Certificates};
 use crate::data_plane::validity::Validity;
 use crate::servers::Security;
 
-/// Name of the secret file in the data directory.
-pub const SECRET_FILE: &str = "secret";
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 /// Secret and certificates of this node.
@@ -194,13 +192,6 @@ fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, Sta
         ))
     })?;
     Ok(Some(kept))
-}
-
-/// Writes a file that only its owner can read. Fails if the file exists.
-pub fn write_secret(path: &Path, secret: &ClusterSecret) -> std::io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    writeln!(file, "{secret}")?;
-    file.sync_all()
 }
 
 fn read_secrets(path: &Path) -> Result<Vec<ClusterSecret>, StartupError> {

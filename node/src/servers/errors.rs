@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::StatusCode;
+use starling_api::protocol::PUSHBACK;
 use starling_control::feedback::FeedbackError;
 use starling_domain::Rejection;
 use starling_engine::InferError;
@@ -11,11 +12,6 @@ use starling_raft::artefacts::ArtefactError;
 use starling_raft::consensus::{ProposeError, ReadError};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
-
-/// Tells gRPC clients when to try again, in milliseconds.
-pub const PUSHBACK: &str = "grpc-retry-pushback-ms";
-/// Status for a client that has disconnected. It is a convention of nginx; no registered code fits.
-const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 pub(super) fn infer_status(error: &InferError) -> Status {
     let text = bounded(error.to_string());

@@ -22,6 +22,7 @@ use hyper::body::Incoming;
 use infer::{Fallback, Replayed};
 use matching_compression::{MatchCompression, is_compressed};
 use prost::Message;
+use starling_api::unsupported::Unsupported;
 use starling_engine::InferError;
 use starling_proto::admin::admin_server::AdminServer;
 use starling_proto::admin::resources_server::ResourcesServer;
@@ -46,7 +47,6 @@ use super::errors::infer_status;
 use super::grpc_calls::grpc_calls;
 use super::health::HealthService;
 use super::node::Starting;
-use super::unsupported::Unsupported;
 use super::{Node, Peer, feedback, repository, starling_headers};
 
 /// Time that people have for an answer on a page.

@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(super) const JSON_BYTES_MAX: usize = 64 * 1024;
 /// gRPC messages up to this size are read and written on the core itself. Their decoded size always stays
 /// within the limit of the decoder.
-pub(super) const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+pub(super) const MESSAGE_BYTES_MAX: usize = starling_api::protocol::CALL_BYTES_MAX;
 
 /// Creates the threads. They have normal priority, so they share busy cores with the rest. Must be dropped
 /// outside of any runtime.

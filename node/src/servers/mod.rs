@@ -34,12 +34,8 @@ mod signed;
 mod socket_owner;
 mod starling_headers;
 mod tokens;
-mod unsupported;
 
-pub use admin::route_out;
-pub(crate) use admin::{
-    AdminService, Deployer, PeerAdminService, PeerRolloutService, route_in, start_quality_monitor,
-};
+pub(crate) use admin::{AdminService, Deployer, PeerAdminService, PeerRolloutService, start_quality_monitor};
 pub(crate) use answer_backpressure::{ResponseBudget, SentBody, UnsentResponses};
 pub(crate) use answer_body::ResponseBody;
 pub(crate) use auth_context::{AuthContext, ModelPatterns};
@@ -47,7 +43,6 @@ pub(crate) use endpoints::least_role;
 #[cfg(test)]
 pub(crate) use endpoints::tests::assert_every_path_is_served;
 pub(crate) use entry::PortEntry;
-pub use errors::PUSHBACK;
 pub(crate) use grpc::try_out;
 pub(crate) use health::{HealthReporter, follow_readiness, health_service, set_not_serving};
 pub(crate) use large_messages::{LargeMessageThreads, runtime as large_message_runtime};
@@ -58,15 +53,6 @@ pub(crate) use security::{AuthError, Peer, Security};
 use std::sync::Arc;
 
 use entry::PortProtocol;
-
-/// Parameter with the status code of a request that failed inside a stream.
-pub const STREAM_STATUS_CODE: &str = "starling_status_code";
-/// Header in which `starling ui` tells the web UI the node's address, since the browser only knows that of the proxy.
-pub const NODE_ADDRESS: &str = "x-starling-node-address";
-/// Most requests in one call of `InferAll`.
-pub const CALL_REQUESTS_MAX: usize = 1_000;
-/// Largest call of `InferAll`. It is read on a core, between the predictions of others.
-pub const CALL_BYTES_MAX: usize = large_messages::MESSAGE_BYTES_MAX;
 
 /// Entry of the gRPC port, for predictions, administration, health and reflection.
 pub(crate) fn grpc(node: &Arc<Node>, health: health::HealthService) -> PortEntry {

@@ -4,12 +4,11 @@
 
 use std::collections::HashMap;
 
+use starling_api::unsupported::Unsupported;
 use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::request::classification;
-
-use super::unsupported::Unsupported;
 
 /// Triton's C++ client sends this parameter with every request, not only in streams.
 const ENABLE_EMPTY_FINAL_RESPONSE: &str = "triton_enable_empty_final_response";

@@ -6,6 +6,7 @@ use axum::extract::Path;
 use jiff::Timestamp;
 use maud::{Markup, html};
 use serde::Deserialize;
+use starling_api::deliveries::state_name;
 use starling_control::alerts::Alert as Spec;
 use starling_proto::admin::test_alert_response::Reading;
 use starling_proto::admin::{GetResourceRequest, ResourceDetail};
@@ -21,7 +22,6 @@ use super::silences::{self, ActiveSilence};
 use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
 use super::{declared, documents, subject};
-use crate::deliveries::state_name;
 
 /// Most subjects that are listed.
 const SHOWN_MAX: usize = 50;

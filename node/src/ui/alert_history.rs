@@ -7,6 +7,7 @@ use futures::StreamExt;
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 use serde_json::Value;
+use starling_api::deliveries::{Deliveries, state_name};
 use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::{Resource, ResourceChange, WatchResourcesRequest};
 use tonic::{Code, Status};
@@ -18,7 +19,6 @@ use super::section::or_error;
 use super::subject;
 use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
-use crate::deliveries::{Deliveries, state_name};
 
 /// Most changes of the alert that are read.
 const CHANGES_MAX: u32 = 50;

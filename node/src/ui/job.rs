@@ -4,6 +4,7 @@ use axum::extract::{Form, Path};
 use jiff::SignedDuration;
 use maud::{Markup, html};
 use serde::Deserialize;
+use starling_api::job_runs::RunView;
 use starling_control::jobs::protocol::StreamReport;
 use starling_control::jobs::run::{Run, RunStage};
 use starling_control::jobs::{self, Job as Spec};
@@ -23,7 +24,6 @@ use super::span::TimeRange;
 use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
 use super::{declared, job_parts, stream_plots};
-use crate::job_runs::RunView;
 
 #[derive(Debug)]
 struct Job {

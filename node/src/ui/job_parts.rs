@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::SignedDuration;
 use maud::{Markup, html};
+use starling_api::job_runs::RunView;
 use starling_control::jobs::protocol::StreamReport;
 use starling_control::jobs::run::{Partition, RunStage};
 
@@ -11,7 +12,6 @@ use super::formatting::{count, duration, percent};
 use super::parts::{class, heading};
 use super::table::{ColumnDef, HtmlTable, SortKey};
 use super::view::PageContext;
-use crate::job_runs::RunView;
 
 /// Most parts that are listed one by one.
 const SHOWN_MAX: usize = 20;

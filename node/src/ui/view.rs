@@ -7,10 +7,11 @@ use http::Request;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use maud::{Markup, html};
+use starling_api::protocol::NODE_ADDRESS;
 use starling_control::tokens::Role;
 
 use crate::servers::session::{self, cookie};
-use crate::servers::{AuthContext, NODE_ADDRESS, Peer, least_role};
+use crate::servers::{AuthContext, Peer, least_role};
 
 /// Cookie with the time zone that a person chose.
 pub(super) const TIMES: &str = "starling-times";

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
-use starling_node::deliveries::{Deliveries, state_name};
+use starling_api::deliveries::{Deliveries, state_name};
 use starling_proto::admin::{ResourceChange, WatchResourcesRequest};
 
 use super::super::events::wall_time;

@@ -1,5 +1,6 @@
 //! Reports names in captures that no input or output of their model has.
 
+use starling_api::client::connection::Channel;
 use starling_control::pass_through::PassThrough;
 use starling_control::record::Capture;
 use starling_control::resources::{Document, Kind};
@@ -7,7 +8,6 @@ use starling_proto::admin::admin_client::AdminClient;
 
 use super::super::{CliError, captured_names, output};
 use super::current_model;
-use crate::cli::connection::Channel;
 
 /// Called after the versions from the same manifests have been uploaded.
 pub async fn warn(client: &mut AdminClient<Channel>, documents: &[Document]) -> Result<(), CliError> {

@@ -4,12 +4,12 @@
 use std::fmt::Write;
 
 use similar::TextDiff;
+use starling_api::route_text::{fence, rule_line, shadow_line};
+use starling_api::version_settings;
 use starling_control::duration::from_millis;
+use starling_control::percent::Percent;
 use starling_proto::admin::{Model, RouteFence, RouteRule, RouteShadow, VersionSettings, WhenCutOff};
 
-use super::super::percent::Percent;
-use super::super::route_text::{fence, rule_line, shadow_line};
-use super::super::version_settings;
 use super::manifest::ModelManifest;
 use super::plan::{ApplyPlan, ApplyStep};
 

@@ -4,15 +4,14 @@ use std::collections::{BTreeSet, HashMap};
 
 use futures::StreamExt;
 use similar::TextDiff;
+use starling_api::client::connection::{Channel, new_request_id};
 use starling_control::resources::Document;
 use starling_proto::admin::resources_client::ResourcesClient;
 use starling_proto::admin::{PutResourceRequest, Resource};
 use tonic::Status;
 
-use super::super::connection::new_request_id;
 use super::super::resource::{all, resources};
 use super::super::{CliError, output};
-use crate::cli::connection::Channel;
 
 /// Number of documents that are written at the same time.
 const AT_ONCE_MAX: usize = 32;

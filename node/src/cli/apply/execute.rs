@@ -1,19 +1,19 @@
 //! Carries out a plan step by step, and prints each result.
 
+use starling_api::client::connection::{Channel, new_request_id};
+use starling_api::route_text;
 use starling_control::duration::from_millis;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{
     ConfigureRouteRequest, ListRequest, RouteRules, RouteShadows, SetPlacementRequest, SetRouteRequest,
 };
 
-use super::super::connection::new_request_id;
 use super::super::route::{print_notice, set_fence, wire_weights};
 use super::super::wait_ready::wait_until_ready;
-use super::super::{CliError, fenced_write, model, output, route_text};
+use super::super::{CliError, fenced_write, model, output};
 use super::manifest::ModelManifest;
 use super::plan::{ApplyPlan, ApplyStep};
 use super::{ApplyArgs, diff};
-use crate::cli::connection::Channel;
 
 /// Stops at the first failure. Applying the manifest again continues from there.
 pub async fn execute(

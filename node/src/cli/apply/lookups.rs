@@ -1,6 +1,7 @@
 //! Orders the documents of lookups within `apply`, and reports bindings that do not fit their model.
 
 use serde_json::Value;
+use starling_api::client::connection::Channel;
 use starling_control::lookups::{Inputs, Lookup};
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::RequestSchemaRequest;
@@ -10,7 +11,6 @@ use starling_serving::request_schema::RequestSchema;
 use super::super::resource::{all, resources};
 use super::super::{CliError, output};
 use super::documents;
-use crate::cli::connection::Channel;
 
 /// Writes the lookups and then the new bindings, before any version that needs them gets traffic. Bindings that add
 /// no input wait with the other documents, because a version may need them until its traffic has moved. Returns the

@@ -6,23 +6,23 @@ use indexmap::IndexMap;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
+use starling_control::catalog::KINDS;
+use starling_control::factors::Factors;
+use starling_control::lookups::Inputs;
+use starling_control::pass_through::PassThrough;
+use starling_control::percent::Percent;
+use starling_control::quality::Quality;
+use starling_control::record::Capture;
+use starling_control::resources::document::{self, API_VERSION};
+use starling_control::resources::{Document, FieldError, Kind};
 use starling_proto::admin::{RouteRule, RouteShadow, VersionSettings, WhenCutOff};
 
 use super::super::artefact::LocalArtefact;
-use super::super::percent::Percent;
 use super::super::text_input;
 use super::lines::LineIndex;
 use super::reader::Parsed;
 use super::rollout::{self, RolloutManifest};
 use super::{CliError, model, raw_values};
-use starling_control::catalog::KINDS;
-use starling_control::factors::Factors;
-use starling_control::lookups::Inputs;
-use starling_control::pass_through::PassThrough;
-use starling_control::quality::Quality;
-use starling_control::record::Capture;
-use starling_control::resources::document::{self, API_VERSION};
-use starling_control::resources::{Document, FieldError, Kind};
 
 /// Fields of a model that are resources of their own, with their kinds. If the third part is set, the value is that
 /// field of the resource's `spec`; otherwise it is the whole `spec`.

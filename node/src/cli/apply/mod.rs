@@ -24,9 +24,10 @@ use std::time::Duration;
 use clap::Args;
 use schemars::SchemaGenerator;
 use serde_json::Value;
+use starling_api::client::connection::admin;
 use starling_control::alerts::Alert;
-use starling_control::manifest::rollout::{RolloutForm, RolloutManifest};
-use starling_control::manifest::{comparison, conditions, envelope, fence, reader, rollout, values};
+use starling_control::manifest::rollout::{self, RolloutForm, RolloutManifest};
+use starling_control::manifest::{comparison, conditions, envelope, fence, reader, values};
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::{ListRequest, Model, Version};
 
@@ -34,7 +35,6 @@ use self::manifest::{ModelManifest, ParsedManifest};
 use self::model::ModelForm;
 use self::plan::{ApplyPlan, PlanError};
 pub(super) use self::rollouts::{dry_run as dry_run_rollouts, start as start_rollout};
-use super::connection::admin;
 use super::{CliError, duration, output};
 
 /// The manifests to apply.
@@ -206,7 +206,7 @@ fn warn_of_embedding_mix(manifest: &ModelManifest, current: Option<&Model>, plan
             .filter(|(_, share)| share.ppm() > 0)
             .filter_map(|(name, _)| version(name))
             .collect();
-        if let Some(warning) = starling_node::embedding_mix::warning(&split) {
+        if let Some(warning) = starling_api::embedding_mix::warning(&split) {
             output::remark(&format!("warning: route of {}: {warning}", manifest.name));
         }
     }
@@ -233,7 +233,7 @@ fn refused(error: PlanError) -> CliError {
 
 /// Returns `None` if the cluster does not have the model.
 async fn current_model(
-    client: &mut starling_proto::admin::admin_client::AdminClient<crate::cli::connection::Channel>,
+    client: &mut starling_proto::admin::admin_client::AdminClient<starling_api::client::connection::Channel>,
     name: &str,
 ) -> Result<Option<Model>, CliError> {
     let request = ListRequest { model: name.to_owned(), stale: false };

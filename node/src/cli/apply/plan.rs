@@ -1,13 +1,13 @@
 //! Plans the steps that bring a model to the state in its manifest. Pure: the plan depends only on the
 //! manifest and the state of the cluster.
 
+use starling_api::version_settings::{self, SettingsRefused};
+use starling_control::percent::Percent;
 use starling_proto::admin::{
     Model, RouteFence, RouteRule, RouteShadow, Version, WeightedVersion, WhenCutOff,
 };
 
-use super::super::percent::Percent;
 use super::manifest::{DesiredVersion, ModelManifest};
-use starling_node::version_settings::{self, SettingsRefused};
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum ApplyStep {

@@ -3,21 +3,20 @@
 
 use std::time::Duration;
 
+use starling_api::client::connection::{Channel, admin, new_request_id, rollouts};
+use starling_api::rollout_wire::spec_to_wire;
 use starling_proto::admin::rollouts_client::RolloutsClient;
 use starling_proto::admin::{
     DryRunRolloutRequest, GetRolloutRequest, ListRequest, Rollout, RolloutEnding, RolloutSpec,
     StartRolloutRequest,
 };
 
-use super::super::connection::{admin, new_request_id, rollouts};
 use super::super::rollout::{dry_run_lines, outcome_name, warn_of};
 use super::super::route::set_fence;
 use super::super::wait_ready::wait_until_ready;
 use super::super::{CliError, output};
 use super::manifest::ModelManifest;
 use super::rollout::{RolloutManifest, VersionChoice};
-use crate::cli::connection::Channel;
-use starling_node::rollout_wire::spec_to_wire;
 
 const WHOLE_PPM: u32 = 1_000_000;
 

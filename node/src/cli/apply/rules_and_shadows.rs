@@ -2,9 +2,9 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use starling_api::route_out;
 use starling_control::resources::FieldError;
 use starling_domain::{RuleName, VersionRef};
-use starling_node::servers::route_out;
 use starling_proto::admin::{RouteRule, RouteShadow};
 
 use super::comparison::{ComparisonForm, comparison};
@@ -85,8 +85,8 @@ fn shadow(form: ShadowForm) -> Parsed<RouteShadow> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use starling_api::route_text::{rule_line, shadow_line};
 
-    use super::super::super::route_text::{rule_line, shadow_line};
     use super::super::reader;
     use super::*;
 

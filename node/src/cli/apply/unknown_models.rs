@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use starling_api::client::connection::Channel;
 use starling_control::resources::Document;
 use starling_proto::admin::admin_client::AdminClient;
 
 use super::super::{CliError, output};
 use super::current_model;
-use crate::cli::connection::Channel;
 
 /// `beside` names the models in the same manifests.
 pub async fn warn(

@@ -1,16 +1,17 @@
 //! Decides which credentials `starling bench` sends to a server, and which certificates it trusts. Any server
 //! may be measured, even one outside the cluster, so a token goes only to servers that it is meant for.
 
+use starling_api::certificates::client_config;
+use starling_api::client::any_node;
+use starling_api::client::connection::{HTTPS, connect_with, is_loopback};
+use starling_api::client::credentials::{Login, UserAuth};
+use starling_api::client::known_nodes::KnownNodes;
 use starling_bench::access::ServerAccess;
 use starling_bench::load::LoadProtocol;
 use starling_bench::tls::ClientTls;
 
 use super::{BenchArgs, ProtocolArg};
-use crate::cli::connection::{HTTPS, connect_with, is_loopback};
-use crate::cli::credentials::{Login, UserAuth};
-use crate::cli::known_nodes::KnownNodes;
-use crate::cli::{CliError, any_node, text_input};
-use starling_node::data_plane::certificates::client_config;
+use crate::cli::{CliError, text_input};
 
 /// Returns the address of the first server that answers, with the port for the protocol.
 pub(super) async fn server(servers: &str, protocol: ProtocolArg) -> Result<String, CliError> {

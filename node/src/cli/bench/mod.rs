@@ -13,6 +13,9 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use measure::measure_all;
 use report::{BenchReport, LoadResult};
+use starling_api::client::connection::{HTTPS, HTTPS_PORT};
+use starling_api::client::credentials::UserAuth;
+use starling_api::client::server_address::{GRPC_PORT, REST_PORT, host_and_port};
 use starling_bench::BenchError;
 use starling_bench::load::{Arrivals, EndCondition, IN_FLIGHT_DEFAULT, LoadProtocol, LoadSpec, Spacing};
 use starling_bench::payload::{AxisLengths, Payload, random_request, rows_of};
@@ -22,11 +25,8 @@ use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 
 use super::CliError;
-use super::connection::{HTTPS, HTTPS_PORT};
-use super::credentials::UserAuth;
 use super::output::OutputFormat;
 use super::request_file::RequestFile;
-use super::server_address::{GRPC_PORT, REST_PORT, host_and_port};
 
 /// Number of different random requests. A single one could be answered from a cache, which would distort the
 /// result.

@@ -1,5 +1,6 @@
 //! Fetches the fields of a model's requests and the sample of a version, from which an example request is made.
 
+use starling_api::client::connection::admin;
 use starling_proto::admin::model_sample_response::Input;
 use starling_proto::admin::request_schema_response::{Field, TensorType};
 use starling_proto::admin::{
@@ -8,7 +9,6 @@ use starling_proto::admin::{
 use starling_serving::request_schema::RequestSchema;
 use tonic::Code;
 
-use super::super::connection::admin;
 use super::super::{CliError, output};
 
 pub struct ExampleSource {

@@ -3,8 +3,8 @@
 use indicatif::{HumanCount, HumanDuration};
 use jiff::Timestamp;
 use serde_json::Value;
+use starling_api::job_runs::RunView;
 use starling_control::jobs::run::Partition;
-use starling_node::job_runs::RunView;
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{GetResourceRequest, Resource};
 

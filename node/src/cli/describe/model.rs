@@ -2,9 +2,12 @@
 //! lack its versions.
 
 use serde::Serialize;
+use starling_api::client::connection::admin;
+use starling_api::client::credentials::UserAuth;
+use starling_api::example_request::{Example, SnippetTarget, Snippets, offered_fields, tensor};
+use starling_api::{route_text, version_settings};
 use starling_control::record::Capture;
 use starling_control::resources::Kind;
-use starling_node::example_request::{Example, SnippetTarget, Snippets, offered_fields, tensor};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{
     GetResourceRequest, ListErrorsRequest, ListRequest, Model, Node, Origin, RequestError, SeriesResponse,
@@ -12,12 +15,10 @@ use starling_proto::admin::{
 };
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 
-use super::super::connection::admin;
-use super::super::credentials::UserAuth;
 use super::super::get::{percent, placement};
-use super::super::output::OutputFormat;
+use super::super::output::{self, OutputFormat};
 use super::super::resource::resources;
-use super::super::{CliError, captured_names, output, route_text, version_settings};
+use super::super::{CliError, captured_names};
 use super::example_request::{self, ExampleSource};
 use super::{plots, signals};
 

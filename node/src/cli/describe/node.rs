@@ -1,9 +1,9 @@
 //! Describes a node: its state, and the versions that it has loaded or lacks.
 
+use starling_api::client::connection::admin;
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{ListRequest, Node, Version};
 
-use super::super::connection::admin;
 use super::super::get::node_role;
 use super::super::{CliError, output};
 use super::model::section;

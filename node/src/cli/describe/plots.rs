@@ -1,11 +1,11 @@
 //! How something went in the last hour, as small plots of text.
 
+use starling_api::client::connection::admin;
 use starling_control::alerts::Unit;
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{SeriesRequest, SeriesResponse};
 
 use super::super::bars::bars;
-use super::super::connection::admin;
 
 const SPAN_S: u64 = 3_600;
 /// Most characters of a plot.

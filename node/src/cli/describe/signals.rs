@@ -1,9 +1,8 @@
 //! Lists the current signals of one thing.
 
+use starling_api::client::connection::Channel;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{SignalValue, SignalsRequest};
-
-use super::super::connection::Channel;
 
 /// Returns a line for each signal whose value is known. `kind` and `name` are such as `version` and
 /// `digits v1`.

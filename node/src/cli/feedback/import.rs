@@ -9,14 +9,14 @@ use clap::Args;
 use futures::StreamExt;
 use futures::stream::FuturesOrdered;
 use indicatif::{ProgressBar, ProgressStyle};
-use starling_node::feedback_json::ItemDefaults;
+use starling_api::client::connection::{self, Channel};
+use starling_api::feedback_json::ItemDefaults;
 use starling_proto::feedback::feedback_client::FeedbackClient;
 use starling_proto::feedback::{FeedbackItem, FeedbackResult, FeedbackVerdict, RecordRequest};
 
 use super::items::{Items, PlacedItem};
 use super::{CliError, in_words, is_fine, name};
-use crate::cli::connection::Channel;
-use crate::cli::{connection, output};
+use crate::cli::output;
 
 const ITEMS_PER_REQUEST: usize = 2_000;
 const REQUESTS_AT_ONCE: usize = 4;

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
 use std::path::Path;
 
+use starling_api::feedback_json::ItemDefaults;
 use starling_engine::text_file;
-use starling_node::feedback_json::ItemDefaults;
 use starling_proto::feedback::FeedbackItem;
 
 use super::CliError;

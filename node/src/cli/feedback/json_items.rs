@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, Read};
 
-use starling_node::feedback_json::ItemDefaults;
+use starling_api::feedback_json::ItemDefaults;
 
 use super::CliError;
 use super::items::PlacedItem;

@@ -7,11 +7,12 @@ mod json_items;
 mod table_items;
 
 use clap::{Args, Subcommand};
-use starling_node::feedback_json::addressed;
+use starling_api::client::connection;
+use starling_api::feedback_json::addressed;
 use starling_proto::feedback::feedback_item::Said;
 use starling_proto::feedback::{FeedbackItem, FeedbackResult, FeedbackVerdict, LabelTarget, RecordRequest};
 
-use super::{CliError, connection, output};
+use super::{CliError, output};
 
 const EXAMPLES: &str = "\
 Examples:

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use jiff::tz::TimeZone;
 use serde_json::{Map, Value};
-use starling_node::feedback_json::ItemDefaults;
+use starling_api::feedback_json::ItemDefaults;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::source::{CsvForm, JsonRows, Selection, Source};
 use tempfile::NamedTempFile;

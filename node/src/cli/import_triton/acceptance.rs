@@ -1,11 +1,11 @@
 //! Finds what the cluster would refuse before anything is sent: the model's name, its settings, and files
 //! that are not ONNX.
 
+use starling_api::version_settings;
 use starling_domain::ModelName;
 use starling_engine::bundle::Contents;
 
 use super::repository::ImportPlan;
-use crate::cli::version_settings;
 
 /// Returns the reason for a refusal as the error. Reads the files of all versions.
 pub fn check(model: &str, plan: &ImportPlan) -> Result<(), String> {

@@ -436,9 +436,10 @@ fn unfit(field: &TextField, reason: &str) -> ImportError {
 
 #[cfg(test)]
 mod tests {
+    use starling_api::version_settings::describe;
+
     use super::super::text_format::parse;
     use super::*;
-    use crate::cli::version_settings::describe;
 
     fn mapped(text: &str) -> MappedConfig {
         map(&parse(text).unwrap()).unwrap()

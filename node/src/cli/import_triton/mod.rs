@@ -10,17 +10,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use starling_api::client::connection::{Channel, admin, new_request_id};
+use starling_api::version_settings;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{ListRequest, SetRouteRequest, WeightedVersion};
 
 use self::repository::{Candidate, ImportPlan};
 use super::artefact::LocalArtefact;
-use super::connection::{admin, new_request_id};
 use super::model::upload;
 use super::route::print_notice;
 use super::wait_ready::wait_until_ready;
-use super::{CliError, duration, output, version_settings};
-use crate::cli::connection::Channel;
+use super::{CliError, duration, output};
 
 const WHOLE_PPM: u32 = 1_000_000;
 

@@ -1,10 +1,10 @@
 //! `starling rollout examples`: shows requests of all nodes for which a shadow's answer differed.
 
 use clap::Args;
+use starling_api::client::connection::admin;
 use starling_proto::admin::{ShadowExample, ShadowExamplesRequest, SilentNode, TensorExcerpt};
 
 use crate::cli::CliError;
-use crate::cli::connection::admin;
 use crate::cli::output::{self, OutputFormat};
 
 const COLUMNS: &[&str] = &["decision", "node", "live", "shadow", "revision", "compared", "differs"];

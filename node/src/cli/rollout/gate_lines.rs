@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use starling_api::client::connection::rollouts;
 use starling_proto::admin::{GateHistoryRequest, GatePoint, GateSeries, RolloutGateReport};
 
 use super::super::bars::bars;
-use super::super::connection::rollouts;
 use super::super::{CliError, output};
 use super::words;
 

@@ -2,9 +2,9 @@
 
 use clap::Args;
 use serde_json::json;
+use starling_api::client::connection::rollouts;
 use starling_proto::admin::{RolloutHappening, RolloutHistoryRequest};
 
-use super::super::connection::rollouts;
 use super::super::output::{self, OutputFormat};
 use super::super::{CliError, get};
 use super::moment;

@@ -1,9 +1,9 @@
 //! `starling rollout drop-learning`: forgets the rewards for decisions in a time window.
 
 use clap::Args;
+use starling_api::client::connection::{new_request_id, rollouts};
 use starling_proto::admin::DropRolloutLearningRequest;
 
-use super::super::connection::{new_request_id, rollouts};
 use super::super::{CliError, output};
 use super::moment;
 

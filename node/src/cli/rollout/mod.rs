@@ -13,16 +13,15 @@ mod view;
 mod watch;
 
 use clap::{Args, Subcommand};
-use starling_node::rollout_text as words;
-use starling_proto::admin::{ListRolloutsRequest, Rollout};
-
-use super::connection::rollouts;
-use super::output::{self, OutputFormat};
-use super::{CliError, get};
-
 pub(super) use dry_run::dry_run_lines;
+use starling_api::client::connection::rollouts;
+use starling_api::rollout_text as words;
+use starling_proto::admin::{ListRolloutsRequest, Rollout};
 pub(super) use status::wait_for_outcome;
 pub(super) use words::outcome_name;
+
+use super::output::{self, OutputFormat};
+use super::{CliError, get};
 
 /// The commands that people need first.
 pub const EXAMPLES: &str = "\

@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use starling_api::client::connection::{new_request_id, rollouts};
 use starling_proto::admin::{DryRunRolloutRequest, GetRolloutRequest, StartRolloutRequest};
 
-use super::super::connection::{new_request_id, rollouts};
 use super::super::{CliError, apply, output};
 use super::dry_run::dry_run_lines;
 

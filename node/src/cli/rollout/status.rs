@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use starling_api::client::connection::rollouts;
 use starling_proto::admin::{GetRolloutRequest, Rollout, RolloutEnding, RolloutPhase};
 
-use super::super::connection::rollouts;
 use super::super::output::{self, OutputFormat};
 use super::super::{CliError, duration};
 use super::{gate_lines, view, words};

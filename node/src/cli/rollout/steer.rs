@@ -1,13 +1,13 @@
 //! Commands by which people decide about an existing rollout.
 
 use clap::{Args, Subcommand};
+use starling_api::client::connection::{new_request_id, rollouts};
+use starling_control::percent::Percent;
 use starling_proto::admin::{
     AbortRolloutRequest, GetRolloutRequest, PromoteRolloutRequest, Rollout, RolloutArm, RolloutEnding,
     RolloutRequest, SetRolloutArmsRequest, WriteResponse,
 };
 
-use super::super::connection::{new_request_id, rollouts};
-use super::super::percent::Percent;
 use super::super::route::parse_weight;
 use super::super::{CliError, output};
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use starling_api::client::connection::rollouts;
 use starling_proto::admin::{Rollout, RolloutPhase, WatchRolloutRequest};
 
-use super::super::connection::rollouts;
 use super::super::get::weights;
 use super::super::{CliError, duration, output};
 use super::{moment, status, view, words};

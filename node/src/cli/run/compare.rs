@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::HumanCount;
+use starling_api::process::scratch;
 use starling_control::duration;
 use starling_control::record::{Capture, names};
 use starling_control::resources::Kind;
 use starling_domain::Signature;
 use starling_engine::devices::Device;
 use starling_engine::text_locale;
-use starling_node::scratch;
 use starling_proto::admin::{AnswerFormat, GetResourceRequest};
 use starling_rows::RowsError;
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
@@ -22,12 +22,13 @@ use starling_rows::model::{ColumnSpec, RowModel};
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, RowScorer, score};
 use starling_rows::source::{Selection, Source};
+use starling_worker::scoring::local_scorer::LocalScorer;
 use tempfile::NamedTempFile;
 
 use super::super::interruption::unless_interrupted;
 use super::super::resource::resources;
 use super::super::{CliError, output, query};
-use super::scored_by::{ClusterModelOptions, ScoredBy};
+use super::open_model::ClusterModelOptions;
 use super::{logged_forms, runtime_options};
 
 /// Column with the id under which a request was recorded.
@@ -79,7 +80,7 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let runtime_options = runtime_options(Device::Cpu)?;
     let open = async |version: &str| {
         let of_cluster = ClusterModelOptions { server, version, trusts_code: trust_code, max_batch: None };
-        ScoredBy::open(&model, of_cluster, runtime_options.clone(), threads).await
+        LocalScorer::open(&model, of_cluster, runtime_options.clone(), threads).await
     };
     let (first, second) = (open(&one).await?, open(&other).await?);
     let first = first.in_form_of(&second);

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use clap::Args;
 use indicatif::HumanCount;
 use prost::Message;
+use starling_api::client::connection::admin;
 use starling_engine::factors::{Background, Explainer, FactorOptions, FactorSign};
 use starling_proto::admin::{FactorBackgroundRequest, RowFactors};
 use starling_proto::inference::ModelInferRequest;
@@ -14,11 +15,10 @@ use starling_rows::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 use starling_rows::single_request;
 use starling_serving::explaining::table_inputs;
 use starling_tensors::bytes_elements;
+use starling_worker::scoring::local_scorer::{LocalScorer, table_input};
 
-use super::super::connection::admin;
 use super::super::enum_arg::enum_parser;
 use super::super::{CliError, output};
-use super::scored_by::{ScoredBy, table_input};
 
 #[derive(Debug, Args)]
 pub struct FactorArgs {
@@ -106,7 +106,7 @@ impl FactorPlan {
 
 /// A model whose predictions are explained.
 pub struct ExplainedModel {
-    model: Arc<ScoredBy>,
+    model: Arc<LocalScorer>,
     explainer: Explainer,
     top: usize,
     outputs: Vec<ColumnSpec>,
@@ -115,7 +115,7 @@ pub struct ExplainedModel {
 }
 
 impl ExplainedModel {
-    pub async fn new(model: Arc<ScoredBy>, plan: FactorPlan) -> Result<Self, CliError> {
+    pub async fn new(model: Arc<LocalScorer>, plan: FactorPlan) -> Result<Self, CliError> {
         let FactorPlan { top, options, background, .. } = plan;
         let (rows, floats) = match background {
             BackgroundRows::Stored(rows) => (table_inputs(&rows), Vec::new()),

@@ -1,18 +1,13 @@
 //! `starling run`: scores the rows of files with a model in this process, with or without a node.
 
-pub mod answers;
-mod by_cluster;
 pub mod ci;
 pub mod compare;
 pub mod drift;
 mod explained;
 mod group;
 mod logged_forms;
-pub mod looked_up;
 mod on_cluster;
 mod progress;
-pub mod scored_by;
-pub mod stream;
 mod stream_progress;
 mod summary;
 
@@ -24,13 +19,13 @@ use std::time::Instant;
 
 use clap::Args;
 use clap::builder::PossibleValue;
+use starling_api::process::{exit, python, scratch};
+use starling_api::version_settings::ModelOptions;
 use starling_control::jobs::{
     Format, READS_OWN_OUTPUT, Values, Write, check_source, check_target, dead_letters, reads_own_output,
 };
 use starling_engine::devices::Device;
 use starling_engine::{OrtOptions, PythonSettings, bundle, preload, text_locale};
-use starling_node::version_settings::ModelOptions;
-use starling_node::{exit, python, scratch};
 use starling_rows::mapping::{self, MapOptions, plan};
 use starling_rows::model::RowModel;
 use starling_rows::quarantine::Quarantine;
@@ -40,17 +35,18 @@ use starling_rows::source::{CsvForm, RecordBatch, Selection, Source};
 use starling_rows::stream::{Start, Stream};
 use starling_rows::{RowsError, database, memory};
 use starling_serving::MAX_BATCH_MAX;
+use starling_worker::idle_priority;
+use starling_worker::scoring::local_scorer::LocalScorer;
+use starling_worker::scoring::stream_scorer::{ModelLocation, StreamScorer};
 
-use self::answers::{MessageAnswers, ModelLocation};
 use self::explained::{ExplainedModel, FactorArgs, FactorPlan};
 use self::progress::RunProgress;
-use self::scored_by::{ClusterModelOptions, ScoredBy};
 use self::stream_progress::StreamProgress;
 use super::artefact::LocalArtefact;
 use super::enum_arg::enum_parser;
 use super::interruption::unless_interrupted;
 use super::{CliError, output};
-use crate::worker::idle_priority;
+use crate::cli::run::open_model::ClusterModelOptions;
 
 /// Most rows that a dry run scores and shows.
 const ROWS_SHOWN: usize = 5;
@@ -216,7 +212,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         quarantine.discard();
     }
     if let Some(model) = loaded.get() {
-        ScoredBy::stop(model);
+        LocalScorer::stop(model);
     }
     // Tasks that still wait for rows would never end.
     runtime.shutdown_background();
@@ -284,7 +280,7 @@ async fn run_to_the_end(
     mut args: RunArgs,
     target: Option<SinkTarget>,
     quarantine: Arc<Quarantine>,
-    loaded: &OnceLock<Arc<ScoredBy>>,
+    loaded: &OnceLock<Arc<LocalScorer>>,
 ) -> Result<(), CliError> {
     if args.is_of_lines() {
         return stream::answer_lines(answers(server, &args).await?).await;
@@ -300,7 +296,8 @@ async fn run_to_the_end(
     let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
     let of_cluster =
         ClusterModelOptions { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
-    let model = Arc::new(ScoredBy::open(args.model_to_open(), of_cluster, runtime_options, threads).await?);
+    let model =
+        Arc::new(LocalScorer::open(args.model_to_open(), of_cluster, runtime_options, threads).await?);
     let _ = loaded.set(Arc::clone(&model));
     // The temporary file is deleted when this function returns.
     let recorded = match args.query.take_if(|_| args.from.is_empty()) {
@@ -449,7 +446,7 @@ impl RunArgs {
     }
 }
 
-async fn answers(server: &str, args: &RunArgs) -> Result<MessageAnswers, CliError> {
+async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer, CliError> {
     let by = match args.is_of_file() {
         false if args.max_batch.is_some() => {
             let why = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
@@ -460,14 +457,14 @@ async fn answers(server: &str, args: &RunArgs) -> Result<MessageAnswers, CliErro
             let threads = std::thread::available_parallelism().map_or(1, usize::from);
             let runtime_options = runtime_options(args.device)?;
             let of_file = ClusterModelOptions { max_batch: args.max_batch, ..ClusterModelOptions::NONE };
-            let model = ScoredBy::open(args.model_to_open(), of_file, runtime_options, threads).await?;
+            let model = LocalScorer::open(args.model_to_open(), of_file, runtime_options, threads).await?;
             model.remark_on_batching();
             ModelLocation::Here(Arc::new(model))
         }
     };
     let options = args.options();
     let (runtime, part) = (tokio::runtime::Handle::current(), args.value.clone());
-    Ok(MessageAnswers { runtime, by, options, values: Values::Json, part })
+    Ok(StreamScorer { runtime, by, options, values: Values::Json, part })
 }
 
 /// Runs until Ctrl-C. Messages that were answered by then are neither lost nor answered again.

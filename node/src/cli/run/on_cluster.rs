@@ -3,17 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
-use starling_node::job_runs::RunView;
+use starling_api::client::connection::{Channel, new_request_id};
+use starling_api::job_runs::RunView;
 use starling_proto::admin::resources_client::ResourcesClient;
 use starling_proto::admin::steer_job_request::Action;
 use starling_proto::admin::{GetResourceRequest, PutResourceRequest};
 use tonic::{Code, Status};
 
-use super::super::connection::new_request_id;
 use super::super::resource::resources;
 use super::super::{CliError, job, output};
 use super::RunArgs;
-use crate::cli::connection::Channel;
 
 /// Most jobs whose names differ only in their number.
 const ALIKE_MAX: u32 = 100;

@@ -5,7 +5,8 @@ use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Redirect, Response};
@@ -16,14 +17,14 @@ use hyper::service::service_fn;
 use hyper::{client, server};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
+use starling_api::client::connection::{dial, tls};
+use starling_api::client::credentials::UserAuth;
+use starling_api::client::innermost;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsConnector;
 use uuid::Uuid;
 
 use crate::cli::CliError;
-use crate::cli::connection::{dial, tls};
-use crate::cli::credentials::UserAuth;
-use crate::cli::failure::innermost;
 
 const PAGES: &str = "/ui/";
 
@@ -147,7 +148,7 @@ impl Upstream {
     async fn pass_on(&self, mut request: Request<Incoming>) -> Result<Response, String> {
         request.headers_mut().insert(AUTHORIZATION, self.authorization.clone());
         if let Ok(address) = self.address.parse() {
-            request.headers_mut().insert(starling_node::servers::NODE_ADDRESS, address);
+            request.headers_mut().insert(starling_api::protocol::NODE_ADDRESS, address);
         }
         let stream = dial(&self.connector, self.name.clone(), &self.address).await;
         let stream = TokioIo::new(stream.map_err(|error| innermost(&error))?);

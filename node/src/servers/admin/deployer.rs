@@ -10,6 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use sha2::{Digest, Sha256};
+use starling_api::model_sources;
+use starling_api::rollout_wire::spec_to_wire;
+use starling_api::version_settings::from_stored;
 use starling_control::automations::{Deploy, NewVersion, PushOutcome, StepError};
 use starling_control::manifest::rollout::VersionChoice;
 use starling_control::sources::{Buckets, identity};
@@ -29,12 +32,9 @@ use tonic::{Code, Request, Status};
 
 use super::live_options::{LiveOptions, OPTIONS_FILE};
 use super::{AdminService, Caller, push, pushed_kind};
-use crate::model_sources;
-use crate::rollout_wire::spec_to_wire;
 use crate::servers::Node;
 use crate::servers::auth_context::AuthContext;
 use crate::servers::code_permission::CodeForbidden;
-use crate::version_settings::from_stored;
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_api::route_out;
 use starling_domain::rollouts::Weights;
 use starling_domain::{Event, EventClass, LogIndex, Ordinal, State};
 use starling_proto::admin::{EventRecord, EventsRequest};
@@ -14,7 +15,7 @@ use tonic::Status;
 
 use super::event_text::{about, describe, model_of, new_weights};
 use super::pages::{EventFilter, page, page_back};
-use super::{ResponseStream, event_scope, route_out, streams};
+use super::{ResponseStream, event_scope, streams};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::node::RunningNode;

@@ -1,5 +1,6 @@
 //! Writes to routes with a fence. Such a write is answered once no node uses the old route any more.
 
+use starling_api::route_out;
 use starling_domain::routes::fence::{Fence, FenceCommand, PendingNode, WhenCutOff};
 use starling_domain::{
     Accepted, Command, LogIndex, Model, ModelName, Ordinal, PartsPerMillion, Route, RouteCommand, VersionRef,
@@ -11,7 +12,7 @@ use starling_raft::consensus::AppliedState;
 use tonic::Status;
 
 use super::writes::{AdminWrite, answer, propose};
-use super::{Caller, invalid, route_out, signature_compatibility};
+use super::{Caller, invalid, signature_compatibility};
 use crate::servers::Node;
 
 pub(super) fn set_fence(request: &SetFenceRequest) -> Result<AdminWrite, Status> {
@@ -116,29 +117,4 @@ fn is_in_force(model: &Model, route: &Route, wanted: &[(VersionRef, PartsPerMill
         weighted.filter_map(|(version, weight)| Some((model.version(version)?.ordinal, *weight))).collect();
     wanted.sort_unstable();
     wanted == route.weights
-}
-
-/// Converts the fence of a route to a message.
-pub(super) fn fence_wire(model: &Model, route: &Route) -> Option<RouteFence> {
-    let fence: &Fence = route.fence.as_ref()?;
-    let next = fence.prepared.iter().flat_map(|prepared| &prepared.weights);
-    let waits_for = fence.waits_for.iter();
-    Some(RouteFence {
-        when_cut_off: match fence.when_cut_off {
-            WhenCutOff::Freeze => WhenCutOffWire::Freeze,
-            WhenCutOff::StableOnly => WhenCutOffWire::StableOnly,
-            WhenCutOff::Refuse => WhenCutOffWire::Refuse,
-        }
-        .into(),
-        settled: route.is_settled(),
-        next: next
-            .map(|(ordinal, weight)| WeightedVersion {
-                version: route_out::label(model, *ordinal),
-                weight_ppm: weight.get(),
-            })
-            .collect(),
-        waits_for: waits_for
-            .map(|awaited| AwaitedNode { node_id: awaited.node.get(), why: awaited.why.clone() })
-            .collect(),
-    })
 }

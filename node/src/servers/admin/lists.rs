@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_api::{route_out, version_settings};
 use starling_domain::models::TensorSpec;
 use starling_domain::{Member, Model, Phase, Rejection, Route, State, Version};
 use starling_engine::text::is_prompt_name;
@@ -21,12 +22,11 @@ use starling_serving::placement::absence::Absence;
 use tonic::Status;
 
 use super::overview::{LEADER_TIMEOUT, per_second};
-use super::{Caller, invalid, route_out};
+use super::{Caller, invalid};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::errors::{infer_status, propose_status, read_status};
 use crate::servers::node::RunningNode;
-use crate::version_settings;
 
 pub(super) async fn state(
     running: &RunningNode,

@@ -38,8 +38,6 @@ mod request_errors;
 mod resource_permissions;
 mod resources;
 mod rollouts;
-pub(crate) mod route_in;
-pub mod route_out;
 mod series;
 mod shadows;
 mod signature_compatibility;

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
+use starling_api::version_settings;
 use starling_domain::models::{FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, VersionSettings};
 use starling_domain::{
     ArtefactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, Rejection, RequestId,
@@ -27,7 +28,6 @@ use super::{Caller, invalid, pushed_kind, request_id};
 use crate::servers::Node;
 use crate::servers::errors::{artefact_status, propose_status, read_status};
 use crate::servers::node::RunningNode;
-use crate::version_settings;
 
 /// The checked first message of the stream.
 #[derive(Debug, PartialEq, Eq)]

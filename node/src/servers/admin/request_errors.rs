@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use starling_api::route_out::label;
 use starling_control::tokens::Role;
 use starling_domain::Ordinal;
 use starling_proto::admin::{ListErrorsRequest, ListErrorsResponse, RequestError};
@@ -10,7 +11,6 @@ use starling_serving::request::error_texts::{ErrorText, reason_of};
 use tonic::Status;
 
 use super::other_nodes::{OtherNode, query_all};
-use super::route_out::label;
 use super::{Caller, lists};
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::node::RunningNode;

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use starling_api::embedding_mix;
+use starling_api::signature_diff::differences;
 use starling_domain::rollouts::spec::Strategy;
 use starling_domain::rollouts::{NEW_INPUTS_SINCE, first_conflict, first_difference};
 use starling_domain::routes::shadows::Comparison;
@@ -14,9 +16,7 @@ use tonic::Status;
 
 use super::new_inputs::CallerChanges;
 use super::recent_fields::{self, WINDOW_TEXT};
-use crate::embedding_mix;
 use crate::servers::node::RunningNode;
-use crate::signature_diff::differences;
 
 /// Finds a tensor in which the second signature breaks the callers of the first.
 type Difference = fn(&Signature, &Signature) -> Option<String>;

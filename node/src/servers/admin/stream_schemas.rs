@@ -4,6 +4,9 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use starling_api::schema_check::{
+    COMMAND, CheckedTensor, CheckedVersion, SchemaCheckReply, SchemaCheckRequest,
+};
 use starling_control::jobs::run::{active_run, runs_of};
 use starling_control::jobs::{Job, Values, covers};
 use starling_control::resources::all_of;
@@ -23,7 +26,6 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use super::other_nodes;
-use crate::schema_check::{COMMAND, CheckedTensor, CheckedVersion, SchemaCheckReply, SchemaCheckRequest};
 use crate::servers::Node;
 
 /// Longest time for the checks of all streams.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use starling_api::route_in;
 use starling_domain::routes::fence::FenceCommand;
 use starling_domain::{
     Accepted, Command, Epoch, MemberCommand, ModelCommand, NodeId, PartsPerMillion, RequestId,
@@ -16,7 +17,7 @@ use tonic::Status;
 use super::fences::write_route;
 use super::recall::load_retired;
 use super::rollouts::unknown;
-use super::{AdminService, Caller, invalid, request_id, route_in};
+use super::{AdminService, Caller, invalid, request_id};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 

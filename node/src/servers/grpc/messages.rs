@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt};
+use starling_api::protocol::{CALL_BYTES_MAX, CALL_REQUESTS_MAX};
 use starling_proto::messages::messages_server::{Messages, MessagesServer};
 use starling_proto::messages::{InferAllRequest, InferAllResponse};
 use starling_serving::scheduling::local::core::ReadRequest;
@@ -12,8 +13,8 @@ use tonic::{Request, Response, Status};
 
 use super::one_task::Outcomes;
 use super::stream::{STREAM_CONCURRENCY, StreamCaller, StreamResponse, in_stream_form};
+use crate::servers::Node;
 use crate::servers::grpc_calls::grpc_calls;
-use crate::servers::{CALL_BYTES_MAX, CALL_REQUESTS_MAX, Node};
 
 pub(super) fn server(node: &Arc<Node>) -> MessagesServer<MessagesService> {
     MessagesServer::new(MessagesService { node: Arc::clone(node) }).max_decoding_message_size(CALL_BYTES_MAX)

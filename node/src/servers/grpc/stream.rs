@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use futures::{Stream, StreamExt};
 use http::HeaderMap;
 use prost::Message;
+use starling_api::protocol::STREAM_STATUS_CODE;
 use starling_engine::InferError;
 use starling_engine::error::bounded;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -26,7 +27,7 @@ use super::in_order::in_order;
 use crate::servers::answer_backpressure::{UnreadResponse, UnsentResponses};
 use crate::servers::auth_context::AuthContext;
 use crate::servers::errors::infer_status;
-use crate::servers::{Node, Peer, STREAM_STATUS_CODE, Security, starling_headers};
+use crate::servers::{Node, Peer, Security, starling_headers};
 
 /// Most requests of one stream that run or wait for their turn.
 pub(super) const STREAM_CONCURRENCY: usize = 64;

@@ -8,6 +8,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode, header};
 use serde_json::json;
+use starling_api::unsupported::Unsupported;
 use starling_control::feedback::FeedbackError;
 use starling_engine::InferError;
 use starling_engine::error::bounded;
@@ -16,7 +17,6 @@ use crate::servers::errors::{feedback_http, infer_http};
 use crate::servers::limits::BodyError;
 use crate::servers::node::Starting;
 use crate::servers::read_timeouts::ReadAbort;
-use crate::servers::unsupported::Unsupported;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestError {

@@ -11,6 +11,7 @@ use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use starling_api::feedback_json::{item_of_text, item_of_value};
 use starling_control::feedback::item::{Disposition, ITEMS_MAX, Receipt};
 use starling_control::feedback::label::ParsedFeedback;
 use starling_proto::feedback::FeedbackItem;
@@ -18,7 +19,6 @@ use starling_tensors::python_json;
 
 use super::error::RestError;
 use super::json_response;
-use crate::feedback_json::{item_of_text, item_of_value};
 use crate::servers::auth_context::AuthContext;
 use crate::servers::limits::{self, BodyLimit};
 use crate::servers::read_timeouts::ReadLimits;

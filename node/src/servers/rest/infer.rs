@@ -13,6 +13,8 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, header};
 use hyper::body::Body as HttpBody;
+use starling_api::rest::decode::{DecodedBody, decode, decode_image, decode_raw};
+use starling_api::rest::encode::ResponseFormat;
 use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::explaining::{FACTORS, MISSING};
@@ -20,8 +22,6 @@ use starling_serving::spans::OpenSpan;
 use starling_serving::{Prediction, RequestContext, RequestTimer};
 
 use super::compression::negotiate;
-use super::decode::{DecodedBody, decode, decode_image, decode_raw};
-use super::encode::ResponseFormat;
 use super::error::RestError;
 use super::orca::LoadFormat;
 use super::rows::{self, RowsPath};

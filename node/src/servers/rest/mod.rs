@@ -3,15 +3,12 @@
 
 mod automations;
 mod compression;
-pub mod decode;
-pub mod encode;
 mod error;
 mod feedback;
 pub(super) mod infer;
 mod models;
 mod openapi;
 mod orca;
-mod parameters_json;
 mod query;
 mod repository;
 pub(super) mod rows;
@@ -26,15 +23,14 @@ use axum::extract::{Request, State};
 use axum::middleware::map_request;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{any, get, post};
+pub(super) use error::RestError;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use serde_json::json;
+use starling_api::unsupported::Unsupported;
 use tower_http::decompression::RequestDecompressionLayer;
 
 use super::endpoints::{INVOCATIONS, INVOCATIONS_VERSION, REST_INFER, REST_INFER_VERSION, SIGNED};
-use super::unsupported::Unsupported;
 use super::{Node, grpc, health};
-
-pub(super) use error::RestError;
 
 /// All routes of the REST port, except those of the web UI.
 pub(super) fn router(node: &Arc<Node>) -> Router {

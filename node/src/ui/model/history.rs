@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use jiff::Timestamp;
 use serde::Deserialize;
+use starling_api::route_text;
 use starling_proto::admin::admin_server::Admin;
 use starling_proto::admin::{EventRecord, EventsRequest, Model, Version, WeightedVersion};
 use tonic::{Code, Status};
 
 use super::super::admin_client::{AdminApi, with_caller};
 use super::super::cache::BoundedCache;
-use crate::route_text;
 
 /// Approximate number of events of a model that are read at a time.
 const EVENTS: usize = 500;

@@ -3,6 +3,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
+use starling_api::route_text::weights;
 use starling_control::alerts::{condition_of, matches_pattern};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::series_response::Line as Series;
@@ -13,7 +14,6 @@ use super::super::plot::{COLOURS, Plot, PlotLine, colour};
 use super::super::span::TimeRange;
 use super::super::view::PageContext;
 use super::history::{ModelHistory, labelled};
-use crate::route_text::weights;
 
 /// Values of each line.
 const POINTS: u32 = 60;

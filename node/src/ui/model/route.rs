@@ -3,6 +3,8 @@
 use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
+use starling_api::route_text;
+use starling_control::percent::Percent;
 use starling_proto::admin::{Model, Route, SetRouteRequest, ShadowTraffic, Version, WeightedVersion};
 use tonic::Status;
 use uuid::Uuid;
@@ -16,8 +18,6 @@ use super::super::view::{PageContext, encoded};
 use super::find;
 use super::history::{ModelHistory, labelled};
 use super::rollback::{self, Rollback};
-use crate::percent::Percent;
-use crate::route_text;
 
 /// Versions that have a field of their own, unless more of them answer.
 const FIELDS_MAX: usize = 8;

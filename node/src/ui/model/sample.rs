@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use starling_api::example_request::{Example, SnippetTarget, Snippets, is_needed, offered_fields, tensor};
 use starling_domain::Principal;
 use starling_proto::admin::model_sample_response::Input;
 use starling_proto::admin::{Model, ModelSampleRequest, RequestSchemaRequest, Tensor};
@@ -12,7 +13,6 @@ use starling_tensors::nested_json::to_json_with_names;
 use super::super::admin_client::AdminApi;
 use super::super::view::PageContext;
 use super::try_it::{INPUT, elements, shape};
-use crate::example_request::{Example, SnippetTarget, Snippets, is_needed, offered_fields, tensor};
 
 /// The page does not wait longer for another node.
 const TIMEOUT: Duration = Duration::from_secs(1);

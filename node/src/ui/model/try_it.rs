@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::Extensions;
 use maud::{Markup, html};
 use serde_json::{Value, json};
+use starling_api::example_request::Snippets;
 use starling_control::tokens::Role;
 use starling_proto::admin::{Model, Tensor, Version};
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -23,7 +24,6 @@ use super::super::layout;
 use super::super::parts::{self, Tone, command, state};
 use super::super::view::{PageContext, encoded};
 use super::{find, sample};
-use crate::example_request::Snippets;
 use crate::servers::{self, Node};
 
 /// Larger inputs have a field for JSON, without an example.

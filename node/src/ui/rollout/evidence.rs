@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
+use starling_api::rollout_text::{event, is_rate, number};
 use starling_proto::admin::rollout_gate::Test;
 use starling_proto::admin::{
     GateHistoryResponse, GatePoint, GateSeries, Rollout, RolloutGateReport, RolloutHappening, RolloutVerdict,
@@ -15,7 +16,6 @@ use super::super::parts::{Tone, heading, state};
 use super::super::plot::{Plot, PlotLine};
 use super::super::view::PageContext;
 use super::stable;
-use crate::rollout_text::{event, is_rate, number};
 
 /// Most values of a plot.
 const VALUES_MAX: usize = 120;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::TryStreamExt;
 use maud::{Markup, html};
+use starling_api::rollout_text::{event, measure};
 use starling_proto::admin::{Rollout, RolloutHappening, RolloutHistoryRequest, WeightedVersion};
 use tonic::Status;
 
@@ -13,7 +14,6 @@ use super::super::cache::BoundedCache;
 use super::super::formatting::{moment, weight};
 use super::super::parts::heading;
 use super::super::view::PageContext;
-use crate::rollout_text::{event, measure};
 
 /// Most events that are shown.
 const SHOWN_MAX: usize = 50;

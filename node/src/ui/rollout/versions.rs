@@ -1,6 +1,7 @@
 //! How the versions or arms of a rollout do.
 
 use maud::{Markup, html};
+use starling_api::rollout_text::number;
 use starling_proto::admin::{Rollout, RolloutVersion};
 
 use super::super::formatting::{count, latency, percent, weight};
@@ -8,7 +9,6 @@ use super::super::parts::{Tone, state};
 use super::super::table::{ColumnDef, HtmlTable, SortKey};
 use super::super::view::PageContext;
 use super::{candidate, experiment, steering};
-use crate::rollout_text::number;
 
 struct Row<'a> {
     rollout: &'a Rollout,

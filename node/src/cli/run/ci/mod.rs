@@ -12,18 +12,19 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::HumanCount;
+use starling_api::process::scratch;
+use starling_api::signature_diff::incompatibility;
+use starling_api::version_settings::ModelOptions;
 use starling_control::duration;
+use starling_control::percent::Percent;
 use starling_engine::devices::Device;
 use starling_engine::{OnnxRuntime, OrtOptions, text_locale};
-use starling_node::percent::Percent;
-use starling_node::scratch;
-use starling_node::signature_diff::incompatibility;
-use starling_node::version_settings::ModelOptions;
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::{MapOptions, plan};
 use starling_rows::model::{RowModel, Tensor};
 use starling_rows::quality::ScoreCollector;
 use starling_rows::{RowsError, single_request};
+use starling_worker::scoring::local_scorer::LocalScorer;
 use tempfile::NamedTempFile;
 use tonic::Code;
 
@@ -35,7 +36,7 @@ use super::super::interruption::unless_interrupted;
 use super::super::output::{self, OutputFormat};
 use super::super::push_from::{self, LocalCopy};
 use super::compare::{self, DECISION};
-use super::scored_by::{ClusterModelOptions, ScoredBy};
+use super::open_model::ClusterModelOptions;
 use super::{CliError, runtime_options};
 
 /// Name of the check that asks the live version and the new one the same.
@@ -202,7 +203,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let live = match name {
         "" => None,
         name => live_version(
-            ScoredBy::downloaded(name, of_cluster, runtime_options, threads).await,
+            LocalScorer::downloaded(name, of_cluster, runtime_options, threads).await,
             &candidate,
             args.allow_new_model,
             report,
@@ -255,11 +256,11 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
 /// Checks that a rollout could replace the `downloaded` version by the candidate. Returns `None` if the candidate
 /// would be the model's first version.
 fn live_version(
-    downloaded: Result<ScoredBy, CliError>,
-    candidate: &ScoredBy,
+    downloaded: Result<LocalScorer, CliError>,
+    candidate: &LocalScorer,
     may_be_new: bool,
     report: &mut Report,
-) -> Result<Option<Arc<ScoredBy>>, CliError> {
+) -> Result<Option<Arc<LocalScorer>>, CliError> {
     let live = match downloaded {
         Err(CliError::Refused(status)) if may_be_new && status.code() == Code::NotFound => {
             let why = format!("there is no live version, so nothing was compared: {}", status.message());
@@ -286,11 +287,11 @@ async fn recorded_requests(
     server: &str,
     model: &str,
     args: &CiArgs,
-    candidate: &ScoredBy,
-    live: Option<&ScoredBy>,
+    candidate: &LocalScorer,
+    live: Option<&LocalScorer>,
 ) -> Result<Option<NamedTempFile>, CliError> {
     let is_captured = compare::require_no_hashes(server, model, candidate.inputs()).await?;
-    let versions: Vec<_> = live.into_iter().chain([candidate]).map(ScoredBy::signature).collect();
+    let versions: Vec<_> = live.into_iter().chain([candidate]).map(LocalScorer::signature).collect();
     match compare::requests(server, model, &versions, args.last, None, REQUESTS_MAX).await {
         Err(CliError::Refused(_)) if !is_captured => Ok(None),
         recorded => recorded.map(Some),
@@ -318,13 +319,13 @@ async fn open(
     runtime_options: OrtOptions,
     threads: usize,
     report: &mut Report,
-) -> Result<Arc<ScoredBy>, CliError> {
+) -> Result<Arc<LocalScorer>, CliError> {
     let artefact =
         LocalArtefact::read_with_options(model, &args.golden, args.sample.as_deref(), &args.options)?;
     report.digest.clone_from(&artefact.sha256);
     artefact.save(pushed)?;
     let (pushed, typed) = (pushed.display().to_string(), model.display().to_string());
-    let opened = ScoredBy::open(&pushed, ClusterModelOptions::NONE, runtime_options, threads).await;
+    let opened = LocalScorer::open(&pushed, ClusterModelOptions::NONE, runtime_options, threads).await;
     let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&pushed, &typed)))?;
     let samples = match artefact.golden_samples() {
         Some(0) => "has no golden samples".to_owned(),
@@ -368,7 +369,7 @@ impl<'a> Rows<'a> {
 }
 
 /// Returns single rows to measure with: made-up ones if there are no others.
-async fn timed_rows(model: &ScoredBy, rows: Option<&Rows<'_>>) -> Result<Vec<Vec<Tensor>>, CliError> {
+async fn timed_rows(model: &LocalScorer, rows: Option<&Rows<'_>>) -> Result<Vec<Vec<Tensor>>, CliError> {
     let mut found = Vec::new();
     if let Some(Rows { file, options, .. }) = rows {
         found = single_request::each_alone(file, model.inputs(), options, ROWS_TIMED_MAX).await?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_control::duration;
-use starling_node::percent::Percent;
+use starling_control::percent::Percent;
 use starling_rows::model::{RowModel, RunFailure, Tensor};
 
 use super::report::{Check, Report};

@@ -1,20 +1,19 @@
 //! `starling drift`: compares the recent predictions of a model with its training data or with earlier ones.
 
-pub mod comparison;
 mod reference;
 
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use starling_api::client::connection::admin;
 use starling_control::duration;
 use starling_control::record::drift_reference::DriftReference;
 use starling_proto::admin::{ColumnDrift, DriftRequest, DriftResponse};
+use starling_worker::drift_comparison::{LoggedRows, SqlPeriod};
 use tonic::Code;
 
-use self::comparison::{LoggedRows, SqlPeriod};
 use self::reference::TableArgs;
-use super::super::connection::admin;
 use super::super::interruption::unless_interrupted;
 use super::super::output::{self, OutputFormat};
 use super::super::{CliError, on_runtime};

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use clap::Args;
+use starling_api::client::connection::{admin, new_request_id};
 use starling_control::record::drift_reference::{DriftReference, IS_REDACTED, ReferenceColumn};
 use starling_control::record::{Capture, names};
 use starling_control::resources::Kind;
@@ -19,13 +20,13 @@ use starling_rows::model::{ColumnSpec, Element};
 use starling_rows::quarantine::Quarantine;
 use starling_rows::source::{CsvForm, Selection, Source};
 use starling_statistics::drift::summary::Summary;
+use starling_worker::drift_comparison::{BINS_MAX, ROWS_MIN, count};
+use starling_worker::scoring::table_request;
 use tonic::Code;
 
 use super::super::{databases, map_of, pair};
-use super::comparison::{BINS_MAX, ROWS_MIN, count};
-use crate::cli::connection::{admin, new_request_id};
 use crate::cli::resource::resources;
-use crate::cli::{CliError, output, table_request};
+use crate::cli::{CliError, output};
 
 /// A wide table gets fewer bins for each column, down to this number, so that its summary fits into a resource.
 const BINS_MIN: usize = 4;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use starling_api::rollout_wire::{arms_from_wire, spec_from_wire};
 use starling_domain::rollouts::spec::Arm;
 use starling_domain::rollouts::{RolloutCommand, RolloutSpec};
 use starling_domain::{Command, ModelName, PartsPerMillion, Rejection, RolloutName, State, VersionRef};
@@ -11,7 +12,6 @@ use tonic::Status;
 use super::super::writes::AdminWrite;
 use super::super::{Caller, invalid, lists, new_inputs};
 use super::{plan_checks, unknown};
-use crate::rollout_wire::{arms_from_wire, spec_from_wire};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 

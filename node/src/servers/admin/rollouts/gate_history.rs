@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use starling_api::rollout_wire::{gate_to_wire, guardrail_to_wire};
 use starling_control::rollout::{GateRequirement, GateSeries};
-use starling_proto::admin::{self as wire, GateHistoryRequest, GateHistoryResponse};
+use starling_proto::admin as wire;
+use starling_proto::admin::{GateHistoryRequest, GateHistoryResponse};
 use tonic::Status;
 
 use super::to_wire::VersionLabels;
 use super::unknown;
-use crate::rollout_wire::{gate_to_wire, guardrail_to_wire};
 use crate::servers::Node;
 use crate::servers::admin::{Caller, lists};
 

@@ -2,13 +2,13 @@
 //! an example.
 
 use serde_json::{Map, Value, json};
+use starling_api::example_request::Example;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_proto::admin::model_sample_response::Input;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 
 use super::super::target::ModelPath;
 use super::server::reference;
-use crate::example_request::Example;
 
 /// Most values in an example. An image of 224 by 224 pixels fits.
 const EXAMPLE_VALUES_MAX: i64 = 160_000;

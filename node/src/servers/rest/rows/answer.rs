@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
+use starling_api::json_rows::{AnswerForm, Dialect, KeptField};
+use starling_api::rest::encode::{DecisionFields, Encoded, ResponseFormat};
 use starling_domain::models::DataType;
 use starling_engine::tensor::respond::MLFLOW_FORM_PARAMETER;
 use starling_proto::inference::ModelInferResponse;
@@ -10,8 +12,6 @@ use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_serving::explaining::{FACTORS, MISSING};
 use starling_tensors::json_writer::{JsonWriter, Style, push_quoted, write_list};
 
-use crate::json_rows::{AnswerForm, Dialect, KeptField};
-use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat};
 use crate::servers::starling_headers::{PARAMETER_PREFIX, choices};
 
 /// Initial size of the buffer, enough for one row of a classifier.

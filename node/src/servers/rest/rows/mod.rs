@@ -16,6 +16,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
 use hyper::body::Body as HttpBody;
+use starling_api::json_rows::{self, Dialect, PARAMETERS_MAX, RowsRequest};
 use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
@@ -29,7 +30,6 @@ use super::error::RestError;
 use super::infer::{finish, read_body, run_inference};
 use super::texts::RestCaller;
 use super::{models, wrong_method};
-use crate::json_rows::{self, Dialect, PARAMETERS_MAX, RowsRequest};
 use crate::servers::entry::Caller;
 use crate::servers::{Node, starling_headers};
 

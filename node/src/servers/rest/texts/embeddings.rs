@@ -15,6 +15,7 @@ use bytes::Bytes;
 use http::Request;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use starling_api::rest::encode::{DecisionFields, Encoded, ResponseFormat};
 use starling_engine::text::{PROMPT_NAME, input_type_prompt};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
@@ -26,7 +27,6 @@ use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::limits::BodyLimit;
-use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat};
 use crate::servers::rest::error::RestError;
 use crate::servers::rest::infer::request_limit;
 

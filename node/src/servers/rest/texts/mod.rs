@@ -12,6 +12,7 @@ use axum::Extension;
 use axum::body::Body;
 use axum::response::Response;
 use http::{Request, StatusCode};
+use starling_api::rest::encode::ResponseFormat;
 use starling_engine::InferError;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
@@ -20,7 +21,6 @@ use starling_serving::spans::OpenSpan;
 use starling_tensors::bytes_elements;
 
 use self::texts_json::without_lone_surrogates;
-use super::encode::ResponseFormat;
 use super::error::RestError;
 use super::infer::{read_body, run_inference};
 use crate::servers::auth_context::{AuthContext, ModelPatterns};

@@ -9,6 +9,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::Request;
 use serde::{Deserialize, Serialize};
+use starling_api::rest::encode::{DecisionFields, Encoded, ResponseFormat};
 use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
 use starling_tensors::python_json::without_value;
@@ -18,7 +19,6 @@ use super::{RestCaller, add_texts, in_words, metadata, refuse_unsupported};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::limits::BodyLimit;
-use crate::servers::rest::encode::{DecisionFields, Encoded, ResponseFormat};
 use crate::servers::rest::error::RestError;
 use crate::servers::rest::infer::request_limit;
 

@@ -1,0 +1,109 @@
+//! Connects to the first of several servers that answers.
+
+use std::time::Duration;
+
+use BIN::cli::{CliError, output};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+
+/// If a node has not answered after this time, the next one is tried as well.
+pub const HEAD_START: Duration = Duration::from_secs(1);
+
+/// The node that answered last. A command may connect several times, and should not wait for a dead node each
+/// time.
+static ANSWERED: Mutex<Option<String>> = Mutex::new(None);
+
+/// Splits a list of servers at its commas.
+pub fn servers(named: &str) -> Vec<&str> {
+    named.split(',').map(str::trim).filter(|server| !server.is_empty()).collect()
+}
+
+/// Connects to the first server that answers, and returns its address too. If none answers, returns the first
+/// error.
+pub async fn reach<T, F>(named: &str, connect: impl Fn(String) -> F) -> Result<(String, T), CliError>
+where
+    F: Future<Output = Result<T, CliError>>,
+{
+    let mut servers: Vec<String> = servers(named).into_iter().map(str::to_owned).collect();
+    let Some(preferred) = servers.first().cloned() else {
+        return connect(named.to_owned()).await.map(|reached| (named.to_owned(), reached));
+    };
+    let before = ANSWERED.lock().clone();
+    let is_known = before.is_some();
+    // The server that answered last comes first. The others keep their order.
+    servers.sort_by_key(|server| Some(server) != before.as_ref());
+    let (server, reached) = first_of(servers, HEAD_START, connect).await?;
+    if server != preferred && !is_known {
+        output::remark(&format!("{preferred} does not answer; {server} does"));
+    }
+    *ANSWERED.lock() = Some(server.clone());
+    Ok((server, reached))
+}
+
+/// Like [`reach`], for servers in this order. After `head_start` without an answer the next one is tried as
+/// well.
+pub async fn first_of<T, F>(
+    servers: Vec<String>,
+    head_start: Duration,
+    connect: impl Fn(String) -> F,
+) -> Result<(String, T), CliError>
+where
+    F: Future<Output = Result<T, CliError>>,
+{
+    let try_one = |server: String| {
+        let connecting = connect(server.clone());
+        async move { (server, connecting.await) }
+    };
+    let (mut waiting, mut trying) = (servers.into_iter(), FuturesUnordered::new());
+    let mut first_error = None;
+    loop {
+        trying.extend(waiting.next().map(&try_one));
+        tokio::select! {
+            tried = trying.next() => match tried {
+                Some((server, Ok(reached))) => return Ok((server, reached)),
+                Some((_, Err(error))) => _ = first_error.get_or_insert(error),
+                None => {
+                    let no_server = || CliError::Local("no server is named".to_owned());
+                    return Err(first_error.unwrap_or_else(no_server));
+                }
+            },
+            () = tokio::time::sleep(head_start), if waiting.len() > 0 => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The name of a server says how it behaves.
+    async fn connect(server: String) -> Result<u8, CliError> {
+        match server.as_str() {
+            "silent" => std::future::pending().await,
+            "well" => Ok(7),
+            other => Err(CliError::No(format!("{other} refuses"))),
+        }
+    }
+
+    #[tokio::test]
+    async fn the_first_that_answers_is_asked() {
+        for (servers, expected) in [
+            (&["well"][..], Ok(("well".to_owned(), 7))),
+            (&["dead", "well"], Ok(("well".to_owned(), 7))),
+            (&["silent", "dead", "silent", "well"], Ok(("well".to_owned(), 7))),
+            (&["dead", "gone"], Err("dead refuses".to_owned())),
+            (&[], Err("no server is named".to_owned())),
+        ] {
+            let servers = servers.iter().map(|server| (*server).to_owned()).collect();
+            let reached = first_of(servers, Duration::ZERO, connect).await;
+            assert_eq!(reached.map_err(|error| error.to_string()), expected);
+        }
+    }
+
+    #[test]
+    fn several_servers_are_named_with_commas_between() {
+        assert_eq!(servers("https://a:1, b:2,"), ["https://a:1", "b:2"]);
+        assert_eq!(servers("localhost"), ["localhost"]);
+    }
+}

@@ -1,0 +1,181 @@
+//! Finds the user's token and trusted certificates: in the environment, from `starling login`, or from the
+//! cluster's secret if the user can read it.
+
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use BIN::cli::CliError;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde::{Deserialize, Serialize};
+use starling_control::tokens;
+use starling_raft::peers::secret::{Authority, ClusterSecret};
+
+use super::known_nodes::KnownNodes;
+use super::private_file;
+use crate::certificates::{SECRET_FILE, authority};
+
+const DATA_DIR: &str = "./starling-data";
+const DEFAULT_SERVER: &str = "localhost:8001";
+const LOGIN_FILE: &str = "login.json";
+
+/// Returns the servers that are used if the user names none, separated by commas.
+pub fn default_server() -> String {
+    // An invalid login is reported when it is used.
+    let login = Login::read().ok().flatten();
+    login.map_or_else(|| DEFAULT_SERVER.to_owned(), |login| KnownNodes::of(&login).servers(&login).join(","))
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct UserAuth {
+    pub token: Option<String>,
+    /// The user chose this token. If it cannot be sent safely, the command fails instead of leaving it out.
+    pub is_explicit: bool,
+    /// Servers with a certificate from these authorities are trusted.
+    pub authorities: Vec<CertificateDer<'static>>,
+    /// Only `authorities` are trusted, not those of the system. Needed if the token comes from a cluster's
+    /// secret that the user did not name.
+    pub trusts_cluster_only: bool,
+    /// The token comes from a cluster's secret that the user can read. Nobody has said that the server
+    /// belongs to that cluster.
+    pub is_for_any_server: bool,
+}
+
+/// Content of the file that `starling login` writes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Login {
+    pub server: String,
+    pub token: String,
+    /// Certificate of the cluster's authority, as PEM.
+    #[serde(default)]
+    pub authority: String,
+    /// Certificates from the file that `--ca` named, as PEM.
+    #[serde(default)]
+    pub ca: String,
+    /// The token comes from the cluster's secret in this file, which may have changed since.
+    #[serde(default)]
+    pub secret_file: Option<PathBuf>,
+}
+
+impl UserAuth {
+    /// Finds the user's credentials for a server.
+    pub fn of(server: &str) -> Result<Self, CliError> {
+        let login = Login::read()?.filter(|login| login.holds_for(server));
+        let of_login = login.map(Login::credentials).transpose()?;
+        let mut credentials = match (variable("STARLING_TOKEN"), of_login, secrets()?) {
+            (Some(token), of_login, _) => {
+                // The login still says which authorities to trust.
+                let authorities = of_login.unwrap_or_default().authorities;
+                Self { token: Some(token), is_explicit: true, authorities, ..Self::default() }
+            }
+            (_, Some(of_login), _) => of_login,
+            (_, _, Some(known)) => Self::of_secrets(&known.secrets, known.is_explicit)?,
+            _ => Self::default(),
+        };
+        if let Some(file) = variable("STARLING_CA") {
+            credentials.authorities.extend(read_authorities(Path::new(&file))?);
+            credentials.trusts_cluster_only = false;
+        }
+        Ok(credentials)
+    }
+
+    /// Derives the credentials of an administrator from the cluster's secrets.
+    pub fn of_secrets(secrets: &[ClusterSecret], is_explicit: bool) -> Result<Self, CliError> {
+        let authorities = authorities(secrets)?.into_iter().map(|authority| authority.certificate);
+        Ok(Self {
+            token: secrets.first().map(tokens::of_secret),
+            is_explicit: false,
+            authorities: authorities.collect(),
+            trusts_cluster_only: !is_explicit,
+            is_for_any_server: true,
+        })
+    }
+}
+
+impl Login {
+    /// Returns `None` if nobody has logged in.
+    pub fn read() -> Result<Option<Self>, CliError> {
+        let Some(file) = private_file::path(LOGIN_FILE) else { return Ok(None) };
+        let Some(text) = private_file::read(&file)? else { return Ok(None) };
+        let read = serde_json::from_str(&text).map(Some);
+        read.map_err(|error| CliError::Local(format!("{}: {error}; log in again", file.display())))
+    }
+
+    /// Writes a file that only this user can read.
+    pub fn write(&self) -> Result<PathBuf, CliError> {
+        let file = private_file::path(LOGIN_FILE)
+            .ok_or_else(|| CliError::Local("there is no home directory to keep the login in".to_owned()))?;
+        private_file::write(&file, self)?;
+        Ok(file)
+    }
+
+    /// Whether the user has logged in at this server, or at another node of its cluster.
+    pub fn holds_for(&self, server: &str) -> bool {
+        self.server == server.trim_end_matches('/') || KnownNodes::of(self).have(server)
+    }
+
+    /// If the file with the cluster's secret can be read, derives the token from it again.
+    pub fn credentials(self) -> Result<UserAuth, CliError> {
+        let secrets = self.secret_file.as_ref().and_then(|file| fs::read_to_string(file).ok());
+        let (mut credentials, named) = match secrets.and_then(|text| ClusterSecret::read_all(&text).ok()) {
+            // The stored authority may belong to an older secret.
+            Some(secrets) => (UserAuth::of_secrets(&secrets, true)?, self.ca),
+            None => {
+                let credentials = UserAuth { token: Some(self.token), ..UserAuth::default() };
+                (credentials, self.authority + &self.ca)
+            }
+        };
+        let named = CertificateDer::pem_slice_iter(named.as_bytes()).collect::<Result<Vec<_>, _>>();
+        let named = named.map_err(|error| CliError::Local(format!("the login: {error}; log in again")))?;
+        credentials.authorities.extend(named);
+        credentials.is_for_any_server = false;
+        Ok(credentials)
+    }
+}
+
+/// Returns the authorities of all secrets in the file. While the secret is changed, nodes may have
+/// certificates from either.
+pub fn authorities(secrets: &[ClusterSecret]) -> Result<Vec<Authority>, CliError> {
+    let made = secrets.iter().map(authority).collect::<Result<_, _>>();
+    made.map_err(|error| CliError::Local(error.to_string()))
+}
+
+pub fn read_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, CliError> {
+    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    match read {
+        Ok(authorities) if !authorities.is_empty() => Ok(authorities),
+        Ok(_) => Err(CliError::Local(format!("{} holds no certificate in PEM", file.display()))),
+        Err(error) => Err(CliError::Local(format!("{}: {error}", file.display()))),
+    }
+}
+
+/// The cluster's secrets that this user can read.
+pub struct KnownSecrets {
+    pub secrets: Vec<ClusterSecret>,
+    pub file: PathBuf,
+    /// The user named the file.
+    pub is_explicit: bool,
+}
+
+/// Returns `None` if the file has no secret, or if the default file cannot be read.
+pub fn secrets() -> Result<Option<KnownSecrets>, CliError> {
+    let named = variable("STARLING_SECRET_FILE").map(PathBuf::from);
+    let data_dir = variable("STARLING_DATA_DIR").unwrap_or_else(|| DATA_DIR.to_owned());
+    let (file, is_explicit) = match named {
+        Some(file) => (file, true),
+        None => (Path::new(&data_dir).join(SECRET_FILE), false),
+    };
+    let text = match fs::read_to_string(&file) {
+        Ok(text) => text,
+        Err(_) if !is_explicit => return Ok(None),
+        Err(error) => return Err(CliError::Local(format!("{}: {error}", file.display()))),
+    };
+    let secrets = ClusterSecret::read_all(&text);
+    let secrets = secrets.map_err(|error| CliError::Local(format!("{}: {error}", file.display())))?;
+    Ok((!secrets.is_empty()).then_some(KnownSecrets { secrets, file, is_explicit }))
+}
+
+/// Returns a variable that is set and not empty.
+pub fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}

@@ -1,0 +1,45 @@
+//! Files that the command line keeps for this user, and that nobody else can read.
+
+use std::fs::{self, OpenOptions};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use BIN::cli::CliError;
+use serde::Serialize;
+
+use super::credentials::variable;
+
+/// Returns the path for a file of this name; `None` if the user has no home directory.
+pub fn path(name: &str) -> Option<PathBuf> {
+    let config = variable("XDG_CONFIG_HOME").map(PathBuf::from);
+    let config = config.or_else(|| variable("HOME").map(|home| Path::new(&home).join(".config")))?;
+    Some(config.join("starling").join(name))
+}
+
+/// Returns `None` if the file does not exist.
+pub fn read(path: &Path) -> Result<Option<String>, CliError> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed(path, &error)),
+    }
+}
+
+/// Replaces an older file in one step.
+pub fn write(path: &Path, content: &impl Serialize) -> Result<(), CliError> {
+    if let Some(folder) = path.parent() {
+        fs::create_dir_all(folder).map_err(|error| failed(path, &error))?;
+    }
+    let text = serde_json::to_vec_pretty(content).map_err(|error| CliError::Local(error.to_string()))?;
+    let aside = path.with_extension("new");
+    // Other users might have opened a file that an earlier process left.
+    let _ = fs::remove_file(&aside);
+    let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&aside);
+    written.and_then(|mut aside| aside.write_all(&text)).map_err(|error| failed(path, &error))?;
+    fs::rename(&aside, path).map_err(|error| failed(path, &error))
+}
+
+fn failed(path: &Path, error: &std::io::Error) -> CliError {
+    CliError::Local(format!("{}: {error}", path.display()))
+}

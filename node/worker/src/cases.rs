@@ -1,0 +1,35 @@
+//! The part of `starling record-work` that takes recorded rows out, so that a model is asked about them again.
+
+use std::path::Path;
+
+use prost::Message;
+use starling_control::record::worker_protocol::{ModelInput, RowFilter};
+use starling_proto::record::Cases;
+use starling_rows::RowsError;
+use starling_rows::record::cases;
+
+use super::forget;
+use crate::scoring::table_request::{request, spec};
+
+/// Writes the rows and their inputs to a file. Returns the number of rows.
+pub(super) async fn take(
+    rows: &Path,
+    left_out: Option<RowFilter>,
+    inputs: &[ModelInput],
+    out: &Path,
+) -> Result<u64, RowsError> {
+    let left_out = left_out.map(forget::condition).transpose()?;
+    let specs = inputs.iter().map(|input| spec(&input.name, &input.datatype, &input.shape, input.optional));
+    let specs = specs.collect::<Result<Vec<_>, _>>().map_err(RowsError::Refused)?;
+    let taken = cases::take(rows, left_out.as_ref(), &specs).await?;
+    let count = taken.decisions.len() as u64;
+    let cases = Cases {
+        rows: taken.rows.into(),
+        decisions: taken.decisions,
+        versions: taken.versions,
+        inputs: Some(request(taken.inputs)),
+        unfit: taken.unfit.unwrap_or_default(),
+    };
+    std::fs::write(out, cases.encode_to_vec())?;
+    Ok(count)
+}

@@ -1,0 +1,299 @@
+//! Compares logged rows with a reference or with an earlier period, for the command and for the node's worker.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use starling_control::duration;
+use starling_control::record::drift_reference::{DriftReference, split_element};
+use starling_proto::admin::{ColumnDrift, DriftResponse, DriftShare};
+use starling_rows::features::{self, Feature, FeatureSet};
+use starling_statistics::InferenceError;
+use starling_statistics::drift::shares::BinShares;
+use starling_statistics::drift::summary::Summary;
+use starling_statistics::drift::{ColumnValues, Drift, DriftMethod, drift};
+use tempfile::NamedTempFile;
+use BIN::cli::CliError;
+
+/// Most rows that are compared for each period. If there are more, a random sample is drawn.
+const ROWS_MAX: u64 = 50_000;
+/// Fewer rows allow no conclusion.
+pub(super) const ROWS_MIN: u64 = 50;
+/// Most bins in the summary of a column.
+pub(super) const BINS_MAX: usize = 64;
+/// Added to the name of a column when its share of missing values is compared.
+const IS_MISSING: &str = " is missing";
+
+/// A time range, as an SQL condition and in words.
+#[derive(Debug, Clone)]
+pub struct SqlPeriod {
+    condition: String,
+    description: String,
+}
+
+fn ago(time: Duration) -> String {
+    format!("now() - interval '{} seconds'", time.as_secs())
+}
+
+fn description(time: Duration) -> String {
+    duration::from_millis(time.as_secs().saturating_mul(1_000))
+}
+
+impl SqlPeriod {
+    pub fn last(length: Duration) -> Self {
+        Self {
+            condition: format!("time > {}", ago(length)),
+            description: format!("of the last {}", description(length)),
+        }
+    }
+
+    /// Both times count back from now.
+    pub fn between(start: Duration, end: Duration) -> Self {
+        let condition = format!("time > {} AND time <= {}", ago(start), ago(end));
+        Self {
+            condition,
+            description: format!("between {} and {} ago", description(start), description(end)),
+        }
+    }
+
+    pub fn absolute(start: Timestamp, end: Timestamp) -> Self {
+        let condition = format!("time > '{start}' AND time <= '{end}'");
+        Self { condition, description: format!("between {start:.0} and {end:.0}") }
+    }
+}
+
+#[derive(Debug)]
+pub struct ComparedColumn {
+    /// The input or output that was compared, by its values or by its share of missing ones.
+    pub column: String,
+    name: String,
+    pub drift: Drift,
+    source: String,
+    shares: Option<BinShares>,
+}
+
+#[derive(Debug, Default)]
+pub struct DriftReport {
+    pub columns: Vec<ComparedColumn>,
+    /// Number of rows in the current period.
+    pub rows: u64,
+    baseline_rows: u64,
+    /// Columns that were not compared, or only in part, each with the reason.
+    left_out: BTreeMap<String, String>,
+}
+
+/// The successful predictions of a model that match a condition. The methods fail with [`CliError::No`] if a period
+/// has too few rows.
+pub struct LoggedRows<'a, Query> {
+    pub model: &'a str,
+    pub condition: Option<&'a str>,
+    /// Runs SQL, and returns the result as a Parquet file.
+    pub query: Query,
+}
+
+impl<Query: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Query> {
+    /// Compares the inputs and outputs that both periods have. `with_shares` adds the numbers for plots.
+    pub async fn against_period(
+        &self,
+        before: &SqlPeriod,
+        now: &SqlPeriod,
+        with_shares: bool,
+    ) -> Result<DriftReport, CliError> {
+        let (before, baseline_rows) = self.read("inputs.*, outputs.*", before, None).await?;
+        let (now, rows) = self.read("inputs.*, outputs.*", now, None).await?;
+        let mut columns = Vec::new();
+        for (name, reference) in &before.by_name {
+            let Some(current) = now.by_name.get(name) else { continue };
+            let column = name;
+            let mut compare = |name: String, reference: &ColumnValues, current: &ColumnValues| {
+                if count(reference) > 0 && count(current) > 0 {
+                    let drift = drift(reference, current).map_err(|error| failed(&name, &error))?;
+                    let shares =
+                        with_shares.then(|| BinShares::of(&Summary::of(reference, BINS_MAX), current));
+                    columns.push(ComparedColumn {
+                        column: column.clone(),
+                        name,
+                        drift,
+                        source: String::new(),
+                        shares: shares.flatten(),
+                    });
+                }
+                Ok::<_, CliError>(())
+            };
+            compare(name.clone(), &reference.values, &current.values)?;
+            if reference.missing + current.missing > 0 {
+                let [reference, current] = [reference, current]
+                    .map(|feature| ColumnValues::Words(presence(count(&feature.values), feature.missing)));
+                compare(format!("{name}{IS_MISSING}"), &reference, &current)?;
+            }
+        }
+        let left_out = before.left_out.into_iter().chain(now.left_out).collect();
+        Ok(DriftReport { columns, rows, baseline_rows, left_out })
+    }
+
+    /// Compares the inputs that the reference's version was sent.
+    pub async fn against_reference(
+        &self,
+        reference: &DriftReference,
+        now: &SqlPeriod,
+    ) -> Result<DriftReport, CliError> {
+        let (now, rows) = self.read("inputs.*", now, Some(&reference.version)).await?;
+        let (mut columns, mut left_out) = (Vec::new(), reference.left_out.clone());
+        for (name, column) in &reference.columns {
+            let Some(current) = logged_feature(&now, name, reference) else {
+                let input = split_element(name).0;
+                let reason = now.left_out.get(input).map_or("no logged row has it", String::as_str);
+                left_out.insert(name.clone(), reason.to_owned());
+                continue;
+            };
+            let input = name;
+            let mut compare = |name: String, summary: &Summary, rows: u64, current: &ColumnValues| {
+                let found = summary.drift(rows, current).map_err(|error| failed(&name, &error))?;
+                let (source, shares) = (column.source.clone(), BinShares::of(summary, current));
+                columns.extend(found.map(|drift| ComparedColumn {
+                    column: input.clone(),
+                    name,
+                    drift,
+                    source,
+                    shares,
+                }));
+                Ok::<_, CliError>(found.is_some())
+            };
+            let present = count(&current.values);
+            if !compare(name.clone(), &column.summary(), column.count, &current.values)? && present > 0 {
+                let reason = match column.summary() {
+                    Summary::Numbers(_) => "the reference has numbers, and the inference log has strings",
+                    Summary::Categories { .. } => "no value is frequent enough in the reference",
+                };
+                left_out.insert(name.clone(), reason.to_owned());
+            }
+            if column.missing + current.missing > 0 {
+                let mut named = BTreeMap::from([PRESENT, MISSING].map(|name| (name.to_owned(), 0)));
+                named.extend(presence(column.count, column.missing));
+                let (summary, rows) =
+                    (Summary::Categories { named, other: 0 }, column.count + column.missing);
+                let current = ColumnValues::Words(presence(present, current.missing));
+                compare(format!("{name}{IS_MISSING}"), &summary, rows, &current)?;
+            }
+        }
+        let tests = columns.len();
+        for column in &mut columns {
+            column.drift = column.drift.beyond_chance(tests);
+        }
+        Ok(DriftReport { columns, rows, baseline_rows: reference.rows, left_out })
+    }
+
+    /// Returns a sample of the rows of a period, and the number of all of them.
+    async fn read(
+        &self,
+        columns: &str,
+        period: &SqlPeriod,
+        version: Option<&str>,
+    ) -> Result<(FeatureSet, u64), CliError> {
+        let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.condition);
+        table.extend(version.map(|version| format!(" AND version = '{}'", version.replace('\'', "''"))));
+        table.extend(self.condition.map(|condition| format!(" AND ({condition})")));
+        let counted = (self.query)(format!("SELECT count(*) AS rows FROM {table}")).await?;
+        let counted = features::read(counted.path().display().to_string()).await?;
+        let rows = match counted.by_name.get("rows") {
+            Some(Feature { values: ColumnValues::Numbers(numbers), .. }) => {
+                numbers.first().copied().unwrap_or_default()
+            }
+            _ => 0.0,
+        };
+        if rows < ROWS_MIN as f64 {
+            let of_version = version.map(|version| format!(" for version {version}")).unwrap_or_default();
+            return Err(CliError::No(format!(
+                "there are {rows} logged rows {}{of_version}, and at least {ROWS_MIN} are needed; choose other times",
+                period.description
+            )));
+        }
+        if rows > ROWS_MAX as f64 {
+            table.push_str(&format!(" AND random() < {}", ROWS_MAX as f64 / rows));
+        }
+        let file = (self.query)(format!("SELECT {columns} FROM {table}")).await?;
+        Ok((features::read(file.path().display().to_string()).await?, rows as u64))
+    }
+}
+
+fn failed(column: &str, error: &InferenceError) -> CliError {
+    CliError::Local(format!("{column}: {error}"))
+}
+
+/// Finds a column of the reference in the inference log. The log replaces some characters of names, ignores their
+/// case, and appends the type if an earlier version had an input of the same name with another type.
+fn logged_feature<'a>(logged: &'a FeatureSet, name: &str, reference: &DriftReference) -> Option<&'a Feature> {
+    let has_values = |feature: &&Feature| count(&feature.values) > 0;
+    let same = logged.by_name.get(name);
+    if same.filter(has_values).is_some() {
+        return same;
+    }
+    let plain = |name: &str| name.to_lowercase().replace(|letter: char| !letter.is_alphanumeric(), "_");
+    let (input, element) = split_element(name);
+    let input = plain(input);
+    let is_type =
+        |word: &str| ["text", "boolean", "int", "float"].iter().any(|start| word.starts_with(start));
+    let matches = |(other, _): &(&String, &Feature)| {
+        let (other_input, other_element) = split_element(other);
+        let rest = plain(other_input).strip_prefix(&input).map(str::to_owned);
+        other_element == element
+            && !reference.columns.contains_key(*other)
+            && rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('_').is_some_and(is_type))
+    };
+    let others = || logged.by_name.iter().filter(matches).map(|(_, feature)| feature);
+    others().find(has_values).or(same).or_else(|| others().next())
+}
+
+pub(super) fn count(values: &ColumnValues) -> u64 {
+    match values {
+        ColumnValues::Numbers(numbers) => numbers.len() as u64,
+        ColumnValues::Words(description) => description.values().sum(),
+    }
+}
+
+const PRESENT: &str = "present";
+const MISSING: &str = "missing";
+
+fn presence(present: u64, missing: u64) -> BTreeMap<String, u64> {
+    let counts = [(PRESENT, present), (MISSING, missing)].into_iter().filter(|(_, count)| *count > 0);
+    counts.map(|(word, count)| (word.to_owned(), count)).collect()
+}
+
+impl DriftReport {
+    pub fn into_response(self) -> DriftResponse {
+        let Self { mut columns, rows, baseline_rows, left_out } = self;
+        columns.sort_by_key(|column| !column.drift.has_drifted);
+        let columns = columns.into_iter().map(ComparedColumn::into_wire).collect();
+        DriftResponse { columns, rows, baseline_rows, left_out, ..DriftResponse::default() }
+    }
+}
+
+impl ComparedColumn {
+    fn into_wire(self) -> ColumnDrift {
+        let Self { name, drift, source, shares, .. } = self;
+        let measure = match drift.measure {
+            DriftMethod::KolmogorovSmirnov => "Kolmogorov-Smirnov p",
+            DriftMethod::Wasserstein => "Wasserstein distance",
+            DriftMethod::ChiSquared => "chi-squared p",
+            DriftMethod::Proportions => "z-test p",
+            DriftMethod::JensenShannon => "Jensen-Shannon distance",
+        };
+        let (drifted, measure, score, p_value) =
+            (drift.has_drifted, measure.to_owned(), drift.score, drift.chance);
+        let mut wire =
+            ColumnDrift { name, source, drifted, measure, score, p_value, ..ColumnDrift::default() };
+        let share = |category, [baseline, current]: [f64; 2]| DriftShare { category, baseline, current };
+        match shares {
+            None => {}
+            Some(BinShares::Numbers { low, high, bins }) => {
+                (wire.low, wire.high) = (low, high);
+                wire.bins = bins.into_iter().map(|bin| share(None, bin)).collect();
+            }
+            Some(BinShares::Categories { named, other }) => {
+                wire.categories = named.into_iter().map(|(name, shares)| share(Some(name), shares)).collect();
+                wire.categories.extend((other != [0.0; 2]).then(|| share(None, other)));
+            }
+        }
+        wire
+    }
+}

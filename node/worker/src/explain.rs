@@ -1,0 +1,57 @@
+//! `starling explain-work`: a process that a node starts to explain recorded answers. It loads the version by itself,
+//! and leaves the cores to requests.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use BIN::cli::CliError;
+use prost::Message;
+use starling_api::process::scratch;
+use starling_control::factors::worker_protocol::{ExplainReply, ExplainTask};
+use starling_engine::devices::Device;
+use starling_engine::factors::{Background, Explainer};
+use starling_engine::local_model::LocalModel;
+use starling_engine::{OnnxRuntime, OrtOptions, preload, text_locale};
+use starling_proto::inference::ModelInferRequest;
+use starling_serving::explaining::{table_inputs, to_wire};
+
+use super::{emit, read_request};
+
+/// Reads an order, carries it out and reports the result.
+pub fn run() -> Result<(), CliError> {
+    // `ensure` must be called while the process has a single thread.
+    let scratch = scratch::of_command().map_err(|error| CliError::Local(error.to_string()))?;
+    let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
+    let task: ExplainTask = read_request(|_| false)?;
+    emit(&match execute(task) {
+        Ok(()) => ExplainReply::Explained,
+        Err(why) => ExplainReply::Failed(why),
+    });
+    Ok(())
+}
+
+fn execute(task: ExplainTask) -> Result<(), String> {
+    for library in &task.preload_libraries {
+        preload::load_globally(library).map_err(|error| error.to_string())?;
+    }
+    let runtime = OnnxRuntime::find_and_load().map_err(|error| error.to_string())?;
+    let ExplainTask { custom_op_libraries, python, signature, .. } = task;
+    let registered = Some(Arc::new(signature));
+    let runtime_options = OrtOptions { custom_op_libraries, python, registered, ..OrtOptions::default() };
+    let runtime = runtime.with_options(runtime_options).map_err(|error| error.to_string())?;
+    let model = LocalModel::open(&runtime, &task.model, Device::Cpu, 1).map_err(|error| error.to_string())?;
+    let signature = model.signature();
+    let background = table_inputs(&read(&task.background)?);
+    let background = Background::new(signature, background).map_err(|error| error.to_string())?;
+    let explainer = Explainer::open(&runtime, &task.model, signature, background, &task.options);
+    let explainer = explainer.map_err(|error| error.to_string())?;
+    let inputs = table_inputs(&read(&task.request)?);
+    let factors = model.explain(&explainer, inputs, task.seed).map_err(|error| error.to_string())?;
+    let factors = to_wire(signature, &explainer, "", factors, task.top);
+    std::fs::write(task.out, factors.encode_to_vec()).map_err(|error| error.to_string())
+}
+
+fn read(path: &Path) -> Result<ModelInferRequest, String> {
+    let content = std::fs::read(path).map_err(|error| error.to_string())?;
+    ModelInferRequest::decode(&*content).map_err(|error| error.to_string())
+}

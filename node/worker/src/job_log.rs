@@ -1,0 +1,96 @@
+//! Connects the scoring of a job's partition to the inference log.
+
+use std::io;
+
+use starling_control::jobs::Job;
+use starling_control::record::batch_entries::{BatchLog, BatchLogSettings, BatchRows};
+use starling_control::record::{Capture, names};
+use starling_domain::Signature;
+use starling_engine::message_tensors::{self, MessageTensor};
+use starling_rows::RowsError;
+use starling_rows::mapping::{InputColumns, Mapping};
+use starling_rows::model::{ColumnSpec, Tensor};
+use starling_rows::record::scored_runs::{RunLog, ScoredRun, require_loggable};
+use starling_rows::source::Source;
+
+use crate::scoring::table_request;
+
+pub(super) struct JobLog {
+    log: BatchLog,
+    columns: Vec<String>,
+    /// Inputs that are left out, because they contain a column that is dropped or hashed.
+    hidden_inputs: Vec<String>,
+    /// Position in the partition of the first row that this process reads.
+    first_row: u64,
+}
+
+impl JobLog {
+    pub(super) fn new(
+        settings: BatchLogSettings,
+        signature: &Signature,
+        inputs: &[ColumnSpec],
+        job: &Job,
+        source: &Source,
+        mapping: &Mapping,
+        first_row: u64,
+    ) -> Result<Self, RowsError> {
+        let copied = mapping.kept.iter().map(String::as_str);
+        let capture: Capture = serde_json::from_value(settings.capture.clone()).map_err(io::Error::from)?;
+        let dropped = names::matching(&capture.drop, copied.clone());
+        // Without `keep`, the output has all columns. Only the model's pass-through fields were chosen for the log.
+        let passed = names::matching(&settings.pass_through, copied.clone());
+        let logged =
+            copied.filter(|name| !dropped.contains(name) && (job.keep.is_some() || passed.contains(name)));
+        let columns: Vec<String> = logged.map(str::to_owned).collect();
+        source
+            .columns()
+            .iter()
+            .filter(|field| columns.contains(field.name()))
+            .try_for_each(require_loggable)?;
+        let is_dropped = |name: &String| names::is_match(&capture.drop, name);
+        let is_hashed = |name: &String| names::is_match(&capture.hash, name);
+        let hides = |(input, feed): &(&ColumnSpec, &InputColumns)| {
+            let matrix = signature.matrix.as_ref().filter(|matrix| matrix.input.name == input.name);
+            let mut parts = feed.columns().iter().chain(matrix.iter().flat_map(|matrix| &matrix.columns));
+            !is_hashed(&input.name)
+                && parts.any(|part| *part != input.name && (is_dropped(part) || is_hashed(part)))
+        };
+        let hidden_inputs =
+            inputs.iter().zip(&mapping.feeds).filter(hides).map(|(input, _)| input.name.clone());
+        let log = BatchLog::new(settings, signature.clone()).map_err(failure)?;
+        Ok(Self { log, columns, hidden_inputs: hidden_inputs.collect(), first_row })
+    }
+
+    pub(super) fn finish(&self) -> Result<(), RowsError> {
+        self.log.finish().map_err(failure)
+    }
+}
+
+impl RunLog for JobLog {
+    fn columns(&self) -> &[String] {
+        &self.columns
+    }
+
+    fn add(&self, mut run: ScoredRun<'_>) -> Result<(), RowsError> {
+        run.inputs.retain(|input| !self.hidden_inputs.contains(&input.name));
+        // As in a request, missing texts are empty.
+        let request = table_request::request(run.inputs);
+        let rows = BatchRows {
+            positions: run.positions.iter().map(|position| self.first_row + position).collect(),
+            inputs: message_tensors::inputs(&request),
+            outputs: run.outputs.iter().map(named).collect(),
+            kept: run.kept.iter().map(|(tensor, _)| named(tensor)).collect(),
+            is_present: run.kept.iter().map(|(tensor, rows)| (tensor.name.as_str(), &rows[..])).collect(),
+        };
+        self.log.add(rows).map_err(failure)
+    }
+}
+
+fn named(tensor: &Tensor) -> (&str, MessageTensor<'_>) {
+    let raw = Some(tensor.raw.clone());
+    (&tensor.name, MessageTensor { datatype: tensor.element.name(), shape: &tensor.shape, raw })
+}
+
+fn failure(error: impl ToString) -> RowsError {
+    RowsError::Storage { path: "the inference log".to_owned(), reason: error.to_string().into() }
+}

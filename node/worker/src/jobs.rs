@@ -1,0 +1,392 @@
+//! `starling work`: a process that a node starts for jobs. It reads one request from standard input, reports
+//! its progress on standard output, and ends with the node.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use BIN::cli::CliError;
+use BIN::cli::run::open_model::ClusterModelOptions;
+use BIN::cli::run::target_of;
+use starling_api::process::{exit, scratch};
+use starling_control::jobs::protocol::WorkError::{self, Permanent, Transient};
+use starling_control::jobs::protocol::{
+    EncodedPlan, PlanTask, RowRange, ScoreTask, StreamReport, TaskOutput, WorkerEvent, WorkerRequest,
+    WorkerTask,
+};
+use starling_control::jobs::run::PARTITIONS_MAX;
+use starling_control::jobs::{Delivery, Job, dead_letters};
+use starling_engine::devices::Device;
+use starling_engine::{OrtOptions, PythonSettings, preload, text_locale};
+use starling_reason::Reason;
+use starling_rows::mapping::{self, MapOptions, Mapping, plan};
+use starling_rows::model::RowModel;
+use starling_rows::quarantine::Quarantine;
+use starling_rows::scoring::{RowReceiver, RowScorer, quarantine_all, score};
+use starling_rows::sink::{self, RunKey, SinkTarget, StagedSink};
+use starling_rows::source::{CsvForm, Plan, Planner, RecordBatch, Selection, Source};
+use starling_rows::stream::Stream;
+use starling_rows::{RowsError, database, memory, storage};
+
+use super::job_log::JobLog;
+use super::{emit, logged, read_request};
+use crate::scoring::local_scorer::LocalScorer;
+use crate::scoring::stream_scorer::{ModelLocation, StreamScorer};
+use crate::scoring::{looked_up, stream};
+
+/// Intended time for a part on one node. If a part fails, only this much work is lost.
+const PART_SECONDS: f64 = 30.0;
+/// In shorter parts, starting the process would take too large a share of the time.
+const PART_SECONDS_MIN: f64 = 3.0;
+/// Each node gets several parts, so that all nodes finish at about the same time.
+const PARTS_PER_NODE: u64 = 3;
+/// Time for which rows are scored to measure the speed.
+const CALIBRATION: Duration = Duration::from_millis(500);
+const CALIBRATION_ROWS: usize = 256;
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+/// Reads a request, executes it and reports the result.
+pub fn run() -> Result<(), CliError> {
+    let wrong = |error: &dyn std::fmt::Display| CliError::Local(error.to_string());
+    // This must be called while the process has a single thread.
+    let scratch = scratch::of_command().map_err(|error| wrong(&error))?;
+    let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
+    let request = read_request(|request: &WorkerRequest| matches!(request.task, WorkerTask::Consume { .. }))?;
+    let folders = request.config.places.iter().filter(|location| location.starts_with('/'));
+    storage::allow_only(&folders.map(PathBuf::from).collect::<Vec<_>>());
+    database::configure(request.config.databases.clone());
+    if let Some(bytes) = starling_engine::memory::memory_bytes() {
+        memory::set_limit(bytes);
+    }
+    for library in &request.config.preload_libraries {
+        preload::load_globally(library.as_ref()).map_err(|error| wrong(&error))?;
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = runtime.map_err(|error| wrong(&error))?;
+    emit(&WorkerEvent::Finished(runtime.block_on(execute(request)).map_err(|failure| failure.0)));
+    runtime.shutdown_background();
+    Ok(())
+}
+
+/// Lets `?` classify the errors of other crates.
+struct Failure(WorkError);
+
+impl From<RowsError> for Failure {
+    fn from(error: RowsError) -> Self {
+        // An error of storage or of the model may pass. An error in rows or columns does not.
+        let is_transient = matches!(error, RowsError::Storage { .. } | RowsError::Model(_));
+        let why = logged(&error.reason());
+        Self(if is_transient { Transient(why) } else { Permanent(why) })
+    }
+}
+
+impl From<CliError> for Failure {
+    fn from(error: CliError) -> Self {
+        Self(Transient(error.to_string()))
+    }
+}
+
+/// The request, in the types that reading and writing rows needs.
+struct BatchJob {
+    job: Job,
+    run: RunKey,
+    target: SinkTarget,
+    options: MapOptions,
+    csv: CsvForm,
+}
+
+impl BatchJob {
+    fn new(request: &WorkerRequest) -> Result<Self, Failure> {
+        let job = job_of(request)?;
+        let target = target_of(&job.to, job.format, job.write)?;
+        let options = mapping_options(&job);
+        let pairs = job.csv.pairs();
+        let csv = CsvForm::of(pairs.iter().map(|(key, value)| (*key, value.as_str())));
+        let csv = csv.map_err(|why| Failure(Permanent(format!("csv: {why}"))))?;
+        Ok(Self { csv, run: RunKey { job: request.job.clone(), number: request.run }, target, options, job })
+    }
+
+    fn selection(&self, model: &dyn RowModel) -> Selection {
+        let mut texts = plan::texts(model.inputs(), &self.options);
+        texts.extend(self.job.text.iter().map(|column| column.to_lowercase()));
+        let (from, filter, query) = (self.job.from.all(), self.job.filter.clone(), self.job.query.clone());
+        let csv = self.csv.clone();
+        let keeps_texts = self.target.is_of_texts();
+        Selection { from, filter, query, texts, limit: None, csv, keeps_texts }
+    }
+}
+
+async fn execute(request: WorkerRequest) -> Result<TaskOutput, Failure> {
+    match &request.task {
+        WorkerTask::Plan(task) => plan_run(&request, &BatchJob::new(&request)?, *task).await,
+        WorkerTask::Score(task) => score_piece(&request, &BatchJob::new(&request)?, task).await,
+        WorkerTask::Commit { pieces } => {
+            let batch = BatchJob::new(&request)?;
+            sink::commit(&batch.target, &batch.run, pieces).await?;
+            Ok(TaskOutput::Committed)
+        }
+        WorkerTask::Consume { node } => consume(&request, *node).await,
+    }
+}
+
+fn mapping_options(job: &Job) -> MapOptions {
+    let maps = job.map.iter().map(|(input, columns)| (columns.all(), input.clone())).collect();
+    MapOptions { maps, keep: job.keep.clone() }
+}
+
+fn job_of(request: &WorkerRequest) -> Result<Job, Failure> {
+    serde_json::from_value(request.spec.clone()).map_err(|error| Failure(Permanent(error.to_string())))
+}
+
+/// Scores messages until the node ends this process.
+async fn consume(request: &WorkerRequest, node: u32) -> Result<TaskOutput, Failure> {
+    let (job, group) = (job_of(request)?, format!("starling-{}", request.job));
+    // With the same transactional id, the next process on this node ends the transactions that this one leaves open.
+    let writer = format!("{group}-{node}");
+    let by = ModelLocation::cluster(
+        &request.config.server,
+        &job.model,
+        job.version.as_deref().unwrap_or_default(),
+    )
+    .await?;
+    let options = mapping_options(&job);
+    let mut properties = stream::properties(request.config.kafka_properties.as_deref())?;
+    // All jobs of the node share the file with properties. Two jobs in one group would share their messages.
+    if let Some(named) = properties.get_mut("group.id") {
+        *named = format!("{named}-{group}");
+    }
+    let stream = Stream {
+        dead_letters: dead_letters(&job.to, job.dead_letters.as_deref()),
+        from: job.from.all().remove(0),
+        to: job.to,
+        group,
+        writer,
+        is_exactly_once: job.delivery == Delivery::ExactlyOnce,
+        start: stream::start(job.start.as_deref()),
+        properties,
+        speedup: starling_raft::test_speedup::speedup(),
+    };
+    let runtime = tokio::runtime::Handle::current();
+    let answers = StreamScorer { runtime, by, options, values: job.values, part: job.value };
+    let on_report = |report: StreamReport, _| emit(&WorkerEvent::StreamProgress(report));
+    Ok(stream::run(stream, answers, on_report, give_up).await.map(|()| TaskOutput::Committed)?)
+}
+
+/// Ends this process. The node starts another one, which continues.
+fn give_up() -> ! {
+    emit(&WorkerEvent::Finished(Err(Transient("the broker's client did not answer".to_owned()))));
+    exit::end(exit::FAILED)
+}
+
+async fn open_model(request: &WorkerRequest, threads: usize) -> Result<Arc<LocalScorer>, Failure> {
+    let path = request.model.display().to_string();
+    let mut refused = Failure(Transient("this node has no device".to_owned()));
+    let named = request.config.devices.iter().filter_map(|device| device.parse().ok()).collect();
+    // Python models may also have GPUs that ONNX Runtime cannot use.
+    let devices: Vec<Device> = request.config.python.as_ref().map_or(named, |python| python.devices.clone());
+    // A GPU may have no memory left for another session. The next device is tried then.
+    for device in devices {
+        let custom_op_libraries = request.config.custom_op_libraries.iter().map(PathBuf::from).collect();
+        let python = request.config.python.clone();
+        let python = python.map(|python| PythonSettings { devices: vec![device], ..python });
+        let runtime_options = OrtOptions {
+            devices: vec![device],
+            cuda_tf32: request.config.cuda_tf32,
+            custom_op_libraries,
+            python,
+            registered: request.signature.clone().map(Arc::new),
+            ..OrtOptions::default()
+        };
+        match LocalScorer::open(&path, ClusterModelOptions::NONE, runtime_options, threads).await {
+            Ok(model) => return Ok(Arc::new(model)),
+            Err(error) => {
+                refused = Failure(Transient(logged(&Reason::quoting("the model cannot be loaded", error))))
+            }
+        }
+    }
+    Err(refused)
+}
+
+async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> Result<TaskOutput, Failure> {
+    let PlanTask { nodes, skips_calibration } = task;
+    sink::require_free(&batch.target).await?;
+    batch.target.require_apart(&batch.job.from.all()).await?;
+    let model = open_model(request, threads()).await?;
+    let mut selection = batch.selection(&*model);
+    if storage::is_in_database(&selection.from[0]) {
+        match sink::stage_input(&batch.target, &batch.run, &selection).await? {
+            Some(address) => (selection.from, selection.query) = (vec![address], None),
+            None => {
+                let plan = EncodedPlan(Plan::of_database().to_text()?);
+                return Ok(TaskOutput::Planned { plan, parts: 1, rows: None, fed: String::new() });
+            }
+        }
+    }
+    let known =
+        if batch.job.only_new { sink::files_read(&batch.target, &batch.run).await? } else { Vec::new() };
+    let Some(planner) = Planner::inspect(&selection, &known).await? else {
+        return Ok(TaskOutput::NothingNew);
+    };
+    // The mapping is decided once and early, because all parts have the columns of the plan.
+    let columns = planner.open(&selection).await?.columns();
+    let names = columns.iter().map(|column| column.name());
+    if let Some(advice) = looked_up::advice(&request.looked_up, names, model.inputs(), &batch.options) {
+        return Err(Failure(Permanent(advice)));
+    }
+    let mapping = plan::plan(&columns, model.inputs(), &batch.options, mapping::RowSource::OfTable)?;
+    let fed = mapping.describe(model.inputs());
+    let per_second = match skips_calibration {
+        false => rows_per_second(&planner, &selection, &mapping, &model).await?,
+        true => 0.0,
+    };
+    let all = planner.rows();
+    let spread = all.div_ceil(u64::from(nodes.max(1)) * PARTS_PER_NODE);
+    let rows = if skips_calibration { spread } else { (per_second * PART_SECONDS) as u64 };
+    let rows = rows.min(spread).max((per_second * PART_SECONDS_MIN) as u64);
+    let plan = planner.plan(rows.max(all.div_ceil(PARTITIONS_MAX)).max(1)).await?;
+    if plan.parts() as u64 > PARTITIONS_MAX {
+        let why = format!(
+            "there are more than {PARTITIONS_MAX} parts; choose fewer files with a pattern, or use Parquet"
+        );
+        return Err(Failure(Permanent(why)));
+    }
+    if batch.job.only_new {
+        let names = known.iter().map(String::as_str).chain(plan.files());
+        sink::save_files_read(&batch.target, &batch.run, names).await?;
+    }
+    Ok(match plan.parts() as u32 {
+        0 => TaskOutput::NothingNew,
+        parts => TaskOutput::Planned { plan: EncodedPlan(plan.to_text()?), parts, rows: plan.rows(), fed },
+    })
+}
+
+/// Measures the speed with the first rows. This also shows early if they do not fit the model.
+async fn rows_per_second(
+    planner: &Planner,
+    selection: &Selection,
+    mapping: &Mapping,
+    model: &Arc<LocalScorer>,
+) -> Result<f64, Failure> {
+    let mut rows = CALIBRATION_ROWS;
+    loop {
+        let selection = Selection { limit: Some(rows), ..selection.clone() };
+        let (source, mapping) = (planner.open(&selection).await?, mapping.clone());
+        let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
+        let scorer = RowScorer {
+            model: Arc::clone(model) as Arc<dyn RowModel>,
+            mapping,
+            quarantine,
+            watch: None,
+            log: None,
+        };
+        let (began, mut counted) = (Instant::now(), RowCounter(0));
+        score(source, scorer, threads(), &mut counted).await?;
+        let took = began.elapsed();
+        if took >= CALIBRATION || counted.0 < rows {
+            return Ok(rows as f64 / took.as_secs_f64().max(1e-3));
+        }
+        rows *= 8;
+    }
+}
+
+struct RowCounter(usize);
+
+impl RowReceiver for RowCounter {
+    async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
+        self.0 += rows.num_rows();
+        Ok(())
+    }
+}
+
+fn threads() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+async fn score_piece(
+    request: &WorkerRequest,
+    batch: &BatchJob,
+    task: &ScoreTask,
+) -> Result<TaskOutput, Failure> {
+    let ScoreTask { plan, partition, piece, range } = task;
+    let RowRange { from, to, reports_each_batch, is_poison_row } = *range;
+    let (plan, part) = (Plan::from_text(&plan.0)?, *partition as usize);
+    let threads = if reports_each_batch { 1 } else { threads() };
+    let model = open_model(request, threads).await?;
+    let selection = batch.selection(&*model);
+    plan.require_unchanged(part).await?;
+    let folder = tempfile::tempdir().map_err(RowsError::from)?;
+    let path = folder.path().join("bad-rows");
+    let quarantine = Arc::new(Quarantine::new(Some(path), batch.job.errors_max()));
+    // Unreadable lines have no number among the rows. They are reported by the process that reads to the end
+    // of the part.
+    let unread =
+        if to.is_none() { Arc::clone(&quarantine) } else { Arc::new(Quarantine::new(None, u64::MAX)) };
+    let end = to.unwrap_or(u64::MAX);
+    let open =
+        async |from: u64| Source::open_part(&plan, part, from..end, &selection, Arc::clone(&unread)).await;
+    let mut source = open(from).await?;
+    let mapping = plan::plan(&source.columns(), model.inputs(), &batch.options, mapping::RowSource::OfTable)?;
+    if is_poison_row {
+        let reason = "the process that scored it died";
+        quarantine_all(source, &mapping, model.inputs(), &quarantine, reason).await?;
+        source = open(end).await?;
+    }
+    let watch: Option<starling_rows::scoring::BatchHook> = reports_each_batch.then(|| {
+        let watch = move |rows: std::ops::Range<u64>| {
+            emit(&WorkerEvent::BatchStarted { from: from + rows.start, to: from + rows.end });
+        };
+        Box::new(watch) as _
+    });
+    let log = match (request.log.clone(), &request.signature) {
+        (Some(log), Some(signature)) => {
+            Some(Arc::new(JobLog::new(log, signature, model.inputs(), &batch.job, &source, &mapping, from)?))
+        }
+        _ => None,
+    };
+    let run_log = log.clone().map(|log| log as _);
+    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch, log: run_log };
+    let reported = Instant::now();
+    let mut writer = PieceWriter { batch, piece, sink: None, rows: 0, quarantine: &quarantine, reported };
+    score(source, scorer, threads, &mut writer).await?;
+    let PieceWriter { sink, rows, .. } = writer;
+    plan.require_unchanged(part).await?;
+    if let Some(log) = log {
+        log.finish()?;
+    }
+    if let Some(bad) = quarantine.finish()? {
+        sink::stage_bad_rows(&batch.target, &batch.run, piece, bad).await?;
+    }
+    if let Some(sink) = sink {
+        sink.finish().await?;
+    }
+    Ok(TaskOutput::Scored { rows, bad_rows: quarantine.count() })
+}
+
+/// Opens the output with the first answers, because they determine its columns.
+struct PieceWriter<'a> {
+    batch: &'a BatchJob,
+    piece: &'a str,
+    sink: Option<StagedSink>,
+    rows: u64,
+    quarantine: &'a Quarantine,
+    reported: Instant,
+}
+
+impl RowReceiver for PieceWriter<'_> {
+    async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
+        let sink = match &mut self.sink {
+            Some(sink) => sink,
+            none => {
+                let opened = StagedSink::open(&self.batch.target, &self.batch.run, self.piece, rows.schema());
+                none.insert(opened.await?)
+            }
+        };
+        self.rows += rows.num_rows() as u64;
+        sink.write(rows).await?;
+        if self.reported.elapsed() >= PROGRESS_EVERY {
+            self.reported = Instant::now();
+            emit(&WorkerEvent::Progress { rows: self.rows, bad_rows: self.quarantine.count() });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,112 @@
+//! The part of `starling record-work` that measures a model's quality, and loads the versions that it replays.
+
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use BIN::cli::run::open_model::ClusterModelOptions;
+use starling_control::record::quality::{ComparisonRequest, QualityWork};
+use starling_control::record::{Hasher, names};
+use starling_domain::Signature;
+use starling_engine::factors::{is_label, is_probability};
+use starling_engine::{OrtOptions, preload};
+use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement, ReplayedModel};
+use starling_rows::record::query::Recording;
+use starling_rows::record::scan::LogFiles;
+use starling_rows::{RowsError, database, storage};
+
+use crate::scoring::local_scorer::LocalScorer;
+
+/// Writes the report to the task's file.
+pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
+    let QualityWork { request, predictions, shadows, hash_key, hashed, out } = task;
+    let log = LogFiles::open(&predictions).await?;
+    let pair = match request.comparison {
+        None => None,
+        Some(comparison) => Some(Pair {
+            versions: [comparison.baseline.version.clone(), comparison.candidate.version.clone()],
+            shadows: LogFiles::open(&shadows).await?,
+            replay_rows_max: comparison.replay_rows_max,
+            loader: Versions { comparison, hashed },
+        }),
+    };
+    if request.query.labels.is_some() {
+        // The inference log is open by now. The temporary folder is this process's own, and a replay needs it.
+        let folders = request.places.iter().filter(|location| location.starts_with('/')).map(PathBuf::from);
+        storage::allow_only(&folders.chain([std::env::temp_dir()]).collect::<Vec<_>>());
+        database::configure(request.databases);
+    }
+    let hasher =
+        Hasher::new(&hash_key).ok_or_else(|| RowsError::Refused("the cluster's id is no key".to_owned()))?;
+    let measurement = QualityMeasurement {
+        query: &request.query,
+        recording: &Recording { model: request.model, tables: predictions },
+        log,
+        hash: Box::new(move |value| hasher.hash(value)),
+        names: OutputNames { is_label, is_probability },
+    };
+    let report = Box::pin(measurement.report(pair.as_ref())).await?;
+    let mut file = BufWriter::new(File::create(out)?);
+    serde_json::to_writer(&mut file, &report).map_err(std::io::Error::from)?;
+    Ok(file.flush()?)
+}
+
+/// Returns the names of a matrix and its columns, as the log has them if the other version logs the matrix.
+fn named_matrix(own: &Signature, other: Option<&Signature>) -> Result<Option<(String, Vec<String>)>, String> {
+    let logs_matrix = |signature: &&Signature| {
+        let matrix = signature.matrix.as_ref().map(|matrix| &matrix.input.name);
+        signature.inputs.iter().any(|input| Some(&input.name) == matrix)
+    };
+    let logging = other.filter(logs_matrix);
+    if let Some(matrix) = logging.filter(|_| logs_matrix(&own)).and_then(|other| other.reordered_matrix(own))
+    {
+        return Err(format!("the columns of its input '{matrix}' are not those of the other version"));
+    }
+    let matrix =
+        logging.into_iter().chain([own]).chain(other).find_map(|signature| signature.matrix.as_ref());
+    Ok(matrix.map(|matrix| (matrix.input.name.clone(), matrix.columns.clone())))
+}
+
+struct Versions {
+    comparison: ComparisonRequest,
+    hashed: Vec<String>,
+}
+
+impl ModelLoader for Versions {
+    async fn load(&self, index: usize) -> Result<ReplayedModel, String> {
+        let ComparisonRequest { baseline, candidate, preload_libraries, custom_op_libraries, .. } =
+            &self.comparison;
+        let version = [baseline, candidate][index];
+        let (path, signature) = version.model.as_ref().map_err(String::clone)?;
+        let hashed = names::matching(&self.hashed, signature.inputs.iter().map(|input| input.name.as_str()));
+        if let Some(input) = hashed.into_iter().min() {
+            return Err(format!(
+                "its input '{input}' is logged only as a hash; run the version as a shadow instead"
+            ));
+        }
+        let other = [candidate, baseline][index].model.as_ref().ok().map(|(_, signature)| signature);
+        let named_matrix = named_matrix(signature, other)?;
+        for library in preload_libraries {
+            preload::load_globally(library).map_err(|error| error.to_string())?;
+        }
+        let options = OrtOptions {
+            custom_op_libraries: custom_op_libraries.clone(),
+            python: version.python.clone(),
+            registered: Some(Arc::new(signature.clone())),
+            ..OrtOptions::default()
+        };
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        match Box::pin(LocalScorer::open(
+            &path.display().to_string(),
+            ClusterModelOptions::NONE,
+            options,
+            threads,
+        ))
+        .await
+        {
+            Ok(model) => Ok(ReplayedModel { model: Arc::new(model), named_matrix }),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}

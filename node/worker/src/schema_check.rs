@@ -1,0 +1,81 @@
+//! `starling schema-check-work`: a process that a node starts before a rollout, to check a stream's output
+//! schemas. Kafka's client and the parsers of schemas never run in the node itself.
+
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use BIN::cli::CliError;
+use bytes::Bytes;
+use starling_api::schema_check::{CheckedTensor, CheckedVersion, SchemaCheckReply, SchemaCheckRequest};
+use starling_rows::model::{ColumnSpec, Tensor};
+use starling_rows::stream::{
+    OutputRanks, RowOutputs, RowParts, SchemaCheck, Start, Stream, check_output_schemas,
+};
+
+use super::{emit, read_request};
+use crate::scoring::{stream, table_request};
+
+/// Kafka's client needs the name of a group, although the check joins none.
+const GROUP: &str = "starling-schema-check";
+
+pub fn run() -> Result<(), CliError> {
+    emit(&match check(read_request(|_: &SchemaCheckRequest| true)?) {
+        Ok(SchemaCheck { refusal, warnings }) => SchemaCheckReply {
+            refusal: refusal.unwrap_or_default(),
+            warnings: warnings.into_iter().collect(),
+            ..SchemaCheckReply::default()
+        },
+        Err(failure) => SchemaCheckReply { failure, ..SchemaCheckReply::default() },
+    });
+    Ok(())
+}
+
+fn check(request: SchemaCheckRequest) -> Result<SchemaCheck, String> {
+    let SchemaCheckRequest { properties, topics: (from, to), part, keep, stable, candidates } = request;
+    let stream = Stream {
+        from,
+        to,
+        dead_letters: String::new(),
+        group: GROUP.to_owned(),
+        writer: String::new(),
+        is_exactly_once: false,
+        start: Start::Latest,
+        properties: stream::properties(Some(&properties)).map_err(|error| error.to_string())?,
+        speedup: NonZeroU32::MIN,
+    };
+    let candidates: Vec<RowOutputs> =
+        candidates.iter().map(|candidate| outputs(candidate, &stable)).collect::<Result<_, _>>()?;
+    check_output_schemas(&stream, &RowParts { part, keep }, &outputs(&stable, &stable)?, &candidates)
+}
+
+/// Describes the outputs of a version by tensors without rows. An output that had no trial is assumed to be like
+/// that of the stable version.
+fn outputs(version: &CheckedVersion, stable: &CheckedVersion) -> Result<RowOutputs, String> {
+    let specs = |tensors: &[CheckedTensor]| -> Result<Vec<ColumnSpec>, String> {
+        tensors.iter().map(|one| table_request::spec(&one.name, &one.datatype, &one.shape, false)).collect()
+    };
+    let (inputs, outputs) = (specs(&version.inputs)?, specs(&version.outputs)?);
+    let tensor = |(spec, own): (&ColumnSpec, &CheckedTensor)| {
+        let mut tried = std::iter::once(own).chain(&stable.outputs);
+        let tried = tried.find(|one| one.name == own.name && one.trial_shape.is_some());
+        let row_axes = match tried.and_then(|tried| tried.trial_shape.as_deref()) {
+            Some([1, row_axes @ ..] | row_axes) => row_axes,
+            None => spec.row_axes(),
+        };
+        let tensor = Tensor {
+            name: spec.name.clone(),
+            element: spec.element,
+            shape: [&[0], row_axes].concat(),
+            raw: Bytes::new(),
+            classes: tried.and_then(|tried| tried.classes.as_deref()).map(table_request::class_names),
+        };
+        let list = tried.filter(|tried| tried.keeps_list).map(|_| Tensor { classes: None, ..tensor.clone() });
+        list.into_iter().chain([tensor])
+    };
+    Ok(RowOutputs {
+        version: version.label.clone(),
+        tensors: outputs.iter().zip(&version.outputs).flat_map(tensor).collect(),
+        ranks: Arc::new(OutputRanks::of(&inputs, &outputs)),
+        ..RowOutputs::default()
+    })
+}

@@ -1,0 +1,393 @@
+//! Has a cluster answer the requests in messages, many in one call. It routes each by the key of its message.
+
+use std::collections::HashMap;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt, TryStreamExt};
+use prost::Message;
+use sha2::{Digest, Sha256};
+use starling_proto::admin::RequestSchemaRequest;
+use starling_proto::admin::admin_client::AdminClient;
+use starling_proto::feedback::CountRequest;
+use starling_proto::feedback::feedback_client::FeedbackClient;
+use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_metadata_response::TensorMetadata;
+use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest, ModelStreamInferResponse};
+use starling_proto::messages::InferAllRequest;
+use starling_proto::messages::messages_client::MessagesClient;
+use starling_rows::messages::ExtraField;
+use starling_rows::model::ColumnSpec;
+use starling_rows::stream::OutputRanks;
+use starling_serving::COUNT_WITH;
+use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+use tonic::Code;
+use BIN::cli::CliError;
+use starling_api::client::connection::{self, Channel};
+use starling_api::protocol::{CALL_BYTES_MAX, CALL_REQUESTS_MAX, STREAM_STATUS_CODE};
+
+use super::table_request;
+
+/// A node runs 64 requests of each call at the same time. More calls would fill the queue of a model, where
+/// the requests of others wait too.
+const CONNECTIONS_MAX: usize = 4;
+/// Largest call with several requests. A core of the node reads it as a whole, while others wait.
+const CALL_BYTES: usize = 64 << 10;
+/// Most requests of one call that are asked again at the same time, each in a call of its own.
+const RETRIES_AT_ONCE: usize = 32;
+/// Most bytes of a request in a call besides its own: the number of its field, and its length.
+const FIELD_BYTES: usize = 8;
+const _: () = assert!(CALL_BYTES <= CALL_BYTES_MAX);
+/// Most versions whose signatures are remembered.
+const SIGNATURES_MAX: usize = 64;
+const ROUTING_KEY_BYTES_MAX: usize = 1_024;
+/// After this time without an answer, the messages are given back and read again.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time after which the extra fields of the model are fetched again.
+const EXTRA_FIELDS_TTL: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+pub(super) type MessageResult = Result<ModelInferResponse, String>;
+
+pub struct ClusterScorer {
+    /// A node gives each of its connections to another core in turn.
+    connections: Vec<Channel>,
+    model: String,
+    version: String,
+    inputs: Vec<ColumnSpec>,
+    /// The fields that the model accepts besides `inputs`.
+    extra: Vec<ExtraField>,
+    /// The matrix that the model accepts in place of `inputs`, if those are its columns.
+    matrix: Option<ColumnSpec>,
+    extra_fetched: Instant,
+    /// By the ordinal of a version.
+    ranks: HashMap<String, Arc<OutputRanks>>,
+    /// Requests of one group are counted together, once their answers are written.
+    group: String,
+}
+
+impl ClusterScorer {
+    pub(super) async fn connect(servers: &str, model: &str, version: &str) -> Result<Self, CliError> {
+        let (server, first) = connection::connect_to_any(servers).await?;
+        let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+        let mut connections = vec![first];
+        while connections.len() < cores.min(CONNECTIONS_MAX) {
+            connections.push(connection::connect(&server).await?);
+        }
+        let (model, version) = (model.to_owned(), version.to_owned());
+        let mut cluster = Self {
+            connections,
+            model,
+            version,
+            inputs: Vec::new(),
+            extra: Vec::new(),
+            matrix: None,
+            extra_fetched: Instant::now(),
+            ranks: HashMap::new(),
+            group: String::new(),
+        };
+        (cluster.inputs, _) = cluster.signature(&cluster.version).await?;
+        cluster.fetch_extra().await;
+        Ok(cluster)
+    }
+
+    /// Number of parts in which messages are answered at the same time.
+    pub(super) fn parts(&self) -> usize {
+        self.connections.len()
+    }
+
+    pub(super) fn inputs(&self) -> &[ColumnSpec] {
+        &self.inputs
+    }
+
+    pub(super) fn extra(&self) -> &[ExtraField] {
+        &self.extra
+    }
+
+    pub(super) fn matrix(&self) -> Option<&ColumnSpec> {
+        self.matrix.as_ref()
+    }
+
+    /// Notices new versions and pass-through fields, which cause no refusal.
+    pub(super) async fn refresh_extra(&mut self) {
+        if self.extra_fetched.elapsed() >= EXTRA_FIELDS_TTL {
+            self.fetch_extra().await;
+        }
+    }
+
+    /// Returns whether the fields have changed. They stay as they are if the node gives no schema, as an earlier
+    /// release does.
+    async fn fetch_extra(&mut self) -> bool {
+        let request = RequestSchemaRequest { model: self.model.clone(), version: self.version.clone() };
+        let mut client = AdminClient::new(self.connections[0].clone());
+        let fetched = tokio::time::timeout(EXTRA_FIELDS_TTL, client.request_schema(request)).await;
+        self.extra_fetched = Instant::now();
+        let Ok(Ok(schema)) = fetched else { return false };
+        let schema = RequestSchema::from_wire(schema.into_inner());
+        // A message that has all overridable inputs needs no lookup key, so such a key becomes an extra field.
+        let is_optional_key = |field: &RequestField| {
+            field.is_lookup_key && !field.is_input() && field.presence != Presence::Required
+        };
+        self.inputs.retain(|input| !schema.field(&input.name).is_some_and(is_optional_key));
+        self.matrix = matrix_of(&schema, &self.inputs);
+        let extra = extra_fields(&schema, &self.inputs);
+        std::mem::replace(&mut self.extra, extra) != self.extra
+    }
+
+    /// Fetches the inputs and the outputs of a version; of the one with the most traffic if `version` is empty.
+    async fn signature(&self, version: &str) -> Result<(Vec<ColumnSpec>, Vec<ColumnSpec>), CliError> {
+        let request = ModelMetadataRequest { name: self.model.clone(), version: version.to_owned() };
+        let mut client = GrpcInferenceServiceClient::new(self.connections[0].clone());
+        let metadata = client.model_metadata(request).await?.into_inner();
+        let specs = |tensors: &[_]| -> Result<Vec<ColumnSpec>, CliError> {
+            tensors.iter().map(|tensor| table_request::remote_spec(tensor).map_err(CliError::Local)).collect()
+        };
+        Ok((specs(&metadata.inputs)?, specs(&metadata.outputs)?))
+    }
+
+    /// Returns the ranks of a version's outputs. Its signature is fetched once.
+    pub(super) async fn output_ranks(&mut self, ordinal: &str) -> Result<Arc<OutputRanks>, String> {
+        if let Some(ranks) = self.ranks.get(ordinal) {
+            return Ok(Arc::clone(ranks));
+        }
+        let (inputs, outputs) = self.signature(ordinal).await.map_err(|error| error.to_string())?;
+        if self.ranks.len() >= SIGNATURES_MAX {
+            self.ranks.clear();
+        }
+        let ranks = Arc::new(OutputRanks::of(&inputs, &outputs));
+        self.ranks.insert(ordinal.to_owned(), Arc::clone(&ranks));
+        Ok(ranks)
+    }
+
+    /// Fetches the model's inputs again. Returns whether they have changed.
+    pub(super) async fn refresh_inputs(&mut self) -> bool {
+        let Ok((inputs, _)) = self.signature(&self.version).await else { return false };
+        let before = std::mem::replace(&mut self.inputs, inputs);
+        self.fetch_extra().await || before != self.inputs
+    }
+
+    /// Begins a new group. Requests of the group before it are not counted any more.
+    pub(super) fn begin_group(&mut self) {
+        self.group = connection::new_request_id();
+    }
+
+    /// Has the requests of the group counted. The connections may lead to different nodes. Each counts the
+    /// requests that it has answered.
+    pub(super) async fn count_group(&mut self) {
+        let request = &CountRequest { group: std::mem::take(&mut self.group) };
+        let counts = self.connections.iter().map(|connection| async move {
+            FeedbackClient::new(connection.clone()).count(request.clone()).await
+        });
+        for counted in futures::future::join_all(counts).await {
+            // A node with an earlier version of Starling has already counted them.
+            if let Err(status) = counted
+                && status.code() != Code::Unimplemented
+            {
+                tracing::warn!(%status, "answered messages are not in the statistics");
+            }
+        }
+    }
+
+    /// Adds the model and the parameters for its route to the request of a message with this key.
+    pub(super) fn address(&self, request: &mut ModelInferRequest, key: Option<&[u8]>) {
+        request.model_name.clone_from(&self.model);
+        request.model_version.clone_from(&self.version);
+        request.parameters.insert(COUNT_WITH.to_owned(), text(self.group.clone()));
+        // The stream decides how long an answer may take, not the message.
+        request.parameters.remove("timeout");
+        if let Some(key) = key {
+            request.parameters.entry("routing_key".to_owned()).or_insert_with(|| text(routing_key(key)));
+        }
+    }
+
+    /// Answers requests in their order. `part` is the number of the part to which they belong. Fails if some
+    /// of them may be answered later.
+    pub(super) async fn answer(
+        &self,
+        part: usize,
+        requests: Vec<ModelInferRequest>,
+    ) -> Result<Vec<MessageResult>, String> {
+        let connection = &self.connections[part % self.connections.len()];
+        let mut answers = Vec::with_capacity(requests.len());
+        let calls = calls(requests.iter().map(Message::encoded_len));
+        let mut requests = requests.into_iter();
+        for count in calls {
+            answers.extend(call(connection, requests.by_ref().take(count).collect()).await?);
+        }
+        Ok(answers)
+    }
+}
+
+fn matrix_of(schema: &RequestSchema, inputs: &[ColumnSpec]) -> Option<ColumnSpec> {
+    let names = || inputs.iter().take_while(|input| !input.optional).map(|input| &input.name);
+    let input = &schema.matrices.iter().find(|matrix| names().eq(&matrix.columns))?.input;
+    table_request::spec(&input.name, input.data_type.name(), &input.shape, false).ok()
+}
+
+/// The fields of a schema that callers send and that these inputs do not cover, by name or as a matrix.
+fn extra_fields(schema: &RequestSchema, inputs: &[ColumnSpec]) -> Vec<ExtraField> {
+    let is_covered = |name: &str| {
+        let has_it = |input: &ColumnSpec| {
+            schema
+                .matrices
+                .iter()
+                .any(|matrix| matrix.is(&input.name, &input.shape) && matrix.has_column(name))
+        };
+        inputs.iter().any(|input| input.name == name || has_it(input))
+    };
+    let extra = |field: &RequestField| {
+        let Some(data_type) = field.data_type else { return Some(ExtraField::Value(field.name.clone())) };
+        let (name, datatype, shape) = (field.name.clone(), data_type.name().to_owned(), field.shape.clone());
+        table_request::remote_spec(&TensorMetadata { name, datatype, shape }).ok().map(ExtraField::Input)
+    };
+    let may_be_sent =
+        |field: &RequestField| field.looked_up.as_ref().is_none_or(|source| source.is_overridable);
+    let fields = schema.fields.iter().filter(|field| may_be_sent(field) && !is_covered(&field.name));
+    fields.filter_map(extra).collect()
+}
+
+/// Divides requests of these sizes among calls. Returns the number of requests in each.
+fn calls(sizes: impl Iterator<Item = usize>) -> Vec<usize> {
+    let (mut calls, mut bytes_left) = (Vec::new(), 0);
+    for size in sizes.map(|size| size + FIELD_BYTES) {
+        match calls.last_mut() {
+            Some(count) if *count < CALL_REQUESTS_MAX && size <= bytes_left => {
+                *count += 1;
+                bytes_left -= size;
+            }
+            _ => {
+                calls.push(1);
+                bytes_left = CALL_BYTES.saturating_sub(size);
+            }
+        }
+    }
+    calls
+}
+
+async fn call(connection: &Channel, requests: Vec<ModelInferRequest>) -> Result<Vec<MessageResult>, String> {
+    // A request that is alone may be too large for a call with others.
+    let mut answers = match requests.len() {
+        1 => Vec::new(),
+        _ => infer_together(connection, requests.clone()).await,
+    };
+    answers.resize_with(requests.len(), || None);
+    let until = Instant::now() + RESPONSE_TIMEOUT;
+    let unanswered = answers.iter_mut().zip(requests).filter(|(answer, _)| answer.is_none());
+    let calls = unanswered.map(|(answer, request)| async move {
+        *answer = Some(infer_with_retries(connection, request, until).await?);
+        Ok::<(), String>(())
+    });
+    futures::stream::iter(calls).buffer_unordered(RETRIES_AT_ONCE).try_collect::<()>().await?;
+    Ok(answers.into_iter().flatten().collect())
+}
+
+/// Sends the requests in one call. `None` stands for a request that may get an answer later, or from another
+/// node. Nodes with an earlier version of Starling answer none.
+async fn infer_together(
+    connection: &Channel,
+    requests: Vec<ModelInferRequest>,
+) -> Vec<Option<MessageResult>> {
+    let mut answers = Vec::with_capacity(requests.len());
+    let mut client =
+        MessagesClient::new(connection.clone()).max_decoding_message_size(connection::MESSAGE_BYTES_MAX);
+    let calls = tokio::time::timeout(RESPONSE_TIMEOUT, client.infer_all(InferAllRequest { requests })).await;
+    let Ok(Ok(responses)) = calls else { return answers };
+    let mut responses = responses.into_inner();
+    while let Ok(Ok(Some(ready))) = tokio::time::timeout(RESPONSE_TIMEOUT, responses.message()).await {
+        answers.extend(ready.answers.into_iter().map(answer_of));
+    }
+    answers
+}
+
+fn answer_of(answer: ModelStreamInferResponse) -> Option<MessageResult> {
+    let ModelStreamInferResponse { error_message, infer_response } = answer;
+    let response = infer_response.unwrap_or_default();
+    if error_message.is_empty() {
+        return Some(Ok(response));
+    }
+    let code = response.parameters.get(STREAM_STATUS_CODE).and_then(|code| code.parameter_choice.as_ref());
+    match code {
+        Some(ParameterChoice::Int64Param(code)) if is_permanent(Code::from(*code as i32)) => {
+            Some(Err(error_message))
+        }
+        _ => None,
+    }
+}
+
+/// Whether the request will never be answered, however often it is sent.
+fn is_permanent(code: Code) -> bool {
+    matches!(
+        code,
+        Code::InvalidArgument
+            | Code::FailedPrecondition
+            | Code::OutOfRange
+            | Code::Internal
+            | Code::Unknown
+            | Code::Unimplemented
+    )
+}
+
+/// Sends one request again and again until `until`.
+async fn infer_with_retries(
+    connection: &Channel,
+    request: ModelInferRequest,
+    until: Instant,
+) -> Result<MessageResult, String> {
+    let mut client = GrpcInferenceServiceClient::new(connection.clone());
+    loop {
+        let status = match client.model_infer(request.clone()).await {
+            Ok(answer) => return Ok(Ok(answer.into_inner())),
+            Err(status) => status,
+        };
+        if is_permanent(status.code()) {
+            return Ok(Err(status.message().to_owned()));
+        }
+        if Instant::now() >= until {
+            return Err(status.message().to_owned());
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// A key that is not text or is too long is replaced by hexadecimal digits, so that it still determines the
+/// route.
+fn routing_key(key: &[u8]) -> String {
+    match str::from_utf8(key) {
+        Ok(text) if key.len() <= ROUTING_KEY_BYTES_MAX => text.to_owned(),
+        _ if key.len() * 2 <= ROUTING_KEY_BYTES_MAX => hex::encode(key),
+        _ => hex::encode(Sha256::digest(key)),
+    }
+}
+
+fn text(value: String) -> InferParameter {
+    InferParameter { parameter_choice: Some(ParameterChoice::StringParam(value)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn different_keys_are_routed_differently() {
+        assert_eq!(routing_key(b"ada"), "ada");
+        let numbers = [0x8080_u64, 0x8081].map(|number| routing_key(&number.to_be_bytes()));
+        assert_eq!(numbers, ["0000000000008080", "0000000000008081"]);
+        let long = ["a", "b"].map(|letter| routing_key(letter.repeat(2_000).as_bytes()));
+        assert!(long[0] != long[1] && long[0].len() == 64);
+    }
+
+    #[test]
+    fn small_requests_share_a_call_and_large_ones_have_their_own() {
+        const KIB: usize = 1 << 10;
+        for (sizes, expected) in [
+            (vec![], vec![]),
+            (vec![300; 500], vec![212, 212, 76]),
+            (vec![10; 2_500], vec![1_000, 1_000, 500]),
+            (vec![KIB, 300 * KIB, KIB, KIB, 60 * KIB, 2 * KIB], vec![1, 1, 3, 1]),
+        ] {
+            assert_eq!(calls(sizes.into_iter()), expected);
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! Scores tables and messages, for jobs and for `starling run`.
+
+mod cluster_scorer;
+pub mod local_scorer;
+pub mod looked_up;
+pub mod pipeline;
+pub mod stream;
+pub mod stream_scorer;
+pub mod table_request;
