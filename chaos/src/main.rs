@@ -7,17 +7,16 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use tokio::signal::unix::{SignalKind, signal};
-
-use crate::report::ChaosReport;
-use crate::run::prove::{parse_seeds, prove};
-use crate::run::{self, FaultKind, Options};
-use crate::scenarios::demo::{self, DemoOptions};
-use crate::scenarios::{
-    alerts, bootstrap_race, failover, jobs, join_snapshot, kill_all, leader_fault, locking, machines,
+use starling_chaos::report::ChaosReport;
+use starling_chaos::run::prove::{parse_seeds, prove};
+use starling_chaos::run::{self, FaultKind, Options};
+use starling_chaos::scenarios::demo::DemoOptions;
+use starling_chaos::scenarios::{
+    alerts, bootstrap_race, demo, failover, jobs, join_snapshot, kill_all, leader_fault, locking, machines,
     partition, rolling_restart, rollouts, upgrade,
 };
-use crate::site::TestPaths;
+use starling_chaos::site::TestPaths;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Breaks real Starling clusters on purpose and reports what happened.
 ///
@@ -188,7 +187,9 @@ async fn run_scenario(scenario: Scenario) -> Result<ChaosReport> {
         Scenario::Alerts => alerts::run(&site).await?,
         Scenario::Jobs { seed } => jobs::run(&site, seed).await?,
         #[cfg(feature = "streams")]
-        Scenario::Streams { seed, faults } => crate::scenarios::streams::run(&site, seed, faults).await?,
+        Scenario::Streams { seed, faults } => {
+            starling_chaos::scenarios::streams::run(&site, seed, faults).await?
+        }
         Scenario::Failover { kills } => failover::run(&site, kills).await?,
         Scenario::KillLeader => leader_fault::run(&site, FaultKind::Kill).await?,
         Scenario::KillAll => kill_all::run(&site).await?,

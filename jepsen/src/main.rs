@@ -8,15 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
+use starling_jepsen::client::{NodeAddress, NodeClient};
+use starling_jepsen::credentials::ClientCredentials;
+use starling_jepsen::event::RunHeader;
+use starling_jepsen::history::RunHistory;
+use starling_jepsen::recorder::RunRecorder;
+use starling_jepsen::workload::{TestModel, Workload, WorkloadConfig};
+use starling_jepsen::{checks, duration, page, stream_history};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-
-use crate::client::{NodeAddress, NodeClient};
-use crate::credentials::ClientCredentials;
-use crate::event::RunHeader;
-use crate::history::RunHistory;
-use crate::recorder::RunRecorder;
-use crate::workload::{TestModel, Workload, WorkloadConfig};
-use crate::{checks, duration, page, stream_history};
 
 /// Time between two rounds of reads and writes.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);

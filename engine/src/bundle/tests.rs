@@ -372,15 +372,15 @@ proptest::proptest! {
     #[test]
     fn whatever_stands_in_a_file_is_walked_to_an_end(
         noise in proptest::collection::vec(proptest::num::u8::ANY, 0..200),
-        indexes in proptest::collection::vec((0_usize..400, proptest::num::u8::ANY), 0..8),
+        changes in proptest::collection::vec((0_usize..400, proptest::num::u8::ANY), 0..8),
     ) {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), &noise).unwrap();
         let _ = external_data(file.path());
         let mut model = fs::read(model_file("external_in_branch")).unwrap();
-        for (path, byte) in indexes {
-            let path = path % model.len();
-            model[path] = byte;
+        for (position, byte) in changes {
+            let position = position % model.len();
+            model[position] = byte;
         }
         fs::write(file.path(), &model).unwrap();
         let _ = external_data(file.path());
@@ -388,14 +388,14 @@ proptest::proptest! {
 
     #[test]
     fn a_tar_of_whatever_bytes_stays_in_its_folder(
-        indexes in proptest::collection::vec((0_usize..512, proptest::num::u8::ANY), 0..8),
+        changes in proptest::collection::vec((0_usize..512, proptest::num::u8::ANY), 0..8),
     ) {
         let outer = tempfile::tempdir().unwrap();
         let folder = outer.path().join("folder");
         fs::create_dir(&folder).unwrap();
         let mut bytes = packed(&external_folder(), &[]);
-        for (path, byte) in indexes {
-            bytes[path] = byte;
+        for (position, byte) in changes {
+            bytes[position] = byte;
         }
         let bundle = tempfile::NamedTempFile::new().unwrap();
         fs::write(bundle.path(), &bytes).unwrap();

@@ -101,8 +101,8 @@ mod tests {
         let in_memory = || memory.answers.metadata().unwrap().blocks() * 512;
         assert!(in_memory() > 20 << 20);
         // Containers have little of /dev/shm.
-        let index = fs::read_link(format!("/proc/self/fd/{}", memory.as_fd().as_raw_fd())).unwrap();
-        assert!(index.to_string_lossy().starts_with("/memfd:"), "{}", index.display());
+        let target = fs::read_link(format!("/proc/self/fd/{}", memory.as_fd().as_raw_fd())).unwrap();
+        assert!(target.to_string_lossy().starts_with("/memfd:"), "{}", target.display());
         memory.shrink(&placed, &[]).unwrap();
         assert!(in_memory() <= 16 << 20);
     }

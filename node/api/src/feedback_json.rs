@@ -6,6 +6,8 @@ use starling_proto::feedback::feedback_item::Said;
 use starling_proto::feedback::{FeedbackItem, LabelTarget};
 use starling_tensors::python_json;
 
+use crate::RequestError;
+
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Item {
@@ -40,22 +42,22 @@ pub struct ItemDefaults {
 
 impl ItemDefaults {
     /// Reads one object. An error describes the mistake.
-    pub fn item_of_text(&self, text: &str) -> Result<FeedbackItem, String> {
+    pub fn item_of_text(&self, text: &str) -> Result<FeedbackItem, RequestError> {
         let item = python_json::from_slice::<Item>(text.as_bytes()).map_err(|error| in_words(&error))?;
-        item_of(item, self)
+        Ok(item_of(item, self)?)
     }
 
     /// Reads one object that is parsed already.
-    pub fn item_of_value(&self, value: Value) -> Result<FeedbackItem, String> {
-        item_of(Item::deserialize(value).map_err(|error| in_words(&error))?, self)
+    pub fn item_of_value(&self, value: Value) -> Result<FeedbackItem, RequestError> {
+        Ok(item_of(Item::deserialize(value).map_err(|error| in_words(&error))?, self)?)
     }
 }
 
-pub(crate) fn item_of_text(text: &str) -> Result<FeedbackItem, String> {
+pub fn item_of_text(text: &str) -> Result<FeedbackItem, RequestError> {
     ItemDefaults::default().item_of_text(text)
 }
 
-pub(crate) fn item_of_value(value: Value) -> Result<FeedbackItem, String> {
+pub fn item_of_value(value: Value) -> Result<FeedbackItem, RequestError> {
     ItemDefaults::default().item_of_value(value)
 }
 
@@ -157,7 +159,7 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_named() {
-        let wrong = |text: &str| item_of_text(text).unwrap_err();
+        let wrong = |text: &str| item_of_text(text).unwrap_err().to_string();
         assert!(wrong("cat").starts_with("it is no JSON object"), "{}", wrong("cat"));
         assert!(wrong("{\"value\": 1}").contains("missing field `decision`"));
         assert!(wrong("{\"decision\": \"A\", \"reward\": 1}").contains("unknown field `reward`"));

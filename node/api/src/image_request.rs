@@ -6,26 +6,28 @@ use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_tensors::bytes_elements;
 
+use crate::RequestError;
+
 /// Gives the images, one per row, to the only one of the model's `inputs` that the request lacks. That input
 /// must be BYTES, or a UINT8 vector of any length, which takes a single image.
 pub fn add_images(
     request: &mut ModelInferRequest,
     inputs: &[TensorMetadata],
     images: &[Bytes],
-) -> Result<(), String> {
+) -> Result<(), RequestError> {
     if images.iter().any(Bytes::is_empty) {
-        return Err("the image is empty".to_owned());
+        return Err(RequestError::Invalid("the image is empty".to_owned()));
     }
     let is_missing = |input: &&TensorMetadata| request.inputs.iter().all(|given| given.name != input.name);
     let input = match inputs.iter().filter(is_missing).collect::<Vec<_>>()[..] {
         [input] => input,
-        [] => return Err("the model has no input left for an image".to_owned()),
+        [] => return Err(RequestError::Invalid("the model has no input left for an image".to_owned())),
         ref several => {
             let names: Vec<&str> = several.iter().map(|input| input.name.as_str()).collect();
-            return Err(format!(
+            return Err(RequestError::Invalid(format!(
                 "an image fills one input, and the model needs {}; send the others with `starling predict --image FILE --input FILE`, or all of them in a request with binary data",
                 names.join(", ")
-            ));
+            )));
         }
     };
     let is_one_per_row = input.shape.iter().skip(1).all(|length| matches!(length, 1 | -1));
@@ -38,13 +40,13 @@ pub fn add_images(
         ("UINT8", [-1], [image]) => (vec![image.len() as i64], image.clone()),
         ("UINT8", [1 | -1, -1], [image]) => (vec![1, image.len() as i64], image.clone()),
         ("UINT8", [-1] | [1 | -1, -1], _) => {
-            return Err(format!("input '{}' takes one image at a time", input.name));
+            return Err(RequestError::Invalid(format!("input '{}' takes one image at a time", input.name)));
         }
         _ => {
-            return Err(format!(
+            return Err(RequestError::Invalid(format!(
                 "input '{}' is {} {:?}, and an image file needs a BYTES input; Starling does not decode images, so do that in the model",
                 input.name, input.datatype, input.shape
-            ));
+            )));
         }
     };
     let (name, datatype) = (input.name.clone(), input.datatype.clone());

@@ -10,5 +10,3 @@ pub const CALL_REQUESTS_MAX: usize = 1_000;
 pub const CALL_BYTES_MAX: usize = 256 * 1024;
 /// Tells gRPC clients when to try again, in milliseconds.
 pub const PUSHBACK: &str = "grpc-retry-pushback-ms";
-/// Status for a client that has disconnected. It is a convention of nginx; no registered code fits.
-const CLIENT_CLOSED_REQUEST: u16 = 499;

@@ -18,7 +18,7 @@ use tonic::Status;
 pub(super) type Configuration = (Option<Vec<Rule<VersionRef>>>, Option<Vec<Shadow<VersionRef>>>);
 
 /// Reads the rules and shadows of a request, or returns its first mistake.
-pub(super) fn configuration(request: &ConfigureRouteRequest) -> Result<Configuration, Status> {
+pub fn configuration(request: &ConfigureRouteRequest) -> Result<Configuration, Status> {
     let rules = request.rules.as_ref().map(|rules| each("rules", &rules.rules, rule)).transpose()?;
     let shadows =
         request.shadows.as_ref().map(|shadows| each("shadows", &shadows.shadows, shadow)).transpose()?;

@@ -13,7 +13,7 @@ use starling_proto::admin::{
 };
 
 /// Converts a route without its traffic. Versions are named by their labels.
-pub(super) fn route(model: &Model, route: &Route) -> RouteWire {
+pub fn route(model: &Model, route: &Route) -> RouteWire {
     let label = |ordinal| label(model, ordinal);
     let weights = route
         .weights
@@ -31,7 +31,7 @@ pub(super) fn route(model: &Model, route: &Route) -> RouteWire {
 }
 
 /// Label of a version, or its ordinal if the version is gone.
-pub(super) fn label(model: &Model, ordinal: Ordinal) -> String {
+pub fn label(model: &Model, ordinal: Ordinal) -> String {
     model.versions.get(&ordinal).map_or_else(|| ordinal.to_string(), |version| version.label.to_string())
 }
 

@@ -16,7 +16,7 @@ pub fn incompatibility(stable: &Signature, candidate: &Signature) -> Option<Stri
 }
 
 /// Describes how `new` differs from `old`. Empty if they are equal.
-pub(crate) fn differences(old: &Signature, new: &Signature) -> String {
+pub fn differences(old: &Signature, new: &Signature) -> String {
     let (old, new) = old.in_common_form(new);
     let mut found = between("input", &old.inputs, &new.inputs);
     found.extend(between("output", &old.outputs, &new.outputs));

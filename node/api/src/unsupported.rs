@@ -5,7 +5,7 @@ use starling_engine::InferError;
 use tonic::Status;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unsupported {
+pub enum Unsupported {
     SharedMemory,
     Trace,
     Logging,
@@ -15,11 +15,11 @@ pub(super) enum Unsupported {
 
 impl Unsupported {
     /// Creates the error. `part` is the part of the request that asks for the feature.
-    pub(super) fn of(self, part: &str) -> InferError {
+    pub fn of(self, part: &str) -> InferError {
         InferError::Unimplemented(format!("{part}: {}", self.text()))
     }
 
-    pub(super) fn text(self) -> &'static str {
+    pub fn text(self) -> &'static str {
         match self {
             Self::SharedMemory => {
                 "shared memory is not supported: a request may run on another node; send the contents in raw_input_contents, over REST as binary tensor data"

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use starling_api::client::ClientError;
 use starling_api::client::connection::admin;
 use starling_proto::admin::backup_response::Part;
 use starling_proto::admin::cluster_verify_response::NodeDigest;
@@ -69,7 +70,7 @@ async fn backup(server: &str, path: &Path) -> Result<(), CliError> {
     let mut parts = admin(server).await?.backup(BackupRequest {}).await?.into_inner();
     let first = parts.message().await?.and_then(|message| message.part);
     let Some(Part::Header(header)) = first else {
-        return Err(CliError::Lost("the answer has no beginning".to_owned()));
+        return Err(ClientError::Lost("the answer has no beginning".to_owned()).into());
     };
     for version in &header.missing {
         output::remark(&format!("warning: no node that can be reached has the file of {version}"));

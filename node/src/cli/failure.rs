@@ -1,7 +1,6 @@
 //! Errors of commands, and their exit codes.
 
-use std::error::Error;
-
+use starling_api::client::ClientError;
 use starling_api::protocol::PUSHBACK;
 use tonic::Code;
 
@@ -19,6 +18,9 @@ pub enum CliError {
     /// Wrong usage, or a local file that cannot be read.
     #[error("{0}")]
     Local(String),
+    /// The node cannot be reached, or the connection to it broke.
+    #[error(transparent)]
+    Disconnected(ClientError),
     /// The node answered with an error.
     #[error("{}", .0.message())]
     Refused(Box<tonic::Status>),
@@ -44,7 +46,7 @@ impl CliError {
         match self {
             Self::No(_) => 1,
             Self::Local(_) => 2,
-            Self::Unreachable { .. } | Self::Lost(_) => 3,
+            Self::Disconnected(_) => 3,
             Self::TimedOut(_) => 6,
             Self::WentBack(_) => 7,
             Self::NeedsAPerson(_) => 8,
@@ -66,7 +68,7 @@ impl CliError {
     /// full.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Unreachable { .. } | Self::Lost(_) => true,
+            Self::Disconnected(_) => true,
             Self::Refused(status) if is_final(status) => false,
             Self::Refused(status) => matches!(
                 status.code(),
@@ -74,6 +76,23 @@ impl CliError {
             ),
             _ => false,
         }
+    }
+}
+
+impl From<ClientError> for CliError {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::Local(reason) => Self::Local(reason),
+            ClientError::Refused(status) => Self::Refused(status),
+            ClientError::TimedOut => Self::TimedOut(error.to_string()),
+            ClientError::Unreachable { .. } | ClientError::Lost(_) => Self::Disconnected(error),
+        }
+    }
+}
+
+impl From<tonic::Status> for CliError {
+    fn from(status: tonic::Status) -> Self {
+        ClientError::from(status).into()
     }
 }
 
@@ -96,7 +115,7 @@ mod tests {
     }
 
     /// Wraps an error of the connection as tonic does.
-    fn broken(error: impl Error + Send + Sync + 'static) -> CliError {
+    fn broken(error: impl std::error::Error + Send + Sync + 'static) -> CliError {
         CliError::from(tonic::Status::from_error(Box::new(error)))
     }
 
@@ -115,7 +134,10 @@ mod tests {
         let refused = |code| CliError::from(tonic::Status::new(code, "x")).code();
         assert_eq!(CliError::No("x".into()).code(), 1);
         assert_eq!(CliError::Local("x".into()).code(), 2);
-        assert_eq!(CliError::Unreachable { server: "a".into(), reason: "b".into() }.code(), 3);
+        assert_eq!(
+            CliError::from(ClientError::Unreachable { server: "a".into(), reason: "b".into() }).code(),
+            3
+        );
         assert_eq!(refused(Code::Unavailable), 3);
         assert_eq!(refused(Code::NotFound), 4);
         assert_eq!(refused(Code::FailedPrecondition), 5);

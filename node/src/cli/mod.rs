@@ -63,13 +63,15 @@ mod wait_ready;
 mod without_tables;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-pub use failure::CliError;
 use starling_api::process::exit;
 use starling_control::duration;
 use starling_node::serve;
+#[cfg(feature = "tables")]
+use starling_worker::{self as worker, scoring::table_request};
 #[cfg(not(feature = "tables"))]
 use without_tables::{run, table_request, worker};
 
+pub use self::failure::CliError;
 use crate::allocator;
 
 /// The whole command line.
@@ -220,7 +222,8 @@ impl Cli {
 
     /// Runs the command. Errors go to stderr and determine the exit code, which is returned.
     pub fn run(self) -> u8 {
-        let server = self.server.unwrap_or_else(credentials::default_server);
+        let _ = starling_api::client::ON_WARNING.set(output::remark);
+        let server = self.server.unwrap_or_else(starling_api::client::credentials::default_server);
         let outcome = match self.command {
             CliCommand::Serve(args) => {
                 allocator::purge_soon();
@@ -230,10 +233,10 @@ impl Cli {
             CliCommand::Model(command) => on_runtime(model::run(&server, command)),
             CliCommand::Predict(args) => on_runtime(predict::run(&server, args)),
             CliCommand::Run(args) => run::run(&server, *args),
-            CliCommand::Work => worker::jobs::run(),
-            CliCommand::RecordWork => worker::record::run(),
-            CliCommand::ExplainWork => worker::explain::run(),
-            CliCommand::SchemaCheckWork => worker::schema_check::run(),
+            CliCommand::Work => worker::jobs::run().map_err(Into::into),
+            CliCommand::RecordWork => worker::record::run().map_err(Into::into),
+            CliCommand::ExplainWork => worker::explain::run().map_err(Into::into),
+            CliCommand::SchemaCheckWork => worker::schema_check::run().map_err(Into::into),
             CliCommand::Query(args) => on_runtime(query::run(&server, args)),
             CliCommand::Compare(args) => run::compare::run(&server, args),
             CliCommand::Ci(args) => run::ci::run(&server, *args),

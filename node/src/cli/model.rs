@@ -132,7 +132,7 @@ async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
 /// Fetches nothing if the cluster has what the source points to.
 async fn push_source(server: &str, args: &PushArgs, source: &ModelSource) -> Result<(), CliError> {
     let resolved = push_from::resolve(source).await?;
-    let settings = args.version.checked_settings().map_err(CliError::Local)?;
+    let settings = args.version.checked_settings().map_err(|refused| CliError::Local(refused.to_string()))?;
     let mut client = admin(server).await?;
     let versions = versions(&mut client, &args.model).await?;
     let existing = push_from::existing_version(&versions, &resolved, args.label.as_deref(), &settings);
@@ -149,7 +149,7 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
     let mut file = LocalArtefact::of_version(&local.path, &args.version, Path::new(""))?;
     file.origin =
         local.source.as_ref().map(|source| model_sources::origin(source, args.version.adds_files()));
-    let settings = args.version.checked_settings().map_err(CliError::Local)?;
+    let settings = args.version.checked_settings().map_err(|refused| CliError::Local(refused.to_string()))?;
     let mut client = admin(server).await?;
     let model = &args.model;
     let versions = versions(&mut client, model).await?;

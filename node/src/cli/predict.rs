@@ -21,7 +21,7 @@ use tonic::metadata::MetadataValue;
 
 use super::output::{self, OutputFormat};
 use super::request_file::RequestFile;
-use super::{CliError, TABLE_FILE};
+use super::{CliError, table_request};
 
 #[derive(Debug, Args)]
 // `--version` names the model's version here.
@@ -80,8 +80,8 @@ pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
     let metadata_request = ModelMetadataRequest { name: args.model.clone(), version: args.version.clone() };
     let metadata = client.model_metadata(metadata_request).await?.into_inner();
     let mut request = match (file, args.input) {
-        (Err(_), Some(path)) if TABLE_FILE::is_table(&path) => {
-            let request = TABLE_FILE::read(&path, &metadata.inputs).await?;
+        (Err(_), Some(path)) if table_request::is_table(&path) => {
+            let request = table_request::read(&path, &metadata.inputs).await?;
             ModelInferRequest { model_name: args.model, model_version: args.version, ..request }
         }
         (file, _) => match file? {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use sha2::{Digest, Sha256};
+use starling_api::client::ClientError;
 use starling_api::client::connection::admin;
 use starling_proto::admin::PullVersionRequest;
 use starling_proto::admin::pull_version_response::{Header, Part};
@@ -63,7 +64,7 @@ pub async fn download(
     let mut parts = admin(server).await?.pull_version(request).await?.into_inner();
     let first = parts.message().await?.and_then(|message| message.part);
     let Some(Part::Header(header)) = first else {
-        return Err(CliError::Lost("the answer has no beginning".to_owned()));
+        return Err(ClientError::Lost("the answer has no beginning".to_owned()).into());
     };
     let bar = progress_bar(header.size_bytes, &format!("{model} {}", header.label));
     let mut hasher = Sha256::new();
@@ -77,7 +78,7 @@ pub async fn download(
     }
     bar.finish_and_clear();
     if hex::encode(hasher.finalize()) != header.sha256 {
-        return Err(CliError::Lost("other bytes came than were pushed".to_owned()));
+        return Err(ClientError::Lost("other bytes came than were pushed".to_owned()).into());
     }
     Ok(header)
 }

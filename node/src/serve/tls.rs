@@ -2,7 +2,7 @@
 //! they come from. The files are read again when they change.
 
 use std::fs;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -142,7 +142,7 @@ impl CertificateFrom {
     fn read(
         &self,
         secrets: &[ClusterSecret],
-    ) -> Result<Option<CertifiedIdentity>, certificates::BadCertificate> {
+    ) -> Result<Option<CertifiedIdentity>, starling_api::certificates::BadCertificate> {
         match self {
             Self::Files { certificate, key } => certificates::read(certificate, key).map(Some),
             Self::Secret { names } => {

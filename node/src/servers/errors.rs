@@ -13,6 +13,9 @@ use starling_raft::consensus::{ProposeError, ReadError};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
+/// Status for a client that has disconnected. It is a convention of nginx; no registered code fits.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
+
 pub(super) fn infer_status(error: &InferError) -> Status {
     let text = bounded(error.to_string());
     match error {

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use BIN::cli::CliError;
 use jiff::Timestamp;
 use prost::Message;
 use starling_control::record::drift_reference::DriftReference;
 use starling_control::record::worker_protocol::{Baseline, DriftQuestion, DriftResult, RecordReply};
 use starling_rows::RowsError;
-use starling_rows::record::run_query::{ExtraTables, Recording, answer};
+use starling_rows::record::query::{ExtraTables, Recording, answer};
 use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 
+use crate::ScoringError;
 use crate::drift_comparison::{DriftReport, LoggedRows, SqlPeriod};
 
 /// An alert compares the last day with the rest of this time.
@@ -38,7 +38,7 @@ pub(super) async fn for_alerts(
         let DriftReport { columns, rows: of_report, .. } = match report {
             Ok(report) => report,
             // There are too few rows for a result.
-            Err(CliError::No(_)) => continue,
+            Err(ScoringError::TooFewRows(_)) => continue,
             Err(error) => return Err(RowsError::Refused(error.to_string())),
         };
         let mut by_column = BTreeMap::new();
@@ -85,7 +85,7 @@ pub(super) async fn compare(
             std::fs::write(out, report.into_response().encode_to_vec())?;
             Ok(RecordReply::Done { rows: 0, columns: Vec::new() })
         }
-        Err(CliError::No(why)) => Ok(RecordReply::NothingRecorded { why }),
+        Err(ScoringError::TooFewRows(why)) => Ok(RecordReply::NothingRecorded { why }),
         Err(error) => Err(RowsError::Refused(error.to_string())),
     }
 }
@@ -95,16 +95,16 @@ fn parse(reference: &str) -> Result<DriftReference, RowsError> {
         .map_err(|error| RowsError::Refused(format!("the reference cannot be read: {error}")))
 }
 
-async fn run_query(recording: &Recording, sql: String) -> Result<NamedTempFile, CliError> {
+async fn run_query(recording: &Recording, sql: String) -> Result<NamedTempFile, ScoringError> {
     let file = tempfile::Builder::new().suffix(".parquet").tempfile();
-    let file = file.map_err(|error| CliError::Local(error.to_string()))?;
+    let file = file.map_err(|error| ScoringError::Setup(error.to_string()))?;
     let (recordings, extra_tables) = (std::slice::from_ref(recording), ExtraTables::default());
     match Box::pin(answer(&sql, recordings, &extra_tables, Some(SinkFormat::Parquet), file.path())).await {
         Ok(_) => Ok(file),
-        Err(RowsError::NothingRecorded) => Err(CliError::No(format!(
+        Err(RowsError::NothingRecorded) => Err(ScoringError::TooFewRows(format!(
             "no prediction of {} has been logged yet; logging needs `capture` in the model's manifest",
             recording.model
         ))),
-        Err(error) => Err(CliError::Local(error.to_string())),
+        Err(error) => Err(ScoringError::Setup(error.to_string())),
     }
 }

@@ -7,20 +7,22 @@ use jiff::Timestamp;
 use starling_control::duration;
 use starling_control::record::drift_reference::{DriftReference, split_element};
 use starling_proto::admin::{ColumnDrift, DriftResponse, DriftShare};
+use starling_rows::RowsError;
 use starling_rows::features::{self, Feature, FeatureSet};
 use starling_statistics::InferenceError;
 use starling_statistics::drift::shares::BinShares;
 use starling_statistics::drift::summary::Summary;
 use starling_statistics::drift::{ColumnValues, Drift, DriftMethod, drift};
 use tempfile::NamedTempFile;
-use BIN::cli::CliError;
+
+use crate::ScoringError;
 
 /// Most rows that are compared for each period. If there are more, a random sample is drawn.
 const ROWS_MAX: u64 = 50_000;
 /// Fewer rows allow no conclusion.
-pub(super) const ROWS_MIN: u64 = 50;
+pub const ROWS_MIN: u64 = 50;
 /// Most bins in the summary of a column.
-pub(super) const BINS_MAX: usize = 64;
+pub const BINS_MAX: usize = 64;
 /// Added to the name of a column when its share of missing values is compared.
 const IS_MISSING: &str = " is missing";
 
@@ -82,7 +84,7 @@ pub struct DriftReport {
     left_out: BTreeMap<String, String>,
 }
 
-/// The successful predictions of a model that match a condition. The methods fail with [`CliError::No`] if a period
+/// The successful predictions of a model that match a condition. The methods fail with [`ScoringError::TooFewRows`] if a period
 /// has too few rows.
 pub struct LoggedRows<'a, Query> {
     pub model: &'a str,
@@ -91,14 +93,18 @@ pub struct LoggedRows<'a, Query> {
     pub query: Query,
 }
 
-impl<Query: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Query> {
+impl<Query, Error> LoggedRows<'_, Query>
+where
+    Query: AsyncFn(String) -> Result<NamedTempFile, Error>,
+    Error: From<ScoringError> + From<RowsError>,
+{
     /// Compares the inputs and outputs that both periods have. `with_shares` adds the numbers for plots.
     pub async fn against_period(
         &self,
         before: &SqlPeriod,
         now: &SqlPeriod,
         with_shares: bool,
-    ) -> Result<DriftReport, CliError> {
+    ) -> Result<DriftReport, Error> {
         let (before, baseline_rows) = self.read("inputs.*, outputs.*", before, None).await?;
         let (now, rows) = self.read("inputs.*, outputs.*", now, None).await?;
         let mut columns = Vec::new();
@@ -118,7 +124,7 @@ impl<Query: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Q
                         shares: shares.flatten(),
                     });
                 }
-                Ok::<_, CliError>(())
+                Ok::<_, ScoringError>(())
             };
             compare(name.clone(), &reference.values, &current.values)?;
             if reference.missing + current.missing > 0 {
@@ -136,7 +142,7 @@ impl<Query: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Q
         &self,
         reference: &DriftReference,
         now: &SqlPeriod,
-    ) -> Result<DriftReport, CliError> {
+    ) -> Result<DriftReport, Error> {
         let (now, rows) = self.read("inputs.*", now, Some(&reference.version)).await?;
         let (mut columns, mut left_out) = (Vec::new(), reference.left_out.clone());
         for (name, column) in &reference.columns {
@@ -157,7 +163,7 @@ impl<Query: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Q
                     source,
                     shares,
                 }));
-                Ok::<_, CliError>(found.is_some())
+                Ok::<_, ScoringError>(found.is_some())
             };
             let present = count(&current.values);
             if !compare(name.clone(), &column.summary(), column.count, &current.values)? && present > 0 {
@@ -189,7 +195,7 @@ impl<Query: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Q
         columns: &str,
         period: &SqlPeriod,
         version: Option<&str>,
-    ) -> Result<(FeatureSet, u64), CliError> {
+    ) -> Result<(FeatureSet, u64), Error> {
         let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.condition);
         table.extend(version.map(|version| format!(" AND version = '{}'", version.replace('\'', "''"))));
         table.extend(self.condition.map(|condition| format!(" AND ({condition})")));
@@ -203,10 +209,10 @@ impl<Query: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Q
         };
         if rows < ROWS_MIN as f64 {
             let of_version = version.map(|version| format!(" for version {version}")).unwrap_or_default();
-            return Err(CliError::No(format!(
+            return Err(ScoringError::TooFewRows(format!(
                 "there are {rows} logged rows {}{of_version}, and at least {ROWS_MIN} are needed; choose other times",
                 period.description
-            )));
+            )).into());
         }
         if rows > ROWS_MAX as f64 {
             table.push_str(&format!(" AND random() < {}", ROWS_MAX as f64 / rows));
@@ -216,8 +222,8 @@ impl<Query: AsyncFn(String) -> Result<NamedTempFile, CliError>> LoggedRows<'_, Q
     }
 }
 
-fn failed(column: &str, error: &InferenceError) -> CliError {
-    CliError::Local(format!("{column}: {error}"))
+fn failed(column: &str, error: &InferenceError) -> ScoringError {
+    ScoringError::Setup(format!("{column}: {error}"))
 }
 
 /// Finds a column of the reference in the inference log. The log replaces some characters of names, ignores their
@@ -244,7 +250,7 @@ fn logged_feature<'a>(logged: &'a FeatureSet, name: &str, reference: &DriftRefer
     others().find(has_values).or(same).or_else(|| others().next())
 }
 
-pub(super) fn count(values: &ColumnValues) -> u64 {
+pub fn count(values: &ColumnValues) -> u64 {
     match values {
         ColumnValues::Numbers(numbers) => numbers.len() as u64,
         ColumnValues::Words(description) => description.values().sum(),

@@ -4,24 +4,21 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use BIN::cli::CliError;
 use prost::Message;
-use starling_api::process::scratch;
 use starling_control::factors::worker_protocol::{ExplainReply, ExplainTask};
 use starling_engine::devices::Device;
 use starling_engine::factors::{Background, Explainer};
 use starling_engine::local_model::LocalModel;
-use starling_engine::{OnnxRuntime, OrtOptions, preload, text_locale};
+use starling_engine::{OnnxRuntime, OrtOptions, preload};
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::explaining::{table_inputs, to_wire};
 
 use super::{emit, read_request};
+use crate::ScoringError;
 
-/// Reads an order, carries it out and reports the result.
-pub fn run() -> Result<(), CliError> {
-    // `ensure` must be called while the process has a single thread.
-    let scratch = scratch::of_command().map_err(|error| CliError::Local(error.to_string()))?;
-    let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
+/// Reads a task, carries it out and reports the result.
+pub fn run() -> Result<(), ScoringError> {
+    crate::prepare_locale().map_err(ScoringError::setup)?;
     let task: ExplainTask = read_request(|_| false)?;
     emit(&match execute(task) {
         Ok(()) => ExplainReply::Explained,

@@ -5,10 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use BIN::cli::CliError;
-use BIN::cli::run::open_model::ClusterModelOptions;
-use BIN::cli::run::target_of;
-use starling_api::process::{exit, scratch};
+use starling_api::process::exit;
 use starling_control::jobs::protocol::WorkError::{self, Permanent, Transient};
 use starling_control::jobs::protocol::{
     EncodedPlan, PlanTask, RowRange, ScoreTask, StreamReport, TaskOutput, WorkerEvent, WorkerRequest,
@@ -16,23 +13,25 @@ use starling_control::jobs::protocol::{
 };
 use starling_control::jobs::run::PARTITIONS_MAX;
 use starling_control::jobs::{Delivery, Job, dead_letters};
+use starling_control::lookups::LookedUpColumns;
 use starling_engine::devices::Device;
-use starling_engine::{OrtOptions, PythonSettings, preload, text_locale};
+use starling_engine::{OrtOptions, PythonSettings, preload};
 use starling_reason::Reason;
-use starling_rows::mapping::{self, MapOptions, Mapping, plan};
-use starling_rows::model::RowModel;
+use starling_rows::mapping::MapOptions;
 use starling_rows::quarantine::Quarantine;
-use starling_rows::scoring::{RowReceiver, RowScorer, quarantine_all, score};
+use starling_rows::scoring::{RowReceiver, quarantine_all, score};
 use starling_rows::sink::{self, RunKey, SinkTarget, StagedSink};
 use starling_rows::source::{CsvForm, Plan, Planner, RecordBatch, Selection, Source};
 use starling_rows::stream::Stream;
-use starling_rows::{RowsError, database, memory, storage};
+use starling_rows::{RowsError, database, storage};
 
 use super::job_log::JobLog;
 use super::{emit, logged, read_request};
-use crate::scoring::local_scorer::LocalScorer;
+use crate::ScoringError;
+use crate::scoring::local_scorer::{LocalScorer, ModelFile};
+use crate::scoring::pipeline::{Pipeline, target_of, threads};
+use crate::scoring::stream;
 use crate::scoring::stream_scorer::{ModelLocation, StreamScorer};
-use crate::scoring::{looked_up, stream};
 
 /// Intended time for a part on one node. If a part fails, only this much work is lost.
 const PART_SECONDS: f64 = 30.0;
@@ -46,23 +45,18 @@ const CALIBRATION_ROWS: usize = 256;
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// Reads a request, executes it and reports the result.
-pub fn run() -> Result<(), CliError> {
-    let wrong = |error: &dyn std::fmt::Display| CliError::Local(error.to_string());
-    // This must be called while the process has a single thread.
-    let scratch = scratch::of_command().map_err(|error| wrong(&error))?;
-    let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
+pub fn run() -> Result<(), ScoringError> {
+    crate::prepare_locale().map_err(ScoringError::setup)?;
     let request = read_request(|request: &WorkerRequest| matches!(request.task, WorkerTask::Consume { .. }))?;
     let folders = request.config.places.iter().filter(|location| location.starts_with('/'));
     storage::allow_only(&folders.map(PathBuf::from).collect::<Vec<_>>());
     database::configure(request.config.databases.clone());
-    if let Some(bytes) = starling_engine::memory::memory_bytes() {
-        memory::set_limit(bytes);
-    }
+    crate::limit_memory();
     for library in &request.config.preload_libraries {
-        preload::load_globally(library.as_ref()).map_err(|error| wrong(&error))?;
+        preload::load_globally(library.as_ref()).map_err(ScoringError::setup)?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.map_err(|error| wrong(&error))?;
+    let runtime = runtime.map_err(ScoringError::setup)?;
     emit(&WorkerEvent::Finished(runtime.block_on(execute(request)).map_err(|failure| failure.0)));
     runtime.shutdown_background();
     Ok(())
@@ -80,8 +74,8 @@ impl From<RowsError> for Failure {
     }
 }
 
-impl From<CliError> for Failure {
-    fn from(error: CliError) -> Self {
+impl From<ScoringError> for Failure {
+    fn from(error: ScoringError) -> Self {
         Self(Transient(error.to_string()))
     }
 }
@@ -91,7 +85,6 @@ struct BatchJob {
     job: Job,
     run: RunKey,
     target: SinkTarget,
-    options: MapOptions,
     csv: CsvForm,
 }
 
@@ -99,20 +92,19 @@ impl BatchJob {
     fn new(request: &WorkerRequest) -> Result<Self, Failure> {
         let job = job_of(request)?;
         let target = target_of(&job.to, job.format, job.write)?;
-        let options = mapping_options(&job);
         let pairs = job.csv.pairs();
         let csv = CsvForm::of(pairs.iter().map(|(key, value)| (*key, value.as_str())));
         let csv = csv.map_err(|why| Failure(Permanent(format!("csv: {why}"))))?;
-        Ok(Self { csv, run: RunKey { job: request.job.clone(), number: request.run }, target, options, job })
+        Ok(Self { csv, run: RunKey { job: request.job.clone(), number: request.run }, target, job })
     }
 
-    fn selection(&self, model: &dyn RowModel) -> Selection {
-        let mut texts = plan::texts(model.inputs(), &self.options);
-        texts.extend(self.job.text.iter().map(|column| column.to_lowercase()));
-        let (from, filter, query) = (self.job.from.all(), self.job.filter.clone(), self.job.query.clone());
-        let csv = self.csv.clone();
-        let keeps_texts = self.target.is_of_texts();
-        Selection { from, filter, query, texts, limit: None, csv, keeps_texts }
+    /// Loads the model, and selects the rows.
+    async fn open(&self, request: &WorkerRequest, threads: usize) -> Result<(Pipeline, Selection), Failure> {
+        let Self { job, target, csv, .. } = self;
+        let pipeline = Pipeline { model: open_model(request, threads).await?, options: mapping_options(job) };
+        let (filter, query, csv) = (job.filter.clone(), job.query.clone(), csv.clone());
+        let all = pipeline.selection(job.from.all(), &job.text);
+        Ok((pipeline, Selection { filter, query, csv, keeps_texts: target.is_of_texts(), ..all }))
     }
 }
 
@@ -143,7 +135,7 @@ async fn consume(request: &WorkerRequest, node: u32) -> Result<TaskOutput, Failu
     let (job, group) = (job_of(request)?, format!("starling-{}", request.job));
     // With the same transactional id, the next process on this node ends the transactions that this one leaves open.
     let writer = format!("{group}-{node}");
-    let by = ModelLocation::cluster(
+    let model = ModelLocation::cluster(
         &request.config.server,
         &job.model,
         job.version.as_deref().unwrap_or_default(),
@@ -167,7 +159,7 @@ async fn consume(request: &WorkerRequest, node: u32) -> Result<TaskOutput, Failu
         speedup: starling_raft::test_speedup::speedup(),
     };
     let runtime = tokio::runtime::Handle::current();
-    let answers = StreamScorer { runtime, by, options, values: job.values, part: job.value };
+    let answers = StreamScorer { runtime, model, options, values: job.values, row_path: job.value };
     let on_report = |report: StreamReport, _| emit(&WorkerEvent::StreamProgress(report));
     Ok(stream::run(stream, answers, on_report, give_up).await.map(|()| TaskOutput::Committed)?)
 }
@@ -179,7 +171,6 @@ fn give_up() -> ! {
 }
 
 async fn open_model(request: &WorkerRequest, threads: usize) -> Result<Arc<LocalScorer>, Failure> {
-    let path = request.model.display().to_string();
     let mut refused = Failure(Transient("this node has no device".to_owned()));
     let named = request.config.devices.iter().filter_map(|device| device.parse().ok()).collect();
     // Python models may also have GPUs that ONNX Runtime cannot use.
@@ -197,7 +188,7 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<Arc<Local
             registered: request.signature.clone().map(Arc::new),
             ..OrtOptions::default()
         };
-        match LocalScorer::open(&path, ClusterModelOptions::NONE, runtime_options, threads).await {
+        match LocalScorer::open(ModelFile::at(&request.model), runtime_options, threads).await {
             Ok(model) => return Ok(Arc::new(model)),
             Err(error) => {
                 refused = Failure(Transient(logged(&Reason::quoting("the model cannot be loaded", error))))
@@ -211,8 +202,7 @@ async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> 
     let PlanTask { nodes, skips_calibration } = task;
     sink::require_free(&batch.target).await?;
     batch.target.require_apart(&batch.job.from.all()).await?;
-    let model = open_model(request, threads()).await?;
-    let mut selection = batch.selection(&*model);
+    let (pipeline, mut selection) = batch.open(request, threads()).await?;
     if storage::is_in_database(&selection.from[0]) {
         match sink::stage_input(&batch.target, &batch.run, &selection).await? {
             Some(address) => (selection.from, selection.query) = (vec![address], None),
@@ -227,16 +217,12 @@ async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> 
     let Some(planner) = Planner::inspect(&selection, &known).await? else {
         return Ok(TaskOutput::NothingNew);
     };
-    // The mapping is decided once and early, because all parts have the columns of the plan.
-    let columns = planner.open(&selection).await?.columns();
-    let names = columns.iter().map(|column| column.name());
-    if let Some(advice) = looked_up::advice(&request.looked_up, names, model.inputs(), &batch.options) {
-        return Err(Failure(Permanent(advice)));
-    }
-    let mapping = plan::plan(&columns, model.inputs(), &batch.options, mapping::RowSource::OfTable)?;
-    let fed = mapping.describe(model.inputs());
+    // Mistakes in the mapping show here already, because all parts have the columns of the plan.
+    let discarded = Arc::new(Quarantine::new(None, u64::MAX));
+    let scorer = pipeline.scorer(&planner.open(&selection).await?, &request.looked_up, &discarded)?;
+    let fed = scorer.mapping.describe(pipeline.model.inputs());
     let per_second = match skips_calibration {
-        false => rows_per_second(&planner, &selection, &mapping, &model).await?,
+        false => rows_per_second(&planner, &selection, &pipeline).await?,
         true => 0.0,
     };
     let all = planner.rows();
@@ -264,21 +250,14 @@ async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> 
 async fn rows_per_second(
     planner: &Planner,
     selection: &Selection,
-    mapping: &Mapping,
-    model: &Arc<LocalScorer>,
+    pipeline: &Pipeline,
 ) -> Result<f64, Failure> {
     let mut rows = CALIBRATION_ROWS;
     loop {
         let selection = Selection { limit: Some(rows), ..selection.clone() };
-        let (source, mapping) = (planner.open(&selection).await?, mapping.clone());
-        let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
-        let scorer = RowScorer {
-            model: Arc::clone(model) as Arc<dyn RowModel>,
-            mapping,
-            quarantine,
-            watch: None,
-            log: None,
-        };
+        let (source, discarded) =
+            (planner.open(&selection).await?, Arc::new(Quarantine::new(None, u64::MAX)));
+        let scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &discarded)?;
         let (began, mut counted) = (Instant::now(), RowCounter(0));
         score(source, scorer, threads(), &mut counted).await?;
         let took = began.elapsed();
@@ -298,10 +277,6 @@ impl RowReceiver for RowCounter {
     }
 }
 
-fn threads() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
-}
-
 async fn score_piece(
     request: &WorkerRequest,
     batch: &BatchJob,
@@ -311,8 +286,7 @@ async fn score_piece(
     let RowRange { from, to, reports_each_batch, is_poison_row } = *range;
     let (plan, part) = (Plan::from_text(&plan.0)?, *partition as usize);
     let threads = if reports_each_batch { 1 } else { threads() };
-    let model = open_model(request, threads).await?;
-    let selection = batch.selection(&*model);
+    let (pipeline, selection) = batch.open(request, threads).await?;
     plan.require_unchanged(part).await?;
     let folder = tempfile::tempdir().map_err(RowsError::from)?;
     let path = folder.path().join("bad-rows");
@@ -325,10 +299,11 @@ async fn score_piece(
     let open =
         async |from: u64| Source::open_part(&plan, part, from..end, &selection, Arc::clone(&unread)).await;
     let mut source = open(from).await?;
-    let mapping = plan::plan(&source.columns(), model.inputs(), &batch.options, mapping::RowSource::OfTable)?;
+    let mut scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
+    let (inputs, mapping) = (pipeline.model.inputs(), &scorer.mapping);
     if is_poison_row {
         let reason = "the process that scored it died";
-        quarantine_all(source, &mapping, model.inputs(), &quarantine, reason).await?;
+        quarantine_all(source, mapping, inputs, &quarantine, reason).await?;
         source = open(end).await?;
     }
     let watch: Option<starling_rows::scoring::BatchHook> = reports_each_batch.then(|| {
@@ -339,12 +314,11 @@ async fn score_piece(
     });
     let log = match (request.log.clone(), &request.signature) {
         (Some(log), Some(signature)) => {
-            Some(Arc::new(JobLog::new(log, signature, model.inputs(), &batch.job, &source, &mapping, from)?))
+            Some(Arc::new(JobLog::new(log, signature, inputs, &batch.job, &source, mapping, from)?))
         }
         _ => None,
     };
-    let run_log = log.clone().map(|log| log as _);
-    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch, log: run_log };
+    (scorer.watch, scorer.log) = (watch, log.clone().map(|log| log as _));
     let reported = Instant::now();
     let mut writer = PieceWriter { batch, piece, sink: None, rows: 0, quarantine: &quarantine, reported };
     score(source, scorer, threads, &mut writer).await?;

@@ -1,8 +1,10 @@
 //! Processes that a node starts to work for it: for jobs, for the inference log, and to explain predictions.
-//! Each reads one request from standard input, reports on standard output, and ends with the node.
+//! Each reads one request from standard input, reports on standard output, and ends with the node. `starling run`
+//! shares their [`scoring`].
 
 mod cases;
 mod drift;
+pub mod drift_comparison;
 pub mod explain;
 mod forget;
 pub mod idle_priority;
@@ -11,23 +13,60 @@ pub mod jobs;
 mod quality;
 pub mod record;
 pub mod schema_check;
+pub mod scoring;
 
 use std::io::{BufRead, Read, Write};
 
-use BIN::cli::CliError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_api::process::exit;
+use starling_api::client::ClientError;
+use starling_api::process::{exit, scratch};
+use starling_engine::factors::ExplainerError;
+use starling_engine::text_locale;
 use starling_reason::Reason;
+use starling_rows::RowsError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ScoringError {
+    /// A file, a setting or the model cannot be used.
+    #[error("{0}")]
+    Setup(String),
+    #[error("the answers cannot be explained: {0}")]
+    Unexplainable(#[from] ExplainerError),
+    /// The inference log has too few rows for a comparison.
+    #[error("{0}")]
+    TooFewRows(String),
+    #[error(transparent)]
+    Rows(#[from] RowsError),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+}
+
+impl ScoringError {
+    fn setup(error: impl ToString) -> Self {
+        Self::Setup(error.to_string())
+    }
+}
+
+/// Creates the temporary folder of this process, with the locale that some text models need. Must be called while
+/// the process has a single thread.
+pub fn prepare_locale() -> std::io::Result<()> {
+    scratch::of_command().map(|scratch| drop(text_locale::ensure(&scratch.join(scratch::LOCALE))))
+}
+
+/// Limits the memory for tables to that of this machine or container.
+pub fn limit_memory() {
+    starling_engine::memory::memory_bytes().into_iter().for_each(starling_rows::memory::set_limit);
+}
 
 /// Prepares a process that works for a node: reads its request, and makes it end with the node. The process
 /// leaves the cores to requests, unless somebody waits for its result.
-pub fn read_request<Request: DeserializeOwned>(
+fn read_request<Request: DeserializeOwned>(
     is_waited_for: impl Fn(&Request) -> bool,
-) -> Result<Request, CliError> {
+) -> Result<Request, ScoringError> {
     // If memory runs out, the kernel should end this process first.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
-    let wrong = |error: &dyn std::fmt::Display| CliError::Local(format!("no request: {error}"));
+    let wrong = |error: &dyn std::fmt::Display| ScoringError::Setup(format!("no request: {error}"));
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line).map_err(|error| wrong(&error))?;
     let request: Request = serde_json::from_str(&line).map_err(|error| {
@@ -58,7 +97,7 @@ fn logged(reason: &Reason) -> String {
 }
 
 /// Prints an event for the node, as one line.
-pub fn emit(event: &impl Serialize) {
+fn emit(event: &impl Serialize) {
     if let Ok(line) = serde_json::to_string(event) {
         let mut out = std::io::stdout().lock();
         let _ = writeln!(out, "{line}").and_then(|()| out.flush());

@@ -5,7 +5,6 @@ use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use BIN::cli::run::open_model::ClusterModelOptions;
 use starling_control::record::quality::{ComparisonRequest, QualityWork};
 use starling_control::record::{Hasher, names};
 use starling_domain::Signature;
@@ -16,7 +15,8 @@ use starling_rows::record::query::Recording;
 use starling_rows::record::scan::LogFiles;
 use starling_rows::{RowsError, database, storage};
 
-use crate::scoring::local_scorer::LocalScorer;
+use crate::scoring::local_scorer::{LocalScorer, ModelFile};
+use crate::scoring::pipeline;
 
 /// Writes the report to the task's file.
 pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
@@ -96,17 +96,7 @@ impl ModelLoader for Versions {
             registered: Some(Arc::new(signature.clone())),
             ..OrtOptions::default()
         };
-        let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        match Box::pin(LocalScorer::open(
-            &path.display().to_string(),
-            ClusterModelOptions::NONE,
-            options,
-            threads,
-        ))
-        .await
-        {
-            Ok(model) => Ok(ReplayedModel { model: Arc::new(model), named_matrix }),
-            Err(error) => Err(error.to_string()),
-        }
+        let model = Box::pin(LocalScorer::open(ModelFile::at(path), options, pipeline::threads())).await;
+        Ok(ReplayedModel { model: Arc::new(model.map_err(|error| error.to_string())?), named_matrix })
     }
 }

@@ -1,21 +1,19 @@
-//! `starling record-work`: a process that a node starts for its record of predictions. It reads one order
+//! `starling record-work`: a process that a node starts for its record of predictions. It reads one request
 //! from standard input, and writes the result to standard output.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use BIN::cli::CliError;
-use starling_api::process::scratch;
 use starling_control::record::journal;
 use starling_control::record::worker_protocol::{
     ExpiredRows, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths, labels_table,
 };
-use starling_engine::text_locale;
 use starling_proto::admin::AnswerFormat;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::record::entry::Entry;
 use starling_proto::record::{Prediction, Tensor};
 use starling_raft::test_speedup::speedup;
+use starling_rows::RowsError;
 use starling_rows::model::Element;
 use starling_rows::record::query::{ExtraTables, QuerySummary, Recording, answer};
 use starling_rows::record::table::{Expired, RecordTable, Writers};
@@ -23,23 +21,20 @@ use starling_rows::record::{
     LoggedRequest, RecordRows, RecordedLabel, RecordedReward, RecordedValue, RowCondition, ShadowOutput,
 };
 use starling_rows::sink::{self, RunKey};
-use starling_rows::{RowsError, memory};
 use starling_tensors::bytes_elements;
 
 use super::{cases, drift, emit, forget, log, logged, quality, read_request};
+use crate::ScoringError;
 
-/// Reads an order, carries it out and reports the result.
-pub fn run() -> Result<(), CliError> {
-    // A replay may run a model that needs the locale. `ensure` must be called while the process has a single thread.
-    let scratch = scratch::of_command();
-    let _ = scratch.map(|scratch| text_locale::ensure(&scratch.join(scratch::LOCALE)));
+/// Reads a request, carries it out and reports the result.
+pub fn run() -> Result<(), ScoringError> {
+    // Only a replay needs the locale, so other work goes on without it.
+    let _ = crate::prepare_locale();
     let request: RecordRequest = read_request(RecordRequest::is_waited_for)?;
     let may_quote = request.may_quote();
-    if let Some(bytes) = starling_engine::memory::memory_bytes() {
-        memory::set_limit(bytes);
-    }
+    crate::limit_memory();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| CliError::Local(error.to_string()))?;
+    let runtime = runtime.map_err(ScoringError::setup)?;
     emit(&match runtime.block_on(execute(request)) {
         Ok(reply) => reply,
         Err(error @ RowsError::NothingRecorded) => RecordReply::NothingRecorded { why: error.to_string() },

@@ -4,7 +4,6 @@
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use BIN::cli::CliError;
 use bytes::Bytes;
 use starling_api::schema_check::{CheckedTensor, CheckedVersion, SchemaCheckReply, SchemaCheckRequest};
 use starling_rows::model::{ColumnSpec, Tensor};
@@ -13,12 +12,13 @@ use starling_rows::stream::{
 };
 
 use super::{emit, read_request};
+use crate::ScoringError;
 use crate::scoring::{stream, table_request};
 
 /// Kafka's client needs the name of a group, although the check joins none.
 const GROUP: &str = "starling-schema-check";
 
-pub fn run() -> Result<(), CliError> {
+pub fn run() -> Result<(), ScoringError> {
     emit(&match check(read_request(|_: &SchemaCheckRequest| true)?) {
         Ok(SchemaCheck { refusal, warnings }) => SchemaCheckReply {
             refusal: refusal.unwrap_or_default(),

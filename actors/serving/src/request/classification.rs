@@ -9,8 +9,8 @@ use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferRequest, ModelInferResponse};
+use starling_tensors::bytes_elements;
 use starling_tensors::elements::{float, integer};
-use starling_tensors::{DataType, bytes_elements};
 
 /// Name of the parameter with the number of classes, on a requested output.
 pub const CLASSIFICATION: &str = "classification";

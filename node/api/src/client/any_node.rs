@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use BIN::cli::{CliError, output};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+
+use super::ClientError;
 
 /// If a node has not answered after this time, the next one is tried as well.
 pub const HEAD_START: Duration = Duration::from_secs(1);
@@ -21,9 +22,9 @@ pub fn servers(named: &str) -> Vec<&str> {
 
 /// Connects to the first server that answers, and returns its address too. If none answers, returns the first
 /// error.
-pub async fn reach<T, F>(named: &str, connect: impl Fn(String) -> F) -> Result<(String, T), CliError>
+pub async fn reach<T, F>(named: &str, connect: impl Fn(String) -> F) -> Result<(String, T), ClientError>
 where
-    F: Future<Output = Result<T, CliError>>,
+    F: Future<Output = Result<T, ClientError>>,
 {
     let mut servers: Vec<String> = servers(named).into_iter().map(str::to_owned).collect();
     let Some(preferred) = servers.first().cloned() else {
@@ -34,8 +35,8 @@ where
     // The server that answered last comes first. The others keep their order.
     servers.sort_by_key(|server| Some(server) != before.as_ref());
     let (server, reached) = first_of(servers, HEAD_START, connect).await?;
-    if server != preferred && !is_known {
-        output::remark(&format!("{preferred} does not answer; {server} does"));
+    if let Some(warn) = super::ON_WARNING.get().filter(|_| server != preferred && !is_known) {
+        warn(&format!("{preferred} does not answer; {server} does"));
     }
     *ANSWERED.lock() = Some(server.clone());
     Ok((server, reached))
@@ -47,9 +48,9 @@ pub async fn first_of<T, F>(
     servers: Vec<String>,
     head_start: Duration,
     connect: impl Fn(String) -> F,
-) -> Result<(String, T), CliError>
+) -> Result<(String, T), ClientError>
 where
-    F: Future<Output = Result<T, CliError>>,
+    F: Future<Output = Result<T, ClientError>>,
 {
     let try_one = |server: String| {
         let connecting = connect(server.clone());
@@ -64,7 +65,7 @@ where
                 Some((server, Ok(reached))) => return Ok((server, reached)),
                 Some((_, Err(error))) => _ = first_error.get_or_insert(error),
                 None => {
-                    let no_server = || CliError::Local("no server is named".to_owned());
+                    let no_server = || ClientError::Local("no server is named".to_owned());
                     return Err(first_error.unwrap_or_else(no_server));
                 }
             },
@@ -78,11 +79,11 @@ mod tests {
     use super::*;
 
     /// The name of a server says how it behaves.
-    async fn connect(server: String) -> Result<u8, CliError> {
+    async fn connect(server: String) -> Result<u8, ClientError> {
         match server.as_str() {
             "silent" => std::future::pending().await,
             "well" => Ok(7),
-            other => Err(CliError::No(format!("{other} refuses"))),
+            other => Err(ClientError::Local(format!("{other} refuses"))),
         }
     }
 

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use BIN::cli::failure::CliError;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use starling_proto::admin::admin_client::AdminClient;
@@ -22,7 +21,7 @@ use tonic::transport::{Endpoint, Uri};
 
 use super::credentials::{Login, UserAuth};
 use super::server_address::{GRPC_PORT, host_and_port};
-use super::{any_node, innermost, known_nodes};
+use super::{ClientError, any_node, innermost, known_nodes};
 use crate::certificates::client_config;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,12 +51,12 @@ impl tonic::service::Interceptor for Authorization {
 }
 
 /// Connects to the first server that answers. If none does, the error names one of them and the reason.
-pub async fn connect(servers: &str) -> Result<Channel, CliError> {
+pub async fn connect(servers: &str) -> Result<Channel, ClientError> {
     connect_to_any(servers).await.map(|(_, channel)| channel)
 }
 
 /// Like [`connect`], and also returns the server that answered.
-pub async fn connect_to_any(servers: &str) -> Result<(String, Channel), CliError> {
+pub async fn connect_to_any(servers: &str) -> Result<(String, Channel), ClientError> {
     let has_choice = any_node::servers(servers).len() > 1;
     let connect = |server: String| async move {
         let channel = connect_to(server.clone()).await?;
@@ -73,17 +72,17 @@ pub async fn connect_to_any(servers: &str) -> Result<(String, Channel), CliError
 
 /// The kernel accepts connections for a process that is frozen, so only an answer shows that the node works. A
 /// refusal is an answer too.
-async fn require_answer(server: String, channel: Channel) -> Result<(), CliError> {
+async fn require_answer(server: String, channel: Channel) -> Result<(), ClientError> {
     let mut client = GrpcInferenceServiceClient::new(channel);
     let reason = match tokio::time::timeout(ANSWER_TIMEOUT, client.server_live(ServerLiveRequest {})).await {
         Ok(Err(status)) if std::error::Error::source(&status).is_some() => innermost(&status),
         Ok(_) => return Ok(()),
         Err(_) => format!("it accepts connections, but did not answer within {ANSWER_TIMEOUT:?}"),
     };
-    Err(CliError::Unreachable { server, reason })
+    Err(ClientError::Unreachable { server, reason })
 }
 
-async fn connect_to(server: String) -> Result<Channel, CliError> {
+async fn connect_to(server: String) -> Result<Channel, ClientError> {
     let mut credentials = UserAuth::of(&server)?;
     if credentials.token.is_none() && server.starts_with(HTTPS) && has_joined_since(&server).await {
         credentials = UserAuth::of(&server)?;
@@ -107,8 +106,8 @@ async fn has_joined_since(server: &str) -> bool {
     tokio::time::timeout(CONNECT_TIMEOUT, lookup).await.ok().flatten().unwrap_or(false)
 }
 
-pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channel, CliError> {
-    let wrong = || CliError::Local(format!("'{server}' is not HOST:GRPC_PORT"));
+pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channel, ClientError> {
+    let wrong = || ClientError::Local(format!("'{server}' is not HOST:GRPC_PORT"));
     let tls_address = server.strip_prefix(HTTPS);
     let host_port = match tls_address {
         Some(rest) => host_and_port(rest, HTTPS_PORT),
@@ -123,13 +122,13 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
     let host = endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
     let token = credentials.token.as_ref().filter(|_| tls_address.is_some() || is_loopback(&host));
     if token.is_none() && credentials.is_explicit {
-        return Err(CliError::Local(format!(
+        return Err(ClientError::Local(format!(
             "a token is sent only over TLS: give the server as {HTTPS}{host_port}"
         )));
     }
     let shown = token.map(|token| format!("Bearer {token}").parse()).transpose();
     let shown =
-        shown.map_err(|_| CliError::Local("the token has characters that no token has".to_owned()))?;
+        shown.map_err(|_| ClientError::Local("the token has characters that no token has".to_owned()))?;
     let channel = match tls_address {
         None => endpoint.connect().await,
         Some(_) => {
@@ -145,14 +144,14 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
     };
     let unreachable = |error: tonic::transport::Error| match innermost(&error) {
         reason if reason.contains("certificate expired") || reason.contains("not valid yet") => {
-            CliError::Local(format!(
+            ClientError::Local(format!(
                 "{host_port} shows a certificate that is out of date ({reason}): renew it there, or set the clock of this machine"
             ))
         }
-        reason if reason.contains("certificate") => CliError::Local(format!(
+        reason if reason.contains("certificate") => ClientError::Local(format!(
             "{host_port} has a certificate that this machine does not trust ({reason}): name its authority with `starling login {HTTPS}{host_port} --ca FILE`, or in STARLING_CA; that of a cluster is what `starling secret certificate` prints on a node, and changes with its secret"
         )),
-        reason => CliError::Unreachable { server: host_port.clone(), reason },
+        reason => ClientError::Unreachable { server: host_port.clone(), reason },
     };
     Ok(InterceptedService::new(channel.map_err(unreachable)?, Authorization(shown)))
 }
@@ -163,9 +162,9 @@ pub fn is_loopback(host: &str) -> bool {
 }
 
 /// Makes connections under TLS that speak this protocol, such as `h2`.
-pub fn tls(credentials: &UserAuth, protocol: &[u8]) -> Result<TlsConnector, CliError> {
+pub fn tls(credentials: &UserAuth, protocol: &[u8]) -> Result<TlsConnector, ClientError> {
     let config = client_config(!credentials.trusts_cluster_only, &credentials.authorities);
-    let mut config = config.map_err(|error| CliError::Local(error.to_string()))?;
+    let mut config = config.map_err(|error| ClientError::Local(error.to_string()))?;
     config.alpn_protocols = vec![protocol.to_vec()];
     Ok(Arc::new(config).into())
 }
@@ -181,29 +180,29 @@ pub async fn dial(
     connector.connect(name, stream).await
 }
 
-pub async fn admin(server: &str) -> Result<AdminClient<Channel>, CliError> {
+pub async fn admin(server: &str) -> Result<AdminClient<Channel>, ClientError> {
     Ok(AdminClient::new(connect(server).await?).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Returns a client for another node, with the scheme and credentials that are used for `server`.
-pub async fn admin_at(server: &str, address: &str) -> Result<AdminClient<Channel>, CliError> {
+pub async fn admin_at(server: &str, address: &str) -> Result<AdminClient<Channel>, ClientError> {
     let scheme = if server.starts_with(HTTPS) { HTTPS } else { "" };
     let credentials = UserAuth::of(any_node::servers(server).first().unwrap_or(&server))?;
     let channel = connect_with(&format!("{scheme}{address}"), &credentials).await?;
     Ok(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-pub async fn rollouts(server: &str) -> Result<RolloutsClient<Channel>, CliError> {
+pub async fn rollouts(server: &str) -> Result<RolloutsClient<Channel>, ClientError> {
     Ok(RolloutsClient::new(connect(server).await?).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-pub async fn inference(server: &str) -> Result<GrpcInferenceServiceClient<Channel>, CliError> {
+pub async fn inference(server: &str) -> Result<GrpcInferenceServiceClient<Channel>, ClientError> {
     Ok(GrpcInferenceServiceClient::new(connect(server).await?)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-pub async fn feedback(server: &str) -> Result<FeedbackClient<Channel>, CliError> {
+pub async fn feedback(server: &str) -> Result<FeedbackClient<Channel>, ClientError> {
     Ok(FeedbackClient::new(connect(server).await?).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 

@@ -4,7 +4,6 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use BIN::cli::CliError;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
@@ -12,7 +11,7 @@ use starling_control::tokens;
 use starling_raft::peers::secret::{Authority, ClusterSecret};
 
 use super::known_nodes::KnownNodes;
-use super::private_file;
+use super::{ClientError, private_file};
 use crate::certificates::{SECRET_FILE, authority};
 
 const DATA_DIR: &str = "./starling-data";
@@ -59,7 +58,7 @@ pub struct Login {
 
 impl UserAuth {
     /// Finds the user's credentials for a server.
-    pub fn of(server: &str) -> Result<Self, CliError> {
+    pub fn of(server: &str) -> Result<Self, ClientError> {
         let login = Login::read()?.filter(|login| login.holds_for(server));
         let of_login = login.map(Login::credentials).transpose()?;
         let mut credentials = match (variable("STARLING_TOKEN"), of_login, secrets()?) {
@@ -80,7 +79,7 @@ impl UserAuth {
     }
 
     /// Derives the credentials of an administrator from the cluster's secrets.
-    pub fn of_secrets(secrets: &[ClusterSecret], is_explicit: bool) -> Result<Self, CliError> {
+    pub fn of_secrets(secrets: &[ClusterSecret], is_explicit: bool) -> Result<Self, ClientError> {
         let authorities = authorities(secrets)?.into_iter().map(|authority| authority.certificate);
         Ok(Self {
             token: secrets.first().map(tokens::of_secret),
@@ -94,17 +93,18 @@ impl UserAuth {
 
 impl Login {
     /// Returns `None` if nobody has logged in.
-    pub fn read() -> Result<Option<Self>, CliError> {
+    pub fn read() -> Result<Option<Self>, ClientError> {
         let Some(file) = private_file::path(LOGIN_FILE) else { return Ok(None) };
         let Some(text) = private_file::read(&file)? else { return Ok(None) };
         let read = serde_json::from_str(&text).map(Some);
-        read.map_err(|error| CliError::Local(format!("{}: {error}; log in again", file.display())))
+        read.map_err(|error| ClientError::Local(format!("{}: {error}; log in again", file.display())))
     }
 
     /// Writes a file that only this user can read.
-    pub fn write(&self) -> Result<PathBuf, CliError> {
-        let file = private_file::path(LOGIN_FILE)
-            .ok_or_else(|| CliError::Local("there is no home directory to keep the login in".to_owned()))?;
+    pub fn write(&self) -> Result<PathBuf, ClientError> {
+        let file = private_file::path(LOGIN_FILE).ok_or_else(|| {
+            ClientError::Local("there is no home directory to keep the login in".to_owned())
+        })?;
         private_file::write(&file, self)?;
         Ok(file)
     }
@@ -115,7 +115,7 @@ impl Login {
     }
 
     /// If the file with the cluster's secret can be read, derives the token from it again.
-    pub fn credentials(self) -> Result<UserAuth, CliError> {
+    pub fn credentials(self) -> Result<UserAuth, ClientError> {
         let secrets = self.secret_file.as_ref().and_then(|file| fs::read_to_string(file).ok());
         let (mut credentials, named) = match secrets.and_then(|text| ClusterSecret::read_all(&text).ok()) {
             // The stored authority may belong to an older secret.
@@ -126,7 +126,7 @@ impl Login {
             }
         };
         let named = CertificateDer::pem_slice_iter(named.as_bytes()).collect::<Result<Vec<_>, _>>();
-        let named = named.map_err(|error| CliError::Local(format!("the login: {error}; log in again")))?;
+        let named = named.map_err(|error| ClientError::Local(format!("the login: {error}; log in again")))?;
         credentials.authorities.extend(named);
         credentials.is_for_any_server = false;
         Ok(credentials)
@@ -135,17 +135,17 @@ impl Login {
 
 /// Returns the authorities of all secrets in the file. While the secret is changed, nodes may have
 /// certificates from either.
-pub fn authorities(secrets: &[ClusterSecret]) -> Result<Vec<Authority>, CliError> {
+pub fn authorities(secrets: &[ClusterSecret]) -> Result<Vec<Authority>, ClientError> {
     let made = secrets.iter().map(authority).collect::<Result<_, _>>();
-    made.map_err(|error| CliError::Local(error.to_string()))
+    made.map_err(|error| ClientError::Local(error.to_string()))
 }
 
-pub fn read_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, CliError> {
+pub fn read_authorities(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
         Ok(authorities) if !authorities.is_empty() => Ok(authorities),
-        Ok(_) => Err(CliError::Local(format!("{} holds no certificate in PEM", file.display()))),
-        Err(error) => Err(CliError::Local(format!("{}: {error}", file.display()))),
+        Ok(_) => Err(ClientError::Local(format!("{} holds no certificate in PEM", file.display()))),
+        Err(error) => Err(ClientError::Local(format!("{}: {error}", file.display()))),
     }
 }
 
@@ -158,7 +158,7 @@ pub struct KnownSecrets {
 }
 
 /// Returns `None` if the file has no secret, or if the default file cannot be read.
-pub fn secrets() -> Result<Option<KnownSecrets>, CliError> {
+pub fn secrets() -> Result<Option<KnownSecrets>, ClientError> {
     let named = variable("STARLING_SECRET_FILE").map(PathBuf::from);
     let data_dir = variable("STARLING_DATA_DIR").unwrap_or_else(|| DATA_DIR.to_owned());
     let (file, is_explicit) = match named {
@@ -168,10 +168,10 @@ pub fn secrets() -> Result<Option<KnownSecrets>, CliError> {
     let text = match fs::read_to_string(&file) {
         Ok(text) => text,
         Err(_) if !is_explicit => return Ok(None),
-        Err(error) => return Err(CliError::Local(format!("{}: {error}", file.display()))),
+        Err(error) => return Err(ClientError::Local(format!("{}: {error}", file.display()))),
     };
     let secrets = ClusterSecret::read_all(&text);
-    let secrets = secrets.map_err(|error| CliError::Local(format!("{}: {error}", file.display())))?;
+    let secrets = secrets.map_err(|error| ClientError::Local(format!("{}: {error}", file.display())))?;
     Ok((!secrets.is_empty()).then_some(KnownSecrets { secrets, file, is_explicit }))
 }
 

@@ -5,9 +5,9 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use BIN::cli::CliError;
 use serde::Serialize;
 
+use super::ClientError;
 use super::credentials::variable;
 
 /// Returns the path for a file of this name; `None` if the user has no home directory.
@@ -18,7 +18,7 @@ pub fn path(name: &str) -> Option<PathBuf> {
 }
 
 /// Returns `None` if the file does not exist.
-pub fn read(path: &Path) -> Result<Option<String>, CliError> {
+pub fn read(path: &Path) -> Result<Option<String>, ClientError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -27,11 +27,11 @@ pub fn read(path: &Path) -> Result<Option<String>, CliError> {
 }
 
 /// Replaces an older file in one step.
-pub fn write(path: &Path, content: &impl Serialize) -> Result<(), CliError> {
+pub fn write(path: &Path, content: &impl Serialize) -> Result<(), ClientError> {
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder).map_err(|error| failed(path, &error))?;
     }
-    let text = serde_json::to_vec_pretty(content).map_err(|error| CliError::Local(error.to_string()))?;
+    let text = serde_json::to_vec_pretty(content).map_err(|error| ClientError::Local(error.to_string()))?;
     let aside = path.with_extension("new");
     // Other users might have opened a file that an earlier process left.
     let _ = fs::remove_file(&aside);
@@ -40,6 +40,6 @@ pub fn write(path: &Path, content: &impl Serialize) -> Result<(), CliError> {
     fs::rename(&aside, path).map_err(|error| failed(path, &error))
 }
 
-fn failed(path: &Path, error: &std::io::Error) -> CliError {
-    CliError::Local(format!("{}: {error}", path.display()))
+fn failed(path: &Path, error: &std::io::Error) -> ClientError {
+    ClientError::Local(format!("{}: {error}", path.display()))
 }

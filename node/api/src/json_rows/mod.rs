@@ -20,13 +20,14 @@ use starling_tensors::json_column;
 use starling_tensors::json_text::{Json, JsonKind};
 
 use self::table::JsonTable;
+use crate::RequestError;
 
 /// Keys under which an envelope has its rows.
 const ENVELOPES: [&str; 4] = ["instances", "inputs", "dataframe_records", "dataframe_split"];
 /// Most other keys that an envelope can have.
 const ENVELOPE_KEYS_MAX: usize = 8;
 /// Most parameters of a request.
-pub(crate) const PARAMETERS_MAX: usize = 1_024;
+pub const PARAMETERS_MAX: usize = 1_024;
 /// Most bytes of a caller's own name that an error repeats.
 const NAME_BYTES_MAX: usize = 100;
 
@@ -89,7 +90,7 @@ impl KeptField {
 type Entry<'j> = (Cow<'j, str>, Json<'j>);
 
 /// Reads a body for a model with this schema. An error names the row and the field, and never repeats a value.
-pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, String> {
+pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, RequestError> {
     let body = Json::parse(body).map_err(|error| error.to_string())?;
     let mut table = JsonTable::new(schema, dialect);
     let mut request = ModelInferRequest::default();
@@ -120,7 +121,7 @@ pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<Row
             }
         }
         (other, _) => {
-            return Err(format!("the body must be an object or a list, and is {}", other.in_words()));
+            return Err(format!("the body must be an object or a list, and is {}", other.in_words()).into());
         }
     };
     let has_joined_columns = table.has_joined_columns;
@@ -227,7 +228,7 @@ fn add_parameters(parameters: Json<'_>, request: &mut ModelInferRequest) -> Resu
 }
 
 /// Reads a text as a boolean or a number if JSON would, and otherwise as a string. `007` is thus a string.
-pub(crate) fn parameter(text: &str) -> ParameterChoice {
+pub fn parameter(text: &str) -> ParameterChoice {
     let number = || {
         let number: serde_json::Number = text.parse().ok()?;
         let whole = number.as_i64().map(ParameterChoice::Int64Param);

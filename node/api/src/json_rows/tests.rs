@@ -192,7 +192,7 @@ fn schema(fields: Vec<Field>) -> RequestSchema {
 }
 
 fn predict(body: &str, schema: &RequestSchema) -> Result<RowsRequest, String> {
-    read(body.as_bytes(), schema, Dialect::Predict)
+    read(body.as_bytes(), schema, Dialect::Predict).map_err(String::from)
 }
 
 fn tensors(request: ModelInferRequest) -> Tensors {

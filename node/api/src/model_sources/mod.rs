@@ -2,7 +2,7 @@
 
 mod archive;
 #[cfg(feature = "tables")]
-mod buckets;
+pub mod buckets;
 
 use std::sync::Arc;
 

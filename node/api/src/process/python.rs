@@ -6,15 +6,22 @@ use std::path::{Path, PathBuf};
 
 const USUAL: &str = "python3";
 
-/// Finds the interpreter that somebody has named: a path, or a program on `PATH`. The error says what is wrong
-/// with it.
-pub fn named(program: &Path) -> Result<PathBuf, String> {
+#[derive(Debug, thiserror::Error)]
+pub enum InterpreterError {
+    #[error("'{}' is no program that can be run here", .0.display())]
+    NotFound(PathBuf),
+    #[error("'{}': {}", .0.display(), .1)]
+    Path(PathBuf, std::io::Error),
+}
+
+/// Finds the interpreter that somebody has named: a path, or a program on `PATH`.
+pub fn named(program: &Path) -> Result<PathBuf, InterpreterError> {
     let has_folder = program.parent().is_some_and(|folder| !folder.as_os_str().is_empty());
     let found =
         if has_folder { Some(program.to_owned()).filter(|path| is_program(path)) } else { on_path(program) };
-    let found = found.ok_or_else(|| format!("'{}' is no program that can be run here", program.display()))?;
+    let found = found.ok_or_else(|| InterpreterError::NotFound(program.to_owned()))?;
     // Models run in folders of their own.
-    std::path::absolute(&found).map_err(|error| format!("'{}': {error}", found.display()))
+    std::path::absolute(&found).map_err(|error| InterpreterError::Path(found, error))
 }
 
 /// Finds the interpreter if nobody has named one. The one beside this binary belongs to the environment that
@@ -41,6 +48,10 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    fn named(program: &Path) -> Result<PathBuf, String> {
+        super::named(program).map_err(|error| error.to_string())
+    }
 
     #[test]
     fn a_name_is_searched_on_the_path_and_a_path_is_taken_as_it_is() {

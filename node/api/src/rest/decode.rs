@@ -9,7 +9,6 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::{Deserializer, Error, SeqAccess, Visitor};
 use starling_engine::tensor::input_rules::null_parameters;
-use starling_node::servers::rest::error::RestError;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
@@ -17,8 +16,8 @@ use starling_tensors::tensor_json::TensorJson;
 use starling_tensors::{DataType, bytes_elements, python_json};
 
 use super::parameters_json::ParametersJson;
-use crate::image_request;
 use crate::unsupported::Unsupported;
+use crate::{RequestError, image_request};
 
 pub(super) const BINARY_DATA_SIZE: &str = "binary_data_size";
 /// Larger than the number of tensors of any model.
@@ -31,7 +30,7 @@ const BINARY_DATA_OUTPUT: &str = "binary_data_output";
 #[derive(Debug, Clone, PartialEq)]
 pub struct DecodedBody {
     pub request: ModelInferRequest,
-    pub(crate) form: OutputForm,
+    pub form: OutputForm,
 }
 
 /// Selects the outputs that are wanted as binary data.
@@ -43,7 +42,7 @@ pub struct OutputForm {
 }
 
 impl OutputForm {
-    pub(crate) fn is_binary(&self, output: &str) -> bool {
+    pub fn is_binary(&self, output: &str) -> bool {
         self.by_output.get(output).copied().unwrap_or(self.default_binary)
     }
 }
@@ -110,10 +109,10 @@ struct OutputJson {
 
 /// Decodes JSON. If `json_bytes` is given, binary tensors follow that many bytes of JSON. The fields for
 /// model name and version stay empty.
-pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<DecodedBody, RestError> {
+pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<DecodedBody, RequestError> {
     let json_end = json_bytes.unwrap_or(body.len());
     if json_end > body.len() {
-        return Err(RestError::bad_request(format!(
+        return Err(RequestError::Invalid(format!(
             "Inference-Header-Content-Length is {json_end}, the body has {} bytes",
             body.len()
         )));
@@ -121,7 +120,7 @@ pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<DecodedBody, Re
     let json = &body[..json_end];
     let request: RequestJson = python_json::from_slice(json).map_err(|error| {
         let error = python_json::without_value(&error);
-        RestError::bad_request(format!("the body is not the JSON of an inference request: {error}"))
+        RequestError::Invalid(format!("the body is not the JSON of an inference request: {error}"))
     })?;
     let mut binary = Binary { rest: body.slice(json_end..), allowed: json_bytes.is_some() };
     let mut inputs = Vec::with_capacity(request.inputs.0.len());
@@ -132,7 +131,7 @@ pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<DecodedBody, Re
         raw_input_contents.push(raw);
     }
     if !binary.rest.is_empty() {
-        return Err(RestError::bad_request(format!(
+        return Err(RequestError::Invalid(format!(
             "{} bytes follow the last binary tensor",
             binary.rest.len()
         )));
@@ -141,22 +140,22 @@ pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<DecodedBody, Re
     let mut form = OutputForm {
         default_binary: parameters
             .take_flag(BINARY_DATA_OUTPUT)
-            .map_err(RestError::bad_request)?
+            .map_err(RequestError::Invalid)?
             .unwrap_or(false),
         by_output: HashMap::new(),
     };
     let mut outputs = Vec::new();
     for output in request.outputs.map(|outputs| outputs.0).unwrap_or_default() {
         let mut parameters = output.parameters.unwrap_or_default();
-        if let Some(binary) = parameters.take_flag(BINARY_DATA).map_err(RestError::bad_request)? {
+        if let Some(binary) = parameters.take_flag(BINARY_DATA).map_err(RequestError::Invalid)? {
             form.by_output.insert(output.name.clone(), binary);
         }
-        let parameters = parameters.into_parameters().map_err(RestError::bad_request)?;
+        let parameters = parameters.into_parameters().map_err(RequestError::Invalid)?;
         outputs.push(InferRequestedOutputTensor { name: output.name, parameters });
     }
     let request = ModelInferRequest {
         id: request.id.unwrap_or_default(),
-        parameters: parameters.into_parameters().map_err(RestError::bad_request)?,
+        parameters: parameters.into_parameters().map_err(RequestError::Invalid)?,
         inputs,
         outputs,
         raw_input_contents,
@@ -167,9 +166,9 @@ pub fn decode(body: &Bytes, json_bytes: Option<usize>) -> Result<DecodedBody, Re
 
 /// Decodes the raw bytes of a model's only input, with a batch size of one. All outputs are returned in
 /// binary.
-pub fn decode_raw(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody, RestError> {
+pub fn decode_raw(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody, RequestError> {
     let [input] = inputs else {
-        return Err(RestError::bad_request(format!(
+        return Err(RequestError::Invalid(format!(
             "a raw binary request needs a model with one input, this one has {}",
             inputs.len()
         )));
@@ -190,15 +189,15 @@ pub fn decode_raw(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody,
 }
 
 /// Sends an image file to the model's bytes input. The outputs are returned as JSON.
-pub fn decode_image(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody, RestError> {
+pub fn decode_image(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody, RequestError> {
     let mut request = ModelInferRequest::default();
-    image_request::add_images(&mut request, inputs, &[body]).map_err(RestError::bad_request)?;
+    image_request::add_images(&mut request, inputs, &[body])?;
     Ok(DecodedBody { request, form: OutputForm::default() })
 }
 
 /// The first dynamic axis is the batch. The size of the data determines one more dynamic axis.
-fn raw_shape(input: &TensorMetadata, body: Bytes) -> Result<(Vec<i64>, Bytes), RestError> {
-    let wrong = |text: String| RestError::bad_request(format!("input '{}': {text}", input.name));
+fn raw_shape(input: &TensorMetadata, body: Bytes) -> Result<(Vec<i64>, Bytes), RequestError> {
+    let wrong = |text: String| RequestError::Invalid(format!("input '{}': {text}", input.name));
     if input.datatype == "BYTES" {
         u32::try_from(body.len()).map_err(|_| wrong("is longer than 4 GiB".into()))?;
         return Ok((vec![1; input.shape.len()], bytes_elements::single(body).into()));
@@ -240,15 +239,17 @@ struct Binary {
     allowed: bool,
 }
 
-fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTensor, Bytes), RestError> {
+fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTensor, Bytes), RequestError> {
     let InputJson { name, mut datatype, shape, parameters, data } = input;
     let mut nulls = None;
-    let wrong = |text: String| RestError::bad_request(format!("input '{name}': {text}"));
+    let wrong = |text: String| RequestError::Invalid(format!("input '{name}': {text}"));
     let mut parameters = parameters.unwrap_or_default();
     let raw = match (parameters.take_size(BINARY_DATA_SIZE).map_err(wrong)?, data) {
         (Some(_), Some(_)) => return Err(wrong("has both data and binary_data_size".into())),
         (None, None) if parameters.has(SHARED_MEMORY_REGION) => {
-            return Err(Unsupported::SharedMemory.of(&format!("input '{name}'")).into());
+            return Err(RequestError::Unsupported(
+                Unsupported::SharedMemory.of(&format!("input '{name}'")).to_string(),
+            ));
         }
         (None, None) => return Err(wrong("has neither data nor binary_data_size".into())),
         (None, Some(data)) => {
@@ -275,7 +276,7 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
             binary.rest.split_to(size)
         }
     };
-    let mut parameters = parameters.into_parameters().map_err(RestError::bad_request)?;
+    let mut parameters = parameters.into_parameters().map_err(RequestError::Invalid)?;
     parameters.extend(nulls.iter().flat_map(|missing| null_parameters(missing)));
     Ok((InferInputTensor { name, datatype, shape, parameters, contents: None }, raw))
 }
@@ -287,7 +288,7 @@ mod tests {
 
     use super::*;
 
-    fn decode_json(json: &str) -> Result<DecodedBody, RestError> {
+    fn decode_json(json: &str) -> Result<DecodedBody, RequestError> {
         decode(&Bytes::copy_from_slice(json.as_bytes()), None)
     }
 
@@ -332,13 +333,13 @@ mod tests {
         assert!(decoded.request.parameters.is_empty());
         assert!(decoded.form.is_binary("anything"));
         let short = body.slice(..body.len() - 1);
-        assert!(decode(&short, Some(json.len())).unwrap_err().text().contains("input 'c'"));
+        assert!(decode(&short, Some(json.len())).unwrap_err().to_string().contains("input 'c'"));
         let long = Bytes::from([&body[..], &[5]].concat());
         assert_eq!(
-            decode(&long, Some(json.len())).unwrap_err().text(),
+            decode(&long, Some(json.len())).unwrap_err().to_string(),
             "1 bytes follow the last binary tensor"
         );
-        assert!(decode(&body, Some(body.len() + 1)).unwrap_err().text().contains("Inference-Header"));
+        assert!(decode(&body, Some(body.len() + 1)).unwrap_err().to_string().contains("Inference-Header"));
     }
 
     #[test]
@@ -366,7 +367,7 @@ mod tests {
         ];
         for (json, expected) in cases {
             let error = decode_json(&json).unwrap_err();
-            assert!(error.text().contains(expected), "{json} gave {}", error.text());
+            assert!(error.to_string().contains(expected), "{json} gave {}", error.to_string());
         }
     }
 

@@ -7,7 +7,7 @@ use std::fmt::{Display, Write as _};
 use serde::Serialize;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferResponse};
-use starling_tensors::json_writer::{push_quoted, write_json};
+use starling_tensors::json_writer::{WriteError, push_quoted, write_json};
 
 use super::decode::{BINARY_DATA_SIZE, OutputForm};
 
@@ -18,48 +18,28 @@ const JSON_BYTES_USUAL: usize = 640;
 pub struct Encoded {
     pub body: Vec<u8>,
     /// Length of the JSON if binary tensors follow it.
-    pub(crate) json_bytes: Option<usize>,
+    pub json_bytes: Option<usize>,
 }
 
 /// Parameters that describe the decision, in addition to the answer's own.
-pub(crate) type DecisionFields<'a> = &'a [(&'static str, ParameterChoice)];
+pub type DecisionFields<'a> = &'a [(&'static str, ParameterChoice)];
 
-pub(super) trait ResponseFormat: Send + 'static {
-    /// Whether the caller named the columns that the request has as one matrix.
-    fn has_joined_columns(&self) -> bool {
-        false
-    }
-
-    /// Number of raw bytes in the outputs that are written as JSON.
-    fn json_contents(&self, answer: &ModelInferResponse) -> usize;
-
-    /// Writes the body of an answer with raw outputs. An error says what cannot be written.
-    fn encode(&self, answer: &ModelInferResponse, decided: DecisionFields<'_>) -> Result<Encoded, String>;
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EncodeError {
+    #[error("the answer has {0} outputs and the contents of {1}")]
+    Contents(usize, usize),
+    #[error("output '{0}': {1}")]
+    Output(String, WriteError),
 }
 
-impl ResponseFormat for OutputForm {
-    fn json_contents(&self, answer: &ModelInferResponse) -> usize {
-        let outputs = answer.outputs.iter().zip(&answer.raw_output_contents);
-        outputs.filter(|(output, _)| !self.is_binary(&output.name)).map(|(_, raw)| raw.len()).sum()
-    }
-
-    fn encode(&self, answer: &ModelInferResponse, decided: DecisionFields<'_>) -> Result<Encoded, String> {
-        encode(answer, decided, self)
-    }
-}
-
-/// Encodes an answer with raw outputs. An error names the output.
+/// Encodes an answer with raw outputs.
 pub fn encode(
     response: &ModelInferResponse,
     decided: DecisionFields<'_>,
     form: &OutputForm,
-) -> Result<Encoded, String> {
+) -> Result<Encoded, EncodeError> {
     if response.raw_output_contents.len() != response.outputs.len() {
-        return Err(format!(
-            "the answer has {} outputs and the contents of {}",
-            response.outputs.len(),
-            response.raw_output_contents.len()
-        ));
+        return Err(EncodeError::Contents(response.outputs.len(), response.raw_output_contents.len()));
     }
     let outputs = || response.outputs.iter().zip(&response.raw_output_contents);
     let wanted_binary = outputs().filter(|(output, _)| form.is_binary(&output.name));
@@ -98,7 +78,7 @@ pub fn encode(
         if !is_binary {
             json.push_str(",\"data\":");
             write_json(&output.datatype, raw, &mut json)
-                .map_err(|error| format!("output '{}': {error}", output.name))?;
+                .map_err(|error| EncodeError::Output(output.name.clone(), error))?;
         }
         json.push('}');
     }
@@ -255,7 +235,8 @@ mod tests {
 
     #[test]
     fn a_type_without_json_form_is_refused_by_name() {
-        let error = encode(&response("FP16", &[1], vec![0, 0]), &[], &OutputForm::default()).unwrap_err();
+        let error =
+            encode(&response("FP16", &[1], vec![0, 0]), &[], &OutputForm::default()).unwrap_err().to_string();
         assert!(error.contains("output 'OUTPUT0'") && error.contains("binary_data"), "{error}");
     }
 

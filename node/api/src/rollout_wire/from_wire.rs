@@ -7,7 +7,7 @@ use starling_domain::rollouts::spec::{
 use starling_domain::{PartsPerMillion, VersionRef};
 use starling_proto::admin as wire;
 
-use crate::route_in;
+use crate::{RequestError, route_in};
 
 pub(super) type WireVersion = Option<VersionRef>;
 pub(super) type WireResult<T> = Result<T, String>;
@@ -44,7 +44,7 @@ pub(super) fn strategy(spec: &wire::RolloutSpec) -> WireResult<Strategy<WireVers
 }
 
 /// Reads the arms of `SetRolloutArms` and of plans.
-pub(crate) fn arms_from_wire(path: &str, arms: &[wire::RolloutArm]) -> WireResult<Vec<Arm<WireVersion>>> {
+pub fn arms_from_wire(path: &str, arms: &[wire::RolloutArm]) -> Result<Vec<Arm<WireVersion>>, RequestError> {
     let arm = |(index, arm): (usize, &wire::RolloutArm)| {
         let path = format!("{path}[{index}]");
         let name = if arm.name.is_empty() { &arm.version } else { &arm.name };
@@ -54,7 +54,7 @@ pub(crate) fn arms_from_wire(path: &str, arms: &[wire::RolloutArm]) -> WireResul
             weight: ppm(&format!("{path}.weight"), arm.weight_ppm)?,
         })
     };
-    arms.iter().enumerate().map(arm).collect()
+    Ok(arms.iter().enumerate().map(arm).collect::<WireResult<_>>()?)
 }
 
 pub(super) fn version(path: &str, text: &str) -> WireResult<WireVersion> {

@@ -3,12 +3,13 @@
 mod from_wire;
 mod to_wire;
 
+pub use from_wire::arms_from_wire;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::{Millis, OnFailure, OnInconclusive};
 use starling_proto::admin as wire;
+pub use to_wire::{gate_to_wire, guardrail_to_wire, stage_to_wire};
 
-pub(crate) use from_wire::arms_from_wire;
-pub(crate) use to_wire::{gate_to_wire, guardrail_to_wire, stage_to_wire};
+use crate::RequestError;
 
 /// Converts a plan to a message. `name` returns the name of a version in messages.
 pub fn spec_to_wire<V>(spec: &RolloutSpec<V>, name: impl Fn(&V) -> String) -> wire::RolloutSpec {
@@ -38,9 +39,7 @@ pub fn spec_to_wire<V>(spec: &RolloutSpec<V>, name: impl Fn(&V) -> String) -> wi
 }
 
 /// Converts a message to a plan. A version is `None` if the message does not name it.
-pub(crate) fn spec_from_wire(
-    spec: &wire::RolloutSpec,
-) -> from_wire::WireResult<RolloutSpec<from_wire::WireVersion>> {
+pub fn spec_from_wire(spec: &wire::RolloutSpec) -> Result<RolloutSpec<from_wire::WireVersion>, RequestError> {
     let strategy = from_wire::strategy(spec)?;
     Ok(RolloutSpec {
         model: spec.model.parse().map_err(|error| format!("spec.model: {error}"))?,
@@ -250,7 +249,7 @@ mod tests {
         let refused = |change: &dyn Fn(&mut wire::RolloutSpec)| {
             let mut plan = plan();
             change(&mut plan);
-            spec_from_wire(&plan).unwrap_err()
+            spec_from_wire(&plan).unwrap_err().to_string()
         };
         assert_eq!(refused(&|plan| plan.strategy = None), "spec.strategy is missing");
         assert_eq!(refused(&|plan| plan.gates[1].test = None), "spec.gates[1] tests nothing");

@@ -37,7 +37,7 @@ pub(super) fn strategy<V>(
     }
 }
 
-pub(crate) fn gate_to_wire(gate: &Gate) -> wire::RolloutGate {
+pub fn gate_to_wire(gate: &Gate) -> wire::RolloutGate {
     use wire::rollout_gate::Test as Wire;
     let test = match gate.test {
         GateTest::ErrorRate { max } => Wire::ErrorRate(wire::ErrorRateGate { max_ppm: max.get() }),
@@ -61,7 +61,7 @@ pub(crate) fn gate_to_wire(gate: &Gate) -> wire::RolloutGate {
     }
 }
 
-pub(crate) fn stage_to_wire(stage: &Stage, name: impl Fn(Ordinal) -> String) -> wire::RolloutStage {
+pub fn stage_to_wire(stage: &Stage, name: impl Fn(Ordinal) -> String) -> wire::RolloutStage {
     let weight = |(ordinal, weight): &(Ordinal, starling_domain::PartsPerMillion)| wire::WeightedVersion {
         version: name(*ordinal),
         weight_ppm: weight.get(),
@@ -135,7 +135,7 @@ fn ab_test<V>(experiment: &Experiment<V>, name: &impl Fn(&V) -> String) -> wire:
     }
 }
 
-pub(crate) fn guardrail_to_wire(guardrail: &Guardrail) -> wire::RolloutGuardrail {
+pub fn guardrail_to_wire(guardrail: &Guardrail) -> wire::RolloutGuardrail {
     use wire::rollout_guardrail::MaxDrop as Wire;
     wire::RolloutGuardrail {
         metric: guardrail.metric.to_string(),

@@ -44,6 +44,12 @@ pub enum SettingsRefused {
         "batching.oversize (--oversize) is 'refuse', and no limit is set; say of how many rows a request may be: batching.maxBatch (--max-batch)"
     )]
     RefusesWithoutLimit,
+    #[error("{0} priority levels are more than {PRIORITY_LEVELS_MAX}")]
+    PriorityLevels(u32),
+    #[error("the default priority level is {0}, of {1} levels")]
+    DefaultPriority(u32, u32),
+    #[error("the queue timeout is {}, at most {} is possible", duration::from_micros(*.0), duration::from_micros(QUEUE_TIMEOUT_MICROS_MAX))]
+    QueueTimeout(u64),
 }
 
 /// Checks the settings of a version that is to be registered.
@@ -81,23 +87,16 @@ pub fn check_new(settings: &VersionSettings) -> Result<(), SettingsRefused> {
 }
 
 /// Checks the limits that have always held, even for old versions.
-pub fn check(settings: &VersionSettings) -> Result<(), String> {
+pub fn check(settings: &VersionSettings) -> Result<(), SettingsRefused> {
     let VersionSettings { priority_levels, default_priority_level, queue_timeout_us, .. } = *settings;
     if priority_levels > PRIORITY_LEVELS_MAX {
-        return Err(format!("{priority_levels} priority levels are more than {PRIORITY_LEVELS_MAX}"));
+        return Err(SettingsRefused::PriorityLevels(priority_levels));
     }
     if default_priority_level > priority_levels.max(1) {
-        return Err(format!(
-            "the default priority level is {default_priority_level}, of {} levels",
-            priority_levels.max(1)
-        ));
+        return Err(SettingsRefused::DefaultPriority(default_priority_level, priority_levels.max(1)));
     }
     if queue_timeout_us > QUEUE_TIMEOUT_MICROS_MAX {
-        return Err(format!(
-            "the queue timeout is {}, at most {} is possible",
-            duration::from_micros(queue_timeout_us),
-            duration::from_micros(QUEUE_TIMEOUT_MICROS_MAX)
-        ));
+        return Err(SettingsRefused::QueueTimeout(queue_timeout_us));
     }
     Ok(())
 }

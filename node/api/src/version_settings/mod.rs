@@ -178,10 +178,10 @@ impl VersionSpec {
     }
 
     /// Returns the settings if the cluster would accept them for a new version.
-    pub fn checked_settings(&self) -> Result<VersionSettings, String> {
+    pub fn checked_settings(&self) -> Result<VersionSettings, SettingsRefused> {
         let settings = self.settings();
         check(&settings)?;
-        check_new(&settings).map_err(|refused| refused.to_string())?;
+        check_new(&settings)?;
         Ok(settings)
     }
 

@@ -10,7 +10,11 @@ struct Line {
 
 fn settings(line: &str) -> Result<VersionSettings, String> {
     let words = std::iter::once("push").chain(line.split_whitespace());
-    Line::try_parse_from(words).map_err(|error| error.to_string())?.settings.checked_settings()
+    Line::try_parse_from(words)
+        .map_err(|error| error.to_string())?
+        .settings
+        .checked_settings()
+        .map_err(|error| error.to_string())
 }
 
 #[test]

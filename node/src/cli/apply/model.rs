@@ -124,7 +124,7 @@ fn weights(route: BTreeMap<String, Weight>) -> Parsed<Vec<(String, Percent)>> {
 fn version(label: &str, form: VersionSpec, folder: &Path) -> Parsed<DesiredVersion> {
     let label: VersionLabel = parse(label)?;
     let settings = form.settings();
-    version_settings::check(&settings).map_err(|reason| FieldError::new("", reason))?;
+    version_settings::check(&settings).map_err(|refused| FieldError::new("", refused.to_string()))?;
     let artefact = LocalArtefact::of_version(&folder.join(&form.artefact), &form, folder);
     let artefact = artefact.map_err(|error| FieldError::new("", error.to_string()))?;
     Ok(DesiredVersion { label: label.to_string(), artefact, settings })

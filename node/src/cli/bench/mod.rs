@@ -316,7 +316,9 @@ impl From<SpacingArg> for Spacing {
 impl From<BenchError> for CliError {
     fn from(error: BenchError) -> Self {
         match error {
-            BenchError::Unreachable { server, reason } => Self::Unreachable { server, reason },
+            BenchError::Unreachable { server, reason } => {
+                starling_api::client::ClientError::Unreachable { server, reason }.into()
+            }
             BenchError::Refused { code, message } => tonic::Status::new(code, message).into(),
             not_ready @ BenchError::NotReady { .. } => {
                 tonic::Status::unavailable(not_ready.to_string()).into()

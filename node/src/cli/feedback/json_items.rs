@@ -54,7 +54,10 @@ impl JsonItems {
                 unreadable(&self.file, "this is neither UTF-8 nor UTF-16; save the file as UTF-8")
             })?;
             if !text.trim().is_empty() {
-                return Ok(Some(PlacedItem { item: self.defaults.item_of_text(text.trim()), place }));
+                return Ok(Some(PlacedItem {
+                    item: self.defaults.item_of_text(text.trim()).map_err(String::from),
+                    place,
+                }));
             }
         }
     }

@@ -72,7 +72,7 @@ impl TableItems {
         };
         let cells: Vec<(String, Value)> = self.fields.iter().filter_map(cell).collect();
         let item = match cells.iter().filter(|(field, _)| OUTCOMES.contains(&field.as_str())).count() {
-            0 | 1 => self.defaults.item_of_value(Value::Object(Map::from_iter(cells))),
+            0 | 1 => self.defaults.item_of_value(Value::Object(Map::from_iter(cells))).map_err(String::from),
             _ => Err("only one of 'value', 'label' and 'flag' may be there; --map COLUMN=value picks one"
                 .to_owned()),
         };

@@ -10,7 +10,7 @@ use super::repository::ImportPlan;
 /// Returns the reason for a refusal as the error. Reads the files of all versions.
 pub fn check(model: &str, plan: &ImportPlan) -> Result<(), String> {
     model.parse::<ModelName>().map_err(|error| error.to_string())?;
-    version_settings::check(&plan.mapped.settings)?;
+    version_settings::check(&plan.mapped.settings).map_err(|refused| refused.to_string())?;
     version_settings::check_new(&plan.mapped.settings).map_err(|refused| refused.to_string())?;
     for version in &plan.versions {
         Contents::of(&version.file, &[]).map_err(|error| format!("version {}: {error}", version.number))?;

@@ -82,7 +82,7 @@ pub async fn run(server: &str, args: ImportTritonArgs) -> Result<(), CliError> {
         match pushed {
             Ok(()) => summary.add(candidate, plan),
             // Without a connection the next model would fail too.
-            Err(error @ (CliError::Unreachable { .. } | CliError::Lost(_))) => return Err(error),
+            Err(error @ CliError::Disconnected(_)) => return Err(error),
             Err(error) => {
                 summary.failed += 1;
                 output::remark(&format!("failed: {}: {error}", candidate.name));

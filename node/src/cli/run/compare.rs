@@ -7,28 +7,26 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::HumanCount;
-use starling_api::process::scratch;
 use starling_control::duration;
+use starling_control::lookups::LookedUpColumns;
 use starling_control::record::{Capture, names};
 use starling_control::resources::Kind;
 use starling_domain::Signature;
 use starling_engine::devices::Device;
-use starling_engine::text_locale;
 use starling_proto::admin::{AnswerFormat, GetResourceRequest};
 use starling_rows::RowsError;
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
-use starling_rows::mapping::{self, MapOptions, plan};
+use starling_rows::mapping::MapOptions;
 use starling_rows::model::{ColumnSpec, RowModel};
 use starling_rows::quarantine::Quarantine;
-use starling_rows::scoring::{RowReceiver, RowScorer, score};
+use starling_rows::scoring::{RowReceiver, score};
 use starling_rows::source::{Selection, Source};
-use starling_worker::scoring::local_scorer::LocalScorer;
+use starling_worker::scoring::pipeline::{Pipeline, threads};
 use tempfile::NamedTempFile;
 
-use super::super::interruption::unless_interrupted;
 use super::super::resource::resources;
 use super::super::{CliError, output, query};
-use super::open_model::ClusterModelOptions;
+use super::open_model::{self, ClusterModelOptions};
 use super::{logged_forms, runtime_options};
 
 /// Column with the id under which a request was recorded.
@@ -63,24 +61,15 @@ pub struct CompareArgs {
 }
 
 pub fn run(server: &str, args: CompareArgs) -> Result<(), CliError> {
-    let cannot = |error: std::io::Error| CliError::Local(format!("cannot start: {error}"));
-    // `ensure` must be called while the process has a single thread.
-    let scratch = scratch::of_command().map_err(cannot)?;
-    let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.map_err(cannot)?;
-    let outcome = runtime.block_on(unless_interrupted("nothing was changed", compare(server, args)));
-    runtime.shutdown_background();
-    outcome
+    super::until_interrupted(compare(server, args))
 }
 
 async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let CompareArgs { model, one, other, last, r#where, limit, trust_code } = args;
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let runtime_options = runtime_options(Device::Cpu)?;
     let open = async |version: &str| {
         let of_cluster = ClusterModelOptions { server, version, trusts_code: trust_code, max_batch: None };
-        LocalScorer::open(&model, of_cluster, runtime_options.clone(), threads).await
+        open_model::open(&model, of_cluster, runtime_options.clone()).await
     };
     let (first, second) = (open(&one).await?, open(&other).await?);
     let first = first.in_form_of(&second);
@@ -90,7 +79,7 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     require_no_hashes(server, &model, both.inputs()).await?;
     let mut found = Differences::default();
     let options = MapOptions { keep: Some(vec![DECISION.to_owned()]), ..MapOptions::default() };
-    let quarantine = score_file(both, recorded.path(), &options, threads, &mut found).await?;
+    let quarantine = score_file(both, recorded.path(), &options, &mut found).await?;
     show(&found, &model, &one, &other)?;
     if let Some(first) = quarantine.first() {
         output::remark(&format!(
@@ -135,16 +124,14 @@ pub(super) async fn score_file(
     model: Arc<dyn RowModel>,
     rows: &Path,
     options: &MapOptions,
-    threads: usize,
     receiver: &mut impl RowReceiver,
 ) -> Result<Arc<Quarantine>, RowsError> {
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
-    let (from, texts) = (vec![rows.display().to_string()], plan::texts(model.inputs(), options));
-    let selection = Selection { from, texts, ..Selection::default() };
+    let pipeline = Pipeline { model, options: options.clone() };
+    let selection = pipeline.selection(vec![rows.display().to_string()], &[]);
     let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
-    let mapping = plan::plan(&source.columns(), model.inputs(), options, mapping::RowSource::OfTable)?;
-    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch: None, log: None };
-    score(source, scorer, threads, receiver).await?;
+    let scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
+    score(source, scorer, threads(), receiver).await?;
     Ok(quarantine)
 }
 

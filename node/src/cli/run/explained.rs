@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use clap::Args;
 use indicatif::HumanCount;
 use prost::Message;
+use starling_api::client::ClientError;
 use starling_api::client::connection::admin;
 use starling_engine::factors::{Background, Explainer, FactorOptions, FactorSign};
 use starling_proto::admin::{FactorBackgroundRequest, RowFactors};
@@ -89,7 +90,8 @@ impl FactorPlan {
         let request = FactorBackgroundRequest { model: model.to_owned(), version: version.to_owned() };
         let stored = admin(server).await?.factor_background(request).await?.into_inner();
         let rows = ModelInferRequest::decode(stored.inputs);
-        let rows = rows.map_err(|error| CliError::Lost(format!("the background cannot be read: {error}")))?;
+        let rows =
+            rows.map_err(|error| ClientError::Lost(format!("the background cannot be read: {error}")))?;
         Ok(Self {
             top: top.min(stored.top as usize),
             version: Some(stored.version),

@@ -5,8 +5,10 @@ pub mod compare;
 pub mod drift;
 mod explained;
 mod group;
+mod lines;
 mod logged_forms;
 mod on_cluster;
+mod open_model;
 mod progress;
 mod stream_progress;
 mod summary;
@@ -24,20 +26,22 @@ use starling_api::version_settings::ModelOptions;
 use starling_control::jobs::{
     Format, READS_OWN_OUTPUT, Values, Write, check_source, check_target, dead_letters, reads_own_output,
 };
+use starling_control::lookups::LookedUpColumns;
 use starling_engine::devices::Device;
 use starling_engine::{OrtOptions, PythonSettings, bundle, preload, text_locale};
-use starling_rows::mapping::{self, MapOptions, plan};
-use starling_rows::model::RowModel;
+use starling_rows::mapping::MapOptions;
 use starling_rows::quarantine::Quarantine;
-use starling_rows::scoring::{RowReceiver, RowScorer, score};
-use starling_rows::sink::{self, IfExists, Sink, SinkTarget};
+use starling_rows::scoring::{RowReceiver, score};
+use starling_rows::sink::{self, Sink, SinkTarget};
 use starling_rows::source::{CsvForm, RecordBatch, Selection, Source};
 use starling_rows::stream::{Start, Stream};
-use starling_rows::{RowsError, database, memory};
+use starling_rows::{RowsError, database};
 use starling_serving::MAX_BATCH_MAX;
-use starling_worker::idle_priority;
-use starling_worker::scoring::local_scorer::LocalScorer;
+use starling_worker::scoring::local_scorer::{LocalScorer, ModelFile};
+use starling_worker::scoring::pipeline::{Pipeline, target_of, threads};
+use starling_worker::scoring::stream;
 use starling_worker::scoring::stream_scorer::{ModelLocation, StreamScorer};
+use starling_worker::{ScoringError, idle_priority};
 
 use self::explained::{ExplainedModel, FactorArgs, FactorPlan};
 use self::progress::RunProgress;
@@ -184,9 +188,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         output::remark(&format!("models that take texts apart may not run: {reason}"));
     }
     database::configure(databases()?);
-    if let Some(bytes) = starling_engine::memory::memory_bytes() {
-        memory::set_limit(bytes);
-    }
+    starling_worker::limit_memory();
     if let Some(unused) = bundle::unused_code(Path::new(&args.model)) {
         output::remark(&format!("{}: {unused}", args.model));
     }
@@ -215,6 +217,17 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         LocalScorer::stop(model);
     }
     // Tasks that still wait for rows would never end.
+    runtime.shutdown_background();
+    outcome
+}
+
+/// Runs a command that loads models and writes nothing.
+fn until_interrupted(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+    let cannot = |error: std::io::Error| CliError::Local(format!("cannot start: {error}"));
+    starling_worker::prepare_locale().map_err(cannot)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = runtime.map_err(cannot)?;
+    let outcome = runtime.block_on(unless_interrupted("nothing was changed", work));
     runtime.shutdown_background();
     outcome
 }
@@ -283,12 +296,11 @@ async fn run_to_the_end(
     loaded: &OnceLock<Arc<LocalScorer>>,
 ) -> Result<(), CliError> {
     if args.is_of_lines() {
-        return stream::answer_lines(answers(server, &args).await?).await;
+        return lines::answer_lines(answers(server, &args).await?).await;
     }
     if args.is_of_topic() {
         return stream_here(server, args).await;
     }
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let runtime_options = runtime_options(args.device)?;
     let deployed = (!args.is_of_file()).then_some((args.model.as_str(), args.version.as_str()));
     let deployed_name = deployed.map(|(name, _)| name.to_owned());
@@ -296,8 +308,7 @@ async fn run_to_the_end(
     let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
     let of_cluster =
         ClusterModelOptions { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
-    let model =
-        Arc::new(LocalScorer::open(args.model_to_open(), of_cluster, runtime_options, threads).await?);
+    let model = Arc::new(open_model::open(args.model_to_open(), of_cluster, runtime_options).await?);
     let _ = loaded.set(Arc::clone(&model));
     // The temporary file is deleted when this function returns.
     let recorded = match args.query.take_if(|_| args.from.is_empty()) {
@@ -305,17 +316,15 @@ async fn run_to_the_end(
         None => None,
     };
     args.from.extend(recorded.iter().map(|file| file.path().display().to_string()));
-    let options = args.options();
-    let mut texts = plan::texts(model.inputs(), &options);
-    texts.extend(args.text.iter().map(|column| column.to_lowercase()));
+    let pipeline = Pipeline { model: Arc::clone(&model) as _, options: args.options() };
     let limit =
         if args.dry_run { Some(args.limit.unwrap_or(ROWS_SHOWN).min(ROWS_SHOWN)) } else { args.limit };
     let known_rows = |rows: u64| limit.map_or(rows, |max| rows.min(max as u64));
     let said = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
     let csv = CsvForm::of(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
     let keeps_texts = target.as_ref().is_some_and(SinkTarget::is_of_texts);
-    let (from, filter, query) = (args.from, args.r#where, args.query);
-    let selection = Selection { from, filter, query, limit, texts, csv, keeps_texts };
+    let all = pipeline.selection(args.from, &args.text);
+    let selection = Selection { filter: args.r#where, query: args.query, limit, csv, keeps_texts, ..all };
     for read in [&selection.from[..], std::slice::from_ref(&args.model)] {
         require_apart(read, target.as_ref(), &quarantine).await?;
     }
@@ -323,43 +332,32 @@ async fn run_to_the_end(
     for note in source.notes() {
         output::remark(note);
     }
-    model.remark_on_batching();
-    let columns = source.columns();
-    let mapping = plan::plan(&columns, model.inputs(), &options, mapping::RowSource::OfTable);
-    if let Some(name) = deployed_name.filter(|_| mapping.is_err()) {
-        let (looked_up, names) =
-            (looked_up::of_model(server, &name).await, columns.iter().map(|it| it.name()));
-        if let Some(advice) = looked_up::advice(&looked_up, names, model.inputs(), &options) {
-            return Err(RowsError::Refused(advice).into());
+    model.check_batching(output::remark);
+    let mut scorer = match (pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine), deployed_name)
+    {
+        // The cluster is asked only if its lookups may explain a mistake.
+        (Err(_), Some(name)) => {
+            pipeline.scorer(&source, &open_model::looked_up_inputs(server, &name).await, &quarantine)?
         }
-    }
-    let mapping = mapping?;
+        (scorer, _) => scorer?,
+    };
     let explained = match factors {
         None => None,
-        Some(factors) => Some(Arc::new(ExplainedModel::new(Arc::clone(&model), factors).await?)),
+        Some(factors) => Some(Arc::new(ExplainedModel::new(model, factors).await?)),
     };
-    let model: Arc<dyn RowModel> = match explained.clone() {
-        None => model,
-        Some(explained) => explained,
-    };
-    let Some(target) = target else {
-        return summary::dry_run(
-            source,
-            RowScorer { model, mapping, quarantine, watch: None, log: None },
-            threads,
-        )
-        .await;
-    };
+    if let Some(explained) = &explained {
+        scorer.model = Arc::clone(explained) as _;
+    }
+    let Some(target) = target else { return summary::dry_run(source, scorer, threads()).await };
     let progress = RunProgress::new(
         source.known_rows().map(known_rows),
         Box::new(source.share_read()),
         Arc::clone(&quarantine),
     );
     let begun = Instant::now();
-    let fed = mapping.describe(model.inputs());
-    let scorer = RowScorer { model, mapping, quarantine: Arc::clone(&quarantine), watch: None, log: None };
+    let fed = scorer.mapping.describe(scorer.model.inputs());
     let mut answers = Answers { target, sink: None, progress, rows: 0 };
-    let outcome = score(source, scorer, threads, &mut answers).await;
+    let outcome = score(source, scorer, threads(), &mut answers).await;
     let Answers { sink, progress, rows, .. } = answers;
     progress.finish();
     if let Err(error) = outcome {
@@ -447,24 +445,23 @@ impl RunArgs {
 }
 
 async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer, CliError> {
-    let by = match args.is_of_file() {
+    let model = match args.is_of_file() {
         false if args.max_batch.is_some() => {
             let why = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
             return Err(CliError::Local(why.to_owned()));
         }
         false => ModelLocation::cluster(server, &args.model, &args.version).await?,
         true => {
-            let threads = std::thread::available_parallelism().map_or(1, usize::from);
-            let runtime_options = runtime_options(args.device)?;
-            let of_file = ClusterModelOptions { max_batch: args.max_batch, ..ClusterModelOptions::NONE };
-            let model = LocalScorer::open(args.model_to_open(), of_file, runtime_options, threads).await?;
-            model.remark_on_batching();
+            let file =
+                ModelFile { max_batch: args.max_batch, ..ModelFile::at(args.model_to_open().as_ref()) };
+            let model = LocalScorer::open(file, runtime_options(args.device)?, threads()).await?;
+            model.check_batching(output::remark);
             ModelLocation::Here(Arc::new(model))
         }
     };
     let options = args.options();
-    let (runtime, part) = (tokio::runtime::Handle::current(), args.value.clone());
-    Ok(StreamScorer { runtime, by, options, values: Values::Json, part })
+    let (runtime, row_path) = (tokio::runtime::Handle::current(), args.value.clone());
+    Ok(StreamScorer { runtime, model, options, values: Values::Json, row_path })
 }
 
 /// Runs until Ctrl-C. Messages that were answered by then are neither lost nor answered again.
@@ -524,27 +521,6 @@ fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {
         _ => return Err(CliError::Local("a topic's answers go to a topic, and only those".to_owned())),
     }
     Ok(Some(target_of(to, args.format, args.write)?))
-}
-
-/// The destination of a command or of a job.
-pub(crate) fn target_of(
-    to: &str,
-    format: Option<Format>,
-    write: Option<Write>,
-) -> Result<SinkTarget, RowsError> {
-    let format = format.map(|format| match format {
-        Format::Parquet => sink::SinkFormat::Parquet,
-        Format::Csv => sink::SinkFormat::Csv,
-        Format::Ndjson => sink::SinkFormat::Ndjson,
-        Format::Avro => sink::SinkFormat::Avro,
-        Format::Delta => sink::SinkFormat::Delta,
-    });
-    let existing = write.map(|write| match write {
-        Write::Append => IfExists::Append,
-        Write::Replace => IfExists::Replace,
-        Write::Fail => IfExists::Refuse,
-    });
-    SinkTarget::parse(to, format, existing)
 }
 
 fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<Quarantine, CliError> {
@@ -608,6 +584,17 @@ impl From<RowsError> for CliError {
             | RowsError::Storage { .. }
             | RowsError::NoFile { .. }
             | RowsError::Changed { .. } => Self::Local(error.to_string()),
+        }
+    }
+}
+
+impl From<ScoringError> for CliError {
+    fn from(error: ScoringError) -> Self {
+        match error {
+            ScoringError::Setup(reason) => Self::Local(reason),
+            ScoringError::Unexplainable(_) | ScoringError::TooFewRows(_) => Self::No(error.to_string()),
+            ScoringError::Rows(error) => error.into(),
+            ScoringError::Client(error) => error.into(),
         }
     }
 }

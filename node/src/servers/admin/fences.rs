@@ -1,13 +1,10 @@
 //! Writes to routes with a fence. Such a write is answered once no node uses the old route any more.
 
-use starling_api::route_out;
-use starling_domain::routes::fence::{Fence, FenceCommand, PendingNode, WhenCutOff};
+use starling_domain::routes::fence::{FenceCommand, PendingNode, WhenCutOff};
 use starling_domain::{
     Accepted, Command, LogIndex, Model, ModelName, Ordinal, PartsPerMillion, Route, RouteCommand, VersionRef,
 };
-use starling_proto::admin::{
-    AwaitedNode, RouteFence, SetFenceRequest, WeightedVersion, WhenCutOff as WhenCutOffWire, WriteResponse,
-};
+use starling_proto::admin::{SetFenceRequest, WhenCutOff as WhenCutOffWire, WriteResponse};
 use starling_raft::consensus::AppliedState;
 use tonic::Status;
 

@@ -8,6 +8,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode, header};
 use serde_json::json;
+use starling_api::RequestError;
 use starling_api::unsupported::Unsupported;
 use starling_control::feedback::FeedbackError;
 use starling_engine::InferError;
@@ -55,6 +56,15 @@ impl From<InferError> for RestError {
     fn from(error: InferError) -> Self {
         let (status, retry_after) = infer_http(&error);
         Self { retry_after, ..Self::new(status, error.to_string()) }
+    }
+}
+
+impl From<RequestError> for RestError {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::Invalid(text) => Self::bad_request(text),
+            RequestError::Unsupported(text) => Self::new(StatusCode::NOT_IMPLEMENTED, text),
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use starling_api::RequestError;
 use starling_api::feedback_json::{item_of_text, item_of_value};
 use starling_control::feedback::item::{Disposition, ITEMS_MAX, Receipt};
 use starling_control::feedback::label::ParsedFeedback;
@@ -118,8 +119,9 @@ fn of_document(body: &[u8]) -> Result<Sent, RestError> {
     }
 }
 
-fn parsed(item: Result<FeedbackItem, String>) -> Result<ParsedFeedback, Receipt> {
-    item.map_err(|reason| Receipt::because(Disposition::Invalid, reason)).and_then(ParsedFeedback::from_wire)
+fn parsed(item: Result<FeedbackItem, RequestError>) -> Result<ParsedFeedback, Receipt> {
+    item.map_err(|reason| Receipt::because(Disposition::Invalid, reason.to_string()))
+        .and_then(ParsedFeedback::from_wire)
 }
 
 fn shown(answer: &Receipt) -> Value {

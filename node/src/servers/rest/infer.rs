@@ -14,7 +14,6 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, header};
 use hyper::body::Body as HttpBody;
 use starling_api::rest::decode::{DecodedBody, decode, decode_image, decode_raw};
-use starling_api::rest::encode::ResponseFormat;
 use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::explaining::{FACTORS, MISSING};
@@ -32,6 +31,7 @@ use crate::servers::entry::{Caller, RequestId};
 use crate::servers::large_messages::JSON_BYTES_MAX;
 use crate::servers::limits::{self, BodyLimit};
 use crate::servers::read_timeouts::ReadLimits;
+use crate::servers::rest::response_format::ResponseFormat;
 use crate::servers::{Node, Peer, starling_headers};
 
 const JSON_BYTES: HeaderName = HeaderName::from_static("inference-header-content-length");

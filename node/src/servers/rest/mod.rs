@@ -11,6 +11,7 @@ mod openapi;
 mod orca;
 mod query;
 mod repository;
+mod response_format;
 pub(super) mod rows;
 mod scale;
 mod target;

@@ -1,13 +1,15 @@
 //! Has a cluster answer the requests in messages, many in one call. It routes each by the key of its message.
 
 use std::collections::HashMap;
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use sha2::{Digest, Sha256};
+use starling_api::client::ClientError;
+use starling_api::client::connection::{self, Channel};
+use starling_api::protocol::{CALL_BYTES_MAX, CALL_REQUESTS_MAX, STREAM_STATUS_CODE};
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::feedback::CountRequest;
@@ -15,7 +17,9 @@ use starling_proto::feedback::feedback_client::FeedbackClient;
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
-use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest, ModelStreamInferResponse};
+use starling_proto::inference::{
+    InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest, ModelStreamInferResponse,
+};
 use starling_proto::messages::InferAllRequest;
 use starling_proto::messages::messages_client::MessagesClient;
 use starling_rows::messages::ExtraField;
@@ -24,11 +28,9 @@ use starling_rows::stream::OutputRanks;
 use starling_serving::COUNT_WITH;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use tonic::Code;
-use BIN::cli::CliError;
-use starling_api::client::connection::{self, Channel};
-use starling_api::protocol::{CALL_BYTES_MAX, CALL_REQUESTS_MAX, STREAM_STATUS_CODE};
 
 use super::table_request;
+use crate::ScoringError;
 
 /// A node runs 64 requests of each call at the same time. More calls would fill the queue of a model, where
 /// the requests of others wait too.
@@ -69,9 +71,9 @@ pub struct ClusterScorer {
 }
 
 impl ClusterScorer {
-    pub(super) async fn connect(servers: &str, model: &str, version: &str) -> Result<Self, CliError> {
+    pub(super) async fn connect(servers: &str, model: &str, version: &str) -> Result<Self, ScoringError> {
         let (server, first) = connection::connect_to_any(servers).await?;
-        let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+        let cores = super::pipeline::threads();
         let mut connections = vec![first];
         while connections.len() < cores.min(CONNECTIONS_MAX) {
             connections.push(connection::connect(&server).await?);
@@ -137,12 +139,15 @@ impl ClusterScorer {
     }
 
     /// Fetches the inputs and the outputs of a version; of the one with the most traffic if `version` is empty.
-    async fn signature(&self, version: &str) -> Result<(Vec<ColumnSpec>, Vec<ColumnSpec>), CliError> {
+    async fn signature(&self, version: &str) -> Result<(Vec<ColumnSpec>, Vec<ColumnSpec>), ScoringError> {
         let request = ModelMetadataRequest { name: self.model.clone(), version: version.to_owned() };
         let mut client = GrpcInferenceServiceClient::new(self.connections[0].clone());
-        let metadata = client.model_metadata(request).await?.into_inner();
-        let specs = |tensors: &[_]| -> Result<Vec<ColumnSpec>, CliError> {
-            tensors.iter().map(|tensor| table_request::remote_spec(tensor).map_err(CliError::Local)).collect()
+        let metadata = client.model_metadata(request).await.map_err(ClientError::from)?.into_inner();
+        let specs = |tensors: &[_]| -> Result<Vec<ColumnSpec>, ScoringError> {
+            tensors
+                .iter()
+                .map(|tensor| table_request::remote_spec(tensor).map_err(ScoringError::Setup))
+                .collect()
         };
         Ok((specs(&metadata.inputs)?, specs(&metadata.outputs)?))
     }
@@ -223,7 +228,7 @@ impl ClusterScorer {
 fn matrix_of(schema: &RequestSchema, inputs: &[ColumnSpec]) -> Option<ColumnSpec> {
     let names = || inputs.iter().take_while(|input| !input.optional).map(|input| &input.name);
     let input = &schema.matrices.iter().find(|matrix| names().eq(&matrix.columns))?.input;
-    table_request::spec(&input.name, input.data_type.name(), &input.shape, false).ok()
+    Some(ColumnSpec { optional: false, ..table_request::column(input) })
 }
 
 /// The fields of a schema that callers send and that these inputs do not cover, by name or as a matrix.

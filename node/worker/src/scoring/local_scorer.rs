@@ -1,11 +1,11 @@
-//! Loads the model that scores: a file on this machine, or a version from the cluster.
+//! Loads a model from a file or folder, and scores rows with it in this process.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use starling_domain::models::{DataType, NamedMatrix, TensorSpec as DeclaredTensor};
+use starling_domain::models::{DataType, NamedMatrix};
 use starling_domain::rollouts::first_difference;
 use starling_engine::bundle::{self, ModelKind};
 use starling_engine::devices::Device;
@@ -13,36 +13,40 @@ use starling_engine::factors::{Background, Explainer, FactorOptions};
 use starling_engine::local_model::{LocalModel, OutputColumn, TableInput};
 use starling_engine::{InferError, OnnxRuntime, OrtOptions, named_columns};
 use starling_proto::admin::AnswerFactors;
-use starling_proto::admin::pull_version_response::Header;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_rows::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 use starling_serving::explaining::to_wire;
 use starling_tensors::missing::MISSING_TEXT;
 use tempfile::TempDir;
-use BIN::cli::{CliError, output, pull};
 
 use super::table_request;
+use crate::ScoringError;
 
-/// Name of the file in the folder made by [`pulled_to_folder`].
-const PULLED: &str = "pulled";
-
-/// Says how to get a model that is no file from the cluster.
-pub struct ClusterModelOptions<'a> {
-    pub server: &'a str,
-    /// Label or ordinal; empty for the version with the most traffic.
-    pub version: &'a str,
+pub struct ModelFile {
+    /// The name in messages.
+    pub name: String,
+    pub path: PathBuf,
+    /// The temporary folder that holds the file, if it was downloaded.
+    pub folder: Option<TempDir>,
     /// Whether the model may run here if it is code.
-    pub trusts_code: bool,
-    /// Most rows in one call, in the place of the version's setting. It also applies to a file.
+    pub may_be_code: bool,
+    /// Most rows in one call, in the place of the version's setting.
     pub max_batch: Option<u32>,
 }
 
-impl ClusterModelOptions<'_> {
-    /// For models that are files.
-    pub const NONE: Self = Self { server: "", version: "", trusts_code: false, max_batch: None };
+impl ModelFile {
+    pub fn at(path: &Path) -> Self {
+        Self {
+            name: path.display().to_string(),
+            path: path.to_owned(),
+            folder: None,
+            may_be_code: true,
+            max_batch: None,
+        }
+    }
 }
 
-pub struct ScoredBy {
+pub struct LocalScorer {
     runtime: OnnxRuntime,
     /// The file or folder from which the model was opened.
     path: PathBuf,
@@ -57,54 +61,14 @@ pub struct ScoredBy {
     _unpacked: Option<TempDir>,
 }
 
-impl ScoredBy {
-    /// Opens `model` as a file if it looks like one. Otherwise downloads it from the cluster.
-    pub async fn open(
-        model: &str,
-        of_cluster: ClusterModelOptions<'_>,
-        runtime_options: OrtOptions,
-        threads: usize,
-    ) -> Result<Self, CliError> {
-        let path = Path::new(model);
-        let is_file =
-            path.exists() || model.contains('/') || path.extension().is_some_and(|ending| ending == "onnx");
-        if !is_file {
-            return Self::downloaded(model, of_cluster, runtime_options, threads).await;
-        }
-        if !path.exists() {
-            return Err(CliError::Local(format!("{model}: there is no such file")));
-        }
-        let (model, file) = (model.to_owned(), path.to_owned());
-        let max_batch = of_cluster.max_batch;
-        let open = move || open(&model, &file, None, true, runtime_options, threads, max_batch);
-        let opened = tokio::task::spawn_blocking(open).await;
-        opened.map_err(|error| CliError::Local(format!("the model cannot be loaded: {error}")))?
-    }
-
-    /// Downloads a version of the cluster, also if a file here is called like the model.
-    pub(super) async fn downloaded(
-        model: &str,
-        of_cluster: ClusterModelOptions<'_>,
-        mut runtime_options: OrtOptions,
-        threads: usize,
-    ) -> Result<Self, CliError> {
-        let ClusterModelOptions { server, version, trusts_code, max_batch } = of_cluster;
-        let (pulled, header) = pulled_to_folder(server, model, version).await?;
-        // An older node does not send the signature.
-        runtime_options.registered = serde_json::from_str(&header.signature_json).ok().map(Arc::new);
-        if let Some(python) = &mut runtime_options.python {
-            python.max_memory_bytes = Some(header.max_memory_bytes).filter(|bytes| *bytes > 0);
-            python.declared_rows = Some(header.declared_rows).filter(|rows| *rows > 0);
-        }
-        let (model, file) = (model.to_owned(), pulled.path().join(PULLED));
-        let open =
-            move || open(&model, &file, Some(pulled), trusts_code, runtime_options, threads, max_batch);
-        let opened = tokio::task::spawn_blocking(open).await;
-        opened.map_err(|error| CliError::Local(format!("the model cannot be loaded: {error}")))?
+impl LocalScorer {
+    pub async fn open(file: ModelFile, options: OrtOptions, threads: usize) -> Result<Self, ScoringError> {
+        let opened = tokio::task::spawn_blocking(move || open(file, options, threads)).await;
+        opened.map_err(|error| ScoringError::Setup(format!("the model cannot be loaded: {error}")))?
     }
 
     /// Lets the model take the rows of `other`, if one takes a matrix and the other its named columns.
-    pub(super) fn in_form_of(mut self, other: &Self) -> Self {
+    pub fn in_form_of(mut self, other: &Self) -> Self {
         let (left, right) = (self.signature(), other.signature());
         let Some(matrix) = left.matrix.as_ref().or(right.matrix.as_ref()) else { return self };
         let has_matrix = |model: &Self| model.inputs.iter().any(|input| matrix.is(&input.name, &input.shape));
@@ -118,19 +82,19 @@ impl ScoredBy {
         self
     }
 
-    /// Tells the user if rows are not batched, and how to change that.
-    pub(super) fn remark_on_batching(&self) {
+    /// Warns if rows are not batched, and says how to change that.
+    pub fn check_batching(&self, warn: impl FnOnce(&str)) {
         match self.model.undeclared() {
-            Some(reason) => output::remark(&format!(
+            Some(reason) => warn(&format!(
                 "each row runs alone, because {reason}. If a prediction never depends on the other rows or on their order, --max-batch 1024 turns batching on"
             )),
             None if self.takes_many_rows() || self.rows_max() == 1 => {}
-            None => output::remark("each row runs alone: the model takes no more, or may answer otherwise"),
+            None => warn("each row runs alone: the model takes no more, or may answer otherwise"),
         }
     }
 
     /// Returns the inputs of a row with made-up values. `None` if an input is too large for that.
-    pub(super) fn synthetic_row(&self) -> Option<Vec<Tensor>> {
+    pub fn synthetic_row(&self) -> Option<Vec<Tensor>> {
         let tensor = |TableInput { name, shape, raw }: TableInput| {
             let element = self.inputs.iter().find(|input| input.name == name)?.element;
             Some(Tensor { name, element, shape, raw, classes: None })
@@ -139,10 +103,7 @@ impl ScoredBy {
     }
 
     /// Returns the answers that a node would give.
-    pub(super) fn infer_all(
-        &self,
-        requests: Vec<ModelInferRequest>,
-    ) -> Vec<Result<ModelInferResponse, RunFailure>> {
+    pub fn infer_all(&self, requests: Vec<ModelInferRequest>) -> Vec<Result<ModelInferResponse, RunFailure>> {
         self.model.infer_all(requests).into_iter().map(|answer| answer.map_err(failure)).collect()
     }
 
@@ -150,7 +111,7 @@ impl ScoredBy {
         let answers = answers.map_err(failure)?;
         let answers = self.outputs.iter().zip(answers).map(|(output, answer)| Tensor {
             name: output.name.clone(),
-            element: Element::from_name(answer.data_type.name()).unwrap_or(output.element),
+            element: answer.data_type,
             shape: answer.shape,
             raw: answer.raw,
             classes: answer.classes.map(|classes| self.class_names(&classes)),
@@ -169,25 +130,27 @@ impl ScoredBy {
 
     /// Prepares explanations that compare answers with these rows. The inputs in `floats` are FP64 whatever the
     /// signature says, as integers with missing values are. Blocking.
-    pub(super) fn explainer(
+    pub fn explainer(
         &self,
         background: Vec<TableInput>,
         floats: &[String],
         options: &FactorOptions,
-    ) -> Result<Explainer, CliError> {
+    ) -> Result<Explainer, ScoringError> {
         let (signature, mut given) = (self.model.signature(), self.model.signature().clone());
         for input in given.inputs.iter_mut().filter(|input| floats.contains(&input.name)) {
             input.data_type = DataType::Fp64;
         }
-        let background = Background::new(&given, background);
-        let opened = background.and_then(|background| {
-            Explainer::open(&self.runtime, &self.path, signature, background, options)
-        });
-        opened.map_err(|error| CliError::No(format!("the answers cannot be explained: {error}")))
+        Ok(Explainer::open(
+            &self.runtime,
+            &self.path,
+            signature,
+            Background::new(&given, background)?,
+            options,
+        )?)
     }
 
     /// Names at most `top` factors of each row.
-    pub(super) fn explain(
+    pub fn explain(
         &self,
         explainer: &Explainer,
         inputs: Vec<Tensor>,
@@ -207,17 +170,17 @@ impl ScoredBy {
             && (self.model.takes_gaps() || tensor.element != Element::Bytes || !is_marked())
     }
 
-    pub(super) fn signature(&self) -> &starling_domain::Signature {
+    pub fn signature(&self) -> &starling_domain::Signature {
         self.model.signature()
     }
 
     /// Ends the current runs and lets no other begin.
-    pub(super) fn stop(&self) {
+    pub fn stop(&self) {
         self.model.stop();
     }
 }
 
-pub(super) fn table_input(Tensor { name, shape, raw, .. }: Tensor) -> TableInput {
+pub fn table_input(Tensor { name, shape, raw, .. }: Tensor) -> TableInput {
     TableInput { name, shape, raw }
 }
 
@@ -228,67 +191,47 @@ fn failure(error: InferError) -> RunFailure {
     }
 }
 
-/// Returns the folder with the file, and the version's settings for a Python model. The file exists until the
-/// folder is dropped.
-async fn pulled_to_folder(server: &str, model: &str, version: &str) -> Result<(TempDir, Header), CliError> {
-    let wrong = |error: std::io::Error| CliError::Local(format!("no room for the model: {error}"));
-    let folder = tempfile::tempdir().map_err(wrong)?;
-    let mut file = std::fs::File::create(folder.path().join(PULLED)).map_err(wrong)?;
-    let header = pull::download(server, model, version, &mut file).await?;
-    output::remark(&format!("{model} {} of the cluster", header.label));
-    Ok((folder, header))
-}
-
-fn open(
-    name: &str,
-    file: &Path,
-    pulled: Option<TempDir>,
-    may_be_code: bool,
-    runtime_options: OrtOptions,
-    threads: usize,
-    max_batch: Option<u32>,
-) -> Result<ScoredBy, CliError> {
-    file.metadata().map_err(|error| CliError::Local(format!("{name} cannot be read: {error}")))?;
-    let wrong = |reason: String| CliError::Local(format!("{name}: {reason}"));
-    let runtime = OnnxRuntime::find_and_load().map_err(|error| CliError::Local(error.to_string()))?;
+fn open(file: ModelFile, runtime_options: OrtOptions, threads: usize) -> Result<LocalScorer, ScoringError> {
+    let ModelFile { name, path: file, folder: downloaded, may_be_code, max_batch } = file;
+    if !file.exists() {
+        return Err(ScoringError::Setup(format!("{name}: there is no such file")));
+    }
+    let wrong = |reason: String| ScoringError::Setup(format!("{name}: {reason}"));
+    let runtime = OnnxRuntime::find_and_load().map_err(ScoringError::setup)?;
     let device = runtime_options.devices.first().copied().unwrap_or(Device::Cpu);
     let (path, unpacked) =
-        match file.is_file() && bundle::is_bundle(file).map_err(|error| wrong(error.to_string()))? {
-            false => (file.to_owned(), pulled),
+        match file.is_file() && bundle::is_bundle(&file).map_err(|error| wrong(error.to_string()))? {
+            false => (file, downloaded),
             true => {
                 let folder = tempfile::tempdir().map_err(|error| wrong(error.to_string()))?;
                 let model = folder.path().join("model");
                 std::fs::create_dir(&model).map_err(|error| wrong(error.to_string()))?;
-                bundle::unpack(file, &model).map_err(|error| wrong(error.to_string()))?;
+                bundle::unpack(&file, &model).map_err(|error| wrong(error.to_string()))?;
                 (model, Some(folder))
             }
         };
     let kind = ModelKind::running(&path, runtime_options.registered.as_deref(), true)
         .map_err(|error| wrong(error.to_string()))?;
     if matches!(kind, ModelKind::Python) && !may_be_code {
-        return Err(CliError::Local(format!(
+        return Err(ScoringError::Setup(format!(
             "{name} is a Python model: its code would run here, with all your rights. --trust-code lets it"
         )));
     }
     // ONNX Runtime need not know the device of a Python model.
     let devices = if matches!(kind, ModelKind::Python) { vec![Device::Cpu] } else { runtime_options.devices };
     let configured = runtime.with_options(OrtOptions { devices, ..runtime_options });
-    let runtime = configured.map_err(|error| CliError::Local(error.to_string()))?;
+    let runtime = configured.map_err(ScoringError::setup)?;
     let model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
         .map_err(|error| wrong(error.to_string()))?;
     let signature = model.signature();
-    let spec = |declared: &DeclaredTensor| {
-        let DeclaredTensor { name, data_type, shape, optional } = declared;
-        table_request::spec(name, data_type.name(), shape, *optional).map_err(wrong)
-    };
-    let input = |declared| Ok(ColumnSpec { takes_gaps: model.takes_gaps(), ..spec(declared)? });
-    let inputs = signature.inputs.iter().map(input).collect::<Result<_, CliError>>()?;
-    let outputs = signature.outputs.iter().map(spec).collect::<Result<_, _>>()?;
+    let input = |declared| ColumnSpec { takes_gaps: model.takes_gaps(), ..table_request::column(declared) };
+    let inputs = signature.inputs.iter().map(input).collect();
+    let outputs = signature.outputs.iter().map(table_request::column).collect();
     let classes = Mutex::new((Arc::from(""), Arc::from([])));
-    Ok(ScoredBy { runtime, path, inputs, other_form: None, outputs, classes, model, _unpacked: unpacked })
+    Ok(LocalScorer { runtime, path, inputs, other_form: None, outputs, classes, model, _unpacked: unpacked })
 }
 
-impl RowModel for ScoredBy {
+impl RowModel for LocalScorer {
     fn inputs(&self) -> &[ColumnSpec] {
         &self.inputs
     }
@@ -327,8 +270,7 @@ impl RowModel for ScoredBy {
     }
 
     fn run_columns(&self, element: Element, columns: &[Bytes]) -> Option<Result<Vec<Tensor>, RunFailure>> {
-        let data_type = if element == Element::Fp32 { DataType::Fp32 } else { DataType::Fp64 };
-        let answers = self.other_form.is_none().then(|| self.model.infer_columns(data_type, columns))??;
+        let answers = self.other_form.is_none().then(|| self.model.infer_columns(element, columns))??;
         Some(self.tensors(answers))
     }
 }

@@ -1,24 +1,22 @@
-//! Answers messages of topics, and lines of standard input, until the command is ended.
+//! Scores the messages of a topic until the process is ended.
 
 use std::collections::BTreeMap;
-use std::io::BufRead;
 use std::path::Path;
 use std::time::Instant;
 
 use starling_control::jobs::Values;
 use starling_control::jobs::protocol::StreamReport;
 use starling_rows::RowsError;
-use starling_rows::stream::{Incoming, MessageScorer, Outgoing, RowParts, Start, Stream, StreamStatus, parse_properties};
-use tokio::sync::mpsc;
-use BIN::cli::{CliError, output};
+use starling_rows::stream::{RowParts, Start, Stream, StreamStatus, parse_properties};
 
 use super::stream_scorer::StreamScorer;
+use crate::ScoringError;
 
 /// Runs on a thread of its own, because Kafka's client blocks. Returns only if the stream can never work. With
-/// each report, `report` learns whether the stream continues in spite of the problem in it.
+/// each report, the callback learns whether the stream continues in spite of the problem in it.
 pub async fn run(
     stream: Stream,
-    mut answers: StreamScorer,
+    mut scorer: StreamScorer,
     mut report: impl FnMut(StreamReport, bool) + Send + 'static,
     on_hang: fn() -> !,
 ) -> Result<(), RowsError> {
@@ -33,9 +31,9 @@ pub async fn run(
             let (partitions, why) = (partitions.clone(), why.clone());
             report(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why }, is_warning);
         };
-        let parts = RowParts { part: answers.part.clone(), keep: answers.options.keep.clone() };
-        let parts = Some(&parts).filter(|_| answers.values == Values::Json);
-        starling_rows::stream::run(&stream, parts, &mut answers, &mut report, on_hang)
+        let parts = RowParts { part: scorer.row_path.clone(), keep: scorer.options.keep.clone() };
+        let parts = Some(&parts).filter(|_| scorer.values == Values::Json);
+        starling_rows::stream::run(&stream, parts, &mut scorer, &mut report, on_hang)
     };
     let ended = tokio::task::spawn_blocking(run).await;
     ended.unwrap_or_else(|panic| Err(RowsError::Refused(panic.to_string())))
@@ -53,9 +51,9 @@ pub fn start(text: Option<&str>) -> Start {
 }
 
 /// Reads and checks a file with Kafka and registry properties. Returns no properties without a file.
-pub fn properties(file: Option<&Path>) -> Result<BTreeMap<String, String>, CliError> {
+pub fn properties(file: Option<&Path>) -> Result<BTreeMap<String, String>, ScoringError> {
     let Some(file) = file else { return Ok(BTreeMap::new()) };
-    let wrong = |why: &dyn std::fmt::Display| CliError::Local(format!("{}: {why}", file.display()));
+    let wrong = |why: &dyn std::fmt::Display| ScoringError::Setup(format!("{}: {why}", file.display()));
     let text = std::fs::read_to_string(file).map_err(|error| wrong(&error))?;
     parse_properties(&text).map_err(|error| wrong(&error))
 }

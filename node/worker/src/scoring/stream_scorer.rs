@@ -1,13 +1,14 @@
 //! Answers messages through the cluster, which routes each by its key, or with a model that is loaded in this
 //! process.
 
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
+use starling_api::rest::decode::{OutputForm, decode, decode_raw};
+use starling_api::rest::encode::encode;
 use starling_control::jobs::Values;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
@@ -18,13 +19,11 @@ use starling_rows::messages::{self, ExtraField, RowRequest};
 use starling_rows::model::{ColumnSpec, RowModel};
 use starling_rows::stream::{Incoming, MessageScorer, Outgoing, OutputRanks, RowOutputs};
 use tokio::runtime::Handle;
-use BIN::cli::CliError;
-use starling_api::rest::decode::{OutputForm, decode, decode_raw};
-use starling_api::rest::encode::encode;
 
-use super::table_request;
 use super::cluster_scorer::{ClusterScorer, MessageResult};
 use super::local_scorer::LocalScorer;
+use super::table_request;
+use crate::ScoringError;
 
 /// Parameters of an answer, and the headers that pass them on.
 const HEADERS: [(&str, &str); 4] = [
@@ -42,7 +41,7 @@ pub enum ModelLocation {
 }
 
 impl ModelLocation {
-    pub async fn cluster(server: &str, model: &str, version: &str) -> Result<Self, CliError> {
+    pub async fn cluster(server: &str, model: &str, version: &str) -> Result<Self, ScoringError> {
         Ok(Self::Cluster(Box::new(ClusterScorer::connect(server, model, version).await?)))
     }
 
@@ -69,13 +68,13 @@ impl ModelLocation {
 }
 
 /// Blocks on `runtime`, which other threads drive.
-pub struct MessageAnswers {
+pub struct StreamScorer {
     pub runtime: Handle,
-    pub by: ModelLocation,
+    pub model: ModelLocation,
     pub options: MapOptions,
     pub values: Values,
     /// Field of a message that holds the row, such as `after`; `None` for the whole message.
-    pub part: Option<String>,
+    pub row_path: Option<String>,
 }
 
 /// The request for one message, and the form of its answer.
@@ -95,9 +94,9 @@ enum Form {
     Tensors,
 }
 
-impl MessageScorer for MessageAnswers {
+impl MessageScorer for StreamScorer {
     fn score(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
-        let Some(path) = self.part.clone() else { return self.score_all(incoming) };
+        let Some(path) = self.row_path.clone() else { return self.score_all(incoming) };
         let mut rows = Vec::with_capacity(incoming.len());
         let parts: Vec<Result<(), Outgoing>> = incoming
             .iter()
@@ -120,22 +119,22 @@ impl MessageScorer for MessageAnswers {
 
     fn input_fields(&self) -> Vec<String> {
         let maps = &self.options.maps;
-        let inputs = self.by.inputs().iter().map(|input| input.name.as_str());
-        let inputs = inputs.chain(self.by.extra().iter().map(ExtraField::name));
+        let inputs = self.model.inputs().iter().map(|input| input.name.as_str());
+        let inputs = inputs.chain(self.model.extra().iter().map(ExtraField::name));
         let unmapped = inputs.filter(|input| !maps.iter().any(|(_, mapped)| mapped == input));
         maps.iter().flat_map(|(fields, _)| fields).cloned().chain(unmapped.map(str::to_owned)).collect()
     }
 
     fn on_commit(&mut self) {
-        if let ModelLocation::Cluster(cluster) = &mut self.by {
+        if let ModelLocation::Cluster(cluster) = &mut self.model {
             self.runtime.block_on(cluster.count_group());
         }
     }
 }
 
-impl MessageAnswers {
+impl StreamScorer {
     fn score_all(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
-        if let ModelLocation::Cluster(cluster) = &mut self.by {
+        if let ModelLocation::Cluster(cluster) = &mut self.model {
             self.runtime.block_on(cluster.refresh_extra());
             cluster.begin_group();
         }
@@ -144,7 +143,7 @@ impl MessageAnswers {
             |answers: &Vec<Outgoing>| answers.iter().any(|answer| matches!(answer, Outgoing::Refused(_)));
         // The route may lead to a new version with other inputs by now.
         let has_other_inputs = answers.as_ref().is_ok_and(was_refused)
-            && match &mut self.by {
+            && match &mut self.model {
                 ModelLocation::Cluster(cluster) => self.runtime.block_on(cluster.refresh_inputs()),
                 ModelLocation::Here(_) => false,
             };
@@ -156,7 +155,7 @@ impl MessageAnswers {
         let mut of_file = None;
         for result in &mut results {
             let Outgoing::Outputs(outputs) = result else { continue };
-            outputs.ranks = match &mut self.by {
+            outputs.ranks = match &mut self.model {
                 ModelLocation::Cluster(cluster) => {
                     self.runtime.block_on(cluster.output_ranks(&outputs.version))?
                 }
@@ -170,9 +169,9 @@ impl MessageAnswers {
 
     /// Uses all cores, here or of the node.
     fn score_in_parts(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
-        let parts = match &self.by {
+        let parts = match &self.model {
             ModelLocation::Cluster(cluster) => cluster.parts(),
-            ModelLocation::Here(_) => std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
+            ModelLocation::Here(_) => super::pipeline::threads(),
         };
         let for_each = incoming.len().div_ceil(parts).max(1);
         std::thread::scope(|scope| {
@@ -192,14 +191,14 @@ impl MessageAnswers {
         let (mut requests, mut forms) = (Vec::with_capacity(incoming.len()), Vec::new());
         for (parsed, message) in self.runtime.block_on(self.read(incoming))?.into_iter().zip(incoming) {
             forms.push(parsed.map(|MessageRequest { mut request, form }| {
-                if let ModelLocation::Cluster(cluster) = &self.by {
+                if let ModelLocation::Cluster(cluster) = &self.model {
                     cluster.address(&mut request, message.key);
                 }
                 requests.push(request);
                 form
             }));
         }
-        let answers = match &self.by {
+        let answers = match &self.model {
             ModelLocation::Cluster(cluster) => self.runtime.block_on(cluster.answer(part, requests))?,
             ModelLocation::Here(model) => {
                 let answers = model.infer_all(requests).into_iter();
@@ -215,14 +214,14 @@ impl MessageAnswers {
         rows: &[&[u8]],
         options: &MapOptions,
     ) -> Result<Vec<Result<messages::RowRequest, String>>, starling_rows::RowsError> {
-        let Some(matrix) = self.by.matrix() else {
-            return messages::read(rows, self.by.inputs(), options).await;
+        let Some(matrix) = self.model.matrix() else {
+            return messages::read(rows, self.model.inputs(), options).await;
         };
         let as_matrix = std::slice::from_ref(matrix);
         if options.maps.iter().any(|(_, input)| *input == matrix.name) {
             return messages::read(rows, as_matrix, options).await;
         }
-        let mut read = messages::read(rows, self.by.inputs(), options).await?;
+        let mut read = messages::read(rows, self.model.inputs(), options).await?;
         let (refused, indexes): (Vec<&[u8]>, Vec<usize>) =
             rows.iter().copied().zip(0..).filter(|(_, index): &(_, usize)| read[*index].is_err()).unzip();
         let without_maps = MapOptions { maps: Vec::new(), keep: options.keep.clone() };
@@ -243,11 +242,11 @@ impl MessageAnswers {
                 datatype: input.element.name().to_owned(),
                 shape: input.shape.clone(),
             };
-            let inputs = self.by.matrix().map_or_else(|| self.by.inputs(), std::slice::from_ref);
+            let inputs = self.model.matrix().map_or_else(|| self.model.inputs(), std::slice::from_ref);
             let inputs: Vec<TensorMetadata> = inputs.iter().map(input).collect();
             let read = |message: &Incoming<'_>| {
                 let decoded = decode_raw(Bytes::copy_from_slice(message.value), &inputs);
-                let decoded = decoded.map_err(|error| error.text().to_owned())?;
+                let decoded = decoded.map_err(|error| error.to_string())?;
                 Ok(MessageRequest { request: decoded.request, form: Form::Tensors })
             };
             return Ok(incoming.iter().map(read).collect());
@@ -256,7 +255,7 @@ impl MessageAnswers {
             incoming.iter().map(|message| message.is_decoded || !is_of_protocol(message.value)).collect();
         let rows = incoming.iter().zip(&is_row).filter(|(_, is_row)| **is_row);
         let rows: Vec<&[u8]> = rows.map(|(message, _)| message.value).collect();
-        let (extra, mut options) = (self.by.extra(), self.options.clone());
+        let (extra, mut options) = (self.model.extra(), self.options.clone());
         options.maps.retain(|(_, input)| !extra.iter().any(|field| field.name() == input));
         let row_requests = self.read_rows(&rows, &options).await;
         let mut row_requests = row_requests.map_err(|error| error.to_string())?;
@@ -274,7 +273,7 @@ impl MessageAnswers {
                 return Ok(MessageRequest { request, form });
             }
             let decoded = decode(&Bytes::copy_from_slice(message.value), None);
-            let decoded = decoded.map_err(|error| error.text().to_owned())?;
+            let decoded = decoded.map_err(|error| error.to_string())?;
             Ok(MessageRequest { request: decoded.request, form: Form::Protocol })
         };
         Ok(incoming.iter().zip(is_row).map(read).collect())
@@ -385,7 +384,9 @@ fn as_outputs(response: ModelInferResponse) -> Outgoing {
 }
 
 fn in_protocol(answer: &ModelInferResponse) -> Outgoing {
-    let value = encode(answer, &[], &OutputForm::default()).map(|encoded| encoded.body);
+    let value = encode(answer, &[], &OutputForm::default())
+        .map(|encoded| encoded.body)
+        .map_err(|error| error.to_string());
     outgoing(value, headers(answer))
 }
 

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use starling_domain::models::TensorSpec;
 use starling_engine::tensor::input_rules::missing_parameter;
 use starling_engine::tensor::{KEEP_LIST_PARAMETER, respond};
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -16,20 +17,32 @@ use starling_rows::single_request;
 pub use starling_rows::single_request::is_table;
 use starling_serving::request::pass_through::KEPT_PARAMETER;
 use starling_tensors::missing::without_missing_texts;
-use BIN::cli::CliError;
+
+use crate::ScoringError;
 
 /// Larger tables are for `starling run`.
 const ROWS_MAX: usize = 1000;
 
 /// Reads the rows of a file as one request, without model and version.
-pub async fn read(path: &Path, inputs: &[TensorMetadata]) -> Result<ModelInferRequest, CliError> {
+pub async fn read(path: &Path, inputs: &[TensorMetadata]) -> Result<ModelInferRequest, ScoringError> {
     let specs = inputs.iter().map(remote_spec);
-    let specs = specs.collect::<Result<Vec<_>, _>>().map_err(CliError::Local)?;
+    let specs = specs.collect::<Result<Vec<_>, _>>().map_err(ScoringError::Setup)?;
     Ok(request(single_request::tensors(path, &specs, ROWS_MAX).await?))
 }
 
 /// Converts an input or output to the type that `starling_rows` uses.
-pub fn spec(name: &str, datatype: &str, shape: &[i64], optional: bool) -> Result<ColumnSpec, String> {
+pub fn column(TensorSpec { name, data_type, shape, optional }: &TensorSpec) -> ColumnSpec {
+    ColumnSpec {
+        name: name.clone(),
+        element: *data_type,
+        shape: shape.clone(),
+        optional: *optional,
+        takes_gaps: false,
+    }
+}
+
+/// Like [`column`], for a tensor whose type is given by its name.
+pub(crate) fn spec(name: &str, datatype: &str, shape: &[i64], optional: bool) -> Result<ColumnSpec, String> {
     let element =
         Element::from_name(datatype).ok_or_else(|| format!("'{name}' has the unknown type {datatype}"))?;
     Ok(ColumnSpec { name: name.to_owned(), element, shape: shape.to_vec(), optional, takes_gaps: false })
@@ -37,7 +50,7 @@ pub fn spec(name: &str, datatype: &str, shape: &[i64], optional: bool) -> Result
 
 /// Converts an input of a model's metadata. Any version may answer, so missing texts are marked in a way that a
 /// model without missing values ignores.
-pub fn remote_spec(input: &TensorMetadata) -> Result<ColumnSpec, String> {
+pub(crate) fn remote_spec(input: &TensorMetadata) -> Result<ColumnSpec, String> {
     let spec = spec(&input.name, &input.datatype, &input.shape, false)?;
     Ok(ColumnSpec { takes_gaps: spec.element == Element::Bytes, ..spec })
 }
@@ -64,7 +77,7 @@ pub fn request(tensors: Vec<Tensor>) -> ModelInferRequest {
 
 /// Returns the outputs, with the classes that columns of probabilities stand for. Pass-through fields are left
 /// out, because tables and messages copy their own.
-pub fn outputs(answer: ModelInferResponse) -> Result<Vec<Tensor>, String> {
+pub(crate) fn outputs(answer: ModelInferResponse) -> Result<Vec<Tensor>, String> {
     let outputs = answer.outputs.into_iter().zip(answer.raw_output_contents);
     let outputs = outputs.filter(|(output, _)| !output.parameters.contains_key(KEPT_PARAMETER));
     let outputs = outputs.flat_map(|(output, raw)| {

@@ -42,10 +42,10 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
 fn steady_resident_bytes(pid: u32) -> Result<u64> {
     let begin = Instant::now();
     let mut since = Instant::now();
-    let mut reference = starling_engine::memory::resident_bytes(pid)?;
+    let mut reference = machine::resident_bytes(pid)?;
     loop {
         std::thread::sleep(POLL_EVERY);
-        let now = starling_engine::memory::resident_bytes(pid)?;
+        let now = machine::resident_bytes(pid)?;
         if now.abs_diff(reference) > reference / 100 {
             (reference, since) = (now, Instant::now());
         }

@@ -12,19 +12,19 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::HumanCount;
-use starling_api::process::scratch;
 use starling_api::signature_diff::incompatibility;
 use starling_api::version_settings::ModelOptions;
 use starling_control::duration;
 use starling_control::percent::Percent;
 use starling_engine::devices::Device;
-use starling_engine::{OnnxRuntime, OrtOptions, text_locale};
+use starling_engine::{OnnxRuntime, OrtOptions};
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::{MapOptions, plan};
 use starling_rows::model::{RowModel, Tensor};
 use starling_rows::quality::ScoreCollector;
 use starling_rows::{RowsError, single_request};
-use starling_worker::scoring::local_scorer::LocalScorer;
+use starling_worker::scoring::local_scorer::{LocalScorer, ModelFile};
+use starling_worker::scoring::pipeline;
 use tempfile::NamedTempFile;
 use tonic::Code;
 
@@ -32,11 +32,10 @@ use self::finite::FiniteOutputs;
 use self::limits::Limit;
 use self::report::{Check, Report};
 use super::super::artefact::LocalArtefact;
-use super::super::interruption::unless_interrupted;
 use super::super::output::{self, OutputFormat};
 use super::super::push_from::{self, LocalCopy};
 use super::compare::{self, DECISION};
-use super::open_model::ClusterModelOptions;
+use super::open_model::{self, ClusterModelOptions};
 use super::{CliError, runtime_options};
 
 /// Name of the check that asks the live version and the new one the same.
@@ -143,15 +142,7 @@ pub fn run(server: &str, args: CiArgs) -> Result<(), CliError> {
     if let Some(missing) = files.find(|file| !file.exists()) {
         return Err(CliError::Local(format!("{} does not exist", missing.display())));
     }
-    let cannot = |error: std::io::Error| CliError::Local(format!("cannot start: {error}"));
-    // `ensure` must be called while the process has a single thread.
-    let scratch = scratch::of_command().map_err(cannot)?;
-    let _ = text_locale::ensure(&scratch.join(scratch::LOCALE));
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.map_err(cannot)?;
-    let outcome = runtime.block_on(unless_interrupted("nothing was changed", judge(server, args)));
-    runtime.shutdown_background();
-    outcome
+    super::until_interrupted(judge(server, args))
 }
 
 /// Shows all checks, also if one of them cannot be made.
@@ -177,7 +168,6 @@ async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
 }
 
 async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Report) -> Result<(), CliError> {
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
     // A node has only the files that were pushed.
     let runtime_options = OrtOptions { has_data_beside: false, ..runtime_options(Device::Cpu)? };
     let found = tokio::task::spawn_blocking(OnnxRuntime::find_and_load).await;
@@ -186,14 +176,13 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     // Temporary files are deleted when this function returns.
     let pushed =
         NamedTempFile::new().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
-    let candidate =
-        match open(&model.path, pushed.path(), args, runtime_options.clone(), threads, report).await {
-            Ok(candidate) => candidate,
-            Err(error) => {
-                report.add(Check::failed("model", model.name_source(error).to_string()));
-                return Ok(());
-            }
-        };
+    let candidate = match open(&model.path, pushed.path(), args, runtime_options.clone(), report).await {
+        Ok(candidate) => candidate,
+        Err(error) => {
+            report.add(Check::failed("model", model.name_source(error).to_string()));
+            return Ok(());
+        }
+    };
     let measured = limits::measured_outputs(&candidate.signature().outputs, args.score.as_deref());
     let measured = measured.map_err(CliError::Local)?;
     let inspected = Arc::new(FiniteOutputs::new(candidate.clone()));
@@ -203,7 +192,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let live = match name {
         "" => None,
         name => live_version(
-            LocalScorer::downloaded(name, of_cluster, runtime_options, threads).await,
+            open_model::download(name, of_cluster, runtime_options).await,
             &candidate,
             args.allow_new_model,
             report,
@@ -229,11 +218,11 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         speed::check(&candidate, live.as_ref(), rows, args, report).await?;
     }
     if let Some(pair) = pair {
-        report.add(beside(Arc::new(pair), rows.iter().chain(&labelled), threads).await?);
+        report.add(beside(Arc::new(pair), rows.iter().chain(&labelled)).await?);
     }
     if let Some(Rows { file, options, .. }) = &labelled {
         let (model, mut quality) = ScoreCollector::of(inspected.clone(), measured);
-        let refused = compare::score_file(model, file, options, threads, &mut quality).await;
+        let refused = compare::score_file(model, file, options, &mut quality).await;
         let refused = refused.map_err(about_labels)?;
         let wanted = args.min.iter().chain(&args.max);
         wanted.for_each(|limit| report.add(limit.check(&quality, refused.first().as_deref())));
@@ -317,7 +306,6 @@ async fn open(
     pushed: &Path,
     args: &CiArgs,
     runtime_options: OrtOptions,
-    threads: usize,
     report: &mut Report,
 ) -> Result<Arc<LocalScorer>, CliError> {
     let artefact =
@@ -325,7 +313,8 @@ async fn open(
     report.digest.clone_from(&artefact.sha256);
     artefact.save(pushed)?;
     let (pushed, typed) = (pushed.display().to_string(), model.display().to_string());
-    let opened = LocalScorer::open(&pushed, ClusterModelOptions::NONE, runtime_options, threads).await;
+    let opened =
+        LocalScorer::open(ModelFile::at(pushed.as_ref()), runtime_options, pipeline::threads()).await;
     let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&pushed, &typed)))?;
     let samples = match artefact.golden_samples() {
         Some(0) => "has no golden samples".to_owned(),
@@ -384,12 +373,10 @@ async fn timed_rows(model: &LocalScorer, rows: Option<&Rows<'_>>) -> Result<Vec<
 async fn beside<'a>(
     pair: Arc<dyn RowModel>,
     tables: impl Iterator<Item = &'a Rows<'a>>,
-    threads: usize,
 ) -> Result<Check, CliError> {
     for rows in tables {
         let mut found = Differences::default();
-        let refused =
-            compare::score_file(Arc::clone(&pair), rows.file, &rows.options, threads, &mut found).await?;
+        let refused = compare::score_file(Arc::clone(&pair), rows.file, &rows.options, &mut found).await?;
         if let Some(first) = refused.first() {
             let count = HumanCount(refused.count());
             return Ok(Check::failed(

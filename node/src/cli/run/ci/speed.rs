@@ -8,7 +8,7 @@ use starling_control::percent::Percent;
 use starling_rows::model::{RowModel, RunFailure, Tensor};
 
 use super::report::{Check, Report};
-use super::{CiArgs, CliError, ScoredBy};
+use super::{CiArgs, CliError, LocalScorer};
 
 /// Runs that do not count, because a session is slower at first.
 const WARM_UP_RUNS: usize = 20;
@@ -22,13 +22,13 @@ const WHOLE: u128 = 1_000_000;
 struct Times(Vec<Duration>);
 
 pub(super) async fn check(
-    candidate: &Arc<ScoredBy>,
-    live: Option<&Arc<ScoredBy>>,
+    candidate: &Arc<LocalScorer>,
+    live: Option<&Arc<LocalScorer>>,
     rows: Vec<Vec<Tensor>>,
     args: &CiArgs,
     report: &mut Report,
 ) -> Result<(), CliError> {
-    let models: Vec<Arc<ScoredBy>> = [candidate].into_iter().chain(live).map(Arc::clone).collect();
+    let models: Vec<Arc<LocalScorer>> = [candidate].into_iter().chain(live).map(Arc::clone).collect();
     let measured = tokio::task::spawn_blocking(move || measure(&models, &rows)).await;
     let measured =
         measured.map_err(|error| CliError::Local(format!("the speed cannot be measured: {error}")))?;
@@ -49,7 +49,7 @@ pub(super) async fn check(
 }
 
 /// Blocking.
-fn measure(models: &[Arc<ScoredBy>], rows: &[Vec<Tensor>]) -> Result<Vec<Times>, String> {
+fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>]) -> Result<Vec<Times>, String> {
     let mut times = vec![Vec::new(); models.len()];
     let mut refusal = "there are no rows to ask, and the inputs are too large to make some up".to_owned();
     let began = Instant::now();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use clap::Args;
+use starling_api::client::ClientError;
 use starling_api::client::connection::{admin, new_request_id};
 use starling_control::record::drift_reference::{DriftReference, IS_REDACTED, ReferenceColumn};
 use starling_control::record::{Capture, names};
@@ -59,8 +60,7 @@ pub(super) async fn summarize(
     let signature: Signature = serde_json::from_str(&signature_json).map_err(|_| {
         CliError::No("this node is too old for --reference; upgrade the cluster first".to_owned())
     })?;
-    let inputs =
-        signature.inputs.iter().map(column_spec).collect::<Result<Vec<_>, _>>().map_err(CliError::Local)?;
+    let inputs = signature.inputs.iter().map(column_spec).collect::<Vec<_>>();
     let declared = redacted_names(server, model).await?;
     let redacted = names::matching(&declared, inputs.iter().map(|input| input.name.as_str()));
     let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
@@ -104,14 +104,13 @@ async fn version_header(server: &str, model: &str, version: &str) -> Result<Head
     let mut parts = admin(server).await?.pull_version(request).await?.into_inner();
     match parts.message().await?.and_then(|message| message.part) {
         Some(Part::Header(header)) => Ok(header),
-        _ => Err(CliError::Lost("the answer has no beginning".to_owned())),
+        _ => Err(ClientError::Lost("the answer has no beginning".to_owned()).into()),
     }
 }
 
 /// A missing integer counts as a missing value, and does not cost the other columns their row.
-fn column_spec(input: &TensorSpec) -> Result<ColumnSpec, String> {
-    let spec = table_request::spec(&input.name, input.data_type.name(), &input.shape, input.optional)?;
-    Ok(ColumnSpec { takes_gaps: spec.element != Element::Bool, ..spec })
+fn column_spec(input: &TensorSpec) -> ColumnSpec {
+    ColumnSpec { takes_gaps: input.data_type != Element::Bool, ..table_request::column(input) }
 }
 
 /// The names that the model's `capture` drops or hashes.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde_json::{Map, Value};
 use starling_api::json_rows::{AnswerForm, Dialect, KeptField};
-use starling_api::rest::encode::{DecisionFields, Encoded, ResponseFormat};
+use starling_api::rest::encode::{DecisionFields, Encoded};
 use starling_domain::models::DataType;
 use starling_engine::tensor::respond::MLFLOW_FORM_PARAMETER;
 use starling_proto::inference::ModelInferResponse;
@@ -12,6 +12,7 @@ use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_serving::explaining::{FACTORS, MISSING};
 use starling_tensors::json_writer::{JsonWriter, Style, push_quoted, write_list};
 
+use crate::servers::rest::response_format::ResponseFormat;
 use crate::servers::starling_headers::{PARAMETER_PREFIX, choices};
 
 /// Initial size of the buffer, enough for one row of a classifier.

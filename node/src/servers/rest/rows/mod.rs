@@ -77,7 +77,7 @@ where
     let dialect = if verb == Verb::Invocations { Dialect::Mlflow } else { Dialect::Predict };
     let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;
     let RowsRequest { request, form, rows, mut kept, has_joined_columns } =
-        json_rows::read(&body, &schema, dialect).map_err(|problem| refusal(problem, &head.headers))?;
+        json_rows::read(&body, &schema, dialect).map_err(|problem| refusal(problem.into(), &head.headers))?;
     // An output of the model wins over a pass-through field of the same name.
     kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
     // The model may take long.

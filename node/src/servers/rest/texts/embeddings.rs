@@ -15,7 +15,7 @@ use bytes::Bytes;
 use http::Request;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use starling_api::rest::encode::{DecisionFields, Encoded, ResponseFormat};
+use starling_api::rest::encode::{DecisionFields, Encoded};
 use starling_engine::text::{PROMPT_NAME, input_type_prompt};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
@@ -29,6 +29,7 @@ use crate::servers::auth_context::ModelPatterns;
 use crate::servers::limits::BodyLimit;
 use crate::servers::rest::error::RestError;
 use crate::servers::rest::infer::request_limit;
+use crate::servers::rest::response_format::ResponseFormat;
 
 /// Body of a request. Other fields of OpenAI's, such as `user`, change nothing.
 #[derive(Debug, Deserialize)]

@@ -12,7 +12,6 @@ use axum::Extension;
 use axum::body::Body;
 use axum::response::Response;
 use http::{Request, StatusCode};
-use starling_api::rest::encode::ResponseFormat;
 use starling_engine::InferError;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
@@ -26,6 +25,7 @@ use super::infer::{read_body, run_inference};
 use crate::servers::auth_context::{AuthContext, ModelPatterns};
 use crate::servers::entry::{Caller, RequestId};
 use crate::servers::limits::BodyLimit;
+use crate::servers::rest::response_format::ResponseFormat;
 use crate::servers::{Node, Peer};
 
 pub(super) type RestCaller = (Extension<AuthContext>, Extension<Peer>, Extension<RequestId>);

@@ -9,7 +9,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use http::Request;
 use serde::{Deserialize, Serialize};
-use starling_api::rest::encode::{DecisionFields, Encoded, ResponseFormat};
+use starling_api::rest::encode::{DecisionFields, Encoded};
 use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
 use starling_tensors::python_json::without_value;
@@ -21,6 +21,7 @@ use crate::servers::auth_context::ModelPatterns;
 use crate::servers::limits::BodyLimit;
 use crate::servers::rest::error::RestError;
 use crate::servers::rest::infer::request_limit;
+use crate::servers::rest::response_format::ResponseFormat;
 
 /// Outputs with scores from 0 to 1. A model whose own scores have other bounds gives both.
 const SCORES: [&str; 2] = ["relevance", "score"];

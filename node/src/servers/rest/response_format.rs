@@ -1,0 +1,29 @@
+//! The interface through which the REST port writes a prediction in each of its formats.
+
+use starling_api::rest::decode::OutputForm;
+use starling_api::rest::encode::{DecisionFields, Encoded, encode};
+use starling_proto::inference::ModelInferResponse;
+
+pub(super) trait ResponseFormat: Send + 'static {
+    /// Whether the caller named the columns that the request has as one matrix.
+    fn has_joined_columns(&self) -> bool {
+        false
+    }
+
+    /// Number of raw bytes in the outputs that are written as JSON.
+    fn json_contents(&self, answer: &ModelInferResponse) -> usize;
+
+    /// Writes the body of an answer with raw outputs. An error says what cannot be written.
+    fn encode(&self, answer: &ModelInferResponse, decided: DecisionFields<'_>) -> Result<Encoded, String>;
+}
+
+impl ResponseFormat for OutputForm {
+    fn json_contents(&self, answer: &ModelInferResponse) -> usize {
+        let outputs = answer.outputs.iter().zip(&answer.raw_output_contents);
+        outputs.filter(|(output, _)| !self.is_binary(&output.name)).map(|(_, raw)| raw.len()).sum()
+    }
+
+    fn encode(&self, answer: &ModelInferResponse, decided: DecisionFields<'_>) -> Result<Encoded, String> {
+        encode(answer, decided, self).map_err(|error| error.to_string())
+    }
+}
