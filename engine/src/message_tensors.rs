@@ -4,10 +4,12 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use serde_json::Value;
 use starling_domain::models::DataType;
+use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferTensorContents, ModelInferRequest, ModelInferResponse};
-use starling_tensors::{bytes_elements, element_count, elements};
+use starling_tensors::{Scalar, bytes_elements, element_count, elements};
 
 use crate::tensor::check::typed_field;
 use crate::tensor::respond::typed;
@@ -100,6 +102,19 @@ fn tensor<'a>(
     };
     let fits = |raw: &Cow<'_, Bytes>| data_type.is_some_and(|data_type| fits(data_type, shape, raw));
     MessageTensor { datatype, shape, raw: raw.filter(fits).map(Cow::into_owned) }
+}
+
+/// Converts a string, a number or a boolean to the value of a parameter.
+pub fn parameter_from_json(value: &Value) -> Option<ParameterChoice> {
+    Some(match Scalar::from_json(value)? {
+        Scalar::Bool(flag) => ParameterChoice::BoolParam(flag),
+        Scalar::Text(text) => ParameterChoice::StringParam(text.to_owned()),
+        Scalar::Float(number) => ParameterChoice::DoubleParam(number),
+        Scalar::Integer(number) => {
+            number.try_into().map_or(ParameterChoice::Uint64Param(number as u64), ParameterChoice::Int64Param)
+        }
+        Scalar::Null | Scalar::Bytes(_) => return None,
+    })
 }
 
 /// Whether raw contents have the size that type and shape ask for.

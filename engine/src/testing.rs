@@ -8,7 +8,7 @@ use starling_domain::{Ordinal, Signature};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 
-use crate::{LoadError, OnnxRuntime, OrtOptions, PythonSettings, VersionKey};
+use starling_engine::{LoadError, OnnxRuntime, OrtOptions, PythonSettings, VersionKey};
 
 fn workspace() -> PathBuf {
     let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();

@@ -6,6 +6,7 @@
 
 pub mod codec;
 mod enum_words;
+mod parameters;
 
 /// The Open Inference Protocol v2 with Triton's extensions.
 pub mod inference {

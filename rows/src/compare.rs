@@ -2,6 +2,7 @@
 //! most.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use datafusion::arrow::compute::cast;
@@ -19,17 +20,19 @@ const TOLERANCE: f64 = 1e-5;
 /// Most rows that are listed by name.
 const NAMED_MAX: usize = 5;
 
+type Model = Arc<dyn RowModel>;
+
 /// Two models that score the same rows.
-pub struct ModelPair<M> {
-    one: M,
-    other: M,
+pub struct ModelPair {
+    one: Model,
+    other: Model,
     inputs: Vec<ColumnSpec>,
     outputs: Vec<ColumnSpec>,
 }
 
-impl<M: RowModel> ModelPair<M> {
+impl ModelPair {
     /// Fails unless `other` takes all inputs of `one`, in any order, and needs no further ones.
-    pub fn new(one: M, other: M) -> Result<Self, RowsError> {
+    pub fn new(one: Model, other: Model) -> Result<Self, RowsError> {
         let takes_all = one.inputs().iter().all(|input| takes(&other, &input.name));
         if !takes_all || !other.inputs().iter().all(|input| input.optional || takes(&one, &input.name)) {
             return Err(different_inputs(&one, &other));
@@ -38,7 +41,7 @@ impl<M: RowModel> ModelPair<M> {
     }
 
     /// Each model gets the inputs that it takes. Fails if they share none, or one with different types.
-    pub fn overlapping(one: M, other: M) -> Result<Self, RowsError> {
+    pub fn overlapping(one: Model, other: Model) -> Result<Self, RowsError> {
         let has_same_type = |ours: &ColumnSpec| {
             let theirs = other.inputs().iter().find(|theirs| theirs.name == ours.name)?;
             Some(theirs.element == ours.element)
@@ -47,7 +50,7 @@ impl<M: RowModel> ModelPair<M> {
         if shared.contains(&false) || (shared.is_empty() && !one.inputs().is_empty()) {
             return Err(different_inputs(&one, &other));
         }
-        let named = |model: &M, prefix: &str| {
+        let named = |model: &Model, prefix: &str| {
             let named =
                 |spec: &ColumnSpec| ColumnSpec { name: format!("{prefix}{}", spec.name), ..spec.clone() };
             model.outputs().iter().map(named).collect::<Vec<_>>()
@@ -64,12 +67,12 @@ impl<M: RowModel> ModelPair<M> {
     }
 }
 
-fn takes(model: &impl RowModel, name: &str) -> bool {
+fn takes(model: &Model, name: &str) -> bool {
     model.inputs().iter().any(|input| input.name == name)
 }
 
-fn different_inputs<M: RowModel>(one: &M, other: &M) -> RowsError {
-    let listed = |model: &M| {
+fn different_inputs(one: &Model, other: &Model) -> RowsError {
+    let listed = |model: &Model| {
         let inputs = model.inputs().iter().map(|input| format!("{} {}", input.name, input.element.name()));
         inputs.collect::<Vec<_>>().join(", ")
     };
@@ -80,7 +83,7 @@ fn different_inputs<M: RowModel>(one: &M, other: &M) -> RowsError {
     ))
 }
 
-impl<M: RowModel> RowModel for ModelPair<M> {
+impl RowModel for ModelPair {
     fn inputs(&self) -> &[ColumnSpec] {
         &self.inputs
     }
@@ -108,8 +111,9 @@ impl<M: RowModel> RowModel for ModelPair<M> {
                 |answer: Tensor| Tensor { name: format!("{prefix}{}", answer.name), classes: None, ..answer };
             answers.into_iter().map(named).collect::<Vec<_>>()
         };
-        let run =
-            |model: &M| model.run(inputs.iter().filter(|input| takes(model, &input.name)).cloned().collect());
+        let run = |model: &Model| {
+            model.run(inputs.iter().filter(|input| takes(model, &input.name)).cloned().collect())
+        };
         Ok([named(run(&self.one)?, ONE), named(run(&self.other)?, OTHER)].concat())
     }
 }

@@ -94,37 +94,31 @@ pub trait RowModel: Send + Sync + 'static {
     }
 }
 
-/// A shared model is a model too.
-impl<M: RowModel + ?Sized> RowModel for Arc<M> {
+/// A model whose outputs pass through a function after each run.
+pub struct MapOutputs<F>(pub Arc<dyn RowModel>, pub F);
+
+impl<F: Fn(Vec<Tensor>) -> Vec<Tensor> + Send + Sync + 'static> RowModel for MapOutputs<F> {
     fn inputs(&self) -> &[ColumnSpec] {
-        M::inputs(self)
+        self.0.inputs()
     }
 
     fn outputs(&self) -> &[ColumnSpec] {
-        M::outputs(self)
+        self.0.outputs()
     }
 
     fn takes_many_rows(&self) -> bool {
-        M::takes_many_rows(self)
+        self.0.takes_many_rows()
     }
 
     fn rows_max(&self) -> usize {
-        M::rows_max(self)
-    }
-
-    fn keeps_lists(&self) -> bool {
-        M::keeps_lists(self)
+        self.0.rows_max()
     }
 
     fn run_bytes(&self) -> usize {
-        M::run_bytes(self)
+        self.0.run_bytes()
     }
 
     fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
-        M::run(self, inputs)
-    }
-
-    fn run_columns(&self, element: Element, columns: &[Bytes]) -> Option<Result<Vec<Tensor>, RunFailure>> {
-        M::run_columns(self, element, columns)
+        self.0.run(inputs).map(&self.1)
     }
 }

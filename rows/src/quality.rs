@@ -16,7 +16,7 @@ use datafusion::arrow::datatypes::DataType;
 use self::scores::Scores;
 use crate::RowsError;
 use crate::compare::numbers;
-use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
+use crate::model::{MapOutputs, RowModel, Tensor};
 use crate::scoring::RowReceiver;
 
 /// Most rows with a label, because the score of each is kept.
@@ -73,40 +73,14 @@ pub struct MeasuredOutputs {
 type ClassNames = Arc<OnceLock<Vec<Vec<String>>>>;
 
 /// Gives each output one column of the table, also where its classes are known.
-struct OneColumnPerOutput {
-    model: Arc<dyn RowModel>,
-    classes: ClassNames,
-}
-
-impl RowModel for OneColumnPerOutput {
-    fn inputs(&self) -> &[ColumnSpec] {
-        self.model.inputs()
-    }
-
-    fn outputs(&self) -> &[ColumnSpec] {
-        self.model.outputs()
-    }
-
-    fn takes_many_rows(&self) -> bool {
-        self.model.takes_many_rows()
-    }
-
-    fn rows_max(&self) -> usize {
-        self.model.rows_max()
-    }
-
-    fn run_bytes(&self) -> usize {
-        self.model.run_bytes()
-    }
-
-    fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
-        let outputs = self.model.run(inputs)?;
+fn one_column_per_output(model: Arc<dyn RowModel>, classes: ClassNames) -> Arc<dyn RowModel> {
+    Arc::new(MapOutputs(model, move |outputs: Vec<Tensor>| {
         let names = |output: &Tensor| {
             output.classes.iter().flat_map(|all| all.iter()).map(|one| plain(one)).collect()
         };
-        self.classes.get_or_init(|| outputs.iter().map(names).collect());
-        Ok(outputs.into_iter().map(|output| Tensor { classes: None, ..output }).collect())
-    }
+        classes.get_or_init(|| outputs.iter().map(names).collect());
+        outputs.into_iter().map(|output| Tensor { classes: None, ..output }).collect()
+    }))
 }
 
 /// Collects predictions beside the truth. The truth is the first column of a batch, and the outputs are the last.
@@ -173,7 +147,7 @@ impl ScoreCollector {
     /// Returns the model to score the rows with, and the receiver for its results.
     pub fn of(model: Arc<dyn RowModel>, outputs: MeasuredOutputs) -> (Arc<dyn RowModel>, Self) {
         let quality = Self::new(model.outputs().iter().map(|output| output.name.clone()).collect(), outputs);
-        (Arc::new(OneColumnPerOutput { model, classes: Arc::clone(&quality.class_names) }), quality)
+        (one_column_per_output(model, Arc::clone(&quality.class_names)), quality)
     }
 
     fn new(output_names: Vec<String>, outputs: MeasuredOutputs) -> Self {

@@ -1,7 +1,8 @@
-"""Modules do not import each other in a cycle. Test code counts too."""
+"""Modules do not import each other in a cycle, and crates keep their borders. Test code counts too."""
 
 import re
 import tempfile
+import tomllib
 import unittest
 from collections import defaultdict
 from pathlib import Path
@@ -39,7 +40,48 @@ def cycles(graph: Graph) -> list[list[str]]:
     return sorted(list(group) for group in groups if group)
 
 
+def dependencies(folder: str) -> set[str]:
+    """Returns the folders of all our crates that must be compiled for the tests of this one."""
+    crates = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["dependencies"]
+    manifest = tomllib.loads((ROOT / folder / "Cargo.toml").read_text())
+    names = [*manifest["dependencies"], *manifest.get("dev-dependencies", ())]
+    direct = {crates[name]["path"] for name in names if name.startswith("starling-")}
+    return direct.union(*map(dependencies, direct))
+
+
+def files_with(pattern: str, *folders: str) -> set[str]:
+    """Returns the source files, apart from their tests, that match a regular expression."""
+    paths = (path for folder in folders for path in (ROOT / folder).rglob("*.rs"))
+    sources = (path.relative_to(ROOT) for path in paths)
+    code = {str(path): (ROOT / path).read_text().partition("\nmod tests {")[0] for path in sources}
+    return {name for name, text in code.items() if "test" not in name and re.search(pattern, text)}
+
+
 class ModuleGraph(unittest.TestCase):
+    def test_values_depend_on_no_other_crate_and_the_engine_not_on_the_cluster(self) -> None:
+        self.assertEqual(dependencies("tensors") | dependencies("timing"), set())
+        self.assertEqual(dependencies("engine"), {"domain", "proto", "reason", "tensors", "trees"})
+        self.assertEqual(dependencies("rows"), {"reason", "statistics", "tensors", "timing"})
+
+    def test_no_worker_imports_the_command_line(self) -> None:
+        self.assertEqual({one for one in dependencies("node/worker") if one.startswith("node")}, {"node/api"})
+        self.assertEqual({one for one in dependencies("node/api") if one.startswith("node")}, set())
+        self.assertEqual(files_with(r"\b(clap|indicatif)::", "node/worker"), set())
+
+    def test_only_the_tensors_crate_and_the_adapters_convert_16_bit_floats(self) -> None:
+        adapters = {
+            "engine/src/bundle/safetensors.rs",
+            "engine/src/tensor/columns_in.rs",
+            "engine/src/tensor/columns_out.rs",
+            "rows/src/database/pgvector.rs",
+            "rows/src/mapping/from_tensors.rs",
+            "rows/src/mapping/to_tensors.rs",
+        }
+        self.assertEqual(files_with(r"\bhalf::", "actors", "engine", "node", "rows"), adapters)
+
+    def test_the_public_functions_of_the_values_and_the_engine_return_no_strings_as_errors(self) -> None:
+        self.assertEqual(files_with(r"pub (async )?fn [^{]*-> Result<[^{]*, String> \{", "tensors", "engine"), set())
+
     def test_the_control_crate_has_no_cycle(self) -> None:
         graph = imports(ROOT / "actors/control/src")
         self.assertIn("resources", graph["jobs"])

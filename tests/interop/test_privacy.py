@@ -114,6 +114,31 @@ class Privacy(unittest.TestCase):
             self.own_team_sees_its_data()
         self.forget_one_person()
 
+    def test_the_exception_of_a_later_load_stays_in_the_log_of_the_node(self):
+        # The model reads a file of the machine as it loads. The file is empty during the push.
+        broken = self.file(self.folder / "broken", "")
+        code = f"""
+text = open({str(broken)!r}).read()
+if text:
+    print(text)
+    raise ValueError(text)
+sample = {{"x": [1.0, 2.0]}}
+
+def predict(rows):
+    return {{"y": list(rows["x"])}}
+"""
+        self.second.serve("fragile", "v1", self.file(self.folder / "fragile/model.py", code).parent)
+        self.file(broken, marked("ssn", "load"))
+        self.second.end()
+        self.second.start_again()
+        state = lambda: self.first.run("get", "versions", "fragile", "-o", "json")
+        eventually("the failure is in the version's state", lambda: "ValueError" in state(), 60)
+        self.assertIn(marked("ssn", "load"), self.first.run("logs", "--model", "fragile"))
+        self.first.run("cluster", "backup", self.folder / "backup.tar")
+        stored = files(*(node.data for node in self.nodes))
+        stored["backup"] = text_of((self.folder / "backup.tar").read_bytes())
+        self.assertEqual(places_with(MARK, {**stored, "state": state(), "events": self.first.run("events")}), {})
+
     def declare_models(self):
         for person in ("ada", "bob", "eve"):
             self.redis.put(f"customer:{marked('customer', person)}", age=40)

@@ -75,12 +75,20 @@ class Restore(unittest.TestCase):
         self.assertEqual(self.forget(newcomer, "ada"), 4)
         self.assertEqual(self.forget(node, "bob"), 3)
 
-        # A copy for staging applies its jobs again, and then shares nothing with the first ones.
-        node.run("delete", "job", "stream")
-        eventually("the job is gone", lambda: "stream" not in node.run("get", "jobs"), 60)
+        # A copy for staging, made as the guide says, shares nothing with production.
+        node.run("cluster", "backup", self.backup)
+        places, self.flags = self.flags[-1], []
+        staging = self.start("--restore", self.backup)
+        staging.run("delete", "job", "stream")
+        eventually("the job is gone", lambda: "stream" not in staging.run("get", "jobs"), 60)
+        staging.end()
+        staging = Node("--job-places", places, data=staging.data)
+        self.addCleanup(staging.stop)
         kafka.topic("staging.dead-letters")
-        node.apply("Job", "stream", {"model": "sum", **topics, "to": kafka.topic("staging")})
-        self.assertEqual(len(kafka.read("staging", 3)), 3)
+        staging.apply("Job", "stream", {"model": "sum", **topics, "to": kafka.topic("staging")})
+        kafka.write("rows", [(None, json.dumps({"x": 3, "customer": "eve"}), {})])
+        for topic in ("staging", "scores"):
+            self.assertEqual([json.loads(message.value())["score"] for message in kafka.read(topic, 4)], [0, 1, 2, 3])
 
     def test_two_restores_of_one_backup_share_a_record_place_and_lose_no_row(self):
         original = self.start()

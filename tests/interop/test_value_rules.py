@@ -1,4 +1,7 @@
-"""Sends the same values through every entry point to a model that returns its input. The entry points differ."""
+"""Sends the same values through every entry point to a model that returns its input.
+
+The entry points differ, and `tensors/src/coercion.rs` lists their rules.
+"""
 
 import json
 import re

@@ -23,7 +23,7 @@ impl TryFrom<String> for Lasting {
 
 impl fmt::Display for Lasting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&from_millis(u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX)))
+        f.write_str(&from_millis(starling_timing::as_millis(self.0)))
     }
 }
 

@@ -7,12 +7,13 @@ mod processes;
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use starling_engine::memory::{CONTROL_GROUPS, control_group, field};
 use starling_proto::peer::NodeReport;
+use starling_timing::unix_micros;
 
 /// Time over which the use of the processors is measured.
 const CPU_WINDOW: Duration = Duration::from_mins(1);
@@ -97,11 +98,6 @@ fn open_files() -> Option<f64> {
     };
     let limit = getrlimit(Resource::Nofile).current.filter(|limit| *limit > 0)?;
     Some(open as f64 / limit as f64)
-}
-
-fn unix_micros() -> u64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Returns `None` if there is no limit.

@@ -7,7 +7,6 @@ use std::time::Duration;
 use starling_domain::models::VersionSettings;
 use starling_engine::InferError;
 use starling_proto::inference::InferParameter;
-use starling_proto::inference::infer_parameter::ParameterChoice;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueuePolicy {
@@ -56,11 +55,7 @@ fn class(model: &str, settings: &VersionSettings, asked: u64) -> Result<u32, Inf
 
 /// Accepts both integer types.
 fn whole_number(key: &str, parameter: &InferParameter) -> Result<u64, InferError> {
-    let number = match parameter.parameter_choice {
-        Some(ParameterChoice::Int64Param(number)) => u64::try_from(number).ok(),
-        Some(ParameterChoice::Uint64Param(number)) => Some(number),
-        _ => None,
-    };
+    let number = parameter.as_unsigned();
     number.ok_or_else(|| {
         let unit = if key == "timeout" { " of microseconds" } else { "" };
         InferError::InvalidArgument(format!("parameter '{key}' must be a whole number{unit}, 0 or more"))
@@ -69,6 +64,8 @@ fn whole_number(key: &str, parameter: &InferParameter) -> Result<u64, InferError
 
 #[cfg(test)]
 mod tests {
+    use starling_proto::inference::infer_parameter::ParameterChoice;
+
     use super::*;
 
     fn three_classes() -> VersionSettings {

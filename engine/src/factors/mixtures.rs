@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use starling_domain::Signature;
 use starling_proto::inference::ModelInferResponse;
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_tensors::elements::{Elements, float};
 
 use super::ExplainerError;
@@ -205,10 +204,7 @@ impl Mixtures<'_, '_> {
             return Err(self.wrong_length(0, rows));
         }
         let classes = response.outputs.first().and_then(|output| output.parameters.get(CLASSES_PARAMETER));
-        let classes = match classes.and_then(|classes| classes.parameter_choice.as_ref()) {
-            Some(ParameterChoice::StringParam(classes)) => class_names(classes),
-            _ => Vec::new(),
-        };
+        let classes = classes.and_then(|classes| classes.as_text()).map(class_names).unwrap_or_default();
         Ok(OutputValues { values, classes, took })
     }
 

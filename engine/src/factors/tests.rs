@@ -2,6 +2,7 @@
 //! by running the model.
 
 use serde::Deserialize;
+use starling_domain::DataType;
 use starling_domain::models::TensorSpec;
 
 use super::*;

@@ -6,8 +6,6 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::Value;
 use starling_domain::models::DataType;
-use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_tensors::missing::MISSING_PARAMETER;
 use starling_tensors::{Scalar, TensorBuilder, coercion, element_count, python_json};
@@ -93,18 +91,11 @@ impl GoldenSample {
         let mut request = ModelInferRequest { id: name.clone(), ..ModelInferRequest::default() };
         for input in document.request.inputs {
             let (_, raw) = input.encode()?;
-            request.raw_input_contents.push(raw);
-            let missing = input.parameters.get(MISSING_PARAMETER).and_then(Value::as_str).map(|positions| {
-                let parameter_choice = Some(ParameterChoice::StringParam(positions.to_owned()));
-                (MISSING_PARAMETER.to_owned(), InferParameter { parameter_choice })
-            });
-            request.inputs.push(InferInputTensor {
-                parameters: missing.into_iter().collect(),
-                name: input.name,
-                datatype: input.datatype,
-                shape: input.shape,
-                ..InferInputTensor::default()
-            });
+            request.push_raw(&input.name, &input.datatype, input.shape, raw);
+            let missing = input.parameters.get(MISSING_PARAMETER).and_then(Value::as_str);
+            if let Some((positions, added)) = missing.zip(request.inputs.last_mut()) {
+                added.parameters.insert(MISSING_PARAMETER.to_owned(), InferParameter::text(positions));
+            }
         }
         let mut expected = Vec::with_capacity(document.response.outputs.len());
         for output in document.response.outputs {

@@ -161,21 +161,19 @@ pub fn model_parameters(signature: &Signature, request: &CheckedRequest) -> Vec<
 /// Returns [`MISSING_PARAMETER`] for these positions.
 pub fn missing_parameter(positions: &[usize]) -> (String, InferParameter) {
     let listed: Vec<String> = positions.iter().map(usize::to_string).collect();
-    let parameter_choice = Some(ParameterChoice::StringParam(listed.join(",")));
-    (MISSING_PARAMETER.to_owned(), InferParameter { parameter_choice })
+    (MISSING_PARAMETER.to_owned(), InferParameter::text(listed.join(",")))
 }
 
 /// Parameters of an input that had nulls. The version that answers decides whether it takes them.
 pub fn null_parameters(missing_strings: &[usize]) -> impl Iterator<Item = (String, InferParameter)> {
-    let flag = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
+    let flag = InferParameter::TRUE;
     let positions = (!missing_strings.is_empty()).then(|| missing_parameter(missing_strings));
     positions.into_iter().chain([(NULL_PARAMETER.to_owned(), flag)])
 }
 
 /// Reads the value of [`MISSING_PARAMETER`]; `None` if it is malformed.
 pub fn missing_positions(missing: &InferParameter) -> Option<BTreeSet<usize>> {
-    let Some(ParameterChoice::StringParam(listed)) = &missing.parameter_choice else { return None };
-    listed.split(',').map(|position| position.trim().parse().ok()).collect()
+    missing.as_text()?.split(',').map(|position| position.trim().parse().ok()).collect()
 }
 
 fn with_missing_texts(input: &InferInputTensor, raw: &Bytes, missing: &InferParameter) -> Option<Bytes> {

@@ -5,7 +5,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferResponse};
 use starling_tensors::bytes_elements;
@@ -33,8 +32,7 @@ pub const KEEP_LIST_PARAMETER: &str = "as_list";
 pub const MLFLOW_FORM_PARAMETER: &str = "mlflow_form";
 
 pub fn note_mlflow_form(form: &str, response: &mut ModelInferResponse) {
-    let parameter = InferParameter { parameter_choice: Some(ParameterChoice::StringParam(form.to_owned())) };
-    response.parameters.insert(MLFLOW_FORM_PARAMETER.to_owned(), parameter);
+    response.parameters.insert(MLFLOW_FORM_PARAMETER.to_owned(), InferParameter::text(form));
 }
 
 /// Marks the probabilities of a Python model. Streams wrote them as a list before their classes were known, and
@@ -43,8 +41,7 @@ pub fn keep_lists(response: &mut ModelInferResponse) {
     for output in
         response.outputs.iter_mut().filter(|output| output.parameters.contains_key(CLASSES_PARAMETER))
     {
-        let parameter = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
-        output.parameters.insert(KEEP_LIST_PARAMETER.to_owned(), parameter);
+        output.parameters.insert(KEEP_LIST_PARAMETER.to_owned(), InferParameter::TRUE);
     }
 }
 
@@ -82,9 +79,7 @@ pub fn respond(
             ..InferOutputTensor::default()
         };
         if let Some(classes) = &column.classes {
-            let parameter =
-                InferParameter { parameter_choice: Some(ParameterChoice::StringParam(classes.to_string())) };
-            output.parameters.insert(CLASSES_PARAMETER.to_owned(), parameter);
+            output.parameters.insert(CLASSES_PARAMETER.to_owned(), InferParameter::text(classes.to_string()));
         }
         if raw {
             response.raw_output_contents.push(contents);

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use starling_proto::inference::ModelInferRequest;
-use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_tensors::bytes_elements;
 
@@ -49,9 +48,7 @@ pub fn add_images(
             )));
         }
     };
-    let (name, datatype) = (input.name.clone(), input.datatype.clone());
-    request.inputs.push(InferInputTensor { name, datatype, shape, ..InferInputTensor::default() });
-    request.raw_input_contents.push(raw);
+    request.push_raw(&input.name, &input.datatype, shape, raw);
     Ok(())
 }
 

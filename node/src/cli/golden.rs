@@ -7,7 +7,6 @@ use clap::Args;
 use serde_json::{Value, json};
 use starling_api::client::connection::{admin, inference};
 use starling_proto::admin::RequestSchemaRequest;
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataRequest};
 use starling_tensors::missing::MISSING_PARAMETER;
 use starling_tensors::nested_json;
@@ -73,9 +72,8 @@ fn sample(
     let mut inputs = Vec::with_capacity(request.inputs.len());
     for (input, raw) in request.inputs.iter().zip(&request.raw_input_contents) {
         let mut written = tensor(&input.name, &input.datatype, &input.shape, raw)?;
-        let missing =
-            input.parameters.get(MISSING_PARAMETER).and_then(|missing| missing.parameter_choice.as_ref());
-        if let Some(ParameterChoice::StringParam(positions)) = missing {
+        if let Some(positions) = input.parameters.get(MISSING_PARAMETER).and_then(|missing| missing.as_text())
+        {
             written["parameters"] = json!({ MISSING_PARAMETER: positions });
         }
         inputs.push(written);

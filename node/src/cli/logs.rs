@@ -51,7 +51,7 @@ pub async fn run(server: &str, args: LogsArgs) -> Result<(), CliError> {
     let request = LogsRequest {
         lines: args.lines,
         about: args.model,
-        since_unix_us: since.map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(u64::MAX)),
+        since_unix_us: since.map_or(0, starling_timing::as_micros),
         follow: args.follow,
         node_id: 0,
         all_nodes: args.all_nodes,

@@ -68,10 +68,15 @@ use starling_control::duration;
 use starling_node::serve;
 #[cfg(feature = "tables")]
 use starling_worker::{self as worker, scoring::table_request};
-#[cfg(not(feature = "tables"))]
-use without_tables::{run, table_request, worker};
 
 pub use self::failure::CliError;
+#[cfg(feature = "tables")]
+use self::run::{RunArgs, ci::CiArgs, compare::CompareArgs, drift::DriftArgs};
+#[cfg(not(feature = "tables"))]
+use self::without_tables::{
+    self as table_request, AnyArgs as RunArgs, AnyArgs as CiArgs, AnyArgs as CompareArgs,
+    AnyArgs as DriftArgs,
+};
 use crate::allocator;
 
 /// The whole command line.
@@ -117,7 +122,7 @@ enum CliCommand {
     /// Send one inference request to a model
     Predict(predict::PredictArgs),
     /// Run batch inference on files, databases or Kafka topics
-    Run(Box<run::RunArgs>),
+    Run(Box<RunArgs>),
     /// Do what a node asks for, for a job
     #[command(hide = true)]
     Work,
@@ -133,13 +138,13 @@ enum CliCommand {
     /// Query the inference log with SQL
     Query(query::QueryArgs),
     /// Replay logged requests on two versions and compare them
-    Compare(run::compare::CompareArgs),
+    Compare(CompareArgs),
     /// Test a model in CI before you push it
-    Ci(Box<run::ci::CiArgs>),
+    Ci(Box<CiArgs>),
     /// Measure how well a model predicts, from its labels
     Quality(quality::QualityArgs),
     /// Detect drift in the inputs and outputs of a model
-    Drift(run::drift::DriftArgs),
+    Drift(DriftArgs),
     /// Erase rows from the inference log, as for a GDPR request
     Forget(query::ForgetArgs),
     /// Load-test any Open Inference Protocol server
@@ -232,15 +237,7 @@ impl Cli {
             CliCommand::Completions(args) => completions::run(&args),
             CliCommand::Model(command) => on_runtime(model::run(&server, command)),
             CliCommand::Predict(args) => on_runtime(predict::run(&server, args)),
-            CliCommand::Run(args) => run::run(&server, *args),
-            CliCommand::Work => worker::jobs::run().map_err(Into::into),
-            CliCommand::RecordWork => worker::record::run().map_err(Into::into),
-            CliCommand::ExplainWork => worker::explain::run().map_err(Into::into),
-            CliCommand::SchemaCheckWork => worker::schema_check::run().map_err(Into::into),
             CliCommand::Query(args) => on_runtime(query::run(&server, args)),
-            CliCommand::Compare(args) => run::compare::run(&server, args),
-            CliCommand::Ci(args) => run::ci::run(&server, *args),
-            CliCommand::Drift(args) => run::drift::run(&server, args),
             CliCommand::Quality(args) => on_runtime(quality::run(&server, args)),
             CliCommand::Forget(args) => on_runtime(query::forget(&server, args)),
             CliCommand::Bench(args) => on_runtime(bench::run(&server, *args)),
@@ -268,6 +265,24 @@ impl Cli {
             CliCommand::Lookup(args) => on_runtime(lookup::run(&server, args)),
             CliCommand::Factors(args) => on_runtime(factors::run(&server, args)),
             CliCommand::Apply(args) => on_runtime(apply::run(&server, args)),
+            #[cfg(feature = "tables")]
+            CliCommand::Run(args) => run::run(&server, *args),
+            #[cfg(feature = "tables")]
+            CliCommand::Work => worker::jobs::run().map_err(Into::into),
+            #[cfg(feature = "tables")]
+            CliCommand::RecordWork => worker::record::run().map_err(Into::into),
+            #[cfg(feature = "tables")]
+            CliCommand::ExplainWork => worker::explain::run().map_err(Into::into),
+            #[cfg(feature = "tables")]
+            CliCommand::SchemaCheckWork => worker::schema_check::run().map_err(Into::into),
+            #[cfg(feature = "tables")]
+            CliCommand::Compare(args) => run::compare::run(&server, args),
+            #[cfg(feature = "tables")]
+            CliCommand::Ci(args) => run::ci::run(&server, *args),
+            #[cfg(feature = "tables")]
+            CliCommand::Drift(args) => run::drift::run(&server, args),
+            #[cfg(not(feature = "tables"))]
+            _ => Err(without_tables::left_out()),
         };
         match outcome {
             Ok(()) => exit::SUCCESS,

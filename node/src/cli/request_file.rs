@@ -9,11 +9,11 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 use starling_api::json_rows::{self, Dialect};
+use starling_engine::message_tensors::parameter_from_json;
 use starling_engine::tensor::input_rules::null_parameters;
 use starling_engine::text::PROMPT_NAME;
 use starling_proto::admin::RequestSchemaResponse;
 use starling_proto::admin::request_schema_response::{Field, TensorType};
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
@@ -215,7 +215,7 @@ fn parameters(given: Option<Map<String, Value>>) -> Result<HashMap<String, Infer
     given
         .filter(|(name, value)| !value.is_null() && !FORM_OF_THE_ANSWER.contains(&name.as_str()))
         .map(|(name, value)| {
-            let choice = parameter(&value).ok_or_else(|| {
+            let choice = parameter_from_json(&value).ok_or_else(|| {
                 format!("parameter '{name}' is {value}; it must be a string, a number or a boolean")
             })?;
             Ok((name, InferParameter { parameter_choice: Some(choice) }))
@@ -223,23 +223,10 @@ fn parameters(given: Option<Map<String, Value>>) -> Result<HashMap<String, Infer
         .collect()
 }
 
-fn parameter(value: &Value) -> Option<ParameterChoice> {
-    match value {
-        Value::Bool(flag) => Some(ParameterChoice::BoolParam(*flag)),
-        Value::String(text) => Some(ParameterChoice::StringParam(text.clone())),
-        Value::Number(number) => number
-            .as_i64()
-            .map(ParameterChoice::Int64Param)
-            .or_else(|| number.as_u64().map(ParameterChoice::Uint64Param))
-            .or_else(|| number.as_f64().map(ParameterChoice::DoubleParam)),
-        Value::Object(_) => python_json::marked_value(value).map(ParameterChoice::DoubleParam),
-        Value::Null | Value::Array(_) => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use starling_proto::inference::infer_parameter::ParameterChoice;
 
     use super::*;
 

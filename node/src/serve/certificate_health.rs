@@ -2,7 +2,7 @@
 //! problem.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_control::duration;
@@ -52,7 +52,7 @@ impl CertificateHealth {
 
     /// Report for the other nodes.
     pub(super) fn report(&self) -> Certificate {
-        let (known, now) = (self.0.lock(), unix_seconds());
+        let (known, now) = (self.0.lock(), starling_timing::since_epoch().as_secs());
         let seconds_left = known.validity.map(|validity| validity.ends as i64 - now as i64);
         let problem = problem(known.validity, known.refused.as_deref(), now).unwrap_or_default();
         Certificate { seconds_left, problem }
@@ -102,10 +102,6 @@ fn lasting(seconds: u64) -> String {
     let millis = seconds.saturating_mul(1_000);
     let finest = if millis >= 24 * HOUR_MILLIS { HOUR_MILLIS } else { MINUTE_MILLIS };
     duration::from_millis(millis - millis % finest)
-}
-
-fn unix_seconds() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! Assigns an id to each request: the one that the client sent, or a new one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -20,8 +19,7 @@ const MADE_BYTES_MAX: usize = 33;
 
 impl RequestIds {
     pub(super) fn new() -> Self {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let prefix = since_epoch.as_micros() as u64 ^ (u64::from(std::process::id()) << 44);
+        let prefix = starling_timing::unix_micros() ^ (u64::from(std::process::id()) << 44);
         Self { prefix: format!("{prefix:x}-"), next: AtomicU64::new(0) }
     }
 

@@ -5,7 +5,6 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::sync::{Arc, LazyLock};
-use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -85,8 +84,7 @@ impl LogBuffer {
     pub(crate) fn add(&self, line: &[u8]) {
         let text = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES_MAX)]);
         let line: Arc<str> = text.trim_end_matches('\n').into();
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let unix_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
+        let unix_us = starling_timing::unix_micros();
         let mut ring = self.ring.lock();
         let number = ring.next;
         ring.next += 1;

@@ -18,11 +18,15 @@ use super::otlp::LogExportLayer;
 const QUIET_LIBRARIES: &str =
     "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,reqwest=warn,tonic=warn";
 
-/// Crates that had another name in earlier releases: filters that people wrote then still work.
-const FORMER_TARGETS: [(&str, &str); 3] = [
-    ("starling_actors::inference", "starling_serving"),
+/// Code that had another path in earlier releases, oldest first: filters that people wrote then still work.
+const FORMER_TARGETS: [(&str, &str); 7] = [
     ("starling_actors", "starling_control"),
+    ("starling_actors=", "starling_serving="),
+    ("starling_actors::inference", "starling_serving"),
     ("starling::", "starling_node::"),
+    ("starling_serving=", "starling_engine="),
+    ("starling_serving::engine", "starling_engine"),
+    ("starling_serving::factors", "starling_engine::factors"),
 ];
 
 /// Starts logging for the whole process. `format` is `auto`, `pretty` or `json`. Lines are also `exported`,
@@ -84,14 +88,9 @@ fn directives(level: &str) -> String {
         return format!("{level},{QUIET_LIBRARIES}");
     }
     let mut directives: Vec<String> = level.split(',').map(str::to_owned).collect();
-    for directive in level.split(',') {
-        let present = FORMER_TARGETS
-            .iter()
-            .filter_map(|(former, now)| directive.strip_prefix(former).map(|rest| format!("{now}{rest}")));
-        directives.extend(present.take(1));
-        if let Some(level) = directive.strip_prefix("starling_actors=") {
-            directives.push(format!("starling_serving={level}"));
-        }
+    for (former, now) in FORMER_TARGETS {
+        let renamed = |directive: &String| directive.strip_prefix(former).map(|rest| format!("{now}{rest}"));
+        directives.extend(directives.iter().filter_map(renamed).collect::<Vec<_>>());
     }
     directives.join(",")
 }
@@ -104,10 +103,11 @@ mod tests {
     fn a_bare_level_keeps_the_libraries_quiet() {
         assert!(directives("debug").starts_with("debug,openraft=error"));
         assert_eq!(directives("info,openraft=debug"), "info,openraft=debug");
-        assert_eq!(
-            directives("starling_actors=debug,starling_actors::inference::engine=trace"),
-            "starling_actors=debug,starling_actors::inference::engine=trace,starling_control=debug,starling_serving=debug,starling_serving::engine=trace"
-        );
+        let renamed = directives("starling_actors=debug,starling_actors::inference::engine=trace");
+        for present in ["control=debug", "serving=debug", "serving::engine=trace", "engine=trace"] {
+            assert!(renamed.contains(&format!(",starling_{present}")), "{renamed}");
+        }
+        assert!(renamed.ends_with("starling_engine=trace"), "of two levels for one target, the last counts");
         assert!(EnvFilter::try_new(directives("info")).is_ok());
     }
 

@@ -153,7 +153,7 @@ async fn gather(api: &AdminApi, name: String, now: Timestamp) -> Result<Alert, S
     };
     Ok(Alert {
         document: alert.document.clone(),
-        spec: declared::spec(&alert.document),
+        spec: starling_control::resources::document::spec(&alert.document),
         episodes,
         resource: ResourceRow::of(alert, ALERTS.plural),
         silences,
@@ -257,7 +257,7 @@ mod tests {
                 summary: "errorRatio above 1% over 1m".to_owned(),
                 ..ResourceRow::default()
             },
-            spec: declared::spec(&document),
+            spec: starling_control::resources::document::spec(&document),
             document,
             episodes: Episode::of(&detail).into_iter().collect(),
             silences: Ok(Vec::new()),

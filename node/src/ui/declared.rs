@@ -1,7 +1,6 @@
 //! The documents of resources, as people declared them.
 
 use maud::{Markup, html};
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::parts::command;
@@ -39,12 +38,6 @@ pub(super) fn text(document: &str, is_json: bool) -> String {
         false => serde_saphyr::to_string(&document).ok(),
     };
     written.unwrap_or_default().trim_end().to_owned()
-}
-
-/// Reads the `spec` of a document. `None` if a newer release has written it.
-pub(super) fn spec<Spec: DeserializeOwned>(document: &str) -> Option<Spec> {
-    let mut document: Value = serde_json::from_str(document).ok()?;
-    serde_json::from_value(document.get_mut("spec")?.take()).ok()
 }
 
 #[cfg(test)]

@@ -203,7 +203,7 @@ impl Job {
 async fn gather(api: &AdminApi, name: String, span_s: u64) -> Result<Job, Status> {
     let question = GetResourceRequest { kind: JOBS.plural.to_owned(), name, stale: true };
     let job = api.get_resource(question).await?;
-    let spec: Option<Spec> = declared::spec(&job.document);
+    let spec: Option<Spec> = starling_control::resources::document::spec(&job.document);
     let series = match spec.as_ref().is_some_and(Spec::is_stream) {
         true => {
             let about = Some(About::Job(job.name.clone()));
@@ -337,7 +337,14 @@ mod tests {
             summary: "churn from /in/<b>&\" to /out/".to_owned(),
             ..ResourceRow::default()
         };
-        Job { resource, revision: 7, spec: declared::spec(&document), document, runs, series: None }
+        Job {
+            resource,
+            revision: 7,
+            spec: starling_control::resources::document::spec(&document),
+            document,
+            runs,
+            series: None,
+        }
     }
 
     fn batch(runs: Vec<RunView>) -> Job {

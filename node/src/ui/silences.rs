@@ -12,7 +12,6 @@ use tonic::Status;
 
 use super::action::{ActionResult, PageAction};
 use super::admin_client::AdminApi;
-use super::declared;
 use super::frame::PageRequest;
 use super::view::PageContext;
 
@@ -31,7 +30,7 @@ pub(super) struct ActiveSilence {
 impl ActiveSilence {
     /// `None` if the silence is over or for other alerts.
     fn of(resource: Resource, alert: &str, now: Timestamp) -> Option<Self> {
-        let silence: Silence = declared::spec(&resource.document)?;
+        let silence: Silence = starling_control::resources::document::spec(&resource.document)?;
         let until = silence.until.parse::<Timestamp>().ok().filter(|until| now < *until)?;
         let Resource { name, uid, .. } = resource;
         matches_pattern(&silence.alert, alert).then_some(Self { name, uid, silence, until })

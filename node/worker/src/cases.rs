@@ -3,24 +3,24 @@
 use std::path::Path;
 
 use prost::Message;
-use starling_control::record::worker_protocol::{ModelInput, RowFilter};
+use starling_control::record::worker_protocol::RowFilter;
+use starling_domain::models::TensorSpec;
 use starling_proto::record::Cases;
 use starling_rows::RowsError;
 use starling_rows::record::cases;
 
 use super::forget;
-use crate::scoring::table_request::{request, spec};
+use crate::scoring::table_request::{column, request};
 
 /// Writes the rows and their inputs to a file. Returns the number of rows.
 pub(super) async fn take(
     rows: &Path,
     left_out: Option<RowFilter>,
-    inputs: &[ModelInput],
+    inputs: &[TensorSpec],
     out: &Path,
 ) -> Result<u64, RowsError> {
     let left_out = left_out.map(forget::condition).transpose()?;
-    let specs = inputs.iter().map(|input| spec(&input.name, &input.datatype, &input.shape, input.optional));
-    let specs = specs.collect::<Result<Vec<_>, _>>().map_err(RowsError::Refused)?;
+    let specs: Vec<_> = inputs.iter().map(column).collect();
     let taken = cases::take(rows, left_out.as_ref(), &specs).await?;
     let count = taken.decisions.len() as u64;
     let cases = Cases {

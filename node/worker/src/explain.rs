@@ -1,11 +1,12 @@
 //! `starling explain-work`: a process that a node starts to explain recorded answers. It loads the version by itself,
 //! and leaves the cores to requests.
 
+use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message;
-use starling_control::factors::worker_protocol::{ExplainReply, ExplainTask};
+use starling_control::factors::worker_protocol::{BACKGROUND, ExplainReply, ExplainTask, FACTORS, REQUEST};
 use starling_engine::devices::Device;
 use starling_engine::factors::{Background, Explainer};
 use starling_engine::local_model::LocalModel;
@@ -22,33 +23,32 @@ pub fn run() -> Result<(), ScoringError> {
     let task: ExplainTask = read_request(|_| false)?;
     emit(&match execute(task) {
         Ok(()) => ExplainReply::Explained,
-        Err(why) => ExplainReply::Failed(why),
+        Err(why) => ExplainReply::Failed(why.to_string()),
     });
     Ok(())
 }
 
-fn execute(task: ExplainTask) -> Result<(), String> {
+fn execute(task: ExplainTask) -> Result<(), Box<dyn Error>> {
     for library in &task.preload_libraries {
-        preload::load_globally(library).map_err(|error| error.to_string())?;
+        preload::load_globally(library)?;
     }
-    let runtime = OnnxRuntime::find_and_load().map_err(|error| error.to_string())?;
+    let runtime = OnnxRuntime::find_and_load()?;
     let ExplainTask { custom_op_libraries, python, signature, .. } = task;
     let registered = Some(Arc::new(signature));
     let runtime_options = OrtOptions { custom_op_libraries, python, registered, ..OrtOptions::default() };
-    let runtime = runtime.with_options(runtime_options).map_err(|error| error.to_string())?;
-    let model = LocalModel::open(&runtime, &task.model, Device::Cpu, 1).map_err(|error| error.to_string())?;
+    let runtime = runtime.with_options(runtime_options)?;
+    let model = LocalModel::open(&runtime, &task.model, Device::Cpu, 1)?;
     let signature = model.signature();
-    let background = table_inputs(&read(&task.background)?);
-    let background = Background::new(signature, background).map_err(|error| error.to_string())?;
-    let explainer = Explainer::open(&runtime, &task.model, signature, background, &task.options);
-    let explainer = explainer.map_err(|error| error.to_string())?;
-    let inputs = table_inputs(&read(&task.request)?);
-    let factors = model.explain(&explainer, inputs, task.seed).map_err(|error| error.to_string())?;
+    let background = table_inputs(&read(&task.folder.join(BACKGROUND))?);
+    let background = Background::new(signature, background)?;
+    let explainer = Explainer::open(&runtime, &task.model, signature, background, &task.options)?;
+    let inputs = table_inputs(&read(&task.folder.join(REQUEST))?);
+    let factors = model.explain(&explainer, inputs, task.seed)?;
     let factors = to_wire(signature, &explainer, "", factors, task.top);
-    std::fs::write(task.out, factors.encode_to_vec()).map_err(|error| error.to_string())
+    Ok(std::fs::write(task.folder.join(FACTORS), factors.encode_to_vec())?)
 }
 
-fn read(path: &Path) -> Result<ModelInferRequest, String> {
-    let content = std::fs::read(path).map_err(|error| error.to_string())?;
-    ModelInferRequest::decode(&*content).map_err(|error| error.to_string())
+fn read(path: &Path) -> Result<ModelInferRequest, Box<dyn Error>> {
+    let content = std::fs::read(path)?;
+    Ok(ModelInferRequest::decode(&*content)?)
 }

@@ -6,10 +6,13 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::Path;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use openraft::{BasicNode, Membership};
+use starling_domain::{
+    ArtefactDigest, ClusterEvent, ClusterId, Command, EntryContext, Event, LogIndex, MemberCommand, NodeId,
+    Principal, Rejection, RequestId, State, WallTime, predecessors,
+};
 use starling_proto::peer;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
@@ -24,10 +27,6 @@ use crate::log::history::{History, HistoryOptions, HistoryRecord};
 use crate::log::log_store::{self, LogStoreOptions};
 use crate::log::snapshots::{Snapshot, SnapshotDir};
 use crate::membership::identity::{IDENTITY_FILE, IdentityStore};
-use starling_domain::{
-    ArtefactDigest, ClusterEvent, ClusterId, Command, EntryContext, Event, LogIndex, MemberCommand, NodeId,
-    Principal, Rejection, RequestId, State, WallTime, predecessors,
-};
 
 /// File in the data directory with the index of the last entry that webhooks were told about.
 pub const NOTIFIED_FILE: &str = "webhooks-told";
@@ -201,8 +200,7 @@ fn found_anew(
 }
 
 fn now() -> WallTime {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    WallTime::from_unix_micros(since.as_micros() as u64)
+    WallTime::from_unix_micros(starling_timing::unix_micros())
 }
 
 /// Applies the entries that turn a state into that of a new cluster with one node.
@@ -241,8 +239,9 @@ fn refound(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use starling_domain::{Addresses, ClusterCommand, FeatureLevel, NodeUuid};
+
+    use super::*;
 
     fn join(number: u128) -> MemberCommand {
         MemberCommand::Join {

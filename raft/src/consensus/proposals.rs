@@ -2,7 +2,7 @@
 //! under one request id.
 
 use std::error::Error;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::errors::{ClientWriteError, RaftError};
@@ -177,8 +177,7 @@ async fn forward(core: &Core, leader: NodeId, proposal: &Proposal, limit: Durati
 }
 
 fn stamp(core: &Core, proposal: &Proposal) -> CommandEnvelope {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let wall_time = WallTime::from_unix_micros(u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX));
+    let wall_time = WallTime::from_unix_micros(starling_timing::unix_micros());
     CommandEnvelope {
         log_time: core.applied.log_time_at(Instant::now()),
         wall_time,

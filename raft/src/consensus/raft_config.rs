@@ -52,7 +52,7 @@ impl RaftTiming {
 /// Returns openraft's settings. Fails if the times contradict each other, such as a heartbeat slower than an
 /// election.
 pub fn openraft_config(timing: &RaftTiming) -> Result<Arc<Config>, openraft::ConfigError> {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let millis = |duration: Duration| starling_timing::as_millis(duration);
     let election_timeout_max = millis(timing.election_timeout_max);
     let lease = millis(timing.lease());
     let config = Config {

@@ -1,7 +1,7 @@
 //! The time that a majority of the members agrees on. Data is deleted by its age only on a node whose own clock shows
 //! that time.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use starling_domain::WallTime;
 use tokio::time::Instant;
@@ -38,7 +38,7 @@ impl ClockReading {
 }
 
 pub(super) fn own_clock() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros() as u64
+    starling_timing::unix_micros()
 }
 
 fn agree(one: u64, other: u64) -> bool {

@@ -19,11 +19,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use starling_domain::{ClusterId, NodeId, NodeUuid};
 use uuid::Uuid;
 
 use crate::atomic_file;
 use crate::cluster_node::StartError;
-use starling_domain::{ClusterId, NodeId, NodeUuid};
 
 /// File name within the data directory.
 pub const IDENTITY_FILE: &str = "identity.json";
@@ -160,8 +160,9 @@ impl IdentityStore {
             Some(identity) => identity,
             None => Identity::new(NodeUuid::new(Uuid::new_v4())),
         };
-        identity.boot = next_boot(&identity, unix_seconds());
-        identity.gossip_generation = unix_seconds().max(identity.gossip_generation + 1);
+        identity.boot = next_boot(&identity, starling_timing::since_epoch().as_secs());
+        identity.gossip_generation =
+            starling_timing::since_epoch().as_secs().max(identity.gossip_generation + 1);
         write(&path, &identity)?;
         Ok(Self { path, current: Arc::new(Mutex::new(identity)) })
     }
@@ -280,14 +281,6 @@ fn next_boot(identity: &Identity, unix_seconds: u64) -> u32 {
         Some(_) => next.max(u32::try_from(unix_seconds.saturating_sub(BOOTS_BEGIN)).unwrap_or(next)),
         None => next,
     }
-}
-
-/// Only a start value that is higher than what an older copy of the file would continue from. The order
-/// itself comes from counting up.
-fn unix_seconds() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |since_epoch| since_epoch.as_secs())
 }
 
 #[cfg(test)]

@@ -17,7 +17,6 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
@@ -212,8 +211,10 @@ impl Sink {
             }
             Destination::Table(table) => {
                 table.require_free(*existing)?;
-                let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                let run = RunKey { job: staged::LOCAL.to_owned(), number: now.as_nanos() as i64 };
+                let run = RunKey {
+                    job: staged::LOCAL.to_owned(),
+                    number: starling_timing::since_epoch().as_nanos() as i64,
+                };
                 Kind::Table(StagedSink::open(target, &run, PIECE, schema).await?, target.clone(), run)
             }
             Destination::File(name) => {

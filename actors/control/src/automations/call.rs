@@ -1,7 +1,5 @@
 //! Calls that start something outside of the cluster, such as training: a workflow of GitHub, or a webhook.
 
-use std::time::SystemTime;
-
 use serde_json::json;
 
 use super::next::AutomationState;
@@ -65,8 +63,8 @@ async fn post(
         "automation": name, "run": run.id, "cause": run.run.cause, "version": run.run.version,
     });
     let (id, body) = (format!("{name}-{}", run.id), body.to_string());
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let mut headers = signature::headers(&id, now.as_secs(), &body, secret.as_deref());
+    let mut headers =
+        signature::headers(&id, starling_timing::since_epoch().as_secs(), &body, secret.as_deref());
     let path: Vec<&str> = run.run.path.iter().map(String::as_str).chain([name]).collect();
     headers.push((PATH, path.join(",")));
     posts.post(&url, &headers, body).await

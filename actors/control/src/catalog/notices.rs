@@ -1,6 +1,5 @@
 //! Warnings about changes to resources that are accepted, but probably do not have the intended effect.
 
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use starling_domain::{ResourceKey, State};
 
@@ -11,6 +10,7 @@ use crate::pass_through::PassThrough;
 use crate::record::Capture;
 use crate::record::names::BUILT_IN_TABLES;
 use crate::resources::Kind;
+use crate::resources::document::spec;
 
 /// The warning about a checked document that is applied.
 pub fn on_apply(key: &ResourceKey, document: &str, state: &State) -> Option<String> {
@@ -62,9 +62,4 @@ pub fn on_delete(key: &ResourceKey, state: &State) -> Option<String> {
             alerts::short_list(&users)
         )
     })
-}
-
-fn spec<Spec: DeserializeOwned>(document: &str) -> Option<Spec> {
-    let mut document: Value = serde_json::from_str(document).ok()?;
-    serde_json::from_value(document.get_mut("spec")?.take()).ok()
 }

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_domain::{KindName, LogIndex, NodeId, Resource, ResourceCommand, ResourceKey, State, WallTime};
 use starling_proto::peer::node_report::MissingSecret;
 use starling_raft::consensus::Consensus;
+use starling_serving::node_reports::NodeReports;
 use tokio::sync::Notify;
 use uuid::Uuid;
 
@@ -21,7 +22,6 @@ use super::{Contact, Webhook, alertmanager, github, last_delivery, pagerduty, si
 use crate::resources::controller::{Controller, propose, set_details, set_statuses};
 use crate::resources::document::spec_of;
 use crate::resources::{Kind, SecretError, all_of};
-use starling_serving::node_reports::NodeReports;
 
 /// Time limit for reading secrets or the log. A disk may not answer.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -130,8 +130,7 @@ impl NotificationDispatcher {
 
     /// Sends a message that tests the contact.
     pub async fn test(&self, name: &str) -> Result<(), DeliveryError> {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let at = WallTime::from_unix_micros(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
+        let at = WallTime::from_unix_micros(starling_timing::unix_micros());
         self.notify(name, &Message::test(Uuid::now_v7().to_string(), name, at), &UndeliveredMail::default())
             .await
     }
@@ -164,8 +163,12 @@ impl NotificationDispatcher {
                     reading(move || Ok((url.read()?, secret.map(|secret| secret.read()).transpose()?)));
                 let (url, secret) = read.await?;
                 let body = teams::body(message, &url);
-                let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-                let headers = signature::headers(&message.id, now.as_secs(), &body, secret.as_deref());
+                let headers = signature::headers(
+                    &message.id,
+                    starling_timing::since_epoch().as_secs(),
+                    &body,
+                    secret.as_deref(),
+                );
                 self.posts.post(&url, &headers, body).await
             }
             Contact::PagerDuty(service) => {

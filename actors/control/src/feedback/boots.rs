@@ -159,7 +159,7 @@ impl Boots {
     }
 
     fn oldest(&self, now: LogTime) -> LogTime {
-        let horizon = u64::try_from(self.horizon.as_micros()).unwrap_or(u64::MAX);
+        let horizon = starling_timing::as_micros(self.horizon);
         LogTime::from_micros(now.as_micros().saturating_sub(horizon))
     }
 }

@@ -150,6 +150,6 @@ impl InheritedAccount {
 }
 
 fn before(now: LogTime, horizon: Duration) -> LogTime {
-    let horizon_micros = u64::try_from(horizon.as_micros()).unwrap_or(u64::MAX);
+    let horizon_micros = starling_timing::as_micros(horizon);
     LogTime::from_micros(now.as_micros().saturating_sub(horizon_micros))
 }

@@ -130,7 +130,7 @@ impl FeedbackForwarder for PeerForwarder {
         let request = RecordHereRequest {
             items: items.into_iter().map(to_wire).collect(),
             wait_counted,
-            timeout_us: u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX),
+            timeout_us: starling_timing::as_micros(timeout),
         };
         // A caller that waits until its rewards are committed also gets an answer at the deadline, so the
         // call may take a little longer.

@@ -10,6 +10,10 @@ use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::Credits;
 use starling_domain::{LogIndex, LogTime, NodeId};
 use starling_raft::artefacts::check_space;
+use starling_serving::erasure::{Erasure, Extent};
+use starling_serving::routing::routing_table::VersionId;
+use starling_serving::traffic::stage_traffic::Traffic;
+use starling_timing::unix_micros;
 use tokio::sync::{Semaphore, TryAcquireError, mpsc, oneshot};
 
 use super::FeedbackError;
@@ -22,9 +26,6 @@ use super::outbox::{FeedbackOutbox, OutboxBatch, OutboxFull};
 use super::replicated::ReplicatedLog;
 use super::reward_journal::{JournalContext, JournalLimits, PendingReceipt, RewardJournal};
 use super::segments::{LaneError, Position};
-use starling_serving::erasure::{Erasure, Extent};
-use starling_serving::routing::routing_table::VersionId;
-use starling_serving::traffic::stage_traffic::Traffic;
 
 /// Most items that may wait for the thread. Beyond this, feedback is refused.
 const ITEMS_WAITING_MAX: usize = 100_000;
@@ -444,9 +445,4 @@ impl StoreRequest {
             _ => 0,
         }
     }
-}
-
-fn unix_micros() -> u64 {
-    let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since_epoch.map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
 }

@@ -177,7 +177,7 @@ pub fn each<Form, T>(forms: Option<Vec<Form>>, convert: impl Fn(Form) -> Parsed<
 }
 
 pub fn millis(Lasting(time): Lasting) -> Millis {
-    Millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+    Millis(starling_timing::as_millis(time))
 }
 
 pub fn portion_or_all(portion: Option<Portion>) -> PartsPerMillion {

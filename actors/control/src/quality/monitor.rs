@@ -153,7 +153,7 @@ pub fn for_alerts(
     outcome: Result<QualityResponse, String>,
     segment_signals: &BTreeSet<Signal>,
 ) -> MeasuredQuality {
-    let over_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
+    let over_ms = starling_timing::as_millis(window);
     let response = match outcome {
         Ok(response) => response,
         Err(error) => {

@@ -15,7 +15,6 @@ use starling_domain::decision::Decision;
 use starling_domain::models::{Signature, TensorSpec};
 use starling_engine::message_tensors::MessageTensor;
 use starling_proto::inference::InferParameter;
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Tensor};
 use starling_raft::artefacts::check_space;
@@ -89,12 +88,9 @@ impl BatchLog {
         let first_decision = settings.first_decision.parse().map_err(io::Error::other)?;
         let principal = format!("job:{job}");
         let redactor = Redactor { rules: &rules, hasher: &hasher, signature: &signature };
-        let parameters = [("job", job), ("run", run)].into_iter().filter_map(|(name, text)| {
-            redactor.parameter(
-                name,
-                &InferParameter { parameter_choice: Some(ParameterChoice::StringParam(text)) },
-            )
-        });
+        let parameters = [("job", job), ("run", run)]
+            .into_iter()
+            .filter_map(|(name, text)| redactor.parameter(name, &InferParameter::text(text)));
         let common = Prediction {
             model,
             version,

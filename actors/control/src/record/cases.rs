@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
+use starling_domain::models::TensorSpec;
 use starling_domain::{State, Version};
 use starling_proto::admin::AnswerFormat;
 use starling_proto::record::Cases;
@@ -13,7 +14,7 @@ use tempfile::TempDir;
 
 use super::inference_log::{InferenceLog, InferenceLogInner, RecordError, RecordQuery, captures, work};
 use super::names;
-use super::worker_protocol::{ModelInput, RecordRequest, RowFilter};
+use super::worker_protocol::{RecordRequest, RowFilter};
 
 /// Whole rows of a model's record. Dropping them deletes the file.
 pub struct RecordedRows {
@@ -43,7 +44,7 @@ impl InferenceLogInner {
 
 impl RecordedRows {
     /// Returns the rows that fit these inputs, which may be none.
-    pub async fn cases(&self, inputs: Vec<ModelInput>) -> Result<Cases, RecordError> {
+    pub async fn cases(&self, inputs: Vec<TensorSpec>) -> Result<Cases, RecordError> {
         take(&self.file, None, inputs).await
     }
 }
@@ -52,7 +53,7 @@ impl RecordedRows {
 pub(super) async fn take(
     rows: &Path,
     left_out: Option<RowFilter>,
-    inputs: Vec<ModelInput>,
+    inputs: Vec<TensorSpec>,
 ) -> Result<Cases, RecordError> {
     let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
     let out = folder.path().join("cases");
@@ -62,16 +63,10 @@ pub(super) async fn take(
 }
 
 /// Inputs of a version whose values the record has.
-pub fn recorded_inputs(state: &State, model: &str, version: &Version) -> Vec<ModelInput> {
+pub fn recorded_inputs(state: &State, model: &str, version: &Version) -> Vec<TensorSpec> {
     let kept_out = redacted_inputs(state, model, version);
     let specs = version.signature.inputs.iter().filter(|spec| !kept_out.contains(spec.name.as_str()));
-    let input = specs.map(|spec| ModelInput {
-        name: spec.name.clone(),
-        datatype: spec.data_type.name().to_owned(),
-        shape: spec.shape.clone(),
-        optional: spec.optional,
-    });
-    input.collect()
+    specs.cloned().collect()
 }
 
 /// Inputs of a version that the model's capture drops, or of which it keeps a hash only.

@@ -21,7 +21,6 @@ use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
 use starling_reason::Reason;
 use starling_serving::capturing::{CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture};
-use starling_serving::request::decision_parameters::parameter_text;
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, integer, text};
@@ -72,7 +71,7 @@ fn shadow(captured: CapturedShadow, hasher: &Hasher) -> Shadow {
         unix_us: unix_micros(SystemTime::now()),
         version: shadow.version.label.to_string(),
         live_version: live.version.label.to_string(),
-        latency_us: u64::try_from(latency.as_micros()).unwrap_or(u64::MAX),
+        latency_us: starling_timing::as_micros(latency),
         difference: logged(&difference, &rules, rows.unwrap_or(1)),
         rows: rows.unwrap_or(1),
         outputs: kept.all(tensors, &signature.outputs),
@@ -142,7 +141,7 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
             (Some(key), KeyCapture::Hash) => hasher.hash(key.as_bytes()),
             _ => String::new(),
         },
-        latency_us: u64::try_from(captured.latency.as_micros()).unwrap_or(u64::MAX),
+        latency_us: starling_timing::as_micros(captured.latency),
         outcome: captured.outcome.to_owned(),
         error: captured.error.as_ref().map(|error| logged(error, rules, rows)).unwrap_or_default(),
         rows,
@@ -258,7 +257,7 @@ impl Redactor<'_> {
         }
         let mut value = value.clone();
         if names::is_match(&self.rules.hash, name) {
-            let text = parameter_text(&value.parameter_choice?);
+            let text = value.parameter_choice?.to_text().into_owned();
             value.parameter_choice = Some(ParameterChoice::StringParam(self.hasher.hash(text.as_bytes())));
         }
         Some((name.to_owned(), value))
@@ -311,9 +310,10 @@ mod tests {
 
     #[test]
     fn numbers_are_hashed_as_people_write_them() {
-        let raw = |bytes: &[u8]| Bytes::copy_from_slice(bytes);
         let hasher = Hasher::new(b"key").unwrap();
-        let one = |datatype, bytes: &[u8]| String::from_utf8(texts(datatype, &raw(bytes)).remove(0)).unwrap();
+        let one = |datatype, bytes: &[u8]| {
+            String::from_utf8(text(datatype, Elements::of(datatype, bytes).get(0).unwrap()).into()).unwrap()
+        };
         assert_eq!(one(DataType::Int32, &(-7_i32).to_le_bytes()), "-7");
         assert_eq!(one(DataType::Int64, &42_i64.to_le_bytes()), "42");
         assert_eq!(one(DataType::Uint8, &[200]), "200");

@@ -154,7 +154,7 @@ enum Tries {
 
 fn cutoffs(state: &State, now: WallTime) -> Cutoffs {
     let before = |keep: Lasting| {
-        let keep = u64::try_from(keep.0.as_micros()).unwrap_or(u64::MAX);
+        let keep = starling_timing::as_micros(keep.0);
         now.as_unix_micros().saturating_sub(keep).cast_signed()
     };
     captures(state).map(|(model, capture)| (model, capture.keep.map(before))).collect()

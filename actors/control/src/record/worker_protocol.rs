@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use starling_domain::models::TensorSpec;
 use starling_proto::admin::AnswerFormat;
 
 use super::quality::QualityWork;
@@ -72,7 +73,7 @@ pub enum RecordRequest {
         rows: PathBuf,
         /// Rows that are left out.
         left_out: Option<RowFilter>,
-        inputs: Vec<ModelInput>,
+        inputs: Vec<TensorSpec>,
         /// File to which [`starling_proto::record::Cases`] are written.
         out: PathBuf,
     },
@@ -135,16 +136,6 @@ pub struct ExpiredRows {
     pub condition: String,
     /// No later row matches. In microseconds since 1970.
     pub before: i64,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ModelInput {
-    pub name: String,
-    /// Name of the type in the protocol.
-    pub datatype: String,
-    pub shape: Vec<i64>,
-    pub optional: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

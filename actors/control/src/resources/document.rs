@@ -107,6 +107,12 @@ pub fn check_kind(document: &Value, known: &[&str]) -> Result<usize, FieldError>
     })
 }
 
+/// Reads only the `spec` of a document. Returns `None` if a newer release has written it.
+pub fn spec<Spec: DeserializeOwned>(document: &str) -> Option<Spec> {
+    let mut document: Value = serde_json::from_str(document).ok()?;
+    serde_json::from_value(document.get_mut("spec")?.take()).ok()
+}
+
 /// Returns the `spec` of a resource in the log, or `None` if a newer binary has written something that this
 /// one cannot read.
 pub fn spec_of<Spec: DeserializeOwned>(resource: &Resource) -> Option<Spec> {

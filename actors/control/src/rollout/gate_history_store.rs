@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message;
@@ -62,8 +62,7 @@ impl GateHistoryStore {
             Some((describe(rollout, model, measures, plan, Vec::new()), plan.command.is_some()))
         });
         let reports: Vec<(RolloutReport, bool)> = reports.collect();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let unix_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
+        let unix_us = starling_timing::unix_micros();
         let mut history = self.history.lock();
         let at = history.time_of(unix_us);
         looked.iter().for_each(|looked| history.add(looked, at));

@@ -178,8 +178,7 @@ pub fn table_inputs(request: &ModelInferRequest) -> Vec<TableInput> {
 }
 
 fn note(name: &str, text: String, response: &mut ModelInferResponse) {
-    let parameter = InferParameter { parameter_choice: Some(ParameterChoice::StringParam(text)) };
-    response.parameters.insert(name.to_owned(), parameter);
+    response.parameters.insert(name.to_owned(), InferParameter::text(text));
 }
 
 /// Number of factors that a request asks for.

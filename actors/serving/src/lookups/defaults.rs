@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use starling_proto::inference::InferParameter;
-use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use crate::ParameterMap;
 
@@ -41,8 +40,7 @@ impl UsedDefaults {
             if list.is_empty() {
                 parameters.remove(name);
             } else {
-                let parameter_choice = Some(ParameterChoice::StringParam(list));
-                parameters.insert(name.to_owned(), InferParameter { parameter_choice });
+                parameters.insert(name.to_owned(), InferParameter::text(list));
             }
         }
     }

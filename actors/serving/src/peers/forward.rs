@@ -235,7 +235,7 @@ fn too_late(model: &str) -> InferError {
 
 /// The data for the peer, without the request itself.
 pub(crate) fn envelope(forwarded: Forwarded<'_>, remaining: Option<Duration>) -> ForwardRequest {
-    let micros = |remaining: Duration| u64::try_from(remaining.as_micros()).unwrap_or(u64::MAX).max(1);
+    let micros = |remaining: Duration| starling_timing::as_micros(remaining).max(1);
     ForwardRequest {
         request: None,
         shadow: false,

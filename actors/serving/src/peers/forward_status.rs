@@ -6,6 +6,7 @@ use starling_engine::InferError;
 use starling_engine::error::{Overload, RunFault, bounded};
 use starling_proto::peer::ForwardRefusal;
 use starling_reason::Reason;
+use starling_timing::as_millis as millis;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
@@ -55,10 +56,6 @@ pub(crate) fn code(error: &InferError) -> Code {
         InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => Code::Internal,
         InferError::Unimplemented(_) => Code::Unimplemented,
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Reads the error of a gRPC call. Every error of the transport becomes [`InferError::Unavailable`]: a

@@ -82,7 +82,7 @@ async fn sound_file(
 /// Replaces zeroes in a version's settings by the defaults of this node.
 pub(super) fn with_node_defaults(settings: VersionSettings, config: &InferenceConfig) -> VersionSettings {
     let max_run_time_millis = match settings.max_run_time_millis {
-        0 => u64::try_from(config.max_run_time.as_millis()).unwrap_or(u64::MAX),
+        0 => starling_timing::as_millis(config.max_run_time),
         set => set,
     };
     VersionSettings { max_run_time_millis, ..settings }

@@ -6,7 +6,6 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::InferError;
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferRequest, ModelInferResponse};
 use starling_tensors::bytes_elements;
@@ -23,11 +22,7 @@ pub(crate) struct Classification {
 
 /// Number of classes that a parameter requests. The error describes the valid values.
 pub fn classes(output: &str, parameter: &InferParameter) -> Result<usize, InferError> {
-    let number = match parameter.parameter_choice {
-        Some(ParameterChoice::Int64Param(number)) => usize::try_from(number).ok(),
-        Some(ParameterChoice::Uint64Param(number)) => usize::try_from(number).ok(),
-        _ => None,
-    };
+    let number = parameter.as_unsigned().and_then(|number| usize::try_from(number).ok());
     number.filter(|number| *number > 0).ok_or_else(|| {
         InferError::InvalidArgument(format!(
             "parameter '{CLASSIFICATION}' of output '{output}' must be a whole number of classes, 1 or more"
@@ -182,6 +177,7 @@ fn best<T>(
 
 #[cfg(test)]
 mod tests {
+    use starling_proto::inference::infer_parameter::ParameterChoice;
     use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 
     use super::*;

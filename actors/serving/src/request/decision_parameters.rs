@@ -143,10 +143,7 @@ fn as_int64(number: u64) -> u64 {
 }
 
 pub fn text_parameter<'a>(parameters: &'a ParameterMap, name: &str) -> Option<&'a str> {
-    match parameters.get(name)?.parameter_choice.as_ref()? {
-        ParameterChoice::StringParam(text) => Some(text),
-        _ => None,
-    }
+    parameters.get(name)?.as_text()
 }
 
 /// True for a boolean parameter that is true, or for the string `true`.
@@ -155,17 +152,6 @@ pub fn boolean_parameter(parameters: &ParameterMap, name: &str) -> bool {
         Some(ParameterChoice::BoolParam(value)) => *value,
         Some(ParameterChoice::StringParam(text)) => text == "true",
         _ => false,
-    }
-}
-
-/// The value of a parameter as people would write it.
-pub fn parameter_text(value: &ParameterChoice) -> String {
-    match value {
-        ParameterChoice::StringParam(text) => text.clone(),
-        ParameterChoice::BoolParam(value) => value.to_string(),
-        ParameterChoice::Int64Param(value) => value.to_string(),
-        ParameterChoice::Uint64Param(value) => value.to_string(),
-        ParameterChoice::DoubleParam(value) => value.to_string(),
     }
 }
 

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_domain::decision::Decision;
@@ -234,8 +234,7 @@ impl Drop for PendingRecord<'_> {
     fn drop(&mut self) {
         let cancelled = || (self.arrived.elapsed(), code_of(&InferError::Cancelled), None);
         let (latency, outcome, answered_by) = self.outcome.unwrap_or_else(cancelled);
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let arrived_unix = now.saturating_sub(latency).as_micros();
+        let arrived_unix = starling_timing::since_epoch().saturating_sub(latency).as_micros();
         self.sink.take(DecisionRecord {
             decision: self.routed.decision,
             version: Arc::clone(&self.routed.version),

@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hasher};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use starling_domain::decision::Decision;
@@ -60,9 +59,8 @@ pub fn reason_of(text: &str) -> u64 {
 
 impl ErrorTexts {
     pub(crate) fn record(&self, routed: &Routed, error: &InferError) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let request = (&routed.version.key.model, routed.version.id, routed.decision);
-        self.note_at(u64::try_from(now.as_micros()).unwrap_or(u64::MAX), request, error);
+        self.note_at(starling_timing::unix_micros(), request, error);
     }
 
     fn note_at(&self, unix_micros: u64, request: (&ModelName, VersionId, Decision), error: &InferError) {

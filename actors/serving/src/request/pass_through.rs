@@ -6,7 +6,6 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::tensor::input_rules::missing_positions;
 use starling_engine::tensor::respond::typed;
 use starling_engine::{InferError, message_tensors};
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
@@ -86,8 +85,7 @@ impl KeptFields {
             }
             let datatype = data_type.name().to_owned();
             let mut output = InferOutputTensor { name, datatype, shape, ..InferOutputTensor::default() };
-            let parameter_choice = Some(ParameterChoice::BoolParam(true));
-            output.parameters.insert(KEPT_PARAMETER.to_owned(), InferParameter { parameter_choice });
+            output.parameters.insert(KEPT_PARAMETER.to_owned(), InferParameter::TRUE);
             output.parameters.extend(missing.map(|missing| (MISSING_PARAMETER.to_owned(), missing)));
             match response.raw_output_contents.is_empty() {
                 true => output.contents = Some(typed(data_type, &raw)),

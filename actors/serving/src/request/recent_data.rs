@@ -3,7 +3,6 @@
 use starling_domain::decision::Decision;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
-use super::decision_parameters::parameter_text;
 use super::decision_records::DecisionRecord;
 use super::serve::Inference;
 use crate::erasure::{ErasedRequests, Extent};
@@ -25,7 +24,7 @@ impl Inference {
             Unwanted::Before(time) => record.arrived_unix_micros < time,
             Unwanted::Erased(erased) => {
                 let is_named = |(name, value): &(String, ParameterChoice)| {
-                    erased.ids_of(&["parameters"], name).any(|id| id == parameter_text(value))
+                    erased.ids_of(&["parameters"], name).any(|id| id == value.to_text().into_owned())
                 };
                 erased.extent(&record.decision, &record.request_id) == Some(Extent::Whole)
                     || record.parameters.iter().any(is_named)

@@ -59,9 +59,8 @@ impl OverflowRequest {
 
     fn parameters(&self) -> HashMap<String, InferParameter> {
         let QueuePolicy { class, timeout } = self.terms;
-        let timeout_micros = timeout.map(|timeout| u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX));
-        let whole_number =
-            |number| InferParameter { parameter_choice: Some(ParameterChoice::Uint64Param(number)) };
+        let timeout_micros = timeout.map(starling_timing::as_micros);
+        let whole_number = |number| InferParameter::from(ParameterChoice::Uint64Param(number));
         let named = [("priority", Some(u64::from(class))), ("timeout", timeout_micros)];
         named
             .into_iter()

@@ -1,12 +1,9 @@
 //! Checks whether a request matches the conditions of a rule or a shadow. Conditions are compiled once for
 //! all requests. Pure.
 
-use std::borrow::Cow;
-
 use http::{HeaderMap, HeaderName};
 use regex::{Regex, RegexBuilder};
 use starling_domain::routes::rules::{Attribute, Condition, Test};
-use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use crate::ParameterMap;
 
@@ -138,7 +135,7 @@ impl ReadyTest {
             AttributeSource::Parameter(name) => {
                 let parameter = attributes.parameters.and_then(|parameters| parameters.get(name));
                 let choice = parameter.and_then(|parameter| parameter.parameter_choice.as_ref());
-                choice.is_some_and(|choice| self.wanted.accepts(&text_of(choice)))
+                choice.is_some_and(|choice| self.wanted.accepts(&choice.to_text()))
             }
             // If a header occurs several times, one matching value is enough.
             AttributeSource::Metadata(name) => attributes.metadata.is_some_and(|metadata| {
@@ -165,22 +162,10 @@ impl Matcher {
     }
 }
 
-/// Converts a parameter of any type to the text that conditions compare: `true`, whole numbers in decimal,
-/// other numbers with the fewest digits that identify them.
-fn text_of(choice: &ParameterChoice) -> Cow<'_, str> {
-    match choice {
-        ParameterChoice::StringParam(text) => Cow::Borrowed(text),
-        ParameterChoice::BoolParam(true) => Cow::Borrowed("true"),
-        ParameterChoice::BoolParam(false) => Cow::Borrowed("false"),
-        ParameterChoice::Int64Param(number) => Cow::Owned(number.to_string()),
-        ParameterChoice::Uint64Param(number) => Cow::Owned(number.to_string()),
-        ParameterChoice::DoubleParam(number) => Cow::Owned(number.to_string()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use starling_proto::inference::InferParameter;
+    use starling_proto::inference::infer_parameter::ParameterChoice;
 
     use super::*;
 

@@ -4,6 +4,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use starling_timing::as_nanos as nanos;
+
 /// Number of size classes, which are powers of two up to 2^16 rows.
 const SIZES: usize = 17;
 /// Weight of the newest run in the mean time of its size, as a shift: 1/8.
@@ -126,10 +128,6 @@ pub(crate) fn shared_time(work: Duration, parallelism: Parallelism) -> Duration 
 
 fn size_class(rows: usize) -> usize {
     (rows.max(1).next_power_of_two().trailing_zeros() as usize).min(SIZES - 1)
-}
-
-fn nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_domain::decision::Decision;
@@ -153,13 +153,13 @@ fn example_of(disagreement: &Disagreement<'_>) -> ShadowExample {
     let of = |tensors: Vec<(&str, MessageTensor<'_>)>| -> Vec<Excerpt> {
         tensors.iter().take(TENSORS_MAX).map(|(name, tensor)| excerpt(name, tensor)).collect()
     };
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since_1970 = starling_timing::since_epoch();
     ShadowExample {
         decision: disagreement.decision,
         request_id: cut(&disagreement.request.id, REQUEST_ID_BYTES_MAX),
         live: Arc::clone(disagreement.live),
         shadow: Arc::clone(disagreement.shadow),
-        compared_unix_micros: u64::try_from(since_1970.as_micros()).unwrap_or(u64::MAX),
+        compared_unix_micros: starling_timing::as_micros(since_1970),
         differences: differing.take(DIFFERENCES_MAX).cloned().collect(),
         inputs: of(inputs(disagreement.request)),
         live_outputs: of(outputs(disagreement.live_answer).into_iter().collect()),

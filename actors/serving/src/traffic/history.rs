@@ -118,7 +118,7 @@ impl TrafficHistory {
         }
         let requests = came.values().map(|recent| recent.requests).sum();
         let (versions, is_cut) = busiest(came);
-        let seen_ms = u64::try_from(seen.as_millis()).unwrap_or(u64::MAX);
+        let seen_ms = starling_timing::as_millis(seen);
         let rest = Piece { start_s, seen_ms, requests, versions, is_cut, machine, streams };
         let known = self.minutes.remove(&start_s);
         let pieces: Vec<&Piece> = known.iter().chain([&rest]).collect();

@@ -35,7 +35,7 @@ pub struct LatencySketch {
 impl LatencySketch {
     /// Counts one answer.
     pub fn record(&mut self, latency: Duration) {
-        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).min(LATENCY_MICROS_MAX);
+        let micros = starling_timing::as_micros(latency).min(LATENCY_MICROS_MAX);
         self.add(bucket_of(micros), 1);
         self.sum_micros = self.sum_micros.saturating_add(micros);
     }
@@ -106,7 +106,7 @@ impl LatencySketch {
 
     /// Number of answers that took at most this long, to the accuracy of the sketch.
     pub fn count_at_most(&self, latency: Duration) -> u64 {
-        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).min(LATENCY_MICROS_MAX);
+        let micros = starling_timing::as_micros(latency).min(LATENCY_MICROS_MAX);
         let buckets = (bucket_of(micros) + 1).saturating_sub(self.first_bucket);
         self.counts.iter().take(buckets).fold(0, |sum, count| sum.saturating_add(*count))
     }

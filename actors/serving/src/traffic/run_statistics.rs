@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_engine::InferError;
@@ -181,8 +181,7 @@ impl RunStatistics {
 
     /// Counts a run that gave answers.
     pub(crate) fn run(&self, phases: &Phases, rows: usize) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.last_inference_millis.store(now.as_millis() as u64, Relaxed);
+        self.last_inference_millis.store(starling_timing::since_epoch().as_millis() as u64, Relaxed);
         self.runs.fetch_add(1, Relaxed);
         match self.batches.get(rows) {
             Some(counters) => counters.add(phases),

@@ -218,7 +218,7 @@ impl Windows {
     /// Like [`Self::counts_in`], as a protobuf message.
     pub fn to_wire(&self, now: Instant, over: Duration) -> WireWindow {
         let (seen, counts) = self.counts_in(now, over);
-        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let millis = |duration: Duration| starling_timing::as_millis(duration);
         let to_wire = |(version, recent): (VersionId, WindowCounts)| WireCounts {
             model_id: version.model_id,
             ordinal: version.ordinal.get(),

@@ -1,8 +1,11 @@
 //! Finds the age of the oldest request in flight, at the price of two additions per request. Requests are
 //! counted by the stretch of time in which they came.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::{Duration, Instant};
+
+use starling_timing::as_nanos as nanos;
 
 /// Number of stretches with a counter of their own. A counter is used again only after all others, and by
 /// then an older request has been noticed.
@@ -73,10 +76,6 @@ impl InFlightAges {
         let since = now.saturating_duration_since(self.began);
         nanos(since) / nanos(self.stretch).max(1)
     }
-}
-
-fn nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -157,12 +157,8 @@ fn element_count(shape: &[i64]) -> i64 {
 /// Splits a sampled matrix. `None` if the input is no matrix with named columns.
 fn columns_of(schema: &RequestSchema, input: &Input) -> Option<Vec<Input>> {
     let matrix = schema.matrices.iter().find(|matrix| matrix.is(&input.name, &input.shape))?;
-    let Input { name, datatype, shape, contents } = input.clone();
-    let mut request = ModelInferRequest {
-        inputs: vec![InferInputTensor { name, datatype, shape, ..InferInputTensor::default() }],
-        raw_input_contents: vec![contents],
-        ..ModelInferRequest::default()
-    };
+    let mut request = ModelInferRequest::default();
+    request.push_raw(&input.name, &input.datatype, input.shape.clone(), input.contents.clone());
     named_columns::split(&mut request, matrix).ok()?;
     let column = |(InferInputTensor { name, datatype, shape, .. }, contents)| Input {
         name,

@@ -13,6 +13,7 @@ mod untyped;
 
 use std::borrow::Cow;
 
+use starling_engine::message_tensors::parameter_from_json;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::request_schema::RequestSchema;
@@ -229,12 +230,7 @@ fn add_parameters(parameters: Json<'_>, request: &mut ModelInferRequest) -> Resu
 
 /// Reads a text as a boolean or a number if JSON would, and otherwise as a string. `007` is thus a string.
 pub fn parameter(text: &str) -> ParameterChoice {
-    let number = || {
-        let number: serde_json::Number = text.parse().ok()?;
-        let whole = number.as_i64().map(ParameterChoice::Int64Param);
-        let whole = whole.or_else(|| number.as_u64().map(ParameterChoice::Uint64Param));
-        whole.or_else(|| number.as_f64().map(ParameterChoice::DoubleParam))
-    };
+    let number = || parameter_from_json(&text.parse::<serde_json::Number>().ok()?.into());
     let boolean = text.parse().ok().map(ParameterChoice::BoolParam);
     boolean.or_else(number).unwrap_or_else(|| ParameterChoice::StringParam(text.to_owned()))
 }

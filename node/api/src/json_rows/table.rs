@@ -405,8 +405,7 @@ impl<'s, 'j> SentField<'s, 'j> {
 /// Only the version that answers knows whether its input takes missing values or fractions.
 fn first_unusual_rows(column: &JsonColumn<'_>) -> impl Iterator<Item = (String, InferParameter)> + use<> {
     let rows = [(NULL_PARAMETER, column.first_null_row), (FRACTION_PARAMETER, column.first_fraction_row)];
-    let parameter =
-        |row: usize| InferParameter { parameter_choice: Some(ParameterChoice::Uint64Param(row as u64)) };
+    let parameter = |row: usize| InferParameter::from(ParameterChoice::Uint64Param(row as u64));
     rows.into_iter().filter(|(_, row)| *row > 0).map(move |(name, row)| (name.to_owned(), parameter(row)))
 }
 

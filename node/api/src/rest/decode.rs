@@ -174,16 +174,8 @@ pub fn decode_raw(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody,
         )));
     };
     let (shape, contents) = raw_shape(input, body)?;
-    let request = ModelInferRequest {
-        inputs: vec![InferInputTensor {
-            name: input.name.clone(),
-            datatype: input.datatype.clone(),
-            shape,
-            ..InferInputTensor::default()
-        }],
-        raw_input_contents: vec![contents],
-        ..ModelInferRequest::default()
-    };
+    let mut request = ModelInferRequest::default();
+    request.push_raw(&input.name, &input.datatype, shape, contents);
     let form = OutputForm { default_binary: true, by_output: HashMap::new() };
     Ok(DecodedBody { request, form })
 }

@@ -73,11 +73,8 @@ impl ParametersJson {
 impl fmt::Display for Scalar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Choice(ParameterChoice::BoolParam(flag)) => write!(f, "{flag}"),
-            Self::Choice(ParameterChoice::Int64Param(number)) => write!(f, "{number}"),
-            Self::Choice(ParameterChoice::Uint64Param(number)) => write!(f, "{number}"),
-            Self::Choice(ParameterChoice::DoubleParam(number)) => write!(f, "{number}"),
             Self::Choice(ParameterChoice::StringParam(text)) => write!(f, "{text:?}"),
+            Self::Choice(other) => f.write_str(&other.to_text()),
             Self::Other(kind) => f.write_str(kind),
         }
     }

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use serde::de::DeserializeOwned;
-use serde_json::Value;
 use starling_control::quality::Quality;
 use starling_control::record::Capture;
+use starling_control::resources::document::spec;
 use starling_control::resources::{Document, Kind};
 
 use super::super::CliError;
@@ -45,9 +44,4 @@ async fn after_apply<K: Kind>(server: &str, documents: &[Document]) -> Result<BT
     let declared = documents.iter().filter(|document| document.key.kind.as_str() == K::NAME);
     let declared = declared.map(|document| (document.key.name.as_str(), &*document.text));
     Ok(known.chain(declared).filter_map(|(name, text)| Some((name.to_owned(), spec(text)?))).collect())
-}
-
-fn spec<Spec: DeserializeOwned>(document: &str) -> Option<Spec> {
-    let mut document: Value = serde_json::from_str(document).ok()?;
-    serde_json::from_value(document.get_mut("spec")?.take()).ok()
 }

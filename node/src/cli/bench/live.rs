@@ -6,6 +6,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use starling_bench::generator::BenchProgress;
 use starling_bench::load::{EndCondition, LoadSpec};
+use starling_timing::as_millis;
 
 use super::report::{LoadName, per_second};
 use crate::cli::get::micros;
@@ -81,10 +82,6 @@ impl RateOfLately {
         let seconds = elapsed.saturating_sub(since).as_secs_f64();
         if seconds > 0.0 { (answered - before) as f64 / seconds } else { 0.0 }
     }
-}
-
-fn as_millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -1,13 +1,10 @@
 //! Parses and formats points in time: RFC 3339, or `1h ago`.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use super::super::duration;
 
 /// Returns microseconds since the Unix epoch.
 pub(super) fn parse(text: &str) -> Result<u64, String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    parse_at(text, u64::try_from(now.as_micros()).unwrap_or(u64::MAX))
+    parse_at(text, starling_timing::unix_micros())
 }
 
 fn parse_at(text: &str, now_us: u64) -> Result<u64, String> {

@@ -75,7 +75,7 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let first = first.in_form_of(&second);
     let versions = [first.signature(), second.signature()];
     let recorded = requests(server, &model, &versions, last, r#where.as_deref(), limit).await?;
-    let both: Arc<dyn RowModel> = Arc::new(ModelPair::overlapping(first, second)?);
+    let both: Arc<dyn RowModel> = Arc::new(ModelPair::overlapping(Arc::new(first), Arc::new(second))?);
     require_no_hashes(server, &model, both.inputs()).await?;
     let mut found = Differences::default();
     let options = MapOptions { keep: Some(vec![DECISION.to_owned()]), ..MapOptions::default() };

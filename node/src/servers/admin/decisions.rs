@@ -97,7 +97,7 @@ fn record_wire(record: DecisionRecord) -> DecisionRecordWire {
         parameters: record.parameters.into_iter().map(variable_wire).collect(),
         parameters_left_out: record.parameters_left_out,
         arrived_unix_us: record.arrived_unix_micros,
-        latency_us: u64::try_from(record.latency.as_micros()).unwrap_or(u64::MAX),
+        latency_us: starling_timing::as_micros(record.latency),
         outcome: record.outcome.into(),
         answered_by: record.answered_by.map_or(0, |node_id| node_id.get()),
         propensity: record.propensity,

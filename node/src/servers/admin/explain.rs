@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
-use starling_control::rollout::explain::explain as explain_decision;
-use starling_control::rollout::explain::{ExplainError, Explanation, explain_key, model_of, routed_model};
+use starling_control::rollout::explain::{
+    ExplainError, Explanation, explain as explain_decision, explain_key, model_of, routed_model,
+};
 use starling_domain::decision::Decision;
 use starling_domain::{EntryContext, LogIndex, State};
 use starling_proto::admin::{ExplainRequest, ExplainStep, Explanation as ExplanationWire};
 use starling_proto::inference::InferParameter;
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_raft::log::history::HistoryRecord;
 use starling_serving::ParameterMap;
 use starling_serving::routing::routing_table::RoutedModel;
@@ -93,9 +93,7 @@ async fn of_key(running: &RunningNode, request: &ExplainRequest) -> Result<Expla
 }
 
 fn parameters(texts: &BTreeMap<String, String>) -> ParameterMap {
-    let parameter =
-        |text: &String| InferParameter { parameter_choice: Some(ParameterChoice::StringParam(text.clone())) };
-    texts.iter().map(|(name, text)| (name.clone(), parameter(text))).collect()
+    texts.iter().map(|(name, text)| (name.clone(), InferParameter::text(text))).collect()
 }
 
 fn metadata(texts: &BTreeMap<String, String>) -> Result<HeaderMap, Status> {

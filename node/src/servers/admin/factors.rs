@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use prost::Message;
-use starling_control::factors::worker_protocol::{ExplainInput, explain};
+use starling_control::factors::worker_protocol::{ExplainTask, explain};
 use starling_control::record::{RecordedRows, VersionBackground, recorded_inputs};
 use starling_domain::decision::Decision;
 use starling_domain::{Model, State, Version, VersionRef};
@@ -213,10 +213,9 @@ async fn explained(
 ) -> Result<AnswerFactors, Status> {
     let (model, python) = (local_model(node, version).await?, python_on_cpu(node, version));
     let VersionBackground { factors, sha256, inputs } = background;
-    let question = ExplainInput {
+    let task = ExplainTask {
         model,
-        request,
-        background: inputs,
+        folder: PathBuf::new(),
         options: factors.options(),
         top,
         seed,
@@ -225,7 +224,7 @@ async fn explained(
         python,
         signature: version.signature.clone(),
     };
-    let factors = explain(question).await.map_err(Status::failed_precondition)?;
+    let factors = explain(task, &request, &inputs).await.map_err(Status::failed_precondition)?;
     Ok(AnswerFactors { background: sha256, ..factors })
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn start_quality_monitor(node: &Arc<Node>, running: &RunningNode) {
 }
 
 async fn measure_window(node: &Node, model: String, window: Duration) -> Result<QualityResponse, String> {
-    let last_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
+    let last_ms = starling_timing::as_millis(window);
     let request = QualityRequest { model, last_ms, ..QualityRequest::default() };
     match tokio::time::timeout(TIMEOUT_MAX, measure(node, request, Confidence::Alerts)).await {
         Ok(measured) => measured.map_err(|status| status.message().to_owned()),

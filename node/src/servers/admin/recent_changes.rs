@@ -92,7 +92,7 @@ async fn change_before(
     thing: &str,
     since: u64,
 ) -> Result<Option<Change>, Status> {
-    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    let micros = |time: Duration| starling_timing::as_micros(time);
     let times = since.saturating_sub(micros(BEFORE_MAX))..since.saturating_add(micros(ROUNDED));
     let mut next = Some(index_after(running, WallTime::from_unix_micros(times.end)).await?);
     for _ in 0..FILES_MAX {

@@ -17,7 +17,6 @@ use starling_domain::rollouts::spec::Strategy;
 use starling_domain::{Command, Model, Ordinal, Principal, RolloutCommand, State, Version};
 use starling_engine::tensor::KEEP_LIST_PARAMETER;
 use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::{CheckStreamSchemasRequest, CheckStreamSchemasResponse};
 use starling_serving::{COUNT_WITH, RequestContext};
@@ -198,10 +197,7 @@ async fn describe(node: &Node, model: &Model, version: &Version) -> CheckedVersi
     let trial = trial(node, model, version).await.unwrap_or_default();
     let tensor = |spec: &TensorSpec| {
         let tried = trial.outputs.iter().find(|output| output.name == spec.name);
-        let classes = tried.and_then(|tried| match &tried.parameters.get("classes")?.parameter_choice {
-            Some(ParameterChoice::StringParam(classes)) => Some(classes.clone()),
-            _ => None,
-        });
+        let classes = tried.and_then(|tried| tried.parameters.get("classes")?.as_text().map(str::to_owned));
         CheckedTensor {
             name: spec.name.clone(),
             datatype: spec.data_type.name().to_owned(),
@@ -241,9 +237,7 @@ async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInf
             .data_type
             .element_bytes()
             .map_or_else(|| bytes_elements::single("a"), |bytes| vec![0; bytes]);
-        request.raw_input_contents.push(element.repeat(elements).into());
-        let (name, datatype) = (input.name.clone(), input.data_type.name().to_owned());
-        request.inputs.push(InferInputTensor { name, datatype, shape, ..InferInputTensor::default() });
+        request.push_raw(&input.name, input.data_type.name(), shape, element.repeat(elements));
     }
     let (running, arrived) = (node.running().ok()?, Instant::now());
     let context = RequestContext {

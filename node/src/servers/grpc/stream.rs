@@ -184,8 +184,7 @@ pub(super) fn in_stream_form(
 ) -> Result<ModelStreamInferResponse, Status> {
     match answer?.outcome {
         Ok(mut response) => {
-            let last = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
-            response.parameters.insert(FINAL_RESPONSE.into(), last);
+            response.parameters.insert(FINAL_RESPONSE.into(), InferParameter::TRUE);
             Ok(ModelStreamInferResponse { error_message: String::new(), infer_response: Some(response) })
         }
         Err(Failed { status, .. }) if status_wanted => Err(status),

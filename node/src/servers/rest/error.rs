@@ -47,7 +47,8 @@ impl RestError {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
-    pub fn text(&self) -> &str {
+    #[cfg(test)]
+    pub(super) fn text(&self) -> &str {
         &self.text
     }
 }

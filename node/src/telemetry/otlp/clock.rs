@@ -1,6 +1,6 @@
 //! Converts the times that were measured in this process to times of day.
 
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 /// The present in both forms. It is read anew for each message, because the machine's clock may be set.
 #[derive(Debug, Clone, Copy)]
@@ -11,8 +11,10 @@ pub(super) struct Clock {
 
 impl Clock {
     pub(super) fn read() -> Self {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { now: Instant::now(), unix_nanos: u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX) }
+        Self {
+            now: Instant::now(),
+            unix_nanos: u64::try_from(starling_timing::since_epoch().as_nanos()).unwrap_or(u64::MAX),
+        }
     }
 
     pub(super) fn unix_nanos_at(self, at: Instant) -> u64 {

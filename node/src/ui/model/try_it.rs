@@ -11,8 +11,6 @@ use serde_json::{Value, json};
 use starling_api::example_request::Snippets;
 use starling_control::tokens::Role;
 use starling_proto::admin::{Model, Tensor, Version};
-use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_tensors::nested_json::{self, RawTensor};
@@ -236,9 +234,7 @@ pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferR
         let written = written.map(|shape| format!(r#""shape":{shape:?},"#)).unwrap_or_default();
         let (named, kind) = (json!(name), json!(datatype));
         parts.push(format!(r#"{{"name":{named},"datatype":{kind},{written}"data":{data}}}"#));
-        let (name, datatype) = (name.clone(), datatype.clone());
-        request.inputs.push(InferInputTensor { name, datatype, shape, ..InferInputTensor::default() });
-        request.raw_input_contents.push(bytes.into());
+        request.push_raw(name, datatype, shape, bytes);
     }
     Ok((request, format!(r#"{{"inputs":[{}]}}"#, parts.join(","))))
 }
@@ -256,10 +252,7 @@ fn said(answer: &ModelInferResponse) -> Result<TrialOutput, String> {
         }
         Ok((output.name.clone(), shown.join(", ")))
     };
-    let parameter = |name: &str| match answer.parameters.get(name)?.parameter_choice.as_ref()? {
-        ParameterChoice::StringParam(text) => Some(text.clone()),
-        _ => None,
-    };
+    let parameter = |name: &str| answer.parameters.get(name)?.as_text().map(str::to_owned);
     let outputs = answer.outputs.iter().zip(&answer.raw_output_contents).map(output);
     Ok(TrialOutput {
         version: parameter("starling_version").unwrap_or_default(),
@@ -389,6 +382,7 @@ fn by_command(model: &str, body: &str) -> String {
 #[cfg(test)]
 mod tests {
     use starling_proto::inference::InferParameter;
+    use starling_proto::inference::infer_parameter::ParameterChoice;
 
     use super::*;
 

@@ -199,11 +199,14 @@ impl ClusterScorer {
     pub(super) fn address(&self, request: &mut ModelInferRequest, key: Option<&[u8]>) {
         request.model_name.clone_from(&self.model);
         request.model_version.clone_from(&self.version);
-        request.parameters.insert(COUNT_WITH.to_owned(), text(self.group.clone()));
+        request.parameters.insert(COUNT_WITH.to_owned(), InferParameter::text(self.group.clone()));
         // The stream decides how long an answer may take, not the message.
         request.parameters.remove("timeout");
         if let Some(key) = key {
-            request.parameters.entry("routing_key".to_owned()).or_insert_with(|| text(routing_key(key)));
+            request
+                .parameters
+                .entry("routing_key".to_owned())
+                .or_insert_with(|| InferParameter::text(routing_key(key)));
         }
     }
 
@@ -364,10 +367,6 @@ fn routing_key(key: &[u8]) -> String {
         _ if key.len() * 2 <= ROUTING_KEY_BYTES_MAX => hex::encode(key),
         _ => hex::encode(Sha256::digest(key)),
     }
-}
-
-fn text(value: String) -> InferParameter {
-    InferParameter { parameter_choice: Some(ParameterChoice::StringParam(value)) }
 }
 
 #[cfg(test)]

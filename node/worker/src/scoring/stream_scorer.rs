@@ -10,7 +10,6 @@ use serde_json::json;
 use starling_api::rest::decode::{OutputForm, decode, decode_raw};
 use starling_api::rest::encode::encode;
 use starling_control::jobs::Values;
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
@@ -408,13 +407,7 @@ fn outgoing(value: Result<Vec<u8>, String>, headers: Vec<(&'static str, String)>
 
 fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
     let header_of = |(name, header): &(&str, &'static str)| {
-        let text = match answer.parameters.get(*name)?.parameter_choice.as_ref()? {
-            ParameterChoice::StringParam(text) => text.clone(),
-            ParameterChoice::Int64Param(number) => number.to_string(),
-            ParameterChoice::Uint64Param(number) => number.to_string(),
-            _ => return None,
-        };
-        Some((*header, text))
+        Some((*header, answer.parameters.get(*name)?.parameter_choice.as_ref()?.to_text().into_owned()))
     };
     HEADERS.iter().filter_map(header_of).collect()
 }
@@ -422,6 +415,7 @@ fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
 #[cfg(test)]
 mod tests {
     use starling_proto::inference::InferParameter;
+    use starling_proto::inference::infer_parameter::ParameterChoice;
     use starling_rows::model::Element;
 
     use super::*;

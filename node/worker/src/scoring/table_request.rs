@@ -7,7 +7,6 @@ use std::sync::Arc;
 use starling_domain::models::TensorSpec;
 use starling_engine::tensor::input_rules::missing_parameter;
 use starling_engine::tensor::{KEEP_LIST_PARAMETER, respond};
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
@@ -88,11 +87,7 @@ pub(crate) fn outputs(answer: ModelInferResponse) -> Result<Vec<Tensor>, String>
         as_list.into_iter().chain([(output, raw)])
     });
     let tensor = |(output, raw): (InferOutputTensor, _)| {
-        let classes = output.parameters.get("classes").and_then(|classes| classes.parameter_choice.as_ref());
-        let classes = match classes {
-            Some(ParameterChoice::StringParam(classes)) => Some(class_names(classes)),
-            _ => None,
-        };
+        let classes = output.parameters.get("classes").and_then(|classes| classes.as_text()).map(class_names);
         let ColumnSpec { name, element, shape, .. } =
             spec(&output.name, &output.datatype, &output.shape, false)?;
         Ok(Tensor { name, element, shape, raw, classes })

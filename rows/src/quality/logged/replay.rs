@@ -19,7 +19,7 @@ use super::outputs::ChosenOutputs;
 use crate::mapping::plan::{alike, plan};
 use crate::mapping::{MapOptions, RowSource};
 use crate::model::{ColumnSpec, Element, RowModel};
-use crate::quality::OneColumnPerOutput;
+use crate::quality::one_column_per_output;
 use crate::quarantine::Quarantine;
 use crate::record::scan::{LogBatch, LogField, LogFiles, RowGroup};
 use crate::scoring::{RowReceiver, RowScorer, score};
@@ -49,8 +49,7 @@ pub(super) async fn replay(
     let (model, (feeds, fields)) = (&replayed.model, feeds(&measurement.log, replayed)?);
     let outputs = model.outputs().iter().map(|output| output.name.clone()).collect();
     let mut receiver = Receiver { measurement, outputs, classes, keep };
-    let scored: Arc<dyn RowModel> =
-        Arc::new(OneColumnPerOutput { model: Arc::clone(model), classes: Arc::default() });
+    let scored = one_column_per_output(Arc::clone(model), Arc::default());
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
     let (mut first, mut incomplete) = (0, None);
     for origins in origins.chunk_by(|one, other| one.group == other.group) {

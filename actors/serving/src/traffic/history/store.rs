@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message;
@@ -59,7 +59,7 @@ impl TrafficStore {
 
 /// Seconds since the Unix epoch.
 fn now_s() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+    starling_timing::since_epoch().as_secs()
 }
 
 fn write(file: &Path, pieces: &PiecesFile) -> io::Result<()> {

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use starling_domain::Ordinal;
 use starling_engine::VersionKey;
@@ -43,7 +43,7 @@ pub struct CrashHistory {
 impl CrashHistory {
     /// Reads the file, and keeps in it only the crashes that still matter.
     pub(super) fn open(file: &Path) -> Self {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = starling_timing::since_epoch();
         let text = std::fs::read_to_string(file).unwrap_or_default();
         let crashes = remembered(&text, now);
         for crash in crashes.iter().filter(|crash| crash.at == now) {

@@ -5,13 +5,12 @@ use std::sync::{Arc, OnceLock};
 
 use indicatif::HumanCount;
 use starling_rows::mapping::from_tensors::non_finite_values;
-use starling_rows::model::{ColumnSpec, RowModel, RunFailure, Tensor};
+use starling_rows::model::{MapOutputs, RowModel, Tensor};
 
 use super::report::Check;
 
-/// A model whose outputs are inspected after each run.
+#[derive(Default)]
 pub(super) struct FiniteOutputs {
-    model: Arc<dyn RowModel>,
     has_run: AtomicBool,
     /// Number of values that are not finite, and the first output that had one.
     values: AtomicU64,
@@ -19,13 +18,20 @@ pub(super) struct FiniteOutputs {
 }
 
 impl FiniteOutputs {
-    pub(super) fn new(model: Arc<dyn RowModel>) -> Self {
-        Self {
-            model,
-            has_run: AtomicBool::new(false),
-            values: AtomicU64::new(0),
-            first_output: OnceLock::new(),
-        }
+    /// Returns the model, with its outputs inspected after each run.
+    pub(super) fn watch(self: &Arc<Self>, model: Arc<dyn RowModel>) -> Arc<dyn RowModel> {
+        let found = Arc::clone(self);
+        Arc::new(MapOutputs(model, move |outputs: Vec<Tensor>| {
+            found.has_run.store(true, Relaxed);
+            for output in &outputs {
+                let values = non_finite_values(output);
+                if values > 0 {
+                    found.values.fetch_add(values as u64, Relaxed);
+                    found.first_output.get_or_init(|| output.name.clone());
+                }
+            }
+            outputs
+        }))
     }
 
     pub(super) fn has_run(&self) -> bool {
@@ -40,40 +46,5 @@ impl FiniteOutputs {
             wanted: "no NaN or infinity".to_owned(),
             ..Check::failed("outputs", format!("'{output}' is NaN or infinite for {rows}"))
         })
-    }
-}
-
-impl RowModel for FiniteOutputs {
-    fn inputs(&self) -> &[ColumnSpec] {
-        self.model.inputs()
-    }
-
-    fn outputs(&self) -> &[ColumnSpec] {
-        self.model.outputs()
-    }
-
-    fn takes_many_rows(&self) -> bool {
-        self.model.takes_many_rows()
-    }
-
-    fn rows_max(&self) -> usize {
-        self.model.rows_max()
-    }
-
-    fn run_bytes(&self) -> usize {
-        self.model.run_bytes()
-    }
-
-    fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
-        let outputs = self.model.run(inputs)?;
-        self.has_run.store(true, Relaxed);
-        for output in &outputs {
-            let values = non_finite_values(output);
-            if values > 0 {
-                self.values.fetch_add(values as u64, Relaxed);
-                self.first_output.get_or_init(|| output.name.clone());
-            }
-        }
-        Ok(outputs)
     }
 }

@@ -185,7 +185,8 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     };
     let measured = limits::measured_outputs(&candidate.signature().outputs, args.score.as_deref());
     let measured = measured.map_err(CliError::Local)?;
-    let inspected = Arc::new(FiniteOutputs::new(candidate.clone()));
+    let finite = Arc::new(FiniteOutputs::default());
+    let inspected = finite.watch(candidate.clone());
     let (server, name) = args.against.as_deref().map_or((server, ""), |against| place(server, against));
     let of_cluster =
         ClusterModelOptions { server, version: "", trusts_code: args.trust_code, max_batch: None };
@@ -198,8 +199,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
             report,
         )?,
     };
-    let pair =
-        live.clone().map(|live| ModelPair::<Arc<dyn RowModel>>::new(live, inspected.clone())).transpose();
+    let pair = live.clone().map(|live| ModelPair::new(live, inspected.clone())).transpose();
     let (live, pair) = match pair {
         Ok(pair) => (live, pair),
         Err(refused) => {
@@ -228,7 +228,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         wanted.for_each(|limit| report.add(limit.check(&quality, refused.first().as_deref())));
     }
     let mut tried = "the given rows";
-    if !inspected.has_run() || (live.is_none() && args.requests.is_some()) {
+    if !finite.has_run() || (live.is_none() && args.requests.is_some()) {
         if args.requests.is_none() {
             tried = "its sample, or a made-up row; --labels, or --requests with --max-latency, gives it real rows";
         }
@@ -236,7 +236,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         // A model may refuse a made-up row. That is no fault.
         tokio::task::block_in_place(|| rows.into_iter().for_each(|row| drop(inspected.run(row))));
     }
-    if let Some(failure) = inspected.failure(tried) {
+    if let Some(failure) = finite.failure(tried) {
         report.add(failure);
     }
     Ok(())

@@ -130,7 +130,7 @@ async fn with_reference(
     let request = DriftRequest {
         model: args.model.clone(),
         version: version.cloned().unwrap_or_default(),
-        last_ms: u64::try_from(args.last.as_millis()).unwrap_or(u64::MAX).max(1),
+        last_ms: starling_timing::as_millis(args.last).max(1),
         condition: args.r#where.clone().unwrap_or_default(),
         reference_json: reference.map(|made| json!(made).to_string()).unwrap_or_default(),
         ..DriftRequest::default()

@@ -190,6 +190,6 @@ fn next_step(next: &NextStep) -> wire::RolloutNextStep {
     wire::RolloutNextStep {
         what: next.what.clone(),
         waits_for: next.waits_for.clone(),
-        not_before_ms: next.not_before.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+        not_before_ms: next.not_before.map(starling_timing::as_millis),
     }
 }

@@ -99,10 +99,7 @@ impl RowsAnswer {
     /// Chooses the layout. For an MLflow model at `/invocations`, it is that of MLflow's own server, which follows
     /// what `predict` returned. That server does not have the probabilities that Starling adds to a classifier.
     fn layout<'a>(&self, answer: &'a ModelInferResponse, fields: &mut Vec<Field<'a>>) -> Layout {
-        let of_mlflow = choices(&answer.parameters).find_map(|(name, choice)| match choice {
-            ParameterChoice::StringParam(form) if name == MLFLOW_FORM_PARAMETER => Some(form.as_str()),
-            _ => None,
-        });
+        let of_mlflow = answer.parameters.get(MLFLOW_FORM_PARAMETER).and_then(|form| form.as_text());
         let of_mlflow = of_mlflow.filter(|_| self.dialect == Dialect::Mlflow && self.kept.is_empty());
         let is_unnamed = fields.first().is_some_and(|field| field.name == UNNAMED_OUTPUT);
         let is_by_row =

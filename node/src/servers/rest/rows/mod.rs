@@ -86,8 +86,7 @@ where
         Box::new(ModelInferRequest { model_name: target.model, model_version: target.version, ..request });
     add_query(&head.uri, &mut request)?;
     if verb == Verb::Explain {
-        let all = InferParameter { parameter_choice: Some(ParameterChoice::BoolParam(true)) };
-        request.parameters.entry(WANTED.to_owned()).or_insert(all);
+        request.parameters.entry(WANTED.to_owned()).or_insert(InferParameter::TRUE);
     }
     let answer = RowsAnswer { form, dialect, rows, kept, has_joined_columns };
     run_inference(node, request, caller, &head.headers, answer).await

@@ -13,7 +13,6 @@ use axum::body::Body;
 use axum::response::Response;
 use http::{Request, StatusCode};
 use starling_engine::InferError;
-use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelMetadataResponse};
 use starling_serving::spans::OpenSpan;
@@ -79,9 +78,7 @@ fn add_texts<'a>(
     texts.for_each(|text| bytes_elements::push(&mut raw, text.as_bytes()));
     let mut shape = vec![1; input.shape.len().max(1)];
     shape[0] = rows as i64;
-    let (name, datatype) = (input.name.clone(), input.datatype.clone());
-    request.inputs.push(InferInputTensor { name, datatype, shape, ..InferInputTensor::default() });
-    request.raw_input_contents.push(raw.into());
+    request.push_raw(&input.name, &input.datatype, shape, raw);
     Ok(())
 }
 
