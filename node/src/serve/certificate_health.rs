@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use starling_control::duration;
 use starling_proto::peer::node_report::Certificate;
-
-use crate::data_plane::validity::Validity;
+use starling_server::data_plane::validity::Validity;
 
 /// A certificate is reported this long before it ends, or in the last quarter of its life if that is shorter.
 /// Certificates that live for a single day are renewed every few hours.

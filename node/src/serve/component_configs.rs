@@ -17,11 +17,11 @@ use starling_serving::InferenceConfig;
 use starling_serving::request::decision_records::RecordLimits;
 use starling_serving::scheduling::load_gate::QueueTime;
 use starling_serving::shadowing::ShadowLimits;
+use starling_server::config::Settings;
+use starling_server::data_plane;
+use starling_server::servers::Node;
 
 use super::StartupError;
-use crate::config::Settings;
-use crate::data_plane;
-use crate::servers::Node;
 
 pub(super) fn cluster_node_config(
     settings: &Settings,

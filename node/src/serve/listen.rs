@@ -7,9 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSock
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use starling_domain::Addresses;
+use starling_server::config::Settings;
 
 use super::StartupError;
-use crate::config::Settings;
 
 /// Number of connections that the kernel holds until they are accepted.
 const BACKLOG: i32 = 1024;
@@ -165,8 +165,9 @@ fn host_and_port(host: &str, port: u16) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
+    use starling_server::config::{RawSettings, resolve as resolve_settings};
+
     use super::*;
-    use crate::config::{RawSettings, resolve as resolve_settings};
 
     fn settings(flags: &[(&'static str, &str)]) -> Settings {
         let ports = [("rest_port", "0"), ("grpc_port", "0"), ("metrics_port", "0"), ("peer_port", "0")];

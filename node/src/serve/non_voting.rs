@@ -8,9 +8,9 @@ use starling_domain::members::NON_VOTING_SINCE;
 use starling_domain::{NodeId, State};
 use starling_raft::cluster_node::{ClusterNode, Fatal, FatalKind};
 use starling_raft::consensus::Consensus;
+use starling_server::servers::Node;
 
 use super::non_voting_dir;
-use crate::servers::Node;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Shortest time without a quorum after which a stopping node gives up. An election takes less.

@@ -2,8 +2,7 @@
 //! `max_connections`, but a process may raise it.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use crate::config::Settings;
+use starling_server::config::Settings;
 
 const CLIENT_PORTS: u64 = 3;
 /// Room for logs, history, artefacts and peers.

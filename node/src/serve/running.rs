@@ -20,20 +20,18 @@ use starling_serving::request::serve::PeerInferenceService;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use starling_server::config::Settings;
+use starling_server::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
+use starling_server::servers::{self, Deployer, Node, PeerAdminService, PeerRolloutService};
+use starling_server::telemetry::{self, ExportTasks, Exporter, Gpus, Metrics};
 
 use super::certificate_health::CertificateHealth;
-use super::component_configs::{
-    cluster_node_config, feedback_config, inference_config, log_store_options, record_config, runner_config,
-};
+use super::component_configs::{cluster_node_config, feedback_config, inference_config, log_store_options, record_config, runner_config};
 use super::listen::Listeners;
 use super::stop::{SignalListener, StopSignal, hand_over, stop};
 use super::tls::NodeTls;
 use super::{Ending, StartupError, grace, job_places, non_voting, non_voting_dir};
-use crate::config::Settings;
-use crate::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
 use crate::ready_file::{self, ReadyFile};
-use crate::servers::{self, Deployer, Node, PeerAdminService, PeerRolloutService};
-use crate::telemetry::{self, ExportTasks, Exporter, Gpus, Metrics};
 
 /// Number of connections for forwarded predictions that may wait until the data plane has started. Beyond it,
 /// peers forward by gRPC calls.
@@ -76,7 +74,7 @@ pub(super) async fn run(
     let port =
         |name, wire, entry| Port::new(name, wire, entry, settings, &node.metrics, tls.certificates.clone());
     let grpc_port = port("grpc", HttpVersions::Http2, servers::grpc(&node, health_service));
-    let rest_port = port("rest", HttpVersions::Http1OrHttp2, servers::rest(&node, crate::ui::web_ui(&node)));
+    let rest_port = port("rest", HttpVersions::Http1OrHttp2, servers::rest(&node, starling_ui::web_ui(&node)));
     let metrics_port = port("metrics", HttpVersions::Http1OrHttp2, servers::metrics(&node));
     let beside =
         DataPlane::start_on_control(metrics_listener, metrics_port, &node.control).map_err(|error| {
@@ -247,7 +245,7 @@ async fn join(
     match (resources, rollouts, feedback, record) {
         (Ok(resources), Ok(rollouts), Ok(feedback), Ok(record)) => {
             let running = node.set_running(cluster, inference, resources, rollouts, feedback, record);
-            crate::servers::start_quality_monitor(node, running);
+            starling_server::servers::start_quality_monitor(node, running);
             Ok(())
         }
         (Err(error), ..) | (_, Err(error), ..) | (.., Err(error), _) | (.., Err(error)) => {

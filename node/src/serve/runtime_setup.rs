@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use starling_api::process::python;
 use starling_engine::devices::Device;
 use starling_engine::{OnnxRuntime, OrtOptions, PythonSettings, preload};
+use starling_server::config::Settings;
 
 use super::StartupError;
-use crate::config::Settings;
 
 /// The runtime, with messages to log once logging has started.
 pub(super) struct LoadedRuntime {

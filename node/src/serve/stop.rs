@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use starling_server::data_plane::DataPlane;
+use starling_server::servers::{HealthReporter, Node};
 
 use super::{StartupError, grace, non_voting};
-use crate::data_plane::DataPlane;
-use crate::servers::{HealthReporter, Node};
 
 /// Metrics are still served while the rest stops. This is the time for their last answers, which are short.
 const METRICS_GRACE: Duration = Duration::from_millis(200);
@@ -95,7 +95,7 @@ pub(super) async fn stop(
     };
     node.leave();
     node.stopping.cancel();
-    crate::servers::set_not_serving(&health).await;
+    starling_server::servers::set_not_serving(&health).await;
     plane.stop(time_left(for_leaving)).await;
     let Ok(running) = node.running() else { return };
     running.rollouts.stop();

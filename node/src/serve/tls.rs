@@ -14,13 +14,13 @@ use starling_raft::cluster_node::make_data_dir;
 use starling_raft::membership::identity::IDENTITY_FILE;
 use starling_raft::peers::secret::{CertifiedIdentity, ClusterSecret};
 use starling_raft::peers::tls::PeerTls;
+use starling_server::config::Settings;
+use starling_server::data_plane::certificates::{self, Certificates};
+use starling_server::data_plane::validity::Validity;
+use starling_server::servers::Security;
 
 use super::StartupError;
 use super::certificate_health::{CertificateHealth, DailyWarning};
-use crate::config::Settings;
-use crate::data_plane::certificates::{self, Certificates};
-use crate::data_plane::validity::Validity;
-use crate::servers::Security;
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 

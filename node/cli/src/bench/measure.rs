@@ -1,0 +1,155 @@
+//! Measures one load after the other, until Ctrl-C. The report keeps finished measurements, however the
+//! command ends.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_bench::generator::{self, RunningBench};
+use starling_bench::load::LoadSpec;
+use starling_bench::outcome::BenchResult;
+use starling_bench::payload::Payload;
+use starling_bench::server::{ServedModel, ServerTimes, Statistics};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use super::live::LiveView;
+use super::report::{BenchReport, LoadResult};
+use crate::CliError;
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Notices Ctrl-C from now on, even while nothing waits for it.
+struct CtrlC(Signal);
+
+impl CtrlC {
+    fn listen() -> Result<Self, CliError> {
+        signal(SignalKind::interrupt())
+            .map(Self)
+            .map_err(|error| CliError::Local(format!("cannot wait for Ctrl-C: {error}")))
+    }
+
+    /// Returns once for each Ctrl-C.
+    async fn pressed(&mut self) {
+        self.0.recv().await;
+    }
+}
+
+/// Puts each load on the model and adds its result to the report. Ctrl-C ends the current load and skips the
+/// rest. Fails if a load cannot be started, or on a second Ctrl-C.
+pub(super) async fn measure_all(
+    served: &ServedModel,
+    payload: &Arc<Payload>,
+    loads: &[LoadSpec],
+    report: &mut BenchReport,
+) -> Result<(), CliError> {
+    let mut ctrl_c = CtrlC::listen()?;
+    for load in loads {
+        let (at_start, running) = tokio::select! {
+            begun = begin(served, payload, load) => begun?,
+            () = ctrl_c.pressed() => return Ok(()),
+        };
+        let at_window = ask_at_window(served, &running, load);
+        let stopped = watch(&running, load, &mut ctrl_c).await;
+        if stopped && !ended_after_stop(&running, &mut ctrl_c).await {
+            report.measurements.push(LoadResult::new(load, running.abandon()));
+            return Err(CliError::TimedOut(
+                "stopped before the requests in flight were answered; they are not counted".to_owned(),
+            ));
+        }
+        let mut outcome = running.finish()?;
+        add_server_times(&mut outcome, served, [given(at_window).await, at_start]).await;
+        report.measurements.push(LoadResult::new(load, outcome));
+        if stopped {
+            return Ok(());
+        }
+    }
+    Ok(())
+}
+
+async fn begin(
+    served: &ServedModel,
+    payload: &Arc<Payload>,
+    load: &LoadSpec,
+) -> Result<(Option<Statistics>, RunningBench), CliError> {
+    let at_start = served.statistics().await;
+    let (server, payload, load) = (served.server.clone(), payload.clone(), load.clone());
+    let (tell, told) = oneshot::channel();
+    let connect = move || {
+        // After Ctrl-C nothing receives the load. It is then dropped, which ends it.
+        let _ = tell.send(generator::start(&server, &payload, &load));
+    };
+    let cannot = |reason: String| CliError::Local(format!("the load generator cannot run: {reason}"));
+    // Connecting blocks the thread, and Ctrl-C must be noticed in the meantime.
+    std::thread::Builder::new()
+        .name("connect".to_owned())
+        .spawn(connect)
+        .map_err(|error| cannot(error.to_string()))?;
+    let running = told.await.map_err(|error| cannot(error.to_string()))??;
+    Ok((at_start, running))
+}
+
+/// Reads the server's counts at the end of the warm-up, which must not affect the means.
+fn ask_at_window(
+    served: &ServedModel,
+    running: &RunningBench,
+    load: &LoadSpec,
+) -> Option<JoinHandle<Option<Statistics>>> {
+    let (served, warm_up) = (served.clone(), running.until_window());
+    let asking = async move {
+        tokio::time::sleep(warm_up).await;
+        served.statistics().await
+    };
+    (!load.warm_up.is_zero()).then(|| tokio::spawn(asking))
+}
+
+/// Returns the statistics if they have arrived.
+async fn given(asked: Option<JoinHandle<Option<Statistics>>>) -> Option<Statistics> {
+    let asked = asked?;
+    if !asked.is_finished() {
+        asked.abort();
+        return None;
+    }
+    asked.await.ok().flatten()
+}
+
+/// Counts from the latest reading that was followed by an answer, because a window may be over before the
+/// server has returned its counts.
+async fn add_server_times(
+    outcome: &mut BenchResult,
+    served: &ServedModel,
+    readings: [Option<Statistics>; 2],
+) {
+    if readings.iter().all(Option::is_none) {
+        return;
+    }
+    let Some(after) = served.statistics().await else { return };
+    outcome.server = readings.iter().flatten().find_map(|before| ServerTimes::between(before, &after));
+}
+
+/// Shows the progress of a load. Returns true if Ctrl-C ended it.
+async fn watch(running: &RunningBench, load: &LoadSpec, ctrl_c: &mut CtrlC) -> bool {
+    let mut view = LiveView::new(load);
+    while !running.is_over() {
+        view.show(&running.progress());
+        tokio::select! {
+            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = ctrl_c.pressed() => {
+                running.stop();
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Waits for requests in flight. Returns false on another Ctrl-C.
+async fn ended_after_stop(running: &RunningBench, ctrl_c: &mut CtrlC) -> bool {
+    while !running.is_over() {
+        tokio::select! {
+            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = ctrl_c.pressed() => return false,
+        }
+    }
+    true
+}

@@ -1,0 +1,230 @@
+//! `starling feedback import`: sends a file of feedback. Batches are sent again until they are accepted. Each
+//! decision is still rewarded only once.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use futures::StreamExt;
+use futures::stream::FuturesOrdered;
+use indicatif::{ProgressBar, ProgressStyle};
+use starling_api::client::connection::{self, Channel};
+use starling_api::feedback_json::ItemDefaults;
+use starling_proto::feedback::feedback_client::FeedbackClient;
+use starling_proto::feedback::{FeedbackItem, FeedbackResult, FeedbackVerdict, RecordRequest};
+
+use super::items::{Items, PlacedItem};
+use super::{CliError, in_words, is_fine, name};
+use crate::output;
+
+const ITEMS_PER_REQUEST: usize = 2_000;
+const REQUESTS_AT_ONCE: usize = 4;
+/// Most items with a problem that are shown. All are counted.
+const PROBLEMS_SHOWN_MAX: u64 = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+fn duration(text: &str) -> Result<Duration, String> {
+    crate::duration::micros(text).map(Duration::from_micros)
+}
+
+fn column_and_field(text: &str) -> Result<(String, String), String> {
+    let (column, field) = text.rsplit_once('=').ok_or("it must be COLUMN=FIELD, such as churned=value")?;
+    Ok((column.to_owned(), field.to_owned()))
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Each item has a \"decision\" or a \"request_id\", and one of \"value\", \"label\"
+and \"flag\":
+  {\"decision\": \"AQEB…\", \"value\": 1.5}
+It may also have \"row\", \"model\", \"metric\", \"unit\", \"retract\": true and
+\"observed_at\": \"2026-11-25T12:00:00Z\". In a table, these are the names of the
+columns. Repeated feedback counts only once.
+
+Examples:
+  starling feedback import labels.ndjson
+  starling feedback import outcomes.parquet --model churn \\
+    --map order=request_id --map churned=value
+
+Exit codes:
+  0  all items were accepted
+  1  some items were rejected; each is reported
+  2  the file cannot be read
+  3  no node accepted the feedback within --timeout")]
+pub struct ImportArgs {
+    /// A file of CSV, Parquet, JSON Lines or a JSON list, or - for standard input
+    file: String,
+    /// The model of items that have a request id and no model
+    #[arg(long)]
+    model: Option<String>,
+    /// Store the labels in the inference log only: they are no rewards, and are never late
+    #[arg(long)]
+    label_only: bool,
+    /// Read a field from a column with another name; may be repeated
+    #[arg(long, value_name = "COLUMN=FIELD", value_parser = column_and_field)]
+    map: Vec<(String, String)>,
+    /// How long to retry a batch while the cluster cannot accept it
+    #[arg(long, default_value = "60s", value_parser = duration)]
+    timeout: Duration,
+    /// Wait until a majority of the nodes has committed the rewards of each batch
+    #[arg(long)]
+    wait: bool,
+}
+
+/// The items of one request.
+#[derive(Default)]
+struct Batch {
+    /// Position of each item in the file.
+    places: Vec<String>,
+    items: Vec<FeedbackItem>,
+}
+
+impl Batch {
+    /// The decisions and request ids that the items are about.
+    fn keys(&self) -> HashSet<String> {
+        let key = |item: &FeedbackItem| match &item.label_for {
+            Some(target) if target.decision.is_empty() => target.request_id.clone(),
+            Some(target) => target.decision.clone(),
+            None => item.decision.clone(),
+        };
+        self.items.iter().map(key).collect()
+    }
+}
+
+/// Results for all items.
+#[derive(Default)]
+struct Summary {
+    by_verdict: BTreeMap<&'static str, u64>,
+    problems: u64,
+}
+
+pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
+    let defaults = ItemDefaults { model: args.model.clone(), label_only: args.label_only };
+    let mut items = Items::open(&args.file, &args.map, defaults).await?;
+    let client = connection::feedback(server).await?;
+    let (progress, mut summary) = (progress(), Summary::default());
+    let (mut sending, mut keys_sent) = (FuturesOrdered::new(), VecDeque::<HashSet<String>>::new());
+    let read = loop {
+        // A batch is read only when it is sent, because the file may be larger than memory.
+        let batch = next_batch(&mut items, &mut summary).await;
+        let keys = batch.as_ref().ok().map(Batch::keys).filter(|keys| !keys.is_empty());
+        // A correction must arrive after the label that it replaces. After the last batch, all answers are awaited.
+        let must_wait = |sent: &VecDeque<HashSet<String>>| match &keys {
+            Some(keys) => sent.len() >= REQUESTS_AT_ONCE || sent.iter().any(|sent| !sent.is_disjoint(keys)),
+            None => true,
+        };
+        while must_wait(&keys_sent)
+            && let Some(answered) = sending.next().await
+        {
+            keys_sent.pop_front();
+            progress.inc(summary.add(answered?));
+        }
+        match (batch, keys) {
+            (Ok(batch), Some(keys)) => {
+                keys_sent.push_back(keys);
+                sending.push_back(send(client.clone(), batch, &args));
+            }
+            (last, _) => break last.map(drop),
+        }
+    };
+    progress.finish_and_clear();
+    read?;
+    if let Some((count, first)) = items.unreadable() {
+        output::remark(&format!("{count} lines cannot be read; the first is {first}"));
+        *summary.by_verdict.entry(name(FeedbackVerdict::Invalid)).or_default() += count;
+        summary.problems += count;
+    }
+    if summary.by_verdict.contains_key(name(FeedbackVerdict::Late)) {
+        output::remark(
+            "late feedback is no reward, but it counts as a label if the prediction is logged; see --label-only",
+        );
+    }
+    let shown: Vec<String> =
+        summary.by_verdict.iter().map(|(name, count)| format!("{name} {count}")).collect();
+    let shown = if shown.is_empty() { "there was nothing in it".to_owned() } else { shown.join(", ") };
+    output::print_done(&shown)?;
+    match summary.problems {
+        0 => Ok(()),
+        problems => Err(CliError::No(format!("not taken, or not credited any more: {problems} lines"))),
+    }
+}
+
+/// Returns an empty batch at the end of the file. Reports items that are not valid feedback.
+async fn next_batch(items: &mut Items, summary: &mut Summary) -> Result<Batch, CliError> {
+    let mut batch = Batch::default();
+    while batch.items.len() < ITEMS_PER_REQUEST
+        && let Some(PlacedItem { place, item }) = items.next().await?
+    {
+        match item {
+            Ok(item) => {
+                batch.places.push(place);
+                batch.items.push(item);
+            }
+            Err(reason) => {
+                let result =
+                    FeedbackResult { verdict: FeedbackVerdict::Invalid.into(), reason, counted: false };
+                summary.add(vec![(place, result)]);
+            }
+        }
+    }
+    Ok(batch)
+}
+
+/// The result of each item, with its position in the file.
+type Answered = Vec<(String, FeedbackResult)>;
+
+impl Summary {
+    /// Counts the results, and shows the first problems. Returns the number of results.
+    fn add(&mut self, answered: Answered) -> u64 {
+        let count = answered.len() as u64;
+        for (place, result) in answered {
+            *self.by_verdict.entry(name(result.verdict())).or_default() += 1;
+            if is_fine(result.verdict()) {
+                continue;
+            }
+            self.problems += 1;
+            if self.problems <= PROBLEMS_SHOWN_MAX {
+                output::remark(&format!("{place}: {}", in_words(&result)));
+            } else if self.problems == PROBLEMS_SHOWN_MAX + 1 {
+                output::remark("further lines with problems are counted only");
+            }
+        }
+        count
+    }
+}
+
+/// Repeats the request until it is accepted or the timeout is over.
+async fn send(
+    mut client: FeedbackClient<Channel>,
+    batch: Batch,
+    args: &ImportArgs,
+) -> Result<Answered, CliError> {
+    let deadline = Instant::now() + args.timeout;
+    loop {
+        let request = RecordRequest { items: batch.items.clone(), wait_counted: args.wait };
+        let error = match client.record(request).await {
+            Ok(answer) => {
+                let results = answer.into_inner().results;
+                return Ok(batch.places.into_iter().zip(results).collect());
+            }
+            Err(status) => CliError::from(status),
+        };
+        if !error.is_transient() || Instant::now() + RETRY_DELAY >= deadline {
+            return Err(error);
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+fn progress() -> ProgressBar {
+    if !std::io::stderr().is_terminal() {
+        return ProgressBar::hidden();
+    }
+    let style = ProgressStyle::with_template("{human_pos} items, {per_sec}, {elapsed}");
+    let bar = ProgressBar::new_spinner();
+    match style {
+        Ok(style) => bar.with_style(style),
+        Err(_) => bar,
+    }
+}

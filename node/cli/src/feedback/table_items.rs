@@ -1,0 +1,163 @@
+//! Reads feedback from a table, such as CSV or Parquet. Its columns have the names of the fields in JSON.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use jiff::tz::TimeZone;
+use serde_json::{Map, Value};
+use starling_api::feedback_json::ItemDefaults;
+use starling_rows::quarantine::Quarantine;
+use starling_rows::source::{CsvForm, JsonRows, Selection, Source};
+use tempfile::NamedTempFile;
+
+use super::CliError;
+use super::items::PlacedItem;
+use crate::output;
+
+/// Fields that are strings, even if they look like numbers.
+const TEXTS: [&str; 7] = ["decision", "request_id", "model", "label", "metric", "unit", "observed_at"];
+const OTHERS: [&str; 5] = ["row", "value", "flag", "retract", "label_only"];
+/// An item has one of these fields.
+const OUTCOMES: [&str; 3] = ["value", "label", "flag"];
+
+pub(super) struct TableItems {
+    rows: JsonRows,
+    /// Each column that is read, with its field.
+    fields: Vec<(String, &'static str)>,
+    defaults: ItemDefaults,
+    quarantine: Arc<Quarantine>,
+    /// Copy of the data from a pipe.
+    _spooled: Option<NamedTempFile>,
+}
+
+impl TableItems {
+    /// `piped` has the content if `file` cannot be opened again.
+    pub(super) async fn open(
+        file: &str,
+        piped: Option<Box<dyn Read>>,
+        map: &[(String, String)],
+        defaults: ItemDefaults,
+    ) -> Result<Self, CliError> {
+        let spool = |mut piped: Box<dyn Read>| {
+            let mut copy = NamedTempFile::new()?;
+            io::copy(&mut piped, &mut copy).map(|_| copy)
+        };
+        let unreadable = |error: &dyn std::fmt::Display| CliError::Local(format!("{file}: {error}"));
+        let spooled = piped.map(spool).transpose().map_err(|error| unreadable(&error))?;
+        let from = spooled.as_ref().map_or_else(|| file.to_owned(), |copy| copy.path().display().to_string());
+        let mapped = map.iter().filter(|(_, field)| TEXTS.contains(&field.as_str()));
+        let texts = mapped.map(|(column, _)| column.to_lowercase()).chain(TEXTS.map(str::to_owned)).collect();
+        let csv = CsvForm::of([("names", "yes")]).map_err(CliError::Local)?;
+        let selection = Selection { from: vec![from], texts, csv, ..Selection::default() };
+        let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
+        let source = Source::open(&selection, Arc::clone(&quarantine)).await.map_err(local)?;
+        let columns: Vec<String> = source.columns().iter().map(|column| column.name().clone()).collect();
+        let fields = fields_of(&columns, map).map_err(|why| unreadable(&why))?;
+        let (read, ignored): (Vec<String>, Vec<String>) =
+            columns.into_iter().partition(|column| fields.iter().any(|(name, _)| name == column));
+        if !ignored.is_empty() {
+            output::remark(&format!("ignoring these columns: {}", ignored.join(", ")));
+        }
+        let rows = JsonRows::new(source, &read).await.map_err(local)?;
+        Ok(Self { rows, fields, defaults, quarantine, _spooled: spooled })
+    }
+
+    /// Returns `None` at the end.
+    pub(super) async fn read(&mut self) -> Result<Option<PlacedItem>, CliError> {
+        let Some((origin, row)) = self.rows.next().await.map_err(local)? else { return Ok(None) };
+        let cell = |(column, field): &(String, &'static str)| {
+            let value = row.get(column).filter(|value| !value.is_null() && *value != "")?;
+            let (field, value) = as_in_json(field, value.clone());
+            Some((field.to_owned(), value))
+        };
+        let cells: Vec<(String, Value)> = self.fields.iter().filter_map(cell).collect();
+        let item = match cells.iter().filter(|(field, _)| OUTCOMES.contains(&field.as_str())).count() {
+            0 | 1 => self.defaults.item_of_value(Value::Object(Map::from_iter(cells))).map_err(String::from),
+            _ => Err("only one of 'value', 'label' and 'flag' may be there; --map COLUMN=value picks one"
+                .to_owned()),
+        };
+        Ok(Some(PlacedItem { place: format!("{} {}", origin.unit, origin.number), item }))
+    }
+
+    pub(super) fn unreadable(&self) -> Option<(u64, String)> {
+        Some((self.quarantine.count(), self.quarantine.first()?))
+    }
+}
+
+fn local(error: starling_rows::RowsError) -> CliError {
+    CliError::Local(error.to_string())
+}
+
+/// Finds the column of each field: the one in `map`, or else the one with the field's name.
+fn fields_of(columns: &[String], map: &[(String, String)]) -> Result<Vec<(String, &'static str)>, String> {
+    let all = || TEXTS.into_iter().chain(OTHERS);
+    let find = |name: &str| {
+        let exact = columns.iter().find(|column| *column == name);
+        exact.or_else(|| columns.iter().find(|column| column.eq_ignore_ascii_case(name))).cloned()
+    };
+    let listed = columns.join(", ");
+    let mut fields: Vec<(String, &'static str)> = Vec::new();
+    for (column, field) in map {
+        let known = all().find(|known| known == field);
+        let field = known.ok_or_else(|| {
+            format!("--map: feedback has no field '{field}'; it has {}", Vec::from_iter(all()).join(", "))
+        })?;
+        if fields.iter().any(|(_, earlier)| *earlier == field) {
+            return Err(format!("--map names two columns for '{field}'"));
+        }
+        let found = find(column)
+            .ok_or_else(|| format!("--map: there is no column '{column}'; there are {listed}"))?;
+        fields.push((found, field));
+    }
+    let mapped = fields.clone();
+    for field in all() {
+        let is_replaced =
+            |other: &str| other == field || OUTCOMES.contains(&other) && OUTCOMES.contains(&field);
+        let is_free =
+            |column: &String| !mapped.iter().any(|(used, other)| used == column || is_replaced(other));
+        fields.extend(find(field).filter(is_free).map(|column| (column, field)));
+    }
+    for needed in [&["decision", "request_id"][..], &["value", "label", "flag", "retract"][..]] {
+        if !fields.iter().any(|(_, field)| needed.contains(field)) {
+            let (names, first) = (needed.join(" or "), needed[0]);
+            return Err(format!(
+                "no column is called {names}; there are {listed}. --map COLUMN={first} names one"
+            ));
+        }
+    }
+    Ok(fields)
+}
+
+/// Returns the field and the value that a cell would have in JSON. Tables are less strict about types: 1 may be true,
+/// 2.0 a row, and a time without a zone is in UTC.
+fn as_in_json(field: &'static str, value: Value) -> (&'static str, Value) {
+    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let number = text.trim().parse::<f64>().ok().filter(|number| number.is_finite());
+    let flag = text.trim().to_ascii_lowercase().parse::<bool>().ok();
+    let converted = match field {
+        "value" => match (number, flag) {
+            (Some(number), _) => Some(number.into()),
+            (None, Some(flag)) => Some(flag.into()),
+            (None, None) if value.is_string() => return ("label", value),
+            (None, None) => None,
+        },
+        "label" if value.is_boolean() => return ("flag", value),
+        "flag" | "retract" | "label_only" => flag
+            .or_else(|| number.filter(|number| [0.0, 1.0].contains(number)).map(|number| number > 0.0))
+            .map(Value::from),
+        "row" => number.filter(|number| number.fract() == 0.0).map(|number| Value::from(number as i64)),
+        "observed_at" => in_utc(&text).map(Value::from),
+        // A column of whole numbers with gaps is often stored as floats.
+        _ if value.is_number() => Some(text.strip_suffix(".0").unwrap_or(&text).into()),
+        _ => None,
+    };
+    (field, converted.unwrap_or(value))
+}
+
+/// Returns `None` unless the text is a date, or a time without a zone.
+fn in_utc(text: &str) -> Option<String> {
+    if text.parse::<jiff::Timestamp>().is_ok() {
+        return None;
+    }
+    Some(TimeZone::UTC.to_timestamp(text.parse().ok()?).ok()?.to_string())
+}

@@ -1,0 +1,333 @@
+//! Defines the command line, and calls the function for each command.
+
+// These macros panic if the reader has gone. `output` does not.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
+
+mod after_push;
+mod alert;
+mod apply;
+mod artefact;
+mod automation;
+mod bars;
+mod bench;
+mod captured_names;
+mod cluster;
+mod completions;
+mod contact;
+mod decisions;
+mod describe;
+mod enum_arg;
+mod events;
+mod explain;
+mod export_onnx;
+mod factors;
+mod failure;
+mod feedback;
+mod fenced_write;
+mod get;
+mod golden;
+mod help_groups;
+mod import_triton;
+mod interruption;
+mod job;
+mod listing;
+mod login;
+mod logs;
+mod lookup;
+mod model;
+mod node;
+mod other_tools;
+mod output;
+mod packed_files;
+mod predict;
+mod pull;
+mod push_from;
+mod quality;
+mod query;
+#[cfg(all(test, feature = "tables"))]
+mod reference_page;
+mod request_file;
+mod resource;
+mod rollout;
+mod route;
+#[cfg(feature = "tables")]
+pub mod run;
+mod schema;
+mod secret;
+mod status;
+mod text_input;
+mod token;
+mod ui;
+mod wait_ready;
+#[cfg(not(feature = "tables"))]
+mod without_tables;
+
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use starling_api::process::exit;
+use starling_control::duration;
+use starling_node::serve;
+#[cfg(feature = "tables")]
+use starling_worker::scoring::table_request;
+use BIN::allocator;
+
+pub use self::failure::CliError;
+#[cfg(feature = "tables")]
+use self::run::RunArgs;
+#[cfg(feature = "tables")]
+use self::run::ci::CiArgs;
+#[cfg(feature = "tables")]
+use self::run::compare::CompareArgs;
+#[cfg(feature = "tables")]
+use self::run::drift::DriftArgs;
+#[cfg(not(feature = "tables"))]
+use self::without_tables as table_request;
+#[cfg(not(feature = "tables"))]
+use self::without_tables::{AnyArgs as RunArgs, AnyArgs as CiArgs, AnyArgs as CompareArgs, AnyArgs as DriftArgs};
+
+/// The whole command line.
+#[derive(Debug, Parser)]
+#[command(
+    name = "starling",
+    version,
+    about = "Serve machine-learning models on a cluster of equal peers",
+    after_help = EXIT_CODES
+)]
+pub struct Cli {
+    /// Any node of the cluster, as HOST, HOST:GRPC_PORT or https://HOST:GRPC_PORT. With a comma-separated
+    /// list, the first node that responds is used [default: the nodes saved by `starling login`, else
+    /// localhost:8001]
+    #[arg(long, global = true, env = "STARLING_SERVER")]
+    server: Option<String>,
+
+    #[command(subcommand)]
+    command: CliCommand,
+}
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0    success
+  1    a check, a verification or a prediction failed
+  2    invalid usage, configuration or local file
+  3    the node or a quorum is unreachable; a retry may help
+  4    no such model, version, node or rollout
+  5    rejected by the cluster
+  6    timed out
+  7    a rollout was rolled back, aborted or undone
+  8    a rollout is held or paused, and needs a person's decision
+  130  interrupted
+  141  the output was closed early, as by `| head`";
+
+#[derive(Debug, Subcommand)]
+enum CliCommand {
+    /// Start a node
+    Serve(Box<serve::ServeArgs>),
+    /// Push, pull, import and delete model versions
+    #[command(subcommand)]
+    Model(model::ModelSubcommand),
+    /// Send one inference request to a model
+    Predict(predict::PredictArgs),
+    /// Run batch inference on files, databases or Kafka topics
+    Run(Box<RunArgs>),
+    /// Do what a node asks for, for a job
+    #[command(hide = true)]
+    Work,
+    /// The same, for the record of predictions
+    #[command(hide = true)]
+    RecordWork,
+    /// The same, to explain recorded answers
+    #[command(hide = true)]
+    ExplainWork,
+    /// The same, to check the output schemas of a stream
+    #[command(hide = true)]
+    SchemaCheckWork,
+    /// Query the inference log with SQL
+    Query(query::QueryArgs),
+    /// Replay logged requests on two versions and compare them
+    Compare(CompareArgs),
+    /// Test a model in CI before you push it
+    Ci(Box<CiArgs>),
+    /// Measure how well a model predicts, from its labels
+    Quality(quality::QualityArgs),
+    /// Detect drift in the inputs and outputs of a model
+    Drift(DriftArgs),
+    /// Erase rows from the inference log, as for a GDPR request
+    Forget(query::ForgetArgs),
+    /// Load-test any Open Inference Protocol server
+    Bench(Box<bench::BenchArgs>),
+    /// List models, versions, nodes, rollouts and other resources
+    Get(get::GetArgs),
+    /// Show the details of a model or another resource
+    Describe(describe::DescribeArgs),
+    /// Delete a model, or a resource such as an alert or a job
+    Delete(resource::DeleteArgs),
+    /// Test or silence an alert, or show its history
+    #[command(subcommand)]
+    Alert(alert::AlertCommand),
+    /// Start, cancel or resume a batch inference job
+    #[command(subcommand)]
+    Job(job::JobCommand),
+    /// Run, pause or inspect automatic releases from a registry
+    #[command(subcommand)]
+    Automation(automation::AutomationCommand),
+    /// Test a notification channel
+    #[command(subcommand)]
+    Contact(contact::ContactCommand),
+    /// Send ground truth or a reward for a prediction
+    Feedback(feedback::FeedbackArgs),
+    /// Set or show the traffic split between a model's versions
+    #[command(subcommand)]
+    Route(route::RouteSubcommand),
+    /// Manage canary, blue/green, shadow, A/B and bandit rollouts
+    #[command(subcommand, after_help = rollout::EXAMPLES)]
+    Rollout(Box<rollout::RolloutSubcommand>),
+    /// Show the current problems of the cluster
+    Status(status::StatusArgs),
+    /// Open the web UI in a browser, signed in
+    Ui(ui::UiArgs),
+    /// Show the recent log lines of a node
+    Logs(logs::LogsArgs),
+    /// Drain, undrain or remove a node
+    #[command(subcommand)]
+    Node(node::NodeCommand),
+    /// Show the Raft status, verify or back up the cluster
+    #[command(subcommand)]
+    Cluster(cluster::ClusterSubcommand),
+    /// Show the audit log: who changed what, and when
+    Events(events::EventsArgs),
+    /// Explain a prediction: its routing, or its SHAP values
+    Explain(Box<explain::ExplainArgs>),
+    /// Show the feature importance of a model (mean SHAP values)
+    Factors(factors::FactorsArgs),
+    /// Show what a feature store has for an id
+    Lookup(lookup::LookupArgs),
+    /// Create or update resources from YAML manifests
+    Apply(apply::ApplyArgs),
+    /// Save a cluster's address, token and certificate
+    Login(login::LoginArgs),
+    /// Create access tokens with a role (RBAC)
+    #[command(subcommand)]
+    Token(token::TokenCommand),
+    /// Create or print the cluster secret and certificate
+    #[command(subcommand)]
+    Secret(secret::SecretCommand),
+    /// Print the JSON Schema of manifests, for editors
+    Schema(schema::SchemaArgs),
+    /// Print a shell completion script
+    Completions(completions::CompletionsArgs),
+}
+
+impl Cli {
+    /// Parses the command line. Ends the process if it is invalid.
+    pub fn typed() -> Self {
+        let words = listing::split_kind_and_name(std::env::args_os().collect());
+        let matches = help_groups::with_groups(Self::command()).try_get_matches_from(words);
+        matches.and_then(|matches| Self::from_arg_matches(&matches)).unwrap_or_else(|error| {
+            let typed = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+            let error = other_tools::with_suggestion(error, &Self::command(), typed);
+            let _ = error.print();
+            // `--help` and `--version` are errors too.
+            exit::end(if error.use_stderr() { exit::CANNOT_START } else { exit::SUCCESS })
+        })
+    }
+
+    /// Runs the command. Errors go to stderr and determine the exit code, which is returned.
+    pub fn run(self) -> u8 {
+        let _ = starling_api::client::ON_WARNING.set(output::remark);
+        let server = self.server.unwrap_or_else(starling_api::client::credentials::default_server);
+        let outcome = match self.command {
+            CliCommand::Serve(args) => {
+                allocator::purge_soon();
+                return serve::run(*args);
+            }
+            CliCommand::Completions(args) => completions::run(&args),
+            CliCommand::Model(command) => on_runtime(model::run(&server, command)),
+            CliCommand::Predict(args) => on_runtime(predict::run(&server, args)),
+            CliCommand::Query(args) => on_runtime(query::run(&server, args)),
+            CliCommand::Quality(args) => on_runtime(quality::run(&server, args)),
+            CliCommand::Forget(args) => on_runtime(query::forget(&server, args)),
+            CliCommand::Bench(args) => on_runtime(bench::run(&server, *args)),
+            CliCommand::Get(args) => on_runtime(get::run(&server, args)),
+            CliCommand::Describe(args) => on_runtime(describe::run(&server, args)),
+            CliCommand::Delete(args) => on_runtime(resource::delete(&server, args)),
+            CliCommand::Alert(command) => on_runtime(alert::run(&server, command)),
+            CliCommand::Job(command) => on_runtime(job::run(&server, command)),
+            CliCommand::Automation(command) => on_runtime(automation::run(&server, command)),
+            CliCommand::Contact(command) => on_runtime(contact::run(&server, command)),
+            CliCommand::Login(args) => on_runtime(login::run(args)),
+            CliCommand::Token(command) => on_runtime(token::run(&server, command)),
+            CliCommand::Secret(command) => secret::run(command),
+            CliCommand::Schema(args) => schema::run(&args),
+            CliCommand::Feedback(args) => on_runtime(feedback::run(&server, args)),
+            CliCommand::Route(command) => on_runtime(route::run(&server, command)),
+            CliCommand::Rollout(command) => on_runtime(rollout::run(&server, *command)),
+            CliCommand::Status(args) => on_runtime(status::run(&server, args)),
+            CliCommand::Ui(args) => on_runtime(ui::run(&server, &args)),
+            CliCommand::Logs(args) => on_runtime(logs::run(&server, args)),
+            CliCommand::Node(command) => on_runtime(node::run(&server, command)),
+            CliCommand::Cluster(command) => on_runtime(cluster::run(&server, command)),
+            CliCommand::Events(args) => on_runtime(events::run(&server, args)),
+            CliCommand::Explain(args) => on_runtime(explain::run(&server, *args)),
+            CliCommand::Lookup(args) => on_runtime(lookup::run(&server, args)),
+            CliCommand::Factors(args) => on_runtime(factors::run(&server, args)),
+            CliCommand::Apply(args) => on_runtime(apply::run(&server, args)),
+            #[cfg(feature = "tables")]
+            CliCommand::Run(args) => run::run(&server, *args),
+            #[cfg(feature = "tables")]
+            CliCommand::Work => worker::jobs::run().map_err(Into::into),
+            #[cfg(feature = "tables")]
+            CliCommand::RecordWork => worker::record::run().map_err(Into::into),
+            #[cfg(feature = "tables")]
+            CliCommand::ExplainWork => worker::explain::run().map_err(Into::into),
+            #[cfg(feature = "tables")]
+            CliCommand::SchemaCheckWork => worker::schema_check::run().map_err(Into::into),
+            #[cfg(feature = "tables")]
+            CliCommand::Compare(args) => run::compare::run(&server, args),
+            #[cfg(feature = "tables")]
+            CliCommand::Ci(args) => run::ci::run(&server, *args),
+            #[cfg(feature = "tables")]
+            CliCommand::Drift(args) => run::drift::run(&server, args),
+            #[cfg(not(feature = "tables"))]
+            _ => Err(without_tables::left_out()),
+        };
+        match outcome {
+            Ok(()) => exit::SUCCESS,
+            Err(error) => {
+                if !matches!(error, CliError::NobodyReads) {
+                    output::remark(&format!("error: {error}"));
+                }
+                error.code()
+            }
+        }
+    }
+}
+
+fn on_runtime(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
+    runtime.block_on(work)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_command_contradicts_itself() {
+        Cli::command().debug_assert();
+    }
+
+    /// If a terminal breaks an example, copying it gives another command.
+    #[test]
+    fn examples_fit_into_a_line_of_a_terminal() {
+        let mut commands = vec![Cli::command()];
+        while let Some(command) = commands.pop() {
+            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            for line in help.lines() {
+                assert!(line.chars().count() <= 80, "{}: {line}", command.get_name());
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
+    }
+}

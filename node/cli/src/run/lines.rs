@@ -1,0 +1,54 @@
+//! `starling run --from - --to - --format ndjson`: scores the lines of standard input as they arrive.
+
+use std::io::BufRead;
+
+use starling_rows::stream::{Incoming, MessageScorer, Outgoing};
+use starling_worker::scoring::stream_scorer::StreamScorer;
+use tokio::sync::mpsc;
+
+use crate::{CliError, output};
+
+/// Most lines that are answered together.
+const LINES_AT_ONCE: usize = 1_000;
+
+/// Answers JSON objects, one on each line, as they arrive. Reports lines that cannot be answered, and leaves
+/// them out.
+pub(super) async fn answer_lines(mut answers: StreamScorer) -> Result<(), CliError> {
+    let (sender, mut lines) = mpsc::channel(LINES_AT_ONCE);
+    // A read of standard input cannot be cancelled, so it has a thread of its own.
+    std::thread::spawn(move || {
+        for line in std::io::stdin().lock().split(b'\n') {
+            if sender.blocking_send(line).is_err() {
+                break;
+            }
+        }
+    });
+    let answer = move || {
+        let (mut number, mut some) = (0, Vec::new());
+        while lines.blocking_recv_many(&mut some, LINES_AT_ONCE) > 0 {
+            let read = some.drain(..).collect::<Result<Vec<Vec<u8>>, _>>();
+            let read = read.map_err(|error| CliError::Local(format!("standard input: {error}")))?;
+            let numbered = (number + 1..).zip(&read).filter(|(_, line)| !line.trim_ascii().is_empty());
+            let numbered: Vec<(usize, &Vec<u8>)> = numbered.collect();
+            number += read.len();
+            let incoming: Vec<Incoming<'_>> = numbered
+                .iter()
+                .map(|(_, line)| Incoming { key: None, value: line, is_decoded: false })
+                .collect();
+            let answered = answers.score(&incoming).map_err(CliError::Local)?;
+            let mut text = Vec::new();
+            for ((number, _), answer) in numbered.iter().zip(answered) {
+                match answer {
+                    Outgoing::Message(value, _) => text.extend(value.into_iter().chain([b'\n'])),
+                    Outgoing::Refused(why) => output::remark(&format!("line {number}: {why}")),
+                    Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => {}
+                }
+            }
+            output::print_text(&String::from_utf8_lossy(&text))?;
+            answers.on_commit();
+        }
+        Ok(())
+    };
+    let ended = tokio::task::spawn_blocking(answer).await;
+    ended.unwrap_or_else(|panic| Err(CliError::Local(panic.to_string())))
+}

@@ -1,0 +1,73 @@
+//! Opens the model that a command names: a file on this machine, or a version that is downloaded from the cluster.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use starling_api::client::connection::admin;
+use starling_control::lookups::LookedUpColumns;
+use starling_engine::OrtOptions;
+use starling_proto::admin::RequestSchemaRequest;
+use starling_serving::request_schema::RequestSchema;
+use starling_worker::scoring::local_scorer::{LocalScorer, ModelFile};
+use starling_worker::scoring::pipeline::threads;
+
+use crate::{CliError, output, pull};
+
+/// Says how to get a model that is no file from the cluster.
+pub struct ClusterModelOptions<'a> {
+    pub server: &'a str,
+    /// Label or ordinal; empty for the version with the most traffic.
+    pub version: &'a str,
+    /// Whether the model may run here if it is code.
+    pub trusts_code: bool,
+    /// Most rows in one call, in the place of the version's setting. It also applies to a file.
+    pub max_batch: Option<u32>,
+}
+
+/// Opens `model` as a file if it looks like one. Otherwise downloads it from the cluster.
+pub async fn open(
+    model: &str,
+    cluster: ClusterModelOptions<'_>,
+    options: OrtOptions,
+) -> Result<LocalScorer, CliError> {
+    let path = Path::new(model);
+    if !(path.exists() || model.contains('/') || path.extension().is_some_and(|ending| ending == "onnx")) {
+        return download(model, cluster, options).await;
+    }
+    let file = ModelFile { max_batch: cluster.max_batch, ..ModelFile::at(path) };
+    Ok(LocalScorer::open(file, options, threads()).await?)
+}
+
+/// Downloads a version of the cluster, also if a file here is called like the model.
+pub async fn download(
+    model: &str,
+    cluster: ClusterModelOptions<'_>,
+    mut options: OrtOptions,
+) -> Result<LocalScorer, CliError> {
+    let ClusterModelOptions { server, version, trusts_code, max_batch } = cluster;
+    let no_room = |error: std::io::Error| CliError::Local(format!("no room for the model: {error}"));
+    let folder = tempfile::tempdir().map_err(no_room)?;
+    let path = folder.path().join("pulled");
+    let header =
+        pull::download(server, model, version, &mut std::fs::File::create(&path).map_err(no_room)?).await?;
+    output::remark(&format!("{model} {} of the cluster", header.label));
+    // An older node does not send the signature.
+    options.registered = serde_json::from_str(&header.signature_json).ok().map(Arc::new);
+    if let Some(python) = &mut options.python {
+        python.max_memory_bytes = Some(header.max_memory_bytes).filter(|bytes| *bytes > 0);
+        python.declared_rows = Some(header.declared_rows).filter(|rows| *rows > 0);
+    }
+    let file =
+        ModelFile { name: model.to_owned(), path, folder: Some(folder), may_be_code: trusts_code, max_batch };
+    Ok(LocalScorer::open(file, options, threads()).await?)
+}
+
+/// The looked-up inputs of a deployed model. Empty if the cluster does not say.
+pub(super) async fn looked_up_inputs(server: &str, model: &str) -> LookedUpColumns {
+    let Ok(mut client) = admin(server).await else { return LookedUpColumns::default() };
+    let schema =
+        client.request_schema(RequestSchemaRequest { model: model.to_owned(), version: String::new() }).await;
+    schema
+        .map(|schema| LookedUpColumns::of(&RequestSchema::from_wire(schema.into_inner())))
+        .unwrap_or_default()
+}

@@ -1,0 +1,192 @@
+//! A door on loopback to the pages of a node whose certificate browsers distrust. It lets one browser in, and
+//! passes its requests on under TLS, with the token of the user.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use axum::body::Body;
+use axum::response::{IntoResponse, Redirect, Response};
+use http::header::{AUTHORIZATION, COOKIE, HOST, SET_COOKIE};
+use http::{HeaderMap, HeaderValue, Request, StatusCode};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper::{client, server};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use starling_api::client::connection::{dial, tls};
+use starling_api::client::credentials::UserAuth;
+use starling_api::client::innermost;
+use tokio::net::TcpListener;
+use tokio_rustls::TlsConnector;
+use uuid::Uuid;
+
+use crate::CliError;
+
+const PAGES: &str = "/ui/";
+
+pub struct LoopbackProxy {
+    listener: TcpListener,
+    keeper: Arc<AccessGuard>,
+    way: Upstream,
+}
+
+/// Decides who may pass. Other people and programs of this machine can reach the port too.
+struct AccessGuard {
+    /// HOST:PORT in the address of the door. Other names may lead here from pages of other sites.
+    host: String,
+    /// Path that lets the first browser in.
+    first_path: String,
+    is_used: AtomicBool,
+    /// `NAME=VALUE` of the cookie that this browser gets.
+    cookie: String,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Passes,
+    /// To the pages, with the cookie.
+    Enters,
+    /// To the pages.
+    Returns,
+    Refused(&'static str),
+}
+
+#[derive(Clone)]
+struct Upstream {
+    connector: TlsConnector,
+    name: ServerName<'static>,
+    address: String,
+    authorization: HeaderValue,
+}
+
+impl LoopbackProxy {
+    /// `at` is HOST:PORT of the node's pages.
+    pub async fn open(at: String, credentials: &UserAuth) -> Result<Self, CliError> {
+        let wrong = |problem: &dyn std::fmt::Display| CliError::Local(format!("{at}: {problem}"));
+        let host = at.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']).to_owned();
+        let token = credentials.token.as_deref().unwrap_or_default();
+        let way = Upstream {
+            connector: tls(credentials, b"http/1.1")?,
+            name: ServerName::try_from(host).map_err(|error| wrong(&error))?,
+            authorization: HeaderValue::try_from(format!("Bearer {token}")).map_err(|error| wrong(&error))?,
+            address: at,
+        };
+        let closed = |error: io::Error| CliError::Local(format!("no port on loopback: {error}"));
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(closed)?;
+        let port = listener.local_addr().map_err(closed)?.port();
+        Ok(Self { listener, keeper: Arc::new(AccessGuard::new(port)), way })
+    }
+
+    pub fn first_address(&self) -> String {
+        format!("http://{}{}", self.keeper.host, self.keeper.first_path)
+    }
+
+    /// Serves without end.
+    pub async fn serve(self) -> Result<(), CliError> {
+        loop {
+            let accepted = self.listener.accept().await;
+            let (stream, _) = accepted.map_err(|error| CliError::Local(format!("the door: {error}")))?;
+            let (keeper, way) = (Arc::clone(&self.keeper), self.way.clone());
+            let service = service_fn(move |request| {
+                let (keeper, way) = (Arc::clone(&keeper), way.clone());
+                async move { Ok::<_, Infallible>(answer(&keeper, &way, request).await) }
+            });
+            // An error here means that the browser has gone.
+            tokio::spawn(server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+        }
+    }
+}
+
+impl AccessGuard {
+    fn new(port: u16) -> Self {
+        let secret = || Uuid::new_v4().simple();
+        Self {
+            host: format!("{}:{port}", Ipv4Addr::LOCALHOST),
+            first_path: format!("/{}", secret()),
+            is_used: AtomicBool::new(false),
+            // Browsers send the cookies of one port to all others of the same host.
+            cookie: format!("starling-door-{port}={}", secret()),
+        }
+    }
+
+    fn judge(&self, path: &str, headers: &HeaderMap) -> Verdict {
+        if headers.get(HOST).is_none_or(|host| host != self.host.as_str()) {
+            return Verdict::Refused("this door has another address");
+        }
+        let cookies = headers.get_all(COOKIE).iter().filter_map(|line| line.to_str().ok());
+        let is_known = cookies.flat_map(|line| line.split(';')).any(|cookie| cookie.trim() == self.cookie);
+        if is_known {
+            return if path.starts_with(PAGES) { Verdict::Passes } else { Verdict::Returns };
+        }
+        if path == self.first_path && !self.is_used.swap(true, Relaxed) {
+            return Verdict::Enters;
+        }
+        Verdict::Refused("this address lets one browser in; run `starling ui` again for another")
+    }
+}
+
+async fn answer(keeper: &AccessGuard, way: &Upstream, request: Request<Incoming>) -> Response {
+    let verdict = keeper.judge(request.uri().path(), request.headers());
+    match verdict {
+        Verdict::Passes => way.pass_on(request).await.unwrap_or_else(|reason| {
+            (StatusCode::BAD_GATEWAY, format!("{} does not answer: {reason}", way.address)).into_response()
+        }),
+        Verdict::Enters => {
+            let cookie = format!("{}; Path=/; HttpOnly; SameSite=Lax", keeper.cookie);
+            ([(SET_COOKIE, cookie)], Redirect::to(PAGES)).into_response()
+        }
+        Verdict::Returns => Redirect::to(PAGES).into_response(),
+        Verdict::Refused(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
+    }
+}
+
+impl Upstream {
+    async fn pass_on(&self, mut request: Request<Incoming>) -> Result<Response, String> {
+        request.headers_mut().insert(AUTHORIZATION, self.authorization.clone());
+        if let Ok(address) = self.address.parse() {
+            request.headers_mut().insert(starling_api::protocol::NODE_ADDRESS, address);
+        }
+        let stream = dial(&self.connector, self.name.clone(), &self.address).await;
+        let stream = TokioIo::new(stream.map_err(|error| innermost(&error))?);
+        let refused = |error: hyper::Error| innermost(&error);
+        let (mut sender, connection) = client::conn::http1::handshake(stream).await.map_err(refused)?;
+        tokio::spawn(connection);
+        sender.send_request(request).await.map(|answer| answer.map(Body::new)).map_err(refused)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(host: &str, cookie: &str) -> HeaderMap {
+        HeaderMap::from_iter([(HOST, host.parse().unwrap()), (COOKIE, cookie.parse().unwrap())])
+    }
+
+    #[test]
+    fn the_first_browser_enters_and_nobody_else() {
+        let keeper = AccessGuard::new(4000);
+        let judge = |path: &str, host: &str, cookie: &str| keeper.judge(path, &headers(host, cookie));
+        let (here, first) = ("127.0.0.1:4000", keeper.first_path.as_str());
+        let is_refused = |verdict: Verdict| matches!(verdict, Verdict::Refused(_));
+        assert!(is_refused(judge("/ui/", here, "")));
+        assert!(is_refused(judge(first, "evil.example:4000", "")), "a name that leads to this machine");
+        assert_eq!(judge(first, here, ""), Verdict::Enters);
+        assert!(is_refused(judge(first, here, "")), "it works once");
+        let cookie = format!("a=b; {}", keeper.cookie);
+        for (path, expected) in [
+            ("/ui/models", Verdict::Passes),
+            (first, Verdict::Returns),
+            ("/", Verdict::Returns),
+            ("/v2/repository/index", Verdict::Returns),
+        ] {
+            assert_eq!(judge(path, here, &cookie), expected, "{path}");
+        }
+        assert!(is_refused(judge("/ui/", "localhost:4000", &cookie)));
+        assert!(is_refused(judge("/ui/", here, "starling-door-4000=x")));
+    }
+}

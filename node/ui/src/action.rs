@@ -1,0 +1,129 @@
+//! Changes that a page offers: a button, the question that it opens, and the form that the answer sends.
+
+use axum::response::Redirect;
+use maud::{Markup, html};
+use serde::Deserialize;
+use starling_control::tokens::Role;
+use uuid::Uuid;
+use starling_server::servers::least_role;
+
+use super::frame::{PageError, PageRequest};
+use super::parts::{class, command};
+use super::view::PageContext;
+
+/// Answer to the form of an action: leads back to a page, or says why nothing was done.
+pub(crate) type ActionResult = Result<Redirect, PageError>;
+
+pub(crate) struct PageAction<'a> {
+    /// Id on its page, such as `drain-1001`.
+    pub(crate) id: String,
+    /// The call of the admin API that makes the change. It decides who gets a button.
+    pub(crate) call: &'static str,
+    /// Address that the form is sent to.
+    pub(crate) to: String,
+    pub(crate) button: &'a str,
+    /// Look of the button: `main`, `risky`, or nothing.
+    pub(crate) class: &'static str,
+    pub(crate) question: String,
+    /// Describes the effect, below the question.
+    pub(crate) follows: &'a str,
+    /// The command that does the same.
+    pub(crate) command: String,
+    /// The epoch or revision that the person looks at, with the name of its field, such as `("epoch", 1842)`.
+    pub(crate) seen: Option<(&'static str, u64)>,
+}
+
+/// Fields that the form of every action sends. Forms with more fields have a type of their own.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ActionForm {
+    /// Id of the request, so that a second click does nothing.
+    pub(crate) request: String,
+}
+
+impl PageAction<'_> {
+    /// The button with its question. Others see who may, and the command.
+    pub(crate) fn offer(&self, view: &PageContext) -> Markup {
+        self.offer_with(&html! {}, view)
+    }
+
+    /// Like [`PageAction::offer`], with fields for what else there is to say.
+    pub(crate) fn offer_with(&self, fields: &Markup, view: &PageContext) -> Markup {
+        if !view.may(self.call) {
+            let least = least_role(self.call).unwrap_or(Role::Admin);
+            return html! {
+                div.soft.small { (self.button) " requires the role " (least) "." (command(&self.command)) }
+            };
+        }
+        // The page never changes a form that is there, so another epoch needs another id.
+        let id = match self.seen {
+            Some((_, seen)) => format!("{}-{seen}", self.id),
+            None => self.id.clone(),
+        };
+        let class = class(self.class);
+        html! {
+            button type="button" class=[class] popovertarget=(id) { (self.button) }
+            div.ask id=(id) popover {
+                h2 { (self.question) }
+                p { (self.follows) }
+                (command(&self.command))
+                form method="post" action=(self.to) {
+                    input type="hidden" name="request" value=(Uuid::now_v7());
+                    @if let Some((name, seen)) = self.seen { input type="hidden" name=(name) value=(seen); }
+                    (fields)
+                    div.actions {
+                        button class=[class] { (self.button) }
+                        button type="button" popovertarget=(id) { "Not now" }
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl PageRequest {
+    /// Leads back to a page after an action, once this node knows of the change.
+    pub(crate) async fn done(&self, page: &[&str]) -> ActionResult {
+        self.api.catch_up().await;
+        Ok(Redirect::to(&self.view.link(page)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn offered(role: Role) -> String {
+        let action = PageAction {
+            id: "back".to_owned(),
+            call: "SetRoute",
+            to: "eta/route".to_owned(),
+            button: "Roll back to v4",
+            class: "main",
+            question: "Give v4 of <b>&\" all requests again?".to_owned(),
+            follows: "Every node goes by the new weights within a second.",
+            command: "starling route set eta v4=100".to_owned(),
+            seen: Some(("epoch", 1842)),
+        };
+        action.offer(&PageContext::of_test("/ui/models/eta", role)).into_string()
+    }
+
+    #[test]
+    fn who_may_gets_a_question_with_the_epoch_that_they_saw() {
+        let shown = offered(Role::Deployer);
+        for part in [
+            r#"popovertarget="back-1842">Roll back to v4</button><div class="ask" id="back-1842" popover>"#,
+            r#"<form method="post" action="eta/route">"#,
+            r#"<input type="hidden" name="epoch" value="1842">"#,
+            "Give v4 of &lt;b&gt;&amp;&quot; all",
+        ] {
+            assert!(shown.contains(part), "{shown}");
+        }
+    }
+
+    #[test]
+    fn who_may_not_is_told_who_may() {
+        let shown = offered(Role::Viewer);
+        assert!(shown.contains("Roll back to v4 requires the role deployer."), "{shown}");
+        assert!(shown.contains("starling route set eta v4=100") && !shown.contains("<form"), "{shown}");
+    }
+}

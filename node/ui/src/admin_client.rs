@@ -1,0 +1,341 @@
+//! Asks the admin API in this process, in the name of the person who looks at a page. So the page and the
+//! command line always say the same.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use jiff::Timestamp;
+use starling_control::tokens::Role;
+use starling_domain::Principal;
+use starling_proto::admin::admin_server::Admin;
+use starling_proto::admin::resources_server::Resources;
+use starling_proto::admin::rollouts_server::Rollouts;
+use starling_proto::admin::{AbortRolloutRequest, DecisionFactorsRequest, DecisionFactorsResponse, DeleteResourceRequest, DrainNodeRequest, DriftRequest, DriftResponse, EventRecord, EventsRequest, ExplainRequest, Explanation, GateHistoryRequest, GateHistoryResponse, GetResourceRequest, GetRolloutRequest, ListDecisionsRequest, ListDecisionsResponse, ListErrorsRequest, ListErrorsResponse, ListModelsResponse, ListNodesResponse, ListRequest, ListResourcesRequest, ListResourcesResponse, ListRolloutsRequest, ListRolloutsResponse, ListRoutesResponse, ListVersionsResponse, LogsRequest, ModelFactorsRequest, ModelFactorsResponse, ModelSampleRequest, ModelSampleResponse, OverviewRequest, OverviewResponse, PromoteRolloutRequest, PutResourceRequest, PutResourceResponse, QualityRequest, QualityResponse, QueryRequest, RemoveNodeRequest, RequestSchemaRequest, RequestSchemaResponse, Resource, Rollout, RolloutHistoryRequest, RolloutRequest, SeriesRequest, SeriesResponse, SetRouteRequest, SignalsRequest, SignalsResponse, SteerJobRequest, SteerJobResponse, TestAlertRequest, TestAlertResponse, UndrainNodeRequest, WriteResponse};
+use tokio::sync::Mutex;
+use tonic::{Code, Request, Response, Status};
+use starling_server::servers::{AdminService, AuthContext, AuthError, ModelPatterns, least_role};
+
+use super::alert_history::AlertHistoryCache;
+use super::background::BackgroundCalls;
+use super::formatting::moment;
+use super::model::{ModelHistoryCache, QualityPanel};
+use super::rates::RateCache;
+use super::rollout::RolloutHistoryCache;
+
+/// Time for which an answer of the leader serves everybody who looks at this node. Pages ask again after five
+/// seconds, so whoever looks alone always sees new answers.
+const LEADER_ANSWER_LASTS: Duration = Duration::from_secs(4);
+/// Time for the leader to answer. `page.js` gives up after ten seconds.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Events that are looked at for those that people want to know of.
+const NEWEST_EVENTS: u32 = 50;
+/// The events of some models may lie far back. The search for them is short, and not repeated for a while.
+const SEARCH_MAX: Duration = Duration::from_millis(500);
+const SEARCH_LASTS: Duration = Duration::from_secs(30);
+/// Most sets of models whose answers are kept.
+const SETS_MAX: usize = 100;
+
+/// The admin API, as one person may use it. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct AdminApi {
+    pub(super) service: AdminService,
+    pub(super) leader: Arc<LeaderCache>,
+    pub(super) auth: AuthContext,
+    pub(super) role: Role,
+    /// Whether this node hears no quorum, so that no leader would answer.
+    pub(super) is_cut_off: bool,
+}
+
+/// Makes a method for each call: `Service::method("Name", Question) -> Answer`.
+macro_rules! calls {
+    ($($service:ident::$method:ident($call:literal, $question:ty) -> $answer:ty;)*) => {
+        impl AdminApi {
+            $(pub(crate) async fn $method(&self, question: $question) -> Result<$answer, Status> {
+                self.check($call)?;
+                let question = with_caller(&self.auth, question);
+                $service::$method(&self.service, question).await.map(Response::into_inner)
+            })*
+        }
+
+        #[cfg(test)]
+        const CALLS: &[&str] = &[$($call),*];
+    };
+}
+
+calls! {
+    Admin::decision_factors("DecisionFactors", DecisionFactorsRequest) -> DecisionFactorsResponse;
+    Admin::events("Events", EventsRequest) -> <AdminService as Admin>::EventsStream;
+    Admin::explain("Explain", ExplainRequest) -> Explanation;
+    Admin::list_decisions("ListDecisions", ListDecisionsRequest) -> ListDecisionsResponse;
+    Admin::list_errors("ListErrors", ListErrorsRequest) -> ListErrorsResponse;
+    Admin::list_models("ListModels", ListRequest) -> ListModelsResponse;
+    Admin::list_nodes("ListNodes", ListRequest) -> ListNodesResponse;
+    Admin::list_versions("ListVersions", ListRequest) -> ListVersionsResponse;
+    Admin::logs("Logs", LogsRequest) -> <AdminService as Admin>::LogsStream;
+    Admin::model_factors("ModelFactors", ModelFactorsRequest) -> ModelFactorsResponse;
+    Admin::model_sample("ModelSample", ModelSampleRequest) -> ModelSampleResponse;
+    Admin::request_schema("RequestSchema", RequestSchemaRequest) -> RequestSchemaResponse;
+    Admin::drain_node("DrainNode", DrainNodeRequest) -> WriteResponse;
+    Admin::drift("Drift", DriftRequest) -> DriftResponse;
+    Admin::quality("Quality", QualityRequest) -> QualityResponse;
+    Admin::query("Query", QueryRequest) -> <AdminService as Admin>::QueryStream;
+    Admin::remove_node("RemoveNode", RemoveNodeRequest) -> WriteResponse;
+    Admin::series("Series", SeriesRequest) -> SeriesResponse;
+    Admin::set_route("SetRoute", SetRouteRequest) -> WriteResponse;
+    Admin::undrain_node("UndrainNode", UndrainNodeRequest) -> WriteResponse;
+    Resources::delete_resource("DeleteResource", DeleteResourceRequest) -> WriteResponse;
+    Resources::get_resource("GetResource", GetResourceRequest) -> Resource;
+    Resources::list_resources("ListResources", ListResourcesRequest) -> ListResourcesResponse;
+    Resources::put_resource("PutResource", PutResourceRequest) -> PutResourceResponse;
+    Resources::steer_job("SteerJob", SteerJobRequest) -> SteerJobResponse;
+    Rollouts::abort_rollout("AbortRollout", AbortRolloutRequest) -> WriteResponse;
+    Rollouts::gate_history("GateHistory", GateHistoryRequest) -> GateHistoryResponse;
+    Rollouts::get_rollout("GetRollout", GetRolloutRequest) -> Rollout;
+    Rollouts::list_rollouts("ListRollouts", ListRolloutsRequest) -> ListRolloutsResponse;
+    Rollouts::pause_rollout("PauseRollout", RolloutRequest) -> WriteResponse;
+    Rollouts::promote_rollout("PromoteRollout", PromoteRolloutRequest) -> WriteResponse;
+    Rollouts::resume_rollout("ResumeRollout", RolloutRequest) -> WriteResponse;
+    Rollouts::rollout_history("RolloutHistory", RolloutHistoryRequest)
+        -> <AdminService as Rollouts>::RolloutHistoryStream;
+    Rollouts::undo_rollout("UndoRollout", RolloutRequest) -> WriteResponse;
+}
+
+impl AdminApi {
+    /// Findings about the cluster.
+    pub(crate) async fn overview(&self) -> Result<Arc<OverviewResponse>, Status> {
+        self.check("Overview")?;
+        let asked = Admin::overview(&self.service, self.shared(OverviewRequest {}));
+        self.leader.overview.newest(LEADER_ANSWER_LASTS, asked).await
+    }
+
+    /// Present time by the leader's clock, which judges alerts and ends silences. `None` if it is not known.
+    pub(crate) async fn leaders_time(&self) -> Option<Timestamp> {
+        self.overview().await.ok()?.leader_unix_us.and_then(moment)
+    }
+
+    /// All routes with their traffic. Without a leader, the routes that this node knows.
+    pub(crate) async fn list_routes(&self) -> Result<Arc<ListRoutesResponse>, Status> {
+        self.check("ListRoutes")?;
+        let asked = Admin::list_routes(&self.service, self.shared(ListRequest::default()));
+        if !self.is_cut_off
+            && let Ok(answer) = self.leader.routes.newest(LEADER_ANSWER_LASTS, asked).await
+        {
+            return Ok(answer);
+        }
+        let known = ListRequest { stale: true, ..ListRequest::default() };
+        let known = Admin::list_routes(&self.service, with_caller(&self.auth, known)).await?;
+        Ok(Arc::new(known.into_inner()))
+    }
+
+    /// All models as this node knows them.
+    pub(crate) async fn all_models(&self) -> Result<Arc<ListModelsResponse>, Status> {
+        self.check("ListModels")?;
+        let known = ListRequest { stale: true, ..ListRequest::default() };
+        let asked = Admin::list_models(&self.service, self.shared(known));
+        self.leader.models.newest(LEADER_ANSWER_LASTS, asked).await
+    }
+
+    /// Tries an alert on the current signals, which only the leader has.
+    pub(crate) async fn test_alert(&self, document: String) -> Result<TestAlertResponse, Status> {
+        self.check("TestAlert")?;
+        if self.is_cut_off {
+            return Err(Status::unavailable("without a quorum, no node knows what the others see"));
+        }
+        let mut request = with_caller(&self.auth, TestAlertRequest { document });
+        request.set_timeout(LEADER_TIMEOUT);
+        Resources::test_alert(&self.service, request).await.map(Response::into_inner)
+    }
+
+    /// The signals of all models over the last minute.
+    pub(crate) async fn signals_of_models(&self) -> Result<Arc<SignalsResponse>, Status> {
+        let about = "model".to_owned();
+        let asked = Admin::signals(&self.service, self.shared(SignalsRequest { about }));
+        self.of_leader("Signals", &self.leader.signals, asked).await
+    }
+
+    /// All nodes with their load. Their other fields may be some seconds old.
+    pub(crate) async fn loaded_nodes(&self) -> Result<Arc<ListNodesResponse>, Status> {
+        let asked = Admin::list_nodes(&self.service, self.shared(ListRequest::default()));
+        self.of_leader("ListNodes", &self.leader.nodes, asked).await
+    }
+
+    /// The newest events, from new to old.
+    pub(crate) async fn newest_events(&self) -> Result<Arc<Vec<EventRecord>>, Status> {
+        self.check("Events")?;
+        let (timeout, lasts) = match self.auth.models.are_all() {
+            true => (LEADER_TIMEOUT, LEADER_ANSWER_LASTS),
+            false => (SEARCH_MAX, SEARCH_LASTS),
+        };
+        // Only newer ones are read, since their file may be long.
+        let known = self.leader.events.last().await.unwrap_or_default();
+        let asked = async {
+            let from_index = known.first().map_or(0, |newest| newest.log_index + 1);
+            let question = EventsRequest { newest: NEWEST_EVENTS, from_index, ..EventsRequest::default() };
+            let mut question = self.shared(question);
+            question.set_timeout(timeout);
+            let mut events = Admin::events(&self.service, question).await?.into_inner();
+            let mut newest = Vec::new();
+            while let Some(event) = events.next().await {
+                match event {
+                    Ok(event) => newest.push(event),
+                    // There was no time to look for older ones.
+                    Err(status) if status.code() == Code::DeadlineExceeded => break,
+                    Err(status) => return Err(status),
+                }
+            }
+            newest.extend(known.iter().cloned());
+            newest.truncate(NEWEST_EVENTS as usize);
+            Ok(Response::new(newest))
+        };
+        self.leader.events.newest(lasts, asked).await
+    }
+
+    async fn of_leader<T>(
+        &self,
+        call: &str,
+        last: &LastAnswer<T>,
+        asked: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<Arc<T>, Status> {
+        self.check(call)?;
+        if self.is_cut_off {
+            return Err(Status::unavailable("this node hears no quorum"));
+        }
+        last.newest(LEADER_ANSWER_LASTS, asked).await
+    }
+
+    /// A question whose answer is shared, so it depends on nothing but the models that the token is for.
+    fn shared<T>(&self, question: T) -> Request<T> {
+        let auth =
+            AuthContext { models: self.auth.models.clone(), ..AuthContext::everywhere(Principal::local()) };
+        let mut request = with_caller(&auth, question);
+        request.set_timeout(LEADER_TIMEOUT);
+        request
+    }
+
+    /// All resources of a kind, such as `Job`.
+    pub(crate) async fn all_resources(&self, kind: &str) -> Result<Vec<Resource>, Status> {
+        let (mut all, mut after) = (Vec::new(), String::new());
+        loop {
+            let question = ListResourcesRequest { kind: kind.to_owned(), after, limit: 0, stale: true };
+            let answer = self.list_resources(question).await?;
+            all.extend(answer.resources);
+            if answer.next.is_empty() {
+                return Ok(all);
+            }
+            after = answer.next;
+        }
+    }
+
+    /// Waits until this node knows of all changes so far. Pages read its state without asking the leader.
+    pub(super) async fn catch_up(&self) {
+        let everything = ListRequest::default();
+        if let Err(status) = self.list_nodes(everything).await {
+            tracing::debug!(%status, "a page may show what was before the change");
+        }
+    }
+
+    pub(super) fn check(&self, call: &str) -> Result<(), Status> {
+        let (given, least) = (self.role, least_role(call).unwrap_or(Role::Admin));
+        if given < least { Err(AuthError::RoleTooSmall { given, least }.into()) } else { Ok(()) }
+    }
+}
+
+pub(super) fn with_caller<T>(auth: &AuthContext, question: T) -> Request<T> {
+    let mut request = Request::new(question);
+    request.extensions_mut().insert(auth.clone());
+    request
+}
+
+/// The newest answers by the models that a token is for.
+#[derive(Default)]
+pub(super) struct ResponseCache(parking_lot::Mutex<HashMap<ModelPatterns, Arc<LeaderCache>>>);
+
+impl ResponseCache {
+    pub(super) fn about(&self, models: &ModelPatterns) -> Arc<LeaderCache> {
+        let mut known = self.0.lock();
+        if known.len() >= SETS_MAX && !known.contains_key(models) {
+            known.clear();
+        }
+        Arc::clone(known.entry(models.clone()).or_default())
+    }
+}
+
+/// The newest answers that serve everybody who may see the same models, most of them from the leader.
+#[derive(Default)]
+pub(crate) struct LeaderCache {
+    overview: LastAnswer<OverviewResponse>,
+    models: LastAnswer<ListModelsResponse>,
+    routes: LastAnswer<ListRoutesResponse>,
+    pub(super) histories: AlertHistoryCache,
+    nodes: LastAnswer<ListNodesResponse>,
+    signals: LastAnswer<SignalsResponse>,
+    events: LastAnswer<Vec<EventRecord>>,
+    pub(super) rollout_histories: RolloutHistoryCache,
+    pub(super) model_histories: ModelHistoryCache,
+    pub(super) rates: RateCache,
+    pub(super) drifts: BackgroundCalls<DriftResponse>,
+    pub(super) qualities: BackgroundCalls<QualityPanel>,
+}
+
+type CachedResponse<T> = (Instant, Result<Arc<T>, Status>);
+
+struct LastAnswer<T>(Mutex<Option<CachedResponse<T>>>);
+
+impl<T> Default for LastAnswer<T> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
+
+impl<T> LastAnswer<T> {
+    /// The last answer, however old it is.
+    async fn last(&self) -> Option<Arc<T>> {
+        let last = self.0.lock().await;
+        last.as_ref().and_then(|(_, answer)| answer.as_ref().ok().cloned())
+    }
+
+    /// Returns the last answer if it is new enough, and asks otherwise. Meanwhile others wait for the same
+    /// answer.
+    async fn newest(
+        &self,
+        lasts: Duration,
+        asked: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<Arc<T>, Status> {
+        let mut last = self.0.lock().await;
+        if let Some((at, answer)) = &*last
+            && at.elapsed() < lasts
+        {
+            return answer.clone();
+        }
+        let answer = asked.await.map(|answer| Arc::new(answer.into_inner()));
+        *last = Some((Instant::now(), answer.clone()));
+        answer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    #[test]
+    fn every_call_stands_in_the_table_of_roles() {
+        for call in CALLS.iter().chain(&["Overview", "ListRoutes", "TestAlert", "WatchResources", "Signals"])
+        {
+            assert!(least_role(call).is_some(), "{call}");
+        }
+    }
+
+    #[tokio::test]
+    async fn everybody_gets_the_same_answer_until_it_is_old() {
+        let (shared, lasts) = (LastAnswer::default(), LEADER_ANSWER_LASTS);
+        assert_eq!(*shared.newest(lasts, ready(Ok(Response::new(1)))).await.unwrap(), 1);
+        assert_eq!(*shared.newest(lasts, pending()).await.unwrap(), 1);
+        let answer = Ok(Arc::new(1));
+        *shared.0.lock().await = Instant::now().checked_sub(lasts).map(|at| (at, answer));
+        assert_eq!(*shared.newest(lasts, ready(Ok(Response::new(2)))).await.unwrap(), 2);
+    }
+}

@@ -1,0 +1,160 @@
+//! The pages below `/ui` of the REST port. A page asks nothing but the admin API, in the name of the person
+//! who looks, so it says the same as the command line.
+//!
+//! # Add a page
+//!
+//! 1. A file such as `events.rs` with three functions, like `rollouts.rs`: `gather(&AdminApi)` returns a
+//!    plain struct, `show(&Events, &PageContext) -> Markup` is pure and tested with literal structs, and
+//!    `page(Extension(visit)) -> Page` joins them with `visit.page(title, &content)`.
+//! 2. Its route in [`router`], and its path with the smallest role in `servers/endpoints.rs`.
+//! 3. A line in `calls!` of `admin_client.rs` for each missing call. Read lists with `stale: true`: the
+//!    page is up to date five seconds later anyway, and the leader is left alone. Answers that only the
+//!    leader has are shared through `LeaderCache`.
+//!    A call that takes seconds goes through `BackgroundCalls`, as in `model/drift.rs`.
+//!
+//! `view.link(&["models", name])` makes relative links. All texts are escaped; never use `PreEscaped` for
+//! them. Elements that come and go need an `id`, by which `page.js` finds them. `style=` attributes do not
+//! work. `parts.rs` has states, commands and headings, `formatting.rs` numbers and times, and `table.rs`
+//! lists with order, filter and pages in the address.
+//!
+//! # Add an action
+//!
+//! `PageAction { … }.offer(view)` makes a button with its question, or says who may (see `nodes.rs`), and
+//! `offer_with` adds fields to the question (see `silences.rs`). Its form goes to a path of its own below the
+//! page, with its role in `servers/endpoints.rs`. The handler takes `Form<ActionForm>`, passes `request` on as
+//! the request id, and ends with `visit.done(&["nodes"])`. If the call expects an epoch or revision, set
+//! `seen`, and read it with a form type of your own.
+//!
+//! # Add a plot
+//!
+//! `Plot { … }.show(view)` draws lines with a limit and changes, and `sparkline` a small one for tables, whose
+//! values `rates::add` asks for.
+
+mod action;
+mod admin_client;
+mod alert;
+mod alert_history;
+mod assets;
+mod background;
+mod cache;
+mod decisions;
+mod declared;
+mod documents;
+mod events;
+mod factors;
+pub(crate) mod formatting;
+mod frame;
+mod job;
+mod job_parts;
+mod layout;
+mod logs;
+mod model;
+mod models;
+mod node;
+mod nodes;
+mod overview;
+mod parts;
+mod plot;
+mod plot_labels;
+mod query;
+mod rates;
+mod recorded;
+mod resources;
+mod rollout;
+mod rollouts;
+mod search;
+mod section;
+mod sign_in;
+mod silences;
+mod span;
+mod stream_plots;
+mod subject;
+mod table;
+mod view;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::middleware::from_fn_with_state;
+use axum::response::Redirect;
+use axum::routing::{any, get, post};
+use http::{StatusCode, Uri};
+use tower_http::compression::CompressionLayer;
+use starling_server::servers::{Node, WebUi};
+use frame::UiState;
+
+pub(crate) fn web_ui(node: &Arc<Node>) -> WebUi {
+    WebUi { router: router(node), refusal_page: frame::refused }
+}
+
+fn router(node: &Arc<Node>) -> Router {
+    let in_frame = UiState::new(node);
+    // Files are passed on in pieces, and not kept in memory as pages are.
+    let files: Router<Arc<Node>> = Router::new()
+        .route("/ui/query/{file}", get(query::file))
+        .layer(from_fn_with_state(in_frame.clone(), frame::surround));
+    Router::new()
+        .route("/ui", any(|| async { Redirect::to("ui/") }))
+        .route("/ui/", get(overview::page))
+        .route("/ui/decisions/{id}", get(decisions::page))
+        .route("/ui/models", get(models::page))
+        .route("/ui/models/{model}", get(model::page))
+        .route("/ui/models/{model}/drift", get(model::drift_page))
+        .route("/ui/models/{model}/factors", get(model::factors_page))
+        .route("/ui/models/{model}/numbers.csv", get(model::numbers))
+        .route("/ui/models/{model}/quality", get(model::quality_page))
+        .route("/ui/models/{model}/route", post(model::set_route))
+        .route("/ui/models/{model}/try", get(model::trial_page).post(model::try_out))
+        .route("/ui/rollouts", get(rollouts::page))
+        .route("/ui/rollouts/{rollout}", get(rollout::page))
+        .route("/ui/rollouts/{rollout}/abort", post(rollout::steering::abort))
+        .route("/ui/rollouts/{rollout}/pause", post(rollout::steering::pause))
+        .route("/ui/rollouts/{rollout}/promote", post(rollout::steering::promote))
+        .route("/ui/rollouts/{rollout}/promote/{winner}", post(rollout::steering::promote_winner))
+        .route("/ui/rollouts/{rollout}/resume", post(rollout::steering::resume))
+        .route("/ui/rollouts/{rollout}/undo", post(rollout::steering::undo))
+        .route("/ui/jobs", get(resources::jobs))
+        .route("/ui/jobs/{job}", get(job::page))
+        .route("/ui/jobs/{job}/{action}", post(job::steer))
+        .route("/ui/alerts", get(resources::alerts))
+        .route("/ui/events", get(events::page))
+        .route("/ui/logs", get(logs::page))
+        .route("/ui/alerts/{alert}", get(alert::page))
+        .route("/ui/alerts/{alert}/silence", post(silences::add))
+        .route("/ui/alerts/{alert}/silences/{silence}/end", post(silences::end))
+        .route("/ui/nodes", get(nodes::page))
+        .route("/ui/nodes/{node}", get(node::page))
+        .route("/ui/nodes/{node}/drain", post(nodes::drain))
+        .route("/ui/nodes/{node}/remove", post(node::remove))
+        .route("/ui/nodes/{node}/undrain", post(nodes::undrain))
+        .route("/ui/query", get(query::page))
+        .route("/ui/resources/{kind}", get(documents::page))
+        .route("/ui/go", get(search::page))
+        .route("/ui/sign-in", get(sign_in::page).post(sign_in::sign_in))
+        .route("/ui/sign-out", post(sign_in::sign_out))
+        .route("/ui/preferences", post(sign_in::prefer))
+        .route("/ui/assets/{name}", get(assets::file))
+        .route("/ui/{*rest}", any(no_such_page))
+        // The frame has already read the form, up to a limit of its own.
+        .layer(DefaultBodyLimit::disable())
+        .layer(from_fn_with_state(in_frame, frame::surround))
+        .layer(CompressionLayer::new())
+        .layer(from_fn_with_state(node.control.clone(), frame::on_control))
+        .merge(files)
+        .with_state(Arc::clone(node))
+}
+
+async fn no_such_page(uri: Uri) -> (StatusCode, String) {
+    (StatusCode::NOT_FOUND, format!("There is no page {}", uri.path()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn every_path_in_the_table_of_endpoints_has_a_handler() {
+        starling_server::servers::assert_every_path_is_served(router).await;
+    }
+}

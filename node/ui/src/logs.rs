@@ -1,0 +1,322 @@
+//! The newest lines that nodes have logged: of all at `/ui/logs`, and of one on its own page. The address says
+//! which, such as `?text=eta&level=warn&from=2026-12-22T14:10`.
+
+use futures::TryStreamExt;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use maud::{Markup, html};
+use serde_json::{Map, Value};
+use starling_proto::admin::{LogsRequest, LogsResponse};
+use tonic::Status;
+use starling_server::telemetry::level_of;
+
+use super::admin_client::AdminApi;
+use super::formatting::several;
+use super::frame::{Page, PageRequest};
+use super::parts::{Tone, command, state};
+use super::section::or_error;
+use super::view::PageContext;
+
+/// Most lines that are shown.
+const LINES_MAX: u32 = 100;
+/// Most characters of a line that are shown.
+const CHARACTERS_MAX: usize = 2_000;
+/// Levels with their words in the form.
+const LEVELS: [(&str, &str); 6] = [
+    ("", "all"),
+    ("error", "errors"),
+    ("warn", "warnings and errors"),
+    ("info", "info and above"),
+    ("debug", "debug and above"),
+    ("trace", "trace and above"),
+];
+
+#[derive(Debug, Default)]
+pub(super) struct LogData {
+    /// The newest first.
+    lines: Vec<Line>,
+    /// Nodes whose lines are missing, with the reason.
+    silent: Vec<(u64, String)>,
+}
+
+#[derive(Debug, Default, PartialEq)]
+struct Line {
+    node_id: u64,
+    at: Timestamp,
+    /// Such as `WARN`; empty for lines without a level.
+    level: &'static str,
+    text: String,
+}
+
+impl From<Vec<LogsResponse>> for LogData {
+    fn from(answers: Vec<LogsResponse>) -> Self {
+        let mut log = Self::default();
+        for LogsResponse { unix_us, line, node_id, problem, .. } in answers {
+            if problem.is_empty() {
+                let at = Timestamp::from_microsecond(unix_us as i64).unwrap_or_default();
+                let (level, text) = read(&line);
+                log.lines.push(Line { node_id, at, level, text });
+            } else {
+                log.silent.push((node_id, problem));
+            }
+        }
+        log.lines.reverse();
+        log
+    }
+}
+
+/// Returns the level of a line, and its text for people.
+fn read(line: &str) -> (&'static str, String) {
+    let (level, rest) = match level_of(line) {
+        Some((level, after)) => (level.as_str(), &line[after..]),
+        None => ("", line),
+    };
+    let text = match serde_json::from_str::<Map<String, Value>>(line) {
+        Ok(fields) => of_fields(fields),
+        Err(_) => without_colours(rest).trim().to_owned(),
+    };
+    match text.char_indices().nth(CHARACTERS_MAX) {
+        Some((end, _)) => (level, format!("{}…", &text[..end])),
+        None => (level, text),
+    }
+}
+
+/// The message, followed by what else the line says.
+fn of_fields(mut fields: Map<String, Value>) -> String {
+    let message = fields.remove("message").unwrap_or_default();
+    let others = fields.into_iter().filter(|(name, _)| !["timestamp", "level"].contains(&name.as_str()));
+    let others = others.map(|(name, value)| format!(" {name}={}", in_words(&value)));
+    format!("{}{}", in_words(&message), others.collect::<String>()).trim().to_owned()
+}
+
+fn in_words(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Null => String::new(),
+        other => other.to_string(),
+    }
+}
+
+fn without_colours(text: &str) -> String {
+    let mut parts = text.split("\u{1b}[");
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |text, part| text + part.split_once('m').map_or("", |(_, rest)| rest))
+}
+
+/// Reads a time in the address: with its zone, or as a form sends it.
+fn moment(view: &PageContext, name: &str) -> Result<Option<Timestamp>, Status> {
+    let text = view.parameter(name);
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let in_zone = |time: DateTime| time.to_zoned(view.zone.clone()).map(|time| time.timestamp());
+    let read = text.parse::<Timestamp>().or_else(|_| text.parse::<DateTime>().and_then(in_zone));
+    read.map(Some).map_err(|_| {
+        Status::invalid_argument(format!("{name}: is '{text}' and must be a time such as 2026-12-22T14:10"))
+    })
+}
+
+/// The lines that the address asks for: of one node, or of all.
+pub(super) async fn gather(
+    api: &AdminApi,
+    view: &PageContext,
+    node_id: Option<u64>,
+) -> Result<LogData, Status> {
+    let micros = |at: Option<Timestamp>| at.map_or(0, |at| at.as_microsecond().max(1) as u64);
+    let request = LogsRequest {
+        lines: LINES_MAX,
+        about: view.parameter("text").to_owned(),
+        level: view.parameter("level").to_owned(),
+        since_unix_us: micros(moment(view, "from")?),
+        until_unix_us: micros(moment(view, "until")?),
+        node_id: node_id.unwrap_or_default(),
+        all_nodes: node_id.is_none(),
+        follow: false,
+    };
+    let answers: Vec<LogsResponse> = api.logs(request).await?.try_collect().await?;
+    Ok(LogData::from(answers))
+}
+
+/// The form that chooses lines, and the lines. Those of all nodes say whose they are.
+pub(super) fn show(log: &Result<LogData, Status>, is_of_all: bool, view: &PageContext) -> Markup {
+    html! {
+        (form(view))
+        (or_error(log, |log| lines(log, is_of_all, view)))
+    }
+}
+
+fn form(view: &PageContext) -> Markup {
+    let local = |name: &str| {
+        let at = moment(view, name).ok().flatten()?;
+        Some(at.to_zoned(view.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S").to_string())
+    };
+    html! {
+        form {
+            @if !view.parameter("span").is_empty() {
+                input type="hidden" name="span" value=(view.parameter("span"));
+            }
+            div.fields {
+                label { "Text" input type="search" name="text" value=(view.parameter("text")); }
+                label {
+                    "Level"
+                    select name="level" {
+                        @for (level, words) in LEVELS {
+                            option value=(level) selected[level == view.parameter("level")] { (words) }
+                        }
+                    }
+                }
+                @for (name, title) in [("from", "From"), ("until", "Until")] {
+                    label { (title) input type="datetime-local" step="1" name=(name) value=[local(name)]; }
+                }
+            }
+            p.actions.after { button { "Search" } }
+        }
+    }
+}
+
+fn lines(log: &LogData, is_of_all: bool, view: &PageContext) -> Markup {
+    html! {
+        @for (node_id, why) in &log.silent { p.wait { "Node " (node_id) " is missing: " (why) } }
+        @if log.lines.is_empty() {
+            p.more.soft { "No lines match. Each node keeps its newest 10\u{202f}000 lines." }
+        } @else {
+            table.after {
+                thead { tr {
+                    th scope="col" { "Time" }
+                    @if is_of_all { th scope="col" { "Node" } }
+                    th scope="col" { "Level" }
+                    th scope="col" { "Line" }
+                } }
+                tbody {
+                    @for line in &log.lines {
+                        tr id=(format!("line-{}-{}", line.node_id, line.at.as_microsecond())) {
+                            th scope="row" { (view.exact_time(line.at)) }
+                            @if is_of_all {
+                                @let node_id = line.node_id.to_string();
+                                td { a href=(view.link(&["nodes", &node_id])) { (node_id) } }
+                            }
+                            td { (level(line.level)) }
+                            td.long { (line.text) }
+                        }
+                    }
+                }
+            }
+        }
+        @if let Some(oldest) = log.lines.last().filter(|_| log.lines.len() >= LINES_MAX as usize) {
+            p.more {
+                a href=(view.with("until", &oldest.at.to_string())) { "Older lines" }
+                " " span.soft { "These are the newest " (several(log.lines.len(), "line")) "." }
+            }
+        }
+    }
+}
+
+fn level(level: &str) -> Markup {
+    match level {
+        "ERROR" => state(Tone::Wrong, "error"),
+        "WARN" => state(Tone::Waits, "warning"),
+        other => html! { span.soft { (other.to_lowercase()) } },
+    }
+}
+
+pub(super) async fn page(visit: PageRequest) -> Page {
+    let PageRequest { view, api } = &visit;
+    let log = gather(api, view, None).await;
+    let content = html! {
+        div.lead {
+            div { h1 { "Logs of all nodes" } }
+            (command("starling logs --all-nodes"))
+        }
+        (show(&log, true, view))
+    };
+    visit.page("Logs", &content)
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_control::tokens::Role;
+
+    use super::*;
+
+    fn answer(node_id: u64, unix_us: u64, line: &str) -> LogsResponse {
+        LogsResponse { node_id, unix_us, line: line.to_owned(), ..LogsResponse::default() }
+    }
+
+    fn view(address: &str) -> PageContext {
+        PageContext::of_test(address, Role::Deployer)
+    }
+
+    #[test]
+    fn lines_of_both_formats_are_read() {
+        let cut = "x".repeat(CHARACTERS_MAX + 1);
+        for (line, expected) in [
+            (
+                r#"{"timestamp":"2026-12-22T14:32:07Z","level":"WARN","message":"no <b>&\"","model":"eta"}"#,
+                ("WARN", "no <b>&\" model=eta"),
+            ),
+            (
+                "\u{1b}[2m2026-12-22T14:32:07Z\u{1b}[0m \u{1b}[32m INFO\u{1b}[0m \u{1b}[2mstarling\u{1b}[0m: up",
+                ("INFO", "starling: up"),
+            ),
+            ("the port is taken", ("", "the port is taken")),
+            (&cut, ("", &format!("{}…", &cut[1..]))),
+        ] {
+            let (level, text) = read(line);
+            assert_eq!((level, text.as_str()), expected);
+        }
+    }
+
+    #[test]
+    fn the_newest_line_comes_first_and_says_whose_it_is() {
+        let lines = vec![
+            LogsResponse { node_id: 3, problem: "nothing is heard of <it>".to_owned(), ..answer(3, 0, "") },
+            answer(2, 1_797_863_521_000_000, "older"),
+            answer(1, 1_797_949_920_000_000, "2026-12-22T14:32:00Z ERROR x: <b>&\""),
+        ];
+        let page = show(&Ok(LogData::from(lines)), true, &view("/ui/logs")).into_string();
+        for part in [
+            "Node 3 is missing: nothing is heard of &lt;it&gt;",
+            "<tbody><tr id=\"line-1-1797949920000000\"><th scope=\"row\"><time",
+            ">21 Dec 14:32:01</time>",
+            "<a href=\"./nodes/1\">1</a>",
+            "error</span></td><td class=\"long\">x: &lt;b&gt;&amp;&quot;</td>",
+        ] {
+            assert!(page.contains(part), "{part}: {page}");
+        }
+        assert!(!page.contains("Older lines"), "{page}");
+    }
+
+    #[test]
+    fn the_address_chooses_lines_and_the_form_shows_how() {
+        let view =
+            view("/ui/logs?text=%3Cb%3E%26%22&level=warn&from=2026-12-22T14:10&until=2026-12-22T15:00:01Z");
+        let at = |name| moment(&view, name).unwrap().unwrap().to_string();
+        assert_eq!((at("from"), at("until")), ("2026-12-22T14:10:00Z".into(), "2026-12-22T15:00:01Z".into()));
+        let page = show(&Err(Status::permission_denied("this takes the <role>")), false, &view).into_string();
+        for part in [
+            "name=\"text\" value=\"&lt;b&gt;&amp;&quot;\"",
+            "<option value=\"warn\" selected>",
+            "name=\"from\" value=\"2026-12-22T14:10:00\"",
+            "name=\"until\" value=\"2026-12-22T15:00:01\"",
+            "this takes the &lt;role&gt;",
+        ] {
+            assert!(page.contains(part), "{part}: {page}");
+        }
+        let wrong = self::view("/ui/logs?from=noon");
+        assert!(moment(&wrong, "from").unwrap_err().message().starts_with("from: is 'noon'"));
+    }
+
+    #[test]
+    fn older_lines_are_a_link_away() {
+        let seconds = 1..=u64::from(LINES_MAX);
+        let lines: Vec<_> = seconds.map(|second| answer(1, second * 1_000_000, "x")).collect();
+        let page = show(&Ok(LogData::from(lines)), false, &view("/ui/nodes/1?level=info")).into_string();
+        assert!(page.contains("?level=info&amp;until=1970-01-01T00%3A00%3A01Z\">Older lines"), "{page}");
+    }
+
+    #[test]
+    fn a_log_without_such_lines_says_so() {
+        let page = show(&Ok(LogData::default()), false, &view("/ui/nodes/1")).into_string();
+        assert!(page.contains("No lines match"), "{page}");
+    }
+}

@@ -1,0 +1,272 @@
+//! Reads the history of a model: when its weights changed, and who pushed its versions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use jiff::Timestamp;
+use serde::Deserialize;
+use starling_api::route_text;
+use starling_proto::admin::admin_server::Admin;
+use starling_proto::admin::{EventRecord, EventsRequest, Model, Version, WeightedVersion};
+use tonic::{Code, Status};
+
+use super::super::admin_client::{AdminApi, with_caller};
+use super::super::cache::BoundedCache;
+
+/// Approximate number of events of a model that are read at a time.
+const EVENTS: usize = 500;
+/// Time to look for the weights before the present ones, and for the pushes.
+const SEARCH_MAX: Duration = Duration::from_secs(2);
+/// Traffic splits outside of rollouts after which the search ends, the present one included.
+const SPLITS_WANTED: usize = 3;
+/// Changes after which the search ends in any case. A bandit makes many.
+const CHANGES_MAX: usize = 2_000;
+/// Names weights that are not in force yet.
+const PREPARED: &str = "RoutePrepared";
+const PUSHED: &str = "VersionRegistered";
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct ModelHistory {
+    /// Weights that were in force, the newest first.
+    pub(super) changes: Vec<RouteChange>,
+    /// By ordinal.
+    pub(super) pushes: BTreeMap<u64, PushEvent>,
+    /// Whether the oldest event so far lies between the start and the end of a rollout.
+    pub(super) is_within_rollout: bool,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct RouteChange {
+    pub(super) at: Timestamp,
+    /// Ordinals with their weights in millionths.
+    pub(super) weights: Vec<(u64, u32)>,
+    /// Only a rollout on its way had these weights.
+    pub(super) is_rollout_step: bool,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct PushEvent {
+    pub(super) at: Timestamp,
+    pub(super) by: String,
+}
+
+#[derive(Deserialize)]
+struct EventFields {
+    #[serde(default)]
+    ordinal: u64,
+    #[serde(default)]
+    weights: Vec<(u64, u32)>,
+}
+
+impl ModelHistory {
+    /// Adds events of a kind from before a log index, or the newest if it is 0, until `wanted` says that no more
+    /// are needed. Returns the log index of the newest one.
+    async fn search(
+        &mut self,
+        api: &AdminApi,
+        model: &Model,
+        kind: &str,
+        mut before_index: u64,
+        began: Instant,
+        wanted: impl Fn(&Self) -> usize,
+    ) -> Result<u64, Status> {
+        let mut newest = 0;
+        loop {
+            let (count, left) = (wanted(self), SEARCH_MAX.saturating_sub(began.elapsed()));
+            if count == 0 || left.is_zero() {
+                return Ok(newest);
+            }
+            let question = EventsRequest {
+                from_index: model.created_at_index,
+                newest: count as u32,
+                about: format!("model/{}", model.name),
+                before_index,
+                kind: kind.to_owned(),
+                ..EventsRequest::default()
+            };
+            let events = events(api, question, left).await?;
+            self.add(&events);
+            newest = newest.max(events.first().map_or(0, |event| event.log_index));
+            match events.last() {
+                Some(oldest) if events.len() >= count => before_index = oldest.log_index,
+                _ => return Ok(newest),
+            }
+        }
+    }
+
+    /// Adds older events, in order from new to old.
+    fn add(&mut self, events: &[EventRecord]) {
+        for event in events {
+            let Ok(EventFields { ordinal, weights }) = serde_json::from_str(&event.json) else { continue };
+            let Ok(at) = Timestamp::from_microsecond(event.wall_time_us as i64) else { continue };
+            if event.kind == PUSHED {
+                self.pushes.insert(ordinal, PushEvent { at, by: event.principal.clone() });
+            } else if event.kind != PREPARED && !weights.is_empty() {
+                // Events come from new to old, so a rollout's end comes first.
+                let (is_rollout_step, is_within_rollout) = match event.kind.as_str() {
+                    "RolloutFinished" => (false, true),
+                    "RolloutStarted" => (true, false),
+                    "RouteSet" => (false, false),
+                    _ => (self.is_within_rollout, self.is_within_rollout),
+                };
+                self.is_within_rollout = is_within_rollout;
+                match self.changes.last_mut() {
+                    // They were set again, so they are as old as this event.
+                    Some(newer) if newer.weights == weights => {
+                        newer.at = at;
+                        newer.is_rollout_step &= is_rollout_step;
+                    }
+                    _ => self.changes.push(RouteChange { at, weights, is_rollout_step }),
+                }
+            }
+        }
+    }
+}
+
+/// Names versions by their labels. `None` if one of them is gone.
+pub(super) fn labelled(weights: &[(u64, u32)], model: &Model) -> Option<Vec<WeightedVersion>> {
+    let labelled = |(ordinal, weight_ppm): &(u64, u32)| {
+        let version = model.versions.iter().find(|version| version.ordinal == *ordinal)?;
+        Some(WeightedVersion { version: version.label.clone(), weight_ppm: *weight_ppm })
+    };
+    weights.iter().map(labelled).collect()
+}
+
+/// The pasts that were read last, so that the history is searched only after a change.
+pub(crate) type ModelHistoryCache = BoundedCache<String, (Age, Arc<ModelHistory>), 1_000>;
+
+/// Log index of the model, epoch of its route, and its newest version. The past changes with them only.
+type Age = [u64; 3];
+
+pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHistory>, Status> {
+    let epoch = model.route.as_ref().map_or(0, |route| route.epoch);
+    let age = [model.created_at_index, epoch, model.versions.last().map_or(0, |version| version.ordinal)];
+    // A push stays known after a change.
+    let pushes = match api.leader.model_histories.get(&model.name) {
+        Some((of, past)) if of == age => return Ok(past),
+        Some((_, older)) => older.pushes.clone(),
+        None => BTreeMap::new(),
+    };
+    let mut past = ModelHistory { pushes, ..ModelHistory::default() };
+    let began = Instant::now();
+    let until_weights = |past: &ModelHistory| {
+        let splits = past.changes.iter().filter(|change| !change.is_rollout_step).count();
+        if splits < SPLITS_WANTED && past.changes.len() < CHANGES_MAX { EVENTS } else { 0 }
+    };
+    // The epoch of a route is the log index of its last change.
+    let newest = past.search(api, model, "", epoch + 1, began, until_weights).await?;
+    let until_pushes = |past: &ModelHistory| {
+        let is_missing = |version: &&Version| !past.pushes.contains_key(&version.ordinal);
+        model.versions.iter().filter(is_missing).count()
+    };
+    past.search(api, model, PUSHED, 0, began, until_pushes).await?;
+    let past = Arc::new(past);
+    // The history of this node may be a moment behind its state.
+    if newest >= epoch {
+        api.leader.model_histories.insert(model.name.clone(), (age, Arc::clone(&past)));
+    }
+    Ok(past)
+}
+
+/// Returns the changes of the traffic split back to a time, the newest first, with their words.
+pub(super) async fn splits_since(
+    api: &AdminApi,
+    model: &Model,
+    since: Timestamp,
+) -> Result<Vec<(Timestamp, String)>, Status> {
+    let mut past = ModelHistory::default();
+    let wanted = |past: &ModelHistory| {
+        let is_far_enough = past.changes.last().is_some_and(|oldest| oldest.at < since);
+        if is_far_enough || past.changes.len() >= CHANGES_MAX { 0 } else { EVENTS }
+    };
+    past.search(api, model, "", 0, Instant::now(), wanted).await?;
+    let words =
+        |change: &RouteChange| labelled(&change.weights, model).map(|weights| route_text::weights(&weights));
+    Ok(past.changes.iter().map(|change| (change.at, words(change).unwrap_or_default())).collect())
+}
+
+/// Returns the events that are found within this time, the newest first.
+async fn events(
+    api: &AdminApi,
+    question: EventsRequest,
+    timeout: Duration,
+) -> Result<Vec<EventRecord>, Status> {
+    api.check("Events")?;
+    let mut request = with_caller(&api.auth, question);
+    request.set_timeout(timeout);
+    let mut events = Admin::events(&api.service, request).await?.into_inner();
+    let mut found = Vec::new();
+    while let Some(event) = events.next().await {
+        match event {
+            Ok(event) => found.push(event),
+            Err(status) if status.code() == Code::DeadlineExceeded => break,
+            Err(status) => return Err(status),
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn weights_are_as_old_as_the_event_that_first_set_them() {
+        let event = |minute: u64, kind: &str, json: &str| EventRecord {
+            wall_time_us: minute * 60_000_000,
+            principal: "token:ci".to_owned(),
+            kind: kind.to_owned(),
+            json: json.to_owned(),
+            ..EventRecord::default()
+        };
+        let events = [
+            event(9, "RoutePrepared", r#"{"model":"eta","weights":[[3,1000000]]}"#),
+            event(8, "RouteSet", r#"{"model":"eta","weights":[[2,1000000]]}"#),
+            event(7, "RolloutFinished", r#"{"name":"r","why":"","weights":[[2,1000000]]}"#),
+            event(6, "VersionReady", r#"{"model":"eta","ordinal":2}"#),
+            event(5, "VersionRegistered", r#"{"model":"eta","ordinal":2,"label":"v2"}"#),
+            event(4, "RouteSet", r#"{"model":"eta","weights":[[1,1000000]]}"#),
+        ];
+        let at = |minute: i64| Timestamp::from_second(minute * 60).unwrap();
+        let change = |minute, ordinal| RouteChange {
+            at: at(minute),
+            weights: vec![(ordinal, 1_000_000)],
+            is_rollout_step: false,
+        };
+        let push = PushEvent { at: at(5), by: "token:ci".to_owned() };
+        let expected = ModelHistory {
+            changes: vec![change(7, 2), change(4, 1)],
+            pushes: [(2, push)].into(),
+            ..ModelHistory::default()
+        };
+        for cut in 0..events.len() {
+            let (newer, older) = events.split_at(cut);
+            let mut past = ModelHistory::default();
+            past.add(newer);
+            past.add(older);
+            assert_eq!(past, expected, "in two parts, of which one has {cut} events");
+        }
+    }
+
+    #[test]
+    fn the_steps_of_a_rollout_are_told_apart_from_its_start_and_its_result() {
+        let event = |kind: &str, weights: &str| EventRecord {
+            kind: kind.to_owned(),
+            json: format!(r#"{{"weights":{weights}}}"#),
+            ..EventRecord::default()
+        };
+        let mut past = ModelHistory::default();
+        past.add(&[
+            event("RolloutFinished", "[[2,1000000]]"),
+            event("RolloutAdvanced", "[[2,1000000]]"),
+            event("RouteActivated", "[[1,500000],[2,500000]]"),
+            event("RolloutAdvanced", "[[1,500000],[2,500000]]"),
+            event("RolloutStarted", "[[1,1000000]]"),
+            event("RouteActivated", "[[1,1000000]]"),
+        ]);
+        let steps: Vec<bool> = past.changes.iter().map(|change| change.is_rollout_step).collect();
+        assert_eq!(steps, [false, true, false]);
+    }
+}

@@ -1,0 +1,178 @@
+//! Finds lines over time in the answer to a query: its first column is a time, texts name the lines, and
+//! numbers are their values.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::{SignedDuration, Timestamp};
+use maud::{Markup, html};
+use serde_json::Value;
+
+use super::answer::{QueryResult, moment};
+use crate::plot::{Plot, PlotLine};
+use crate::view::PageContext;
+
+/// Most steps of a plot.
+const STEPS_MAX: i64 = 2_000;
+/// Most plots, and most lines of each.
+const PLOTS_MAX: usize = 3;
+const LINES_MAX: usize = 6;
+
+/// Plot of one column.
+#[derive(Debug, PartialEq)]
+struct Plotted {
+    title: String,
+    /// Names and values, the largest line first.
+    lines: Vec<(String, Vec<Option<f64>>)>,
+}
+
+/// Times with equal distances, in seconds.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Steps {
+    from: i64,
+    step: i64,
+    count: i64,
+}
+
+impl Steps {
+    /// `None` if the times are no steps, as in a list of requests.
+    fn of(times: &[i64]) -> Option<Self> {
+        let times: BTreeSet<i64> = times.iter().copied().collect();
+        let (from, last) = (*times.first()?, *times.last()?);
+        let step = times.iter().zip(times.iter().skip(1)).map(|(one, next)| next - one).min()?;
+        let count = (last - from) / step + 1;
+        let is_even = times.iter().all(|time| (time - from) % step == 0);
+        (is_even && count <= STEPS_MAX).then_some(Self { from, step, count })
+    }
+}
+
+fn seconds(cell: &Value) -> Option<i64> {
+    moment(cell).filter(|at| at.subsec_nanosecond() == 0).map(Timestamp::as_second)
+}
+
+fn found(answer: &QueryResult) -> Option<(Steps, Vec<Plotted>)> {
+    let is_of = |column: usize, kinds: &[&str]| kinds.contains(&answer.columns[column].datatype.as_str());
+    if answer.columns.is_empty() || !is_of(0, &["timestamp", "date"]) {
+        return None;
+    }
+    let times = answer.rows.iter().map(|row| seconds(row.first()?)).collect::<Option<Vec<i64>>>()?;
+    let steps = Steps::of(&times)?;
+    let (names, numbers): (Vec<usize>, Vec<usize>) = (1..answer.columns.len())
+        .filter(|column| is_of(*column, &["text", "boolean", "integer", "number"]))
+        .partition(|column| is_of(*column, &["text", "boolean"]));
+    let mut plots = Vec::new();
+    for column in numbers.into_iter().take(PLOTS_MAX) {
+        let mut lines: BTreeMap<String, Vec<Option<f64>>> = BTreeMap::new();
+        for (row, time) in answer.rows.iter().zip(&times) {
+            let name: Vec<String> = names.iter().filter_map(|name| row.get(*name)).map(named).collect();
+            let line = lines.entry(name.join(" ")).or_insert_with(|| vec![None; steps.count as usize]);
+            let place = line.get_mut(((time - steps.from) / steps.step) as usize)?;
+            // Several rows of one time and name are no line.
+            if place.is_some() {
+                return None;
+            }
+            *place = row.get(column).and_then(Value::as_f64);
+        }
+        let sum = |values: &[Option<f64>]| values.iter().flatten().sum::<f64>();
+        let mut lines: Vec<_> = lines.into_iter().collect();
+        lines.sort_by(|(_, one), (_, other)| sum(other).total_cmp(&sum(one)));
+        lines.truncate(LINES_MAX);
+        plots.push(Plotted { title: answer.columns[column].name.clone(), lines });
+    }
+    Some((steps, plots))
+}
+
+fn named(cell: &Value) -> String {
+    match cell {
+        Value::String(text) => text.clone(),
+        Value::Null => "–".to_owned(),
+        other => other.to_string(),
+    }
+}
+
+/// Plots of an answer over time, and nothing for other answers.
+pub(super) fn show(answer: &QueryResult, view: &PageContext) -> Markup {
+    let Some((steps, plots)) = found(answer) else { return Markup::default() };
+    html! { @for plotted in &plots { (plot(steps, plotted, view)) } }
+}
+
+fn plot(steps: Steps, Plotted { title, lines }: &Plotted, view: &PageContext) -> Markup {
+    let drawn = lines.iter().enumerate().map(|(place, (name, values))| PlotLine {
+        name,
+        class: if place == 0 { "new" } else { "other" },
+        values,
+        band: &[],
+    });
+    let is_from_zero = lines.iter().flat_map(|(_, values)| values).flatten().all(|value| *value >= 0.0);
+    let names: Vec<&str> =
+        lines.iter().map(|(name, _)| name.as_str()).filter(|name| !name.is_empty()).collect();
+    let of = if names.is_empty() { String::new() } else { format!(" of {}", names.join(", ")) };
+    let plot = Plot {
+        title,
+        sentence: &format!("{title} over time{of}"),
+        from: Timestamp::from_second(steps.from).unwrap_or_default(),
+        step: SignedDuration::from_secs(steps.step),
+        lines: &drawn.collect::<Vec<_>>(),
+        unit: "",
+        is_from_zero,
+        limit: None,
+        changes: &[],
+    };
+    plot.show(view)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use starling_control::tokens::Role;
+    use starling_proto::admin::query_response::Column;
+
+    use super::*;
+
+    fn answer(columns: &[(&str, &str)], rows: Vec<Vec<Value>>) -> QueryResult {
+        let column =
+            |(name, datatype): &(&str, &str)| Column { name: (*name).into(), datatype: (*datatype).into() };
+        QueryResult { columns: columns.iter().map(column).collect(), rows, ..QueryResult::default() }
+    }
+
+    fn at(minute: u32) -> Value {
+        json!(format!("2026-12-22T14:{minute:02}:00Z"))
+    }
+
+    #[test]
+    fn texts_name_lines_and_the_largest_comes_first() {
+        let columns = [("minute", "timestamp"), ("vehicle", "text"), ("failed", "integer")];
+        let rows = vec![
+            vec![at(3), json!("car"), json!(1)],
+            vec![at(3), json!("<b>&\""), json!(131)],
+            vec![at(1), json!("<b>&\""), json!(0)],
+            vec![at(2), json!("car"), json!(null)],
+        ];
+        let answer = answer(&columns, rows);
+        let (steps, plots) = found(&answer).unwrap();
+        assert_eq!((steps.step, steps.count), (60, 3));
+        let lines = vec![
+            ("<b>&\"".to_owned(), vec![Some(0.0), None, Some(131.0)]),
+            ("car".to_owned(), vec![None, None, Some(1.0)]),
+        ];
+        assert_eq!(plots, [Plotted { title: "failed".to_owned(), lines }]);
+        let shown = show(&answer, &PageContext::of_test("/ui/query", Role::Deployer)).into_string();
+        assert!(shown.contains("&lt;b&gt;&amp;&quot; <span class=\"now\">131.0</span>"), "{shown}");
+    }
+
+    #[test]
+    fn other_answers_have_no_lines() {
+        let of_time = [("time", "timestamp"), ("latency_us", "integer")];
+        let requests = [json!("2026-12-22T14:32:07.123Z"), json!("2026-12-22T14:32:08.5Z")];
+        for (columns, rows) in [
+            (&of_time[..], requests.into_iter().map(|time| vec![time, json!(7)]).collect()),
+            (&of_time, vec![vec![at(1), json!(7)], vec![at(1), json!(8)], vec![at(2), json!(9)]]),
+            (&of_time, vec![vec![at(1), json!(7)]]),
+            (&of_time, vec![vec![json!(null), json!(7)], vec![at(1), json!(7)]]),
+            (&[("model", "text"), ("requests", "integer")], vec![vec![json!("eta"), json!(7)]]),
+            (&[], Vec::new()),
+        ] {
+            let answer = answer(columns, rows);
+            assert!(found(&answer).is_none(), "{answer:?}");
+        }
+    }
+}

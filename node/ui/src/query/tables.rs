@@ -1,0 +1,258 @@
+//! The tables that a query can read, and queries to begin with.
+
+use std::collections::BTreeSet;
+
+use maud::{Markup, html};
+use starling_control::record::names::BUILT_IN_TABLES;
+use starling_proto::admin::{ListRequest, Model, Tensor};
+use tonic::Status;
+
+use crate::admin_client::AdminApi;
+use crate::formatting::several;
+use crate::parts::nothing;
+use crate::section::or_error;
+use crate::view::PageContext;
+
+/// Columns that all models share.
+const COMMON: [(&str, &str); 16] = [
+    ("time", "timestamp"),
+    ("decision", "text"),
+    ("row", "integer"),
+    ("version", "text"),
+    ("epoch", "integer"),
+    ("rollout", "text"),
+    ("arm", "text"),
+    ("propensity", "number"),
+    ("node", "integer"),
+    ("answered_by", "integer"),
+    ("request_id", "text"),
+    ("principal", "text"),
+    ("key", "text"),
+    ("latency_us", "integer"),
+    ("outcome", "text"),
+    ("error", "text"),
+];
+const LABELS: [(&str, &str); 6] = [
+    ("time", "timestamp"),
+    ("decision", "text"),
+    ("row", "integer"),
+    ("model", "text"),
+    ("value", "number"),
+    ("label", "text"),
+];
+const FEEDBACK: [(&str, &str); 8] = [
+    ("time", "timestamp"),
+    ("decision", "text"),
+    ("model", "text"),
+    ("metric", "text"),
+    ("value", "number"),
+    ("label", "text"),
+    ("retracted", "boolean"),
+    ("verdict", "text"),
+];
+const SHADOWS: [(&str, &str); 9] = [
+    ("time", "timestamp"),
+    ("decision", "text"),
+    ("row", "integer"),
+    ("model", "text"),
+    ("version", "text"),
+    ("live_version", "text"),
+    ("latency_us", "integer"),
+    ("difference", "text"),
+    ("outputs", "one for each"),
+];
+const EVENTS: [(&str, &str); 6] = [
+    ("log_index", "integer"),
+    ("time", "timestamp"),
+    ("principal", "text"),
+    ("class", "text"),
+    ("kind", "text"),
+    ("event", "JSON"),
+];
+
+/// Models whose tables are shown.
+const MODELS_MAX: usize = 20;
+
+/// Titles and queries for those who do not know yet what to ask.
+const EXAMPLES: [(&str, &str); 5] = [
+    (
+        "Requests per minute",
+        "SELECT date_bin(interval '1 minute', time) AS minute, model, count(DISTINCT decision) AS requests
+FROM predictions
+WHERE time > now() - interval '1 hour' AND time < date_trunc('minute', now())
+GROUP BY 1, 2
+ORDER BY 1 DESC, 3 DESC",
+    ),
+    (
+        "Latency and errors by version",
+        "SELECT model, version, count(DISTINCT decision) AS requests, avg(latency_us) AS latency_us,
+       count(DISTINCT decision) FILTER (WHERE outcome <> 'OK') AS failed
+FROM predictions
+WHERE time > now() - interval '1 day'
+GROUP BY model, version
+ORDER BY model, version",
+    ),
+    (
+        "The slowest requests",
+        "SELECT time, model, version, latency_us, outcome, decision
+FROM predictions
+WHERE time > now() - interval '1 hour'
+ORDER BY latency_us DESC
+LIMIT 100",
+    ),
+    (
+        "Requests by caller",
+        "SELECT principal, model, count(DISTINCT decision) AS requests
+FROM predictions
+WHERE time > now() - interval '1 day'
+GROUP BY principal, model
+ORDER BY requests DESC",
+    ),
+    (
+        "Predictions with their ground truth",
+        "SELECT p.time, p.model, p.version, l.value, l.label, decision, row
+FROM predictions p JOIN labels l USING (decision, row)
+ORDER BY p.time DESC
+LIMIT 100",
+    ),
+];
+
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct QueryTable {
+    name: String,
+    about: &'static str,
+    /// Names and types.
+    columns: Vec<(String, String)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct QueryTables {
+    shown: Vec<QueryTable>,
+    /// Recorded models whose tables are not shown.
+    others: usize,
+}
+
+/// The query in the form of a page that was asked for nothing.
+pub(super) const FIRST: &str = EXAMPLES[0].1;
+
+/// Tables of the models that are recorded, and those of all models. Empty if nothing is recorded.
+pub(super) async fn gather(api: &AdminApi) -> Result<QueryTables, Status> {
+    let known = ListRequest { stale: true, ..ListRequest::default() };
+    let (models, captures) = tokio::try_join!(api.list_models(known), api.all_resources("Capture"))?;
+    let recorded: BTreeSet<String> = captures.into_iter().map(|capture| capture.name).collect();
+    let is_recorded = |model: &&Model| recorded.contains(&model.name);
+    let recorded: Vec<&Model> = models.models.iter().filter(is_recorded).collect();
+    let mut shown: Vec<QueryTable> = recorded.iter().take(MODELS_MAX).map(|model| of_model(model)).collect();
+    if !shown.is_empty() {
+        let predictions = [&[("model", "text")][..], &COMMON].concat();
+        shown.push(QueryTable { about: "of all models", ..table("predictions", &predictions) });
+        // A model that is called `labels` keeps its table.
+        let has_namesake = recorded.iter().any(|model| model.name == "labels");
+        shown.push(table(if has_namesake { "_labels" } else { "labels" }, &LABELS));
+        shown.extend([table("feedback", &FEEDBACK), table("shadows", &SHADOWS), table("events", &EVENTS)]);
+    }
+    Ok(QueryTables { shown, others: recorded.len().saturating_sub(MODELS_MAX) })
+}
+
+fn table(name: &str, columns: &[(&str, &str)]) -> QueryTable {
+    let columns = columns.iter().map(|(name, datatype)| ((*name).to_owned(), (*datatype).to_owned()));
+    QueryTable { name: name.to_owned(), about: "", columns: columns.collect() }
+}
+
+/// Inputs and outputs are those of the newest version.
+fn of_model(model: &Model) -> QueryTable {
+    // Without quotes, the name would refer to the built-in table.
+    let is_built_in = BUILT_IN_TABLES.contains(&model.name.as_str());
+    let name = if is_built_in { format!("\"{}\"", model.name) } else { quoted(&model.name) };
+    let mut table = table(&name, &COMMON);
+    if let Some(newest) = model.versions.last() {
+        let named = |part: &'static str| {
+            move |tensor: &Tensor| (format!("{part}.{}", quoted(&tensor.name)), tensor.datatype.clone())
+        };
+        table.columns.extend(newest.inputs.iter().map(named("inputs")));
+        table.columns.extend(newest.outputs.iter().map(named("outputs")));
+    }
+    table
+}
+
+/// A name as SQL reads it.
+fn quoted(name: &str) -> String {
+    let is_plain = name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+        && !name.starts_with(|letter: char| letter.is_ascii_digit());
+    if is_plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
+}
+
+pub(super) fn show(tables: &Result<QueryTables, Status>, view: &PageContext) -> Markup {
+    html! {
+        section {
+            header { h2 { "Tables" } }
+            (or_error(tables, list))
+        }
+        section {
+            header { h2 { "Example queries" } }
+            ul.events.plain {
+                @for (title, sql) in EXAMPLES { li { a href=(view.with("sql", sql)) { (title) } } }
+            }
+        }
+    }
+}
+
+fn list(QueryTables { shown, others }: &QueryTables) -> Markup {
+    html! {
+        @if shown.is_empty() {
+            (nothing("Inference logging is off. Add “capture: {}” to a model's manifest to turn it on.", "starling apply -f model.yaml"))
+        }
+        @for (place, table) in shown.iter().enumerate() {
+            details open[place == 0] {
+                summary { (table.name) " " span.soft { (table.about) } }
+                ul.columns { @for (name, datatype) in &table.columns { li { (name) " " span { (datatype) } } } }
+            }
+        }
+        @if *others > 0 { p.more.soft { "The tables of " (several(*others, "other model")) " have the names of their models." } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_control::tokens::Role;
+    use starling_proto::admin::Version;
+
+    use super::*;
+
+    #[test]
+    fn names_stand_as_sql_reads_them() {
+        let tensor =
+            |name: &str| Tensor { name: name.to_owned(), datatype: "FP32".to_owned(), ..Tensor::default() };
+        let newest = Version {
+            inputs: vec![tensor("distance_km"), tensor("<b>&\"")],
+            outputs: vec![tensor("7days")],
+            ..Version::default()
+        };
+        let versions = vec![Version { inputs: vec![tensor("old")], ..Version::default() }, newest];
+        let table = of_model(&Model { name: "eta-2".to_owned(), versions, ..Model::default() });
+        let tables = QueryTables { shown: vec![table], others: 980 };
+        let shown = show(&Ok(tables), &PageContext::of_test("/ui/query", Role::Deployer)).into_string();
+        for part in [
+            "<details open><summary>&quot;eta-2&quot; ",
+            "<li>time <span>timestamp</span></li>",
+            "<li>inputs.distance_km <span>FP32</span></li>",
+            "<li>inputs.&quot;&lt;b&gt;&amp;&quot;&quot;&quot; <span>",
+            "<li>outputs.&quot;7days&quot; <span>",
+            "<a href=\"?sql=SELECT%20principal",
+            "The tables of 980 other models have the names of their models.",
+        ] {
+            assert!(shown.contains(part), "{part}: {shown}");
+        }
+        assert!(!shown.contains("inputs.old"), "{shown}");
+    }
+
+    #[test]
+    fn where_nothing_is_recorded_the_first_step_is_shown() {
+        let shown = show(&Ok(QueryTables::default()), &PageContext::of_test("/ui/query", Role::Deployer))
+            .into_string();
+        assert!(
+            shown.contains("Inference logging is off") && shown.contains("Requests by caller"),
+            "{shown}"
+        );
+    }
+}

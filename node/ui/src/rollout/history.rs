@@ -1,0 +1,91 @@
+//! Shows the events of a rollout, the newest first.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use futures::TryStreamExt;
+use maud::{Markup, html};
+use starling_api::rollout_text::{event, measure};
+use starling_proto::admin::{Rollout, RolloutHappening, RolloutHistoryRequest, WeightedVersion};
+use tonic::Status;
+
+use super::super::admin_client::AdminApi;
+use super::super::cache::BoundedCache;
+use super::super::formatting::{moment, weight};
+use super::super::parts::heading;
+use super::super::view::PageContext;
+
+/// Most events that are shown.
+const SHOWN_MAX: usize = 50;
+
+/// Events of rollouts by revision, which changes with each event. So the files are read once for each, and not
+/// whenever somebody looks.
+pub(crate) type RolloutHistoryCache = BoundedCache<u64, Arc<Vec<RolloutHappening>>, 100>;
+
+pub(super) async fn gather(api: &AdminApi, rollout: &Rollout) -> Result<Arc<Vec<RolloutHappening>>, Status> {
+    let (kept, revision) = (&api.leader.rollout_histories, rollout.revision);
+    if let Some(known) = kept.get(&revision) {
+        return Ok(known);
+    }
+    let asked = RolloutHistoryRequest { name: rollout.name.clone(), all_runs: false };
+    let mut happenings = api.rollout_history(asked).await?;
+    let mut newest = VecDeque::new();
+    while let Some(happening) = happenings.try_next().await? {
+        newest.push_front(happening);
+        newest.truncate(SHOWN_MAX);
+    }
+    let newest = Arc::new(Vec::from(newest));
+    if newest.first().is_some_and(|last| last.log_index == revision) {
+        kept.insert(revision, Arc::clone(&newest));
+    }
+    Ok(newest)
+}
+
+pub(super) fn show(
+    name: &str,
+    history: &Result<Arc<Vec<RolloutHappening>>, Status>,
+    view: &PageContext,
+) -> Markup {
+    html! {
+        section {
+            (heading("History", &format!("starling rollout history {name}")))
+            @match history {
+                Ok(happenings) => {
+                    ol.events { @for happening in happenings.iter() { (item(happening, view)) } }
+                    @if happenings.len() >= SHOWN_MAX {
+                        p.more.soft { "These are the newest " (SHOWN_MAX) "." }
+                    }
+                }
+                Err(status) => { p.soft.long { "The history cannot be read: " (status.message()) } }
+            }
+        }
+    }
+}
+
+fn item(happening: &RolloutHappening, view: &PageContext) -> Markup {
+    let numbers: Vec<String> = happening.evidence.iter().map(measure).collect();
+    html! {
+        li id=(format!("e-{}", happening.log_index)) {
+            @match moment(happening.wall_time_us) {
+                Some(at) => { (view.time(at)) }
+                None => { span {} }
+            }
+            span.long {
+                (event(happening))
+                @if !happening.weights.is_empty() { ", " (weights(&happening.weights)) }
+                @if !happening.why.is_empty() { ": " (happening.why) }
+                " " span.soft { (happening.principal) }
+                @if !numbers.is_empty() { br; span.soft.small { (numbers.join("; ")) } }
+            }
+        }
+    }
+}
+
+/// Returns a text such as `v8 75%, v9 25%`.
+pub(super) fn weights(weights: &[WeightedVersion]) -> String {
+    let shown: Vec<String> = weights
+        .iter()
+        .map(|weighted| format!("{} {}", weighted.version, weight(weighted.weight_ppm)))
+        .collect();
+    shown.join(", ")
+}

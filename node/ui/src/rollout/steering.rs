@@ -1,0 +1,243 @@
+//! Offers the actions on a rollout. Each form names the revision that they saw, so that nobody changes what
+//! somebody else has changed meanwhile.
+
+use axum::extract::{Form, Path};
+use maud::{Markup, html};
+use serde::Deserialize;
+use starling_proto::admin::rollout_spec::Strategy;
+use starling_proto::admin::{
+    AbortRolloutRequest, PromoteRolloutRequest, Rollout, RolloutEnding, RolloutPhase, RolloutRequest,
+    RolloutVersion, StageKind, WriteResponse,
+};
+use tonic::Status;
+
+use super::super::action::{ActionResult, PageAction};
+use super::super::formatting::weight;
+use super::super::frame::PageRequest;
+use super::super::view::PageContext;
+use super::history::weights;
+use super::stages::weight_of;
+use super::{candidate, stable};
+
+/// A change that fits how the rollout stands.
+#[derive(Debug, PartialEq, Eq)]
+struct Offer {
+    /// In the address and in the command, such as `pause`.
+    verb: &'static str,
+    call: &'static str,
+    button: String,
+    class: &'static str,
+    question: String,
+    follows: String,
+}
+
+impl Offer {
+    fn show(&self, rollout: &Rollout, view: &PageContext) -> Markup {
+        let (name, verb) = (&rollout.name, self.verb);
+        let action = PageAction {
+            id: verb.to_owned(),
+            call: self.call,
+            to: view.link(&["rollouts", name, verb]),
+            button: &self.button,
+            class: self.class,
+            question: self.question.clone(),
+            follows: &self.follows,
+            command: format!("starling rollout {verb} {name}"),
+            seen: Some(("revision", rollout.revision)),
+        };
+        action.offer(view)
+    }
+}
+
+pub(super) fn actions(rollout: &Rollout, view: &PageContext) -> Markup {
+    html! { div.actions { @for offer in offers(rollout) { (offer.show(rollout, view)) } } }
+}
+
+fn offers(rollout: &Rollout) -> Vec<Offer> {
+    let stable = stable(rollout);
+    if rollout.phase() == RolloutPhase::Finished {
+        // Only a promotion has changed the route for good.
+        let undo = (rollout.ending() == RolloutEnding::Promoted).then(|| Offer {
+            verb: "undo",
+            call: "UndoRollout",
+            button: "Roll back".to_owned(),
+            class: "",
+            question: "Roll back to the traffic split before this rollout?".to_owned(),
+            follows: format!("The traffic split becomes {} again.", weights(&rollout.before)),
+        });
+        return undo.into_iter().collect();
+    }
+    let first = match rollout.phase() {
+        RolloutPhase::Held => Offer {
+            verb: "resume",
+            call: "ResumeRollout",
+            button: "Keep waiting".to_owned(),
+            class: "main",
+            question: "Give the checks more time?".to_owned(),
+            follows: "The timer of this stage restarts, and the traffic split does not change.".to_owned(),
+        },
+        RolloutPhase::Paused => Offer {
+            verb: "resume",
+            call: "ResumeRollout",
+            button: "Resume".to_owned(),
+            class: "main",
+            question: "Resume the rollout?".to_owned(),
+            follows: "It continues where it was paused.".to_owned(),
+        },
+        RolloutPhase::Running | RolloutPhase::Finished => Offer {
+            verb: "pause",
+            call: "PauseRollout",
+            button: "Pause".to_owned(),
+            class: "",
+            question: "Pause the rollout?".to_owned(),
+            follows: "The traffic split does not change. A failed check can still roll it back.".to_owned(),
+        },
+    };
+    let abort = Offer {
+        verb: "abort",
+        call: "AbortRollout",
+        button: "Abort".to_owned(),
+        class: "risky",
+        question: format!("Abort and send all traffic to {stable}?"),
+        follows: "This takes effect at once and ends the rollout.".to_owned(),
+    };
+    [Some(first), promotion(rollout), Some(abort)].into_iter().flatten().collect()
+}
+
+/// Nothing for experiments, where each arm can win, and for a stage that was approved.
+fn promotion(rollout: &Rollout) -> Option<Offer> {
+    let (candidate, stable) = (candidate(rollout), stable(rollout));
+    let stage = rollout.stages.get(rollout.stage as usize).filter(|_| !candidate.is_empty())?;
+    let next = rollout.stages.get(rollout.stage as usize + 1);
+    let awaits_approval = stage.until_approved && rollout.phase() != RolloutPhase::Held;
+    let (button, question, follows) = match next {
+        _ if awaits_approval && rollout.approved => return None,
+        _ if awaits_approval => (
+            "Approve".to_owned(),
+            format!("Approve this stage of {candidate}?"),
+            "This stage ends as soon as its checks pass.".to_owned(),
+        ),
+        Some(next) => {
+            let share = weight(weight_of(next, candidate));
+            (
+                format!("Promote to {share}"),
+                format!("Give {candidate} {share} of the requests?"),
+                "This stage ends now, regardless of its checks.".to_owned(),
+            )
+        }
+        None if stage.kind() == StageKind::Validate => (
+            "Complete".to_owned(),
+            format!("Has {candidate} been compared for long enough?"),
+            format!("It stops getting mirrored requests. {stable} serves all requests, as before."),
+        ),
+        None => (
+            "Complete".to_owned(),
+            format!("Keep all traffic on {candidate}?"),
+            format!("This ends the rollout, and {stable} is no longer kept warm."),
+        ),
+    };
+    Some(Offer { verb: "promote", call: "PromoteRollout", button, class: "", question, follows })
+}
+
+/// Offers to end an experiment with this arm as its winner.
+pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &PageContext) -> Option<Markup> {
+    let strategy = rollout.spec.as_ref()?.strategy.as_ref()?;
+    let is_open = matches!(strategy, Strategy::AbTest(_) | Strategy::Bandit(_))
+        && rollout.phase() != RolloutPhase::Finished;
+    if !is_open || !view.may("PromoteRollout") {
+        return None;
+    }
+    let (name, version) = (&rollout.name, &arm.version);
+    let action = PageAction {
+        id: format!("promote-{version}"),
+        call: "PromoteRollout",
+        to: view.link(&["rollouts", name, "promote", version]),
+        button: "Promote",
+        class: if arm.winner { "main" } else { "" },
+        question: format!("Send all traffic to {version}?"),
+        follows: "This ends the experiment.",
+        command: format!("starling rollout promote {name} --winner {version}"),
+        seen: Some(("revision", rollout.revision)),
+    };
+    Some(action.offer(view))
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct RolloutActionForm {
+    request: String,
+    /// Of the rollout that the person saw.
+    revision: u64,
+}
+
+impl RolloutActionForm {
+    fn of(self, name: &str) -> RolloutRequest {
+        let Self { request: request_id, revision: expected_revision } = self;
+        RolloutRequest { name: name.to_owned(), request_id, expected_revision }
+    }
+}
+
+async fn done(visit: &PageRequest, name: &str, answer: WriteResponse) -> ActionResult {
+    if !answer.changed {
+        let before = format!("Rollout {name} was already in that state. Someone else changed it first.");
+        return Err(Status::aborted(before).into());
+    }
+    visit.done(&["rollouts", name]).await
+}
+
+pub(crate) async fn pause(
+    visit: PageRequest,
+    Path(name): Path<String>,
+    Form(confirmed): Form<RolloutActionForm>,
+) -> ActionResult {
+    let answer = visit.api.pause_rollout(confirmed.of(&name)).await?;
+    done(&visit, &name, answer).await
+}
+
+pub(crate) async fn resume(
+    visit: PageRequest,
+    Path(name): Path<String>,
+    Form(confirmed): Form<RolloutActionForm>,
+) -> ActionResult {
+    let answer = visit.api.resume_rollout(confirmed.of(&name)).await?;
+    done(&visit, &name, answer).await
+}
+
+pub(crate) async fn undo(
+    visit: PageRequest,
+    Path(name): Path<String>,
+    Form(confirmed): Form<RolloutActionForm>,
+) -> ActionResult {
+    let answer = visit.api.undo_rollout(confirmed.of(&name)).await?;
+    done(&visit, &name, answer).await
+}
+
+pub(crate) async fn abort(
+    visit: PageRequest,
+    Path(name): Path<String>,
+    Form(confirmed): Form<RolloutActionForm>,
+) -> ActionResult {
+    let RolloutRequest { request_id, expected_revision, .. } = confirmed.of(&name);
+    let asked = AbortRolloutRequest { name: name.clone(), request_id, expected_revision, why: String::new() };
+    let answer = visit.api.abort_rollout(asked).await?;
+    done(&visit, &name, answer).await
+}
+
+pub(crate) async fn promote(
+    visit: PageRequest,
+    Path(name): Path<String>,
+    confirmed: Form<RolloutActionForm>,
+) -> ActionResult {
+    promote_winner(visit, Path((name, String::new())), confirmed).await
+}
+
+pub(crate) async fn promote_winner(
+    visit: PageRequest,
+    Path((name, winner)): Path<(String, String)>,
+    Form(confirmed): Form<RolloutActionForm>,
+) -> ActionResult {
+    let RolloutRequest { request_id, expected_revision, .. } = confirmed.of(&name);
+    let asked =
+        PromoteRolloutRequest { name: name.clone(), full: false, winner, request_id, expected_revision };
+    let answer = visit.api.promote_rollout(asked).await?;
+    done(&visit, &name, answer).await
+}

@@ -1,0 +1,142 @@
+//! Signing in and out, and the preferences that a browser keeps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::{Form, State};
+use axum::response::{IntoResponse, Redirect, Response};
+use http::{HeaderMap, StatusCode, header};
+use maud::{Markup, html};
+use serde::Deserialize;
+use starling_server::servers::{self, Node, Peer, session};
+
+use super::frame::PageRequest;
+use super::layout;
+use super::parts::command;
+use super::view::{COLOURS, TIMES};
+
+const PREFERENCES_LAST: Duration = Duration::from_hours(365 * 24);
+
+#[derive(Deserialize)]
+pub(super) struct SignIn {
+    token: String,
+    /// The page that was asked for, below `/ui/`.
+    #[serde(default)]
+    back: String,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Preference {
+    back: String,
+    times: Option<String>,
+    colours: Option<String>,
+}
+
+/// The form, unless the address has a code of `starling ui`.
+pub(super) async fn page(
+    State(node): State<Arc<Node>>,
+    visit: PageRequest,
+    Extension(peer): Extension<Peer>,
+    headers: HeaderMap,
+) -> Response {
+    let view = &visit.view;
+    let (code, back) = (view.parameter("code"), view.parameter("back"));
+    let refusal = match code {
+        "" => "",
+        // Otherwise a link on another site could sign somebody in as another person.
+        _ if is_link(&headers) => "A link cannot sign you in. Paste its address, or run `starling ui`.",
+        _ => match node.sign_in_codes.take(code) {
+            Some(sealed) => return signed_in(&sealed, &peer, back),
+            None => "This link works only once and expires after a minute. Run `starling ui` again.",
+        },
+    };
+    layout::page(view, "Sign in", false, &show(back, refusal)).into_response()
+}
+
+/// Whether a page led here. Browsers say `none` for addresses that were typed or come from a program.
+fn is_link(headers: &HeaderMap) -> bool {
+    headers.get("sec-fetch-site").is_some_and(|site| site != "none")
+}
+
+pub(super) async fn sign_in(
+    State(node): State<Arc<Node>>,
+    visit: PageRequest,
+    Extension(peer): Extension<Peer>,
+    Form(SignIn { token, back }): Form<SignIn>,
+) -> Response {
+    match servers::sign_in(&node, &peer, token.trim()).await {
+        Ok(sealed) => signed_in(&sealed, &peer, &back),
+        Err(refusal) => {
+            let content = show(&back, &refusal.to_string());
+            (StatusCode::UNAUTHORIZED, layout::page(&visit.view, "Sign in", false, &content)).into_response()
+        }
+    }
+}
+
+fn signed_in(sealed: &str, peer: &Peer, back: &str) -> Response {
+    ([(header::SET_COOKIE, session::set(sealed, peer.is_private()))], back_to(back)).into_response()
+}
+
+pub(super) async fn sign_out(Extension(peer): Extension<Peer>) -> Response {
+    signed_in("", &peer, "")
+}
+
+pub(super) async fn prefer(Form(Preference { back, times, colours }): Form<Preference>) -> Response {
+    let chosen = times.map(|times| (TIMES, times)).or_else(|| colours.map(|colours| (COLOURS, colours)));
+    // The values come from buttons. Others have no meaning, but must not begin another attribute.
+    let Some((name, value)) = chosen.filter(|(_, value)| !value.contains([';', ',', '"', '\\'])) else {
+        return StatusCode::BAD_REQUEST.into_response();
+    };
+    let cookie = session::set_cookie(name, &value, PREFERENCES_LAST);
+    ([(header::SET_COOKIE, cookie)], back_to(&back)).into_response()
+}
+
+/// Leads from a path directly below `/ui/` to another one. The text cannot lead to another site, since after
+/// `./` it is a path.
+fn back_to(back: &str) -> Redirect {
+    Redirect::to(&format!("./{back}"))
+}
+
+fn show(back: &str, refusal: &str) -> Markup {
+    html! {
+        form.sign method="post" {
+            h1 { "Sign in to Starling" }
+            @if !refusal.is_empty() { p.wrong role="alert" { (refusal) } }
+            input type="hidden" name="back" value=(back);
+            // Browsers keep a password by the name that stands beside it.
+            input autocomplete="username" value="token" hidden;
+            label {
+                "Token"
+                input type="password" name="token" autocomplete="current-password" required autofocus;
+            }
+            p.after.actions { button.main { "Sign in" } }
+            p.after.soft.small { "If the command line is signed in, this command opens the web UI without a token:" }
+            (command("starling ui"))
+            p.after.soft.small { "An administrator can create a read-only token:" }
+            (command("starling token create dashboard --role viewer"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_way_back_never_leaves_this_site() {
+        for (back, location) in [
+            ("models/eta?a=1", "./models/eta?a=1"),
+            ("//evil.example", ".///evil.example"),
+            ("https://evil.example", "./https://evil.example"),
+        ] {
+            assert_eq!(back_to(back).location(), location);
+        }
+    }
+
+    #[test]
+    fn what_was_asked_for_is_text_in_the_form() {
+        let shown = show("\"><script>", "").into_string();
+        assert!(shown.contains("value=\"&quot;&gt;&lt;script&gt;\""), "{shown}");
+    }
+}
