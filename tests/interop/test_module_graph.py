@@ -49,6 +49,10 @@ def dependencies(folder: str) -> set[str]:
     return direct.union(*map(dependencies, direct))
 
 
+def parts_of_node_in(folder: str) -> set[str]:
+    return {one for one in dependencies(folder) if one.startswith("node")}
+
+
 def files_with(pattern: str, *folders: str) -> set[str]:
     """Returns the source files, apart from their tests, that match a regular expression."""
     paths = (path for folder in folders for path in (ROOT / folder).rglob("*.rs"))
@@ -64,8 +68,8 @@ class ModuleGraph(unittest.TestCase):
         self.assertEqual(dependencies("rows"), {"reason", "statistics", "tensors", "timing"})
 
     def test_no_worker_imports_the_command_line(self) -> None:
-        self.assertEqual({one for one in dependencies("node/worker") if one.startswith("node")}, {"node/api"})
-        self.assertEqual({one for one in dependencies("node/api") if one.startswith("node")}, set())
+        self.assertEqual(parts_of_node_in("node/worker"), {"node/api"})
+        self.assertEqual(parts_of_node_in("node/api"), set())
         self.assertEqual(files_with(r"\b(clap|indicatif)::", "node/worker"), set())
 
     def test_only_the_tensors_crate_and_the_adapters_convert_16_bit_floats(self) -> None:
@@ -88,9 +92,8 @@ class ModuleGraph(unittest.TestCase):
         self.assertEqual([{one: graph[one] & set(group) for one in group} for group in cycles(graph)], [])
 
     def test_the_web_ui_depends_on_the_servers_and_not_the_reverse(self) -> None:
-        graph = imports(ROOT / "node/src")
-        self.assertIn("servers", graph["ui"])
-        self.assertEqual([group for group in cycles(graph) if "ui" in group], [])
+        self.assertEqual(parts_of_node_in("node/ui"), {"node/api", "node/server"})
+        self.assertEqual(parts_of_node_in("node/server"), {"node/api"})
 
     def test_a_cycle_is_found_through_every_form_of_import(self) -> None:
         files = {

@@ -21,13 +21,13 @@ def words_in_code(*pages):
 
 def metrics_in_source():
     names = set()
-    for folder in ("actors/control/src", "actors/serving/src", "engine/src", "node/src", "raft/src"):
+    for folder in ("actors/control/src", "actors/serving/src", "engine/src", "node", "raft/src"):
         for path in (ROOT / folder).rglob("*.rs"):
             source = path.read_text().split("\nmod tests {")[0]
             if "prometheus::" in source and "test" not in str(path.relative_to(ROOT)):
                 names.update(re.findall(r'"((?:starling|nv)_[a-z0-9_]+)"', source))
     # Triton's counters are written as text, from a table of their suffixes.
-    triton = (ROOT / "node/src/servers/metrics/triton_names.rs").read_text().split("\nmod tests {")[0]
+    triton = (ROOT / "node/server/src/servers/metrics/triton_names.rs").read_text().split("\nmod tests {")[0]
     names.update(f"nv_inference_{suffix}" for suffix in re.findall(r'\("([a-z_]+)", "[A-Z]', triton))
     return names - NOT_METRICS
 

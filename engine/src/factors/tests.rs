@@ -2,8 +2,8 @@
 //! by running the model.
 
 use serde::Deserialize;
-use starling_domain::DataType;
-use starling_domain::models::TensorSpec;
+
+use starling_domain::models::{DataType, TensorSpec};
 
 use super::*;
 use crate::devices::Device;

@@ -65,24 +65,18 @@ mod without_tables;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use starling_api::process::exit;
 use starling_control::duration;
-use starling_node::serve;
+use starling_server::config::ServeArgs;
 #[cfg(feature = "tables")]
 use starling_worker::scoring::table_request;
-use BIN::allocator;
 
 pub use self::failure::CliError;
 #[cfg(feature = "tables")]
-use self::run::RunArgs;
-#[cfg(feature = "tables")]
-use self::run::ci::CiArgs;
-#[cfg(feature = "tables")]
-use self::run::compare::CompareArgs;
-#[cfg(feature = "tables")]
-use self::run::drift::DriftArgs;
+use self::run::{RunArgs, ci::CiArgs, compare::CompareArgs, drift::DriftArgs};
 #[cfg(not(feature = "tables"))]
-use self::without_tables as table_request;
-#[cfg(not(feature = "tables"))]
-use self::without_tables::{AnyArgs as RunArgs, AnyArgs as CiArgs, AnyArgs as CompareArgs, AnyArgs as DriftArgs};
+use self::without_tables::{
+    self as table_request, AnyArgs as RunArgs, AnyArgs as CiArgs, AnyArgs as CompareArgs,
+    AnyArgs as DriftArgs,
+};
 
 /// The whole command line.
 #[derive(Debug, Parser)]
@@ -120,7 +114,7 @@ Exit codes:
 #[derive(Debug, Subcommand)]
 enum CliCommand {
     /// Start a node
-    Serve(Box<serve::ServeArgs>),
+    Serve(Box<ServeArgs>),
     /// Push, pull, import and delete model versions
     #[command(subcommand)]
     Model(model::ModelSubcommand),
@@ -231,14 +225,13 @@ impl Cli {
     }
 
     /// Runs the command. Errors go to stderr and determine the exit code, which is returned.
-    pub fn run(self) -> u8 {
+    pub fn run(self, serve: fn(ServeArgs) -> u8) -> u8 {
+        #[cfg(feature = "tables")]
+        starling_engine::set_sample_reader(starling_rows::sample::columns);
         let _ = starling_api::client::ON_WARNING.set(output::remark);
         let server = self.server.unwrap_or_else(starling_api::client::credentials::default_server);
         let outcome = match self.command {
-            CliCommand::Serve(args) => {
-                allocator::purge_soon();
-                return serve::run(*args);
-            }
+            CliCommand::Serve(args) => return serve(*args),
             CliCommand::Completions(args) => completions::run(&args),
             CliCommand::Model(command) => on_runtime(model::run(&server, command)),
             CliCommand::Predict(args) => on_runtime(predict::run(&server, args)),
@@ -273,13 +266,13 @@ impl Cli {
             #[cfg(feature = "tables")]
             CliCommand::Run(args) => run::run(&server, *args),
             #[cfg(feature = "tables")]
-            CliCommand::Work => worker::jobs::run().map_err(Into::into),
+            CliCommand::Work => starling_worker::jobs::run().map_err(Into::into),
             #[cfg(feature = "tables")]
-            CliCommand::RecordWork => worker::record::run().map_err(Into::into),
+            CliCommand::RecordWork => starling_worker::record::run().map_err(Into::into),
             #[cfg(feature = "tables")]
-            CliCommand::ExplainWork => worker::explain::run().map_err(Into::into),
+            CliCommand::ExplainWork => starling_worker::explain::run().map_err(Into::into),
             #[cfg(feature = "tables")]
-            CliCommand::SchemaCheckWork => worker::schema_check::run().map_err(Into::into),
+            CliCommand::SchemaCheckWork => starling_worker::schema_check::run().map_err(Into::into),
             #[cfg(feature = "tables")]
             CliCommand::Compare(args) => run::compare::run(&server, args),
             #[cfg(feature = "tables")]

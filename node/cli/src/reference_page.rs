@@ -1,5 +1,5 @@
 //! Renders `docs/reference/cli.md` from the definition of the command line. A test compares the file with it,
-//! and writes the file if run as `UPDATE_DOCS=1 cargo test -p starling-node`.
+//! and writes the file if run as `UPDATE_DOCS=1 make check P=cli`.
 
 use clap::{Arg, ArgAction, Command, CommandFactory};
 
@@ -12,7 +12,7 @@ const HEAD: &str = "\
 Every command of `starling`, with the text that `starling help COMMAND` prints. [CLI conventions](cli-conventions.md)
 covers connecting and logging in, output formats, environment variables and exit codes.
 
-<!-- Rendered from node/src/cli/; `UPDATE_DOCS=1 cargo test -p starling-node` writes it. -->
+<!-- Rendered from node/cli/src/; `UPDATE_DOCS=1 make check P=cli` writes it. -->
 ";
 
 /// Stands for the flags of `serve` that have a page of their own.
@@ -134,12 +134,12 @@ fn markdown(text: &str) -> String {
 #[test]
 #[allow(clippy::unwrap_used)]
 fn the_reference_page_is_what_the_help_says() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/cli.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(path, render()).unwrap();
     }
     assert!(
         std::fs::read_to_string(path).unwrap() == render(),
-        "docs/reference/cli.md is old; UPDATE_DOCS=1 cargo test -p starling-node writes it"
+        "docs/reference/cli.md is old; UPDATE_DOCS=1 make check P=cli writes it"
     );
 }

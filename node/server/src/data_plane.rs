@@ -13,7 +13,7 @@ mod client_stream;
 mod connection;
 mod header_tracker;
 mod idle_reaper;
-pub(crate) mod validity;
+pub mod validity;
 mod write_coalescing;
 
 use std::io;
@@ -34,7 +34,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub(crate) use connection::{HttpVersions, Port};
+pub use connection::{HttpVersions, Port};
 
 use connection::{AcceptedConnection, ConnectionState, serve_connection};
 use idle_reaper::{IdleReaper, LOOK_EVERY};
@@ -55,7 +55,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const LAME_DUCK: Duration = Duration::from_millis(500);
 
 /// Number of runtimes of the data plane: the configured one, or one for each core.
-pub(crate) fn thread_count(settings: &Settings) -> usize {
+pub fn thread_count(settings: &Settings) -> usize {
     match usize::try_from(settings.data_plane_threads) {
         Ok(given) if given > 0 => given,
         _ => std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
@@ -63,15 +63,15 @@ pub(crate) fn thread_count(settings: &Settings) -> usize {
 }
 
 /// Connections on which peers forward predictions, with the service that answers them.
-pub(crate) struct Forwarding {
-    pub(crate) connections: mpsc::Receiver<TcpStream>,
-    pub(crate) service: PeerInferenceService,
+pub struct Forwarding {
+    pub connections: mpsc::Receiver<TcpStream>,
+    pub service: PeerInferenceService,
 }
 
-pub(crate) struct DataPlane {
+pub struct DataPlane {
     cores: Vec<JoinHandle<()>>,
     /// The runtime of each core.
-    pub(crate) runtimes: Vec<Handle>,
+    pub runtimes: Vec<Handle>,
     acceptors: JoinSet<()>,
     close_ports: CancellationToken,
     end_connections: CancellationToken,
@@ -80,7 +80,7 @@ pub(crate) struct DataPlane {
 impl DataPlane {
     /// Starts `threads` runtimes, which serve `ports` and the connections of peers. The acceptors run on
     /// `control`.
-    pub(crate) fn start(
+    pub fn start(
         threads: usize,
         ports: Vec<(TcpListener, Arc<Port>)>,
         forwarding: Option<Forwarding>,
@@ -115,11 +115,7 @@ impl DataPlane {
     }
 
     /// Serves a port on the control runtime, separate from predictions.
-    pub(crate) fn start_on_control(
-        listener: TcpListener,
-        port: Arc<Port>,
-        control: &Handle,
-    ) -> io::Result<Self> {
+    pub fn start_on_control(listener: TcpListener, port: Arc<Port>, control: &Handle) -> io::Result<Self> {
         let end_connections = CancellationToken::new();
         let close_ports = CancellationToken::new();
         let (sender, receiver) = mpsc::channel(CONNECTIONS_WAITING_MAX);
@@ -134,7 +130,7 @@ impl DataPlane {
     }
 
     /// Resolves if a part of the data plane has ended without being told to stop.
-    pub(crate) async fn has_failed(&mut self) {
+    pub async fn has_failed(&mut self) {
         while !self.cores.iter().any(JoinHandle::is_finished) {
             if tokio::time::timeout(CORES_LOOKED_AFTER_EVERY, self.acceptors.join_next()).await.is_ok() {
                 return;
@@ -144,7 +140,7 @@ impl DataPlane {
 
     /// Stops in the three steps that the module describes. Requests that are not answered after `grace` are
     /// cut off.
-    pub(crate) async fn stop(mut self, grace: Duration) {
+    pub async fn stop(mut self, grace: Duration) {
         self.close_ports.cancel();
         while self.acceptors.join_next().await.is_some() {}
         tokio::time::sleep(LAME_DUCK.min(grace / 2)).await;

@@ -13,13 +13,13 @@ use starling_raft::cluster_node::{ClusterNodeConfig, Durability, ForwardingAccep
 use starling_raft::log::log_store::LogStoreOptions;
 use starling_raft::membership::NON_VOTING_LABEL;
 use starling_raft::peers::tls::PeerTls;
+use starling_server::config::Settings;
+use starling_server::data_plane;
+use starling_server::servers::Node;
 use starling_serving::InferenceConfig;
 use starling_serving::request::decision_records::RecordLimits;
 use starling_serving::scheduling::load_gate::QueueTime;
 use starling_serving::shadowing::ShadowLimits;
-use starling_server::config::Settings;
-use starling_server::data_plane;
-use starling_server::servers::Node;
 
 use super::StartupError;
 

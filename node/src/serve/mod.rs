@@ -1,7 +1,6 @@
 //! `starling serve` starts the parts of a node in order, waits for a signal or a fatal error, and stops them
 //! in order.
 
-mod args;
 mod certificate_health;
 mod component_configs;
 mod job_places;
@@ -19,16 +18,15 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-pub use starling_server::config::args::ServeArgs;
 use listen::Listeners;
 use runtime_setup::{LoadedRuntime, load};
 use starling_api::process::{exit, scratch};
 use starling_engine::text_locale;
 use starling_raft::cluster_node::make_data_dir;
-use tls::NodeTls;
-use starling_server::config::Settings;
+use starling_server::config::{ServeArgs, Settings};
 use starling_server::telemetry::{self, Exporter, Gpus};
 use starling_server::{data_plane, servers};
+use tls::NodeTls;
 
 /// Threads for Raft, gossip and administration, which need little and are separate from the data plane.
 const CONTROL_THREADS: usize = 2;
@@ -96,8 +94,8 @@ fn replace_process(environment: Vec<(OsString, OsString)>) -> StartupError {
 }
 
 fn start(args: ServeArgs) -> Result<Ending, StartupError> {
-    let settings =
-        starling_server::config::resolve(&args.given()).map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
+    let settings = starling_server::config::resolve(&args.given())
+        .map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
     let listeners = Listeners::bind(&settings)?;
     let tls = NodeTls::find(&settings, listeners.host, &listeners.addresses)?;
     let was_member = non_voting_dir::prepare(&settings.data_dir, settings.non_voting)?;

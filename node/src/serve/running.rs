@@ -15,18 +15,20 @@ use starling_control::rollout::RolloutTasks;
 use starling_domain::Addresses;
 use starling_engine::OnnxRuntime;
 use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Fatal, FatalKind, StartError};
+use starling_server::config::Settings;
+use starling_server::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
+use starling_server::servers::{self, Deployer, Node, PeerAdminService, PeerRolloutService};
+use starling_server::telemetry::{self, ExportTasks, Exporter, Gpus, Metrics};
 use starling_serving::Inference;
 use starling_serving::request::serve::PeerInferenceService;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use starling_server::config::Settings;
-use starling_server::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
-use starling_server::servers::{self, Deployer, Node, PeerAdminService, PeerRolloutService};
-use starling_server::telemetry::{self, ExportTasks, Exporter, Gpus, Metrics};
 
 use super::certificate_health::CertificateHealth;
-use super::component_configs::{cluster_node_config, feedback_config, inference_config, log_store_options, record_config, runner_config};
+use super::component_configs::{
+    cluster_node_config, feedback_config, inference_config, log_store_options, record_config, runner_config,
+};
 use super::listen::Listeners;
 use super::stop::{SignalListener, StopSignal, hand_over, stop};
 use super::tls::NodeTls;
@@ -74,7 +76,8 @@ pub(super) async fn run(
     let port =
         |name, wire, entry| Port::new(name, wire, entry, settings, &node.metrics, tls.certificates.clone());
     let grpc_port = port("grpc", HttpVersions::Http2, servers::grpc(&node, health_service));
-    let rest_port = port("rest", HttpVersions::Http1OrHttp2, servers::rest(&node, starling_ui::web_ui(&node)));
+    let rest_port =
+        port("rest", HttpVersions::Http1OrHttp2, servers::rest(&node, starling_ui::web_ui(&node)));
     let metrics_port = port("metrics", HttpVersions::Http1OrHttp2, servers::metrics(&node));
     let beside =
         DataPlane::start_on_control(metrics_listener, metrics_port, &node.control).map_err(|error| {

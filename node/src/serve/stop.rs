@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use starling_server::data_plane::DataPlane;
 use starling_server::servers::{HealthReporter, Node};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{StartupError, grace, non_voting};
 

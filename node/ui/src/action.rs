@@ -4,8 +4,8 @@ use axum::response::Redirect;
 use maud::{Markup, html};
 use serde::Deserialize;
 use starling_control::tokens::Role;
-use uuid::Uuid;
 use starling_server::servers::least_role;
+use uuid::Uuid;
 
 use super::frame::{PageError, PageRequest};
 use super::parts::{class, command};

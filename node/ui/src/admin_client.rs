@@ -12,10 +12,23 @@ use starling_domain::Principal;
 use starling_proto::admin::admin_server::Admin;
 use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::rollouts_server::Rollouts;
-use starling_proto::admin::{AbortRolloutRequest, DecisionFactorsRequest, DecisionFactorsResponse, DeleteResourceRequest, DrainNodeRequest, DriftRequest, DriftResponse, EventRecord, EventsRequest, ExplainRequest, Explanation, GateHistoryRequest, GateHistoryResponse, GetResourceRequest, GetRolloutRequest, ListDecisionsRequest, ListDecisionsResponse, ListErrorsRequest, ListErrorsResponse, ListModelsResponse, ListNodesResponse, ListRequest, ListResourcesRequest, ListResourcesResponse, ListRolloutsRequest, ListRolloutsResponse, ListRoutesResponse, ListVersionsResponse, LogsRequest, ModelFactorsRequest, ModelFactorsResponse, ModelSampleRequest, ModelSampleResponse, OverviewRequest, OverviewResponse, PromoteRolloutRequest, PutResourceRequest, PutResourceResponse, QualityRequest, QualityResponse, QueryRequest, RemoveNodeRequest, RequestSchemaRequest, RequestSchemaResponse, Resource, Rollout, RolloutHistoryRequest, RolloutRequest, SeriesRequest, SeriesResponse, SetRouteRequest, SignalsRequest, SignalsResponse, SteerJobRequest, SteerJobResponse, TestAlertRequest, TestAlertResponse, UndrainNodeRequest, WriteResponse};
+use starling_proto::admin::{
+    AbortRolloutRequest, DecisionFactorsRequest, DecisionFactorsResponse, DeleteResourceRequest,
+    DrainNodeRequest, DriftRequest, DriftResponse, EventRecord, EventsRequest, ExplainRequest, Explanation,
+    GateHistoryRequest, GateHistoryResponse, GetResourceRequest, GetRolloutRequest, ListDecisionsRequest,
+    ListDecisionsResponse, ListErrorsRequest, ListErrorsResponse, ListModelsResponse, ListNodesResponse,
+    ListRequest, ListResourcesRequest, ListResourcesResponse, ListRolloutsRequest, ListRolloutsResponse,
+    ListRoutesResponse, ListVersionsResponse, LogsRequest, ModelFactorsRequest, ModelFactorsResponse,
+    ModelSampleRequest, ModelSampleResponse, OverviewRequest, OverviewResponse, PromoteRolloutRequest,
+    PutResourceRequest, PutResourceResponse, QualityRequest, QualityResponse, QueryRequest,
+    RemoveNodeRequest, RequestSchemaRequest, RequestSchemaResponse, Resource, Rollout, RolloutHistoryRequest,
+    RolloutRequest, SeriesRequest, SeriesResponse, SetRouteRequest, SignalsRequest, SignalsResponse,
+    SteerJobRequest, SteerJobResponse, TestAlertRequest, TestAlertResponse, UndrainNodeRequest,
+    WriteResponse,
+};
+use starling_server::servers::{AdminService, AuthContext, AuthError, ModelPatterns, least_role};
 use tokio::sync::Mutex;
 use tonic::{Code, Request, Response, Status};
-use starling_server::servers::{AdminService, AuthContext, AuthError, ModelPatterns, least_role};
 
 use super::alert_history::AlertHistoryCache;
 use super::background::BackgroundCalls;

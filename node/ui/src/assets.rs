@@ -9,13 +9,13 @@ use sha2::{Digest, Sha256};
 
 use super::view::PageContext;
 
-pub(super) const LOGO: &str = include_str!("../../assets/starling.svg");
+pub(super) const LOGO: &str = include_str!("../assets/starling.svg");
 const HASH_CHARACTERS: usize = 12;
 
 /// Name, media type and content of each file.
 const FILES: [(&str, &str, &str); 3] = [
-    ("page.css", "text/css; charset=utf-8", include_str!("../../assets/page.css")),
-    ("page.js", "text/javascript; charset=utf-8", include_str!("../../assets/page.js")),
+    ("page.css", "text/css; charset=utf-8", include_str!("../assets/page.css")),
+    ("page.js", "text/javascript; charset=utf-8", include_str!("../assets/page.js")),
     ("starling.svg", "image/svg+xml", LOGO),
 ];
 

@@ -13,11 +13,11 @@ use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use maud::Markup;
 use starling_domain::Principal;
+use starling_server::servers::{AdminService, AuthContext, AuthError, Node};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 use tracing::Instrument;
-use starling_server::servers::{AdminService, AuthContext, AuthError, Node};
 
 use super::admin_client::{AdminApi, ResponseCache};
 use super::layout;
@@ -195,7 +195,6 @@ pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Resp
 mod tests {
     use starling_control::tokens::Role;
     use tower::ServiceExt;
-    use starling_server::config::{RawSettings, resolve};
 
     use super::*;
 
@@ -219,7 +218,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_error_is_a_page_with_the_security_headers() {
-        let node = Node::alone(resolve(&RawSettings::default()).unwrap());
+        let node = crate::tests::node_alone();
         for (address, status, text) in [
             ("/ui/models", StatusCode::SERVICE_UNAVAILABLE, "has not joined a cluster yet"),
             ("/ui/%3Cb%3E", StatusCode::NOT_FOUND, "There is no page"),

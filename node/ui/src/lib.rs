@@ -79,12 +79,12 @@ use axum::extract::DefaultBodyLimit;
 use axum::middleware::from_fn_with_state;
 use axum::response::Redirect;
 use axum::routing::{any, get, post};
-use http::{StatusCode, Uri};
-use tower_http::compression::CompressionLayer;
-use starling_server::servers::{Node, WebUi};
 use frame::UiState;
+use http::{StatusCode, Uri};
+use starling_server::servers::{Node, WebUi};
+use tower_http::compression::CompressionLayer;
 
-pub(crate) fn web_ui(node: &Arc<Node>) -> WebUi {
+pub fn web_ui(node: &Arc<Node>) -> WebUi {
     WebUi { router: router(node), refusal_page: frame::refused }
 }
 
@@ -151,10 +151,30 @@ async fn no_such_page(uri: Uri) -> (StatusCode, String) {
 
 #[cfg(test)]
 mod tests {
+    use axum::body::{Body, HttpBody};
+    use starling_engine::OnnxRuntime;
+    use starling_server::config::{RawSettings, resolve};
+    use starling_server::servers::{Security, rest_paths};
+    use starling_server::telemetry::Metrics;
+    use tower::ServiceExt;
+
     use super::*;
+
+    /// A node that has not joined a cluster.
+    pub(crate) fn node_alone() -> Arc<Node> {
+        let (settings, metrics) = (resolve(&RawSettings::default()).unwrap(), Metrics::new().unwrap());
+        let (onnx, here) = (OnnxRuntime::find_and_load().unwrap(), tokio::runtime::Handle::current());
+        Node::new(settings, metrics, onnx, Security::new(false, false), here.clone(), here, None)
+    }
 
     #[tokio::test]
     async fn every_path_in_the_table_of_endpoints_has_a_handler() {
-        starling_server::servers::assert_every_path_is_served(router).await;
+        let node = node_alone();
+        for path in rest_paths().filter(|path| path.starts_with("/ui")) {
+            let request = http::Request::post(path.replace(['{', '}', '*'], "")).body(Body::empty()).unwrap();
+            let (head, body) = router(&node).oneshot(request).await.unwrap().into_parts();
+            // A handler that returns 404 also returns a body.
+            assert!(head.status != StatusCode::NOT_FOUND || !body.is_end_stream(), "{path} has no handler");
+        }
     }
 }

@@ -7,8 +7,8 @@ use jiff::civil::DateTime;
 use maud::{Markup, html};
 use serde_json::{Map, Value};
 use starling_proto::admin::{LogsRequest, LogsResponse};
-use tonic::Status;
 use starling_server::telemetry::level_of;
+use tonic::Status;
 
 use super::admin_client::AdminApi;
 use super::formatting::several;

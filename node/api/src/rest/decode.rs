@@ -359,7 +359,7 @@ mod tests {
         ];
         for (json, expected) in cases {
             let error = decode_json(&json).unwrap_err();
-            assert!(error.to_string().contains(expected), "{json} gave {}", error.to_string());
+            assert!(error.to_string().contains(expected), "{json} gave {error}");
         }
     }
 

@@ -23,7 +23,9 @@ use clap::Args;
 use clap::builder::PossibleValue;
 use starling_api::process::{exit, python, scratch};
 use starling_api::version_settings::ModelOptions;
-use starling_control::jobs::{Format, READS_OWN_OUTPUT, Values, Write, check_source, check_target, dead_letters, reads_own_output};
+use starling_control::jobs::{
+    Format, READS_OWN_OUTPUT, Values, Write, check_source, check_target, dead_letters, reads_own_output,
+};
 use starling_control::lookups::LookedUpColumns;
 use starling_engine::devices::Device;
 use starling_engine::{OrtOptions, PythonSettings, bundle, preload, text_locale};

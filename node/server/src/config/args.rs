@@ -20,7 +20,7 @@ pub struct ServeArgs {
 
 impl ServeArgs {
     /// Combines the flags with the environment of this process.
-    pub(crate) fn given(self) -> RawSettings {
+    pub fn given(self) -> RawSettings {
         let text = |part: std::ffi::OsString| part.into_string().ok();
         let environment: BTreeMap<String, String> =
             std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?))).collect();

@@ -1,6 +1,7 @@
 //! The configuration of a node. The table [`keys`] lists all keys. Their values come from a TOML file, the
 //! environment and flags; later sources take precedence.
 
+mod args;
 mod field;
 mod keys;
 #[cfg(test)]
@@ -8,7 +9,8 @@ mod page;
 mod settings;
 mod sources;
 
+pub use args::ServeArgs;
 pub(crate) use field::Field;
 pub(crate) use keys::KEYS;
-pub(crate) use settings::Settings;
-pub(crate) use sources::{RawSettings, resolve};
+pub use settings::Settings;
+pub use sources::{RawSettings, resolve};

@@ -38,7 +38,7 @@ provider. It may be an HTTP, HTTPS or, except for object storage, SOCKS proxy. `
 domains and networks to connect to directly, such as `alertmanager.monitoring,10.0.0.0/8`. Loopback addresses, email and
 traffic between nodes never use a proxy.
 
-<!-- Generated from node/src/config/keys.rs by `UPDATE_DOCS=1 cargo test -p starling-node --lib config::`. -->
+<!-- Generated from node/server/src/config/keys.rs by `UPDATE_DOCS=1 make check P=server`. -->
 ";
 
 fn render() -> String {
@@ -66,13 +66,10 @@ fn row(key: &ConfigKey) -> String {
 #[test]
 #[allow(clippy::unwrap_used)]
 fn the_page_of_all_keys_is_what_the_table_says() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/configuration.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/configuration.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(path, render()).unwrap();
     }
     let written = std::fs::read_to_string(path).unwrap();
-    assert!(
-        written == render(),
-        "configuration.md is out of date; run UPDATE_DOCS=1 cargo test -p starling-node --lib config::"
-    );
+    assert!(written == render(), "configuration.md is out of date; run UPDATE_DOCS=1 make check P=server");
 }

@@ -30,17 +30,17 @@ const REQUESTS_BYTES_GIVEN_MIN: u64 = 1024;
 
 /// Settings as they were given, before any check.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RawSettings {
+pub struct RawSettings {
     /// File named by `--config`.
-    pub(crate) file: Option<PathBuf>,
+    pub file: Option<PathBuf>,
     /// Values of flags by key name.
-    pub(crate) flags: BTreeMap<&'static str, String>,
-    pub(crate) environment: BTreeMap<String, String>,
+    pub flags: BTreeMap<&'static str, String>,
+    pub environment: BTreeMap<String, String>,
 }
 
 /// A setting that cannot be used, with its source and a way to correct it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ConfigError {
+pub enum ConfigError {
     #[error("config file {path} cannot be read: {reason}")]
     Unreadable { path: PathBuf, reason: String },
     #[error("config file {path} is not TOML: {reason}")]
@@ -52,7 +52,7 @@ pub(crate) enum ConfigError {
 }
 
 /// Merges and checks all sources.
-pub(crate) fn resolve(given: &RawSettings) -> Result<Settings, ConfigError> {
+pub fn resolve(given: &RawSettings) -> Result<Settings, ConfigError> {
     let mut settings = Settings::default();
     for key in KEYS {
         set_text(&mut settings, key, key.default, || "defaults".into())?;

@@ -15,15 +15,15 @@ use starling_raft::peers::secret::{CertifiedIdentity, ClusterSecret};
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The certificate that new connections get.
-pub(crate) struct Certificates(ArcSwap<ServerConfig>);
+pub struct Certificates(ArcSwap<ServerConfig>);
 
 impl Certificates {
-    pub(crate) fn new(certified: CertifiedIdentity) -> Result<Self, BadCertificate> {
+    pub fn new(certified: CertifiedIdentity) -> Result<Self, BadCertificate> {
         Ok(Self(ArcSwap::from(config(certified)?)))
     }
 
     /// Replaces the certificate for new connections.
-    pub(crate) fn change(&self, certified: CertifiedIdentity) -> Result<(), BadCertificate> {
+    pub fn change(&self, certified: CertifiedIdentity) -> Result<(), BadCertificate> {
         self.0.store(config(certified)?);
         Ok(())
     }
@@ -44,7 +44,7 @@ fn config(CertifiedIdentity { chain, key }: CertifiedIdentity) -> Result<Arc<Ser
 }
 
 /// Reads the user's certificate chain and key as PEM. The chain begins with the certificate of this node.
-pub(crate) fn read(certificate: &Path, key: &Path) -> Result<CertifiedIdentity, BadCertificate> {
+pub fn read(certificate: &Path, key: &Path) -> Result<CertifiedIdentity, BadCertificate> {
     let bad = |file: &Path, what: &'static str, error: &dyn std::fmt::Display| BadCertificate::NotPem {
         file: file.to_owned(),
         what,
@@ -61,7 +61,7 @@ pub(crate) fn read(certificate: &Path, key: &Path) -> Result<CertifiedIdentity, 
 }
 
 /// Makes a certificate for these names and addresses, signed with the secret.
-pub(crate) fn make(secret: &ClusterSecret, names: Vec<String>) -> Result<CertifiedIdentity, BadCertificate> {
+pub fn make(secret: &ClusterSecret, names: Vec<String>) -> Result<CertifiedIdentity, BadCertificate> {
     let bad = |error: rcgen::Error| BadCertificate::NotMade("certificate", error.to_string());
     authority(secret)?.certify(CertificateParams::new(names).map_err(bad)?).map_err(bad)
 }

@@ -32,7 +32,7 @@ const WINDOW_BYTES: u32 = 1024 * 1024;
 /// Largest number of frames for closed streams on one connection. Each of them leaves some bytes to be sent.
 const STRAY_FRAMES_MAX: usize = 16 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HttpVersions {
+pub enum HttpVersions {
     /// Used for gRPC.
     Http2,
     /// Chosen by the first bytes of the client.
@@ -40,7 +40,7 @@ pub(crate) enum HttpVersions {
 }
 
 /// A port with its handlers, and the limit of its connections.
-pub(crate) struct Port {
+pub struct Port {
     /// Name of the port in metrics and logs.
     pub(crate) name: &'static str,
     entry: PortEntry,
@@ -76,7 +76,7 @@ impl Drop for ConnectionPermit {
 
 impl Port {
     /// Creates a port that passes its requests to `entry`, with the limits of `settings`.
-    pub(crate) fn new(
+    pub fn new(
         name: &'static str,
         wire: HttpVersions,
         entry: PortEntry,

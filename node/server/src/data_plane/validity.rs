@@ -9,14 +9,14 @@ use rustls::{CertificateError, Error, RootCertStore};
 
 /// Begin and end in seconds since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Validity {
-    pub(crate) begins: u64,
-    pub(crate) ends: u64,
+pub struct Validity {
+    pub begins: u64,
+    pub ends: u64,
 }
 
 impl Validity {
     /// The period in which all certificates of a chain are valid. `None` if one of them cannot be read.
-    pub(crate) fn of(chain: &[CertificateDer<'_>]) -> Option<Self> {
+    pub fn of(chain: &[CertificateDer<'_>]) -> Option<Self> {
         let all: Vec<Self> = chain.iter().map(Self::of_one).collect::<Option<_>>()?;
         let begins = all.iter().map(|one| one.begins).max()?;
         let ends = all.iter().map(|one| one.ends).min()?;

@@ -11,18 +11,18 @@ use super::code_permission::{CodeForbidden, CodePermission};
 
 /// Stored in the extensions of each admitted request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AuthContext {
+pub struct AuthContext {
     /// Name of the caller in events.
-    pub(crate) principal: Principal,
-    pub(crate) models: ModelPatterns,
+    pub principal: Principal,
+    pub models: ModelPatterns,
     /// For calls whose least role depends on what they ask for.
-    pub(crate) role: Role,
-    pub(crate) code: CodePermission,
+    pub role: Role,
+    pub code: CodePermission,
 }
 
 /// Patterns for the names of allowed models. By default, all models are allowed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(crate) struct ModelPatterns(Option<Arc<[String]>>);
+pub struct ModelPatterns(Option<Arc<[String]>>);
 
 /// The model may exist. Callers without access to it are not told.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -31,7 +31,7 @@ pub(super) struct ModelForbidden(String);
 
 impl AuthContext {
     /// A caller without a token, with access to all models. The entry of the port sets its role.
-    pub(crate) fn everywhere(principal: Principal) -> Self {
+    pub fn everywhere(principal: Principal) -> Self {
         Self {
             principal,
             models: ModelPatterns::default(),
@@ -47,7 +47,7 @@ impl ModelPatterns {
         Self((!patterns.is_empty()).then(|| patterns.into()))
     }
 
-    pub(crate) fn are_all(&self) -> bool {
+    pub fn are_all(&self) -> bool {
         self.0.is_none()
     }
 

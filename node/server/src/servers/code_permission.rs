@@ -5,7 +5,7 @@ pub(crate) type CodePermission = Result<(), CodeForbidden>;
 
 /// Reason why a caller may not push code. The text says what allows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum CodeForbidden {
+pub enum CodeForbidden {
     /// The caller has shown no token, and is not the node's own user.
     #[error(
         "without a token only the node's own user may, from the node's machine by the address localhost: run the command as that user, or show a token of an administrator, or of `starling token create NAME --role deployer --code`"

@@ -396,13 +396,18 @@ pub(super) fn is_page(path: &str) -> bool {
 }
 
 /// Smallest role that may make a call of the admin API. `None` if there is no such call.
-pub(crate) fn least_role(call: &str) -> Option<Role> {
+pub fn least_role(call: &str) -> Option<Role> {
     let mut methods = METHODS.iter().filter(|(service, ..)| OF_OPERATORS.contains(service));
     methods.find(|(.., calls)| calls.contains(&call)).map(|(_, least, _)| *least)
 }
 
+/// The patterns of all paths on the REST port, including the pages.
+pub fn rest_paths() -> impl Iterator<Item = &'static str> {
+    REST_PATHS.iter().flat_map(|(_, paths)| paths.iter().copied())
+}
+
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use std::collections::BTreeSet;
 
     use axum::body::Body;
@@ -416,10 +421,6 @@ pub(super) mod tests {
     use crate::config::{RawSettings, resolve};
     use crate::servers::grpc::SERVICES;
     use crate::servers::{Node, metrics, rest};
-
-    pub(in crate::servers) fn rest_paths() -> impl Iterator<Item = &'static str> {
-        REST_PATHS.iter().flat_map(|(_, paths)| paths.iter().copied())
-    }
 
     /// Paths of all methods in the served services, and whether each takes a stream.
     fn declared() -> BTreeSet<(String, bool)> {
@@ -492,11 +493,12 @@ pub(super) mod tests {
         assert_eq!(paths.map(is_page), [true, true, true, false, false, false, false]);
     }
 
-    /// Checks that every path in the table has a handler. The web UI calls this, because it has some of them.
-    pub(crate) async fn assert_every_path_is_served(web_ui: fn(&std::sync::Arc<Node>) -> axum::Router) {
+    /// The web UI tests the handlers of its pages.
+    #[tokio::test]
+    async fn every_path_in_the_table_has_a_handler() {
         let node = Node::alone(resolve(&RawSettings::default()).unwrap());
         let tables = [
-            (Endpoints::rest(), REST_PATHS, rest::router(&node).merge(web_ui(&node))),
+            (Endpoints::rest(), REST_PATHS, rest::router(&node)),
             (Endpoints::metrics(), METRICS_PATHS, metrics::router(&node)),
         ];
         for (endpoints, table, router) in tables {
@@ -507,7 +509,7 @@ pub(super) mod tests {
                 let (head, body) = answer.await.unwrap().into_parts();
                 // A handler that returns 404 also returns a body.
                 let is_there = head.status != StatusCode::NOT_FOUND || !body.is_end_stream();
-                assert!(is_there, "{path} has no handler");
+                assert!(is_there || is_page(path), "{path} has no handler");
             }
         }
     }

@@ -93,7 +93,7 @@ impl RequestId {
 /// Renders the response for a browser whose request was refused.
 pub(super) type RefusalPage = fn(&Request<Incoming>, AuthError) -> Response<Body>;
 
-pub(crate) struct PortEntry {
+pub struct PortEntry {
     protocol: PortProtocol,
     endpoints: Endpoints,
     /// Answers all requests except plain predictions.

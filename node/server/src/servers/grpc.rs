@@ -150,7 +150,7 @@ impl InferenceService {
 }
 
 /// Answers a prediction in the name of the person whose request for a page had these extensions.
-pub(crate) async fn try_out(
+pub async fn try_out(
     node: &Arc<Node>,
     extensions: http::Extensions,
     request: ModelInferRequest,

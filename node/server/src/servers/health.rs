@@ -16,12 +16,12 @@ use super::Node;
 const MISSING_NAMED_MAX: usize = 10;
 const INFERENCE_SERVICE: &str = "inference.GRPCInferenceService";
 
-pub(crate) use tonic_health::server::HealthReporter;
+pub use tonic_health::server::HealthReporter;
 
 pub(crate) type HealthService = HealthServer<TonicHealthService>;
 
 /// Creates the service and the handle that sets its answers. The first answer is NOT_SERVING.
-pub(crate) async fn health_service() -> (HealthReporter, HealthService) {
+pub async fn health_service() -> (HealthReporter, HealthService) {
     let reporter = HealthReporter::new();
     report(&reporter, false).await;
     let service = TonicHealthService::from_health_reporter(reporter.clone());
@@ -29,7 +29,7 @@ pub(crate) async fn health_service() -> (HealthReporter, HealthService) {
 }
 
 /// Reports the node's readiness until the node is dropped.
-pub(crate) async fn follow_readiness(reporter: HealthReporter, node: Arc<Node>) {
+pub async fn follow_readiness(reporter: HealthReporter, node: Arc<Node>) {
     let mut ready = node.watch_ready();
     loop {
         let now = *ready.borrow_and_update();
@@ -52,7 +52,7 @@ async fn report(reporter: &HealthReporter, ready: bool) {
 
 /// Reports for good that the node is not serving. Watching clients are disconnected, so that their
 /// connections can close.
-pub(crate) async fn set_not_serving(reporter: &HealthReporter) {
+pub async fn set_not_serving(reporter: &HealthReporter) {
     report(reporter, false).await;
     let mut reporter = reporter.clone();
     for service in ["", INFERENCE_SERVICE] {

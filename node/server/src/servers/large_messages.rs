@@ -17,13 +17,13 @@ pub(super) const MESSAGE_BYTES_MAX: usize = starling_api::protocol::CALL_BYTES_M
 
 /// Creates the threads. They have normal priority, so they share busy cores with the rest. Must be dropped
 /// outside of any runtime.
-pub(crate) fn runtime(threads: usize) -> std::io::Result<Runtime> {
+pub fn runtime(threads: usize) -> std::io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(threads.max(1)).thread_name("apart").enable_all().build()
 }
 
 /// Handle to the threads for large messages. A request with it in its extensions is answered there.
 #[derive(Debug, Clone)]
-pub(crate) struct LargeMessageThreads(pub(super) Handle);
+pub struct LargeMessageThreads(pub(super) Handle);
 
 impl LargeMessageThreads {
     /// Runs a future on these threads. Dropping the handle aborts it.

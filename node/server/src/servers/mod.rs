@@ -28,44 +28,42 @@ mod request_ids;
 pub mod rest;
 mod scope;
 mod security;
-pub(crate) mod session;
+pub mod session;
 mod sign_in_codes;
 mod signed;
 mod socket_owner;
 mod starling_headers;
 mod tokens;
 
-pub(crate) use admin::{AdminService, Deployer, PeerAdminService, PeerRolloutService, start_quality_monitor};
+pub use admin::{AdminService, Deployer, PeerAdminService, PeerRolloutService, start_quality_monitor};
 pub(crate) use answer_backpressure::{ResponseBudget, SentBody, UnsentResponses};
 pub(crate) use answer_body::ResponseBody;
-pub(crate) use auth_context::{AuthContext, ModelPatterns};
-pub(crate) use endpoints::least_role;
-#[cfg(test)]
-pub(crate) use endpoints::tests::assert_every_path_is_served;
+pub use auth_context::{AuthContext, ModelPatterns};
+pub use endpoints::{least_role, rest_paths};
 pub(crate) use entry::PortEntry;
-pub(crate) use grpc::try_out;
-pub(crate) use health::{HealthReporter, follow_readiness, health_service, set_not_serving};
-pub(crate) use large_messages::{LargeMessageThreads, runtime as large_message_runtime};
+pub use grpc::try_out;
+pub use health::{HealthReporter, follow_readiness, health_service, set_not_serving};
+pub use large_messages::{LargeMessageThreads, runtime as large_message_runtime};
 pub(crate) use metrics::observe;
-pub(crate) use node::Node;
-pub(crate) use security::{AuthError, Peer, Security};
+pub use node::Node;
+pub use security::{AuthError, Peer, Security};
 
 use std::sync::Arc;
 
 use entry::PortProtocol;
 
 /// Entry of the gRPC port, for predictions, administration, health and reflection.
-pub(crate) fn grpc(node: &Arc<Node>, health: health::HealthService) -> PortEntry {
+pub fn grpc(node: &Arc<Node>, health: health::HealthService) -> PortEntry {
     PortEntry::new(PortProtocol::Grpc, grpc::router(node, health), node)
 }
 
 /// The web UI, which the REST port serves. It is passed in because it is a client of these servers.
-pub(crate) struct WebUi {
-    pub(crate) router: axum::Router,
-    pub(crate) refusal_page: entry::RefusalPage,
+pub struct WebUi {
+    pub router: axum::Router,
+    pub refusal_page: entry::RefusalPage,
 }
 
-pub(crate) fn rest(node: &Arc<Node>, web_ui: WebUi) -> PortEntry {
+pub fn rest(node: &Arc<Node>, web_ui: WebUi) -> PortEntry {
     let mut entry = PortEntry::new(PortProtocol::Rest, rest::router(node).merge(web_ui.router), node);
     entry.refusal_page = Some(web_ui.refusal_page);
     entry
@@ -73,7 +71,7 @@ pub(crate) fn rest(node: &Arc<Node>, web_ui: WebUi) -> PortEntry {
 
 /// Signs in to the pages with a token, and returns the sealed session. Wrong tokens are slowed down like those
 /// of other requests.
-pub(crate) async fn sign_in(node: &Node, peer: &Peer, token: &str) -> Result<String, AuthError> {
+pub async fn sign_in(node: &Node, peer: &Peer, token: &str) -> Result<String, AuthError> {
     let signed_in = node.security.sign_in(peer, token);
     if let Err(refusal) = signed_in {
         node.refusals.record(peer, "/ui/sign-in", refusal).await;
@@ -87,6 +85,6 @@ pub(crate) fn to_handlers(router: axum::Router, node: &Arc<Node>) -> PortEntry {
     PortEntry::new(PortProtocol::Metrics, router, node)
 }
 
-pub(crate) fn metrics(node: &Arc<Node>) -> PortEntry {
+pub fn metrics(node: &Arc<Node>) -> PortEntry {
     PortEntry::new(PortProtocol::Metrics, metrics::router(node), node)
 }

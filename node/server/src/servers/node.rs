@@ -35,46 +35,46 @@ const VOTE_AWAITED_MAX: Duration = Duration::from_secs(30);
 const HEALTH_AWAITED_MAX: Duration = Duration::from_secs(3);
 
 /// State that all servers of this process share.
-pub(crate) struct Node {
-    pub(crate) settings: Settings,
-    pub(crate) metrics: Metrics,
-    pub(crate) onnx: OnnxRuntime,
-    pub(crate) security: Security,
+pub struct Node {
+    pub settings: Settings,
+    pub metrics: Metrics,
+    pub onnx: OnnxRuntime,
+    pub security: Security,
     /// Logs refused callers, and slows down those that may be guessing tokens.
     pub(super) refusals: Refusals,
     /// Changes that came shortly before problems, kept for the next look.
     pub(super) change_cache: ChangeCache,
     /// Codes with which `starling ui` signs in browsers.
-    pub(crate) sign_in_codes: SignInCodes,
+    pub sign_in_codes: SignInCodes,
     /// The runtime for everything except predictions.
-    pub(crate) control: Handle,
+    pub control: Handle,
     /// The threads on which large messages are read and written.
     pub(super) large_messages: LargeMessageThreads,
     /// Begins the spans of requests; `None` if no traces are exported.
-    pub(crate) tracer: Option<Tracer>,
+    pub tracer: Option<Tracer>,
     /// Cancelled once this node accepts no new work. Endless streams end then.
-    pub(crate) stopping: CancellationToken,
+    pub stopping: CancellationToken,
     leaving: AtomicBool,
     running: OnceLock<RunningNode>,
     ready: watch::Sender<bool>,
 }
 
 /// The parts of a node that has joined a cluster.
-pub(crate) struct RunningNode {
-    pub(crate) consensus: Consensus,
+pub struct RunningNode {
+    pub consensus: Consensus,
     pub(crate) artefacts: ArtefactStore,
     pub(crate) peers: Peers,
-    pub(crate) inference: Inference,
+    pub inference: Inference,
     /// Decides the next steps of rollouts while this node leads.
-    pub(crate) rollouts: RolloutTasks,
+    pub rollouts: RolloutTasks,
     /// Runs the controllers of declared documents, and notifies contacts.
-    pub(crate) resources: ResourceControllers,
-    pub(crate) feedback: FeedbackHandle,
+    pub resources: ResourceControllers,
+    pub feedback: FeedbackHandle,
     /// Records requests and answers.
-    pub(crate) record: InferenceLog,
+    pub record: InferenceLog,
     pub(crate) joined_at: Instant,
     /// `None` once the node is shutting down.
-    pub(crate) cluster: RwLock<Option<ClusterNode>>,
+    pub cluster: RwLock<Option<ClusterNode>>,
 }
 
 impl RunningNode {
@@ -102,7 +102,7 @@ impl RunningNode {
 
 impl Node {
     /// Creates a node that has not joined a cluster yet.
-    pub(crate) fn new(
+    pub fn new(
         settings: Settings,
         metrics: Metrics,
         onnx: OnnxRuntime,
@@ -130,7 +130,7 @@ impl Node {
     }
 
     /// Makes the running node available to the handlers, and returns it.
-    pub(crate) fn set_running(
+    pub fn set_running(
         &self,
         cluster: ClusterNode,
         inference: Inference,
@@ -154,17 +154,17 @@ impl Node {
     }
 
     /// Returns the running node without blocking, or an error if the node has not joined yet.
-    pub(crate) fn running(&self) -> Result<&RunningNode, Starting> {
+    pub fn running(&self) -> Result<&RunningNode, Starting> {
         self.running.get().ok_or(Starting)
     }
 
     /// Whether this node can answer predictions and is not stopping.
-    pub(crate) fn ready(&self) -> bool {
+    pub fn ready(&self) -> bool {
         *self.ready.borrow()
     }
 
     /// Reports from now on that the node is not ready. It still answers requests.
-    pub(crate) fn leave(&self) {
+    pub fn leave(&self) {
         self.leaving.store(true, Ordering::Relaxed);
         self.update_readiness();
     }
@@ -174,7 +174,7 @@ impl Node {
     }
 
     /// Updates whether this node can answer.
-    pub(crate) fn update_readiness(&self) {
+    pub fn update_readiness(&self) {
         let can_answer = |running: &RunningNode| {
             // A ready node stays ready if another voter stops responding.
             let is_awaited =
@@ -186,7 +186,7 @@ impl Node {
     }
 
     /// Watches changes of [`Node::ready`].
-    pub(crate) fn watch_ready(&self) -> watch::Receiver<bool> {
+    pub fn watch_ready(&self) -> watch::Receiver<bool> {
         self.ready.subscribe()
     }
 }
@@ -205,7 +205,7 @@ impl Node {
 
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("this node is starting and has not joined a cluster yet; try again shortly")]
-pub(crate) struct Starting;
+pub struct Starting;
 
 impl From<Starting> for Status {
     fn from(starting: Starting) -> Self {

@@ -43,7 +43,7 @@ const OF_PROXIES: [HeaderName; 5] = [
 
 /// Origin of a request, as recorded by the server that accepted its connection.
 #[derive(Debug, Clone)]
-pub(crate) struct Peer {
+pub struct Peer {
     pub(crate) address: SocketAddr,
     /// Address of this node that the client used.
     pub(crate) dialled: IpAddr,
@@ -57,7 +57,7 @@ pub(crate) struct Peer {
 
 /// The access rules. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Security {
+pub struct Security {
     insecure: bool,
     /// Whether a caller needs no token if both ends of its connection are loopback addresses.
     trusts_loopback: bool,
@@ -70,7 +70,7 @@ pub(crate) struct Security {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AuthError {
+pub enum AuthError {
     /// The node accepts no callers from other machines.
     #[error(
         "this node accepts requests from loopback only; start it with a --host that others reach, or with --insecure"
@@ -131,7 +131,7 @@ pub(crate) enum AuthError {
 
 impl Peer {
     /// Whether the connection uses TLS.
-    pub(crate) fn is_private(&self) -> bool {
+    pub fn is_private(&self) -> bool {
         self.is_private.load(Relaxed)
     }
 
@@ -159,7 +159,7 @@ fn is_loopback_address(address: IpAddr) -> bool {
 
 impl AuthError {
     /// Whether the caller could not be identified.
-    pub(crate) fn is_unknown(self) -> bool {
+    pub fn is_unknown(self) -> bool {
         matches!(
             self,
             Self::Nobody
@@ -185,20 +185,20 @@ impl From<AuthError> for Status {
 impl Security {
     /// With `insecure`, everybody who can reach a port may do everything. `tls_enabled` says whether the node
     /// uses TLS for clients.
-    pub(crate) fn new(insecure: bool, tls_enabled: bool) -> Self {
+    pub fn new(insecure: bool, tls_enabled: bool) -> Self {
         let (tokens, sessions) = (Arc::default(), Arc::default());
         Self { insecure, trusts_loopback: true, tls_enabled, tokens, provider: None, sessions }
     }
 
     /// Rules of the settings, with their identity provider if they name one.
-    pub(crate) fn of(settings: &Settings, tls_enabled: bool) -> Self {
+    pub fn of(settings: &Settings, tls_enabled: bool) -> Self {
         let provider = Provider::of(settings).map(Arc::new);
         let trusts_loopback = settings.trust_loopback;
         Self { provider, trusts_loopback, ..Self::new(settings.insecure, tls_enabled) }
     }
 
     /// Fetches the keys of the identity provider, without end.
-    pub(crate) async fn follow_provider(&self) {
+    pub async fn follow_provider(&self) {
         match &self.provider {
             Some(provider) => provider.follow().await,
             None => std::future::pending().await,
@@ -206,13 +206,13 @@ impl Security {
     }
 
     /// Gives all rights to callers with one of these secrets.
-    pub(crate) fn trust(&self, secrets: &[ClusterSecret]) {
+    pub fn trust(&self, secrets: &[ClusterSecret]) {
         self.tokens.trust(secrets);
         self.sessions.trust(secrets);
     }
 
     /// Follows changes of the tokens, without end.
-    pub(crate) async fn follow(&self, consensus: &Consensus) {
+    pub async fn follow(&self, consensus: &Consensus) {
         self.tokens.follow(consensus).await;
     }
 

@@ -77,23 +77,23 @@ pub(crate) fn sealed(headers: &HeaderMap, is_private: bool) -> Option<&str> {
     cookie(headers, if is_private { UNDER_TLS } else { IN_THE_CLEAR })
 }
 
-pub(crate) fn is_there(headers: &HeaderMap) -> bool {
+pub fn is_there(headers: &HeaderMap) -> bool {
     [true, false].into_iter().any(|is_private| sealed(headers, is_private).is_some())
 }
 
 /// The `Set-Cookie` header of a sealed session. An empty one signs out.
-pub(crate) fn set(sealed: &str, is_private: bool) -> String {
+pub fn set(sealed: &str, is_private: bool) -> String {
     let (name, secure) = if is_private { (UNDER_TLS, "; Secure") } else { (IN_THE_CLEAR, "") };
     let lasts = if sealed.is_empty() { Duration::ZERO } else { LASTS };
     set_cookie(name, sealed, lasts) + secure
 }
 
 /// Links from other sites bring the cookie along, since with `Strict` their readers would seem signed out.
-pub(crate) fn set_cookie(name: &str, value: &str, lasts: Duration) -> String {
+pub fn set_cookie(name: &str, value: &str, lasts: Duration) -> String {
     format!("{name}={value}; Path=/; Max-Age={}; HttpOnly; SameSite=Lax", lasts.as_secs())
 }
 
-pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+pub fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let lines = headers.get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
     lines.flat_map(|line| line.split(';')).find_map(|pair| {
         let (known, value) = pair.trim().split_once('=')?;

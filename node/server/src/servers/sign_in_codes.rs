@@ -12,7 +12,7 @@ const LASTS: Duration = Duration::from_secs(60);
 const KEPT_MAX: usize = 1_000;
 
 #[derive(Default)]
-pub(crate) struct SignInCodes(Mutex<VecDeque<Code>>);
+pub struct SignInCodes(Mutex<VecDeque<Code>>);
 
 struct Code {
     text: String,
@@ -34,7 +34,7 @@ impl SignInCodes {
     }
 
     /// Returns the sealed session, and forgets the code.
-    pub(crate) fn take(&self, text: &str) -> Option<String> {
+    pub fn take(&self, text: &str) -> Option<String> {
         let mut codes = self.0.lock();
         let place = codes.iter().position(|code| code.text == text)?;
         codes.remove(place).filter(Code::works).map(|code| code.session)

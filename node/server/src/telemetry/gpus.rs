@@ -18,14 +18,14 @@ const GPUS_MAX: u32 = 64;
 
 /// Handle to NVML, on a machine with at least one GPU.
 #[derive(Clone)]
-pub(crate) struct Gpus {
+pub struct Gpus {
     nvml: Arc<Nvml>,
     count: u32,
     metrics: GpuMetrics,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NoGpus {
+pub enum NoGpus {
     /// The library is missing, or the driver does not run.
     #[error("NVML cannot be used: {0}")]
     Nvml(#[from] NvmlError),
@@ -47,7 +47,7 @@ struct GpuMetrics {
 
 impl Gpus {
     /// Opens NVML and counts the GPUs. Blocks for a short time.
-    pub(crate) fn find() -> Result<Self, NoGpus> {
+    pub fn find() -> Result<Self, NoGpus> {
         Self::find_through(NVML_LIBRARY)
     }
 
@@ -61,12 +61,12 @@ impl Gpus {
     }
 
     /// Number of GPUs. They are numbered from 0.
-    pub(crate) fn count(&self) -> u32 {
+    pub fn count(&self) -> u32 {
         self.count
     }
 
     /// Adds the load of the busiest GPU and the memory use of the fullest one to the node's report.
-    pub(crate) fn fill(&self, report: &mut NodeReport) {
+    pub fn fill(&self, report: &mut NodeReport) {
         let all = || (0..self.count).filter_map(|number| self.nvml.device_by_index(number).ok());
         let busy = all().filter_map(|gpu| Some(f64::from(gpu.utilization_rates().ok()?.gpu) / 100.0));
         let full = all().filter_map(|gpu| {

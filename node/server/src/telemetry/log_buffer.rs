@@ -50,12 +50,12 @@ impl<S: Subscriber> Layer<S> for ModelOfLine {
     }
 }
 
-pub(crate) fn newest_lines() -> &'static LogBuffer {
+pub fn newest_lines() -> &'static LogBuffer {
     &NEWEST
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct BufferedLine {
+pub struct BufferedLine {
     /// Counts from 0 since the start of the process.
     pub(crate) number: u64,
     /// Time at which the line was logged.
@@ -74,7 +74,7 @@ struct Ring {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct LogBuffer {
+pub struct LogBuffer {
     ring: Mutex<Ring>,
     added: watch::Sender<u64>,
 }
@@ -111,7 +111,7 @@ impl LogBuffer {
 
 /// Level of a line in either format of the log, and the position after it. `None` for lines that were not
 /// logged, such as the reason why the process ends.
-pub(crate) fn level_of(line: &str) -> Option<(Level, usize)> {
+pub fn level_of(line: &str) -> Option<(Level, usize)> {
     let head = &line[..line.floor_char_boundary(HEAD_BYTES)];
     let found = LEVELS.iter().filter_map(|(word, level)| Some((head.find(*word)?, *word, *level)));
     found.min_by_key(|(at, ..)| *at).map(|(at, word, level)| (level, at + word.len()))

@@ -28,7 +28,7 @@ pub(crate) static LINES_DROPPED: LazyLock<IntCounter> = LazyLock::new(|| {
 });
 
 /// Writes a line to stderr. `eprintln!` would panic without a reader, or wait for it.
-pub(crate) fn write_stderr(line: &str) {
+pub fn write_stderr(line: &str) {
     let _ = LogLine.write_all(format!("{line}\n").as_bytes());
 }
 

@@ -19,7 +19,7 @@ const QUIET_LIBRARIES: &str =
     "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,reqwest=warn,tonic=warn";
 
 /// Code that had another path in earlier releases, oldest first: filters that people wrote then still work.
-const FORMER_TARGETS: [(&str, &str); 7] = [
+const FORMER_TARGETS: [(&str, &str); 11] = [
     ("starling_actors", "starling_control"),
     ("starling_actors=", "starling_serving="),
     ("starling_actors::inference", "starling_serving"),
@@ -27,11 +27,15 @@ const FORMER_TARGETS: [(&str, &str); 7] = [
     ("starling_serving=", "starling_engine="),
     ("starling_serving::engine", "starling_engine"),
     ("starling_serving::factors", "starling_engine::factors"),
+    ("starling_node=", "starling_server="),
+    ("starling_node=", "starling_ui="),
+    ("starling_node::", "starling_server::"),
+    ("starling_node::ui", "starling_ui"),
 ];
 
 /// Starts logging for the whole process. `format` is `auto`, `pretty` or `json`. Lines are also `exported`,
 /// if that is not `None`. An error describes the mistake in `level`.
-pub(crate) fn start_logs(format: &str, level: &str, exported: Option<LogExportLayer>) -> Result<(), String> {
+pub fn start_logs(format: &str, level: &str, exported: Option<LogExportLayer>) -> Result<(), String> {
     let filter = filter(level)?;
     let json = match format {
         "json" => true,
@@ -108,6 +112,7 @@ mod tests {
             assert!(renamed.contains(&format!(",starling_{present}")), "{renamed}");
         }
         assert!(renamed.ends_with("starling_engine=trace"), "of two levels for one target, the last counts");
+        assert!(directives("starling::servers=debug").ends_with(",starling_server::servers=debug"));
         assert!(EnvFilter::try_new(directives("info")).is_ok());
     }
 

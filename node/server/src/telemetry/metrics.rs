@@ -12,9 +12,9 @@ use super::otlp::DROPPED;
 
 /// The registry, with handles to the metrics that this crate sets. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Metrics {
+pub struct Metrics {
     /// Other crates register their metrics here.
-    pub(crate) registry: Registry,
+    pub registry: Registry,
     /// Number of answers by protocol, operation and code.
     pub(crate) requests: IntCounterVec,
     /// Number of open connections by port.
@@ -50,7 +50,7 @@ struct RaftMetrics {
 }
 
 impl Metrics {
-    pub(crate) fn new() -> Result<Self, prometheus::Error> {
+    pub fn new() -> Result<Self, prometheus::Error> {
         let registry = Registry::new();
         registry.register(Box::new(ProcessCollector::for_self()))?;
         build_info(&registry)?;

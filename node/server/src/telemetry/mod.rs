@@ -7,9 +7,9 @@ mod logs;
 mod metrics;
 mod otlp;
 
-pub(crate) use gpus::Gpus;
-pub(crate) use log_buffer::{BufferedLine, level_of, newest_lines};
-pub(crate) use log_lines::write_stderr;
-pub(crate) use logs::start_logs;
-pub(crate) use metrics::Metrics;
-pub(crate) use otlp::{ExportTasks, Exporter, Tracer};
+pub use gpus::Gpus;
+pub use log_buffer::{BufferedLine, level_of, newest_lines};
+pub use log_lines::write_stderr;
+pub use logs::start_logs;
+pub use metrics::Metrics;
+pub use otlp::{ExportTasks, Exporter, Tracer};

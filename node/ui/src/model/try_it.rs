@@ -13,9 +13,9 @@ use starling_control::tokens::Role;
 use starling_proto::admin::{Model, Tensor, Version};
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_server::servers::{self, Node};
 use starling_tensors::nested_json::{self, RawTensor};
 use starling_tensors::python_json;
-use starling_server::servers::{self, Node};
 
 use super::super::formatting::latency;
 use super::super::frame::{Page, PageRequest};

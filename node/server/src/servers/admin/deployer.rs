@@ -42,10 +42,10 @@ const CHUNKS_WAITING_MAX: usize = 4;
 type Sent = Result<PushVersionRequest, Status>;
 
 /// Holds no node, which holds the automations itself.
-pub(crate) struct Deployer(Weak<Node>);
+pub struct Deployer(Weak<Node>);
 
 impl Deployer {
-    pub(crate) fn new(node: &Arc<Node>) -> Self {
+    pub fn new(node: &Arc<Node>) -> Self {
         Self(Arc::downgrade(node))
     }
 

@@ -65,18 +65,18 @@ use super::grpc::auth;
 use super::grpc_calls::grpc_calls;
 use super::{Node, starling_headers};
 
-pub(crate) use deployer::Deployer;
-pub(crate) use other_nodes::PeerAdminService;
+pub use deployer::Deployer;
+pub use other_nodes::PeerAdminService;
 pub(super) use pages::{EventFilter, page};
-pub(crate) use quality::start_quality_monitor;
+pub use quality::start_quality_monitor;
 pub(super) use recent_changes::ChangeCache;
-pub(crate) use rollouts::PeerRolloutService;
+pub use rollouts::PeerRolloutService;
 
 /// Time for a check of all files, which reads them at reduced speed.
 const DEEP_CHECK_MAX: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Clone)]
-pub(crate) struct AdminService {
+pub struct AdminService {
     node: Arc<Node>,
 }
 
@@ -92,7 +92,7 @@ struct Caller {
 }
 
 impl AdminService {
-    pub(crate) fn new(node: Arc<Node>) -> Self {
+    pub fn new(node: Arc<Node>) -> Self {
         Self { node }
     }
 

@@ -135,13 +135,13 @@ pub(super) fn silent_node(node_id: NodeId, status: &Status) -> SilentNode {
 
 /// Answers other nodes, which have checked their caller's token.
 #[derive(Clone)]
-pub(crate) struct PeerAdminService {
+pub struct PeerAdminService {
     node: Arc<Node>,
 }
 
 impl PeerAdminService {
     /// Creates the service for the peer server. It returns UNAVAILABLE until the node has joined.
-    pub(crate) fn server(node: Arc<Node>) -> PeerAdminServer<Self> {
+    pub fn server(node: Arc<Node>) -> PeerAdminServer<Self> {
         PeerAdminServer::new(Self { node })
     }
 }

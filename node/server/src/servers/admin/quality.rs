@@ -32,7 +32,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLAY_ROWS_MAX: usize = 100_000;
 
 /// Starts the task that measures all models while this node leads.
-pub(crate) fn start_quality_monitor(node: &Arc<Node>, running: &RunningNode) {
+pub fn start_quality_monitor(node: &Arc<Node>, running: &RunningNode) {
     let measuring = Arc::clone(node);
     let measure = move |model: String, window: Duration| {
         let node = Arc::clone(&measuring);

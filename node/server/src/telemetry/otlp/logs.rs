@@ -27,12 +27,12 @@ const VALUE_BYTES_MAX: usize = 16 << 10;
 const TRACE_ID: &str = "trace_id";
 /// Lines of the exporter itself, and of the libraries that send for it, stay here: each export would cause
 /// another one.
-const EXPORTER: &str = "starling_node::telemetry::otlp";
+const EXPORTER: &str = "starling_server::telemetry::otlp";
 const LIBRARIES: [&str; 7] =
     ["h2", "hyper", "hyper_rustls", "hyper_util", "reqwest", "rustls", "tokio_rustls"];
 
 /// Passes the lines of the log on to the exporter.
-pub(crate) struct LogExportLayer {
+pub struct LogExportLayer {
     lines: mpsc::Sender<LogRecord>,
     dropped: IntCounter,
 }

@@ -34,7 +34,7 @@ use delivery::OtlpSender;
 use deltas::ExportedTotals;
 pub(crate) use logs::LogExportLayer;
 use metrics::ExportPeriod;
-pub(crate) use sampler::Tracer;
+pub use sampler::Tracer;
 use settings::{Batching, ExportTarget, OtlpSettings, TelemetrySignal};
 use splitting::{split, split_metrics};
 
@@ -51,19 +51,19 @@ pub(super) static DROPPED: LazyLock<IntCounterVec> = LazyLock::new(|| {
 });
 
 /// The export that the environment asks for, before the node has started.
-pub(crate) struct Exporter {
+pub struct Exporter {
     settings: OtlpSettings,
     tracer: Option<Tracer>,
     spans: Option<mpsc::Receiver<Span>>,
     lines: Option<mpsc::Receiver<LogRecord>>,
     /// Start of the process in nanoseconds since the Unix epoch.
     began: u64,
-    pub(crate) tasks: ExportTasks,
+    pub tasks: ExportTasks,
 }
 
 impl Exporter {
     /// Also returns the beginning of the way for lines of the log, and what is wrong with the variables.
-    pub(crate) fn of_environment() -> (Self, Option<LogExportLayer>, Vec<String>) {
+    pub fn of_environment() -> (Self, Option<LogExportLayer>, Vec<String>) {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let (settings, wrong) =
             OtlpSettings::read(std::env::vars_os().map(|(name, value)| (text(name), text(value))));
@@ -88,12 +88,12 @@ impl Exporter {
     }
 
     /// `None` if no traces are exported.
-    pub(crate) fn tracer(&self) -> Option<Tracer> {
+    pub fn tracer(&self) -> Option<Tracer> {
         self.tracer.clone()
     }
 
     /// Exports until [`ExportTasks::finish`] is called. `instance` is the address of this node's metrics.
-    pub(crate) fn start(self, node: &Arc<Node>, instance: &str) {
+    pub fn start(self, node: &Arc<Node>, instance: &str) {
         let Self { settings, spans, lines, began, tasks, .. } = self;
         let resource = attributes::resource(instance, &settings.resource);
         if let Some((target, spans)) = settings.traces.zip(spans) {
@@ -139,7 +139,7 @@ fn dropped(signal: TelemetrySignal) -> IntCounter {
 
 /// The tasks that export. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ExportTasks {
+pub struct ExportTasks {
     tasks: TaskTracker,
     end: CancellationToken,
 }
@@ -156,7 +156,7 @@ impl ExportTasks {
     }
 
     /// Exports what is left, for two seconds at most.
-    pub(crate) async fn finish(self) {
+    pub async fn finish(self) {
         self.end.cancel();
         self.tasks.close();
         let _ = tokio::time::timeout(FAREWELL_MAX, self.tasks.wait()).await;

@@ -57,11 +57,11 @@ impl Sampler {
 
 /// Begins the spans of requests. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Tracer {
+pub struct Tracer {
     pub(super) sampler: Sampler,
     /// If a request has several formats, the last one wins.
     pub(super) propagators: Vec<Propagator>,
-    pub(crate) spans: SpanQueue,
+    pub spans: SpanQueue,
 }
 
 impl Tracer {

@@ -22,13 +22,13 @@ const ASK_AGAIN: Duration = Duration::from_millis(50);
 const CALL_LIMIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
-pub(crate) struct PeerRolloutService {
+pub struct PeerRolloutService {
     node: Arc<Node>,
 }
 
 impl PeerRolloutService {
     /// Creates the service for the peer server. It returns UNAVAILABLE until the node has joined.
-    pub(crate) fn server(node: Arc<Node>) -> PeerRolloutsServer<Self> {
+    pub fn server(node: Arc<Node>) -> PeerRolloutsServer<Self> {
         PeerRolloutsServer::new(Self { node })
     }
 }

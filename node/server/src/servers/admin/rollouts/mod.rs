@@ -28,7 +28,7 @@ use crate::servers::Node;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
 
-pub(crate) use from_leader::PeerRolloutService;
+pub use from_leader::PeerRolloutService;
 
 impl AdminService {
     /// Proposes a command that is built from the message alone.

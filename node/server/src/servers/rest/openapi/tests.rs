@@ -6,9 +6,9 @@ use tower::ServiceExt;
 
 use super::*;
 use crate::config::{RawSettings, resolve};
-use crate::servers::endpoints::tests::rest_paths;
 use crate::servers::endpoints::{Endpoints, is_page};
 use crate::servers::rest::router;
+use crate::servers::rest_paths;
 
 /// Endpoints that are left out: an alias of `/v2`, and those that always return 501.
 fn is_left_out(pattern: &str) -> bool {
