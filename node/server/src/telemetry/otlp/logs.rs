@@ -181,9 +181,9 @@ mod tests {
             let trace_id = tracing::field::display("0af7651916cd43dd8448eb211c80319c");
             let outer = tracing::error_span!("request", request_id = "r7", trace_id).entered();
             tracing::warn!(target: "hyper_util::client", "connecting");
-            tracing::warn!(target: "starling_node::telemetry::otlp::delivery", "no Collector");
+            tracing::warn!(target: "starling_server::telemetry::otlp::delivery", "no Collector");
             let inner = tracing::error_span!("request", request_id = "r7").entered();
-            tracing::warn!(target: "starling_node::servers", rows = 3_u64, "odd");
+            tracing::warn!(target: "starling_server::servers", rows = 3_u64, "odd");
             drop((inner, outer));
         });
         let line = waiting.try_recv().unwrap();
@@ -193,7 +193,7 @@ mod tests {
         assert_eq!((line.severity_text.as_str(), line.severity_number), ("WARN", 13));
         let expected = [
             attribute("rows", Value::IntValue(3)),
-            text("target", "starling_node::servers"),
+            text("target", "starling_server::servers"),
             text("request_id", "r7"),
         ];
         assert_eq!(line.attributes, expected);

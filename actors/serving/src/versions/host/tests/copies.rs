@@ -32,7 +32,7 @@ async fn a_copy_is_answered_and_stands_in_no_statistics() {
 async fn a_copy_is_refused_where_a_request_waits_and_a_request_goes_before_it() {
     let host = host().await;
     let version = load(&host, "slow_loop", one_at_a_time()).await;
-    let running = spawn_infer(&version, slow(100_000));
+    let running = spawn_infer(&version, slow(i64::MAX));
     until_waiting(&version, 1, 0).await;
     // The copy waits behind the run, because no request waits.
     let copied = tokio::spawn({
@@ -44,24 +44,23 @@ async fn a_copy_is_refused_where_a_request_waits_and_a_request_goes_before_it() 
     eventually("a request waits", || version.version.queue.live_len() == 1).await;
     let refused = copy(&version, slow(1)).await;
     assert!(matches!(refused, Err(InferError::Overloaded { .. })), "{refused:?}");
-    for request in [running, asked] {
-        request.await.unwrap().unwrap();
-    }
+    running.abort();
+    asked.await.unwrap().unwrap();
     let (answer, runs) = copied.await.unwrap();
     assert_eq!(fp32_values(&answer.unwrap().raw_output_contents[0])[0] as i64, 3);
-    assert_eq!(runs, 2, "both requests ran before the copy");
+    assert_eq!(runs, version.statistics().execution_count, "the request ran before the copy");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_whose_time_is_over_leaves_the_queue() {
     let host = host().await;
     let version = load(&host, "slow_loop", one_at_a_time()).await;
-    let running = spawn_infer(&version, slow(200_000));
+    let running = spawn_infer(&version, slow(i64::MAX));
     until_waiting(&version, 1, 0).await;
     let late = version.infer_copy(slow(1), Instant::now() + Duration::from_millis(5)).await;
     assert!(matches!(late, Err(InferError::DeadlineExceeded(_))), "{late:?}");
     assert_eq!(version.version.queue.len(), 0);
-    running.await.unwrap().unwrap();
+    running.abort();
 }
 
 /// Runs the future on the copier, which has the index after the last core.

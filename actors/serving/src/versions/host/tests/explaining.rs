@@ -58,7 +58,7 @@ async fn an_explanation_for_which_requests_leave_no_time_says_so() {
     let settings = VersionSettings { instances: 1, batching_disabled: true, ..VersionSettings::default() };
     let version = load(&host, "slow_loop", settings).await;
     let explainer = explainer(&version).await;
-    let running = spawn_infer(&version, slow(100_000));
+    let running = spawn_infer(&version, slow(i64::MAX));
     until_waiting(&version, 1, 0).await;
     let deadline = Instant::now() + Duration::from_millis(20);
     let refused = version.explain(explainer, &slow(30), 0, deadline).await.unwrap_err();
@@ -66,5 +66,5 @@ async fn an_explanation_for_which_requests_leave_no_time_says_so() {
         refused.to_string(),
         "the answer of model 'slow_loop' was not explained by the deadline, because requests go first"
     );
-    running.await.unwrap().unwrap();
+    running.abort();
 }

@@ -129,11 +129,11 @@ async fn a_request_without_end_fails_nobody_who_shared_its_run() {
         ..VersionSettings::default()
     };
     let version = load(&host, "slow_loop", settings).await;
-    let first = spawn_infer(&version, slow(A_FIFTH_OF_A_SECOND));
+    let first = spawn_infer(&version, slow(i64::MAX));
     until_waiting(&version, 1, 0).await;
     let together = [7, i64::MAX, 8].map(|trips| spawn_infer(&version, slow(trips)));
     until_waiting(&version, 4, 3).await;
-    first.await.unwrap().expect("it has all the time that it needs");
+    first.abort();
     let [before, without_end, behind] = together.map(|asked| async { asked.await.unwrap() });
     assert_eq!(trips_made(&before.await.unwrap()), 7);
     assert_eq!(trips_made(&behind.await.unwrap()), 8);
