@@ -38,6 +38,7 @@ impl InferenceLogInner {
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
             if self.consensus.status().is_leader {
+                let _sampling = self.sampling.lock().await;
                 self.freeze_all(&state, &mut tried).await;
             }
             let news = applied.wait_for(|applied| has_changed(&state, applied));

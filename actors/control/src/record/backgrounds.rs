@@ -36,6 +36,7 @@ pub(super) const BACKGROUNDS: &str = "_backgrounds";
 const TRY_AGAIN: Duration = Duration::from_secs(5);
 /// Pause of a node that is still catching up with the cluster.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Identifies the sources of a basis: the background's digest, and the revisions of `Factors` and `Capture`.
 type MadeOf = (String, LogIndex, Option<LogIndex>);
@@ -122,6 +123,7 @@ impl InferenceLogInner {
         let place = self.background(sha256);
         let (heard, _) = self.others();
         for node in heard {
+            let _fetching = self.fetching.lock().await;
             if place.is_file() {
                 break;
             }
@@ -245,6 +247,20 @@ impl InferenceLogInner {
             return false;
         }
         true
+    }
+
+    /// Repeats the erasure for backgrounds that the leader has drawn while the rows were still in the tables.
+    pub(super) async fn forget_in_new_backgrounds(
+        &self,
+        model: &str,
+        condition: &str,
+    ) -> Result<u64, RecordError> {
+        if declared(&self.consensus.applied().state).is_empty() {
+            return Ok(0);
+        }
+        // Without a quorum, the log cannot have named a new background either.
+        let _ = self.consensus.linearize(READ_TIMEOUT).await;
+        self.forget_in_backgrounds(model, condition).await
     }
 
     /// Takes the rows for which the condition holds out of all backgrounds of a model. Returns their number.

@@ -96,7 +96,7 @@ impl InferenceLog {
             }
         }
         let predictions =
-            Erasure { model: model.to_owned(), condition: Some(condition), ..Erasure::default() };
+            Erasure { model: model.to_owned(), condition: Some(condition.clone()), ..Erasure::default() };
         for node in &members {
             if let Err(error) = record.erase_on(*node, &predictions, &mut counts).await {
                 problems.insert(*node, still_has_rows(*node, &error));
@@ -107,6 +107,10 @@ impl InferenceLog {
             if let Err(error) = record.drop_copies_on(*node).await {
                 problems.entry(*node).or_insert_with(|| format!("node {node} still has copies: {error}"));
             }
+        }
+        match record.forget_in_new_backgrounds(model, &condition).await {
+            Ok(erased) => *counts.entry(Store::Backgrounds).or_default() += erased,
+            Err(error) => drop(problems.insert(me, still_has_rows(me, &error))),
         }
         if problems.is_empty() {
             return Ok(counts);
@@ -318,6 +322,8 @@ impl InferenceLogInner {
 
     /// Deletes the copies of other nodes' tables that the next query makes again.
     pub(super) async fn drop_copies(&self) -> Result<(), RecordError> {
+        // A background that is being drawn may have erased rows. It can be searched once the log names it.
+        drop(self.sampling.lock().await);
         let _copying = self.copying.lock().await;
         Ok(self.drop_copies_of_heard()?)
     }

@@ -98,6 +98,10 @@ pub(super) struct InferenceLogInner {
     pub(super) writing: Mutex<WriterState>,
     /// Two copies of the same files at the same time would damage each other.
     pub(super) copying: Mutex<()>,
+    /// The same for backgrounds. A damaged one would look lost.
+    pub(super) fetching: Mutex<()>,
+    /// Held from reading the rows for a background until the log names it.
+    pub(super) sampling: Mutex<()>,
 }
 
 /// Reason why a query has no answer.
@@ -165,6 +169,8 @@ impl InferenceLog {
             config,
             writing: Mutex::default(),
             copying: Mutex::default(),
+            fetching: Mutex::default(),
+            sampling: Mutex::default(),
         });
         peer_service.attach(&record);
         let tasks = TaskSupervisor::default();
