@@ -213,6 +213,9 @@ class Login(unittest.TestCase):
         done = ada.login(self.first.server, self.token)
         self.assertEqual(done.returncode, 0, done.stderr)
         late = locked(self, "--join", self.first.peer)
+        # The command asks any node for the others, and addresses travel by gossip.
+        for member in (self.first, *self.others):
+            eventually("its address is known", lambda: late.grpc in member.run("get", "nodes", "--stale", "-o", "json"))
         for server in (*self.others, late):
             asked = ada.run("--server", server.server, "get", "models")
             self.assertEqual((asked.returncode, "digits" in asked.stdout), (0, True), asked.stderr)

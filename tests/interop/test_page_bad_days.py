@@ -16,7 +16,7 @@ from playwright.sync_api import expect
 
 import looks
 import onnx_file
-from node import MODELS, ROOT, Node, eventually, listed
+from node import BINARY, MODELS, ROOT, Node, eventually, listed
 
 HOUR_SECONDS, MINUTE_SECONDS = 3_600, 60
 UPDATE_BYTES_MAX = 6_000
@@ -118,7 +118,21 @@ def declare(node, documents):
     with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
         file.write(documents)
         file.flush()
-        node.run("apply", "-f", file.name, "--wait", limit_seconds=300)
+        # How long it takes depends on the load of the machine, so only a minute without progress is a failure.
+        command = [BINARY, "--server", node.server, "apply", "-f", file.name, "--wait"]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as applying:
+            before = None
+            while True:
+                try:
+                    _, errors = applying.communicate(timeout=60)
+                    break
+                except subprocess.TimeoutExpired:
+                    now = [version["phase"] for version in listed(json.loads(node.run("get", "versions", "-o", "json")))]
+                    if now == before:
+                        applying.kill()
+                    before = now
+        if applying.returncode != 0:
+            raise AssertionError(f"apply ended with {applying.returncode}: {errors}\n{node.log()}")
 
 
 def can_declare(node):

@@ -133,7 +133,7 @@ def predict(rows):
         self.second.start_again()
         state = lambda: self.first.run("get", "versions", "fragile", "-o", "json")
         eventually("the failure is in the version's state", lambda: "ValueError" in state(), 60)
-        self.assertIn(marked("ssn", "load"), self.first.run("logs", "--model", "fragile"))
+        self.assertIn(marked("ssn", "load"), self.second.run("logs", "--model", "fragile"))
         self.first.run("cluster", "backup", self.folder / "backup.tar")
         stored = files(*(node.data for node in self.nodes))
         stored["backup"] = text_of((self.folder / "backup.tar").read_bytes())

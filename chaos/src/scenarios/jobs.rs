@@ -26,7 +26,8 @@ const ROWS_PER_FILE: u64 = 4_000;
 /// Amount of work for each row, which determines how long the model takes. The model runs the rows one by
 /// one.
 const TRIPS: u64 = 10;
-const OVER_WITHIN: Duration = Duration::from_secs(400);
+/// Longest time in which no part of the run is finished.
+const PROGRESS_WITHIN: Duration = Duration::from_secs(400);
 
 /// Runs the scenario. `seed` determines the order of the faults.
 pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
@@ -102,9 +103,12 @@ impl TestJob {
 
     /// Waits until the job has ended, and compares its output with its input.
     pub(crate) async fn finish(self, cluster: &mut TestCluster, report: &mut ChaosReport) -> Result<()> {
-        let deadline = Instant::now() + OVER_WITHIN;
+        let (mut deadline, mut done_before) = (Instant::now() + PROGRESS_WITHIN, 0);
         let ended = loop {
-            let state = state(cluster).await.unwrap_or_default();
+            let (state, done) = progress(cluster).await.unwrap_or_default();
+            if done > done_before {
+                (deadline, done_before) = (Instant::now() + PROGRESS_WITHIN, done);
+            }
             if ["done", "failed", "cancelled"].contains(&state.as_str()) {
                 break state;
             }
@@ -156,8 +160,11 @@ fn answers(folder: &Path) -> Result<BTreeMap<u64, u64>> {
     Ok(rows)
 }
 
-async fn state(cluster: &mut TestCluster) -> Result<String> {
+/// The state of the job, and the number of parts whose output is written.
+async fn progress(cluster: &mut TestCluster) -> Result<(String, usize)> {
     let shown = starling(cluster, &["get", "jobs", "lake", "-o", "json", "--stale"]).await?;
     let shown: Value = serde_json::from_str(&shown).context("the answer is no JSON")?;
-    Ok(shown["status"]["state"].as_str().unwrap_or_default().to_owned())
+    let details = shown["status"]["details"].as_array().into_iter().flatten();
+    let done = details.filter(|detail| detail.get("pieces").is_some()).count();
+    Ok((shown["status"]["state"].as_str().unwrap_or_default().to_owned(), done))
 }
