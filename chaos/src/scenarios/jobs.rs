@@ -44,7 +44,7 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut done = Vec::new();
     for fault in faults {
         tokio::time::sleep(Duration::from_millis(random.random_range(2_000..6_000))).await;
-        if state(&mut cluster).await? == "done" {
+        if progress(&mut cluster).await?.0 == "done" {
             break;
         }
         tracing::info!(?fault, "a bad day");

@@ -375,7 +375,9 @@ async fn more_than_can_be_done_is_refused_at_once_with_advice_and_the_rest_is_an
         Ok(answer)
     })
     .await?;
-    assert!(refusal.to_lowercase().contains("\r\nretry-after: 1\r\n"), "{refusal}");
+    // The advice follows the measured length of a run.
+    let seconds = refusal.lines().find_map(|line| line.strip_prefix("retry-after: ")?.parse::<u64>().ok());
+    assert!(seconds.is_some_and(|seconds| seconds >= 1), "{refusal}");
     crowd.shutdown().await;
     Ok(())
 }
