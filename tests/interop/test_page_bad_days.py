@@ -119,7 +119,7 @@ def declare(node, documents):
         file.write(documents)
         file.flush()
         # How long it takes depends on the load of the machine, so only a minute without progress is a failure.
-        command = [BINARY, "--server", node.server, "apply", "-f", file.name, "--wait"]
+        command = [BINARY, "--server", node.server, "apply", "-f", file.name, "--wait", "--timeout", "1h"]
         with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as applying:
             before = None
             while True:
