@@ -216,7 +216,7 @@ programs:
 	@tools/require-programs.sh
 
 # The newest commit that counts as released.
-RELEASED := 2d7ea6c
+RELEASED := 179847c
 RELEASED_BIN := $(SHARED)/released/$(RELEASED)-with-tables/starling
 
 .PHONY: test-upgrade
