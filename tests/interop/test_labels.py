@@ -217,6 +217,48 @@ class LabelsTest(unittest.TestCase):
         for text in ("ours-grace-row", "ours-grace-whole"):
             self.assertNotIn(text, stored)
 
+    def test_a_path_in_the_name_of_a_model_gives_a_token_no_other_model(self):
+        for model in ("clinic", "shop-a"):
+            serve(model, {})
+            for x in range(3):
+                send({"decision": predict(model, x), "label": f"{model}-{x}"})
+        before = labelled("clinic")
+        self.assertEqual((len(before), len(labelled("shop-a"))), (3, 3))
+        token = node.run("token", "create", "shop", "--role", "deployer", "--models", "shop-*").strip()
+        everything = ("--where", "outcome = 'OK'")
+
+        for name in (
+            "clinic",
+            "shop-a/../clinic",
+            "shop-b/../clinic",
+            "shop-a/.././clinic/",
+            "shop-a/../_labels/clinic",
+        ):
+            with self.subTest(name):
+                done = attempt("forget", name, *everything, token=token)
+                self.assertNotEqual(done.returncode, 0, done.stdout)
+                self.assertEqual(labelled("clinic"), before)
+
+        name = "shop-a/../clinic"
+        for command in [
+            ("drift", name),
+            ("quality", name),
+            ("factors", name),
+            ("compare", name, "v1", "v1"),
+            ("query", f'SELECT * FROM "{name}"'),
+            ("describe", "model", name),
+            ("model", "pull", name, "--to", folder / "pulled.onnx"),
+            ("route", "set", name, "v1=100"),
+            ("model", "delete", name),
+        ]:
+            with self.subTest(command):
+                done = attempt(*command, token=token)
+                self.assertNotEqual(done.returncode, 0)
+                self.assertEqual(done.stdout, "")
+
+        self.assertIn("3 rows", attempt("forget", "shop-a", *everything, token=token).stdout)
+        self.assertEqual(labelled("clinic"), before)
+
     def test_a_model_called_labels_keeps_its_table_and_its_labels_expire(self):
         own = Node("--record-interval", "1s")
         self.addCleanup(own.stop)

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use starling_domain::NodeId;
+use starling_domain::{ModelName, NodeId};
 use starling_serving::erasure::{ErasedRow, Erasure};
 use uuid::Uuid;
 
@@ -60,8 +60,8 @@ type Problems = BTreeMap<NodeId, String>;
 impl InferenceLog {
     /// Erases a model's rows for which the condition holds, and everything that belongs to them, from every store of
     /// all nodes. Fails if a node may still have some; the other nodes then have none.
-    pub async fn forget(&self, model: &str, condition: String) -> Result<ErasedCounts, RecordError> {
-        let (record, me) = (&self.record, self.record.consensus.node_id());
+    pub async fn forget(&self, model: &ModelName, condition: String) -> Result<ErasedCounts, RecordError> {
+        let (record, me, model) = (&self.record, self.record.consensus.node_id(), model.as_str());
         let (heard, mut problems) = record.others();
         let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(heard).collect());
         let mut members = [non_voting, ordinary].concat();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use starling_control::alerts::matches_pattern;
 use starling_control::tokens::Role;
-use starling_domain::Principal;
+use starling_domain::{ModelName, Principal};
 use starling_engine::InferError;
 
 use super::code_permission::{CodeForbidden, CodePermission};
@@ -51,16 +51,30 @@ impl ModelPatterns {
         self.0.is_none()
     }
 
+    /// Whether the token is for this model. A text that is no model name matches no pattern, because a path such as
+    /// `shop-a/../clinic` may lead to another model than the one that it begins with.
     pub(crate) fn have(&self, model: &str) -> bool {
-        self.check(model).is_ok()
+        self.cover("*") || model.parse().is_ok_and(|name| self.allow(&name))
     }
 
     pub(super) fn check(&self, model: &str) -> Result<(), ModelForbidden> {
-        let Some(patterns) = &self.0 else { return Ok(()) };
-        match patterns.iter().any(|pattern| matches_pattern(pattern, model)) {
-            true => Ok(()),
-            false => Err(ModelForbidden(model.to_owned())),
-        }
+        if self.have(model) { Ok(()) } else { Err(ModelForbidden(model.to_owned())) }
+    }
+
+    /// Like [`Self::check`], for a call that also finds deleted models by the folder of their inference log.
+    pub(super) fn parse(&self, model: &str) -> Result<ModelName, tonic::Status> {
+        self.check(model)?;
+        model.parse::<ModelName>().map_err(|error| tonic::Status::invalid_argument(error.to_string()))
+    }
+
+    fn allow(&self, model: &ModelName) -> bool {
+        self.cover(model.as_str())
+    }
+
+    /// Whether the token is for all models that a pattern matches, such as the `only` of a silence. A pattern of the
+    /// token that matches it as a text also matches all names that it stands for.
+    pub(super) fn cover(&self, pattern: &str) -> bool {
+        self.0.as_ref().is_none_or(|own| own.iter().any(|own| matches_pattern(own, pattern)))
     }
 }
 
@@ -89,5 +103,21 @@ mod tests {
             assert_eq!(models.check(name).is_ok(), may, "{name}");
         }
         assert_eq!(ModelPatterns::of(Vec::new()).check("anything"), Ok(()));
+    }
+
+    #[test]
+    fn a_text_that_is_no_name_matches_no_pattern_and_becomes_no_path() {
+        let shop = ModelPatterns::of(vec!["shop-*".to_owned(), "*-shop".to_owned()]);
+        for text in
+            ["shop-a/../clinic", "shop-a\\..\\clinic", "shop-%2F", "clinic/../a-shop", "shop-*", "shop- "]
+        {
+            assert!(!shop.have(text), "{text}");
+            assert_eq!(shop.parse(text).unwrap_err().code(), tonic::Code::NotFound);
+            assert_eq!(
+                ModelPatterns::default().parse(text).unwrap_err().code(),
+                tonic::Code::InvalidArgument
+            );
+        }
+        assert!(shop.cover("shop-a*") && !shop.cover("sh*"));
     }
 }

@@ -90,11 +90,11 @@ impl<'a> Scope<'a> {
         match subject() {
             Some(Subject::Cluster) => Access::All,
             Some(Subject::AnyModel) => Access::Document,
-            Some(Subject::Models(models)) if models.iter().any(|model| self.models.have(model)) => {
+            Some(Subject::Models(models)) if models.iter().any(|model| self.models.cover(model)) => {
                 Access::All
             }
             Some(Subject::Models(_)) => Access::NamesAndNumbers,
-            Some(Subject::DataOf(Some(model))) if self.models.have(&model) => Access::All,
+            Some(Subject::DataOf(Some(model))) if self.models.cover(&model) => Access::All,
             Some(Subject::DataOf(_)) | None => Access::Nothing,
         }
     }

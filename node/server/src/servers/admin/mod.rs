@@ -391,12 +391,12 @@ impl AdminService {
     }
 
     async fn drift(&self, caller: Caller, request: DriftRequest) -> Result<DriftResponse> {
-        caller.models.check(&request.model)?;
+        caller.models.parse(&request.model)?;
         self.on_control(drift::TIMEOUT, drift::compare(self.node.clone(), request, caller.timeout)).await
     }
 
     async fn quality(&self, request: Request<QualityRequest>) -> Result<Response<QualityResponse>> {
-        self.caller(&request)?.models.check(&request.get_ref().model)?;
+        self.caller(&request)?.models.parse(&request.get_ref().model)?;
         let asked = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
         let timeout = asked.map_or(quality::TIMEOUT_MAX, |asked| asked.min(quality::TIMEOUT_MAX));
@@ -406,10 +406,10 @@ impl AdminService {
     }
 
     async fn forget(&self, caller: Caller, request: ForgetRequest) -> Result<ForgetResponse> {
-        caller.models.check(&request.model)?;
+        let model = caller.models.parse(&request.model)?;
         // The call rewrites files, so it gets more time.
         let timeout = self.node.settings.load_timeout;
-        self.on_control(timeout, query::forget(self.node.clone(), request, caller)).await
+        self.on_control(timeout, query::forget(self.node.clone(), model, request.condition, caller)).await
     }
 
     async fn events(&self, caller: Caller, request: EventsRequest) -> Result<ResponseStream<EventRecord>> {

@@ -10,9 +10,9 @@ use starling_control::record::Capture;
 use starling_control::record::stores::Store;
 use starling_control::resources::all_of;
 use starling_domain::resources::StatusUpdate;
-use starling_domain::{Command, RequestId, Resource, ResourceCommand};
+use starling_domain::{Command, ModelName, RequestId, Resource, ResourceCommand};
 use starling_proto::admin::query_response::{Column, Header, Part};
-use starling_proto::admin::{ForgetRequest, ForgetResponse, QueryRequest, QueryResponse, forget_response};
+use starling_proto::admin::{ForgetResponse, QueryRequest, QueryResponse, forget_response};
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc::Sender;
 use tonic::Status;
@@ -61,17 +61,19 @@ async fn send(mut answered: QueryFile, sender: &Sender<ChunkResult>) -> Result<(
 
 pub(super) async fn forget(
     node: Arc<Node>,
-    request: ForgetRequest,
+    model: ModelName,
+    condition: String,
     caller: Caller,
 ) -> Result<ForgetResponse, Status> {
-    let (running, ForgetRequest { model, condition }) = (node.running()?, request);
+    let running = node.running()?;
     let mut erased = running.record.forget(&model, condition).await?;
+    let model = model.as_str();
     let rows = erased.remove(&Store::Predictions).unwrap_or_default();
     let wire =
         |(store, erased): (Store, u64)| forget_response::Store { name: store.name().to_owned(), erased };
     // The condition is not logged, since it may name the person whose data is deleted.
     tracing::warn!(principal = caller.principal.as_str(), model, rows, "logged predictions were erased");
-    note_forgotten(running, &caller, &model, rows).await;
+    note_forgotten(running, &caller, model, rows).await;
     Ok(ForgetResponse { rows, stores: erased.into_iter().rev().map(wire).collect() })
 }
 

@@ -114,8 +114,7 @@ fn is_silence_for(document: &str, models: &ModelPatterns) -> bool {
         ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind)).unwrap_or(only);
     // `m*` also stands for `model fraud`.
     let is_for_all = ["model *", "version *", "segment *"].iter().any(|all| matches_pattern(only, all));
-    // A token's pattern that matches `only` as a text also matches all names that `only` stands for.
-    models.have(name.split(' ').next().unwrap_or_default()) && (!is_for_all || models.have("*"))
+    models.cover(name.split(' ').next().unwrap_or_default()) && (!is_for_all || models.cover("*"))
 }
 
 #[cfg(test)]
