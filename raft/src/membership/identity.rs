@@ -29,7 +29,7 @@ use crate::cluster_node::StartError;
 pub const IDENTITY_FILE: &str = "identity.json";
 
 const FORMAT_VERSION: u32 = 1;
-/// 2026-01-01, in seconds since 1970. A late beginning keeps the numbers small and the decision ids short.
+/// 2026-01-01, in seconds since 1970. Counted from then, seconds fit into 31 bits until 2094.
 const BOOTS_BEGIN: u64 = 1_767_225_600;
 
 /// The content of the identity file.
@@ -193,8 +193,11 @@ impl IdentityStore {
     /// cluster is synced.
     pub fn enter(&self, cluster_id: ClusterId, node_id: NodeId) -> Result<(), IdentityError> {
         self.update(|identity| {
-            identity.cluster_id = Some(cluster_id);
+            let is_new_member = identity.cluster_id.replace(cluster_id).is_none();
             identity.node_id = Some(node_id);
+            if is_new_member {
+                identity.boot = next_boot(identity, starling_timing::since_epoch().as_secs());
+            }
         })
     }
 
@@ -275,10 +278,13 @@ fn write(path: &Path, identity: &Identity) -> Result<(), IdentityError> {
 
 /// The boot numbers of a member rise with the clock. Otherwise an older copy of the file would lead to
 /// numbers that were used already, and two decisions would have one id.
+///
+/// Clusters that were restored from one backup have the same node ids, so each node adds an offset of its own.
 fn next_boot(identity: &Identity, unix_seconds: u64) -> u32 {
     let next = identity.boot.saturating_add(1);
+    let offset = (identity.node_uuid.uuid().as_u128() % (1 << 31)) as u64;
     match identity.cluster_id {
-        Some(_) => next.max(u32::try_from(unix_seconds.saturating_sub(BOOTS_BEGIN)).unwrap_or(next)),
+        Some(_) => next.max(u32::try_from(unix_seconds.saturating_sub(BOOTS_BEGIN) + offset).unwrap_or(next)),
         None => next,
     }
 }
@@ -303,7 +309,7 @@ mod tests {
 
     #[test]
     fn an_older_copy_of_a_member_does_not_count_on_from_where_it_was_copied() {
-        let mut identity = Identity::new(NodeUuid::new(Uuid::from_u128(1)));
+        let mut identity = Identity::new(NodeUuid::new(Uuid::from_u128(1 << 31)));
         identity.boot = 5;
         assert_eq!(next_boot(&identity, BOOTS_BEGIN + 900), 6, "nobody has seen a number of it yet");
         identity.cluster_id = Some(cluster(7));
@@ -311,6 +317,22 @@ mod tests {
         assert_eq!(next_boot(&identity, 0), 6, "its clock was set back");
         identity.boot = 900;
         assert_eq!(next_boot(&identity, BOOTS_BEGIN + 900), 901, "twice within a second");
+    }
+
+    #[test]
+    fn nodes_that_get_the_same_id_in_the_same_second_have_different_boots() {
+        let boots = [0x1000_0000, 0x7fff_ffff].map(|uuid| {
+            let dir = tempfile::tempdir().unwrap();
+            let store = IdentityStore::open(dir.path()).unwrap();
+            store.update(|identity| identity.node_uuid = NodeUuid::new(Uuid::from_u128(uuid))).unwrap();
+            assert_eq!(store.current().boot, 1);
+            store.enter(cluster(7), NodeId::new(1004)).unwrap();
+            let entered = store.current().boot;
+            assert!(u128::from(entered) >= uuid);
+            assert!(IdentityStore::open(dir.path()).unwrap().current().boot > entered);
+            entered
+        });
+        assert_ne!(boots[0], boots[1]);
     }
 
     #[test]

@@ -25,7 +25,7 @@ async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restar
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path(), &[]).await;
     assert_eq!(node.id(), FOUNDER_NODE_ID);
-    assert_eq!(node.consensus().boot(), 1);
+    let first_boot = node.consensus().boot();
     let cluster_id = node.consensus().cluster_id();
     let state = node.consensus().linearize(PATIENCE).await.unwrap().state;
     assert_eq!(state.cluster.id, Some(cluster_id));
@@ -41,7 +41,7 @@ async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restar
 
     let node = TestNode::start(dir.path(), &[]).await;
     assert_eq!(node.id(), FOUNDER_NODE_ID);
-    assert!(node.consensus().boot() > 1);
+    assert!(node.consensus().boot() > first_boot);
     assert_eq!(node.consensus().cluster_id(), cluster_id);
     let after = node.consensus().linearize(PATIENCE).await.unwrap();
     assert!(after.index > before.index, "a new term opens with an entry");
