@@ -280,6 +280,43 @@ class PassThrough(unittest.TestCase):
         first.run("forget", "logged", "--where", "inputs.id IN ('a', 'b')")
         self.assertEqual(query("SELECT count(*) AS n FROM logged"), [{"n": 1}])
 
+    def test_forget_finds_hashed_fields_that_are_named_like_words_of_sql(self):
+        fields = ["user", "current_user", "current_date", "account"]
+        create("people", {"v1": OLD}, keep=fields, capture={"hash": fields})
+        conditions = {
+            "A": "kept.user = 'A'",
+            "B": "parameters.user = 'B'",
+            "C": "'C' = kept.USER",
+            "D": "kept.user IN ('D', 'nobody')",
+            "E": "kept.account = 'nobody' OR (kept.user = 'E' AND outcome = 'OK')",
+            "F": "kept.current_user = 'F'",
+            "G": "kept.current_date = 'G'",
+            "H": "kept.\"user\" = 'H'",
+        }
+        for person in [*conditions, "Z"]:
+            inputs = [tensor(*field) for field in (OLD | dict.fromkeys(fields, person)).items()]
+            status, answer = first.infer("people", {"id": person, "inputs": inputs, "parameters": {"user": person}})
+            self.assertEqual(status, 200, answer)
+
+        def logged():
+            return {row["request_id"] for row in query("SELECT request_id FROM people")}
+
+        self.assertEqual(logged(), {*conditions, "Z"})
+        # On hashes, these would leave the person's row, or erase those of other people.
+        for condition in ("{} LIKE 'Z%'", "lower({}) = 'z'", "{} < 'B'", "{} <> 'Z'"):
+            for field in ("kept.user", "parameters.user", "kept.account"):
+                with self.subTest(condition.format(field)):
+                    before = logged()
+                    code, said = command("forget", "people", "--where", condition.format(field))
+                    self.assertNotEqual(code, 0, said)
+                    self.assertIn(f"{field} = 'VALUE'", said)
+                    self.assertEqual(logged(), before)
+        for person, condition in conditions.items():
+            with self.subTest(condition):
+                before = logged()
+                first.run("forget", "people", "--where", condition)
+                self.assertEqual(before - logged(), {person})
+
 
 if __name__ == "__main__":
     unittest.main()

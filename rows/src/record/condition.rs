@@ -10,7 +10,7 @@ use datafusion::sql::sqlparser::ast::{
 };
 use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::parser::Parser;
-use datafusion::sql::sqlparser::tokenizer::Token;
+use datafusion::sql::sqlparser::tokenizer::{Token, Tokenizer};
 
 use super::requests::type_name;
 use crate::RowsError;
@@ -51,14 +51,18 @@ impl RowCondition {
                 "the condition is not understood: {reason}; an example is inputs.customer_id = 'c-17'"
             ))
         };
-        let mut parser =
-            Parser::new(&GenericDialect {}).try_with_sql(sql).map_err(|error| wrong(error.to_string()))?;
+        let tokens = Tokenizer::new(&GenericDialect {}, sql).tokenize();
+        let mut tokens = tokens.map_err(|error| wrong(error.to_string()))?;
+        quote_field_names(&mut tokens);
+        let mut parser = Parser::new(&GenericDialect {}).with_tokens(tokens);
         let mut expr = parser.parse_expr().map_err(|error| wrong(error.to_string()))?;
         let rest = parser.peek_token().token;
         if rest != Token::EOF {
             return Err(wrong(format!("it should end before '{rest}'")));
         }
-        let _ = expr.visit(&mut Paths);
+        if let ControlFlow::Break(part) = expr.visit(&mut Paths) {
+            return Err(wrong(format!("{part} is not the name of a column or of a field")));
+        }
         Ok(Self { expr, hash: Box::new(hash) })
     }
 
@@ -128,21 +132,47 @@ pub(super) fn refusal(column: &str, why: &str) -> RowsError {
     ))
 }
 
-/// Writes `inputs['age']` as `inputs.age`.
+/// A word after a dot names a field, even if it is a word of SQL, such as `user` or `null`.
+fn quote_field_names(tokens: &mut [Token]) {
+    let mut follows_dot = false;
+    for token in tokens.iter_mut().filter(|token| !matches!(token, Token::Whitespace(_))) {
+        if follows_dot && let Token::Word(word) = token {
+            *token = Token::make_word(&word.value, Some('"'));
+        }
+        follows_dot = *token == Token::Period;
+    }
+}
+
+/// Writes `inputs['age']` as `inputs.age`. Stops at any other path than a column or one of its fields, because its
+/// values could be hashes.
 struct Paths;
 
 impl VisitorMut for Paths {
-    type Break = ();
+    type Break = String;
 
-    fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<()> {
+    fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<String> {
         if let Expr::CompoundFieldAccess { root, access_chain } = expr
             && let Some(mut path) = path(root).map(<[Ident]>::to_vec)
-            && let Some(names) = access_chain.iter().map(accessed).collect::<Option<Vec<_>>>()
         {
+            let names: Vec<Ident> = access_chain.iter().map_while(accessed).collect();
+            access_chain.drain(..names.len());
             path.extend(names);
-            *expr = Expr::CompoundIdentifier(path);
+            match (path.len(), access_chain.is_empty()) {
+                (3.., _) => return ControlFlow::Break(named(&path)),
+                (1, _) => {}
+                (_, true) => *expr = Expr::CompoundIdentifier(path),
+                (_, false) => **root = Expr::CompoundIdentifier(path),
+            }
         }
-        ControlFlow::Continue(())
+        match expr {
+            Expr::CompoundIdentifier(path) if path.len() > 2 => ControlFlow::Break(named(path)),
+            Expr::CompoundFieldAccess { access_chain, .. }
+                if access_chain.iter().any(|access| matches!(access, AccessExpr::Dot(_))) =>
+            {
+                ControlFlow::Break(expr.to_string())
+            }
+            _ => ControlFlow::Continue(()),
+        }
     }
 }
 
@@ -489,6 +519,33 @@ mod tests {
             ("inputs.age = 'old'", "FALSE"),
         ] {
             assert_eq!(meant(condition).unwrap().sql, expected, "{condition}");
+        }
+    }
+
+    #[test]
+    fn a_field_may_be_named_like_any_word_of_sql() {
+        for word in
+            datafusion::sql::sqlparser::keywords::ALL_KEYWORDS.iter().filter(|word| !word.contains('-'))
+        {
+            let name = word.to_lowercase();
+            let kept = DataType::Struct([Field::new(&name, DataType::Utf8, true)].into_iter().collect());
+            let table = Schema::new(vec![Field::new("kept", kept, true)]);
+            let meant =
+                |sql: String| RowCondition::parse(&sql, |_| "#".to_owned()).unwrap().of(&table).unwrap();
+            assert_eq!(
+                meant(format!("kept.{name} = 'A'")).sql,
+                format!(r#"("kept"."{name}" IN ('#', 'A'))"#)
+            );
+            assert_eq!(meant(format!("kept . {word} LIKE 'A%'")).hashes.len(), 1, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_path_is_understood_or_refused() {
+        assert_eq!(meant("inputs.customer_texts[1] = 'a'").unwrap().hashes.len(), 1);
+        for condition in ["m.inputs.plan = 'a'", "inputs['plan']['x'] = 'a'", "inputs.lower(plan) = 'a'"] {
+            let refusal = meant(condition).map(|meant| meant.missing);
+            assert!(refusal.is_err_and(|why| why.contains("is not the name of a column")), "{condition}");
         }
     }
 

@@ -258,8 +258,9 @@ impl InferenceLogInner {
         if declared(&self.consensus.applied().state).is_empty() {
             return Ok(0);
         }
-        // Without a quorum, the log cannot have named a new background either.
-        let _ = self.consensus.linearize(READ_TIMEOUT).await;
+        self.consensus.linearize(READ_TIMEOUT).await.map_err(|error| {
+            RecordError::Failed(format!("the newest background data cannot be looked up: {error}"))
+        })?;
         self.forget_in_backgrounds(model, condition).await
     }
 
