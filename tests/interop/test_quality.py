@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import tempfile
 import unittest
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import numpy
 import pandas
+from everything_readable import http_responses, places_with
 from onnx_file import identity
 from receivers import StandIn
 from sklearn.metrics import roc_auc_score
@@ -173,6 +175,44 @@ class Quality(unittest.TestCase):
         self.assertNotEqual(refused.returncode, 0)
         self.assertEqual(refused.stdout, "")
         self.assertNotIn("outcomes.csv", attempt("get", "qualities", token=token).stdout)
+
+    def test_only_tokens_for_its_model_see_the_silence_of_a_segment(self):
+        self.assert_applied(("Alert", "muted", {"when": {"signal": "auc", "below": 0.1}}))
+        self.addCleanup(leader.run, "delete", "alert", "muted")
+        segments = {
+            "northward": "churn v1 country=northward",
+            "southward": "segment churn v1 country=southward isles",
+            "eastward": "churn * country=eastward",
+        }
+        names = {}
+        for value, only in segments.items():
+            done = attempt("alert", "silence", "muted", "--for", "1h", "--only", only)
+            self.assertEqual(done.returncode, 0, done.stderr)
+            names[value] = re.search(r"delete silence (\S+)`", done.stdout + done.stderr)[1]
+        leader.run("delete", "silence", names.pop("eastward"))
+        for name in names.values():
+            self.addCleanup(leader.run, "delete", "silence", name)
+
+        def seen_with(token):
+            commands = [("get", "silences"), ("describe", "alert", "muted"), ("events", "--newest", "50")]
+            commands += [(*command, "-o", "json") for command in commands] + [("events",), ("events", "-o", "json")]
+            commands += [("get", "alerts"), ("alert", "history", "muted")]
+            commands += [(verb, "silence", name) for verb in ("get", "describe") for name in names.values()]
+            # An error may repeat the name that the caller typed, so only the output counts.
+            seen = {" ".join(command): attempt(*command, token=token).stdout for command in commands}
+            pages = ["/ui/resources/silence", "/ui/events", "/ui/alerts", "/ui/alerts/muted"]
+            return seen | http_responses(leader, token, pages)
+
+        def token_for(name, *flags):
+            return leader.run("token", "create", name, "--role", "viewer", *flags).strip()
+
+        self.assertEqual(places_with("|".join(segments), seen_with(token_for("shop", "--models", "shop-*"))), {})
+        for reader_name, flags in [("own", ["--models", "churn"]), ("unlimited", [])]:
+            seen = seen_with(token_for(reader_name, *flags))
+            for value, name in names.items():
+                for place in ("get silences", f"describe silence {name}", "events -o json", "/ui/resources/silence"):
+                    with self.subTest(reader_name, place=place):
+                        self.assertIn(value, seen[place])
 
     def test_a_bug_hurts_one_segment_and_the_alert_names_it_and_starts_retraining(self):
         self.addCleanup(apply, model())

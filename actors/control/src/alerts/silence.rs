@@ -66,6 +66,12 @@ impl Silence {
     }
 }
 
+/// Whether `only` goes on after a model and a version, as `claims v1 clinic=north` and `claims * *north` do.
+fn names_segment(only: &str) -> bool {
+    let name = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
+    only.contains('=') || name.unwrap_or(only).split(' ').count() > 2
+}
+
 impl Monitored for Silence {
     const SIGNALS: &'static [(Signal, Probe)] = &[];
 }
@@ -84,8 +90,14 @@ impl Kind for Silence {
     }
 
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
-        let Some(silence) = spec else { return Subject::Models(Vec::new()) };
-        silence.only.as_deref().and_then(super::model_in).map_or(Subject::Cluster, Subject::model)
+        // The name of a silence for a segment has the segment's value, which comes from the requests of its model.
+        let Some(silence) = spec else { return Subject::DataOf(None) };
+        let only = silence.only.unwrap_or_default();
+        match super::model_in(&only).filter(|_| !only.is_empty()) {
+            Some(model) if names_segment(&only) => Subject::DataOf(Some(model.to_owned())),
+            Some(model) => Subject::model(model),
+            None => Subject::Cluster,
+        }
     }
 
     fn summary(&self) -> String {
@@ -114,6 +126,20 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn a_silence_for_a_segment_is_data_of_its_model() {
+        let subject = |only: Option<&str>| {
+            let (_, document) = Silence::declare("auc", only, Timestamp::UNIX_EPOCH, "");
+            Silence::subject("", serde_json::from_value(document["spec"].clone()).ok(), &State::default())
+        };
+        for only in ["claims v1 clinic=north", "segment claims v1 clinic=north", "claims * *north"] {
+            assert_eq!(subject(Some(only)), Subject::DataOf(Some("claims".to_owned())), "{only}");
+        }
+        assert_eq!(subject(Some("version claims v1")), Subject::model("claims"));
+        assert_eq!((subject(Some("node 1000")), subject(None)), (Subject::Cluster, Subject::Cluster));
+        assert_eq!(Silence::subject("deleted", None, &State::default()), Subject::DataOf(None));
     }
 
     #[test]
