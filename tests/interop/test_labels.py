@@ -72,7 +72,7 @@ def query(sql, token=None):
 
 
 def labelled(model, join="USING (decision, row)"):
-    return query(f"SELECT p.inputs.x, l.value, l.label FROM {model} p JOIN labels l {join} ORDER BY 1")
+    return query(f"SELECT p.inputs.x, l.value, l.label FROM {model} p JOIN labels l {join} ORDER BY 1, 3")
 
 
 def stored_texts():
@@ -208,7 +208,7 @@ class LabelsTest(unittest.TestCase):
         self.assertEqual(send(*foreign, token=token), ["unknown", "unknown"])
         node.run("forget", "ours", "--where", "inputs.x = 0")
         # The label for the whole request is also that of its other row.
-        self.assertCountEqual(labelled("ours"), ["1,,ours-bob-row", "9,,ours-grace-whole", "9,,ours-bob-whole"])
+        self.assertEqual(labelled("ours"), ["1,,ours-bob-row", "9,,ours-bob-whole", "9,,ours-grace-whole"])
         self.assertNotIn("ours-grace-row", stored_texts())
         node.run("forget", "ours", "--where", "request_id = 'ours-grace'")
         self.assertEqual(labelled("ours"), ["1,,ours-bob-row", "9,,ours-bob-whole"])

@@ -371,13 +371,22 @@ async fn more_than_can_be_done_is_refused_at_once_with_advice_and_the_rest_is_an
     let refusal = wait::until("a refusal over REST", LIMIT, || async {
         let post = post.clone();
         let (status, answer) = tokio::task::spawn_blocking(move || http(rest, &post)).await??;
-        ensure!(status == 429, "{answer}");
+        ensure!(status == 429 && answer.contains("would wait "), "{answer}");
         Ok(answer)
     })
     .await?;
-    // The advice follows the measured length of a run.
-    let seconds = refusal.lines().find_map(|line| line.strip_prefix("retry-after: ")?.parse::<u64>().ok());
-    assert!(seconds.is_some_and(|seconds| seconds >= 1), "{refusal}");
+    // The advice is half of the wait, in whole seconds. The message rounds the wait to a tenth of its unit.
+    let wait =
+        refusal.split_once("would wait ").and_then(|(_, rest)| rest.split_once(',')).context("no wait")?.0;
+    let wait = match wait.strip_suffix("ms") {
+        Some(millis) => millis.parse::<f64>()? / 1000.0,
+        None => wait.trim_end_matches('s').parse()?,
+    };
+    let advice = [wait - 0.05, wait + 0.05].map(|wait| (wait / 2.0).ceil().clamp(1.0, 30.0));
+    assert!(
+        advice.iter().any(|seconds| refusal.contains(&format!("\r\nretry-after: {seconds}\r\n"))),
+        "{refusal}"
+    );
     crowd.shutdown().await;
     Ok(())
 }
