@@ -223,7 +223,7 @@ class LabelsTest(unittest.TestCase):
             for x in range(3):
                 send({"decision": predict(model, x), "label": f"{model}-{x}"})
         before = labelled("clinic")
-        self.assertEqual((len(before), len(labelled("shop-a"))), (3, 3))
+        self.assertEqual((len(before), len(labelled('"shop-a"'))), (3, 3))
         token = node.run("token", "create", "shop", "--role", "deployer", "--models", "shop-*").strip()
         everything = ("--where", "outcome = 'OK'")
 

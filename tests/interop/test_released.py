@@ -111,7 +111,7 @@ class Released(unittest.TestCase):
         )
         self.assertEqual((status, answer["model_version"], answer["outputs"][0]["shape"]), (200, "1", [1, 8]))
         if "automations" in expected:
-            self.python_texts_and_factors_answer(node)
+            self.python_texts_and_factors_answer(node, expected)
         if "labelled" in expected:
             self.labels_and_their_documents_are_there(node, expected["labelled"])
 
@@ -123,18 +123,24 @@ class Released(unittest.TestCase):
             self.assertEqual([document["metadata"]["name"] for document in documents], [name])
         self.assertIn("200", node.run("quality", "churn", "--last", "3000d"))
 
-    def python_texts_and_factors_answer(self, node):
+    def python_texts_and_factors_answer(self, node, expected):
         """Stored since 4f25d02."""
 
-        def first_output(model, name, datatype, data):
-            request = {"inputs": [{"name": name, "datatype": datatype, "shape": [len(data)], "data": data}]}
+        def first_output(model, datatype, data):
+            """Sends the data for each input that the version was stored with."""
+            [version] = (one for one in expected["versions"] if one["model"] == model)
+            tensor = {"datatype": datatype, "shape": [len(data)], "data": data}
+            request = {"inputs": [{"name": one["name"], **tensor} for one in version["inputs"]]}
             eventually(f"{model} is loaded", lambda: node.ask("GET", f"/v2/models/{model}/ready")[0] == 200, 60)
             status, answer = node.infer(model, request)
             self.assertEqual(status, 200, answer)
             return answer["outputs"][0]
 
-        self.assertEqual(first_output("double", "x", "FP64", [1.5, 4])["data"], [3, 8])
-        self.assertEqual(first_output("search", "text", "BYTES", ["a", "b"])["shape"], [2, 3])
+        self.assertEqual(first_output("double", "FP64", [1.5, 4])["data"], [3, 8])
+        # The text model is a reranker in the data of 179847c, and makes embeddings in that of earlier releases.
+        found = first_output("search", "BYTES", ["a", "b"])
+        wanted = ("score", [2]) if expected["commit"].startswith("179847c") else ("embedding", [2, 3])
+        self.assertEqual((found["name"], found["shape"]), wanted)
         factors = listed(json.loads(node.run("get", "factors", "-o", "json")))
         self.assertEqual([(one["metadata"]["name"], one["status"]["state"]) for one in factors], [("trees", "ready")])
 
