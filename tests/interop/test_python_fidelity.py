@@ -4,13 +4,17 @@ import json
 import unittest
 
 import joblib
+import mlflow
 import numpy as np
 import pandas as pd
 import python_examples as examples
 import python_matrix
 import stored_python
+from mlflow.models import ModelSignature
+from mlflow.types import ColSpec, Schema
 from python_matrix import tensor
 from sklearn.compose import make_column_transformer
+from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
@@ -24,6 +28,7 @@ def predict(rows):
 """
 # The answers depend on a file outside the model, as they may on an installed package.
 DRIFTS = "sample = [1.0]\nfactor = float(open({file!r}).read())\ndef predict(x): return x * factor\n"
+PLANS = ModelSignature(Schema([ColSpec("double", "fee"), ColSpec("string", "plan")]))
 
 
 class Fidelity(python_matrix.WarmNode):
@@ -35,6 +40,11 @@ class Fidelity(python_matrix.WarmNode):
             tensor(name, types[name], np.ravel(np.array(values, object)), list(np.shape(values)))
             for name, values in columns.items()
         ]
+
+    def predicted(self, name, body, endpoint=":predict"):
+        status, _, text = self.node.post(f"/v1/models/{name}{endpoint}", body)
+        self.assertEqual(status, 200, text)
+        return json.loads(text)
 
     def test_a_part_of_the_matrix(self):
         self.check_cells(python_matrix.covering(self.libraries, SEED))
@@ -86,6 +96,44 @@ class Fidelity(python_matrix.WarmNode):
             with self.subTest(name):
                 metadata = self.push(name, examples.save_pyfunc(self.folder / name, hint, answer, options))
                 self.assertEqual(self.served(name, self.inputs(metadata, columns)), expected)
+
+    def test_an_mlflow_model_gets_none_for_a_null_string(self):
+        # With this option, pandas 2 infers the type of strings as pandas 3 does.
+        answer = "[repr(plan) for plan in model_input.plan]\nimport pandas\npandas.options.future.infer_string = True"
+        with pd.option_context("future.infer_string", False):
+            model = examples.save_pyfunc(self.folder / "nulls", "", answer, {"signature": PLANS})
+        self.push("nulls", model)
+        for plans in ([None], [None, None], ["pro", None, ""]):
+            with self.subTest(plans):
+                body = {"dataframe_records": [{"fee": 1.5, "plan": plan} for plan in plans]}
+                self.assertEqual(self.predicted("nulls", body, "/invocations"), {"predictions": list(map(repr, plans))})
+        rows = pd.DataFrame({"fee": 1.5, "plan": ["pro", None]})
+        self.assertEqual(self.scored(model, rows), {"output": ["'pro'", "None"]})
+
+    def test_an_mlflow_version_loads_although_its_golden_sample_has_the_answer_for_nan(self):
+        # The file lets the model answer during the push as it did when it got NaN.
+        recorded, golden = self.folder / "recorded", self.folder / "nan.json"
+        recorded.write_text("nan")
+        answer = f"np.array([open({str(recorded)!r}).read() or repr(plan) for plan in model_input.plan])"
+        model = examples.save_pyfunc(self.folder / "was-nan", "", f"{answer}\nimport numpy as np", {"signature": PLANS})
+        null = tensor("plan", "BYTES", [""]) | {"parameters": {"starling_missing": "0"}}
+        request = {"inputs": [tensor("fee", "FP64", [1.5]), null]}
+        golden.write_text(
+            json.dumps({"request": request, "response": {"outputs": [tensor("output", "BYTES", ["nan"])]}})
+        )
+        self.push("was-nan", model, "--golden", golden)
+        recorded.write_text("")
+        rows = pd.DataFrame({"fee": [1.5], "plan": [None]})
+        self.assertEqual(self.scored("was-nan", rows, "--trust-code"), {"output": ["None"]})
+
+    def test_the_imputer_of_an_mlflow_classifier_fills_a_null_string(self):
+        rows = pd.DataFrame({"fee": [1.5, 2.5, 3.5], "plan": ["pro", np.nan, "max"]})
+        encode = make_pipeline(SimpleImputer(strategy="constant"), OneHotEncoder(handle_unknown="ignore"))
+        pipeline = make_pipeline(make_column_transformer((encode, ["plan"])), LogisticRegression()).fit(rows, [0, 1, 0])
+        options = {"signature": PLANS, "pip_requirements": [], "serialization_format": "cloudpickle"}
+        mlflow.sklearn.save_model(pipeline, self.folder / "imputes", **options)
+        scored = self.scored(self.folder / "imputes", rows)
+        np.testing.assert_allclose(scored["probabilities"], pipeline.predict_proba(rows))
 
     def test_params_of_mlflow_reach_the_model_or_are_refused_by_name(self):
         options = {"input_example": (examples.PRICES, {"rate": 2.0, "fees": [1, 2]})}

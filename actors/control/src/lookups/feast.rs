@@ -212,13 +212,17 @@ impl FeastResponse {
     }
 }
 
+const NULL_TIMESTAMP: &[u8] = b"-9223372036854775808";
+
 impl FeatureColumn {
-    /// Some online stores report an unknown id as a null that is `PRESENT`, with the time 0.
+    /// Some online stores report an unknown id as a null that is `PRESENT`, with the time 0. A null timestamp is
+    /// `PRESENT` too, as the smallest integer.
     fn value(&self, row: usize) -> Option<StoredValue> {
         self.statuses.get(row).filter(|status| *status == "PRESENT")?;
         let time = self.event_timestamps.get(row).and_then(|time| time.parse::<jiff::Timestamp>().ok());
         let updated = time.filter(|time| time.as_second() > 0).map(SystemTime::from);
-        Some(StoredValue { text: text_of(self.values.get(row)?)?, updated })
+        let text = text_of(self.values.get(row)?).filter(|text| text[..] != *NULL_TIMESTAMP)?;
+        Some(StoredValue { text, updated })
     }
 }
 

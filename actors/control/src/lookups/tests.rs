@@ -69,7 +69,7 @@ fn feast_columns_are_found_by_name_and_a_present_null_is_a_miss() {
         "results": [
             column(json!(["c-1", "nobody"])),
             column(json!(["gold", null])),
-            column(json!([41, null])),
+            column(json!([41, i64::MIN])),
             column(json!([2, null])),
         ],
     }))

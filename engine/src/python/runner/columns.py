@@ -43,6 +43,11 @@ class Column:
     depth: int = 0
     has_open_lengths: bool = False
 
+    @property
+    def keeps_none(self) -> bool:
+        """Whether texts stay objects. pandas 3 would give them the type `str`, which turns None into NaN."""
+        return self.kind == "text" and isinstance(self.dtype, numpy.dtype)
+
     @classmethod
     def of(cls, label: Hashable, values: Any) -> "Column":
         """Describes a column by its values in a sample."""
@@ -111,6 +116,8 @@ class Column:
             return self.numbers(values)
         if self.kind in ("datetime", "duration") and self.dtype is None:
             return pandas.Series(values.tolist())
+        if self.keeps_none:
+            return pandas.Series(values, dtype=object)
         return values if self.dtype is None else pandas.array(values, dtype=self.dtype)
 
     def numbers(self, values: Any) -> Any:
@@ -183,9 +190,13 @@ class Table:
         return cls([Column.of(label, sample[label]) for label in sample.columns])
 
     def correction(self) -> str | None:
-        """Earlier releases gave a model plain numpy columns in the place of these."""
-        extended = (column for column in self.columns if getattr(column.dtype, "na_value", None) is pandas.NA)
-        return next((f"the column '{column.label}' now has the type {column.dtype}" for column in extended), None)
+        """Earlier releases gave a model plain numpy columns, with NaN for a missing text, in the place of these."""
+        for column in self.columns:
+            if getattr(column.dtype, "na_value", None) is pandas.NA:
+                return f"the column '{column.label}' now has the type {column.dtype}"
+            if column.keeps_none:
+                return f"a missing value in the column '{column.label}' is now None"
+        return None
 
     def split(self, sample: Any) -> list[Any]:
         """Divides a sample into parts whose lists have one length, as those of a request have."""

@@ -14,7 +14,7 @@ from . import independence, samples
 from .columns import Column, Table
 from .errors import NotServable, WrongInput
 from .estimators import best_of_search, feature_names, named_features, probability_outputs
-from .features import feature_order, same_name
+from .features import Feature, feature_order, same_name
 from .loaded import SAMPLE_NEEDED, Loaded, Version, class_names
 from .runs import is_record
 from .wire import is_missing
@@ -38,7 +38,7 @@ def ways_to_call(version: Version) -> Iterator[Callable[[], Loaded]]:
     except NotServable:
         features, categorical = {}, ["one of its features (see `pandas_categorical` or `feature_types`)"]
     columns = [
-        replace(column, missing=features[name].missing) if (name := same_name(column.label)) in features else column
+        for_feature(column, features[name]) if (name := same_name(column.label)) in features else column
         for column in declared_columns(schema)
     ]
     kinds = {str(column.label): column.kind for column in columns}
@@ -162,9 +162,17 @@ def column_of(label: Any, declared: Any, optional: bool) -> Column:
     kind = KINDS.get(declared.name, "number") if hasattr(declared, "to_numpy") else "json"
     if kind == "json" or depth and kind not in ("number", "text"):
         return Column(label, "json", missing=None, optional=optional)
+    if kind == "text" and not depth:
+        # MLflow's own server gives None for null, in a column of objects.
+        return Column(label, kind, dtype=numpy.dtype(object), missing=None, optional=optional)
     stored = declared.to_numpy() if kind == "number" else None
     dtype = numpy.dtype("datetime64[ns]") if kind == "datetime" else None
     return Column(label, kind, stored, dtype, optional=optional, depth=depth, has_open_lengths=depth > 0)
+
+
+def for_feature(column: Column, feature: Feature) -> Column:
+    """The estimator of a known library gets a missing text in the form that its imputer or encoder expects."""
+    return replace(column, missing=feature.missing, dtype=None if column.keeps_none else column.dtype)
 
 
 def for_columns(base: Loaded, model: Any, columns: list[Column], example: Any) -> Iterator[Callable[[], Loaded]]:
