@@ -19,9 +19,17 @@ pub struct ColumnSpec {
     /// The input takes missing values whatever its type. A missing text is then `MISSING_TEXT`, and integers or
     /// booleans are sent as FP64 if they have gaps or fractions.
     pub takes_gaps: bool,
+    /// For a matrix, the names of its columns; empty if the model has none for them.
+    pub column_names: Vec<String>,
 }
 
 impl ColumnSpec {
+    /// A required input, or an output, of which nothing else is known.
+    pub fn new(name: &str, element: Element, shape: &[i64]) -> Self {
+        let (name, shape) = (name.to_owned(), shape.to_vec());
+        Self { name, element, shape, optional: false, takes_gaps: false, column_names: Vec::new() }
+    }
+
     /// Axes of the value for a single row. A first axis of any other fixed length than 1 belongs to the
     /// value.
     pub fn row_axes(&self) -> &[i64] {
@@ -34,7 +42,7 @@ impl ColumnSpec {
 
 #[cfg(test)]
 pub(crate) fn spec(name: &str, element: Element, shape: &[i64]) -> ColumnSpec {
-    ColumnSpec { name: name.to_owned(), element, shape: shape.to_vec(), optional: false, takes_gaps: false }
+    ColumnSpec::new(name, element, shape)
 }
 
 /// A tensor as the protocol transfers it: little-endian and row-major, each text after its length.

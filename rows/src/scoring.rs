@@ -174,7 +174,7 @@ impl RowScorer {
         let (mut begin, mut end, mut row_bytes) = (0, 0, 0);
         while begin < left.len() {
             if begin == end {
-                // The rows from here to `end` have the same shape.
+                // The rows from here to `end` can share their tensors.
                 let alike = converted.iter().map(|values| values.alike_from(begin, left.len())).min();
                 end = begin + alike.unwrap_or(1);
                 row_bytes = tensors(begin, 1).iter().map(|tensor| tensor.raw.len()).sum();
@@ -398,13 +398,7 @@ mod tests {
         let selection = Selection { from: vec![file.path().display().to_string()], ..Selection::default() };
         let quarantine = Arc::new(Quarantine::new(None, 1));
         let source = Source::open(&selection, Arc::clone(&quarantine)).await.unwrap();
-        let spec = ColumnSpec {
-            name: "x".to_owned(),
-            element: Element::Fp32,
-            shape: vec![-1, 1],
-            optional: false,
-            takes_gaps: false,
-        };
+        let spec = ColumnSpec::new("x", Element::Fp32, &[-1, 1]);
         let (sender, receiver) = std::sync::mpsc::channel();
         let model = Arc::new(Doubles {
             specs: [spec],

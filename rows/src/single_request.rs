@@ -82,7 +82,7 @@ pub async fn tensors(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Res
         RowsError::Refused(format!("{}, column '{column}': {reason}", first.origin(row)))
     })?;
     if values.iter().any(|values| values.alike_from(0, batch.num_rows()) < batch.num_rows()) {
-        let reason = "its rows have lists of different lengths; `starling run` scores them one by one";
+        let reason = "its rows have lists of different lengths, or a gap beside integers beyond 2^53; `starling run` scores them";
         return Err(RowsError::file(name, reason));
     }
     Ok(values.iter().map(|values| values.tensor(0..batch.num_rows())).collect())

@@ -263,7 +263,7 @@ class WarmNode(unittest.TestCase):
         python = cls.enterClassContext(warm_python.interpreter(cls.folder, ["pandas", "mlflow.pyfunc", *modules]))
         quiet = {"MLFLOW_DISABLE_TELEMETRY": "true", "MLFLOW_LOGGING_LEVEL": "ERROR"}
         cls.enterClassContext(mock.patch.dict(os.environ, STARLING_PYTHON=str(python), **quiet))
-        cls.node = Node()
+        cls.node = Node("--job-places", cls.folder)
         cls.addClassCleanup(cls.node.stop)
 
     def push(self, name, model, *options):
@@ -305,6 +305,16 @@ class WarmNode(unittest.TestCase):
         )
         self.assertEqual(done.returncode, 0, done.stderr)
         rows = [json.loads(line) for line in done.stdout.splitlines()]
+        return {name: [row.get(name) for row in rows] for name in rows[0]}
+
+    def scored_by_job(self, model, table, **spec):
+        """The columns that a job writes for the rows of a file, in their order."""
+        output = Path(tempfile.mkdtemp(dir=self.folder))
+        places = {"from": table, "to": f"{output}/", "format": "ndjson", "write": "append"}
+        self.node.apply("Job", model, {"model": model, **places, **spec})
+        self.node.run("job", "run", model, "--wait")
+        files = sorted(output.glob("*.ndjson"))
+        rows = [json.loads(line) for file in files for line in file.read_text().splitlines()]
         return {name: [row.get(name) for row in rows] for name in rows[0]}
 
     def check_cells(self, chosen):

@@ -31,7 +31,7 @@ def setUpModule():
     temporary = tempfile.TemporaryDirectory(prefix="starling-interop-")
     unittest.addModuleCleanup(temporary.cleanup)
     folder = Path(temporary.name)
-    node = Node("--record-interval", "1h")
+    node = Node("--record-interval", "1h", "--job-places", folder)
     unittest.addModuleCleanup(node.stop)
 
 
@@ -145,6 +145,54 @@ class NamedColumns(unittest.TestCase):
         self.assertEqual(predict("described", BY_NAME), {"y": [1, 2, 3]})
         self.assertEqual(input_names("described"), ["x"])
         self.assertEqual([without_nulls(row) for row in logged("described")], [{"x": [1, 2, 3]}])
+
+    def test_tables_are_read_by_the_names_in_an_onnx_file(self):
+        file = saved("tables.onnx", with_metadata(ECHO, NAMES))
+        node.serve("tables", "v1", file)
+
+        def by_every_way(header, row):
+            """Yields the result of each command, and the JSON that it wrote."""
+            place = Path(tempfile.mkdtemp(dir=folder))
+            table = place.with_suffix(".csv")
+            table.write_text(f"{header}\n{row}\n")
+            source = ("--from", table, "--format", "ndjson")
+            for way, arguments in {
+                "local file": ("run", file, *source, "--to", "-"),
+                "stored version": ("run", "tables", *source, "--to", "-"),
+                "predict": ("predict", "tables", "--input", table),
+                "job": (
+                    "run",
+                    "tables",
+                    *source,
+                    "--to",
+                    f"{place}/",
+                    "--on-cluster",
+                    "--name",
+                    "tables",
+                ),
+            }.items():
+                done = node.attempt(*arguments)
+                written = "".join(part.read_text() for part in place.glob("*.ndjson"))
+                yield way, done, written if way == "job" else done.stdout
+
+        for header, row in [
+            ("tenure,age,income", "3,1,2"),
+            ("id,Income,TENURE,age", "9,2,3,1"),
+            # Position decides if no name contradicts it.
+            ("a,b,c", "1,2,3"),
+            ("age,salary,tenure", "1,2,3"),
+        ]:
+            for way, done, written in by_every_way(header, row):
+                with self.subTest(way, header=header):
+                    self.assertEqual(done.returncode, 0, done.stderr)
+                    answer = json.loads(written)
+                    self.assertEqual(np.ravel(answer.get("outputs", answer)["y"]).tolist(), [1, 2, 3])
+        for way, done, written in by_every_way("income,age,years", "2,1,3"):
+            with self.subTest(way, header="income,age,years"):
+                self.assertNotEqual(done.returncode, 0, written)
+                said = " ".join((done.stdout + done.stderr).split())
+                self.assertRegex(said, r"age\W+income\W+(and )?tenure")
+                self.assertRegex(said, r"income\W+age\W+(and )?years")
 
     def test_a_booster_with_names_takes_the_matrix_of_one_without(self):
         for label, features in [("named", TABLE), ("plain", TABLE.to_numpy())]:

@@ -28,6 +28,13 @@ def predict(rows):
 """
 # The answers depend on a file outside the model, as they may on an installed package.
 DRIFTS = "sample = [1.0]\nfactor = float(open({file!r}).read())\ndef predict(x): return x * factor\n"
+DEVICES = """
+import pandas as pd
+sample = pd.DataFrame({"device": pd.array([1, 2], dtype="Int64")})
+independent_rows = True
+def predict(rows):
+    return ["none" if pd.isna(value) else f"id {value}" for value in rows["device"]]
+"""
 PLANS = ModelSignature(Schema([ColSpec("double", "fee"), ColSpec("string", "plan")]))
 
 
@@ -78,6 +85,37 @@ class Fidelity(python_matrix.WarmNode):
             "columns", {"inputs": self.inputs(metadata, examples.COLUMN_ROWS | {"at": ["03/02/31"] * 2})}
         )
         self.assertEqual((status, "input 'at' takes a datetime in ISO 8601" in answer["error"]), (400, True), answer)
+
+    def test_a_gap_in_a_table_does_not_round_the_integers_of_other_rows(self):
+        model = examples.write_code(self.folder / "devices", DEVICES)
+        self.push("devices", model)
+        devices = [2**53 + 1, None, 7, -(2**53) - 1, 2**63 - 1, None, None, 2**53 + 3]
+        expected = ["none" if device is None else f"id {device}" for device in devices]
+        rows = pd.DataFrame({"name": "a", "device": pd.array(devices, "Int64")})
+        rows.to_csv(self.folder / "devices.csv", index=False)
+        rows.to_parquet(self.folder / "devices.parquet")
+        for table in (self.folder / "devices.csv", self.folder / "devices.parquet"):
+            with self.subTest("starling run", table=table.name):
+                self.assertEqual(self.scored(model, table)["output"], expected)
+            with self.subTest("job", table=table.name):
+                self.assertEqual(self.scored_by_job("devices", table)["output"], expected)
+
+    def test_a_stream_may_leave_out_optional_inputs_and_have_gaps(self):
+        columns = [ColSpec("double", "fee"), ColSpec("string", "coupon", required=False)]
+        answer = "[row.get('coupon') or 'none' for row in model_input.to_dict('records')]"
+        signature = ModelSignature(Schema(columns))
+        self.push("coupons", examples.save_pyfunc(self.folder / "coupons", "", answer, {"signature": signature}))
+        self.push("streamed", examples.write_code(self.folder / "streamed", DEVICES))
+        for model, messages, expected in [
+            ("coupons", [{"fee": 1}, {"fee": 1, "coupon": "spring"}, {"fee": 2}], ["none", "spring", "none"]),
+            ("streamed", [{"device": n} for n in (7, None, 2**53 + 1)], ["id 7", "none", f"id {2**53 + 1}"]),
+        ]:
+            with self.subTest(model):
+                # The cluster scores lines on standard input as it scores Kafka messages.
+                lines = "".join(f"{json.dumps(message)}\n" for message in messages)
+                done = self.node.attempt("run", model, "--from", "-", "--to", "-", "--format", "ndjson", text=lines)
+                found = [json.loads(line)["output"] for line in done.stdout.splitlines()]
+                self.assertEqual(found, expected, done.stderr)
 
     def test_the_sample_is_read_as_a_table_is_and_classes_get_columns(self):
         rows = pd.DataFrame({"zip": ["10115", "20095", "01067"], "fee": [1.5, 2.5, 3.5]})

@@ -196,6 +196,17 @@ class Streams(unittest.TestCase):
         kafka.write("forms", [("key", json.dumps(row), {}) for row in ({"b": 2, "a": 1}, {"x": [3, 4]})])
         self.assertEqual([json.loads(answer.value())["y"] for answer in kafka.read("forms-scores", 2)], [[1, 2], [3, 4]])
 
+    def test_a_message_may_leave_out_an_optional_input(self):
+        first.serve("optional", "v1", sum_of("fee", tip=10))
+        topic, answers = kafka.topic("optional"), kafka.topic("optional-scores")
+        kafka.topic("optional-scores.dead-letters")
+        rows = [{"fee": 1}, {"fee": 1, "tip": 2}, {"tip": 2}, {"fee": 4}]
+        kafka.write("optional", [("key", json.dumps(row), {}) for row in rows])
+        declare("optional", topic, answers, model="optional")
+        self.assertEqual([json.loads(answer.value())["score"] for answer in kafka.read("optional-scores", 3)], [11, 3, 14])
+        (dead,) = kafka.read("optional-scores.dead-letters", 1)
+        self.assertEqual(json.loads(dead.value()), {"tip": 2})
+
     def test_without_a_cluster_the_same_command_answers_until_it_is_ended(self):
         topic, answers = kafka.topic("local", 2), kafka.topic("local-scores", 2)
         kafka.write("local", messages(200))

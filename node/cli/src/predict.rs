@@ -81,7 +81,8 @@ pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
     let metadata = client.model_metadata(metadata_request).await?.into_inner();
     let mut request = match (file, args.input) {
         (Err(_), Some(path)) if table_request::is_table(&path) => {
-            let request = table_request::read(&path, &metadata.inputs).await?;
+            let schema = request_schema(server, &args.model, &args.version).await;
+            let request = table_request::read(&path, &metadata.inputs, schema.as_ref()).await?;
             ModelInferRequest { model_name: args.model, model_version: args.version, ..request }
         }
         (file, _) => match file? {

@@ -52,7 +52,7 @@ fn check(request: SchemaCheckRequest) -> Result<SchemaCheck, String> {
 /// that of the stable version.
 fn outputs(version: &CheckedVersion, stable: &CheckedVersion) -> Result<RowOutputs, String> {
     let specs = |tensors: &[CheckedTensor]| -> Result<Vec<ColumnSpec>, String> {
-        tensors.iter().map(|one| table_request::spec(&one.name, &one.datatype, &one.shape, false)).collect()
+        tensors.iter().map(|one| table_request::spec(&one.name, &one.datatype, &one.shape)).collect()
     };
     let (inputs, outputs) = (specs(&version.inputs)?, specs(&version.outputs)?);
     let tensor = |(spec, own): (&ColumnSpec, &CheckedTensor)| {

@@ -1,6 +1,6 @@
 //! Decides which columns feed which inputs, and which are copied to the output. Pure.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use datafusion::arrow::datatypes::{DataType, FieldRef};
 
@@ -156,7 +156,8 @@ pub fn plan(
     };
     for (feed, spec) in feeds.iter_mut().zip(inputs).filter(|(feed, _)| feed.is_none()) {
         let found = alike(&spec.name, names.iter().copied()).filter(|place| can_fill(&columns[*place], spec));
-        *feed = found.map(|place| InputColumns::Column(names[place].to_owned()));
+        let by_own_name = found.map(|place| InputColumns::Column(names[place].to_owned()));
+        *feed = by_own_name.or_else(|| by_column_names(spec, &names));
     }
     feed_images(columns, inputs, &mut feeds);
     let missing: Vec<usize> =
@@ -173,6 +174,7 @@ pub fn plan(
             let free: Vec<&FieldRef> = free.collect();
             let feed = rest_for(&inputs[place], &free)?;
             require_order(&feed, columns, &inputs[place])?;
+            require_names_in_place(&feed, &names, &inputs[place])?;
             feeds[place] = Some(feed);
         }
         _ => {
@@ -191,6 +193,48 @@ pub fn plan(
         require_readable(feed, columns, input)?;
     }
     Ok(Mapping { feeds, kept })
+}
+
+/// For each named column of a matrix, the index of the table's column with that name. Exact matches come first, and no
+/// column is used twice.
+fn matching_columns(input: &ColumnSpec, names: &[&str]) -> Vec<Option<usize>> {
+    let exact: HashMap<&str, usize> = names.iter().copied().zip(0..).collect();
+    let mut found: Vec<_> = input.column_names.iter().map(|name| exact.get(name.as_str()).copied()).collect();
+    let mut taken: HashSet<usize> = found.iter().flatten().copied().collect();
+    for (index, name) in found.iter_mut().zip(&input.column_names).filter(|(index, _)| index.is_none()) {
+        *index = alike(name, names.iter().copied()).filter(|index| taken.insert(*index));
+    }
+    found
+}
+
+/// Feeds a matrix by the names of its columns, if the table has all of them.
+fn by_column_names(input: &ColumnSpec, names: &[&str]) -> Option<InputColumns> {
+    if input.column_names.is_empty() {
+        return None;
+    }
+    let found = matching_columns(input, names).into_iter().map(|index| Some(names[index?].to_owned()));
+    Some(match <[String; 1]>::try_from(found.collect::<Option<Vec<String>>>()?) {
+        Ok([only]) => InputColumns::Column(only),
+        Err(several) => InputColumns::Columns(several),
+    })
+}
+
+/// Refuses to feed a matrix by position if the names that do match contradict that.
+fn require_names_in_place(feed: &InputColumns, names: &[&str], input: &ColumnSpec) -> Result<(), RowsError> {
+    let fed = feed.columns();
+    if fed.len() != input.column_names.len() {
+        return Ok(());
+    }
+    let mut found = matching_columns(input, names).into_iter().zip(fed);
+    if found.all(|(index, fed)| index.is_none_or(|index| names[index] == fed)) {
+        return Ok(());
+    }
+    Err(RowsError::Refused(format!(
+        "only some columns are named like the features of the model, and their order differs. The model has {}. The table has {}. Rename the columns, or list them in the model's order with --map COLUMN,COLUMN,…={} (`map:` in a job)",
+        listed(input.column_names.iter().map(String::as_str)),
+        listed(names.iter().copied()),
+        input.name
+    )))
 }
 
 /// Gives a column of images that feeds nothing yet to the only required bytes input without a column.
@@ -418,6 +462,22 @@ mod tests {
 
     fn names(names: &[&str]) -> Vec<String> {
         names.iter().map(|name| (*name).to_owned()).collect()
+    }
+
+    #[test]
+    fn a_matrix_with_names_is_fed_by_them_and_never_against_them() {
+        let column_names = names(&["age", "income", "tenure"]);
+        let matrix = [ColumnSpec { column_names, ..input("x", Element::Fp32, &[-1, 3]) }];
+        let fed = |header: &[&str]| {
+            let table = columns(&header.iter().map(|name| (*name, DataType::Int64)).collect::<Vec<_>>());
+            let mapping = plan(&table, &matrix, &MapOptions::default(), RowSource::OfTable);
+            mapping.map(|mapping| mapping.feeds[0].columns().join(",")).map_err(|error| error.to_string())
+        };
+        assert_eq!(fed(&["tenure", "id", "Age", "income"]).unwrap(), "Age,income,tenure");
+        assert_eq!(fed(&["c", "a", "b"]).unwrap(), "c,a,b");
+        assert_eq!(fed(&["age", "salary", "tenure"]).unwrap(), "age,salary,tenure");
+        let refusal = fed(&["tenure", "age", "salary"]).unwrap_err();
+        assert!(refusal.contains("has age, income, tenure. The table has tenure, age, salary."), "{refusal}");
     }
 
     #[test]

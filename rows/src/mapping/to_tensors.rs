@@ -21,7 +21,7 @@ use datafusion::arrow::util::display::array_value_to_string;
 use half::{bf16, f16};
 use starling_reason::Reason;
 use starling_tensors::missing::MISSING_TEXT;
-use starling_tensors::{bytes_elements, matrix};
+use starling_tensors::{EXACT_BELOW, bytes_elements, matrix};
 
 use super::{InputColumns, from_text};
 use crate::RowsError;
@@ -34,14 +34,24 @@ pub type WrongRows = BTreeMap<usize, (String, String)>;
 
 pub struct InputValues<'a> {
     spec: &'a ColumnSpec,
-    /// Type of the input, or FP64 if the input takes gaps and its own type cannot hold the values.
-    element: Element,
+    /// In the type of the input.
     columns: Vec<ColumnValues>,
+    /// Set if the input takes gaps, and its own type cannot hold some of the values.
+    widened: Option<Widened>,
     /// Shape of the value of each row; `None` if the rows may differ.
     common_shape: Option<Vec<i64>>,
 }
 
-/// Values of one column, in the type of the input and without gaps.
+/// The columns of an integer or boolean input as FP64.
+struct Widened {
+    columns: Vec<ColumnValues>,
+    /// The rows with gaps or fractions, in ascending order.
+    needed_by: Vec<usize>,
+    /// The rows with integers that FP64 would round, in ascending order. They never share a tensor with those above.
+    too_large: Vec<usize>,
+}
+
+/// Values of one column, in one type and without nulls.
 struct ColumnValues {
     elements: ArrayRef,
     /// For each level of lists, the offsets into the next level. Empty if each row has one element.
@@ -59,19 +69,16 @@ pub fn convert<'a>(
     let mut wrong = WrongRows::new();
     let mut converted = Vec::new();
     for (spec, feed) in inputs.iter().zip(feeds).filter(|(_, feed)| **feed != InputColumns::Default) {
-        let mut element = spec.element;
-        let (mut columns, mut unfit) = input_values(batch, spec, feed.columns(), missing)?;
-        if spec.takes_gaps && !unfit.is_empty() && !element.is_float() && element != Element::Bytes {
-            let floats = ColumnSpec { element: Element::Fp64, ..spec.clone() };
-            let (as_floats, still_unfit) = input_values(batch, &floats, feed.columns(), &mut 0)?;
-            if still_unfit.len() < unfit.len() {
-                (element, columns, unfit) = (Element::Fp64, as_floats, still_unfit);
-            }
-        }
+        let (columns, mut unfit) = input_values(batch, spec, feed.columns(), missing)?;
+        let may_widen = spec.takes_gaps && !spec.element.is_float() && spec.element != Element::Bytes;
+        let widened = match may_widen && !unfit.is_empty() {
+            true => Some(widen(batch, spec, feed.columns(), &mut unfit)?),
+            false => None,
+        };
         for (row, reason) in unfit {
             wrong.entry(row).or_insert(reason);
         }
-        let mut values = InputValues { spec, element, columns, common_shape: None };
+        let mut values = InputValues { spec, columns, widened, common_shape: None };
         values.common_shape = values.shape_of_all(batch.num_rows());
         let may_differ = if values.common_shape.is_none() { batch.num_rows() } else { 0 };
         for row in 0..may_differ {
@@ -84,6 +91,37 @@ pub fn convert<'a>(
         converted.push(values);
     }
     Ok(if wrong.is_empty() { Ok(converted) } else { Err(wrong) })
+}
+
+/// Converts the columns of an input to FP64, and leaves in `unfit` the rows that fit neither type.
+fn widen(
+    batch: &RecordBatch,
+    spec: &ColumnSpec,
+    names: &[String],
+    unfit: &mut WrongRows,
+) -> Result<Widened, RowsError> {
+    let floats = ColumnSpec { element: Element::Fp64, ..spec.clone() };
+    let (columns, still_unfit) = input_values(batch, &floats, names, &mut 0)?;
+    let (mut needed_by, mut too_large) = (Vec::new(), Vec::new());
+    for row in 0..batch.num_rows() {
+        let mut numbers = columns.iter().flat_map(|column| {
+            &column.elements.as_primitive::<Float64Type>().values()[column.range(row..row + 1)]
+        });
+        let is_alone = numbers.clone().nth(1).is_none();
+        let is_large = numbers.any(|number| number.is_finite() && number.abs() >= EXACT_BELOW);
+        if !unfit.contains_key(&row) {
+            too_large.extend(is_large.then_some(row));
+        } else if !still_unfit.contains_key(&row) && (is_alone || !is_large) {
+            unfit.remove(&row);
+            needed_by.push(row);
+        }
+    }
+    Ok(Widened { columns, needed_by, too_large })
+}
+
+/// The first of these ascending rows that is `from` or later.
+fn first_from(rows: &[usize], from: usize) -> Option<usize> {
+    rows.get(rows.partition_point(|row| *row < from)).copied()
 }
 
 /// Converts the columns of one input.
@@ -148,8 +186,12 @@ impl InputValues<'_> {
         fit(self.spec, count, &nesting)
     }
 
-    /// Number of rows from `row` on that have its shape, itself included.
+    /// Number of rows from `row` on that can share a tensor with it, itself included.
     pub fn alike_from(&self, row: usize, rows: usize) -> usize {
+        let conflict = self.widened.as_ref().and_then(|widened| {
+            Some(first_from(&widened.needed_by, row)?.max(first_from(&widened.too_large, row)?))
+        });
+        let rows = conflict.map_or(rows, |conflict| conflict.min(rows));
         if self.common_shape.is_some() {
             return rows - row;
         }
@@ -157,7 +199,7 @@ impl InputValues<'_> {
         (row..rows).take_while(|next| self.shape(*next) == first).count()
     }
 
-    /// The tensor for these rows, which must all have the same shape.
+    /// The tensor for these rows, which must be alike. It is FP64 only if one of them needs that.
     pub fn tensor(&self, rows: Range<usize>) -> Tensor {
         let inner = self.shape(rows.start).unwrap_or_default();
         let has_row_axis = self.spec.row_axes().len() < self.spec.shape.len() || self.spec.shape.is_empty();
@@ -165,8 +207,13 @@ impl InputValues<'_> {
             true => [&[rows.len() as i64], &inner[..]].concat(),
             false => inner,
         };
-        let element = self.element;
-        let raw = match &self.columns[..] {
+        let is_needed =
+            |widened: &&Widened| first_from(&widened.needed_by, rows.start).is_some_and(|row| row < rows.end);
+        let (element, columns) = match self.widened.as_ref().filter(is_needed) {
+            Some(widened) => (Element::Fp64, &widened.columns),
+            None => (self.spec.element, &self.columns),
+        };
+        let raw = match &columns[..] {
             [only] => raw(&only.elements, element, only.range(rows)),
             several => {
                 let columns: Vec<Bytes> = several
@@ -183,10 +230,10 @@ impl InputValues<'_> {
 /// Returns the raw contents of each column for these rows without copying them, if all columns have one float of
 /// the same type in each row.
 pub fn float_columns(inputs: &[InputValues<'_>], rows: Range<usize>) -> Option<(Element, Vec<Bytes>)> {
-    let element = inputs.first().map(|first| first.element)?;
+    let element = inputs.first().map(|first| first.spec.element)?;
     let columns = || inputs.iter().flat_map(|input| &input.columns);
     let fits = matches!(element, Element::Fp32 | Element::Fp64)
-        && inputs.iter().all(|input| input.element == element)
+        && inputs.iter().all(|input| input.spec.element == element)
         && columns().all(|values| values.levels.is_empty());
     fits.then(|| (element, columns().map(|values| raw(&values.elements, element, rows.clone())).collect()))
 }

@@ -64,7 +64,9 @@ pub async fn take(
             Err(wrong) => wrong,
             Ok(values) => {
                 if values.iter().any(|values| values.alike_from(0, rows.num_rows()) < rows.num_rows()) {
-                    return Err(RowsError::Refused("the rows have lists of different lengths".to_owned()));
+                    let reason =
+                        "the rows have lists of different lengths, or a gap beside integers beyond 2^53";
+                    return Err(RowsError::Refused(reason.to_owned()));
                 }
                 let inputs = values.iter().map(|values| values.tensor(0..rows.num_rows())).collect();
                 let (decisions, versions) = (texts(&rows, "decision")?, texts(&rows, "version")?);

@@ -141,13 +141,7 @@ impl ExplainedModel {
             }
         };
         let explainer = tokio::task::block_in_place(|| model.explainer(rows, &floats, &options))?;
-        let spec = |Tensor { name, element, .. }| ColumnSpec {
-            name,
-            element,
-            shape: vec![-1],
-            optional: false,
-            takes_gaps: false,
-        };
+        let spec = |Tensor { name, element, .. }| ColumnSpec::new(&name, element, &[-1]);
         let added = columns(Ok(&RowFactors::default()), top).into_iter().map(spec);
         let outputs = model.outputs().iter().cloned().chain(added).collect();
         Ok(Self { model, explainer, top, outputs, failures: Default::default() })

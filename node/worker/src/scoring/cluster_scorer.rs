@@ -18,7 +18,8 @@ use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServi
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{
-    InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest, ModelStreamInferResponse,
+    InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest, ModelMetadataResponse,
+    ModelStreamInferResponse,
 };
 use starling_proto::messages::InferAllRequest;
 use starling_proto::messages::messages_client::MessagesClient;
@@ -58,6 +59,8 @@ pub struct ClusterScorer {
     connections: Vec<Channel>,
     model: String,
     version: String,
+    /// The inputs as the model's metadata lists them.
+    listed: Vec<TensorMetadata>,
     inputs: Vec<ColumnSpec>,
     /// The fields that the model accepts besides `inputs`.
     extra: Vec<ExtraField>,
@@ -83,6 +86,7 @@ impl ClusterScorer {
             connections,
             model,
             version,
+            listed: Vec::new(),
             inputs: Vec::new(),
             extra: Vec::new(),
             matrix: None,
@@ -90,8 +94,7 @@ impl ClusterScorer {
             ranks: HashMap::new(),
             group: String::new(),
         };
-        (cluster.inputs, _) = cluster.signature(&cluster.version).await?;
-        cluster.fetch_extra().await;
+        cluster.fetch_inputs().await?;
         Ok(cluster)
     }
 
@@ -102,6 +105,15 @@ impl ClusterScorer {
 
     pub(super) fn inputs(&self) -> &[ColumnSpec] {
         &self.inputs
+    }
+
+    /// An input of any version.
+    pub(super) fn input(&self, name: &str) -> Option<&ColumnSpec> {
+        let of_others = self.extra.iter().filter_map(|field| match field {
+            ExtraField::Input(input) => Some(input),
+            ExtraField::Value(_) => None,
+        });
+        self.inputs.iter().chain(of_others).find(|input| input.name == name)
     }
 
     pub(super) fn extra(&self) -> &[ExtraField] {
@@ -119,8 +131,7 @@ impl ClusterScorer {
         }
     }
 
-    /// Returns whether the fields have changed. They stay as they are if the node gives no schema, as an earlier
-    /// release does.
+    /// Returns whether the node has given a schema. Otherwise the fields stay as they are.
     async fn fetch_extra(&mut self) -> bool {
         let request = RequestSchemaRequest { model: self.model.clone(), version: self.version.clone() };
         let mut client = AdminClient::new(self.connections[0].clone());
@@ -132,24 +143,27 @@ impl ClusterScorer {
         let is_optional_key = |field: &RequestField| {
             field.is_lookup_key && !field.is_input() && field.presence != Presence::Required
         };
-        self.inputs.retain(|input| !schema.field(&input.name).is_some_and(is_optional_key));
-        self.matrix = matrix_of(&schema, &self.inputs);
-        let extra = extra_fields(&schema, &self.inputs);
-        std::mem::replace(&mut self.extra, extra) != self.extra
+        let Ok(mut inputs) = table_request::columns(&self.listed, Some(&schema)) else { return false };
+        inputs.retain(|input| !schema.field(&input.name).is_some_and(is_optional_key));
+        (self.matrix, self.extra) = (matrix_of(&schema, &inputs), extra_fields(&schema, &inputs));
+        self.inputs = inputs;
+        true
+    }
+
+    async fn fetch_inputs(&mut self) -> Result<(), ScoringError> {
+        let listed = self.metadata(&self.version).await?.inputs;
+        let has_changed = std::mem::replace(&mut self.listed, listed) != self.listed;
+        if !self.fetch_extra().await && has_changed {
+            self.inputs = table_request::columns(&self.listed, None).map_err(ScoringError::Setup)?;
+        }
+        Ok(())
     }
 
     /// Fetches the inputs and the outputs of a version; of the one with the most traffic if `version` is empty.
-    async fn signature(&self, version: &str) -> Result<(Vec<ColumnSpec>, Vec<ColumnSpec>), ScoringError> {
+    async fn metadata(&self, version: &str) -> Result<ModelMetadataResponse, ScoringError> {
         let request = ModelMetadataRequest { name: self.model.clone(), version: version.to_owned() };
         let mut client = GrpcInferenceServiceClient::new(self.connections[0].clone());
-        let metadata = client.model_metadata(request).await.map_err(ClientError::from)?.into_inner();
-        let specs = |tensors: &[_]| -> Result<Vec<ColumnSpec>, ScoringError> {
-            tensors
-                .iter()
-                .map(|tensor| table_request::remote_spec(tensor).map_err(ScoringError::Setup))
-                .collect()
-        };
-        Ok((specs(&metadata.inputs)?, specs(&metadata.outputs)?))
+        Ok(client.model_metadata(request).await.map_err(ClientError::from)?.into_inner())
     }
 
     /// Returns the ranks of a version's outputs. Its signature is fetched once.
@@ -157,7 +171,9 @@ impl ClusterScorer {
         if let Some(ranks) = self.ranks.get(ordinal) {
             return Ok(Arc::clone(ranks));
         }
-        let (inputs, outputs) = self.signature(ordinal).await.map_err(|error| error.to_string())?;
+        let metadata = self.metadata(ordinal).await.map_err(|error| error.to_string())?;
+        let inputs = table_request::columns(&metadata.inputs, None)?;
+        let outputs = table_request::columns(&metadata.outputs, None)?;
         if self.ranks.len() >= SIGNATURES_MAX {
             self.ranks.clear();
         }
@@ -168,9 +184,8 @@ impl ClusterScorer {
 
     /// Fetches the model's inputs again. Returns whether they have changed.
     pub(super) async fn refresh_inputs(&mut self) -> bool {
-        let Ok((inputs, _)) = self.signature(&self.version).await else { return false };
-        let before = std::mem::replace(&mut self.inputs, inputs);
-        self.fetch_extra().await || before != self.inputs
+        let before = (self.inputs.clone(), self.extra.clone());
+        self.fetch_inputs().await.is_ok() && (&before.0, &before.1) != (&self.inputs, &self.extra)
     }
 
     /// Begins a new group. Requests of the group before it are not counted any more.
@@ -248,7 +263,10 @@ fn extra_fields(schema: &RequestSchema, inputs: &[ColumnSpec]) -> Vec<ExtraField
     let extra = |field: &RequestField| {
         let Some(data_type) = field.data_type else { return Some(ExtraField::Value(field.name.clone())) };
         let (name, datatype, shape) = (field.name.clone(), data_type.name().to_owned(), field.shape.clone());
-        table_request::remote_spec(&TensorMetadata { name, datatype, shape }).ok().map(ExtraField::Input)
+        let input =
+            table_request::columns(&[TensorMetadata { name, datatype, shape }], Some(schema)).ok()?.pop()?;
+        // Only the messages that have the field are read with it.
+        Some(ExtraField::Input(ColumnSpec { optional: false, ..input }))
     };
     let may_be_sent =
         |field: &RequestField| field.looked_up.as_ref().is_none_or(|source| source.is_overridable);

@@ -224,8 +224,8 @@ fn open(file: ModelFile, runtime_options: OrtOptions, threads: usize) -> Result<
     let model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
         .map_err(|error| wrong(error.to_string()))?;
     let signature = model.signature();
-    let input = |declared| ColumnSpec { takes_gaps: model.takes_gaps(), ..table_request::column(declared) };
-    let inputs = signature.inputs.iter().map(input).collect();
+    let input = |declared| ColumnSpec { takes_gaps: model.takes_gaps(), ..declared };
+    let inputs = table_request::input_columns(signature).into_iter().map(input).collect();
     let outputs = signature.outputs.iter().map(table_request::column).collect();
     let classes = Mutex::new((Arc::from(""), Arc::from([])));
     Ok(LocalScorer { runtime, path, inputs, other_form: None, outputs, classes, model, _unpacked: unpacked })

@@ -267,7 +267,10 @@ impl StreamScorer {
             if is_row {
                 let mut row_request =
                     row_requests.next().unwrap_or_else(|| Err("it was not read".to_owned()))?;
-                let request = table_request::request(std::mem::take(&mut row_request.tensors));
+                let mut request = table_request::request(std::mem::take(&mut row_request.tensors));
+                if let ModelLocation::Cluster(cluster) = &self.model {
+                    table_request::mark_unusual_values(&mut request, |name| cluster.input(name));
+                }
                 let form = if message.is_decoded { Form::Decoded } else { Form::Row(row_request) };
                 return Ok(MessageRequest { request, form });
             }
@@ -440,13 +443,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_message_has_its_own_answer_whatever_those_beside_it_get() {
-        let input = ColumnSpec {
-            name: "x".to_owned(),
-            element: Element::Fp32,
-            shape: vec![-1, 1],
-            optional: false,
-            takes_gaps: false,
-        };
+        let input = ColumnSpec::new("x", Element::Fp32, &[-1, 1]);
         let messages: [&[u8]; 6] = [
             br#"{"id": 1, "x": 1}"#,
             br#"{"id": 2, "x": 1}"#,

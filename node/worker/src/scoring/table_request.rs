@@ -4,9 +4,11 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use starling_domain::models::TensorSpec;
+use starling_domain::Signature;
+use starling_domain::models::{NamedMatrix, TensorSpec};
 use starling_engine::tensor::input_rules::missing_parameter;
 use starling_engine::tensor::{KEEP_LIST_PARAMETER, respond};
+use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
@@ -15,7 +17,9 @@ use starling_rows::model::{ColumnSpec, Element, Tensor};
 use starling_rows::single_request;
 pub use starling_rows::single_request::is_table;
 use starling_serving::request::pass_through::KEPT_PARAMETER;
-use starling_tensors::missing::without_missing_texts;
+use starling_serving::request_schema::{Presence, RequestSchema};
+use starling_tensors::elements::{Elements, float};
+use starling_tensors::missing::{FRACTION_PARAMETER, NULL_PARAMETER, without_missing_texts};
 
 use crate::ScoringError;
 
@@ -23,35 +27,84 @@ use crate::ScoringError;
 const ROWS_MAX: usize = 1000;
 
 /// Reads the rows of a file as one request, without model and version.
-pub async fn read(path: &Path, inputs: &[TensorMetadata]) -> Result<ModelInferRequest, ScoringError> {
-    let specs = inputs.iter().map(remote_spec);
-    let specs = specs.collect::<Result<Vec<_>, _>>().map_err(ScoringError::Setup)?;
-    Ok(request(single_request::tensors(path, &specs, ROWS_MAX).await?))
+pub async fn read(
+    path: &Path,
+    inputs: &[TensorMetadata],
+    schema: Option<&RequestSchema>,
+) -> Result<ModelInferRequest, ScoringError> {
+    let specs = columns(inputs, schema).map_err(ScoringError::Setup)?;
+    let mut request = request(single_request::tensors(path, &specs, ROWS_MAX).await?);
+    mark_unusual_values(&mut request, |name| specs.iter().find(|spec| spec.name == name));
+    Ok(request)
 }
 
 /// Converts an input or output to the type that `starling_rows` uses.
 pub fn column(TensorSpec { name, data_type, shape, optional }: &TensorSpec) -> ColumnSpec {
-    ColumnSpec {
-        name: name.clone(),
-        element: *data_type,
-        shape: shape.clone(),
-        optional: *optional,
-        takes_gaps: false,
-    }
+    ColumnSpec { optional: *optional, ..ColumnSpec::new(name, *data_type, shape) }
+}
+
+/// The inputs of a version, with the names that it has for the columns of a matrix.
+pub fn input_columns(signature: &Signature) -> Vec<ColumnSpec> {
+    signature.inputs.iter().map(|input| with_names(column(input), signature.matrix.as_ref())).collect()
+}
+
+fn with_names(input: ColumnSpec, matrix: Option<&NamedMatrix>) -> ColumnSpec {
+    let matrix = matrix.filter(|matrix| matrix.is(&input.name, &input.shape));
+    ColumnSpec { column_names: matrix.map(|matrix| matrix.columns.clone()).unwrap_or_default(), ..input }
 }
 
 /// Like [`column`], for a tensor whose type is given by its name.
-pub(crate) fn spec(name: &str, datatype: &str, shape: &[i64], optional: bool) -> Result<ColumnSpec, String> {
+pub(crate) fn spec(name: &str, datatype: &str, shape: &[i64]) -> Result<ColumnSpec, String> {
     let element =
         Element::from_name(datatype).ok_or_else(|| format!("'{name}' has the unknown type {datatype}"))?;
-    Ok(ColumnSpec { name: name.to_owned(), element, shape: shape.to_vec(), optional, takes_gaps: false })
+    Ok(ColumnSpec::new(name, element, shape))
 }
 
-/// Converts an input of a model's metadata. Any version may answer, so missing texts are marked in a way that a
-/// model without missing values ignores.
-pub(crate) fn remote_spec(input: &TensorMetadata) -> Result<ColumnSpec, String> {
-    let spec = spec(&input.name, &input.datatype, &input.shape, false)?;
-    Ok(ColumnSpec { takes_gaps: spec.element == Element::Bytes, ..spec })
+/// Converts the tensors of a model's metadata, and adds what only the schema says about them. A server of an earlier
+/// release has no schema. Any version may answer, so gaps are sent, and that version accepts or refuses them.
+pub(crate) fn columns(
+    tensors: &[TensorMetadata],
+    schema: Option<&RequestSchema>,
+) -> Result<Vec<ColumnSpec>, String> {
+    let column = |TensorMetadata { name, datatype, shape }: &TensorMetadata| {
+        let spec =
+            with_names(spec(name, datatype, shape)?, schema.and_then(|schema| schema.matrices.first()));
+        let field = schema.and_then(|schema| schema.field(name));
+        let is_of_lookup = field.is_some_and(|field| field.is_lookup_key || field.looked_up.is_some());
+        Ok(ColumnSpec {
+            optional: !is_of_lookup && field.is_some_and(|field| field.presence == Presence::Optional),
+            takes_gaps: !is_of_lookup || spec.element == Element::Bytes,
+            ..spec
+        })
+    };
+    tensors.iter().map(column).collect()
+}
+
+/// Marks the first gap or fraction of the inputs whose type has none, as plain JSON does, so that a version which
+/// refuses it can name the row. A gap in an optional input is marked too, because NaN would replace its default.
+pub(crate) fn mark_unusual_values<'a>(
+    request: &mut ModelInferRequest,
+    spec_of: impl Fn(&str) -> Option<&'a ColumnSpec>,
+) {
+    for (input, raw) in request.inputs.iter_mut().zip(&request.raw_input_contents) {
+        let Some(sent) = Element::from_name(&input.datatype).filter(|sent| sent.is_float()) else { continue };
+        let numbers = Elements::of(sent, raw);
+        let first = |is_it: fn(f64) -> bool| numbers.iter().position(|it| float(sent, it).is_some_and(is_it));
+        let (gap, fraction) = (first(f64::is_nan), || first(|number| number.fract().abs() > 0.0));
+        if gap.is_none() && sent != Element::Fp64 {
+            continue;
+        }
+        let (parameter, element) =
+            match spec_of(&input.name).map(|spec| (spec.element != sent, spec.optional)) {
+                Some((true, _) | (_, true)) if gap.is_some() => (NULL_PARAMETER, gap),
+                Some((true, _)) => (FRACTION_PARAMETER, fraction()),
+                _ => continue,
+            };
+        let rows = input.shape.first().map_or(1, |rows| *rows as usize);
+        let row =
+            element.map(|element| ParameterChoice::Uint64Param((element * rows / numbers.len() + 1) as u64));
+        input.parameters.extend(row.map(|row| (parameter.to_owned(), row.into())));
+    }
 }
 
 /// Leaves model and version empty.
@@ -88,8 +141,7 @@ pub(crate) fn outputs(answer: ModelInferResponse) -> Result<Vec<Tensor>, String>
     });
     let tensor = |(output, raw): (InferOutputTensor, _)| {
         let classes = output.parameters.get("classes").and_then(|classes| classes.as_text()).map(class_names);
-        let ColumnSpec { name, element, shape, .. } =
-            spec(&output.name, &output.datatype, &output.shape, false)?;
+        let ColumnSpec { name, element, shape, .. } = spec(&output.name, &output.datatype, &output.shape)?;
         Ok(Tensor { name, element, shape, raw, classes })
     };
     outputs.map(tensor).collect()

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn spec(element: Element, shape: &[i64]) -> ColumnSpec {
-    ColumnSpec { name: "X".into(), element, shape: shape.into(), optional: false, takes_gaps: false }
+    ColumnSpec::new("X", element, shape)
 }
 
 fn batch(columns: Vec<ArrayRef>) -> RecordBatch {
@@ -155,4 +155,35 @@ proptest! {
             }
         }
     }
+}
+
+proptest! {
+    #[test]
+    fn a_gap_never_changes_the_value_of_another_row(
+        cells in prop::collection::vec(prop::option::of(prop_oneof![-9..9_i64, any::<i64>()]), 1..40),
+    ) {
+        let spec = ColumnSpec { takes_gaps: true, ..spec(Element::Int64, &[-1]) };
+        let batch = batch(vec![Arc::new(Int64Array::from(cells.clone()))]);
+        let values = convert(&batch, std::slice::from_ref(&spec), &[feed(1)], &mut 0).unwrap().ok().unwrap();
+        let mut received = Vec::new();
+        while received.len() < cells.len() {
+            let rows = received.len()..received.len() + values[0].alike_from(received.len(), cells.len());
+            let tensor = values[0].tensor(rows.clone());
+            prop_assert_eq!(tensor.element == Element::Fp64, cells[rows].contains(&None));
+            received.extend(tensor.raw.as_chunks().0.iter().map(|bytes| match tensor.element {
+                Element::Int64 => Some(i64::from_le_bytes(*bytes)),
+                _ => Some(f64::from_le_bytes(*bytes)).filter(|number| !number.is_nan()).map(|number| number as i64),
+            }));
+        }
+        prop_assert_eq!(received, cells);
+    }
+}
+
+#[test]
+fn a_row_with_a_gap_and_an_integer_that_floats_would_round_is_refused() {
+    let spec = ColumnSpec { takes_gaps: true, ..spec(Element::Int64, &[-1, 2]) };
+    let column = |cells: [Option<i64>; 2]| Arc::new(Int64Array::from(cells.to_vec())) as ArrayRef;
+    let batch = batch(vec![column([Some(1), Some((1 << 53) + 1)]), column([None, None])]);
+    let wrong = convert(&batch, &[spec], &[feed(2)], &mut 0).unwrap().err().unwrap();
+    assert_eq!(wrong.into_keys().collect::<Vec<_>>(), [1]);
 }

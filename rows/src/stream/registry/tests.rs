@@ -190,7 +190,7 @@ fn floats(name: &str, values: &[f32]) -> Tensor {
 /// Ranks of a signature in which this output has a variable length.
 fn variable(output: &str) -> Arc<OutputRanks> {
     let (name, shape) = (output.to_owned(), vec![-1, -1]);
-    let spec = [ColumnSpec { name, element: Element::Fp32, shape, optional: false, takes_gaps: false }];
+    let spec = [ColumnSpec { name, shape, ..ColumnSpec::new("", Element::Fp32, &[]) }];
     Arc::new(OutputRanks::of(&spec, &spec))
 }
 

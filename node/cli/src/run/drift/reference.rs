@@ -60,7 +60,7 @@ pub(super) async fn summarize(
     let signature: Signature = serde_json::from_str(&signature_json).map_err(|_| {
         CliError::No("this node is too old for --reference; upgrade the cluster first".to_owned())
     })?;
-    let inputs = signature.inputs.iter().map(column_spec).collect::<Vec<_>>();
+    let inputs = table_request::input_columns(&signature).into_iter().map(with_gaps).collect::<Vec<_>>();
     let declared = redacted_names(server, model).await?;
     let redacted = names::matching(&declared, inputs.iter().map(|input| input.name.as_str()));
     let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
@@ -109,8 +109,8 @@ async fn version_header(server: &str, model: &str, version: &str) -> Result<Head
 }
 
 /// A missing integer counts as a missing value, and does not cost the other columns their row.
-fn column_spec(input: &TensorSpec) -> ColumnSpec {
-    ColumnSpec { takes_gaps: input.data_type != Element::Bool, ..table_request::column(input) }
+fn with_gaps(input: ColumnSpec) -> ColumnSpec {
+    ColumnSpec { takes_gaps: input.element != Element::Bool, ..input }
 }
 
 /// The names that the model's `capture` drops or hashes.
