@@ -143,6 +143,10 @@ impl LocalModel {
         &self.signature
     }
 
+    pub fn input_rules(&self) -> &InputRules {
+        &self.input_rules
+    }
+
     /// Whether every input may have missing values, and integers may have fractions.
     pub fn takes_gaps(&self) -> bool {
         self.input_rules.is_table
@@ -238,8 +242,8 @@ impl LocalModel {
         columns
     }
 
-    /// Explains the answer to each row of a table. Further rows count the `seed` up. Blocking.
-    pub fn explain(
+    #[cfg(test)]
+    pub(crate) fn explain(
         &self,
         explainer: &Explainer,
         inputs: Vec<TableInput>,
@@ -248,7 +252,7 @@ impl LocalModel {
         self.explain_checked(explainer, self.check_table(inputs)?, seed)
     }
 
-    /// Like [`Self::explain`], for rows whose types may differ from those of the signature.
+    /// Explains the answer to each row of a request. Further rows count the `seed` up. Blocking.
     pub fn explain_request(
         &self,
         explainer: &Explainer,

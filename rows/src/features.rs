@@ -88,9 +88,11 @@ impl FeatureSet {
             .by_name
             .entry(name.to_owned())
             .or_insert_with(|| Feature { values: ColumnValues::Words(BTreeMap::new()), missing: 0 });
-        known.missing += texts.null_count() as u64;
+        // Models without missing values get an empty string for one, and the inference log may have either.
+        let present = || texts.as_string::<i32>().iter().flatten().filter(|text| !text.is_empty());
+        known.missing += (texts.len() - present().count()) as u64;
         if let ColumnValues::Words(words) = &mut known.values {
-            for text in texts.as_string::<i32>().iter().flatten() {
+            for text in present() {
                 if words.len() <= WORDS_MAX {
                     *words.entry(text.to_owned()).or_default() += 1;
                 }

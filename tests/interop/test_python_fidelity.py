@@ -19,6 +19,8 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 
+from node import eventually
+
 SEED = 58
 RAISES = """
 sample = {"items": [2, 5]}
@@ -35,6 +37,21 @@ independent_rows = True
 def predict(rows):
     return ["none" if pd.isna(value) else f"id {value}" for value in rows["device"]]
 """
+# A missing plan, an empty plan and a missing age each have their own effect on the prediction.
+GAPS = """
+import pandas as pd
+sample = pd.DataFrame({{"plan": ["pro", "max"], "age": [30, 40], "member": [True, False]}})
+independent_rows = True
+def predict(rows):
+    return (rows["age"].fillna(-1) * (1 + {effect} * rows["plan"].isna() + 100 * (rows["plan"] == ""))).to_numpy(float)
+"""
+GAP_ROWS = [
+    {"plan": "pro", "age": 20, "member": True},
+    {"plan": None, "age": 30, "member": None},
+    {"plan": "", "age": None, "member": False},
+    {"plan": "max", "age": 0, "member": True},
+]
+GAP_OUTPUTS = [20, 60, -101, 0]
 PLANS = ModelSignature(Schema([ColSpec("double", "fee"), ColSpec("string", "plan")]))
 
 
@@ -116,6 +133,62 @@ class Fidelity(python_matrix.WarmNode):
                 done = self.node.attempt("run", model, "--from", "-", "--to", "-", "--format", "ndjson", text=lines)
                 found = [json.loads(line)["output"] for line in done.stdout.splitlines()]
                 self.assertEqual(found, expected, done.stderr)
+
+    def push_logged(self, name, **spec):
+        self.push(name, examples.write_code(self.folder / name, GAPS.format(effect=1)))
+        self.node.apply("Model", name, {"capture": {}, **spec})
+
+    def assert_logged(self, model, rows, where="true"):
+        """The inference log has these inputs, each in one column of its declared type."""
+        logged = [row["inputs"] for row in self.node.query(f"SELECT inputs FROM {model} WHERE {where}")]
+        given = [{name: value for name, value in row.items() if value is not None} for row in (*logged, *rows)]
+        # As text, 30 differs from 30.0 and true from 1.
+        texts = [json.dumps(row, sort_keys=True) for row in given]
+        self.assertCountEqual(texts[: len(logged)], texts[len(logged) :])
+
+    def test_gaps_of_requests_are_logged_as_null_and_replayed_as_gaps(self):
+        self.push_logged("logged")
+        whole = {"plan": "pro", "age": 10, "member": False}
+        self.predicted("logged", whole)
+        self.assertEqual([row["output"] for row in self.predicted("logged", GAP_ROWS, ":predict?id=all")], GAP_OUTPUTS)
+        for row in GAP_ROWS:
+            self.predicted("logged", row, ":predict?id=alone")
+        types = {"plan": "BYTES", "age": "INT64", "member": "BOOL"}
+        inputs = [tensor(name, datatype, [row[name] for row in GAP_ROWS]) for name, datatype in types.items()]
+        self.assertEqual(self.node.infer("logged", {"id": "tensors", "inputs": inputs})[0], 200)
+        for request in ("all", "alone", "tensors"):
+            with self.subTest(request):
+                self.assert_logged("logged", GAP_ROWS, f"request_id = '{request}'")
+        with self.subTest("sum"):
+            self.assertEqual(self.node.query("SELECT sum(inputs.age) AS total FROM logged"), [{"total": 160}])
+
+        # The versions differ only for a missing plan, which three of the rows have.
+        other = examples.write_code(self.folder / "logged-v2", GAPS.format(effect=2))
+        self.node.run("model", "push", "logged", other, "--label", "v2")
+        compared = self.node.run("compare", "logged", "v1", "v2", "--trust-code")
+        self.assertRegex(compared, r"the same 13 rows\n.*\noutput +3 ")
+
+    def test_gaps_in_the_table_of_a_job_are_logged_as_null(self):
+        self.push_logged("nightly")
+        # The rows of a job are logged one by one, so each gap must keep its row.
+        rows = GAP_ROWS * 5
+        pd.DataFrame(rows).astype({"age": "Int64", "member": "boolean"}).to_parquet(self.folder / "gaps.parquet")
+        scored = self.scored_by_job("nightly", self.folder / "gaps.parquet", capture=True)
+        self.assertEqual(scored["output"], GAP_OUTPUTS * 5)
+        self.assert_logged("nightly", rows)
+
+    def test_a_logged_row_with_gaps_is_explained_as_it_was_predicted(self):
+        self.push_logged("explained")
+        self.predicted("explained", [{"plan": "pro", "age": age, "member": True} for age in range(20)])
+        self.node.apply("Model", "explained", {"factors": {"background": "SELECT * FROM explained"}})
+        eventually("the background is drawn", lambda: "ready" in self.node.run("get", "factors"), 90)
+        for row, output in zip(GAP_ROWS, GAP_OUTPUTS, strict=True):
+            with self.subTest(row):
+                decision = self.node.post("/v1/models/explained:predict", row)[1]["x-starling-decision"]
+                explanation = json.loads(self.node.run("explain", decision, "--factors", "-o", "json"))
+                [found] = explanation["factors"]["rows"]
+                total = found["base"] + found["others"] + sum(factor["value"] for factor in found["factors"])
+                self.assertAlmostEqual(total, output, places=3)
 
     def test_the_sample_is_read_as_a_table_is_and_classes_get_columns(self):
         rows = pd.DataFrame({"zip": ["10115", "20095", "01067"], "fee": [1.5, 2.5, 3.5]})

@@ -13,6 +13,7 @@
 mod batch_size;
 mod coalitions;
 mod columns;
+mod logged_rows;
 mod mixtures;
 mod shares;
 mod table;
@@ -28,6 +29,7 @@ use std::sync::OnceLock;
 use batch_size::GrowingBatch;
 use coalitions::Draws;
 use columns::Columns;
+pub use logged_rows::fit_gaps;
 use mixtures::Mixtures;
 pub use mixtures::ModelRunner;
 use parking_lot::Mutex;

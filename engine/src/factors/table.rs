@@ -5,12 +5,15 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
+use starling_proto::inference::ModelInferRequest;
 use starling_tensors::bytes_elements::{self, LENGTH_BYTES};
 use starling_tensors::elements::number;
+use starling_tensors::missing::{MISSING_PARAMETER, with_missing_texts};
 
 use super::ExplainerError;
 use crate::local_model::TableInput;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use crate::tensor::input_rules::{InputRules, missing_positions};
 use crate::{InferError, message_tensors};
 
 /// A longer value is a text and not a category. Its words would need factors of their own.
@@ -23,6 +26,26 @@ pub struct Background(pub(super) InputRows);
 impl Background {
     /// Most rows.
     pub const ROWS_MAX: usize = 100;
+
+    /// Like [`Self::new`], for the inputs of a request with raw contents, which may have gaps in every type.
+    pub fn of_request(
+        signature: &Signature,
+        rules: &InputRules,
+        rows: ModelInferRequest,
+    ) -> Result<Self, ExplainerError> {
+        let ModelInferRequest { inputs, raw_input_contents, .. } = super::fit_gaps(rows, signature, rules);
+        let (mut given, mut table) = (signature.clone(), Vec::new());
+        for (input, raw) in inputs.into_iter().zip(raw_input_contents) {
+            let spec = given.inputs.iter_mut().find(|spec| spec.name == input.name);
+            if let Some(spec) = spec.filter(|_| rules.is_table && input.datatype == DataType::Fp64.name()) {
+                spec.data_type = DataType::Fp64;
+            }
+            let gaps = input.parameters.get(MISSING_PARAMETER).and_then(missing_positions);
+            let raw = gaps.and_then(|positions| with_missing_texts(&raw, positions)).unwrap_or(raw);
+            table.push(TableInput { name: input.name, shape: input.shape, raw });
+        }
+        Self::new(&given, table)
+    }
 
     /// Takes inputs of the model, each with a row on its first axis for every row of the sample. A missing
     /// number is NaN. Inputs that the sample lacks have no factors, as have inputs with a default.

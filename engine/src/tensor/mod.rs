@@ -10,6 +10,7 @@ pub mod data_type;
 pub mod check;
 pub(crate) mod columns_in;
 pub(crate) mod columns_out;
+pub mod gaps;
 pub mod input_rules;
 pub mod respond;
 pub(crate) mod string_tensor;

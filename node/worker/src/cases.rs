@@ -7,6 +7,7 @@ use starling_control::record::worker_protocol::RowFilter;
 use starling_domain::models::TensorSpec;
 use starling_proto::record::Cases;
 use starling_rows::RowsError;
+use starling_rows::model::ColumnSpec;
 use starling_rows::record::cases;
 
 use super::forget;
@@ -20,7 +21,7 @@ pub(super) async fn take(
     out: &Path,
 ) -> Result<u64, RowsError> {
     let left_out = left_out.map(forget::condition).transpose()?;
-    let specs: Vec<_> = inputs.iter().map(column).collect();
+    let specs: Vec<_> = inputs.iter().map(|input| ColumnSpec { takes_gaps: true, ..column(input) }).collect();
     let taken = cases::take(rows, left_out.as_ref(), &specs).await?;
     let count = taken.decisions.len() as u64;
     let cases = Cases {

@@ -152,7 +152,7 @@ where
                 left_out.insert(name.clone(), reason.to_owned());
                 continue;
             };
-            let input = name;
+            let (input, column) = (name, column.with_empty_strings_as_missing());
             let mut compare = |name: String, summary: &Summary, rows: u64, current: &ColumnValues| {
                 let found = summary.drift(rows, current).map_err(|error| failed(&name, &error))?;
                 let (source, shares) = (column.source.clone(), BinShares::of(summary, current));

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use prost::Message;
 use starling_control::factors::worker_protocol::{BACKGROUND, ExplainReply, ExplainTask, FACTORS, REQUEST};
 use starling_engine::devices::Device;
-use starling_engine::factors::{Background, Explainer};
+use starling_engine::factors::{Background, Explainer, fit_gaps};
 use starling_engine::local_model::LocalModel;
 use starling_engine::{OnnxRuntime, OrtOptions, preload};
 use starling_proto::inference::ModelInferRequest;
-use starling_serving::explaining::{table_inputs, to_wire};
+use starling_serving::explaining::to_wire;
 
 use super::{emit, read_request};
 use crate::ScoringError;
@@ -39,11 +39,11 @@ fn execute(task: ExplainTask) -> Result<(), Box<dyn Error>> {
     let runtime = runtime.with_options(runtime_options)?;
     let model = LocalModel::open(&runtime, &task.model, Device::Cpu, 1)?;
     let signature = model.signature();
-    let background = table_inputs(&read(&task.folder.join(BACKGROUND))?);
-    let background = Background::new(signature, background)?;
+    let background =
+        Background::of_request(signature, model.input_rules(), read(&task.folder.join(BACKGROUND))?)?;
     let explainer = Explainer::open(&runtime, &task.model, signature, background, &task.options)?;
-    let inputs = table_inputs(&read(&task.folder.join(REQUEST))?);
-    let factors = model.explain(&explainer, inputs, task.seed)?;
+    let rows = fit_gaps(read(&task.folder.join(REQUEST))?, signature, model.input_rules());
+    let factors = model.explain_request(&explainer, rows, task.seed)?;
     let factors = to_wire(signature, &explainer, "", factors, task.top);
     Ok(std::fs::write(task.folder.join(FACTORS), factors.encode_to_vec())?)
 }

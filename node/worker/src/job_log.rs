@@ -6,7 +6,7 @@ use starling_control::jobs::Job;
 use starling_control::record::batch_entries::{BatchLog, BatchLogSettings, BatchRows};
 use starling_control::record::{Capture, names};
 use starling_domain::Signature;
-use starling_engine::message_tensors::{self, MessageTensor};
+use starling_engine::message_tensors::MessageTensor;
 use starling_rows::RowsError;
 use starling_rows::mapping::{InputColumns, Mapping};
 use starling_rows::model::{ColumnSpec, Tensor};
@@ -73,11 +73,10 @@ impl RunLog for JobLog {
 
     fn add(&self, mut run: ScoredRun<'_>) -> Result<(), RowsError> {
         run.inputs.retain(|input| !self.hidden_inputs.contains(&input.name));
-        // As in a request, missing texts are empty.
         let request = table_request::request(run.inputs);
         let rows = BatchRows {
             positions: run.positions.iter().map(|position| self.first_row + position).collect(),
-            inputs: message_tensors::inputs(&request),
+            inputs: &request,
             outputs: run.outputs.iter().map(named).collect(),
             kept: run.kept.iter().map(|(tensor, _)| named(tensor)).collect(),
             is_present: run.kept.iter().map(|(tensor, rows)| (tensor.name.as_str(), &rows[..])).collect(),

@@ -134,7 +134,7 @@ fn parts(values: &[InputValues<'_>], inputs: &[ColumnSpec], draws: &[u64]) -> Re
     Ok(parts)
 }
 
-/// The inference log has an empty string for a missing one. The copy also frees the batch that the tensor came from.
+/// An empty string counts as a missing one. The copy also frees the batch that the tensor came from.
 fn as_logged(tensor: Tensor) -> Tensor {
     if tensor.element != Element::Bytes {
         return Tensor { raw: Bytes::copy_from_slice(&tensor.raw), ..tensor };

@@ -10,7 +10,7 @@ use datafusion::arrow::array::{
     StructArray, TimestampMicrosecondArray, UInt32Array, new_null_array,
 };
 use datafusion::arrow::buffer::OffsetBuffer;
-use datafusion::arrow::compute::{cast, take};
+use datafusion::arrow::compute::{cast, nullif, take};
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema};
 use indexmap::IndexMap;
 
@@ -395,6 +395,8 @@ struct Gathered {
     /// Index of each row's value.
     places: Vec<Option<u32>>,
     values: u32,
+    /// Whether each element is a gap.
+    gaps: Vec<bool>,
 }
 
 impl Gathered {
@@ -408,13 +410,17 @@ impl Gathered {
             lists *= length;
         }
         self.raw.extend_from_slice(&value.raw);
+        let first = self.gaps.len();
+        self.gaps.resize(first + lists, false);
+        for position in value.missing.iter().map(|position| *position as usize).filter(|it| *it < lists) {
+            self.gaps[first + position] = true;
+        }
         self.places.resize(before, None);
         let stands_once = value.raw.len().saturating_mul(rows) > REPEATED_BYTES_MAX;
         let place = |row: usize| {
             let position = if is_of_all { 0 } else { row as u32 };
-            let is_null = value.missing.binary_search(&position.into()).is_ok();
             let is_left_out = is_of_all && row > 0 && stands_once;
-            (!is_null && !is_left_out).then_some(self.values + position)
+            (!is_left_out).then_some(self.values + position)
         };
         self.places.extend((0..rows).map(place));
         self.values += own;
@@ -433,6 +439,9 @@ impl Gathered {
         };
         let elements = elements.map_err(RowsError::Refused)?;
         let mut values = cast(&elements, &storable(elements.data_type()))?;
+        if self.gaps.contains(&true) {
+            values = nullif(&values, &BooleanArray::from(self.gaps))?;
+        }
         for lengths in self.lengths.drain(..).rev().take(depth) {
             let field = Arc::new(Field::new("element", values.data_type().clone(), true));
             values = Arc::new(ListArray::try_new(field, OffsetBuffer::from_lengths(lengths), values, None)?);
@@ -473,6 +482,13 @@ pub(super) mod tests {
             inputs,
             ..LoggedRequest::default()
         }
+    }
+
+    #[test]
+    fn a_gap_in_a_list_is_a_null_element_and_leaves_the_other_rows_alone() {
+        let lists = RecordedValue { missing: vec![1], ..singles("x", 1, &[2, 2], &[1.0, 0.0, 3.0, 4.0]) };
+        let table = shown(&[one("A", 2, vec![lists])], &Schema::empty(), &["inputs"]);
+        assert!(table.contains("{x: [1.0, ]}") && table.contains("{x: [3.0, 4.0]}"), "{table}");
     }
 
     fn shown(recorded: &[LoggedRequest], table: &Schema, columns: &[&str]) -> String {

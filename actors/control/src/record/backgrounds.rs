@@ -14,11 +14,12 @@ use sha2::{Digest, Sha256};
 use starling_domain::resources::{DetailUpdate, STATUSES_MAX};
 use starling_domain::{LogIndex, Model, Resource, ResourceCommand, State, Version};
 use starling_engine::factors::Background;
+use starling_engine::tensor::input_rules::InputRules;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::record::Cases;
 use starling_raft::consensus::AppliedState;
 use starling_serving::Inference;
-use starling_serving::explaining::{ExplanationSetup, table_inputs};
+use starling_serving::explaining::ExplanationSetup;
 use starling_serving::routing::routing_table::VersionId;
 
 use super::cases::{recorded_inputs, redacted_inputs, take};
@@ -222,8 +223,11 @@ impl InferenceLogInner {
         frozen: &StoredBackground,
     ) -> Result<Arc<ExplanationSetup>, String> {
         let cases = self.read_background(&frozen.sha256).await?;
-        let inputs = table_inputs(&allowed(cases, &redacted_inputs(state, model.name.as_str(), version)));
-        let background = Background::new(&version.signature, inputs).map_err(|error| error.to_string())?;
+        let background = allowed(cases, &redacted_inputs(state, model.name.as_str(), version));
+        // Only the loaded model knows whether it takes gaps, but all other faults show here already.
+        let any_gaps = InputRules { is_table: true, ..InputRules::default() };
+        Background::of_request(&version.signature, &any_gaps, background.clone())
+            .map_err(|error| error.to_string())?;
         Ok(Arc::new(ExplanationSetup::new(
             factors.top as usize,
             factors.options(),

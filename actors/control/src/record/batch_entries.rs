@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use starling_domain::decision::Decision;
 use starling_domain::models::{Signature, TensorSpec};
 use starling_engine::message_tensors::MessageTensor;
-use starling_proto::inference::InferParameter;
+use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Tensor};
 use starling_raft::artefacts::check_space;
@@ -23,6 +23,7 @@ use starling_tensors::bytes_elements;
 
 use super::Capture;
 use super::entry::{Hasher, Redactor, unix_micros};
+use super::input_gaps::InputGaps;
 use crate::frames::{self, RECORD_BYTES_MAX};
 
 /// A file is finished at this size. The process that writes the tables holds a whole file in memory.
@@ -56,7 +57,7 @@ pub type NamedTensors<'a> = Vec<(&'a str, MessageTensor<'a>)>;
 pub struct BatchRows<'a> {
     /// Position of each row in its partition.
     pub positions: Vec<u64>,
-    pub inputs: NamedTensors<'a>,
+    pub inputs: &'a ModelInferRequest,
     pub outputs: NamedTensors<'a>,
     /// Columns that are logged beside the inputs.
     pub kept: NamedTensors<'a>,
@@ -109,9 +110,14 @@ impl BatchLog {
     /// Logs the rows that are in the sample. Several threads may call this at the same time.
     pub fn add(&self, rows: BatchRows<'_>) -> io::Result<()> {
         let (count, arrived_unix_us) = (rows.positions.len(), unix_micros(SystemTime::now()));
-        let inputs = self.redacted(rows.inputs, &self.signature.inputs, count);
-        let outputs = self.redacted(rows.outputs, &self.signature.outputs, count);
-        let kept = self.redacted(rows.kept, &[], count);
+        let declared =
+            |name: &str| Some(self.signature.inputs.iter().find(|spec| spec.name == name)?.data_type);
+        let (gaps, inputs) = InputGaps::of(rows.inputs, declared);
+        let mut inputs = self.redacted(inputs, &self.signature.inputs);
+        gaps.mark(&mut inputs);
+        let outputs = self.redacted(rows.outputs, &self.signature.outputs);
+        let [inputs, outputs, kept] = [inputs, outputs, self.redacted(rows.kept, &[])]
+            .map(|tensors| Vec::from_iter(tensors.into_iter().map(|it| SplitTensor::new(it, count))));
         let mut content = Vec::new();
         for (row, position) in rows.positions.iter().enumerate() {
             let sequence = self.first_decision.sequence.wrapping_add(*position);
@@ -165,8 +171,8 @@ impl BatchLog {
         file.sync_data()
     }
 
-    /// Applies `drop` and `hash`. A tensor may have another type than declared: integers with gaps are floats.
-    fn redacted(&self, tensors: NamedTensors<'_>, declared: &[TensorSpec], rows: usize) -> Vec<SplitTensor> {
+    /// Applies `drop` and `hash`. A tensor may have another type than declared: integers with fractions are floats.
+    fn redacted(&self, tensors: NamedTensors<'_>, declared: &[TensorSpec]) -> Vec<Tensor> {
         let spec = |(name, tensor): &(&str, MessageTensor<'_>)| {
             let shape = declared
                 .iter()
@@ -181,7 +187,7 @@ impl BatchLog {
         };
         let specs: Vec<TensorSpec> = tensors.iter().filter_map(spec).collect();
         let redactor = Redactor { rules: &self.rules, hasher: &self.hasher, signature: &self.signature };
-        redactor.all(tensors, &specs).into_iter().map(|tensor| SplitTensor::new(tensor, rows)).collect()
+        redactor.all(tensors, &specs)
     }
 }
 
@@ -189,14 +195,16 @@ struct SplitTensor {
     /// Name, type and shape of a single row.
     form: Tensor,
     rows: Vec<Bytes>,
+    /// Positions of the gaps among the elements of all rows.
+    missing: Vec<u64>,
 }
 
 impl SplitTensor {
     fn new(mut form: Tensor, rows: usize) -> Self {
-        let raw = std::mem::take(&mut form.raw);
+        let (raw, missing) = (std::mem::take(&mut form.raw), std::mem::take(&mut form.missing));
         // The answer to a single row may lack the axis of rows.
         let Some(first) = form.shape.first_mut().filter(|_| rows > 1) else {
-            return Self { form, rows: vec![raw] };
+            return Self { form, rows: vec![raw], missing };
         };
         *first = 1;
         let lengths: Vec<usize> = if form.datatype == "BYTES" {
@@ -207,10 +215,15 @@ impl SplitTensor {
             vec![raw.len() / rows; rows]
         };
         let mut rest = raw;
-        Self { form, rows: lengths.into_iter().map(|length| rest.split_to(length)).collect() }
+        Self { form, rows: lengths.into_iter().map(|length| rest.split_to(length)).collect(), missing }
     }
 
     fn row(&self, row: usize) -> Option<Tensor> {
-        Some(Tensor { raw: self.rows.get(row)?.clone(), ..self.form.clone() })
+        let width: u64 = self.form.shape.iter().product();
+        let first = row as u64 * width;
+        let from_first = &self.missing[self.missing.partition_point(|position| *position < first)..];
+        let missing =
+            from_first.iter().map(|position| position - first).take_while(|it| *it < width).collect();
+        Some(Tensor { raw: self.rows.get(row)?.clone(), missing, ..self.form.clone() })
     }
 }

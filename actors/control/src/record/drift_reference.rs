@@ -86,6 +86,13 @@ impl ReferenceColumn {
         }
     }
 
+    /// Earlier releases stored missing strings as the empty category.
+    pub fn with_empty_strings_as_missing(&self) -> Self {
+        let mut column = self.clone();
+        let empty = column.categories.remove("").unwrap_or_default();
+        Self { count: column.count.saturating_sub(empty), missing: column.missing + empty, ..column }
+    }
+
     pub fn summary(&self) -> Summary {
         if self.bins.is_empty() {
             return Summary::Categories { named: self.categories.clone(), other: self.other };

@@ -26,6 +26,7 @@ use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, integer, text};
 use starling_tensors::missing::MISSING_PARAMETER;
 
+use super::input_gaps::InputGaps;
 use super::names;
 
 const HASH_BYTES: usize = 16;
@@ -97,8 +98,9 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
     let (schema, kept) = (&*version.schema, Redactor { rules, hasher, signature });
     let listed = to_listed_form(request, signature, schema.matrices_for(&version.version));
     let is_own = |name: &str| signature.inputs.iter().any(|spec| spec.name == name) || !schema.knows(name);
-    let (mut tensors, of_others): (Vec<_>, Vec<_>) =
-        inputs(&listed).into_iter().partition(|(name, _)| is_own(name));
+    let own_type = |name: &str| Some(signature.inputs.iter().find(|spec| spec.name == name)?.data_type);
+    let (gaps, all) = InputGaps::of(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
+    let (mut tensors, of_others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, _)| is_own(name));
     let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
     let first = tensors.first().and_then(axis);
     let answered = response.as_ref().map(outputs).unwrap_or_default();
@@ -118,6 +120,7 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
     let mut logged_inputs = kept.all(tensors, &specs);
     logged_inputs
         .extend(of_others.into_iter().filter_map(|(name, tensor)| kept.other_input(schema, name, tensor)));
+    gaps.mark(&mut logged_inputs);
     let is_extra = |name: &str| schema.field(name).is_some_and(|field| field.is_kept || field.is_lookup_key);
     let extra = if schema.has_extra_fields() { inputs(request) } else { Vec::new() };
     let extra = extra.into_iter().zip(&request.inputs).filter(|((name, _), _)| is_extra(name));
@@ -152,7 +155,7 @@ fn prediction(captured: Captured, hasher: &Hasher) -> Prediction {
     }
 }
 
-/// Some models accept other types than they declare, such as floats for integers with missing values.
+/// Some models accept other types than they declare, such as fractions for integers.
 fn take_types_as_sent(specs: &mut Cow<'_, [TensorSpec]>, tensors: &[(&str, MessageTensor<'_>)]) {
     for (name, tensor) in tensors {
         let Some(sent) = tensor.data_type() else { continue };

@@ -17,6 +17,7 @@ mod erased_rows;
 mod erasure;
 mod forwarding;
 pub mod inference_log;
+pub mod input_gaps;
 pub mod journal;
 mod labels;
 pub mod names;

@@ -13,9 +13,8 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use starling_domain::decision::Decision;
-use starling_engine::factors::{Background, Explainer, ExplainerError, FactorOptions};
-use starling_engine::local_model::TableInput;
-use starling_engine::{InferError, message_tensors};
+use starling_engine::InferError;
+use starling_engine::factors::{Explainer, ExplainerError, FactorOptions};
 use starling_proto::admin::AnswerFactors;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
@@ -47,7 +46,7 @@ pub struct ExplanationSetup {
     options: FactorOptions,
     /// SHA-256 of the background, which answers repeat.
     digest: String,
-    background: Background,
+    background: ModelInferRequest,
     /// Made for the first answer after the version was loaded.
     explainer: ArcSwap<OnceCell<Result<Arc<Explainer>, ExplainerError>>>,
 }
@@ -68,7 +67,7 @@ pub(crate) struct PendingExplanation {
 }
 
 impl ExplanationSetup {
-    pub fn new(top: usize, options: FactorOptions, digest: String, background: Background) -> Self {
+    pub fn new(top: usize, options: FactorOptions, digest: String, background: ModelInferRequest) -> Self {
         Self { top, options, digest, background, explainer: ArcSwap::default() }
     }
 
@@ -167,14 +166,6 @@ pub(crate) fn note_if_missing(response: &mut ModelInferResponse) {
 /// repeated.
 pub fn seed_of(decision: &Decision) -> u64 {
     decision.node.get().rotate_left(48) ^ u64::from(decision.boot).rotate_left(32) ^ decision.sequence
-}
-
-/// Inputs with raw contents. Those whose contents do not fit their type are left out.
-pub fn table_inputs(request: &ModelInferRequest) -> Vec<TableInput> {
-    let input = |(name, tensor): (&str, message_tensors::MessageTensor<'_>)| {
-        Some(TableInput { name: name.to_owned(), shape: tensor.shape.to_vec(), raw: tensor.raw? })
-    };
-    message_tensors::inputs(request).into_iter().filter_map(input).collect()
 }
 
 fn note(name: &str, text: String, response: &mut ModelInferResponse) {

@@ -14,9 +14,9 @@ use starling_proto::admin::{FactorBackgroundRequest, RowFactors};
 use starling_proto::inference::ModelInferRequest;
 use starling_rows::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 use starling_rows::single_request;
-use starling_serving::explaining::table_inputs;
 use starling_tensors::bytes_elements;
-use starling_worker::scoring::local_scorer::{LocalScorer, table_input};
+use starling_worker::scoring::local_scorer::LocalScorer;
+use starling_worker::scoring::table_request;
 
 use super::super::enum_arg::enum_parser;
 use super::super::{CliError, output};
@@ -119,8 +119,8 @@ pub struct ExplainedModel {
 impl ExplainedModel {
     pub async fn new(model: Arc<LocalScorer>, plan: FactorPlan) -> Result<Self, CliError> {
         let FactorPlan { top, options, background, .. } = plan;
-        let (rows, floats) = match background {
-            BackgroundRows::Stored(rows) => (table_inputs(&rows), Vec::new()),
+        let rows = match background {
+            BackgroundRows::Stored(rows) => rows,
             BackgroundRows::File(file) => {
                 // A model that takes one row at a time has a background of several all the same.
                 let any_rows = |input: &ColumnSpec| match input.shape[..] {
@@ -135,12 +135,10 @@ impl ExplainedModel {
                         "--background takes up to {most} rows, and cannot take these: {error}"
                     ))
                 })?;
-                let floats = rows.iter().filter(|input| input.element == Element::Fp64);
-                let floats: Vec<String> = floats.map(|input| input.name.clone()).collect();
-                (rows.into_iter().map(table_input).collect(), floats)
+                table_request::request(rows)
             }
         };
-        let explainer = tokio::task::block_in_place(|| model.explainer(rows, &floats, &options))?;
+        let explainer = tokio::task::block_in_place(|| model.explainer(rows, &options))?;
         let spec = |Tensor { name, element, .. }| ColumnSpec::new(&name, element, &[-1]);
         let added = columns(Ok(&RowFactors::default()), top).into_iter().map(spec);
         let outputs = model.outputs().iter().cloned().chain(added).collect();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use starling_domain::models::{DataType, NamedMatrix};
+use starling_domain::models::NamedMatrix;
 use starling_domain::rollouts::first_difference;
 use starling_engine::bundle::{self, ModelKind};
 use starling_engine::devices::Device;
@@ -128,25 +128,15 @@ impl LocalScorer {
         Arc::clone(&known.1)
     }
 
-    /// Prepares explanations that compare answers with these rows. The inputs in `floats` are FP64 whatever the
-    /// signature says, as integers with missing values are. Blocking.
+    /// Prepares explanations that compare answers with these rows. Blocking.
     pub fn explainer(
         &self,
-        background: Vec<TableInput>,
-        floats: &[String],
+        background: ModelInferRequest,
         options: &FactorOptions,
     ) -> Result<Explainer, ScoringError> {
-        let (signature, mut given) = (self.model.signature(), self.model.signature().clone());
-        for input in given.inputs.iter_mut().filter(|input| floats.contains(&input.name)) {
-            input.data_type = DataType::Fp64;
-        }
-        Ok(Explainer::open(
-            &self.runtime,
-            &self.path,
-            signature,
-            Background::new(&given, background)?,
-            options,
-        )?)
+        let signature = self.model.signature();
+        let background = Background::of_request(signature, self.model.input_rules(), background)?;
+        Ok(Explainer::open(&self.runtime, &self.path, signature, background, options)?)
     }
 
     /// Names at most `top` factors of each row.
@@ -180,7 +170,7 @@ impl LocalScorer {
     }
 }
 
-pub fn table_input(Tensor { name, shape, raw, .. }: Tensor) -> TableInput {
+fn table_input(Tensor { name, shape, raw, .. }: Tensor) -> TableInput {
     TableInput { name, shape, raw }
 }
 

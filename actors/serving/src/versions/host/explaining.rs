@@ -35,13 +35,15 @@ impl LoadedVersion {
     /// Prepares explanations against a background. Takes as long as opening the model.
     pub async fn explainer(
         &self,
-        background: Background,
+        background: ModelInferRequest,
         options: FactorOptions,
     ) -> Result<Explainer, ExplainerError> {
         let version = Arc::clone(&self.version);
         let open = move || {
             let plan = &version.plan;
-            Explainer::open(&plan.runtime, &plan.file, &version.effective.listed(), background, &options)
+            let signature = version.effective.listed();
+            let background = Background::of_request(&signature, &plan.input_rules, background)?;
+            Explainer::open(&plan.runtime, &plan.file, &signature, background, &options)
         };
         in_background(open).await.unwrap_or_else(|panic| Err(ExplainerError::Model(panic.to_string())))
     }

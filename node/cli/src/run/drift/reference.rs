@@ -10,7 +10,6 @@ use starling_control::record::drift_reference::{DriftReference, IS_REDACTED, Ref
 use starling_control::record::{Capture, names};
 use starling_control::resources::Kind;
 use starling_domain::Signature;
-use starling_domain::models::TensorSpec;
 use starling_domain::resources::DOCUMENT_BYTES_MAX;
 use starling_proto::admin::pull_version_response::{Header, Part};
 use starling_proto::admin::{GetResourceRequest, PullVersionRequest, PutResourceRequest};

@@ -1,16 +1,15 @@
 //! Tests that answers are explained, and that explanations let requests go first.
 
 use starling_domain::models::InstanceMode;
-use starling_engine::factors::{Attribution, Background, Explainer, FactorOptions, Scale};
-use starling_engine::local_model::TableInput;
+use starling_engine::factors::{Attribution, Explainer, FactorOptions, Scale};
 
 use super::*;
 use crate::testing::{PATIENCE, host, host_for_a_core, load};
 
 /// Explains requests to `slow_loop` against one that makes 20 trips.
 async fn explainer(version: &LoadedVersion) -> Arc<Explainer> {
-    let usual = TableInput { name: "trips".to_owned(), shape: vec![1, 1], raw: int64_bytes(&[20]).into() };
-    let background = Background::new(&version.signature, vec![usual]).unwrap();
+    let mut background = ModelInferRequest::default();
+    background.push_raw("trips", "INT64", vec![1, 1], int64_bytes(&[20]));
     Arc::new(version.explainer(background, FactorOptions::default()).await.unwrap())
 }
 
