@@ -2,13 +2,14 @@
 //! scikit-learn exports do by default. The rows have categories that the encoders know. A wrong guess is
 //! harmless: the model refuses the rows, and the trial shows nothing. One of them is the model's example request.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::bytes_elements;
+use starling_tensors::categories::KnownCategories;
 
 use super::onnx_messages::{AttributeProto, GraphProto, NodeProto, TensorProto, graph_of, has_operator};
 use super::tensor::check::{CheckedRequest, TableInput, check_rows};
@@ -24,6 +25,19 @@ type Column = (usize, usize);
 pub fn example(path: &Path, signature: &Signature) -> Option<Arc<CheckedRequest>> {
     let graph = has_operator(path, "OneHotEncoder").then(|| graph_of(path))??;
     rows(&graph, signature).into_iter().next()
+}
+
+/// Returns the categories of the text inputs that have one value in each row, by their places. Blocking.
+pub(crate) fn known_texts(path: &Path, signature: &Signature) -> BTreeMap<usize, Arc<KnownCategories>> {
+    let is_text = |spec: &TensorSpec| spec.data_type == DataType::Bytes && width(spec) == Some(1);
+    let has_encoder = signature.inputs.iter().any(is_text) && has_operator(path, "OneHotEncoder");
+    let Some(graph) = has_encoder.then(|| graph_of(path)).flatten() else { return BTreeMap::new() };
+    let texts = categories(&graph, signature)
+        .into_iter()
+        .filter(|((place, _), known)| is_text(&signature.inputs[*place]) && !known.strings.is_empty());
+    texts
+        .map(|((place, _), known)| (place, Arc::new(known.strings.iter().map(|text| &text[..]).collect())))
+        .collect()
 }
 
 /// Returns requests of one row each, or none if no input reaches an encoder.

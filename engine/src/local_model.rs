@@ -118,7 +118,7 @@ impl LocalModel {
         let mut idle: Vec<ModelSession> = (1..runs).filter_map(|_| first.another()).collect();
         let sessions_per_batch =
             if first.is_fully_declared() { SESSIONS_PER_BATCH_MAX.min(idle.len() + 1) } else { 1 };
-        let input_rules = first.input_rules();
+        let input_rules = first.input_rules_with_categories(path);
         let sample = first.sample().map(|sample| checked::to_listed(&signature, sample));
         let trees = first.trees().cloned();
         idle.push(first);

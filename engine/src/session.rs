@@ -21,7 +21,7 @@ use super::tensor::columns_out::OutputColumn;
 use super::tensor::input_rules::InputRules;
 use super::text::TextSession;
 use super::trees::{self, TreeSession};
-use crate::{LoadError, OnnxRuntime};
+use crate::{LoadError, OnnxRuntime, category_rows};
 
 pub struct RunOutput {
     pub columns: Vec<OutputColumn>,
@@ -193,6 +193,15 @@ impl ModelSession {
             Engine::Python(session) => session.input_rules().clone(),
             Engine::Trees(session) => session.input_rules().clone(),
             _ => InputRules::default(),
+        }
+    }
+
+    /// Like [`Self::input_rules`], and also reads the categories in the graph of an ONNX model at `path`. Blocking.
+    pub fn input_rules_with_categories(&self, path: &Path) -> InputRules {
+        let Engine::Onnx(session) = &self.engine else { return self.input_rules() };
+        InputRules {
+            categories: category_rows::known_texts(path, session.declared()),
+            ..InputRules::default()
         }
     }
 

@@ -12,6 +12,7 @@ const UNCLEAR_VALUE: &str = "unclear_value";
 const ABSENT_IN: &str = "absent_in";
 const HAS_OPEN_ORDER: &str = "has_open_order";
 const WRITTEN_AS: &str = "written_as";
+const CELLS: &str = "cells";
 const IMAGE_FILES: &str = "image_files";
 
 /// Facts that decide whether a column may feed an input.
@@ -64,6 +65,16 @@ impl Traits {
 pub(crate) fn written(name: &str, kind: ColumnType) -> Field {
     let metadata = HashMap::from([(WRITTEN_AS.to_owned(), kind.name().to_owned())]);
     Field::new(name, DataType::Utf8, true).with_metadata(metadata)
+}
+
+/// Marks the texts of a column as cells of a CSV file or a workbook.
+pub(crate) fn as_cells(mut field: Field) -> Field {
+    field.metadata_mut().insert(CELLS.to_owned(), String::new());
+    field
+}
+
+pub(crate) fn holds_cells(field: &Field) -> bool {
+    field.metadata().contains_key(CELLS)
 }
 
 /// A column with the bytes of image files.

@@ -56,10 +56,21 @@ impl ModelPair {
             model.outputs().iter().map(named).collect::<Vec<_>>()
         };
         let outputs = [named(&one, ONE), named(&other, OTHER)].concat();
-        let of_both = |ours: &ColumnSpec| ColumnSpec {
-            takes_gaps: ours.takes_gaps
-                || other.inputs().iter().any(|same| same.name == ours.name && same.takes_gaps),
-            ..ours.clone()
+        let of_both = |ours: &ColumnSpec| {
+            let Some(theirs) = other.inputs().iter().find(|same| same.name == ours.name) else {
+                return ours.clone();
+            };
+            let categories = match (&ours.categories, &theirs.categories) {
+                (Some(ours), Some(theirs)) => Some(Arc::new(ours.shared_with(theirs))),
+                (ours, theirs) => ours.clone().or_else(|| theirs.clone()),
+            };
+            let column_names = if ours.column_names.is_empty() { theirs } else { ours }.column_names.clone();
+            ColumnSpec {
+                takes_gaps: ours.takes_gaps || theirs.takes_gaps,
+                categories,
+                column_names,
+                ..ours.clone()
+            }
         };
         let added = other.inputs().iter().filter(|input| !input.optional && !takes(&one, &input.name));
         let inputs = one.inputs().iter().map(of_both).chain(added.cloned()).collect();

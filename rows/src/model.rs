@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 /// Arrow has a `DataType` too.
 pub use starling_tensors::DataType as Element;
+use starling_tensors::categories::KnownCategories;
 
 /// An input or output of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,13 +22,23 @@ pub struct ColumnSpec {
     pub takes_gaps: bool,
     /// For a matrix, the names of its columns; empty if the model has none for them.
     pub column_names: Vec<String>,
+    /// For a text input, the categories that the model was trained on.
+    pub categories: Option<Arc<KnownCategories>>,
 }
 
 impl ColumnSpec {
     /// A required input, or an output, of which nothing else is known.
     pub fn new(name: &str, element: Element, shape: &[i64]) -> Self {
         let (name, shape) = (name.to_owned(), shape.to_vec());
-        Self { name, element, shape, optional: false, takes_gaps: false, column_names: Vec::new() }
+        Self {
+            name,
+            element,
+            shape,
+            optional: false,
+            takes_gaps: false,
+            column_names: Vec::new(),
+            categories: None,
+        }
     }
 
     /// Axes of the value for a single row. A first axis of any other fixed length than 1 belongs to the

@@ -1,6 +1,6 @@
 //! Counts the rows that could not be scored, and writes them to a file with reason and position.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
 use std::io::{BufWriter, ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -57,6 +57,7 @@ pub struct RowWarnings {
     short_rows: AtomicU64,
     missing: AtomicU64,
     lost_keys: Mutex<BTreeSet<String>>,
+    unknown_categories: Mutex<BTreeMap<String, u64>>,
 }
 
 impl RowWarnings {
@@ -71,6 +72,15 @@ impl RowWarnings {
     /// Counts values such as `?` that were taken for missing numbers.
     pub(crate) fn missing(&self, values: usize) {
         self.missing.fetch_add(values as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_unknown(&self, input: &str, values: u64) {
+        *self.unknown_categories.lock().entry(input.to_owned()).or_default() += values;
+    }
+
+    /// For each input that had some, the number of values that are not among its categories.
+    pub fn unknown_categories(&self) -> BTreeMap<String, u64> {
+        self.unknown_categories.lock().clone()
     }
 
     /// Records a JSON key that appeared after the columns were decided.
@@ -95,7 +105,11 @@ impl RowWarnings {
         let lost = (!keys.is_empty()).then(|| {
             format!("keys that appear too late to become columns, and are left out: {}; add them to the first row, with null", keys.join(", "))
         });
-        counts.chain(lost).collect()
+        let unknown = self.unknown_categories().into_iter();
+        let unknown = unknown.map(|(input, count)| {
+            format!("values of '{input}' that are not among the model's categories: {count}")
+        });
+        counts.chain(lost).chain(unknown).collect()
     }
 }
 

@@ -152,6 +152,9 @@ impl RowScorer {
             match to_tensors::convert(&current, inputs, feeds, &mut missing)? {
                 Ok(converted) => {
                     self.quarantine.passed().missing(missing);
+                    for values in converted.iter().filter(|values| values.unknown_categories > 0) {
+                        self.quarantine.passed().count_unknown(&values.spec.name, values.unknown_categories);
+                    }
                     break converted;
                 }
                 Err(wrong) => {

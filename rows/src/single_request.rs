@@ -7,10 +7,17 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::concat_batches;
 
 use crate::RowsError;
+use crate::column::holds_cells;
 use crate::mapping::{self, MapOptions, plan, to_tensors};
 use crate::model::{ColumnSpec, Tensor};
 use crate::quarantine::Quarantine;
 use crate::source::{Selection, Source};
+
+pub struct TableRequest {
+    pub tensors: Vec<Tensor>,
+    /// Whether the texts are cells of a CSV file or a workbook.
+    pub has_cells: bool,
+}
 
 /// Whether a file is Parquet, Arrow, Avro or CSV, which only this crate reads.
 pub fn is_table(path: &Path) -> bool {
@@ -43,7 +50,7 @@ pub async fn each_alone(
 
 /// Converts all rows of a file to the inputs of one request. Fails if there are more than `rows_max`, or if a
 /// row is bad.
-pub async fn tensors(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Result<Vec<Tensor>, RowsError> {
+pub async fn read(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Result<TableRequest, RowsError> {
     let name = path.display().to_string();
     let texts = plan::texts(inputs, &MapOptions::default());
     let selection =
@@ -85,5 +92,9 @@ pub async fn tensors(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Res
         let reason = "its rows have lists of different lengths, or a gap beside integers beyond 2^53; `starling run` scores them";
         return Err(RowsError::file(name, reason));
     }
-    Ok(values.iter().map(|values| values.tensor(0..batch.num_rows())).collect())
+    let tensors = values.iter().map(|values| values.tensor(0..batch.num_rows())).collect();
+    Ok(TableRequest {
+        tensors,
+        has_cells: batch.schema_ref().fields().iter().any(|field| holds_cells(field)),
+    })
 }

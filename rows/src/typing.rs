@@ -136,11 +136,7 @@ pub(crate) fn is_missing_number(text: &str) -> bool {
 pub(crate) fn is_missing(text: &str) -> bool {
     // Most values are numbers, which this tells at once.
     let is_number = text.as_bytes().first().is_some_and(|byte| byte.is_ascii_digit() || *byte == b'-');
-    !is_number
-        && matches!(
-            text.trim(),
-            "" | "NA" | "N/A" | "n/a" | "#N/A" | "<NA>" | "NaN" | "nan" | "NULL" | "null" | "None"
-        )
+    !is_number && starling_tensors::missing::is_word_for_missing(text)
 }
 
 pub(crate) fn boolean(text: &str) -> Option<bool> {

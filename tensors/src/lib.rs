@@ -6,6 +6,7 @@
 
 mod builder;
 pub mod bytes_elements;
+pub mod categories;
 pub mod coercion;
 mod data_type;
 pub mod elements;

@@ -20,6 +20,14 @@ pub const FRACTION_PARAMETER: &str = "starling_fraction";
 pub const NULL_REFUSED: &str =
     "data has a null; a value that is missing is NaN in floats, and other types have no word for it";
 
+/// Whether pandas, R, spreadsheets or databases write this text for a missing value.
+pub fn is_word_for_missing(text: &str) -> bool {
+    matches!(
+        text.trim(),
+        "" | "NA" | "N/A" | "n/a" | "#N/A" | "<NA>" | "NaN" | "nan" | "NULL" | "null" | "None"
+    )
+}
+
 /// Replaces [`MISSING_TEXT`] by empty strings in well-formed BYTES contents, and returns their positions.
 pub fn without_missing_texts(raw: &[u8]) -> (Bytes, Vec<usize>) {
     let (mut replaced, mut positions) = (Vec::with_capacity(raw.len()), Vec::new());

@@ -1,21 +1,24 @@
 """Python models answer as their libraries do, whatever their objective, file format and columns are."""
 
 import json
+import re
 import unittest
 
 import joblib
 import mlflow
 import numpy as np
+import openpyxl
 import pandas as pd
 import python_examples as examples
 import python_matrix
 import stored_python
+import xgboost
 from mlflow.models import ModelSignature
 from mlflow.types import ColSpec, Schema
 from python_matrix import tensor
 from sklearn.compose import make_column_transformer
 from sklearn.impute import SimpleImputer
-from sklearn.linear_model import LogisticRegression
+from sklearn.linear_model import LogisticRegression, Ridge
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 
@@ -52,6 +55,19 @@ GAP_ROWS = [
     {"plan": "max", "age": 0, "member": True},
 ]
 GAP_OUTPUTS = [20, 60, -101, 0]
+# Cells of a text file, and the values that the model was trained with. `read_csv` keeps the spaces after a comma, and
+# reads NA and None as missing. The model knows "NA" as a region, so there it is no gap.
+CELLS = {
+    "sector": [(" private", " private"), (" public", " public"), ("own", " own"), ("  public ", " public")],
+    "alley": [("NA", np.nan), ("Gravel", "Gravel"), ("None", np.nan), (" Paved ", "Paved"), ("", np.nan)],
+    "region": [("NA", "NA"), ("EU", "EU"), ("", np.nan)],
+}
+WRITTEN, TRAINED = (
+    pd.DataFrame({name: [pairs[row % len(pairs)][side] for row in range(60)] for name, pairs in CELLS.items()})
+    for side in (0, 1)
+)
+# Each value of each column has its own effect.
+PRICES = sum(10**place * (pd.factorize(TRAINED[name])[0] + 2.0) for place, name in enumerate(CELLS))
 PLANS = ModelSignature(Schema([ColSpec("double", "fee"), ColSpec("string", "plan")]))
 
 
@@ -201,6 +217,95 @@ class Fidelity(python_matrix.WarmNode):
         scored, expected = self.scored(model, rows), pipeline.predict_proba(rows)
         np.testing.assert_allclose(scored["probabilities"], expected)
         np.testing.assert_allclose(scored["probabilities_stay"], expected[:, 1])
+
+    def push_pipeline(self, name):
+        """Returns a pipeline that fills gaps and ignores unknown categories, and its file."""
+        encode = make_pipeline(SimpleImputer(strategy="constant"), OneHotEncoder(handle_unknown="ignore"))
+        pipeline = make_pipeline(make_column_transformer((encode, list(CELLS))), Ridge()).fit(TRAINED, PRICES)
+        joblib.dump(pipeline, self.folder / f"{name}.joblib")
+        self.push(name, self.folder / f"{name}.joblib")
+        return pipeline, self.folder / f"{name}.joblib"
+
+    def assert_cells_are_categories(self, model, file, expected):
+        text, workbook = self.folder / "cells.csv", self.folder / "cells.xlsx"
+        lines = [list(WRITTEN), *WRITTEN.to_numpy().tolist()]
+        text.write_text("".join(",".join(line) + "\n" for line in lines))
+        # The reader strips the cells of a file that has a space after every comma.
+        spaced = self.folder / "spaced.csv"
+        spaced.write_text("".join(", ".join(cell.strip() or "None" for cell in line) + "\n" for line in lines))
+        book = openpyxl.Workbook()
+        for line in lines:
+            book.active.append([cell or None for cell in line])
+        book.save(workbook)
+        for table in (text, spaced, workbook):
+            with self.subTest("starling run", table=table.name):
+                np.testing.assert_allclose(self.scored(file, table)["output"], expected, rtol=1e-5)
+            with self.subTest("job", table=table.name):
+                np.testing.assert_allclose(self.scored_by_job(model, table)["output"], expected, rtol=1e-5)
+
+    def test_cells_of_csv_files_and_workbooks_are_the_categories_of_a_pipeline(self):
+        pipeline, file = self.push_pipeline("cells")
+        self.assert_cells_are_categories("cells", file, pipeline.predict(TRAINED))
+
+        # Parquet and JSON can say that a value is missing, so their texts are meant as they are written.
+        rows = WRITTEN.replace("", np.nan)
+        expected = pipeline.predict(rows)
+        rows.to_parquet(self.folder / "cells.parquet")
+        np.testing.assert_allclose(self.scored(file, self.folder / "cells.parquet")["output"], expected)
+        np.testing.assert_allclose(self.scored_by_job("cells", self.folder / "cells.parquet")["output"], expected)
+        answers = self.predicted("cells", json.loads(rows.to_json(orient="records")))
+        np.testing.assert_allclose([answer["output"] for answer in answers], expected)
+
+    def test_cells_of_csv_files_and_workbooks_are_the_categories_of_a_booster(self):
+        rows, file = TRAINED.astype("category"), self.folder / "cells.ubj"
+        booster = xgboost.XGBRegressor(n_estimators=40, enable_categorical=True, n_jobs=1).fit(rows, PRICES)
+        booster.save_model(file)
+        self.push("booster", file)
+        self.assert_cells_are_categories("booster", file, booster.predict(rows))
+
+        # XGBoost refuses unknown categories, which these texts are in a request and in a Parquet file.
+        known = {"sector": " own", "alley": "Paved", "region": "NA"}
+        self.predicted("booster", known)
+        for name, text in [("sector", "own"), ("alley", "NA")]:
+            with self.subTest(text):
+                status, _, error = self.node.post("/v1/models/booster:predict", known | {name: text})
+                self.assertEqual((status, f"'{name}'" in error), (400, True), error)
+                pd.DataFrame([known | {name: text}]).to_parquet(self.folder / "unknown.parquet")
+                done = self.node.attempt("run", file, "--from", self.folder / "unknown.parquet", "--to", "-")
+                self.assertNotEqual(done.returncode, 0, done.stdout)
+
+    def test_unknown_categories_are_counted_for_each_column(self):
+        _, file = self.push_pipeline("unknown")
+        rows = pd.DataFrame(
+            {
+                "sector": ["army", " own", "army", "church", " public"],
+                "alley": ["Paved", "Sand", None, "Sand", "Gravel"],
+                "region": ["EU", "NA", None, "EU", "EU"],
+            }
+        )
+        expected = {"sector": 3, "alley": 2}
+        rows.to_parquet(self.folder / "counted.parquet")
+        # Cells that are read as a category or as a gap are not unknown.
+        pd.concat([rows, WRITTEN]).to_csv(self.folder / "counted.csv", index=False)
+        for table in (self.folder / "counted.csv", self.folder / "counted.parquet"):
+            with self.subTest(table.name):
+                done = self.node.attempt("run", file, "--from", table, "--to", "-")
+                self.assertEqual(done.returncode, 0, done.stderr)
+                notes = [line for line in done.stderr.splitlines() if "categories" in line]
+                found = {name: re.findall(r"\b\d+\b", note) for note in notes for name in CELLS if name in note}
+                self.assertEqual(found, {name: [str(count)] for name, count in expected.items()}, done.stderr)
+
+        def counted():
+            metrics = self.node.ask("GET", "/metrics", port="metrics")[2].decode()
+            series = re.findall(r"^starling_inference_unknown_categories_total{(.*)} (\S+)$", metrics, re.MULTILINE)
+            own = [(labels, float(count)) for labels, count in series if 'model="unknown"' in labels]
+            self.assertTrue(all('version="' in labels for labels, _ in own), own)
+            return {re.search(r'input="(\w+)"', labels)[1]: count for labels, count in own if count}
+
+        self.predicted("unknown", rows.to_dict("records"))
+        eventually("the rows of plain JSON are counted", lambda: counted() == expected)
+        self.served("unknown", [tensor(name, "BYTES", values) for name, values in rows.items()])
+        eventually("tensors are counted too", lambda: counted() == {"sector": 6, "alley": 4})
 
     def test_mlflow_models_get_the_form_of_their_example(self):
         for name, (hint, answer, options, columns, expected) in examples.MLFLOW_FORMS.items():

@@ -1,7 +1,8 @@
 //! Lets a model that takes a table accept what a table can hold and a tensor cannot: missing values in every type,
 //! columns as `[n, 1]`, other number types, and parameters. The signature stays as it is.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -11,9 +12,10 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_tensors::cast;
+use starling_tensors::categories::{CELLS_PARAMETER, KnownCategories};
 use starling_tensors::elements::number;
 use starling_tensors::missing::{self, MISSING_PARAMETER, NULL_PARAMETER};
+use starling_tensors::{bytes_elements, cast};
 
 use super::check::{CheckedInput, CheckedRequest, InputData, check};
 use crate::{InferError, message_tensors, named_columns};
@@ -26,6 +28,8 @@ pub struct InputRules {
     pub is_table: bool,
     /// Names of the request parameters that the model gets.
     pub parameters: Vec<String>,
+    /// The categories of text inputs, by the place of the input in the signature.
+    pub categories: BTreeMap<usize, Arc<KnownCategories>>,
 }
 
 impl InputRules {
@@ -36,7 +40,45 @@ impl InputRules {
         signature: &Signature,
         mut request: ModelInferRequest,
     ) -> Result<CheckedRequest, InferError> {
+        let has_cells = |place: &usize| {
+            let mut cells =
+                request.inputs.iter().filter(|input| input.parameters.contains_key(CELLS_PARAMETER));
+            cells.any(|input| signature.inputs.get(*place).is_some_and(|spec| spec.name == input.name))
+        };
+        let cells: Vec<_> = self.categories.iter().filter(|(place, _)| has_cells(place)).collect();
         named_columns::to_form_of(&mut request, signature)?;
+        let mut checked = self.convert_and_check(model, signature, request)?;
+        for (place, known) in cells {
+            if let InputData::Raw(raw) = &mut checked.inputs[*place].data {
+                let resolved = bytes_elements::slices(raw).map(|cell| known.resolve(cell, self.is_table));
+                *raw = bytes_elements::join(resolved).0;
+            }
+        }
+        Ok(checked)
+    }
+
+    /// Counts the unknown categories of a request. Yields the place of each input that has some, and their number.
+    pub fn unknown_categories(&self, request: &CheckedRequest) -> impl Iterator<Item = (usize, usize)> {
+        let count = |(place, known): (&usize, &Arc<KnownCategories>)| {
+            let is_unknown = |element: &&[u8]| known.is_unknown(element);
+            let count = match &request.inputs.get(*place)?.data {
+                InputData::Raw(raw) => bytes_elements::slices(raw).filter(is_unknown).count(),
+                InputData::Typed(typed) => {
+                    typed.bytes_contents.iter().map(|it| &it[..]).filter(is_unknown).count()
+                }
+                InputData::Floats(_) | InputData::Absent => 0,
+            };
+            (count > 0).then_some((*place, count))
+        };
+        self.categories.iter().filter_map(count)
+    }
+
+    fn convert_and_check(
+        &self,
+        model: &str,
+        signature: &Signature,
+        mut request: ModelInferRequest,
+    ) -> Result<CheckedRequest, InferError> {
         if !self.accepts_null {
             return check(model, signature, request);
         }
@@ -225,7 +267,12 @@ mod tests {
     use crate::testing::raw_request;
 
     fn table() -> InputRules {
-        InputRules { accepts_null: true, is_table: true, parameters: vec!["threshold".to_owned()] }
+        InputRules {
+            accepts_null: true,
+            is_table: true,
+            parameters: vec!["threshold".to_owned()],
+            ..InputRules::default()
+        }
     }
 
     fn signature(data_type: DataType) -> Signature {
@@ -249,6 +296,21 @@ mod tests {
         assert!(table().check("m", &signature(DataType::Bool), doubles(&[2.0])).is_err());
         assert!(table().check("m", &signature(DataType::Bytes), doubles(&[2.0])).is_err());
         assert!(InputRules::default().check("m", &integers, doubles(&[7.0])).is_err());
+    }
+
+    #[test]
+    fn only_cells_are_matched_with_the_categories_and_the_rest_is_counted() {
+        let known = Arc::new(KnownCategories::from(vec![" pro".to_owned()]));
+        let rules = InputRules { categories: [(0, known)].into(), ..table() };
+        let joined = |texts: [&[u8]; 3]| bytes_elements::join(texts.into_iter()).0;
+        let sent = joined([b"pro", b"NA", b"max"]);
+        let mut request = raw_request("x", "BYTES", &[3], sent.to_vec());
+        for (expected, unknown) in [(sent, 3), (joined([b" pro", missing::MISSING_TEXT, b"max"]), 1)] {
+            let checked = rules.check("m", &signature(DataType::Bytes), request.clone()).unwrap();
+            assert!(matches!(&checked.inputs[0].data, InputData::Raw(raw) if *raw == expected));
+            assert_eq!(rules.unknown_categories(&checked).collect::<Vec<_>>(), [(0, unknown)]);
+            request.inputs[0].parameters.insert(CELLS_PARAMETER.to_owned(), InferParameter::TRUE);
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::bytes_elements;
+use starling_tensors::categories::KnownCategories;
 use starling_trees::formats::{Booster, CategoryValues, read_lightgbm, read_xgboost};
 use starling_trees::{Link, Scorer, TreeError, unsupported};
 
@@ -131,6 +132,7 @@ impl BoosterFile {
             input_rules: InputRules {
                 accepts_null: true,
                 is_table: booster.feature_names.is_some(),
+                categories: booster.categories.iter().filter_map(known_texts).collect(),
                 ..InputRules::default()
             },
             sample: Arc::new(request(sample.collect())),
@@ -139,6 +141,11 @@ impl BoosterFile {
             declared,
         })
     }
+}
+
+fn known_texts((feature, values): &(usize, CategoryValues)) -> Option<(usize, Arc<KnownCategories>)> {
+    let CategoryValues::Strings(texts) = values else { return None };
+    Some((*feature, Arc::new(texts.clone().into())))
 }
 
 fn tensor(name: &str, data_type: DataType, shape: Vec<i64>) -> TensorSpec {

@@ -11,7 +11,7 @@ use starling_control::jobs::protocol::{
     EncodedPlan, PlanTask, RowRange, ScoreTask, StreamReport, TaskOutput, WorkerEvent, WorkerRequest,
     WorkerTask,
 };
-use starling_control::jobs::run::PARTITIONS_MAX;
+use starling_control::jobs::run::{PARTITIONS_MAX, UnknownCategories};
 use starling_control::jobs::{Delivery, Job, dead_letters};
 use starling_control::lookups::LookedUpColumns;
 use starling_engine::devices::Device;
@@ -333,7 +333,8 @@ async fn score_piece(
     if let Some(sink) = sink {
         sink.finish().await?;
     }
-    Ok(TaskOutput::Scored { rows, bad_rows: quarantine.count() })
+    let unknown_categories = UnknownCategories(quarantine.passed().unknown_categories());
+    Ok(TaskOutput::Scored { rows, bad_rows: quarantine.count(), unknown_categories })
 }
 
 /// Opens the output with the first answers, because they determine its columns.

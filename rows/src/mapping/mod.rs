@@ -1,5 +1,6 @@
 //! Converts columns to tensors, and tensors to columns.
 
+mod categories;
 pub mod from_tensors;
 mod from_text;
 pub mod plan;

@@ -23,7 +23,7 @@ use starling_reason::Reason;
 use starling_tensors::missing::MISSING_TEXT;
 use starling_tensors::{EXACT_BELOW, bytes_elements, matrix};
 
-use super::{InputColumns, from_text};
+use super::{InputColumns, categories, from_text};
 use crate::RowsError;
 use crate::column::written_as;
 use crate::model::{ColumnSpec, Element, Tensor};
@@ -33,7 +33,9 @@ use crate::typing::{ColumnType, shortened};
 pub type WrongRows = BTreeMap<usize, (String, String)>;
 
 pub struct InputValues<'a> {
-    spec: &'a ColumnSpec,
+    pub spec: &'a ColumnSpec,
+    /// Number of texts that are not among the categories of the input.
+    pub unknown_categories: u64,
     /// In the type of the input.
     columns: Vec<ColumnValues>,
     /// Set if the input takes gaps, and its own type cannot hold some of the values.
@@ -69,7 +71,12 @@ pub fn convert<'a>(
     let mut wrong = WrongRows::new();
     let mut converted = Vec::new();
     for (spec, feed) in inputs.iter().zip(feeds).filter(|(_, feed)| **feed != InputColumns::Default) {
-        let (columns, mut unfit) = input_values(batch, spec, feed.columns(), missing)?;
+        let (mut columns, mut unfit) = input_values(batch, spec, feed.columns(), missing)?;
+        let fields = feed.columns().iter().filter_map(|name| batch.schema_ref().field_with_name(name).ok());
+        let resolve =
+            |(values, field): (&mut ColumnValues, _)| categories::resolve(&mut values.elements, field, spec);
+        let unknown_categories =
+            if spec.categories.is_some() { columns.iter_mut().zip(fields).map(resolve).sum() } else { 0 };
         let may_widen = spec.takes_gaps && !spec.element.is_float() && spec.element != Element::Bytes;
         let widened = match may_widen && !unfit.is_empty() {
             true => Some(widen(batch, spec, feed.columns(), &mut unfit)?),
@@ -78,7 +85,7 @@ pub fn convert<'a>(
         for (row, reason) in unfit {
             wrong.entry(row).or_insert(reason);
         }
-        let mut values = InputValues { spec, columns, widened, common_shape: None };
+        let mut values = InputValues { spec, unknown_categories, columns, widened, common_shape: None };
         values.common_shape = values.shape_of_all(batch.num_rows());
         let may_differ = if values.common_shape.is_none() { batch.num_rows() } else { 0 };
         for row in 0..may_differ {

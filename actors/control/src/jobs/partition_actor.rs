@@ -8,6 +8,7 @@ use super::plan::EncodedPlan;
 use super::protocol::{ScoreTask, TaskOutput, WorkError, WorkerEvent, WorkerTask};
 use super::row_ranges::RowRanges;
 use super::run::Partition;
+use super::run::UnknownCategories;
 
 pub(super) struct PartitionActor;
 
@@ -68,6 +69,7 @@ impl PartitionState {
                 logged,
                 rows,
                 bad_rows,
+                unknown_categories: self.ranges.unknown_categories.clone(),
                 ..self.attempt.partition()
             });
             return self.attempt.finish(Ok(vec![done]), &myself).await;
@@ -81,7 +83,9 @@ impl PartitionState {
     /// Returns an error if this attempt cannot go on.
     fn worker_finished(&mut self, result: Result<TaskOutput, WorkError>) -> Result<(), WorkError> {
         match (result, self.batch.take()) {
-            (Ok(TaskOutput::Scored { rows, bad_rows }), _) => {
+            (Ok(TaskOutput::Scored { rows, bad_rows, unknown_categories }), _) => {
+                self.ranges.unknown_categories =
+                    UnknownCategories::sum([&self.ranges.unknown_categories, &unknown_categories]);
                 self.ranges.scored(rows, bad_rows);
                 self.report(0, 0);
                 Ok(())

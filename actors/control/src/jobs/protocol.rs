@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::run::UnknownCategories;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_domain::Signature;
@@ -149,6 +150,8 @@ pub enum TaskOutput {
     Scored {
         rows: u64,
         bad_rows: u64,
+        #[serde(default)]
+        unknown_categories: UnknownCategories,
     },
     Committed,
 }

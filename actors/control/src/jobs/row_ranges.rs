@@ -28,6 +28,7 @@ pub(super) struct RowRanges {
     pub written: Vec<String>,
     pub rows: u64,
     pub bad_rows: u64,
+    pub unknown_categories: super::run::UnknownCategories,
     deaths: u32,
     deaths_at_once: u32,
 }

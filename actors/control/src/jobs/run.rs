@@ -66,6 +66,8 @@ pub struct Run {
     /// Rows that could not be scored. Set when the run ends.
     #[serde(default)]
     pub bad_rows: u64,
+    #[serde(default, skip_serializing_if = "UnknownCategories::is_empty")]
+    pub unknown_categories: UnknownCategories,
     /// Working time of all nodes together.
     #[serde(default)]
     pub node_seconds: u64,
@@ -144,6 +146,8 @@ pub struct Partition {
     /// Rows that could not be scored.
     #[serde(default)]
     pub bad_rows: u64,
+    #[serde(default, skip_serializing_if = "UnknownCategories::is_empty")]
+    pub unknown_categories: UnknownCategories,
     /// Working time of all nodes together.
     #[serde(default)]
     pub node_seconds: u64,
@@ -153,6 +157,30 @@ pub struct Partition {
     /// Progress of a stream. Nodes report it to the leader; the log never has it.
     #[serde(default, skip_serializing)]
     pub stream: Option<StreamReport>,
+}
+
+/// For each input that had some, the number of values that are not among the model's categories.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnknownCategories(pub BTreeMap<String, u64>);
+
+impl UnknownCategories {
+    /// Keeps the details of a job small.
+    const INPUTS_MAX: usize = 8;
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds the counts up. Of many inputs, those with the most values stay.
+    pub(super) fn sum<'a>(parts: impl IntoIterator<Item = &'a Self>) -> Self {
+        let mut sums = BTreeMap::<&String, u64>::new();
+        for (input, count) in parts.into_iter().flat_map(|part| &part.0) {
+            *sums.entry(input).or_default() += count;
+        }
+        let mut sums = Vec::from_iter(sums);
+        sums.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+        Self(sums.into_iter().take(Self::INPUTS_MAX).map(|(input, count)| (input.clone(), count)).collect())
+    }
 }
 
 impl Partition {

@@ -12,8 +12,8 @@ use starling_domain::{LogIndex, Resource};
 use super::cron::{self, DueRuns};
 use super::logged_attempts::TOKENS;
 use super::run::{
-    Assignee, Partition, Run, RunStage, StoredPartition, StoredRun, active_run, delete_detail, format_time,
-    next_id, partition_name, run_name, runs_of, set_detail,
+    Assignee, Partition, Run, RunStage, StoredPartition, StoredRun, UnknownCategories, active_run,
+    delete_detail, format_time, next_id, partition_name, run_name, runs_of, set_detail,
 };
 use super::{IfRunning, Job, covers};
 
@@ -231,6 +231,9 @@ pub(super) fn end_run(
         ended: format_time(at),
         rows: sum(|part| part.rows),
         bad_rows: sum(|part| part.bad_rows),
+        unknown_categories: UnknownCategories::sum(
+            stored.parts.values().map(|it| &it.part.unknown_categories),
+        ),
         node_seconds: stored.run.node_seconds + sum(|part| part.node_seconds),
         why: why.to_owned(),
         ..stored.run.clone()

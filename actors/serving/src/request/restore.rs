@@ -156,8 +156,12 @@ mod tests {
 
     #[test]
     fn another_node_gets_the_same_gaps_and_parameters() {
-        let table =
-            InputRules { accepts_null: true, is_table: true, parameters: vec!["threshold".to_owned()] };
+        let table = InputRules {
+            accepts_null: true,
+            is_table: true,
+            parameters: vec!["threshold".to_owned()],
+            ..InputRules::default()
+        };
         let column =
             TensorSpec { name: "x".to_owned(), data_type: DataType::Int64, shape: vec![-1], optional: false };
         let integers = Signature { inputs: vec![column], outputs: Vec::new(), batchable: true, matrix: None };

@@ -2,6 +2,7 @@
 
 use std::sync::OnceLock;
 
+use prometheus::core::Collector;
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 use starling_engine::InferError;
 use starling_engine::error::Overload;
@@ -32,6 +33,7 @@ pub(crate) struct InferenceMetrics {
     in_flight: IntGaugeVec,
     instance_restarts: IntCounterVec,
     texts_cut: IntCounterVec,
+    unknown_categories: IntCounterVec,
     refusals: IntCounterVec,
     healthy: IntGaugeVec,
 }
@@ -58,6 +60,11 @@ pub(crate) struct RequestSeries {
 impl VersionMetrics {
     pub(crate) fn of_requests(&self) -> Option<&RequestSeries> {
         self.of_requests.get_or_init(|| Some(self.families.request_series(&self.key))).as_ref()
+    }
+
+    pub(crate) fn count_unknown_categories(&self, input: &str, count: usize) {
+        let labels = [self.key.model.as_str(), &self.key.ordinal.to_string(), input];
+        self.families.unknown_categories.with_label_values(&labels).inc_by(count as u64);
     }
 
     /// Called before the series are removed, so that a late request does not create them again.
@@ -110,6 +117,11 @@ impl InferenceMetrics {
                 "starling_inference_texts_cut_total",
                 &LABELS,
                 "Texts that were longer than their model reads, and answered by their beginning",
+            )?,
+            unknown_categories: registry.counters(
+                "starling_inference_unknown_categories_total",
+                &["model", "version", "input"],
+                "Values of a text input that are not among the categories of the model",
             )?,
             healthy: registry.gauges(
                 "starling_inference_version_healthy",
@@ -173,6 +185,12 @@ impl InferenceMetrics {
         let _ = self.instance_restarts.remove_label_values(&labels);
         let _ = self.texts_cut.remove_label_values(&labels);
         let _ = self.healthy.remove_label_values(&labels);
+        let unknown = self.unknown_categories.collect();
+        let pairs =
+            unknown.iter().flat_map(|family| family.get_metric()).flat_map(|series| series.get_label());
+        for input in pairs.filter(|label| label.name() == "input") {
+            let _ = self.unknown_categories.remove_label_values(&[labels[0], labels[1], input.value()]);
+        }
         for reason in Overload::ALL.iter().map(|reason| reason.as_str()).chain([TOO_LATE]) {
             let _ = self.refusals.remove_label_values(&[key.model.as_str(), version.as_str(), reason]);
         }

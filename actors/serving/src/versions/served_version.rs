@@ -314,6 +314,9 @@ impl ServedVersion {
     ) -> Result<Arrival, InferError> {
         let terms = QueuePolicy::read(self.model(), &self.plan.settings, &request.parameters)?;
         let request = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
+        for (place, count) in self.plan.input_rules.unknown_categories(&request) {
+            self.metrics.count_unknown_categories(&self.effective.inputs[place].name, count);
+        }
         Ok(Arrival { request, check: arrived.elapsed(), terms, deadline, kind: ArrivalKind::Asked })
     }
 

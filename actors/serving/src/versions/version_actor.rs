@@ -383,7 +383,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         }
     }));
     let (session, times) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
-    plan.input_rules = session.input_rules();
+    plan.input_rules = session.input_rules_with_categories(&plan.file);
     plan.mlflow_form = session.mlflow_form().map(str::to_owned);
     plan.engine_note = session.engine_note().map(str::to_owned);
     let on_a_core = local_session(&plan, &session, device);

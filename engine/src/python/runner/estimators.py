@@ -125,11 +125,14 @@ def encoded_features(model: Any, names: Sequence[str | None]) -> list[Feature]:
     return features
 
 
-def note_encoders(model: Any, places: list[int], features: list[Feature], missing: Any = numpy.nan) -> None:
+def note_encoders(
+    model: Any, places: list[int], features: list[Feature], missing: Any = numpy.nan, word: str | None = None
+) -> None:
     """Describes the features at these places, which are the columns that `model` gets."""
     first, *rest = steps_of(model) or [None]
     if type(first).__name__ in IMPUTERS and rest:
         missing = None if first.missing_values is None else numpy.nan
+        word = first.missing_values if isinstance(first.missing_values, str) else None
         first = rest[0]
         is_imputed = True
     else:
@@ -139,7 +142,7 @@ def note_encoders(model: Any, places: list[int], features: list[Feature], missin
         selected = getattr(first, "_transformer_to_input_indices", {})
         for name, transformer, _ in first.transformers_:
             if all(place < len(places) for place in selected.get(name, ())):
-                note_encoders(transformer, [places[place] for place in selected.get(name, ())], features, missing)
+                note_encoders(transformer, [places[place] for place in selected.get(name, ())], features, missing, word)
     elif kind.startswith("HistGradientBoosting") and getattr(first, "_preprocessor", None) is not None:
         note_encoders(first._preprocessor, places, features)
     elif kind in ENCODERS and len(getattr(first, "categories_", ())) == len(places):
@@ -147,7 +150,7 @@ def note_encoders(model: Any, places: list[int], features: list[Feature], missin
             known = categories.tolist()
             gap = None if not is_imputed and None in known else missing
             is_text = any(isinstance(category, str) for category in known)
-            features[place] = Feature(features[place].name, is_text, known, missing=gap)
+            features[place] = Feature(features[place].name, is_text, known, missing=gap, missing_word=word)
     else:
         # An empty cell is an empty text, which is the only kind of gap that a vectorizer takes.
         is_text, is_known = reads_texts(first), first is not None and doubt_about(first) is None

@@ -27,6 +27,12 @@ class Feature:
     refuses_unknown: bool = False
     # The value that the model gets for a missing text.
     missing: Any = numpy.nan
+    # A text that an imputer takes for a missing value, such as "?".
+    missing_word: str | None = None
+
+    def known_texts(self) -> list[Any]:
+        """The values that a text feature knows; empty if it takes any."""
+        return [*self.categories, self.missing_word] if self.is_text and self.categories is not None else []
 
 
 @dataclass(frozen=True)
@@ -176,6 +182,7 @@ def for_rows(base: Loaded, estimator: Estimator, sample: Any) -> Loaded:
         predict=lambda rows: base.predict(prepare(rows)),
         form=Table(columns),
         feature_names=[str(label) for label in order],
+        categories={str(label): feature.known_texts() for label, feature in by_label.items()},
         correction=base.correction or ("its features now have the order of the model" if is_reordered else None),
     )
 

@@ -56,6 +56,8 @@ class Loaded:
     mlflow_form: Callable[[], str] | None = None
     # Names of the features, in the order of the training data; empty if they are unknown.
     feature_names: Sequence[str] = ()
+    # The categories of text inputs, by the name of the input.
+    categories: dict[str, list[Any]] = field(default_factory=dict)
 
 
 def class_names(model: Any) -> list[Any]:

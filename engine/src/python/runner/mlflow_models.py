@@ -50,7 +50,8 @@ def ways_to_call(version: Version) -> Iterator[Callable[[], Loaded]]:
             raise
         sample = None
     example = model.input_example if sample is None else sample
-    base = plain_call(model)
+    known = {name: features[same_name(name)].known_texts() for name in kinds if same_name(name) in features}
+    base = replace(plain_call(model), categories={name: one.known_texts() for name, one in features.items()} | known)
     if example is None:
         base = replace(
             base, advice=f"it was logged without an input_example, and fails on made-up rows; {SAMPLE_NEEDED}"

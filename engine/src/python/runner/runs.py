@@ -11,6 +11,8 @@ from .wire import ANSWER, FAILED, REFUSED, WRONG_INPUT, form_of_run
 
 # More rows of a sample show nothing new.
 SAMPLE_ROWS_MAX = 64
+# An input with more is one of identifiers, which would make the description too large.
+CATEGORY_LETTERS_MAX = 1 << 20
 NOT_AS_REGISTERED = "the file has other inputs or outputs than its registered signature"
 ELEMENT_BYTES = {"BOOL": 1, "UINT8": 1, "INT8": 1, "UINT16": 2, "INT16": 2, "FP16": 2}
 ELEMENT_BYTES |= {"UINT32": 4, "INT32": 4, "FP32": 4, "UINT64": 8, "INT64": 8, "FP64": 8}
@@ -76,11 +78,24 @@ class Runs:
     def describe(self):
         """Sends names, types and shapes, and then the rows of the sample."""
         rules = {"accepts_null": True, "is_table": self.form.is_table, "parameters": list(self.loaded.parameters)}
+        rules["categories"] = self.categories()
         facts = {"input_rules": rules, "may_mix_rows": self.loaded.doubt, "correction": self.correction}
         facts["mlflow_form"] = self.loaded.mlflow_form and self.loaded.mlflow_form()
         facts["feature_names"] = list(self.loaded.feature_names)
         self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **facts}).encode())
         self.wire.send(ANSWER, self.place(self.inputs, self.sample))
+
+    def categories(self):
+        """The known texts of each input that has some, by its place."""
+        columns = getattr(self.form, "columns", ())
+        of_types = {str(one.label): list(getattr(one.dtype, "categories", ())) for one in columns}
+        found = {}
+        for place, spec in enumerate(self.inputs):
+            known = self.loaded.categories.get(spec["name"]) or of_types.get(spec["name"], ())
+            texts = [text.encode(errors="replace").decode() for text in known if isinstance(text, str)]
+            if spec["datatype"] == "BYTES" and texts and sum(map(len, texts)) <= CATEGORY_LETTERS_MAX:
+                found[place] = texts
+        return found
 
     def answer(self, run):
         """Kind and contents of the answer to a run."""

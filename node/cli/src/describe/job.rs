@@ -38,6 +38,9 @@ pub fn summary(seen: &RunView, now: Timestamp) -> String {
     if seen.bad_rows() > 0 {
         said.push(format!("{} could not be scored", HumanCount(seen.bad_rows())));
     }
+    for (input, count) in &run.unknown_categories.0 {
+        said.push(format!("{} values of '{input}' are not among the model's categories", HumanCount(*count)));
+    }
     if let Some(left) = seen.left(now) {
         said.push(format!("{} left", HumanDuration(std::time::Duration::from_secs(left))));
     }

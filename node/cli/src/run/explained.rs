@@ -128,14 +128,14 @@ impl ExplainedModel {
                     _ => input.clone(),
                 };
                 let inputs: Vec<ColumnSpec> = model.inputs().iter().map(any_rows).collect();
-                let rows = single_request::tensors(&file, &inputs, Background::ROWS_MAX).await;
+                let rows = single_request::read(&file, &inputs, Background::ROWS_MAX).await;
                 let rows = rows.map_err(|error| {
                     let most = Background::ROWS_MAX;
                     CliError::Local(format!(
                         "--background takes up to {most} rows, and cannot take these: {error}"
                     ))
                 })?;
-                table_request::request(rows)
+                table_request::request(rows.tensors)
             }
         };
         let explainer = tokio::task::block_in_place(|| model.explainer(rows, &options))?;

@@ -214,7 +214,17 @@ fn open(file: ModelFile, runtime_options: OrtOptions, threads: usize) -> Result<
     let model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
         .map_err(|error| wrong(error.to_string()))?;
     let signature = model.signature();
-    let input = |declared| ColumnSpec { takes_gaps: model.takes_gaps(), ..declared };
+    let native = signature.native();
+    let input = |declared: ColumnSpec| {
+        let mut known = model.input_rules().categories.iter();
+        let known =
+            known.find(|(place, _)| native.inputs.get(**place).is_some_and(|it| it.name == declared.name));
+        ColumnSpec {
+            takes_gaps: model.takes_gaps(),
+            categories: known.map(|(_, it)| Arc::clone(it)),
+            ..declared
+        }
+    };
     let inputs = table_request::input_columns(signature).into_iter().map(input).collect();
     let outputs = signature.outputs.iter().map(table_request::column).collect();
     let classes = Mutex::new((Arc::from(""), Arc::from([])));

@@ -12,12 +12,13 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
-use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_rows::model::{ColumnSpec, Element, Tensor};
 use starling_rows::single_request;
 pub use starling_rows::single_request::is_table;
 use starling_serving::request::pass_through::KEPT_PARAMETER;
 use starling_serving::request_schema::{Presence, RequestSchema};
+use starling_tensors::categories::CELLS_PARAMETER;
 use starling_tensors::elements::{Elements, float};
 use starling_tensors::missing::{FRACTION_PARAMETER, NULL_PARAMETER, without_missing_texts};
 
@@ -33,7 +34,13 @@ pub async fn read(
     schema: Option<&RequestSchema>,
 ) -> Result<ModelInferRequest, ScoringError> {
     let specs = columns(inputs, schema).map_err(ScoringError::Setup)?;
-    let mut request = request(single_request::tensors(path, &specs, ROWS_MAX).await?);
+    let table = single_request::read(path, &specs, ROWS_MAX).await?;
+    let mut request = request(table.tensors);
+    for input in
+        request.inputs.iter_mut().filter(|input| table.has_cells && input.datatype == Element::Bytes.name())
+    {
+        input.parameters.insert(CELLS_PARAMETER.to_owned(), InferParameter::TRUE);
+    }
     mark_unusual_values(&mut request, |name| specs.iter().find(|spec| spec.name == name));
     Ok(request)
 }

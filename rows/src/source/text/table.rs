@@ -198,7 +198,9 @@ impl TextTable {
             let field = |name: String| Arc::new(column::written(&name, column.kind));
             sources.push((field(hidden_columns::written(&column.name)), ColumnSource::Written(place)));
             sources.push((field(hidden_columns::fed(&column.name, false)), ColumnSource::Fed(place)));
-            sources.push((field(hidden_columns::fed(&column.name, true)), ColumnSource::FedText(place)));
+            let texts = column::written(&hidden_columns::fed(&column.name, true), column.kind);
+            let texts = if format == TextFormat::Csv { column::as_cells(texts) } else { texts };
+            sources.push((Arc::new(texts), ColumnSource::FedText(place)));
         }
         let (fields, sources): (Vec<FieldRef>, Vec<ColumnSource>) = sources.into_iter().unzip();
         let inner = Inner {
