@@ -240,6 +240,37 @@ class Bindings(LookupTest):
         eventually("callers have stopped", lambda: apply(manifest("Model", "moving", inputs=BINDINGS))[0] == 0, 90)
         eventually("the input is refused", lambda: predict("moving", "c-17", income=1)[0] == 400)
 
+    def test_a_value_without_a_name_is_an_input_with_override_and_otherwise_the_key(self):
+        redis.put("customer:hello", text="stored")
+        succeed(apply(model("unnamed", {}, {"v1": identity([("text", "seen", "BYTES", [-1])])})))
+
+        def bind(**binding):
+            succeed(apply(manifest("Model", "unnamed", inputs={"text": {"lookup": "customers", **binding}})))
+            for node in (first, second):
+                eventually(
+                    "the id is looked up",
+                    lambda node=node: post("unnamed", {"customer_id": "hello"}, node)[2] == {"seen": "stored"},
+                )
+
+        for default in ({"default": ""}, {}):
+            bind(override=True, **default)
+            with self.subTest(default):
+                before = redis.count("hmget")
+                for node in (first, second):
+                    self.assertEqual(
+                        post("unnamed", {"instances": ["hello", "you"]}, node)[2], {"predictions": ["hello", "you"]}
+                    )
+                    self.assertEqual(post("unnamed", {"inputs": ["hello"]}, node)[2], {"outputs": ["hello"]})
+                self.assertIn("hello", succeed(command("predict", "unnamed", "--text", "hello")))
+                self.assertEqual(redis.count("hmget"), before, "the caller's text is not sent to the store")
+
+        succeed(
+            apply(
+                model("keyed", {"text": {"lookup": "customers"}}, {"v1": identity([("text", "seen", "BYTES", [-1])])})
+            )
+        )
+        self.assertEqual(post("keyed", {"instances": ["hello"]})[2], {"predictions": ["stored"]})
+
     def test_a_matrix_does_not_get_around_a_binding(self):
         (folder / "matrix.onnx").write_bytes(identity([("x", "score", "FP32", [-1, 2])]))
         first.run("model", "push", "matrix", folder / "matrix.onnx", "--label", "v1", "--columns", "age,income")

@@ -122,6 +122,27 @@ class NamedColumns(unittest.TestCase):
         self.assertEqual(predict("rivals/versions/v3", BY_NAME)["y"], [3, 2, 1])
         self.assertEqual(predict("rivals", {"x": [1, 2, 3]}), {"y": [1, 2, 3]})
 
+    def test_a_version_without_traffic_does_not_change_how_rows_without_names_are_read(self):
+        node.serve("live", "v1", identity([("x", "y", "FP32", [-1, 2])]))
+        bodies = [{"instances": [[1, 2], [3, 4]]}, {"inputs": [[1, 2]]}, {"inputs": {"x": [[1, 2]]}}, {"x": [1, 2]}]
+        before = [predict("live", body) for body in bodies]
+        self.assertEqual(before[0], {"predictions": [[1, 2], [3, 4]]})
+        booster = xgboost.train({"nthread": 1}, xgboost.DMatrix(TABLE, TABLE.income), 1)
+        envelopes = identity([(name, f"{name}_seen", "BYTES", [-1]) for name in ("instances", "inputs")])
+        for label, file, flags, own_row in [
+            ("columns", saved("echo.onnx", ECHO), COLUMNS, [1, 2, 3]),
+            ("metadata", saved("described.onnx", with_metadata(ECHO, NAMES)), [], [1, 2, 3]),
+            ("booster", saved("idle.ubj", booster.save_raw()), [], [1, 2, 3]),
+            ("envelopes", saved("envelopes.onnx", envelopes), [], {"instances": "a", "inputs": "b"}),
+        ]:
+            node.run("model", "push", "live", file, "--label", label, *flags)
+            node.wait_until_ready("live", label)
+            with self.subTest(label):
+                self.assertEqual([predict("live", body) for body in bodies], before)
+            with self.subTest("a request that names the version is read for it", label=label):
+                predict(f"live/versions/{label}", [own_row] if label == "envelopes" else {"instances": [own_row]})
+            node.run("model", "delete", "live", "--version", label)
+
     def test_only_callers_that_send_the_matrix_hold_up_a_rollout_that_reorders_it(self):
         file = saved("echo.onnx", ECHO)
         for model, body in (("by-name", BY_NAME), ("by-position", {"instances": [[1, 2, 3]]})):

@@ -14,6 +14,7 @@ from unittest import mock
 
 import numpy as np
 import tritonclient.grpc
+from onnx_file import identity
 from sum_model import sum_of
 
 from node import BINARY, COMMAND_LIMIT_SECONDS, Node, eventually, listed
@@ -243,6 +244,39 @@ class PassThrough(unittest.TestCase):
         self.assertIn("pass-through field 'id' for model 'echo' has 2 values for 1 rows", error)
         first.run("delete", "passthrough", "echo")
         eventually("the field is unknown again", lambda: predict(second, "echo", {**OLD, "id": "a"})[0] == 400)
+
+    def test_a_version_without_traffic_does_not_change_how_fields_are_read(self):
+        create("idle", {"v1": OLD}, keep=["id", "shop"])
+        fields = [{"id": "c-17", "shop": "007"}, {"id": 2**53 + 1, "shop": 7}, {"id": None, "shop": None}, {"id": True}]
+
+        def responses():
+            return [
+                node.post("/v1/models/idle:predict", OLD | kept)[::2] for node in (first, second) for kept in fields
+            ]
+
+        before = responses()
+        self.assertEqual(
+            [(status, json.loads(text)) for status, text in before],
+            [(200, {"score": 3, **kept}) for kept in fields] * 2,
+        )
+        # The new version takes both fields as inputs, in types that the callers do not send.
+        inputs = [("id", "a", "FP32", [-1]), ("shop", "b", "BYTES", [-1]), ("tenure", "c", "FP32", [-1])]
+        (folder / "idle-v2.onnx").write_bytes(identity(inputs))
+        first.run("model", "push", "idle", folder / "idle-v2.onnx", "--label", "v2")
+        wait_for_both_nodes()
+        eventually(
+            "the input of the new version is accepted",
+            lambda: all(node.post("/v1/models/idle:predict", NEW)[0] == 200 for node in (first, second)),
+        )
+        self.assertEqual(responses(), before)
+
+    def test_a_version_without_traffic_does_not_turn_binary_data_into_a_row(self):
+        first.serve("binary", "v1", identity([("image", "same", "BYTES", [-1])]))
+        (folder / "b64.onnx").write_bytes(sum_of("b64"))
+        first.run("model", "push", "binary", folder / "b64.onnx", "--label", "v2")
+        first.wait_until_ready("binary", "v2")
+        status, _, text = first.post("/v1/models/binary:predict", {"instances": [{"b64": "aGk="}]})
+        self.assertEqual((status, json.loads(text)), (200, {"predictions": ["hi"]}))
 
     def test_a_null_comes_back_as_null_and_wrong_positions_are_refused(self):
         create("gaps", {"v1": OLD}, keep=["id"])

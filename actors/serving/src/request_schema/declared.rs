@@ -35,6 +35,12 @@ impl DeclaredFields {
             .unwrap_or_default();
         Self { kept, lookups: bindings::of_model(state, model) }
     }
+
+    /// Whether this is the name of a pass-through field or of a lookup key.
+    pub(super) fn names(&self, name: &str) -> bool {
+        let keys = self.lookups.iter().flat_map(|lookup| &lookup.key_fields);
+        self.kept.iter().chain(keys).any(|declared| declared == name)
+    }
 }
 
 /// Returns the `spec` of a document.

@@ -3,6 +3,7 @@
 
 pub mod declared;
 mod fitting;
+mod main_inputs;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -14,6 +15,7 @@ use starling_domain::{Model, Ordinal, Phase, State, Version};
 
 use crate::lookups::bindings::BoundLookup;
 pub use declared::{DeclaredFields, LookedUp};
+pub use main_inputs::MainInputs;
 
 /// Whether requests must have a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,6 +84,7 @@ pub struct RequestSchema {
     pub outputs: Vec<TensorSpec>,
     /// Whether the main version takes any number of rows.
     pub batchable: bool,
+    pub main: MainInputs,
     by_name: HashMap<String, usize>,
     /// Pairs of a version without names and the index of a matrix whose names it must not use.
     rejected_names: HashSet<(Ordinal, usize)>,
@@ -144,6 +147,10 @@ impl RequestSchema {
                 continue;
             }
             for input in schema.inputs_by_column(version) {
+                // A pass-through field or a key keeps the type that callers send, whatever an idle version takes.
+                if *role == Role::Idle && declared.names(&input.name) {
+                    continue;
+                }
                 let field = schema.field_or_new(&input.name);
                 if !field.is_input() {
                     (field.data_type, field.shape) = (Some(input.data_type), input.shape);
@@ -161,6 +168,8 @@ impl RequestSchema {
         for field in schema.fields.iter_mut().filter(|field| needed_by.get(&field.name) == Some(&answering)) {
             field.presence = Presence::Required;
         }
+        let others = versions.iter().filter(|(role, _)| *role > Role::Idle).map(|(_, version)| *version);
+        schema.main = MainInputs::of(main, &schema, others, &declared);
         schema.declare(declared);
         schema.index();
         schema
@@ -257,6 +266,15 @@ impl RequestSchema {
     /// Whether a request may have a tensor with this name.
     pub fn knows(&self, name: &str) -> bool {
         self.by_name.contains_key(name) || self.matrices.iter().any(|matrix| matrix.input.name == name)
+    }
+
+    /// Whether the main version takes a tensor with this name, or the model declares it for all versions.
+    pub fn main_knows(&self, name: &str) -> bool {
+        self.main.matrix.as_ref().is_some_and(|matrix| matrix.name == name)
+            || self.position(name).is_some_and(|place| {
+                let field = &self.fields[place];
+                place < self.main.field_count || field.is_kept || field.is_lookup_key
+            })
     }
 
     /// Whether a lookup provides an input of some version.

@@ -69,6 +69,20 @@ fn the_presence_of_an_input_follows_from_the_versions_that_may_answer() {
 }
 
 #[test]
+fn an_idle_version_changes_nothing_about_the_main_inputs_and_the_kept_fields() {
+    let (live, mut idle) = (version(&["x"]), version(&["id", "inputs"]));
+    let input = TensorSpec { shape: vec![-1, 2], ..live.signature.inputs[0].clone() };
+    idle.signature.matrix =
+        Some(NamedMatrix { input, columns: vec!["id".into(), "inputs".into()], is_renamed: true });
+    let alone = RequestSchema::new(&[(Role::Main, &live)], keeping_id());
+    let beside = RequestSchema::new(&[(Role::Main, &live), (Role::Idle, &idle)], keeping_id());
+    assert_eq!((&beside.main, beside.field("id")), (&alone.main, alone.field("id")));
+    assert_eq!(beside.main.unnamed.as_deref(), Some("x"));
+    assert!(beside.knows("inputs") && !beside.main_knows("inputs"));
+    assert_eq!(RequestSchema::from_wire(beside.to_wire()).main, beside.main);
+}
+
+#[test]
 fn a_version_gets_its_own_inputs_and_the_names_that_nobody_knows() {
     let (old, new) = (version(&["age"]), version(&["age", "tenure"]));
     let schema = RequestSchema::new(&[(Role::Main, &old), (Role::Idle, &new)], keeping_id());

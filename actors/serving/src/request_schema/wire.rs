@@ -3,9 +3,9 @@
 use starling_domain::Ordinal;
 use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
 use starling_proto::admin::RequestSchemaResponse;
-use starling_proto::admin::request_schema_response::{Field, Matrix, TensorType};
+use starling_proto::admin::request_schema_response::{Field, Main, Matrix, TensorType};
 
-use super::{LookedUp, Presence, RequestField, RequestSchema};
+use super::{LookedUp, MainInputs, Presence, RequestField, RequestSchema};
 
 const PRESENCES: [(Presence, &str); 3] =
     [(Presence::Optional, "optional"), (Presence::Expected, "expected"), (Presence::Required, "required")];
@@ -23,6 +23,12 @@ impl RequestSchema {
             outputs: self.outputs.iter().map(spec_to_wire).collect(),
             batchable: self.batchable,
             ordinal: self.ordinal.get(),
+            main: Some(Main {
+                field_count: self.main.field_count as u64,
+                matrix: self.main.matrix.as_ref().map(spec_to_wire),
+                has_column_names: self.main.has_column_names,
+                unnamed: self.main.unnamed.clone().unwrap_or_default(),
+            }),
         }
     }
 
@@ -33,7 +39,18 @@ impl RequestSchema {
             Some(NamedMatrix { input, columns: matrix.columns, is_renamed: matrix.renamed })
         };
         let fields: Vec<RequestField> = wire.fields.into_iter().filter_map(field_from_wire).collect();
+        // An earlier release does not tell the main version's inputs from the others.
+        let all = || Main { field_count: fields.len() as u64, ..Main::default() };
+        let Main { field_count, matrix: main_matrix, has_column_names, unnamed } =
+            wire.main.unwrap_or_else(all);
+        let main = MainInputs {
+            field_count: field_count as usize,
+            matrix: main_matrix.and_then(spec_from_wire),
+            has_column_names,
+            unnamed: Some(unnamed).filter(|name| !name.is_empty()),
+        };
         let mut schema = Self {
+            main,
             by_name: fields.iter().enumerate().map(|(place, field)| (field.name.clone(), place)).collect(),
             fields,
             matrices: wire.matrices.into_iter().filter_map(matrix).collect(),

@@ -25,8 +25,9 @@ use crate::RequestError;
 
 /// Keys under which an envelope has its rows.
 const ENVELOPES: [&str; 4] = ["instances", "inputs", "dataframe_records", "dataframe_split"];
-/// Most other keys that an envelope can have.
-const ENVELOPE_KEYS_MAX: usize = 8;
+/// The other keys that an envelope can have.
+const ENVELOPE_KEYS: [&str; 8] =
+    ["columns", "data", "index", "parameters", "params", "id", "client_request_id", "signature_name"];
 /// Most parameters of a request.
 pub const PARAMETERS_MAX: usize = 1_024;
 /// Most bytes of a caller's own name that an error repeats.
@@ -106,11 +107,16 @@ pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<Row
         }
         (JsonKind::Object, _) => {
             // An object with more entries has a key that is unknown or repeated, and these include it.
-            let entries_max = schema.fields.len() + schema.matrices.len() + ENVELOPE_KEYS_MAX + 1;
+            let entries_max = schema.fields.len() + schema.matrices.len() + ENVELOPE_KEYS.len() + 1;
             let entries: Vec<Entry<'_>> = body.entries().take(entries_max).collect();
+            // Beside other fields, a key may also be the input of another version than the main one.
+            let is_of_envelope = |name: &str| ENVELOPES.contains(&name) || ENVELOPE_KEYS.contains(&name);
+            let is_field = |key: &str| {
+                schema.main_knows(key)
+                    || schema.knows(key) && !entries.iter().all(|(name, _)| is_of_envelope(name))
+            };
             let has = |key: &str| {
-                entries.iter().any(|(name, _)| name == key)
-                    && (dialect == Dialect::Mlflow || !schema.knows(key))
+                entries.iter().any(|(name, _)| name == key) && (dialect == Dialect::Mlflow || !is_field(key))
             };
             let is_split = || has("columns") && has("data");
             match ENVELOPES.into_iter().find(|key| has(key)).or_else(|| is_split().then_some("data")) {

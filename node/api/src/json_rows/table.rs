@@ -127,7 +127,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         for (name, value) in entries {
             // Callers usually send the fields in the order of the signature.
             let index = match self.schema.fields.get(next) {
-                Some(field) if field.name == name => next,
+                Some(field) if field.name == name && next < self.schema.main.field_count => next,
                 _ => self.index_of(&name, Some(self.rows + 1))?,
             };
             self.add_value(index, value)?;
@@ -198,7 +198,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     /// Whether the value is an object with fields, and not one with bytes.
     pub(super) fn is_record(&self, value: Json<'_>) -> bool {
         let is_bytes =
-            || value.entries().next().is_some_and(|(key, _)| key == "b64" && !self.schema.knows(&key));
+            || value.entries().next().is_some_and(|(key, _)| key == "b64" && !self.schema.main_knows(&key));
         value.kind() == JsonKind::Object && !is_bytes()
     }
 
@@ -322,9 +322,11 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                     field.data_type.map(|data_type| JsonColumn::new(data_type, &field.shape, is_lenient))
                 }
                 None => {
-                    let matrix = &schema.matrices[index - schema.fields.len()].input;
+                    let of_main = schema.main.matrix.as_ref().filter(|matrix| matrix.name == name);
+                    let matrix = of_main.unwrap_or(&schema.matrices[index - schema.fields.len()].input);
                     // If versions differ in their columns, the one that answers checks the width.
-                    let is_alone = schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
+                    let is_alone = of_main.is_some()
+                        || schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
                     let shape: &[i64] = if is_alone { &matrix.shape } else { &[-1, -1] };
                     Some(JsonColumn::new(matrix.data_type, shape, is_lenient))
                 }
@@ -340,26 +342,32 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             let lower = Some(name).filter(|_| self.dialect == Dialect::CommandLine)?.to_lowercase();
             only((0..fields.len()).filter(|index| fields[*index].name.to_lowercase() == lower))
         };
-        let index = self.schema.position(name).or_else(of_matrix).or_else(in_other_case);
+        let is_of_main = self.schema.main.matrix.as_ref().is_some_and(|matrix| matrix.name == name);
+        let index =
+            self.schema.position(name).filter(|_| !is_of_main).or_else(of_matrix).or_else(in_other_case);
         index.ok_or_else(|| located(row, name, self.no_such_field(name)))
     }
 
     /// Finds the field for values that come without a name. The order of several inputs is never guessed.
     fn only_field(&self, value: Json<'_>) -> Result<usize, String> {
         let fields = &self.schema.fields;
-        if value.kind() == JsonKind::List && !self.schema.matrices.is_empty() {
-            return Ok(fields.len());
+        let (main, is_list) = (&self.schema.main, value.kind() == JsonKind::List);
+        let matrix = main.matrix.as_ref().filter(|_| is_list).map(|matrix| &matrix.name);
+        if let Some(name) = matrix.or(main.unnamed.as_ref()) {
+            return self.index_of(name, None);
         }
         let needed = only((0..fields.len()).filter(|index| fields[*index].presence != Presence::Optional));
-        needed.or_else(|| only((0..fields.len()).filter(|index| fields[*index].is_input()))).ok_or_else(
-            || {
+        let of_another = (is_list && !self.schema.matrices.is_empty()).then_some(fields.len());
+        needed
+            .or(of_another)
+            .or_else(|| only((0..fields.len()).filter(|index| fields[*index].is_input())))
+            .ok_or_else(|| {
                 format!(
                     "row 1: expected an object with the model's fields ({}), got {}",
                     self.names(),
                     value.kind().in_words()
                 )
-            },
-        )
+            })
     }
 
     fn no_such_field(&self, name: &str) -> String {

@@ -74,8 +74,9 @@ pub(crate) fn columns(
     schema: Option<&RequestSchema>,
 ) -> Result<Vec<ColumnSpec>, String> {
     let column = |TensorMetadata { name, datatype, shape }: &TensorMetadata| {
-        let spec =
-            with_names(spec(name, datatype, shape)?, schema.and_then(|schema| schema.matrices.first()));
+        let named =
+            schema.filter(|schema| schema.main.has_column_names).and_then(|schema| schema.matrices.first());
+        let spec = with_names(spec(name, datatype, shape)?, named);
         let field = schema.and_then(|schema| schema.field(name));
         let is_of_lookup = field.is_some_and(|field| field.is_lookup_key || field.looked_up.is_some());
         Ok(ColumnSpec {

@@ -13,8 +13,10 @@ use axum::body::Body;
 use axum::response::Response;
 use http::{Request, StatusCode};
 use starling_engine::InferError;
+use starling_engine::text::PROMPT_NAME;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelMetadataResponse};
+use starling_serving::request_schema::RequestField;
 use starling_serving::spans::OpenSpan;
 use starling_tensors::bytes_elements;
 
@@ -54,7 +56,19 @@ async fn answer<F: ResponseFormat>(
 /// Describes the inputs and outputs of a model that the caller may ask.
 fn metadata(node: &Node, models: &ModelPatterns, model: &str) -> Result<ModelMetadataResponse, RestError> {
     models.check(model).map_err(InferError::from)?;
-    Ok(node.running()?.inference.model_metadata(model, "")?)
+    let inference = &node.running()?.inference;
+    let (mut metadata, schema) = (inference.model_metadata(model, "")?, inference.request_schema(model, "")?);
+    // The metadata has keys in place of looked-up inputs. Texts go to the inputs themselves, if they may override them.
+    let own = || schema.fields.iter().take(schema.main.field_count);
+    let sources = || own().filter_map(|field| field.looked_up.as_ref());
+    if sources().next().is_some() && sources().all(|source| source.is_overridable) {
+        let input = |field: &RequestField| {
+            let (name, datatype) = (field.name.clone(), field.data_type?.name().to_owned());
+            (name != PROMPT_NAME).then(|| TensorMetadata { name, datatype, shape: field.shape.clone() })
+        };
+        metadata.inputs = own().filter_map(input).collect();
+    }
+    Ok(metadata)
 }
 
 /// Adds an input with a text for each row.

@@ -1,0 +1,60 @@
+//! The inputs of a model's main version. They decide how a body is read where it has several possible meanings, because
+//! the version that answers is chosen only afterwards.
+
+use starling_domain::Version;
+use starling_domain::models::TensorSpec;
+
+use super::{DeclaredFields, RequestSchema};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MainInputs {
+    /// The inputs are this many fields, from the start of the schema.
+    pub field_count: usize,
+    /// The matrix that the version accepts, if the fields list its columns. Its width is open if another version with
+    /// traffic has another one.
+    pub matrix: Option<TensorSpec>,
+    /// Whether the version itself names the columns of its matrix. It is then the first matrix of the schema.
+    pub has_column_names: bool,
+    /// The input that gets values without a name.
+    pub unnamed: Option<String>,
+}
+
+impl MainInputs {
+    /// `active` are the versions that get requests or copies of them.
+    pub(super) fn of<'a>(
+        version: &Version,
+        schema: &RequestSchema,
+        active: impl Iterator<Item = &'a Version>,
+        declared: &DeclaredFields,
+    ) -> Self {
+        let main = &version.signature;
+        let is_named =
+            |input: &&TensorSpec| schema.matrices.iter().any(|it| it.is(&input.name, &input.shape));
+        let own = main.matrix.as_ref().map(|matrix| &matrix.input);
+        let named = own.or_else(|| main.inputs.iter().find(is_named));
+        let mut matrix = named.cloned();
+        for other in active {
+            let inputs = other.signature.matrix.iter().map(|it| &it.input).chain(&other.signature.inputs);
+            let is_rival =
+                |input: &TensorSpec| named.is_some_and(|it| it.name == input.name && it.shape != input.shape);
+            if let Some(matrix) = matrix.as_mut().filter(|_| inputs.clone().any(is_rival)) {
+                matrix.shape = vec![-1, -1];
+            }
+        }
+        // If callers cannot send an input, their values are the keys for looking it up.
+        let mut bound = declared.lookups.iter().flat_map(|lookup| &lookup.inputs);
+        let needs_key = bound.any(|input| !input.is_overridable && main.knows_input(&input.name));
+        let required: Vec<&TensorSpec> = main.inputs.iter().filter(|input| !input.optional).collect();
+        let unnamed = match (&required[..], &main.inputs[..]) {
+            ([only], _) => Some(*only),
+            (_, [only]) => Some(only),
+            _ => None,
+        };
+        Self {
+            field_count: schema.inputs_by_column(version).len(),
+            matrix,
+            has_column_names: own.is_some(),
+            unnamed: unnamed.filter(|_| !needs_key).map(|input| input.name.clone()),
+        }
+    }
+}
