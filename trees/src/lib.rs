@@ -1,12 +1,14 @@
 //! Scores gradient-boosted trees and random forests on the CPU.
 //!
 //! An [`Ensemble`] is the one representation of trees: [`formats`] reads it from the files of XGBoost and LightGBM,
-//! a [`Scorer`] compiles it for prediction, and SHAP values are computed from it. This crate does no I/O.
+//! a [`Scorer`] compiles it for prediction, and SHAP values are computed from it. A [`plan`] adds the steps
+//! that a Python library puts before and after its trees. This crate does no I/O.
 
 mod ensemble;
 pub mod formats;
 mod kernels;
 mod link;
+pub mod plan;
 
 pub use ensemble::{Branch, Categories, Ensemble, Precision, Score, Split, SplitTest, Weight};
 pub use kernels::{FeatureBytes, InstructionSet, Scorer};

@@ -21,6 +21,22 @@ pub enum FeatureBytes<'a> {
     },
 }
 
+impl FeatureBytes<'_> {
+    pub(crate) fn get(self, row: usize) -> f64 {
+        match self {
+            Self::Single { values, stride } => f32::from_le_bytes(values[row * stride]).into(),
+            Self::Double { values, stride } => f64::from_le_bytes(values[row * stride]),
+        }
+    }
+
+    pub(crate) fn without_first(self, rows: usize) -> Self {
+        match self {
+            Self::Single { values, stride } => Self::Single { values: &values[rows * stride..], stride },
+            Self::Double { values, stride } => Self::Double { values: &values[rows * stride..], stride },
+        }
+    }
+}
+
 /// `f32` or `f64`.
 pub(super) trait Float: Copy + Default + Debug + Add<Output = Self> + Into<f64> {
     type Key: Copy + Ord + Default + Debug + From<u8>;
