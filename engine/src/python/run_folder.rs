@@ -24,7 +24,7 @@ macro_rules! files {
     ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("runner/", $name)))),*] };
 }
 
-const RUNNER_FILES: [(&str, &str); 23] = files![
+const RUNNER_FILES: [(&str, &str); 29] = files![
     "__init__.py",
     "__main__.py",
     "arrays.py",
@@ -34,6 +34,11 @@ const RUNNER_FILES: [(&str, &str); 23] = files![
     "environments.py",
     "errors.py",
     "estimators.py",
+    "export.py",
+    "export_boosters.py",
+    "export_catboost.py",
+    "export_inputs.py",
+    "export_trees.py",
     "features.py",
     "forms.py",
     "independence.py",
@@ -42,6 +47,7 @@ const RUNNER_FILES: [(&str, &str); 23] = files![
     "mlflow_models.py",
     "models.py",
     "packages.py",
+    "plan_file.py",
     "process.py",
     "runs.py",
     "samples.py",

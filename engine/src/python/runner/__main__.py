@@ -31,7 +31,7 @@ def main():
         versions.heed_warnings()
         sys.path[0] = os.getcwd()
         runs = load(wire, order)
-        runs.describe()
+        runs.describe(plan_of(runs, order))
     except BaseException as error:
         errors.show(error)
         wire.send(FAILED, errors.load_reply(error))
@@ -74,6 +74,15 @@ def load(wire, order):
                 advised.__cause__, error = error, advised
             first_error = first_error or error
     raise first_error
+
+
+def plan_of(runs, order):
+    """None if no export is tried. The exporter needs numpy, which a model.py may lack."""
+    if not order.get("compile") or order["kind"] == "code":
+        return None
+    from .export import export
+
+    return export(runs, order["kind"])
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import numpy
 from . import arrays, independence, samples
 from .errors import NotServable
 from .forms import Alone
-from .loaded import SAMPLE_NEEDED, Loaded, Version
+from .loaded import SAMPLE_NEEDED, Call, Loaded, Version
 
 
 @dataclass(frozen=True)
@@ -148,6 +148,7 @@ def for_rows(base: Loaded, estimator: Estimator, sample: Any) -> Loaded:
         return without_sample(base, estimator)
     if not hasattr(sample, "columns"):
         form = Alone(arrays, is_table=sample.dtype.kind in "biuf")
+        base = replace(base, call=Call(estimator.model))
         return replace(base, samples=[sample], form=form, feature_names=[name for name in estimator.names if name])
     from .columns import Table
 
@@ -181,6 +182,7 @@ def for_rows(base: Loaded, estimator: Estimator, sample: Any) -> Loaded:
         samples=[sample],
         predict=lambda rows: base.predict(prepare(rows)),
         form=Table(columns),
+        call=Call(estimator.model, order, by_label),
         feature_names=[str(label) for label in order],
         categories={str(label): feature.known_texts() for label, feature in by_label.items()},
         correction=base.correction or ("its features now have the order of the model" if is_reordered else None),

@@ -32,6 +32,17 @@ class Version:
 
 
 @dataclass(frozen=True)
+class Call:
+    """How rows reach a fitted estimator, which its export must repeat."""
+
+    model: Any
+    # Labels of the columns in the order in which it gets them; empty for the order of the inputs.
+    order: Sequence[Any] = ()
+    # The `Feature` of each column by its label, where the model describes one.
+    features: dict[Any, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
 class Loaded:
     """One way to call a model. A loader may offer several, and the first one that answers its sample is used."""
 
@@ -58,6 +69,8 @@ class Loaded:
     feature_names: Sequence[str] = ()
     # The categories of text inputs, by the name of the input.
     categories: dict[str, list[Any]] = field(default_factory=dict)
+    # None if the model is called in a way that cannot be exported.
+    call: Call | None = None
 
 
 def class_names(model: Any) -> list[Any]:

@@ -75,13 +75,14 @@ class Runs:
                 spec["classes"] = classes
         return outputs if registered is None else registered_outputs(outputs, registered["outputs"])
 
-    def describe(self):
+    def describe(self, plan):
         """Sends names, types and shapes, and then the rows of the sample."""
         rules = {"accepts_null": True, "is_table": self.form.is_table, "parameters": list(self.loaded.parameters)}
         rules["categories"] = self.categories()
         facts = {"input_rules": rules, "may_mix_rows": self.loaded.doubt, "correction": self.correction}
         facts["mlflow_form"] = self.loaded.mlflow_form and self.loaded.mlflow_form()
         facts["feature_names"] = list(self.loaded.feature_names)
+        facts["plan"] = plan
         self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **facts}).encode())
         self.wire.send(ANSWER, self.place(self.inputs, self.sample))
 

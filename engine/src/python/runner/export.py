@@ -1,0 +1,91 @@
+"""Exports a loaded model as a plan for the native engine, or says what prevents that.
+
+Only exact classes with known settings are exported. The engine then compares the plan with this process, so a library
+that predicts otherwise than it is assumed here stays in Python.
+"""
+
+import io
+import os
+import warnings
+from contextlib import redirect_stderr, redirect_stdout
+from typing import Any
+
+import numpy
+
+from . import arrays, export_boosters, export_catboost, export_trees, plan_file
+from .export_inputs import Exporter, Inputs, Rows
+from .plan_file import Exported, Output, Prevented, exact_class, other_class, part
+
+# The node looks for it beside the model's folder.
+PLAN_FILE = "model.plan"
+SEARCHES = {f"sklearn.{name}SearchCV" for name in ("Grid", "Randomized", "HalvingGrid", "HalvingRandom")}
+
+# By the class of a pickled object.
+EXPORTERS: dict[str, Exporter] = {**export_boosters.EXPORTERS, **export_catboost.EXPORTERS, **export_trees.EXPORTERS}
+# By the kind of a library's own file.
+FILE_EXPORTERS: dict[str, Exporter] = {
+    "xgboost": export_boosters.export_xgboost_file,
+    "lightgbm": export_boosters.export_lightgbm_file,
+    "catboost": export_catboost.export_catboost_file,
+}
+# The method of a pickled object that each output comes from, as in `estimators.prediction_of`.
+METHODS = {"output": "predict", "label": "predict", "probabilities": "predict_proba"}
+
+
+def export(runs: Any, kind: str) -> dict[str, str]:
+    """Writes the plan, and returns the entry `plan` of the model's description."""
+    ignored = io.StringIO()
+    try:
+        with (
+            redirect_stdout(ignored),
+            redirect_stderr(ignored),
+            warnings.catch_warnings(),
+            numpy.errstate(all="ignore"),
+        ):
+            warnings.simplefilter("ignore")
+            plan_file.write(os.path.join(os.pardir, PLAN_FILE), plan_of(runs, kind))
+    except Prevented as prevented:
+        return {"prevented": str(prevented)}
+    except Exception as error:  # noqa: BLE001 - the model still runs in Python
+        # The text of an error may quote the sample.
+        return {"prevented": f"exporting it failed with {type(error).__name__}"}
+    return {"file": PLAN_FILE}
+
+
+def plan_of(runs: Any, kind: str) -> dict[str, Any]:
+    call = runs.loaded.call
+    if call is None:
+        raise Prevented("it is an MLflow model" if kind == "mlflow" else "it takes no plain table or matrix")
+    inputs = Inputs(runs, call)
+    exported = FILE_EXPORTERS.get(kind, export_estimator)(call.model, inputs.rows())
+    methods = {} if kind in FILE_EXPORTERS else METHODS
+    return {
+        "library": exported.library,
+        "columns": len(inputs.first_row),
+        "lookups": inputs.all_lookups(),
+        "members": exported.members,
+        "outputs": [typed(exported.outputs[methods.get(spec["name"], spec["name"])], spec) for spec in runs.outputs],
+    }
+
+
+def export_estimator(model: Any, rows: Rows) -> Exported:
+    name = exact_class(model)
+    if name in SEARCHES:
+        with part("its best estimator"):
+            return export_estimator(model.best_estimator_, rows)
+    if name not in EXPORTERS:
+        raise other_class(model)
+    return EXPORTERS[name](model, rows)
+
+
+def typed(output: Output, spec: dict[str, Any]) -> dict[str, Any]:
+    """An output in the datatype of its description, which for a stored version is the registered one."""
+    datatype = spec["datatype"]
+    if output.labels is not None:
+        labels = arrays.tensor(output.labels)
+        raw = [bytes(arrays.raw(labels[place : place + 1], datatype)) for place in range(len(labels))]
+        return {"steps": output.steps, "labels": raw}
+    is_whole = any(step == "best" or isinstance(step, dict) and "above" in step for step in output.steps[-1:])
+    if datatype not in ("FP32", "FP64") and not (is_whole and datatype in ("INT32", "INT64")):
+        raise Prevented(f"its output '{spec['name']}' has the type {datatype}")
+    return {"steps": output.steps, "labels": None}

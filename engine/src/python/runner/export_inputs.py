@@ -1,0 +1,230 @@
+"""Traces the features of a model back to the columns of a request.
+
+The numbers that categories become are not derived from a library's settings. They are observed, by running the code
+that converts them on each category, an unknown value and a gap.
+"""
+
+import itertools
+import math
+import numbers
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy
+
+from . import arrays, errors
+from .features import preparation
+from .loaded import Call
+from .plan_file import Exported, Prevented, Step
+
+# The engine compares numeric categories as float64, which holds every integer below this.
+KEY_MAX = 2**53
+# Most numbers that one trial of an encoder gives. One-hot columns grow with the square of the categories.
+TRIAL_NUMBERS_MAX = 1 << 22
+KINDS = {"bytes": "bytes", "json": "JSON", "datetime": "dates", "date": "dates", "duration": "durations"}
+
+
+@dataclass(frozen=True)
+class Value:
+    """A column on its way from the request to the predictor."""
+
+    # The place of the input column that it is made from.
+    column: int
+    # Its label in a DataFrame.
+    label: Any = None
+    # The number for each slot of a lookup; None if it is the input itself.
+    table: dict[str, Any] | None = None
+    ops: tuple[Step, ...] = ()
+
+    def then(self, *ops: Step) -> "Value":
+        return replace(self, ops=self.ops + ops)
+
+
+class Inputs:
+    """The input columns of a model, and the lookups that have been made for them."""
+
+    def __init__(self, runs: Any, call: Call) -> None:
+        self.call = call
+        self.lookups: list[dict[str, Any]] = []
+        # Empty if the model takes one matrix.
+        self.columns = getattr(runs.form, "columns", ())
+        tensors = list(runs.sample.values())
+        if not self.columns:
+            if len(tensors) != 1 or tensors[0].ndim != 2 or tensors[0].dtype.kind not in "biuf":
+                raise Prevented("its input is neither a table nor a matrix of numbers")
+            tensors = list(tensors[0].T)
+        for column in self.columns:
+            if column.depth or column.kind in KINDS:
+                raise Prevented(f"its input '{column.label}' holds {'lists' if column.depth else KINDS[column.kind]}")
+            if column.kind == "number" and column.dtype is not None:
+                raise Prevented(f"its input '{column.label}' has the type {column.dtype.name} of pandas")
+        # A row that the model is known to accept, with a tensor for each column.
+        self.first_row = [text_tensor(tensor[:1]) if tensor.dtype.kind == "O" else tensor[:1] for tensor in tensors]
+
+    def rows(self) -> "Rows":
+        """The columns as the model gets them."""
+        if not self.columns:
+            return Rows(self, [Value(place) for place in range(len(self.first_row))])
+        places = {column.label: place for place, column in enumerate(self.columns)}
+        return Rows(self, [Value(places[label], label) for label in self.call.order or places])
+
+    def dtype(self, column: int) -> Any:
+        return self.first_row[column].dtype
+
+    def is_text(self, column: int) -> bool:
+        return bool(self.dtype(column).kind not in "biuf")
+
+    def name(self, column: int) -> str:
+        return f"input '{self.columns[column].label}'" if self.columns else f"column {column + 1}"
+
+    def categories(self, column: int) -> Any:
+        """None unless the model gets the column as a categorical one of pandas."""
+        feature = self.call.features.get(self.columns[column].label) if self.columns else None
+        return feature.categories if feature and feature.is_categorical else None
+
+    def given(self, columns: Sequence[int], varied: int, tensor: Any) -> Any:
+        """These columns as the model gets them, if one has the values of `tensor` and the others stay the same."""
+        tensors = [tensor if place == varied else self.first_row[place].repeat(len(tensor)) for place in columns]
+        if not self.columns:
+            return numpy.column_stack(tensors)
+        from .columns import Table
+
+        chosen = [self.columns[place] for place in columns]
+        known = self.call.features
+        features = {column.label: known[column.label] for column in chosen if column.label in known}
+        flags = [column.label for column in chosen if column.stored == numpy.dtype(bool)]
+        return preparation(None, features, flags)(Table(chosen).build(tensors))
+
+    def codes(self, value: Value) -> Value:
+        """The codes of a categorical column, which are the numbers that XGBoost and LightGBM read."""
+
+        def encode(tensor: Any) -> Any:
+            codes = self.given([value.column], value.column, tensor).iloc[:, 0].cat.codes.to_numpy()
+            return numpy.where(codes < 0, math.nan, codes)[:, None]
+
+        return self.encoded(value.column, self.categories(value.column), encode)[0]
+
+    def encoded(self, column: int, categories: Any, encode: Callable[[Any], Any]) -> list[Value]:
+        """Makes a lookup, and a value for each column of the matrix that `encode` gives for a tensor."""
+        keys, unknown = self.keys(column, categories)
+        is_text, dtype = self.is_text(column), self.dtype(column)
+        # Integers and booleans arrive as float64 if the request has a gap or a fraction.
+        wide = dtype if dtype.kind in "fO" else numpy.dtype(float)
+
+        def run(cells: Sequence[Any], dtype: Any = wide) -> Any:
+            tensor = text_tensor(cells) if is_text else numpy.array(cells, dtype)
+            return numpy.asarray(encode(tensor), float)
+
+        def is_accepted(cell: Any) -> bool:
+            try:
+                run([cell])
+            except errors.OF_THE_REQUEST:
+                return False
+            return True
+
+        if is_text and "" not in keys and is_accepted(""):
+            keys.append("")
+        others = {"gap": math.nan, "unknown": unknown}
+        others = {name: cell for name, cell in others.items() if cell is not None and is_accepted(cell)}
+        if is_text and "" not in keys and "unknown" in others:
+            raise Prevented(f"it refuses an empty text in its {self.name(column)}, but no other unknown one")
+        lookup = {
+            "column": column,
+            "keys": {"strings" if is_text else "numbers": keys},
+            "gap": None,
+            "unknown": None,
+            "refuses_infinite": not is_text and dtype.kind != "b" and not is_accepted(math.inf),
+        } | {name: slot for slot, name in enumerate(others, len(keys))}
+        if lookup not in self.lookups:
+            self.lookups.append(lookup)
+
+        cells = [*keys, *others.values()]
+        tables: list[list[Any]] = [[] for _ in run(cells[:1])[0]]
+        count = max(TRIAL_NUMBERS_MAX // max(len(tables), 1), 1)
+        for start in range(0, len(cells), count):
+            tried = cells[start : start + count]
+            found = run(tried)
+            plain = [place for place, cell in enumerate(tried) if fits(cell, dtype)] if wide != dtype else []
+            if plain and not numpy.array_equal(run([tried[at] for at in plain], dtype), found[plain], equal_nan=True):
+                raise Prevented(f"it reads its {self.name(column)} differently if another row has a gap")
+            for slot, place in numpy.argwhere(found != 0).tolist():
+                tables[place].append([start + slot, found[slot, place]])
+        index = self.lookups.index(lookup)
+        return [Value(column, table={"lookup": index, "usual": 0.0, "others": table}) for table in tables]
+
+    def keys(self, column: int, categories: Any) -> tuple[list[Any], Any]:
+        """The categories that a request can hold, and a value that is none of them, if there is one."""
+        if self.is_text(column):
+            texts = [str(category) for category in categories if isinstance(category, str)]
+            return texts, max(texts, key=len, default="") + "?"
+        dtype = self.dtype(column)
+        keys = [float(category) for category in categories if isinstance(category, (numbers.Real, numpy.bool_))]
+        if any(abs(key) >= KEY_MAX for key in keys):
+            raise Prevented(f"its {self.name(column)} has categories beyond 2^53")
+        keys = [key for key in keys if not math.isnan(key) and (dtype.kind in "iu" or fits(key, dtype))]
+        known = set(keys)
+        candidates = range(2) if dtype.kind == "b" else itertools.count()
+        return keys, next((float(number) for number in candidates if number not in known), None)
+
+    def all_lookups(self) -> list[dict[str, Any]]:
+        """A text that the model ignores needs a lookup too, because it must still be UTF-8."""
+        read = {lookup["column"] for lookup in self.lookups}
+        ignored = [column for column in range(len(self.first_row)) if self.is_text(column) and column not in read]
+        accepts_all = {"keys": {"strings": []}, "gap": 0, "unknown": 0, "refuses_infinite": False}
+        return self.lookups + [{"column": column, **accepts_all} for column in ignored]
+
+
+@dataclass(frozen=True)
+class Rows:
+    """The table or matrix that an estimator gets."""
+
+    inputs: Inputs
+    values: Sequence[Value]
+
+    def select(self, places: Sequence[int]) -> "Rows":
+        return replace(self, values=[self.values[place] for place in places])
+
+    def with_codes(self) -> "Rows":
+        """Replaces the categorical columns by their codes."""
+        values = [
+            self.inputs.codes(value) if not value.table and self.inputs.categories(value.column) is not None else value
+            for value in self.values
+        ]
+        return replace(self, values=values)
+
+    def numbers(self, count: int) -> Sequence[Value]:
+        """The values, for an estimator that reads this many columns as numbers."""
+        if len(self.values) != count:
+            raise Prevented(f"it has {count} features and gets {len(self.values)} columns")
+        for column in (value.column for value in self.values if not value.table):
+            if self.inputs.is_text(column) or self.inputs.categories(column) is not None:
+                raise Prevented(f"it reads the {self.inputs.name(column)}, which holds no plain numbers, as numbers")
+        return self.values
+
+    def features(self, count: int, *ops: Step) -> list[dict[str, Any]]:
+        """The features of a predictor that applies `ops` to each."""
+        return [
+            {"source": {"table": value.table} if value.table else {"number": value.column}, "ops": value.ops + ops}
+            for value in self.numbers(count)
+        ]
+
+    def encoded(self, place: int, categories: Any, encode: Callable[[Any], Any]) -> list[Value]:
+        """The values that an encoder makes of one column. `encode` gets all columns, and gives those values."""
+        columns = [value.column for value in self.values]
+        varied = columns[place]
+        return self.inputs.encoded(varied, categories, lambda cells: encode(self.inputs.given(columns, varied, cells)))
+
+
+Exporter = Callable[[Any, Rows], Exported]
+
+
+def text_tensor(cells: Sequence[Any]) -> Any:
+    from .columns import MISSING_TEXT
+
+    return arrays.of_objects([cell.encode() if isinstance(cell, str) else MISSING_TEXT for cell in cells])
+
+
+def fits(number: float, dtype: Any) -> bool:
+    """Whether a tensor of this type can hold the number."""
+    return bool(numpy.array(number).astype(dtype).item() == number)
