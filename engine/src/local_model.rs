@@ -35,6 +35,8 @@ use crate::{InferError, Inspection, LoadError, OnnxRuntime};
 /// A model and its sessions, which several threads may use.
 pub struct LocalModel {
     name: String,
+    /// Opens further sessions of this model.
+    runtime: OnnxRuntime,
     signature: Signature,
     /// The same signature in the form that the model takes, which all checked requests have.
     native: Signature,
@@ -90,6 +92,7 @@ impl LocalModel {
         let declared = max_batch.or_else(|| python?.declared_rows);
         let settings = VersionSettings { max_batch: declared.unwrap_or(0), ..VersionSettings::default() };
         let (Inspection { mut signature, .. }, inspected) = runtime.inspect_and_keep(path, &settings)?;
+        let runtime = &runtime.like(&inspected);
         let may_mix_rows = inspected.may_mix_rows().filter(|_| signature.batchable);
         let rows_max = if may_mix_rows.is_some() { declared.or(Some(1)) } else { max_batch };
         let undeclared = may_mix_rows.filter(|_| declared.is_none()).map(str::to_owned);
@@ -107,6 +110,7 @@ impl LocalModel {
                 (options, inspected, Some(processes))
             }
             None => {
+                let device = if inspected.is_compiled() { Device::Cpu } else { device };
                 drop(inspected);
                 let options = SessionOptions { device, ..SessionOptions::INSPECTION };
                 let first = ModelSession::open(runtime, path, &options)?;
@@ -124,6 +128,7 @@ impl LocalModel {
         idle.push(first);
         Ok(Self {
             name: path.display().to_string(),
+            runtime: runtime.clone(),
             native: signature.native().into_owned(),
             signature,
             input_rules,
@@ -141,6 +146,11 @@ impl LocalModel {
 
     pub fn signature(&self) -> &Signature {
         &self.signature
+    }
+
+    /// The runtime with which explanations open this model.
+    pub fn runtime(&self) -> &OnnxRuntime {
+        &self.runtime
     }
 
     pub fn input_rules(&self) -> &InputRules {

@@ -19,7 +19,7 @@ use super::devices::Device;
 use super::library_search::{self, Candidates};
 use super::python::settings::PythonSettings;
 use super::runtime_log::RuntimeLog;
-use super::session::ModelSession;
+use super::session::{Compilation, ModelSession};
 use super::session_options;
 use super::signature::{self, Inspection};
 use super::trees::TREE_ENGINE_SINCE;
@@ -36,6 +36,8 @@ pub struct OnnxRuntime {
     pub(super) log: Arc<RuntimeLog>,
     /// Counts the texts that were cut for the sessions of one version; `None` outside a node.
     pub(super) texts_cut: Option<IntCounter>,
+    /// Set once the first session of a Python model is open.
+    pub(super) compilation: Option<Arc<Compilation>>,
     has_older_nodes: bool,
     /// False while some nodes of the cluster lack the tree engine.
     pub has_tree_engine: bool,
@@ -142,6 +144,17 @@ impl OnnxRuntime {
         let runtime_options =
             Arc::new(OrtOptions { registered: Some(signature), ..(*self.runtime_options).clone() });
         Self { runtime_options, ..self }
+    }
+
+    /// Returns the same library for further sessions of the model that `first` has opened, and of no other. A Python
+    /// model is then not exported and checked again: they share its compiled form, or stay in Python.
+    pub fn like(&self, first: &ModelSession) -> Self {
+        Self { compilation: first.compilation().map(Arc::new), ..self.clone() }
+    }
+
+    /// The plan of the Python model that this library opens, if it was compiled. See [`Self::like`].
+    pub(crate) fn plan_file(&self) -> Option<&[u8]> {
+        self.compilation.as_ref()?.compiled.as_ref()?.plan_file()
     }
 
     /// The signature of the registered version that is being opened. An engine must then declare exactly these
@@ -275,6 +288,7 @@ fn load(path: &Path) -> Result<OnnxRuntime, String> {
         runtime_options: Arc::default(),
         log: Arc::default(),
         texts_cut: None,
+        compilation: None,
         has_older_nodes: false,
         has_tree_engine: true,
     })

@@ -20,6 +20,7 @@ use super::tensor::columns_in::SyntheticRow;
 use super::tensor::columns_out::OutputColumn;
 use super::tensor::input_rules::InputRules;
 use super::text::TextSession;
+use super::trees::compiled::{self, Opened};
 use super::trees::{self, TreeSession};
 use crate::{LoadError, OnnxRuntime, category_rows};
 
@@ -35,6 +36,12 @@ pub struct ModelSession {
     engine_note: Option<String>,
 }
 
+/// The outcome of trying to compile a Python model.
+pub(crate) struct Compilation {
+    pub compiled: Option<TreeSession>,
+    engine_note: Option<String>,
+}
+
 enum Engine {
     Onnx(OnnxSession),
     Python(Box<PythonSession>),
@@ -46,6 +53,16 @@ impl ModelSession {
     /// Loads a model from its file or folder. Blocking. Errors are the engine's own reasons, without the
     /// path.
     pub fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, LoadError> {
+        if let Some(Compilation { compiled, engine_note }) = runtime.compilation.as_deref() {
+            let engine = match compiled {
+                Some(session) => Engine::Trees(session.with_threads(options.threads)),
+                None => {
+                    let session = PythonSession::open(runtime, path, options, false);
+                    Engine::Python(Box::new(session.map_err(|error| LoadError::Code(error.into_reason()))?))
+                }
+            };
+            return Ok(Self { engine, engine_note: engine_note.clone() });
+        }
         let kind = ModelKind::of(path).map_err(|error| without_path(&error.to_string(), path))?;
         if runtime.registered().is_none() {
             trees::check_requested_engine(path, kind)?;
@@ -54,7 +71,7 @@ impl ModelSession {
         let with_trees =
             |session: TreeSession| with(Engine::Trees(session.clone()), Some(session.engine_name()));
         let instead =
-            |engine: &str, reason: TreeError| format!("{engine} and not the tree engine, because {reason}");
+            |engine: &str, reason: TreeError| format!("{engine} and not the native engine, because {reason}");
         match kind {
             ModelKind::Text => Ok(with(Engine::Text(TextSession::open(runtime, path, options)?), None)),
             ModelKind::Onnx => {
@@ -71,25 +88,41 @@ impl ModelSession {
                 })
             }
             ModelKind::Python | ModelKind::Trees => {
-                let note = match trees::open_booster(path, runtime.registered(), runtime.has_tree_engine)
-                    .transpose()
-                {
+                let booster = trees::open_booster(path, runtime.registered(), runtime.has_tree_engine);
+                let of_file = match booster.transpose() {
                     Ok(Some(model)) => return Ok(with_trees(TreeSession::new(model, options.threads))),
                     Err(TreeError::Invalid(reason)) => return Err(reason.into()),
                     other => other.err().map(|reason| instead("Python", reason)),
                 };
-                let with_note = |text: String| match &note {
+                let with_note = |text: String| match &of_file {
                     Some(note) => format!("{text} (it needs {note})"),
                     None => text,
                 };
-                let session = PythonSession::open(runtime, path, options);
-                let session = session.map_err(|reason| LoadError::Code(reason.map(with_note)))?;
-                Ok(with(Engine::Python(Box::new(session)), note))
+                let opened = compiled::open(runtime, path, options);
+                Ok(match opened.map_err(|reason| LoadError::Code(reason.map(with_note)))? {
+                    Opened::Native(session, note) => with(Engine::Trees(session), Some(note)),
+                    Opened::Python(session, reason) => {
+                        let note = reason.map(|reason| instead("Python", TreeError::Unsupported(reason)));
+                        with(Engine::Python(session), note)
+                    }
+                })
             }
         }
     }
 
-    /// For a tree model: the engine that runs it and, if that is not the tree engine, the reason.
+    /// Whether the native engine runs a model that Python has loaded.
+    pub fn is_compiled(&self) -> bool {
+        self.trees().is_some_and(|trees| trees.plan_file().is_some())
+    }
+
+    /// Returns what further sessions of a Python model need in order to get the same engine.
+    pub(crate) fn compilation(&self) -> Option<Compilation> {
+        let compiled = self.trees().filter(|_| self.is_compiled()).cloned();
+        let is_of_python = compiled.is_some() || matches!(self.engine, Engine::Python(_));
+        is_of_python.then(|| Compilation { compiled, engine_note: self.engine_note.clone() })
+    }
+
+    /// For a tree model or a saved Python model: the engine that runs it and, if that is not the native one, the reason.
     pub fn engine_note(&self) -> Option<&str> {
         self.engine_note.as_deref()
     }
@@ -172,6 +205,7 @@ impl ModelSession {
     pub fn mlflow_form(&self) -> Option<&str> {
         match &self.engine {
             Engine::Python(session) => session.mlflow_form(),
+            Engine::Trees(session) => session.mlflow_form(),
             _ => None,
         }
     }

@@ -68,13 +68,17 @@ pub(crate) fn read(
     }
     if session.loss().is_some() {
         // The trial took too long, and has ended the process.
-        session = ModelSession::open(runtime, path, &options)?;
+        session = ModelSession::open(&runtime.like(&session), path, &options)?;
     }
     let mut signature = complete(declared, session.output_kinds(), &finding);
     let unused_code = bundle::unused_code(path).map(str::to_owned);
     let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_code, unused_names];
     if settings.max_memory_bytes.is_some() && session.process_bytes().is_none() {
-        notices.push(Some("maxMemory has no effect, because the tree engine starts no process".to_owned()));
+        notices.push(Some(match session.is_compiled() {
+            true => "maxMemory limits only the Python process that loads the model for the native engine"
+                .to_owned(),
+            false => "maxMemory has no effect, because the native engine starts no process".to_owned(),
+        }));
     }
     if signature.batchable {
         let is_refuted = finding.influence == RowInfluence::Gross;

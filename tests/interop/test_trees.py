@@ -116,7 +116,7 @@ class XgboostFiles(TreeEngineTest):
     def test_a_model_that_needs_python_says_why(self):
         linear = self.saved(train({"booster": "gblinear"}, NUMBERS, "number"))
         reason = self.refusal("model", "push", "linear", linear)
-        self.assertIn("needs Python and not the tree engine, because its booster is gblinear", reason)
+        self.assertIn("needs Python and not the native engine, because its booster is gblinear", reason)
         file = self.saved(train({}, NUMBERS, "number"))
         reason = self.refusal("model", "push", "other", file, "--engine", "onnxruntime")
         self.assertIn("engine is 'onnxruntime', and this model runs only in 'python'", reason)
@@ -170,7 +170,7 @@ class OnnxGraphs(TreeEngineTest):
         for file, flags, expected in [
             (boosted, [], "v1: trees ("),
             (boosted, ["--engine", "onnxruntime"], "because the version has engine: onnxruntime"),
-            (self.exported(scaled, "number"), [], "ONNX Runtime and not the tree engine, because its graph also has"),
+            (self.exported(scaled, "number"), [], "ONNX Runtime and not the native engine, because its graph also has"),
         ]:
             self.assertIn(expected, " ".join(self.node.run("describe", "model", self.push(file, *flags)).split()))
 

@@ -17,6 +17,7 @@ pub(super) fn command(
     form: &PythonForm,
     folder: &RunFolder,
     options: &SessionOptions,
+    exports_plan: bool,
 ) -> Command {
     let of_node: BTreeMap<_, _> =
         env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value))).collect();
@@ -34,6 +35,7 @@ pub(super) fn command(
         |path: &PathBuf| absolute(path).unwrap_or_else(|_| path.clone()).to_string_lossy().into_owned();
     let arguments = serde_json::json!({
         "kind": kind,
+        "compile": exports_plan,
         "file": file.map(text),
         "environments": settings.environments.as_ref().map(text),
         "byte_code": settings.byte_code.as_ref().map(text),

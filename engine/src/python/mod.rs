@@ -16,7 +16,7 @@ mod variables;
 mod wire;
 
 pub(super) use model_process::ModelProcess;
-pub(super) use python_session::PythonSession;
+pub(super) use python_session::{OpenError, PythonSession};
 
 #[cfg(test)]
 mod tests;

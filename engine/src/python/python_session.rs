@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
@@ -36,6 +37,10 @@ use crate::{OnnxRuntime, message_tensors};
 /// Longest time for loading a model, with the installation of its packages.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(540);
 
+/// In the folder of the process.
+const PLAN_FILE: &str = "model.plan";
+const PLAN_BYTES_MAX: u64 = 1 << 30;
+
 /// One model. Call `fill` first, then `run`.
 pub(crate) struct PythonSession {
     process: Arc<ModelProcess>,
@@ -57,6 +62,27 @@ pub(crate) struct PythonSession {
     extras: RunExtras,
     /// Reason why the contents for the next run must not reach the process.
     wrong_input: Option<String>,
+    /// The exported plan, or the reason why there is none; `None` if no export was tried.
+    plan: Option<Result<Bytes, String>>,
+}
+
+pub(crate) enum OpenError {
+    Refused(Reason),
+    /// The process has ended without a word.
+    Died(Reason),
+}
+
+impl OpenError {
+    pub(crate) fn into_reason(self) -> Reason {
+        let (Self::Refused(reason) | Self::Died(reason)) = self;
+        reason
+    }
+}
+
+impl<T: Into<Reason>> From<T> for OpenError {
+    fn from(reason: T) -> Self {
+        Self::Refused(reason.into())
+    }
 }
 
 /// Contents of an input for the next run, in pieces that follow each other.
@@ -76,6 +102,15 @@ struct Description {
     correction: Option<String>,
     feature_names: Vec<String>,
     mlflow_form: Option<String>,
+    plan: Option<DescribedPlan>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum DescribedPlan {
+    /// The name is always [`PLAN_FILE`].
+    File(IgnoredAny),
+    Prevented(String),
 }
 
 #[derive(Deserialize)]
@@ -91,7 +126,12 @@ struct DescribedTensor {
 impl PythonSession {
     /// Starts the process and has it load a model from its file or folder. Blocking, for some seconds and
     /// more.
-    pub(crate) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, Reason> {
+    pub(crate) fn open(
+        runtime: &OnnxRuntime,
+        path: &Path,
+        options: &SessionOptions,
+        exports_plan: bool,
+    ) -> Result<Self, OpenError> {
         let Some(settings) = runtime.python() else {
             return Err("it is a Python model, and this node runs none until it is told by which program (config key `python`)".into());
         };
@@ -103,7 +143,8 @@ impl PythonSession {
         if form != PythonForm::Code {
             sample_file::convert(&folder)?;
         }
-        let command = command(settings, &form, &folder, options);
+        let command = command(settings, &form, &folder, options, exports_plan);
+        let plan_file = folder.path().join(PLAN_FILE);
         let memory = SharedMemory::new().map_err(|error| format!("no memory can be shared: {error}"))?;
         let started = ModelProcess::start(command, memory.as_fd(), folder, runtime.log.version().cloned());
         let (process, socket) = started.map_err(|error| {
@@ -125,12 +166,13 @@ impl PythonSession {
             classes: Vec::new(),
             extras: RunExtras::default(),
             wrong_input: None,
+            plan: None,
         };
-        session.read_description()?;
+        session.read_description(&plan_file)?;
         Ok(session)
     }
 
-    fn read_description(&mut self) -> Result<(), Reason> {
+    fn read_description(&mut self, plan_file: &Path) -> Result<(), OpenError> {
         let set_limit = |socket: &UnixStream, limit| {
             socket.set_read_timeout(limit).map_err(|error| format!("its process cannot be asked: {error}"))
         };
@@ -144,10 +186,15 @@ impl PythonSession {
             correction,
             feature_names,
             mlflow_form,
+            plan,
         } = serde_json::from_slice(&description)
             .map_err(|error| format!("its description is damaged: {error}"))?;
         (self.input_rules, self.may_mix_rows, self.correction) = (input_rules, may_mix_rows, correction);
         (self.feature_names, self.mlflow_form) = (feature_names, mlflow_form);
+        self.plan = plan.map(|plan| match plan {
+            DescribedPlan::File(_) => read_plan(plan_file),
+            DescribedPlan::Prevented(reason) => Err(crate::error::bounded(reason)),
+        });
         self.classes =
             outputs.iter().map(|output| Some(output.classes.as_ref()?.to_string().into())).collect();
         let specs =
@@ -165,17 +212,20 @@ impl PythonSession {
         Ok(set_limit(self.socket.get_ref(), None)?)
     }
 
-    fn read_while_loading(&mut self) -> Result<Vec<u8>, Reason> {
+    fn read_while_loading(&mut self) -> Result<Vec<u8>, OpenError> {
         match wire::read_reply(&mut self.socket) {
             Ok(Reply::Answer(contents)) => Ok(contents),
-            Ok(Reply::Refused(reason) | Reply::WrongInput(reason) | Reply::Failed(reason)) => Err(reason),
+            Ok(Reply::Refused(reason) | Reply::WrongInput(reason) | Reply::Failed(reason)) => {
+                Err(reason.into())
+            }
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
                 Err(self
                     .process
                     .end_loading()
-                    .map(|ending| format!("it was not loaded within {LOAD_TIME_MAX:?}: {ending}")))
+                    .map(|ending| format!("it was not loaded within {LOAD_TIME_MAX:?}: {ending}"))
+                    .into())
             }
-            Err(_) => Err(self.process.end_loading()),
+            Err(_) => Err(OpenError::Died(self.process.end_loading())),
         }
     }
 
@@ -210,24 +260,47 @@ impl PythonSession {
         &self.input_rules
     }
 
+    pub(crate) fn classes(&self) -> &[Option<Arc<str>>] {
+        &self.classes
+    }
+
+    pub(crate) fn take_plan(&mut self) -> Option<Result<Bytes, String>> {
+        self.plan.take()
+    }
+
     /// A request with the first row of the sample.
     pub(crate) fn sample(&self) -> CheckedRequest {
+        self.first_sample_rows(1)
+    }
+
+    pub(crate) fn whole_sample(&self) -> CheckedRequest {
+        self.first_sample_rows(
+            self.sample.iter().filter_map(OutputColumn::rows).filter(|rows| *rows > 0).min().unwrap_or(1),
+        )
+    }
+
+    fn first_sample_rows(&self, rows: usize) -> CheckedRequest {
         let input = |column: &OutputColumn| {
             if column.rows() == Some(0) {
                 return CheckedInput::absent();
             }
-            let shape = with_rows(&column.shape, 1);
+            let shape = with_rows(&column.shape, rows);
             let elements = shape.iter().product::<i64>().max(0) as usize;
-            CheckedInput { shape, elements, data: InputData::Raw(column.raw_rows(&(0..1))) }
+            CheckedInput { shape, elements, data: InputData::Raw(column.raw_rows(&(0..rows))) }
         };
-        CheckedRequest {
-            id: String::new(),
-            inputs: self.sample.iter().map(input).collect(),
-            rows: 1,
-            concatenable: true,
-            raw: true,
-            wanted: None,
-        }
+        let inputs = self.sample.iter().map(input).collect();
+        CheckedRequest { id: String::new(), inputs, rows, concatenable: true, raw: true, wanted: None }
+    }
+
+    /// Runs made-up rows. Whatever the model prints about them is dropped. Blocking.
+    pub(crate) fn try_rows(
+        &mut self,
+        request: &Arc<CheckedRequest>,
+        stop: &RunStop,
+    ) -> Result<Vec<OutputColumn>, RunError> {
+        self.fill(std::slice::from_ref(request));
+        self.extras.is_quiet = true;
+        self.run(stop).map(|ran| ran.columns)
     }
 
     /// Reason why the process has ended; `None` while it lives.
@@ -358,6 +431,15 @@ impl Input {
         self.shape.clear();
         self.pieces.clear();
     }
+}
+
+fn read_plan(file: &Path) -> Result<Bytes, String> {
+    if file.metadata().is_ok_and(|metadata| metadata.len() > PLAN_BYTES_MAX) {
+        return Err(format!("its compiled form is larger than {} MiB", PLAN_BYTES_MAX >> 20));
+    }
+    let plan = std::fs::read(file).map_err(|error| format!("its compiled form cannot be read: {error}"))?;
+    let _ = std::fs::remove_file(file);
+    Ok(plan.into())
 }
 
 fn spec(tensor: DescribedTensor) -> Result<TensorSpec, String> {

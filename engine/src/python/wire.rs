@@ -44,6 +44,8 @@ pub(super) struct RunExtras {
     floats: Vec<usize>,
     /// A JSON object.
     parameters: Option<String>,
+    /// The rows are made up, so whatever the model prints about them is dropped.
+    pub is_quiet: bool,
 }
 
 impl RunExtras {
@@ -58,6 +60,7 @@ impl RunExtras {
             absent: indexes(CheckedInput::is_absent),
             floats: indexes(CheckedInput::has_floats),
             parameters,
+            is_quiet: false,
         }
     }
 }

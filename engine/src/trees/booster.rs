@@ -13,7 +13,7 @@ use starling_trees::formats::{Booster, CategoryValues, read_lightgbm, read_xgboo
 use starling_trees::{Link, Scorer, TreeError, unsupported};
 
 use super::CategoryCodes;
-use super::model::{Output, OutputContents, TreeModel, encode};
+use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
 use crate::bundle::{GOLDEN_FOLDER, Library, OPTIONS_FILE, PythonForm};
 use crate::output_kind::OutputKind;
@@ -71,7 +71,9 @@ impl BoosterFile {
         let files = entries.iter().map(std::fs::DirEntry::path);
         let mut others =
             files.filter(|file| *file != self.file && file.extension().is_none_or(|ending| ending != "md"));
-        match others.find(|file| !file.ends_with(OPTIONS_FILE) && !file.ends_with(GOLDEN_FOLDER)) {
+        match others
+            .find(|file| ![OPTIONS_FILE, GOLDEN_FOLDER, ".DS_Store"].iter().any(|name| file.ends_with(name)))
+        {
             Some(other) => {
                 Err(unsupported(format!("it comes with {}", other.file_name().unwrap_or_default().display())))
             }
@@ -120,15 +122,17 @@ impl BoosterFile {
             (shape, raw)
         });
         Ok(TreeModel {
-            scorer: Scorer::new(&booster.ensemble)?,
-            link: booster.ensemble.link,
-            scores_per_row: booster.ensemble.scores.len(),
             output_kinds: vec![OutputKind::Tensor; outputs.len()],
-            outputs: outputs.into_iter().map(|(_, output)| output).collect(),
-            categories: (0..declared.inputs.len())
-                .map(|input| values_of(input).map(CategoryCodes::new))
-                .collect(),
-            refuses_unknown_categories: self.is_xgboost,
+            scoring: Scoring::Trees(TreeScoring {
+                scorer: Scorer::new(&booster.ensemble)?,
+                link: booster.ensemble.link,
+                scores_per_row: booster.ensemble.scores.len(),
+                outputs: outputs.into_iter().map(|(_, output)| output).collect(),
+                categories: (0..declared.inputs.len())
+                    .map(|input| values_of(input).map(CategoryCodes::new))
+                    .collect(),
+                refuses_unknown_categories: self.is_xgboost,
+            }),
             input_rules: InputRules {
                 accepts_null: true,
                 is_table: booster.feature_names.is_some(),
@@ -137,7 +141,7 @@ impl BoosterFile {
             },
             sample: Arc::new(request(sample.collect())),
             feature_names: booster.feature_names.clone().unwrap_or_default(),
-            correction: booster.stops_early.then_some(BEST_ITERATION),
+            correction: booster.stops_early.then(|| BEST_ITERATION.to_owned()),
             declared,
         })
     }

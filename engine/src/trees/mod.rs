@@ -1,16 +1,20 @@
-//! The tree engine: runs XGBoost and LightGBM files, and ONNX graphs that are only a tree ensemble, with the kernels
-//! of the crate `trees`. A model that it does not cover stays with Python or ONNX Runtime.
+//! The native engine: runs XGBoost and LightGBM files, ONNX graphs that are only a tree ensemble, and the plans that
+//! Python exports, with the crate `trees`. A model that it does not cover stays with Python or ONNX Runtime.
 
 mod booster;
 mod categories;
+pub(crate) mod compiled;
 mod model;
 pub(crate) mod onnx;
+mod plan_scoring;
 mod session;
+mod test_rows;
 
 use std::path::Path;
 
 use serde::Deserialize;
 use starling_domain::{FeatureLevel, Signature};
+use starling_tensors::elements::{Elements, float};
 use starling_trees::TreeError;
 
 pub(crate) use booster::read_booster;
@@ -19,6 +23,7 @@ pub(super) use model::TreeModel;
 pub(super) use session::TreeSession;
 
 use super::bundle::{ModelKind, OPTIONS_FILE};
+use crate::tensor::columns_out::OutputColumn;
 
 /// Feature level from which every node has the tree engine.
 pub const TREE_ENGINE_SINCE: FeatureLevel = FeatureLevel::new(13);
@@ -74,4 +79,21 @@ pub(super) fn open_booster(
         TreeError::Invalid(reason) if registered.is_some() => TreeError::Unsupported(reason),
         other => other,
     }))
+}
+
+/// Whether two engines give the same output. Floats may differ by `tolerance`, relative to their size if that is above 1.
+fn agree(found: &OutputColumn, expected: &OutputColumn, tolerance: f64) -> bool {
+    let data_type = expected.data_type;
+    let (ours, theirs) = (Elements::of(data_type, &found.raw), Elements::of(data_type, &expected.raw));
+    let is_close = |(ours, theirs): (&[u8], &[u8])| {
+        ours == theirs
+            || float(data_type, ours).zip(float(data_type, theirs)).is_some_and(|(ours, theirs)| {
+                let is_near =
+                    theirs.is_finite() && (ours - theirs).abs() <= tolerance * theirs.abs().max(1.0);
+                is_near || ours.is_nan() && theirs.is_nan()
+            })
+    };
+    found.shape == expected.shape
+        && ours.len() == theirs.len()
+        && ours.iter().zip(theirs.iter()).all(is_close)
 }

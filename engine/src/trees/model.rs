@@ -6,12 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use starling_domain::Signature;
-use starling_domain::models::DataType;
+use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::bytes_elements;
-use starling_tensors::elements::{Elements, float, integer};
+use starling_tensors::elements::{Elements, number};
+use starling_trees::plan::{Column, RefusalKind};
 use starling_trees::{FeatureBytes, Link, Scorer, best_class};
 
 use super::CategoryCodes;
+use super::plan_scoring::PlanScoring;
 use crate::output_kind::OutputKind;
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
@@ -22,24 +24,36 @@ use crate::tensor::input_rules::InputRules;
 /// Rows between two checks of whether the run was stopped. A further thread gets at least as many.
 const CHUNK_ROWS: usize = 1_024;
 
-/// The trees' columns are the elements of a row of each input, side by side.
+/// The columns are the elements of a row of each input, side by side.
 pub(crate) struct TreeModel {
-    pub(super) scorer: Scorer,
-    pub(super) link: Link,
-    pub(super) scores_per_row: usize,
+    pub(super) scoring: Scoring,
     pub(super) declared: Signature,
     pub(super) output_kinds: Vec<OutputKind>,
-    pub(super) outputs: Vec<Output>,
-    /// For each input; empty if none is categorical.
-    pub(super) categories: Vec<Option<CategoryCodes>>,
-    /// XGBoost refuses a category that it was not trained on. LightGBM treats it as missing.
-    pub(super) refuses_unknown_categories: bool,
     pub(super) input_rules: InputRules,
     /// The names that the model's file gives its features; empty if it has none.
     pub(super) feature_names: Vec<String>,
     /// One row that the model accepts.
     pub(super) sample: Arc<CheckedRequest>,
-    pub(super) correction: Option<&'static str>,
+    pub(super) correction: Option<String>,
+}
+
+pub(super) enum Scoring {
+    /// A booster file or an ONNX graph.
+    Trees(TreeScoring),
+    /// A model that Python has exported.
+    Plan(PlanScoring),
+}
+
+/// Trees that test the columns themselves.
+pub(super) struct TreeScoring {
+    pub scorer: Scorer,
+    pub link: Link,
+    pub scores_per_row: usize,
+    pub outputs: Vec<Output>,
+    /// For each input; empty if none is categorical.
+    pub categories: Vec<Option<CategoryCodes>>,
+    /// XGBoost refuses a category that it was not trained on. LightGBM treats it as missing.
+    pub refuses_unknown_categories: bool,
 }
 
 pub(super) struct Output {
@@ -65,94 +79,123 @@ pub(super) struct Input {
     pub raw: Bytes,
 }
 
-impl TreeModel {
-    /// Number of elements in a row of an input.
-    pub(super) fn width(&self, input: usize) -> usize {
-        self.declared.inputs[input].shape.get(1).map_or(1, |width| *width as usize)
-    }
+/// The threads that a run may use, and the signal that ends it.
+#[derive(Clone, Copy)]
+pub(super) struct Crew<'a> {
+    pub threads: usize,
+    pub stop: &'a RunStop,
+}
 
+/// Number of elements in a row of an input.
+pub(super) fn width(input: &TensorSpec) -> usize {
+    input.shape.get(1).map_or(1, |width| *width as usize)
+}
+
+impl TreeModel {
     /// The inputs must have `rows` rows each.
     pub(super) fn predict(
         &self,
         inputs: &[Input],
         rows: usize,
-        threads: usize,
-        stop: &RunStop,
+        crew: Crew<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
-        let floats = inputs.iter().enumerate().map(|(index, input)| self.floats(index, input));
+        let trees = match &self.scoring {
+            Scoring::Trees(trees) => trees,
+            Scoring::Plan(plan) => return plan.predict(&self.declared, inputs, rows, crew),
+        };
+        let specs = &self.declared.inputs;
+        let floats = inputs
+            .iter()
+            .zip(specs)
+            .enumerate()
+            .map(|(index, (input, spec))| trees.floats(index, input, spec));
         let floats = floats.collect::<Result<Vec<_>, _>>()?;
         let mut columns = Vec::new();
-        for (index, (data_type, raw)) in floats.iter().enumerate().filter(|_| rows > 0) {
-            let stride = self.width(index);
+        for ((data_type, raw), stride) in floats.iter().zip(specs.iter().map(width)).filter(|_| rows > 0) {
             columns.extend((0..stride).map(|first| float_column(*data_type, raw, first, stride)));
         }
-        self.predict_columns(&columns, rows, threads, stop)
+        self.predict_columns(&columns, rows, crew)
     }
 
+    /// The columns must be numbers, and no categories of a booster file.
     pub(super) fn predict_columns(
         &self,
         columns: &[FeatureBytes<'_>],
         rows: usize,
-        threads: usize,
-        stop: &RunStop,
+        crew: Crew<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
-        let scores = self.scores(columns, rows, threads, stop);
-        let scores = scores.ok_or_else(|| RunError::Failed("the run was stopped".into()))?;
-        Ok(self.outputs.iter().map(|output| self.column(output, &scores, rows)).collect())
-    }
-
-    /// Floats are read where they are. Other types are converted to FP64.
-    fn floats<'a>(&self, index: usize, input: &'a Input) -> Result<(DataType, Cow<'a, [u8]>), RunError> {
-        let (data_type, codes) = (input.data_type, self.categories.get(index).and_then(Option::as_ref));
-        if codes.is_none() && matches!(data_type, DataType::Fp32 | DataType::Fp64) {
-            return Ok((data_type, Cow::Borrowed(&input.raw)));
-        }
-        let elements = Elements::of(data_type, &input.raw);
-        let mut raw = Vec::with_capacity(8 * elements.len());
-        for element in elements.iter() {
-            let number = match codes {
-                Some(codes) => codes.code(data_type, element),
-                None => float(data_type, element).or_else(|| Some(integer(data_type, element)? as f64)),
-            };
-            if number.is_none() && self.refuses_unknown_categories {
-                let name = &self.declared.inputs[index].name;
-                return Err(RunError::Invalid(
-                    format!("input '{name}' has a category that was not in the training data").into(),
-                ));
+        match &self.scoring {
+            Scoring::Trees(trees) => {
+                let scores = crew.scores(rows, |part, scores| {
+                    trees.scorer.score(columns, part, scores);
+                    Ok(())
+                })?;
+                Ok(trees.outputs.iter().map(|output| trees.column(output, &scores, rows)).collect())
             }
-            raw.extend(number.unwrap_or(f64::NAN).to_le_bytes());
+            Scoring::Plan(plan) => {
+                let columns: Vec<Column<'_>> = columns.iter().copied().map(Column::Numbers).collect();
+                plan.predict_columns(&self.declared, &columns, rows, crew)
+            }
         }
-        Ok((DataType::Fp64, Cow::Owned(raw)))
     }
 
-    /// Returns `None` if the run was stopped.
-    fn scores(
-        &self,
-        columns: &[FeatureBytes<'_>],
+    pub(super) fn has_category_codes(&self) -> bool {
+        matches!(&self.scoring, Scoring::Trees(trees) if trees.categories.iter().any(Option::is_some))
+    }
+}
+
+impl Crew<'_> {
+    /// Has `score` append the scores of all rows, chunk by chunk.
+    pub(super) fn scores(
+        self,
         rows: usize,
-        threads: usize,
-        stop: &RunStop,
-    ) -> Option<Vec<f64>> {
+        score: impl Fn(Range<usize>, &mut Vec<f64>) -> Result<(), RunError> + Sync,
+    ) -> Result<Vec<f64>, RunError> {
+        let stopped = || RunError::Failed("the run was stopped".into());
         let score = |part: Range<usize>| {
-            let mut scores = Vec::with_capacity(part.len() * self.scores_per_row);
+            let mut scores = Vec::new();
             for first in part.clone().step_by(CHUNK_ROWS) {
-                if first > part.start && stop.has_ended() {
-                    return None;
+                if first > part.start && self.stop.has_ended() {
+                    return Err(stopped());
                 }
-                self.scorer.score(columns, first..part.end.min(first + CHUNK_ROWS), &mut scores);
+                score(first..part.end.min(first + CHUNK_ROWS), &mut scores)?;
             }
-            Some(scores)
+            Ok(scores)
         };
-        let part_rows = rows.div_ceil(threads.max(1)).max(CHUNK_ROWS);
+        let part_rows = rows.div_ceil(self.threads.max(1)).max(CHUNK_ROWS);
         if rows <= part_rows {
             return score(0..rows);
         }
         std::thread::scope(|scope| {
             let parts = (0..rows).step_by(part_rows).map(|first| first..rows.min(first + part_rows));
             let running: Vec<_> = parts.map(|part| scope.spawn(|| score(part))).collect();
-            let parts = running.into_iter().map(|part| part.join().ok().flatten());
-            Some(parts.collect::<Option<Vec<_>>>()?.concat())
+            let parts = running.into_iter().map(|part| part.join().unwrap_or_else(|_| Err(stopped())));
+            Ok(parts.collect::<Result<Vec<_>, _>>()?.concat())
         })
+    }
+}
+
+impl TreeScoring {
+    /// Like [`Input::floats`], and replaces categories by their codes.
+    fn floats<'a>(
+        &self,
+        index: usize,
+        input: &'a Input,
+        spec: &TensorSpec,
+    ) -> Result<(DataType, Cow<'a, [u8]>), RunError> {
+        let Some(codes) = self.categories.get(index).and_then(Option::as_ref) else {
+            return Ok(input.floats());
+        };
+        let elements = Elements::of(input.data_type, &input.raw);
+        let mut raw = Vec::with_capacity(8 * elements.len());
+        for element in elements.iter() {
+            let code = codes.code(input.data_type, element);
+            if code.is_none() && self.refuses_unknown_categories {
+                return Err(refusal(&spec.name, RefusalKind::UnknownCategory));
+            }
+            raw.extend(code.unwrap_or(f64::NAN).to_le_bytes());
+        }
+        Ok((DataType::Fp64, Cow::Owned(raw)))
     }
 
     fn column(&self, output: &Output, scores: &[f64], rows: usize) -> OutputColumn {
@@ -184,6 +227,27 @@ impl TreeModel {
         let starts = (data_type == DataType::Bytes).then(|| bytes_elements::starts(&raw));
         OutputColumn { data_type, shape, raw, starts, classes: output.classes.clone() }
     }
+}
+
+impl Input {
+    /// Floats are read where they are. Other numbers are converted to FP64.
+    pub(super) fn floats(&self) -> (DataType, Cow<'_, [u8]>) {
+        if matches!(self.data_type, DataType::Fp32 | DataType::Fp64) {
+            return (self.data_type, Cow::Borrowed(&self.raw));
+        }
+        let elements = Elements::of(self.data_type, &self.raw);
+        let numbers = elements.iter().map(|element| number(self.data_type, element).unwrap_or(f64::NAN));
+        (DataType::Fp64, Cow::Owned(numbers.map(f64::to_le_bytes).collect::<Vec<_>>().into_flattened()))
+    }
+}
+
+pub(super) fn refusal(input: &str, kind: RefusalKind) -> RunError {
+    let problem = match kind {
+        RefusalKind::Gap => "a missing value (NaN), which the model does not accept",
+        RefusalKind::Infinite => "a number that is infinite or too large for the model",
+        RefusalKind::UnknownCategory => "a category that was not in the training data",
+    };
+    RunError::Invalid(format!("input '{input}' has {problem}").into())
 }
 
 /// Reads every `stride`-th element of raw FP32 or FP64 contents, from the element `first` on.

@@ -6,8 +6,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use starling_domain::Signature;
 use starling_domain::models::DataType;
+use starling_trees::InstructionSet;
 
-use super::model::{Input, TreeModel, float_column};
+use super::model::{Crew, Input, Scoring, TreeModel, float_column, width};
+use super::plan_scoring::PlanScoring;
 use crate::input_lengths::uneven_columns;
 use crate::message_tensors;
 use crate::output_kind::OutputKind;
@@ -31,9 +33,28 @@ impl TreeSession {
         Self { model: Arc::new(model), threads, requests: Vec::new() }
     }
 
+    /// The same model for runs on this many threads.
+    pub(crate) fn with_threads(&self, threads: usize) -> Self {
+        Self { threads, ..self.clone() }
+    }
+
     /// Names the engine for `describe`.
     pub(crate) fn engine_name(&self) -> String {
-        format!("trees ({})", self.model.scorer.instruction_set.name())
+        let fastest = InstructionSet::available().pop().map_or("", InstructionSet::name);
+        format!("trees ({fastest})")
+    }
+
+    fn plan(&self) -> Option<&PlanScoring> {
+        if let Scoring::Plan(plan) = &self.model.scoring { Some(plan) } else { None }
+    }
+
+    /// The plan that Python has exported; `None` for other models.
+    pub(crate) fn plan_file(&self) -> Option<&[u8]> {
+        Some(&self.plan()?.file)
+    }
+
+    pub(crate) fn mlflow_form(&self) -> Option<&str> {
+        self.plan()?.mlflow_form.as_deref()
     }
 
     pub(crate) fn runs_on_one_thread(&self) -> bool {
@@ -57,7 +78,7 @@ impl TreeSession {
     }
 
     pub(crate) fn correction(&self) -> Option<&str> {
-        self.model.correction
+        self.model.correction.as_deref()
     }
 
     /// Made-up rows would not do for a model that refuses unknown categories.
@@ -66,7 +87,7 @@ impl TreeSession {
             (self.model.sample.inputs[index].shape.clone(), self.input_of(&self.model.sample, index))
         };
         let inputs = (0..self.model.declared.inputs.len()).map(input);
-        self.model.categories.iter().any(Option::is_some).then(|| request(inputs.collect()))
+        (self.plan().is_some() || self.model.has_category_codes()).then(|| request(inputs.collect()))
     }
 
     pub(crate) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
@@ -99,12 +120,12 @@ impl TreeSession {
             _ => return None,
         };
         let fits = matrix.data_type == data_type
-            && columns.len() == self.model.width(0)
+            && columns.len() == width(matrix)
             && columns.iter().all(|column| column.len() == bytes)
-            && self.model.categories.iter().all(Option::is_none);
+            && !self.model.has_category_codes();
         fits.then(|| {
             let columns: Vec<_> = columns.iter().map(|raw| float_column(data_type, raw, 0, 1)).collect();
-            self.model.predict_columns(&columns, rows, self.threads, stop)
+            self.model.predict_columns(&columns, rows, Crew { threads: self.threads, stop })
         })
     }
 
@@ -113,10 +134,19 @@ impl TreeSession {
         if let Some(reason) = self.requests.iter().find_map(|request| uneven_columns(specs, request)) {
             return Err(RunError::WrongInput(reason.into()));
         }
+        // MLflow calls a column optional if it had gaps, although the estimator needs it.
+        let is_absent =
+            |index: &usize| self.requests.iter().any(|request| request.inputs[*index].is_absent());
+        if let Some(index) = (0..specs.len()).filter(|index| specs[*index].optional).find(is_absent) {
+            let name = &specs[index].name;
+            return Err(RunError::Invalid(
+                format!("the model needs input '{name}'; send null if its value is missing").into(),
+            ));
+        }
         let began = Instant::now();
-        let rows = self.requests.iter().map(|request| request.inputs[0].elements / self.model.width(0)).sum();
+        let rows = self.requests.iter().map(|request| request.inputs[0].elements / width(&specs[0])).sum();
         let inputs: Vec<Input> = (0..specs.len()).map(|index| self.joined_input(index)).collect();
-        let columns = self.model.predict(&inputs, rows, self.threads, stop)?;
+        let columns = self.model.predict(&inputs, rows, Crew { threads: self.threads, stop })?;
         Ok(RunOutput { columns, began, ended: Instant::now() })
     }
 

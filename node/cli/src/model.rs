@@ -192,8 +192,11 @@ async fn wait_and_say(
     if args.no_wait {
         return output::print_done(&format!("see it become ready: starling get versions {model}"));
     }
-    wait_until_ready(client, model, label, args.timeout).await?;
-    output::print_done(&format!("{model} {label} is ready"))?;
+    let engine = wait_until_ready(client, model, label, args.timeout).await?.engine;
+    // Only for a model that Python loads is the engine a surprise, and a matter of speed.
+    let is_of_python = engine.starts_with("native") || engine.starts_with("Python");
+    let engine = if is_of_python { format!(": {engine}") } else { String::new() };
+    output::print_done(&format!("{model} {label} is ready{engine}"))?;
     print_traffic_hint(client, model, label).await
 }
 

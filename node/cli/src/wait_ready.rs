@@ -24,7 +24,7 @@ pub async fn wait_until_ready(
     model: &str,
     wanted: &str,
     timeout: Duration,
-) -> Result<(), CliError> {
+) -> Result<Version, CliError> {
     let deadline = Instant::now() + timeout;
     let (mut ready_at, mut backoff) = (None, Backoff::new(POLL_PAUSE_MIN, POLL_PAUSE_MAX));
     loop {
@@ -32,7 +32,7 @@ pub async fn wait_until_ready(
         let versions = client.list_versions(request).await?.into_inner().versions;
         let named = |version: &&Version| version.label == wanted || version.ordinal.to_string() == wanted;
         match versions.iter().find(named) {
-            Some(version) if version.phase == "retired" => return Ok(()),
+            Some(version) if version.phase == "retired" => return Ok(version.clone()),
             Some(version) if version.phase == "ready" => {
                 let since = ready_at.get_or_insert_with(Instant::now).elapsed();
                 let all_said = version.missing_on.iter().all(|absence| !absence.reason.is_empty());
@@ -40,7 +40,7 @@ pub async fn wait_until_ready(
                     if let Some(missing) = missing(version) {
                         output::remark(&format!("warning: {model} {missing}"));
                     }
-                    return Ok(());
+                    return Ok(version.clone());
                 }
             }
             Some(version) if version.phase == "failed" => {

@@ -159,8 +159,7 @@ impl VersionState {
         plan.kind = kind_of(plan.runtime.clone(), plan.file.clone()).await;
         let key = plan.key.clone();
         // A failure ends the actor. The supervisor passes the reason on.
-        let devices = plan.devices()?;
-        let first_device = devices[0];
+        let first_device = plan.devices()?[0];
         // Sessions that cannot be shared start threads or processes, which would be nice for as long as they
         // live.
         let starts_no_threads = plan.may_share_sessions(first_device);
@@ -170,7 +169,7 @@ impl VersionState {
             false => tokio::task::spawn_blocking(open).await,
         };
         let Opened { plan, session, max_batch, lanes, one_row, example } = opened??;
-        let instances = plan.instances_in_all();
+        let (devices, instances) = (plan.devices()?, plan.instances_in_all());
         let sample = session.sample();
         let correction = session.correction().map(str::to_owned);
         let mode = if lanes.is_some() { Mode::Local } else { Mode::Dedicated };
@@ -383,6 +382,11 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         }
     }));
     let (session, times) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
+    plan.runtime = plan.runtime.like(&session);
+    if session.is_compiled() {
+        plan.kind = ModelKind::Trees;
+    }
+    let device = if session.is_compiled() { Device::Cpu } else { device };
     plan.input_rules = session.input_rules_with_categories(&plan.file);
     plan.mlflow_form = session.mlflow_form().map(str::to_owned);
     plan.engine_note = session.engine_note().map(str::to_owned);
@@ -425,7 +429,8 @@ fn max_batch(plan: &VersionPlan, measured_rows: usize) -> usize {
 /// Returns a handle to the session that the cores can share, so that they need no sessions of their own. This
 /// works only for a session with one thread on the CPU, because a core offers nothing else.
 fn local_session(plan: &VersionPlan, session: &ModelSession, device: Device) -> Option<ModelSession> {
-    (plan.session_options(device) == SessionOptions::INSPECTION).then(|| session.another()).flatten()
+    let options = SessionOptions { max_memory_bytes: None, ..plan.session_options(device) };
+    (options == SessionOptions::INSPECTION).then(|| session.another()).flatten()
 }
 
 fn open_lanes(plan: &VersionPlan, shared: Option<ModelSession>, max_batch: usize) -> Result<Lanes, String> {

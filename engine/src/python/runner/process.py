@@ -33,3 +33,18 @@ def go_before_the_node():
 def limit_memory(max_bytes):
     """Beyond the limit the model gets a MemoryError, and the process lives."""
     resource.setrlimit(resource.RLIMIT_DATA, (max_bytes, max_bytes))
+
+
+@contextlib.contextmanager
+def without_output():
+    """Drops what Python and the C libraries print meanwhile."""
+    kept = [os.dup(1), os.dup(2)]
+    try:
+        with open(os.devnull, "w") as nowhere:
+            os.dup2(nowhere.fileno(), 1)
+            os.dup2(nowhere.fileno(), 2)
+        yield
+    finally:
+        for number, copy in enumerate(kept, start=1):
+            os.dup2(copy, number)
+            os.close(copy)

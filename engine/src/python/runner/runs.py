@@ -3,7 +3,7 @@
 import json
 import math
 
-from . import errors
+from . import errors, process
 from .errors import NotServable, WrongInput
 from .forms import form_of, is_of_pandas
 from .signature import fits, specify
@@ -100,9 +100,15 @@ class Runs:
 
     def answer(self, run):
         """Kind and contents of the answer to a run."""
+        size = self.form_of_run.size
+        extras = json.loads(run[size:]) if len(run) > size else {}
+        if not extras.get("is_quiet"):
+            return self.answer_with(run, extras)
+        with process.without_output():
+            return self.answer_with(run, extras)
+
+    def answer_with(self, run, extras):
         try:
-            size = self.form_of_run.size
-            extras = json.loads(run[size:]) if len(run) > size else {}
             rows, request = self.read(run, extras)
             parameters = extras.get("parameters")
             answer = self.predict(request, json.loads(parameters)) if parameters else self.predict(request)

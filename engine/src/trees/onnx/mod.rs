@@ -14,12 +14,11 @@ use rand::{Rng, SeedableRng};
 use starling_domain::Signature;
 use starling_domain::models::DataType;
 use starling_tensors::bytes_elements;
-use starling_tensors::elements::{Elements, float};
 use starling_trees::{Ensemble, Precision, Scorer, SplitTest, TreeError, unsupported};
 
-use super::model::{Output, OutputContents, TreeModel, encode};
+use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
-use super::{TreeSession, check_is_wanted};
+use super::{TreeSession, agree, check_is_wanted};
 use crate::onnx_messages::{NodeProto, graph_of, has_operator};
 use crate::onnx_session::OnnxSession;
 use crate::run_stop::RunStop;
@@ -75,13 +74,15 @@ fn compile(onnx: &mut OnnxSession, path: &Path, threads: usize) -> Result<TreeSe
     let outputs = expected.iter().map(|column| output_like(column, node, &ensemble)).collect::<Option<_>>();
     let differs = || unsupported("ONNX Runtime gives other outputs than its trees alone");
     let model = TreeModel {
-        scorer: Scorer::new(&ensemble)?,
-        link: ensemble.link,
-        scores_per_row: ensemble.scores.len(),
+        scoring: Scoring::Trees(TreeScoring {
+            scorer: Scorer::new(&ensemble)?,
+            link: ensemble.link,
+            scores_per_row: ensemble.scores.len(),
+            outputs: outputs.ok_or_else(differs)?,
+            categories: Vec::new(),
+            refuses_unknown_categories: false,
+        }),
         output_kinds: onnx.output_kinds().to_vec(),
-        outputs: outputs.ok_or_else(differs)?,
-        categories: Vec::new(),
-        refuses_unknown_categories: false,
         input_rules: InputRules::default(),
         feature_names: onnx.feature_names(),
         sample: Arc::new(rows_at_thresholds(&declared, &ensemble, 1)),
@@ -91,7 +92,7 @@ fn compile(onnx: &mut OnnxSession, path: &Path, threads: usize) -> Result<TreeSe
     let mut session = TreeSession::new(model, threads);
     session.fill(&rows);
     let found = session.run(&stop).map_err(|error| failed(&error))?.columns;
-    if found.iter().zip(&expected).all(|(found, expected)| agree(found, expected)) {
+    if found.iter().zip(&expected).all(|(found, expected)| agree(found, expected, TOLERANCE)) {
         Ok(session)
     } else {
         Err(differs())
@@ -163,20 +164,4 @@ fn output_like(column: &OutputColumn, node: &NodeProto, ensemble: &Ensemble) -> 
     };
     let row_shape = column.shape.get(1..)?.to_vec();
     Some(Output { contents, data_type: column.data_type, row_shape, classes: column.classes.clone() })
-}
-
-fn agree(found: &OutputColumn, expected: &OutputColumn) -> bool {
-    let data_type = expected.data_type;
-    let (found_elements, expected_elements) =
-        (Elements::of(data_type, &found.raw), Elements::of(data_type, &expected.raw));
-    let is_close = |(found_elements, expected_elements): (&[u8], &[u8])| {
-        let numbers = float(data_type, found_elements).zip(float(data_type, expected_elements));
-        found_elements == expected_elements
-            || numbers.is_some_and(|(found_elements, expected_elements)| {
-                (found_elements - expected_elements).abs() <= TOLERANCE * expected_elements.abs().max(1.0)
-            })
-    };
-    found.shape == expected.shape
-        && found_elements.len() == expected_elements.len()
-        && found_elements.iter().zip(expected_elements.iter()).all(is_close)
 }

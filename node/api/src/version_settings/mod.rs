@@ -42,7 +42,7 @@ pub struct VersionSpec {
     #[serde(default)]
     #[schemars(with = "Option<ModelOptions>")]
     pub options: ModelOptions,
-    /// For a tree model: run it in this engine, and not in Starling's tree engine
+    /// For a tree model or a pickle: run it in this engine, and not in Starling's native engine
     #[arg(skip)]
     engine: Option<Word<options::Engine>>,
     /// For a model that takes one matrix: names for its columns, in order

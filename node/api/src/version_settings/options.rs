@@ -34,7 +34,7 @@ pub struct ModelOptions {
     /// For a text model: the maximum number of tokens of a text; default: the limit in its folder
     #[arg(long, value_name = "TOKENS")]
     max_tokens: Option<u32>,
-    /// For a tree model: run it in this engine, and not in Starling's tree engine
+    /// For a tree model or a pickle: run it in this engine, and not in Starling's native engine
     #[arg(long, value_parser = word::<Engine>())]
     #[serde(skip)]
     pub(super) engine: Option<Word<Engine>>,

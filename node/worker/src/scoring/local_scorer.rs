@@ -47,7 +47,6 @@ impl ModelFile {
 }
 
 pub struct LocalScorer {
-    runtime: OnnxRuntime,
     /// The file or folder from which the model was opened.
     path: PathBuf,
     model: LocalModel,
@@ -136,7 +135,7 @@ impl LocalScorer {
     ) -> Result<Explainer, ScoringError> {
         let signature = self.model.signature();
         let background = Background::of_request(signature, self.model.input_rules(), background)?;
-        Ok(Explainer::open(&self.runtime, &self.path, signature, background, options)?)
+        Ok(Explainer::open(self.model.runtime(), &self.path, signature, background, options)?)
     }
 
     /// Names at most `top` factors of each row.
@@ -228,7 +227,7 @@ fn open(file: ModelFile, runtime_options: OrtOptions, threads: usize) -> Result<
     let inputs = table_request::input_columns(signature).into_iter().map(input).collect();
     let outputs = signature.outputs.iter().map(table_request::column).collect();
     let classes = Mutex::new((Arc::from(""), Arc::from([])));
-    Ok(LocalScorer { runtime, path, inputs, other_form: None, outputs, classes, model, _unpacked: unpacked })
+    Ok(LocalScorer { path, inputs, other_form: None, outputs, classes, model, _unpacked: unpacked })
 }
 
 impl RowModel for LocalScorer {

@@ -1,0 +1,185 @@
+//! Draws the rows on which a plan is compared with Python. They are the same on every node.
+
+use bytes::Bytes;
+use rand::rngs::SmallRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+use starling_domain::models::{DataType, TensorSpec};
+use starling_tensors::missing::MISSING_TEXT;
+use starling_tensors::{bytes_elements, cast};
+use starling_trees::plan::{Probes, Value};
+
+use super::model::{encode, width};
+use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
+
+const ROWS: usize = 4_096;
+/// A column with more categories than [`ROWS`] adds rows up to this number.
+const ROWS_MAX: usize = 65_536;
+/// Wide models get fewer rows.
+const VALUES_MAX: usize = 1 << 22;
+const REQUEST_ROWS: usize = 1_024;
+const REFUSED_ROWS_MAX: usize = 64;
+const UNKNOWN_TEXT: &str = "not one of the categories";
+/// 1e39 is finite only in double precision.
+const RARE_NUMBERS: [f64; 8] = [f64::INFINITY, f64::NEG_INFINITY, 1e39, -1e39, -0.0, -1.0, 0.5, 987_654.0];
+
+#[derive(Default)]
+pub(super) struct TestRows {
+    /// Requests that the plan accepts.
+    pub accepted: Vec<CheckedRequest>,
+    /// Requests of one row with one value that the plan refuses.
+    pub refused: Vec<CheckedRequest>,
+}
+
+/// The values for one column.
+struct Choices<'a> {
+    categories: Vec<Value<'a>>,
+    /// Thresholds and their neighbours. There is at least one category or such a value.
+    usual: Vec<Value<'a>>,
+    gap: Option<Value<'a>>,
+    rare: Vec<Value<'a>>,
+    refused: Vec<Value<'a>>,
+}
+
+/// Returns `None` if the plan accepts no value of some column. A model that takes a table gets half of its integers
+/// and booleans as floats, with gaps and fractions.
+pub(super) fn draw(inputs: &[TensorSpec], probes: &[Probes<'_>], is_table: bool) -> Option<TestRows> {
+    let mut random = SmallRng::seed_from_u64(0);
+    let categories_max = probes.iter().map(|probes| probes.categories.len()).max().unwrap_or(0);
+    let rows = categories_max.clamp(ROWS, ROWS_MAX).min(VALUES_MAX / probes.len().max(1)).div_ceil(2);
+    let mut drawn = TestRows::default();
+    for (half, as_floats) in [false, is_table].into_iter().enumerate() {
+        let types = inputs.iter().flat_map(|spec| std::iter::repeat_n(spec.data_type, width(spec)));
+        let columns =
+            types.zip(probes).map(|(data_type, probes)| Choices::of(probes, data_type, as_floats, is_table));
+        let columns: Vec<Choices<'_>> = columns.collect::<Option<_>>()?;
+        let mut row =
+            |row: usize| columns.iter().map(|it| it.draw(row, columns.len(), &mut random)).collect();
+        let table: Vec<Vec<Value<'_>>> = (half * rows..(half + 1) * rows).map(&mut row).collect();
+        drawn.accepted.extend(table.chunks(REQUEST_ROWS).map(|rows| request(inputs, rows, as_floats)));
+        let of_column =
+            |(column, choices): (usize, &Choices<'_>)| (0..choices.refused.len()).map(move |at| (column, at));
+        let mut refused: Vec<(usize, usize)> = columns.iter().enumerate().flat_map(of_column).collect();
+        refused.shuffle(&mut random);
+        for ((column, at), row) in refused.into_iter().zip(&table).take(REFUSED_ROWS_MAX / 2) {
+            let mut row = row.clone();
+            row[column] = columns[column].refused[at];
+            drawn.refused.push(request(inputs, &[row], as_floats));
+        }
+    }
+    Some(drawn)
+}
+
+impl<'a> Choices<'a> {
+    fn of(probes: &Probes<'a>, data_type: DataType, as_floats: bool, is_table: bool) -> Option<Self> {
+        let (gap, rare, mut usual) = match data_type {
+            DataType::Bytes => {
+                (Value::Text(None), ["", UNKNOWN_TEXT].map(|it| Value::Text(Some(it))).to_vec(), Vec::new())
+            }
+            _ => {
+                let near = probes.numbers.iter().flat_map(|number| neighbours(*number));
+                (
+                    Value::Number(f64::NAN),
+                    RARE_NUMBERS.map(Value::Number).to_vec(),
+                    near.map(Value::Number).collect(),
+                )
+            }
+        };
+        if probes.categories.is_empty() {
+            let plain = if data_type == DataType::Bytes {
+                [Value::Text(Some("a")); 2]
+            } else {
+                [0.0, 1.0].map(Value::Number)
+            };
+            usual.extend(plain);
+        }
+        let sendable = |value: Value<'a>| match (value, data_type) {
+            (Value::Text(text), _) => (text.is_some() || is_table).then_some(value),
+            (Value::Number(_), DataType::Fp64) => Some(value),
+            (Value::Number(number), DataType::Fp32) => Some(Value::Number((number as f32).into())),
+            (Value::Number(number), _) => {
+                let fits_floats = data_type != DataType::Bool || number.is_nan();
+                let fits = as_floats && fits_floats
+                    || cast(DataType::Fp64, &number.to_le_bytes(), data_type).is_some();
+                fits.then_some(value)
+            }
+        };
+        let split = |values: Vec<Value<'a>>| -> (Vec<_>, Vec<_>) {
+            values.into_iter().filter_map(sendable).partition(|value| !probes.refuses(*value))
+        };
+        let ((mut gap, mut refused), (rare, refused_rare)) = (split(vec![gap]), split(rare));
+        let ((categories, refused_keys), (usual, _)) = (split(probes.categories.clone()), split(usual));
+        refused.extend(refused_rare.into_iter().chain(refused_keys.into_iter().take(2)));
+        let has_values = !categories.is_empty() || !usual.is_empty();
+        has_values.then(|| Self { categories, usual, gap: gap.pop(), rare, refused })
+    }
+
+    /// The first rows have each category once. Most rows have no rare value in any column, because a huge one hides the
+    /// effect of all others.
+    fn draw(&self, row: usize, columns: usize, random: &mut SmallRng) -> Value<'a> {
+        let chosen = match self.categories.get(row) {
+            Some(category) => Some(category),
+            None if random.random_ratio(1, 10) => self.gap.as_ref(),
+            None if random.random_ratio(1, 4 * columns as u32 + 8) => self.rare.choose(random),
+            None if random.random_ratio(1, 2) => self.categories.choose(random),
+            None => None,
+        };
+        let any = || self.usual.choose(random).or_else(|| self.categories.choose(random));
+        chosen.or_else(any).copied().unwrap_or(Value::Number(f64::NAN))
+    }
+}
+
+/// A number, its neighbours in both precisions, and the integers around it.
+fn neighbours(number: f64) -> [f64; 8] {
+    let single = number as f32;
+    let singles = [single, single.next_up(), single.next_down()].map(f64::from);
+    [
+        number,
+        number.next_up(),
+        number.next_down(),
+        singles[0],
+        singles[1],
+        singles[2],
+        number.floor(),
+        number.floor() + 1.0,
+    ]
+}
+
+pub(super) fn request(inputs: &[TensorSpec], rows: &[Vec<Value<'_>>], as_floats: bool) -> CheckedRequest {
+    let mut end = 0;
+    let input = |spec: &TensorSpec| {
+        let columns = end..end + width(spec);
+        end = columns.end;
+        let (mut texts, mut numbers) = (Vec::new(), Vec::new());
+        for value in rows.iter().flat_map(|row| &row[columns.clone()]) {
+            match value {
+                Value::Text(text) => {
+                    bytes_elements::push(&mut texts, text.map_or(MISSING_TEXT, str::as_bytes))
+                }
+                Value::Number(number) => numbers.push(*number),
+            }
+        }
+        let data = match spec.data_type {
+            DataType::Bytes => InputData::Raw(texts.into()),
+            DataType::Fp32 | DataType::Fp64 => InputData::Raw(encode(spec.data_type, numbers)),
+            own_type => {
+                let floats = encode(DataType::Fp64, numbers);
+                match cast(DataType::Fp64, &floats, own_type).filter(|_| !as_floats || rows.len() == 1) {
+                    Some(raw) => InputData::Raw(Bytes::from(raw)),
+                    None => InputData::Floats(floats),
+                }
+            }
+        };
+        let shape = [rows.len() as i64].into_iter().chain(spec.shape[1..].iter().copied()).collect();
+        CheckedInput { shape, elements: rows.len() * columns.len(), data }
+    };
+    let inputs = inputs.iter().map(input).collect();
+    CheckedRequest {
+        id: String::new(),
+        inputs,
+        rows: rows.len(),
+        concatenable: true,
+        raw: true,
+        wanted: None,
+    }
+}
