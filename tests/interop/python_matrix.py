@@ -342,6 +342,12 @@ class WarmNode(unittest.TestCase):
                 request = [tensor(spec["name"], spec["datatype"], columns[spec["name"]], shape) for spec in inputs]
             assert_same(self.served(name, request), expected)
             assert_same(self.scored(model, rows), expected)
+            # A compiled model does not test the runner's own predictions.
+            if "native engine (equal to" in " ".join(self.node.run("describe", "model", name).split()):
+                self.push(f"{name}-python", model, "--engine", "python")
+                assert_same(self.served(f"{name}-python", request), expected)
+                self.node.run("model", "delete", f"{name}-python")
+                assert_same(self.scored(model, rows, "--engine", "python"), expected)
         finally:
             self.node.run("model", "delete", name)
             shutil.rmtree(model)
