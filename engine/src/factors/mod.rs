@@ -231,7 +231,8 @@ impl Explainer {
             class: options.class.clone(),
             direction: options.direction,
             classes: classes.map(OnceLock::from).unwrap_or_default(),
-            batch_size: (kind == ModelKind::Python).then(|| Mutex::new(GrowingBatch::FIRST)),
+            batch_size: (kind == ModelKind::Python && runtime.plan_file().is_none())
+                .then(|| Mutex::new(GrowingBatch::FIRST)),
             halted: Mutex::default(),
         })
     }

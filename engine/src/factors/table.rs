@@ -9,6 +9,7 @@ use starling_proto::inference::ModelInferRequest;
 use starling_tensors::bytes_elements::{self, LENGTH_BYTES};
 use starling_tensors::elements::number;
 use starling_tensors::missing::{MISSING_PARAMETER, with_missing_texts};
+use starling_trees::plan::Value;
 
 use super::ExplainerError;
 use crate::local_model::TableInput;
@@ -217,6 +218,17 @@ impl InputRows {
         let number =
             |(column, (cells, element)): (usize, (&Cells, usize))| cells.number(pick(column), element);
         self.elements().enumerate().map(number).collect()
+    }
+
+    /// Like [`Self::numbers`], with the texts too. A missing text is not UTF-8.
+    pub(super) fn values(&self, pick: impl Fn(usize) -> usize) -> Vec<Value<'_>> {
+        let values = self.elements().enumerate().map(|(column, (cells, element))| match cells.data_type {
+            DataType::Bytes => {
+                Value::Text(str::from_utf8(&cells.get(pick(column), element)[LENGTH_BYTES..]).ok())
+            }
+            _ => Value::Number(cells.number(pick(column), element)),
+        });
+        values.collect()
     }
 
     /// Returns one element with its type. A string comes without its length.

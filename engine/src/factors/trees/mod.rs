@@ -5,6 +5,7 @@ mod shapley;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use starling_domain::Signature;
 use starling_domain::models::DataType;
 use starling_tensors::elements::{Elements, float};
 use starling_trees::formats::Booster;
+use starling_trees::plan::{Plan, PlanFile};
 use starling_trees::{Ensemble, Link, Precision, Score, Split};
 
 use super::Scale;
@@ -42,11 +44,20 @@ const TOLERANCE: f64 = 1e-4;
 /// The columns whose values are categories, with their codes.
 type Categories = Vec<(usize, CategoryCodes)>;
 
+/// How the trees get their features.
+#[derive(Debug)]
+enum Features {
+    /// The features are the columns.
+    Columns(Categories),
+    /// The plan of a Python model makes them, each from one of these columns.
+    Planned(Box<Plan>, Vec<usize>),
+}
+
 /// The trees of a model, prepared for one background.
 #[derive(Debug)]
 pub(super) struct PreparedTrees {
     trees: Ensemble,
-    categories: Categories,
+    features: Features,
     shares: ShapleyWeights,
     /// The background rows that pass each split.
     passing: Vec<Rows>,
@@ -56,7 +67,7 @@ pub(super) struct PreparedTrees {
 }
 
 impl PreparedTrees {
-    /// Reads the trees of an ONNX graph or of an XGBoost or LightGBM file, and compares them with the model's
+    /// Reads the trees of an ONNX graph, a booster file or a compiled Python model, and compares them with the model's
     /// predictions. `None` if they do not explain this output. Blocking.
     pub(super) fn find(
         runtime: &OnnxRuntime,
@@ -65,21 +76,22 @@ impl PreparedTrees {
         background: &InputRows,
         output: usize,
     ) -> Option<Self> {
-        let (mut trees, categories) = match read_booster(path) {
-            Some(booster) => of_booster(booster, signature, background)?,
-            None => (of_graph(path, signature, background)?, Vec::new()),
+        let (mut trees, features) = match (read_booster(path), runtime.plan_file()) {
+            (Some(booster), _) => of_booster(booster, signature, background)?,
+            (None, Some(file)) => of_plan(file, background, output)?,
+            (None, None) => (of_graph(path, signature, background)?, Features::Columns(Vec::new())),
         };
         if let ([score], [_, 2]) = (&trees.scores[..], &signature.outputs[output].shape[..]) {
             // The probabilities of both classes come from one score.
             trees.scores = vec![Score { base: -score.base, factor: -score.factor, ..*score }, *score];
         }
-        let found = Self::new(trees, categories, background);
+        let found = Self::new(trees, features, background);
         found.try_on(runtime, path, signature, background, output).map(|()| found)
     }
 
-    fn new(trees: Ensemble, categories: Categories, background: &InputRows) -> Self {
+    fn new(trees: Ensemble, features: Features, background: &InputRows) -> Self {
         let rows: Vec<Vec<f64>> =
-            (0..background.rows).map(|row| numbers(background, &trees, &categories, |_| row)).collect();
+            (0..background.rows).map(|row| numbers(background, &trees, &features, |_| row)).collect();
         let passing = |split: &Split| {
             let passes = rows.iter().enumerate().filter(|(_, row)| split.passes(row));
             passes.fold(0, |passing: Rows, (index, _)| passing | (1 << index))
@@ -91,7 +103,7 @@ impl PreparedTrees {
             }
         }
         Self {
-            categories,
+            features,
             shares: ShapleyWeights::up_to(trees.depth.min(background.columns())),
             passing: trees.splits.iter().map(passing).collect(),
             bases,
@@ -108,9 +120,9 @@ impl PreparedTrees {
         }
     }
 
-    /// The columns of a row as the trees compare them. The row takes each from the row that `pick` returns.
+    /// The features of a row as the trees compare them. The row takes each column from the row that `pick` returns.
     pub(super) fn numbers(&self, rows: &InputRows, pick: impl Fn(usize) -> usize) -> Vec<f64> {
-        numbers(rows, &self.trees, &self.categories, pick)
+        numbers(rows, &self.trees, &self.features, pick)
     }
 
     /// The output for such a row.
@@ -122,9 +134,13 @@ impl PreparedTrees {
     pub(super) fn share_out(&self, row: &[f64], element: usize, columns: &Columns) -> ShapValues {
         let score = self.trees.scores[element];
         let (trees, shares, passing) = (&self.trees, &self.shares, &self.passing);
-        let walk = ShapleyWalk { trees, shares, passing, row, players: &columns.factors, sum: score.sum };
+        let players = match &self.features {
+            Features::Columns(_) => Cow::Borrowed(&columns.factors[..]),
+            Features::Planned(_, sources) => sources.iter().map(|column| columns.factors[*column]).collect(),
+        };
+        let walk = ShapleyWalk { trees, shares, passing, row, players: &players, sum: score.sum };
         let all = Rows::MAX >> (Rows::BITS as usize - self.background_rows);
-        let sums = walk.values(all).into_iter().take(columns.names.len());
+        let sums = walk.values(all).into_iter().chain(std::iter::repeat(0.0)).take(columns.names.len());
         let values = sums.map(|sum| score.factor * sum / self.background_rows as f64).collect();
         ShapValues { base: self.bases[element], values, error: None }
     }
@@ -189,7 +205,7 @@ fn of_booster(
     booster: Booster,
     signature: &Signature,
     background: &InputRows,
-) -> Option<(Ensemble, Categories)> {
+) -> Option<(Ensemble, Features)> {
     let Booster {
         ensemble: mut trees, feature_count, feature_names, categories, predicts_best_class, ..
     } = booster;
@@ -212,22 +228,34 @@ fn of_booster(
     let categories = categories
         .iter()
         .map(|(feature, values)| Some((*columns.get(*feature)?, CategoryCodes::new(values))));
-    Some((trees, categories.collect::<Option<_>>()?))
+    Some((trees, Features::Columns(categories.collect::<Option<_>>()?)))
+}
+
+/// Explanations of Python models add up to the answer itself, so only an output that is a sum of trees is exact.
+fn of_plan(file: &[u8], background: &InputRows, output: usize) -> Option<(Ensemble, Features)> {
+    let mut file = PlanFile::read(file).ok().filter(|file| file.plan.columns == background.columns())?;
+    let (trees, sources) = (file.take_sum_of_trees(output)?, file.plan.feature_columns());
+    Some((trees, Features::Planned(Box::new(file.plan), sources)))
 }
 
 fn numbers(
     rows: &InputRows,
     trees: &Ensemble,
-    categories: &Categories,
+    features: &Features,
     pick: impl Fn(usize) -> usize,
 ) -> Vec<f64> {
-    let mut numbers = rows.numbers(&pick);
-    for (column, codes) in categories {
-        let code = rows
-            .element(pick(*column), *column)
-            .and_then(|(data_type, element)| codes.code(data_type, element));
-        numbers[*column] = code.unwrap_or(f64::NAN);
-    }
+    let numbers = match features {
+        Features::Planned(plan, _) => plan.features_of(&rows.values(pick)),
+        Features::Columns(categories) => {
+            let mut numbers = rows.numbers(&pick);
+            for (column, codes) in categories {
+                let element = rows.element(pick(*column), *column);
+                numbers[*column] =
+                    element.and_then(|(data_type, it)| codes.code(data_type, it)).unwrap_or(f64::NAN);
+            }
+            numbers
+        }
+    };
     numbers.into_iter().map(|number| trees.precision.round(number)).collect()
 }
 

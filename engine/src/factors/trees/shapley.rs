@@ -62,7 +62,7 @@ impl Add for Below {
 impl ShapleyWalk<'_> {
     /// Returns the value of each player as the sum over these background rows.
     pub(super) fn values(&self, background: Rows) -> Vec<f64> {
-        let columns = self.row.len();
+        let columns = self.players.iter().map(|player| player + 1).fold(self.row.len(), usize::max);
         let mut way = Way {
             sides: vec![Side::Either; columns],
             from_row: 0,
