@@ -2,28 +2,18 @@
 
 use std::path::Path;
 
-use glob::{MatchOptions, Pattern};
+use gix_glob::pattern::Case;
+use gix_glob::{Pattern, wildmatch};
 
 use super::BundleError;
 use crate::text_file;
 
 pub const IGNORE_FILE: &str = ".starlingignore";
 const BYTES_MAX: u64 = 1 << 20;
-const AS_IN_GIT: MatchOptions = MatchOptions {
-    case_sensitive: true,
-    require_literal_separator: true,
-    require_literal_leading_dot: false,
-};
 
 /// The default leaves nothing out.
 #[derive(Default)]
-pub(crate) struct IgnoreRules(Vec<Rule>);
-
-struct Rule {
-    pattern: Pattern,
-    is_exception: bool,
-    is_for_folders: bool,
-}
+pub(crate) struct IgnoreRules(Vec<Pattern>);
 
 impl IgnoreRules {
     /// The rules of a folder. They also leave out their own file. Blocking.
@@ -38,60 +28,49 @@ impl IgnoreRules {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let lines = text.lines().chain([IGNORE_FILE]).zip(1..);
-        let rules = lines.filter(|(line, _)| !line.trim().is_empty() && !line.starts_with('#'));
-        let parsed =
-            rules.map(|(line, number)| Rule::parse(line).map_err(|error| format!("line {number}: {error}")));
-        parsed.collect::<Result<_, _>>().map(Self)
+        let lines = text.split('\n').map(|line| line.strip_suffix('\r').unwrap_or(line)).chain([IGNORE_FILE]);
+        let mut patterns = Vec::new();
+        for (line, number) in lines.zip(1..).filter(|(line, _)| !line.starts_with('#')) {
+            let rule = without_final_spaces(line).map_err(|problem| format!("line {number}: {problem}"))?;
+            patterns.extend(gix_glob::parse(rule));
+        }
+        Ok(Self(patterns))
     }
 
     /// `name` is relative to the folder. No exception brings back a file whose folder is left out.
     pub(crate) fn leaves_out(&self, name: &Path, is_folder: bool) -> bool {
         name.ancestors().filter(|path| !path.as_os_str().is_empty()).any(|path| {
-            let applies = |rule: &&Rule| {
-                (is_folder || path != name || !rule.is_for_folders)
-                    && rule.pattern.matches_path_with(path, AS_IN_GIT)
+            let (bytes, is_folder) = (path.as_os_str().as_encoded_bytes(), Some(is_folder || path != name));
+            let last_part = bytes.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
+            let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
+            let applies = |rule: &&Pattern| {
+                rule.matches_repo_relative_path(bytes.into(), last_part, is_folder, Case::Sensitive, mode)
             };
-            self.0.iter().rev().find(applies).is_some_and(|rule| !rule.is_exception)
+            self.0.iter().rev().find(applies).is_some_and(|rule| !rule.is_negative())
         })
     }
-}
 
-impl Rule {
-    fn parse(line: &str) -> Result<Self, &'static str> {
-        let trimmed = line.trim_end_matches(' ');
-        let line = if trimmed.ends_with('\\') { line.get(..=trimmed.len()).unwrap_or(line) } else { trimmed };
-        let (is_exception, line) = line.strip_prefix('!').map_or((false, line), |rest| (true, rest));
-        let (is_for_folders, line) = line.strip_suffix('/').map_or((false, line), |rest| (true, rest));
-        let anywhere = if line.contains('/') { "" } else { "**/" };
-        let parts = line.strip_prefix('/').unwrap_or(line).split('/').map(in_glob_syntax);
-        let mut text = anywhere.to_owned() + &parts.collect::<Result<Vec<_>, _>>()?.join("/");
-        // In Git, `a/**` matches what is inside `a`, and not `a` itself.
-        if text.ends_with("**") {
-            text.push_str("/*");
-        }
-        Ok(Self { pattern: Pattern::new(&text).map_err(|error| error.msg)?, is_exception, is_for_folders })
+    /// Whether the folder has this file, and does not leave it out. `file` begins with `folder`.
+    pub(crate) fn keeps(&self, folder: &Path, file: &Path) -> bool {
+        file.is_file() && !file.strip_prefix(folder).is_ok_and(|name| self.leaves_out(name, false))
     }
 }
 
-/// Translates the part of a pattern between two slashes.
-fn in_glob_syntax(part: &str) -> Result<String, &'static str> {
-    if part == "**" {
-        return Ok(part.to_owned());
-    }
-    if part.contains("[:") {
-        return Err("classes such as [:digit:] are not supported; write a range such as [0-9]");
-    }
-    let (mut text, mut letters) = (String::new(), part.chars());
-    while let Some(letter) = letters.next() {
+/// Git lets a malformed rule match nothing, which would push the files that it was meant for.
+fn without_final_spaces(line: &str) -> Result<&str, &'static str> {
+    let (mut letters, mut end) = (line.char_indices(), 0);
+    while let Some((at, letter)) = letters.next() {
         match letter {
+            ' ' => {}
             '\\' => {
-                text += &Pattern::escape(&letters.next().ok_or("a backslash escapes nothing")?.to_string())
+                end = letters
+                    .next()
+                    .map(|(at, next)| at + next.len_utf8())
+                    .ok_or("a backslash escapes nothing")?
             }
-            '*' if text.ends_with('*') => {}
-            '^' if text.ends_with('[') => text.push('!'),
-            letter => text.push(letter),
+            '[' if !line[at..].contains(']') => return Err("a bracket is not closed"),
+            _ => end = at + letter.len_utf8(),
         }
     }
-    Ok(text)
+    Ok(&line[..end])
 }

@@ -185,14 +185,17 @@ fn folder_of(file: &Path) -> &Path {
 /// Returns `model.onnx` or, if it is missing, the only file of the folder that ends in `.onnx`.
 fn model_in(folder: &Path) -> Result<PathBuf, BundleError> {
     let usual = folder.join(MODEL);
-    if usual.is_file() {
+    if IgnoreRules::of(folder)?.keeps(folder, &usual) {
         return Ok(usual);
     }
     let models = files_with_extension(folder, "onnx")?;
     match models.as_slice() {
         [model] => Ok(model.clone()),
         [] => {
-            let there = what_is_there(folder);
+            let ignored = [MODEL, CODE].into_iter().find(|name| folder.join(name).is_file());
+            let ignored =
+                ignored.map(|name| format!("; the model needs {name}, and {IGNORE_FILE} leaves it out"));
+            let there = ignored.unwrap_or_else(|| what_is_there(folder));
             Err(BundleError::NoModel(format!("the folder has no model.onnx and no model.py{there}")))
         }
         _ => Err(BundleError::NoModel(format!(
@@ -234,7 +237,8 @@ fn golden_in(folder: &Path) -> Result<Vec<PathBuf>, BundleError> {
     if !golden.is_dir() {
         return Ok(Vec::new());
     }
-    let samples = files_with_extension(&golden, "json")?;
+    let (mut samples, ignored) = (files_with_extension(&golden, "json")?, IgnoreRules::of(folder)?);
+    samples.retain(|sample| ignored.keeps(folder, sample));
     if samples.len() > GOLDEN_SAMPLES_MAX {
         return Err(BundleError::TooMany { what: "golden samples", limit: GOLDEN_SAMPLES_MAX });
     }
@@ -242,13 +246,17 @@ fn golden_in(folder: &Path) -> Result<Vec<PathBuf>, BundleError> {
 }
 
 fn files_with_extension(folder: &Path, extension: &str) -> Result<Vec<PathBuf>, BundleError> {
-    let read = |error| BundleError::io(folder, error);
+    let mut files = files_in(folder)?;
+    files.retain(|file| file.extension().is_some_and(|found| found == extension));
+    Ok(files)
+}
+
+/// The files at the top of a folder that its `.starlingignore` does not leave out, sorted by name.
+fn files_in(folder: &Path) -> Result<Vec<PathBuf>, BundleError> {
+    let (read, ignored) = (|error| BundleError::io(folder, error), IgnoreRules::of(folder)?);
     let mut files = Vec::new();
     for entry in std::fs::read_dir(folder).map_err(read)? {
-        let path = entry.map_err(read)?.path();
-        if path.extension().is_some_and(|found| found == extension) && path.is_file() {
-            files.push(path);
-        }
+        files.extend(Some(entry.map_err(read)?.path()).filter(|path| ignored.keeps(folder, path)));
     }
     files.sort();
     Ok(files)

@@ -43,7 +43,7 @@ impl Contents {
 
     fn of_kind(kind: ModelKind, path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
         let ignored = IgnoreRules::of(path)?;
-        let (model, mut members, mut own_golden) = match kind {
+        let (model, mut members, own_golden) = match kind {
             ModelKind::Onnx => {
                 let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::beside(path)? };
                 let mut members = members_of_graph(&files)?;
@@ -75,9 +75,7 @@ impl Contents {
         };
         let is_ignored =
             |file: &PathBuf| file.strip_prefix(path).is_ok_and(|name| ignored.leaves_out(name, false));
-        own_golden.retain(|file| !is_ignored(file));
-        if let Some(needed) = members.values().chain([&model]).find(|file| file.is_file() && is_ignored(file))
-        {
+        if let Some(needed) = members.values().find(|file| file.is_file() && is_ignored(file)) {
             let reason = format!("the model needs this file, and {IGNORE_FILE} leaves it out");
             return Err(BundleError::Member { name: needed.display().to_string(), reason });
         }

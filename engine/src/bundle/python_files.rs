@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{BundleError, IgnoreRules, MEMBERS_MAX};
+use super::{BundleError, IGNORE_FILE, IgnoreRules, MEMBERS_MAX};
 
 const LEFT_OUT: [&str; 3] = ["__pycache__", ".git", ".venv"];
 
@@ -43,13 +43,26 @@ pub(crate) fn python_files(
             if !entry.path().is_file() {
                 let reason =
                     "it is no file; `cp -rL FOLDER COPY` copies a folder with what its links lead to";
-                return Err(refuse(name, reason));
+                return Err(in_environment(folder, &name).unwrap_or_else(|| refuse(name, reason)));
+            }
+            if files.len() == MEMBERS_MAX {
+                let too_many = BundleError::TooMany { what: "files in the folder", limit: MEMBERS_MAX };
+                return Err(in_environment(folder, &name).unwrap_or(too_many));
             }
             files.insert(name, entry.path());
-            if files.len() > MEMBERS_MAX {
-                return Err(BundleError::TooMany { what: "files in the folder", limit: MEMBERS_MAX });
-            }
         }
     }
     Ok(files)
+}
+
+/// If a file that cannot be packed lies in a virtual environment, that is the real mistake.
+fn in_environment(folder: &Path, name: &str) -> Option<BundleError> {
+    let is_environment =
+        |inner: &&Path| ["pyvenv.cfg", "conda-meta"].iter().any(|it| folder.join(inner).join(it).exists());
+    let inner =
+        Path::new(name).ancestors().filter(|inner| !inner.as_os_str().is_empty()).find(is_environment)?;
+    let name = format!("{}/", inner.display());
+    let reason =
+        format!("it is a virtual environment, which nodes do not use; add the line {name} to {IGNORE_FILE}");
+    Some(BundleError::Member { name, reason })
 }

@@ -1,11 +1,11 @@
 //! Recognises models of Python: folders with code, models of MLflow, and files of libraries.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use super::foreign_format::{HEAD_BYTES, is_pytorch};
-use super::{BundleError, CODE, MODEL, files_with_extension};
+use super::{BundleError, CODE, IgnoreRules, MODEL, files_in, files_with_extension};
 
 /// Most bytes of `model.py` that are searched for its function.
 const CODE_BYTES_MAX: u64 = 1 << 20;
@@ -37,18 +37,19 @@ impl PythonForm {
             let library = library_of(path)?.or_else(|| is_compressed_pickle(path).then_some(Library::Joblib));
             return Ok(library.map(|library| Self::File(library, path.to_owned())));
         }
+        let ignored = IgnoreRules::of(path)?;
         // Folders with this name were pushed before any code was run. They stay what they were.
-        if path.join(MODEL).is_file() {
+        if ignored.keeps(path, &path.join(MODEL)) {
             return Ok(None);
         }
         let of_mlflow = path.join("MLmodel");
-        if of_mlflow.is_file() && !has_onnx_flavor(&of_mlflow)? {
+        if ignored.keeps(path, &of_mlflow) && !has_onnx_flavor(&of_mlflow)? {
             return Ok(Some(Self::MlFlow));
         }
         let has_onnx = !files_with_extension(path, "onnx")?.is_empty();
         let code = path.join(CODE);
         // Beside a model of ONNX, the script that made it may have this name.
-        if code.is_file() && (!has_onnx || has_predict(&code)?) {
+        if ignored.keeps(path, &code) && (!has_onnx || has_predict(&code)?) {
             return Ok(Some(Self::Code));
         }
         if has_onnx { Ok(None) } else { only_file(path) }
@@ -58,7 +59,10 @@ impl PythonForm {
 /// Tells of a `model.py` in the folder that looks like a model, and is none. `None` if there is none. Blocking.
 pub fn unused_code(folder: &Path) -> Option<&'static str> {
     let code = folder.join(CODE);
-    let is_unused = folder.join(MODEL).is_file() && code.is_file() && has_predict(&code).unwrap_or(false);
+    let ignored = IgnoreRules::of(folder).unwrap_or_default();
+    let is_unused = ignored.keeps(folder, &folder.join(MODEL))
+        && ignored.keeps(folder, &code)
+        && has_predict(&code).unwrap_or(false);
     is_unused.then_some(
         "model.py is not used, because model.onnx beside it is the model; give that file another name to have model.py answer",
     )
@@ -66,15 +70,9 @@ pub fn unused_code(folder: &Path) -> Option<&'static str> {
 
 /// Finds the model in a folder that has one file of a library, perhaps with a sample and requirements.
 fn only_file(folder: &Path) -> Result<Option<PythonForm>, BundleError> {
-    let cannot_read = |error| BundleError::io(folder, error);
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).map_err(cannot_read)? {
-        let path = entry.map_err(cannot_read)?.path();
-        if path.is_file()
-            && let Some(library) = library_of(&path)?
-        {
-            found.push(PythonForm::File(library, path));
-        }
+    for path in files_in(folder)? {
+        found.extend(library_of(&path)?.map(|library| PythonForm::File(library, path)));
     }
     if found.is_empty() {
         found = compressed_pickles(folder)?;
@@ -145,6 +143,8 @@ fn head(file: &Path, bytes_max: u64) -> Result<Vec<u8>, BundleError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::super::ModelKind;
     use super::*;
 

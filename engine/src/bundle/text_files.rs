@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use starling_tensors::python_json;
 
-use super::{BundleError, MODEL, ModelFiles, SafeTensors, check_whole, inner_path, lies_with};
+use super::{BundleError, IgnoreRules, MODEL, ModelFiles, SafeTensors, check_whole, inner_path, lies_with};
 use crate::text::EXPORT_ADVICE;
 use crate::text_file;
 
@@ -134,16 +134,17 @@ impl TextFiles {
 pub(super) fn is_text_model(path: &Path) -> bool {
     let Some(TextFolder { folder, encoder, graph }) = TextFolder::of(path) else { return false };
     let Some(config) = json_if_valid::<Config>(&encoder.join(CONFIG)) else { return false };
-    let has = |names: &[&str]| names.iter().any(|name| encoder.join(name).is_file());
+    let ignored = IgnoreRules::of(&folder).unwrap_or_default();
+    let has = |names: &[&str]| names.iter().any(|name| ignored.keeps(&folder, &encoder.join(name)));
     let found = Found {
         graph: graph.is_some(),
         tokenizer: has(&[TOKENIZER, VOCABULARY]),
         weights: has(&[WEIGHTS, SHARD_INDEX]) || has(&OTHER_WEIGHTS),
-        modules: folder.join(MODULES).is_file(),
+        modules: ignored.keeps(&folder, &folder.join(MODULES)),
     };
     let has_task =
         json_if_valid::<Value>(&folder.join(OPTIONS)).is_some_and(|options| options["task"].is_string());
-    has_task || config.reads_texts(found)
+    has(&[CONFIG]) && (has_task || config.reads_texts(found))
 }
 
 /// Whether the path leads to a folder with a `config.json`, which a text model needs. Blocking.
@@ -173,7 +174,8 @@ impl TextFolder {
     fn of(path: &Path) -> Option<Self> {
         let (folder, graph) = if path.is_dir() {
             let graphs = [path.join(MODEL), path.join(GRAPHS_FOLDER).join(MODEL)];
-            (path.to_owned(), graphs.into_iter().find(|graph| graph.is_file()))
+            let ignored = IgnoreRules::of(path).unwrap_or_default();
+            (path.to_owned(), graphs.into_iter().find(|graph| ignored.keeps(path, graph)))
         } else {
             let graph = std::path::absolute(path).ok()?;
             (

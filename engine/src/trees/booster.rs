@@ -15,7 +15,7 @@ use starling_trees::{Link, Scorer, TreeError, unsupported};
 use super::CategoryCodes;
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
-use crate::bundle::{GOLDEN_FOLDER, Library, OPTIONS_FILE, PythonForm};
+use crate::bundle::{GOLDEN_FOLDER, IgnoreRules, Library, OPTIONS_FILE, PythonForm};
 use crate::output_kind::OutputKind;
 use crate::tensor::input_rules::InputRules;
 
@@ -68,7 +68,10 @@ impl BoosterFile {
         }
         let entries = std::fs::read_dir(path).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
         let entries = entries.map_err(|error| unsupported(format!("its folder cannot be read: {error}")))?;
-        let files = entries.iter().map(std::fs::DirEntry::path);
+        let ignored = IgnoreRules::of(path).map_err(|error| unsupported(error.to_string()))?;
+        let kept =
+            entries.iter().filter(|it| !ignored.leaves_out(it.file_name().as_ref(), it.path().is_dir()));
+        let files = kept.map(std::fs::DirEntry::path);
         let mut others =
             files.filter(|file| *file != self.file && file.extension().is_none_or(|ending| ending != "md"));
         match others
