@@ -1,12 +1,13 @@
 //! Translates the condition of `starling forget` to SQL. `inputs.customer = 'c-17'` also finds rows that
 //! store the value as a hash or in a column of another type.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema};
 use datafusion::sql::sqlparser::ast::{
     AccessExpr, BinaryOperator, Expr, Ident, Subscript, UnaryOperator, Value, VisitMut, VisitorMut,
+    visit_expressions,
 };
 use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::parser::Parser;
@@ -18,6 +19,7 @@ use crate::sink::delta::storable;
 
 /// The column of routing keys, which may be recorded as hashes.
 const KEY: &str = "key";
+const PARAMETERS: &str = "parameters";
 /// Matches a hash, or a list that contains one: 16 bytes in URL-safe Base64, whose last character carries 2
 /// bits.
 const HASHED: &str = "(^| )[A-Za-z0-9_-]{21}[AQgw]( |$)";
@@ -38,6 +40,8 @@ pub(super) struct TableCondition {
     /// Text columns that the condition compares other than by `=` and IN, each with the SQL that finds hashes
     /// in them.
     pub hashes: Vec<(String, String)>,
+    /// The parts of `sql` that test only parameters, and so whole requests.
+    pub of_requests: BTreeSet<String>,
 }
 
 impl RowCondition {
@@ -87,20 +91,49 @@ impl RowCondition {
     /// Translates the condition for a table. Fails if it compares a column that has values of several types
     /// other than by `=` and IN.
     pub(super) fn of(&self, table: &Schema) -> Result<TableCondition, RowsError> {
+        self.with_parts(table, &BTreeMap::new())
+    }
+
+    /// Like [`Self::of`], with other SQL in the place of some of [`TableCondition::of_requests`].
+    pub(super) fn with_parts(
+        &self,
+        table: &Schema,
+        parts: &BTreeMap<String, String>,
+    ) -> Result<TableCondition, RowsError> {
         let mut meant = TableCondition::default();
-        let sql = self.in_sql(&self.expr, table, &mut meant)?;
+        let sql = self.in_sql(&self.expr, table, parts, &mut meant)?;
         Ok(TableCondition { sql, ..meant })
     }
 
-    fn in_sql(&self, expr: &Expr, table: &Schema, meant: &mut TableCondition) -> Result<String, RowsError> {
+    fn in_sql(
+        &self,
+        expr: &Expr,
+        table: &Schema,
+        parts: &BTreeMap<String, String>,
+        meant: &mut TableCondition,
+    ) -> Result<String, RowsError> {
         match expr {
-            Expr::Nested(inner) => return self.in_sql(inner, table, meant),
+            Expr::Nested(inner) => self.in_sql(inner, table, parts, meant),
             Expr::BinaryOp { left, op: op @ (BinaryOperator::And | BinaryOperator::Or), right } => {
-                let left = self.in_sql(left, table, meant)?;
-                return Ok(format!("({left} {op} {})", self.in_sql(right, table, meant)?));
+                let left = self.in_sql(left, table, parts, meant)?;
+                Ok(format!("({left} {op} {})", self.in_sql(right, table, parts, meant)?))
             }
-            _ => {}
+            _ => {
+                let sql = self.part_in_sql(expr, table, meant)?;
+                if names_only_parameters(expr) && table.field_with_name(PARAMETERS).is_ok() {
+                    meant.of_requests.insert(sql.clone());
+                }
+                Ok(parts.get(&sql).cloned().unwrap_or(sql))
+            }
         }
+    }
+
+    fn part_in_sql(
+        &self,
+        expr: &Expr,
+        table: &Schema,
+        meant: &mut TableCondition,
+    ) -> Result<String, RowsError> {
         match equality(expr) {
             Some((path, values)) if is_widened(path) => {
                 let of_twin = twin(path).map(|twin| columns(table, &twin)).unwrap_or_default();
@@ -123,6 +156,18 @@ impl RowCondition {
             }
         }
     }
+}
+
+fn names_only_parameters(expr: &Expr) -> bool {
+    let mut has_one = false;
+    let other = visit_expressions(expr, |part| match path(part) {
+        Some([of, ..]) if of.value != PARAMETERS => ControlFlow::Break(()),
+        found => {
+            has_one |= found.is_some();
+            ControlFlow::Continue(())
+        }
+    });
+    has_one && other.is_continue()
 }
 
 /// Refuses a condition that would miss rows, and tells what to write instead.

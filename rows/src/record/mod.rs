@@ -134,6 +134,25 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_parameter_that_only_the_first_row_stores_belongs_to_all_rows() {
+        let folder = tempfile::tempdir().unwrap();
+        let table = RecordTable::at(folder.path().join("churn").to_str().unwrap()).unwrap();
+        let long = |letter: &str| letter.repeat(400_000);
+        let of = |name: &str| super::LoggedRequest {
+            parameters: vec![text("account", &[], &long(name))],
+            ..one(name, 4, vec![singles("age", 0, &[4], &[1.0, 2.0, 3.0, 4.0])])
+        };
+        table.append(&piece(1), RecordRows::Predictions(vec![of("a"), of("b")])).await.unwrap();
+        for (sql, erased) in [
+            ("parameters.account IS NULL".to_owned(), 0),
+            ("parameters.account LIKE 'b%' AND inputs.age > 2".to_owned(), 2),
+            (format!("parameters.account = '{}'", long("a")), 4),
+        ] {
+            assert_eq!(table.forget(&condition(&sql), Writers::ThisNode).await.unwrap(), erased);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn writers_that_conflict_leave_no_file_that_forget_would_wait_for() {
         let folder = tempfile::tempdir().unwrap();
         let table = RecordTable::at(folder.path().to_str().unwrap()).unwrap();

@@ -87,7 +87,7 @@ fn in_memory(rows: RecordBatch) -> Result<DataFrame, RowsError> {
 
 /// Translates the condition for these rows. Fails if it would miss hashed values.
 async fn checked(rows: &DataFrame, condition: &RowCondition) -> Result<TableCondition, RowsError> {
-    let meant = condition.of(rows.schema().inner())?;
+    let meant = translated(rows, condition).await?;
     for (column, is_hash) in &meant.hashes {
         let hashes = rows.clone().filter(rows.parse_sql_expr(is_hash)?)?.limit(0, Some(1))?;
         if hashes.count().await? > 0 {
@@ -95,6 +95,48 @@ async fn checked(rows: &DataFrame, condition: &RowCondition) -> Result<TableCond
         }
     }
     Ok(meant)
+}
+
+/// Translates the condition for these rows, among which are all rows of their requests. A large request has its
+/// parameters only in the first row, so that row decides for the others.
+pub(super) async fn translated(
+    rows: &DataFrame,
+    condition: &RowCondition,
+) -> Result<TableCondition, RowsError> {
+    let (schema, mut parts) = (rows.schema().inner(), BTreeMap::new());
+    for part in condition.of(schema)?.of_requests {
+        let decisions = |which: &str, holds: &str| {
+            let condition = rows.parse_sql_expr(&format!("\"row\" {which} 0 AND ({part}) IS {holds}"))?;
+            rows.clone().filter(condition)?.select([ident("decision")])
+        };
+        let mut sql = part.clone();
+        for (first, others, joined) in
+            [("TRUE", "NOT TRUE", "OR decision IN"), ("NOT TRUE", "TRUE", "AND decision NOT IN")]
+        {
+            // The rows that match are usually few, so they are the side that the join keeps in memory.
+            let (firsts, later) = (decisions("=", first)?, decisions(">", others)?);
+            let differing = if first == "TRUE" {
+                firsts.intersect_distinct(later)
+            } else {
+                later.intersect_distinct(firsts)
+            };
+            let mut listed = Vec::new();
+            for batch in differing?.collect().await? {
+                let decisions = cast(batch.column(0), &DataType::Utf8)?;
+                let quoted = decisions
+                    .as_string::<i32>()
+                    .iter()
+                    .flatten()
+                    .map(|it| format!("'{}'", it.replace('\'', "''")));
+                listed.extend(quoted);
+            }
+            if !listed.is_empty() {
+                sql = format!("({sql} {joined} ({}))", listed.join(", "));
+            }
+        }
+        parts.insert(part, sql);
+    }
+    condition.with_parts(schema, &parts)
 }
 
 impl SearchResult {

@@ -12,7 +12,7 @@ use deltalake_core::kernel::engine::arrow_conversion::TryIntoArrow;
 use deltalake_core::kernel::transaction::{CommitBuilder, CommitProperties, TransactionError};
 use deltalake_core::kernel::{Action, Add, LogicalFileView, Transaction};
 use deltalake_core::operations::create::CreateBuilder;
-use deltalake_core::operations::vacuum::VacuumMode;
+use deltalake_core::operations::vacuum::{Clock, VacuumMode};
 use deltalake_core::protocol::{DeltaOperation, SaveMode};
 use deltalake_core::writer::{DeltaWriter, RecordBatchWriter, WriteMode};
 use deltalake_core::{DeltaTable, DeltaTableError};
@@ -22,6 +22,7 @@ use jiff::Timestamp;
 use super::condition::RowCondition;
 use super::query::files_table;
 use super::requests::RecordRows;
+use super::search::translated;
 use crate::RowsError;
 use crate::sink::RunKey;
 use crate::sink::delta::{columns, has, register_stores};
@@ -64,6 +65,16 @@ pub enum Writers {
     AllNodes {
         is_clock_trusted: bool,
     },
+}
+
+/// Later than the time of any file, whatever the clock of its writer showed.
+#[derive(Debug)]
+struct EndOfTime;
+
+impl Clock for EndOfTime {
+    fn current_timestamp_millis(&self) -> i64 {
+        Timestamp::MAX.as_millisecond()
+    }
 }
 
 impl RecordTable {
@@ -216,15 +227,12 @@ impl RecordTable {
     }
 
     /// Deletes files that no commit names. In a shared table, recent files stay, because another node may be
-    /// committing them. Returns whether these are free of matching rows.
+    /// committing them. Returns whether the files that are left are free of matching rows.
     async fn sweep_unnamed(&self, condition: &RowCondition, writers: Writers) -> Result<bool, RowsError> {
         let unnamed_for = if writers == Writers::ThisNode { Duration::ZERO } else { COMMIT_TIME_MAX };
         if writers != (Writers::AllNodes { is_clock_trusted: false }) {
             self.sweep(VacuumMode::Full, unnamed_for).await?;
             self.remove_torn(unnamed_for)?;
-        }
-        if writers == Writers::ThisNode {
-            return Ok(true);
         }
         let left = self.folder.answers().await?;
         // The files were listed before the log is read, so the log names those that were committed in
@@ -278,7 +286,7 @@ impl RecordTable {
         let mut rows = context.read_table(files_table(paths, Arc::clone(&schema))?)?;
         let mut gone = 0;
         if let Some(condition) = left_out {
-            let meant = condition.of(&schema)?.sql;
+            let meant = translated(&rows, condition).await?.sql;
             gone = rows.clone().filter(rows.parse_sql_expr(&meant)?)?.count().await? as u64;
             if gone == 0 {
                 return Ok(0);
@@ -317,12 +325,13 @@ impl RecordTable {
     /// committed.
     async fn sweep(&self, mode: VacuumMode, unnamed_for: Duration) -> Result<(), RowsError> {
         let Some(table) = self.open().await? else { return Ok(()) };
-        let unnamed_for = i64::try_from(unnamed_for.as_secs()).unwrap_or(i64::MAX);
+        let seconds = i64::try_from(unnamed_for.as_secs()).unwrap_or(i64::MAX);
         let swept = table
             .vacuum()
             .with_mode(mode)
-            .with_retention_period(chrono::Duration::seconds(unnamed_for))
+            .with_retention_period(chrono::Duration::seconds(seconds))
             .with_enforce_retention_duration(false);
+        let swept = if unnamed_for.is_zero() { swept.with_clock(Arc::new(EndOfTime)) } else { swept };
         swept.await.map(drop).map_err(|error| self.wrong(&error))
     }
 

@@ -65,18 +65,19 @@ impl InferenceLog {
         let (heard, mut problems) = record.others();
         let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(heard).collect());
         let mut members = [non_voting, ordinary].concat();
-        let found = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
+        let mut found = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
         // A misspelt name must not look as if the rows were deleted.
         if !found.is_recorded && record.consensus.applied().state.models.get(model).is_none() {
             return Err(RecordError::Mistake(format!("no model '{model}' is known or was recorded")));
         }
-        // Another node may have the column.
-        if problems.is_empty()
-            && let Some(column) = found.missing.first()
-        {
-            return Err(RecordError::Mistake(format!(
-                "no prediction of {model} has '{column}'; `starling query 'DESCRIBE \"{model}\"'` shows the columns"
-            )));
+        // Another node may have the column. Otherwise only the other stores are searched, and only for the ids that the
+        // log lacks: the rest of the condition cannot be judged, and `typo IS NULL` would match every row.
+        let missing = found.missing.first().filter(|_| problems.is_empty()).cloned();
+        let is_understood = found.requests.is_empty()
+            && found.missing.iter().all(|missing| found.ids.iter().any(|(column, _)| column == missing));
+        if missing.is_some() {
+            found.requests.clear();
+            found.ids.retain(|(column, _)| found.missing.contains(column));
         }
         let mut namesakes = MatchedDecisions::default();
         for condition in erased_rows::namesakes(&found) {
@@ -94,6 +95,14 @@ impl InferenceLog {
                 }
                 record.owe(&PendingErasure::new(*node, &erasure))?;
             }
+        }
+        if let Some(column) = missing {
+            let is_found = counts.iter().any(|(store, erased)| *store != Store::Caches && *erased > 0);
+            return (is_understood && is_found && problems.is_empty()).then_some(counts).ok_or_else(|| {
+                RecordError::Mistake(format!(
+                    "no prediction of {model} has '{column}'; `starling query 'DESCRIBE \"{model}\"'` shows the columns"
+                ))
+            });
         }
         let predictions =
             Erasure { model: model.to_owned(), condition: Some(condition.clone()), ..Erasure::default() };
