@@ -6,7 +6,7 @@ use std::path::Path;
 
 use starling_control::record::journal;
 use starling_control::record::worker_protocol::{
-    ExpiredRows, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths, labels_table,
+    ExpiredRows, OutcomeRetention, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths, labels_table,
 };
 use starling_proto::admin::AnswerFormat;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -15,6 +15,7 @@ use starling_proto::record::{Prediction, Tensor};
 use starling_raft::test_speedup::speedup;
 use starling_rows::RowsError;
 use starling_rows::model::Element;
+use starling_rows::record::outcomes::RetainedLog;
 use starling_rows::record::query::{ExtraTables, QuerySummary, Recording, answer};
 use starling_rows::record::table::{Expired, RecordTable, Writers};
 use starling_rows::record::{
@@ -101,8 +102,8 @@ async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
             }
             rows
         }
-        RecordRequest::Tidy { place, tables } => {
-            let mut outcome = Ok(());
+        RecordRequest::Tidy { place, tables, outcomes } => {
+            let mut outcome = Box::pin(expire_outcomes(&place, outcomes)).await;
             for (name, expired) in tables {
                 // A damaged table must not delay the deletion of old rows in the other tables.
                 outcome = outcome.and(Box::pin(compact(&place, &name, expired)).await);
@@ -116,6 +117,21 @@ async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
 
 fn table(place: &str, name: &str) -> Result<RecordTable, RowsError> {
     Ok(RecordTable::at(&format!("{}/{name}", place.trim_end_matches('/')))?.with_speedup(speedup()))
+}
+
+async fn expire_outcomes(place: &str, retention: OutcomeRetention) -> Result<(), RowsError> {
+    let mut logs = BTreeMap::new();
+    for (model, (tables, before)) in retention.logs {
+        let tables = tables.iter().map(|table| RecordTable::at(table)).collect::<Result<_, _>>()?;
+        logs.insert(model, RetainedLog { tables, before });
+    }
+    let mut outcome = Ok(());
+    let shared = (!logs.is_empty()).then(|| REWARDS.to_owned());
+    for name in logs.keys().map(|model| labels_table(model)).chain(shared) {
+        outcome =
+            outcome.and(table(place, &name)?.remove_expired_outcomes(&logs, retention.complete_until).await);
+    }
+    outcome
 }
 
 async fn compact(place: &str, name: &str, expired: Option<ExpiredRows>) -> Result<(), RowsError> {

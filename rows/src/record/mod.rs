@@ -8,6 +8,7 @@ mod joined_tables;
 mod label_joins;
 pub mod labels;
 mod layout;
+pub mod outcomes;
 pub mod query;
 mod requests;
 pub mod scan;

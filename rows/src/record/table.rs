@@ -6,8 +6,9 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
+use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::{Schema, SchemaRef};
-use datafusion::prelude::ParquetReadOptions;
+use datafusion::prelude::{DataFrame, ParquetReadOptions};
 use deltalake_core::kernel::engine::arrow_conversion::TryIntoArrow;
 use deltalake_core::kernel::transaction::{CommitBuilder, CommitProperties, TransactionError};
 use deltalake_core::kernel::{Action, Add, LogicalFileView, Transaction};
@@ -16,7 +17,7 @@ use deltalake_core::operations::vacuum::{Clock, VacuumMode};
 use deltalake_core::protocol::{DeltaOperation, SaveMode};
 use deltalake_core::writer::{DeltaWriter, RecordBatchWriter, WriteMode};
 use deltalake_core::{DeltaTable, DeltaTableError};
-use futures::StreamExt;
+use futures::{Stream, StreamExt, TryStreamExt};
 use jiff::Timestamp;
 
 use super::condition::RowCondition;
@@ -197,7 +198,7 @@ impl RecordTable {
         self.sweep(VacuumMode::Full, READ_TIME_MAX.max(COMMIT_TIME_MAX) / self.speedup.get()).await
     }
 
-    async fn named_files(&self) -> Result<Vec<LogicalFileView>, RowsError> {
+    pub(super) async fn named_files(&self) -> Result<Vec<LogicalFileView>, RowsError> {
         let Some(table) = self.open().await? else { return Ok(Vec::new()) };
         Ok(table.snapshot().map_err(|error| self.wrong(&error))?.log_data().iter().collect())
     }
@@ -277,13 +278,7 @@ impl RecordTable {
         files: &[LogicalFileView],
         left_out: Option<&RowCondition>,
     ) -> Result<u64, RowsError> {
-        let Some(table) = self.open().await? else { return Ok(0) };
-        let wrong = |error| self.wrong(&error);
-        let schema = schema_of(&table).map_err(wrong)?;
-        let context = super::query::context(&self.folder)?;
-        let paths =
-            files.iter().map(|file| self.folder.address_of(&file.path())).collect::<Result<_, _>>()?;
-        let mut rows = context.read_table(files_table(paths, Arc::clone(&schema))?)?;
+        let mut rows = self.read(files).await?;
         let mut gone = 0;
         if let Some(condition) = left_out {
             let meant = translated(&rows, condition).await?.sql;
@@ -294,28 +289,52 @@ impl RecordTable {
             // Rows for which the condition is NULL stay.
             rows = rows.clone().filter(rows.parse_sql_expr(&format!("({meant}) IS NOT TRUE"))?)?;
         }
+        self.replace(files, rows.execute_stream().await?.err_into(), left_out.is_some()).await?;
+        Ok(gone)
+    }
+
+    async fn existing(&self) -> Result<DeltaTable, RowsError> {
+        self.open().await?.ok_or_else(|| RowsError::file(&self.folder.name, "the table is gone"))
+    }
+
+    pub(super) async fn read(&self, files: &[LogicalFileView]) -> Result<DataFrame, RowsError> {
+        let schema = schema_of(&self.existing().await?).map_err(|error| self.wrong(&error))?;
+        let paths =
+            files.iter().map(|file| self.folder.address_of(&file.path())).collect::<Result<_, _>>()?;
+        Ok(super::query::context(&self.folder)?.read_table(files_table(paths, schema)?)?)
+    }
+
+    /// Replaces the files by a single one with these rows. `changes` says that some of theirs are left out.
+    pub(super) async fn replace(
+        &self,
+        files: &[LogicalFileView],
+        mut rows: impl Stream<Item = Result<RecordBatch, RowsError>> + Unpin,
+        changes: bool,
+    ) -> Result<(), RowsError> {
+        let (table, wrong) = (self.existing().await?, |error| self.wrong(&error));
         let mut writer = RecordBatchWriter::for_table(&table).map_err(wrong)?;
-        let mut rows = rows.execute_stream().await?;
         while let Some(batch) = rows.next().await {
-            writer.write(batch?).await.map_err(wrong)?;
+            let batch = batch?;
+            if batch.num_rows() > 0 {
+                writer.write(batch).await.map_err(wrong)?;
+            }
         }
-        let changes = left_out.is_some();
         let written = writer.flush().await.map_err(wrong)?;
         let added = written.iter().cloned().map(|mut add| {
             add.data_change = changes;
             Action::Add(add)
         });
         let removed = files.iter().map(|file| Action::Remove(file.remove_action(changes)));
-        let operation = match left_out {
+        let operation = match changes {
             // The log must not repeat the condition, which may name the person to be forgotten.
-            Some(_) => DeltaOperation::Delete { predicate: None },
-            None => DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX },
+            true => DeltaOperation::Delete { predicate: None },
+            false => DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX },
         };
         let snapshot = table.snapshot().map_err(wrong)?.snapshot();
         let commit =
             CommitBuilder::from(CommitProperties::default()).with_actions(removed.chain(added).collect());
         let Err(error) = commit.build(Some(snapshot), table.log_store(), operation).await else {
-            return Ok(gone);
+            return Ok(());
         };
         self.remove_uncommitted(&written, &error).await?;
         Err(wrong(error))

@@ -371,12 +371,17 @@ impl InferenceLogInner {
 
     /// Returns the paths of a model's tables on all nodes, and adds notes about the rows that they lack.
     pub(super) async fn tables_of(&self, model: &str, notes: &mut Vec<String>) -> Vec<String> {
+        self.places(notes).await.iter().map(|place| table(place, model)).collect()
+    }
+
+    /// Like [`Self::tables_of`], for the folders that hold the tables of all models.
+    pub(super) async fn places(&self, notes: &mut Vec<String>) -> Vec<String> {
         if let Err(error) = self.write().await {
             notes.push(format!("the newest predictions of this node are missing: {error}"));
         }
         let mut places = vec![self.place()];
         places.extend(self.copy_others(notes).await.0);
-        places.iter().map(|place| table(place, model)).collect()
+        places
     }
 
     pub(super) fn place(&self) -> String {

@@ -145,9 +145,6 @@ impl InferenceLogInner {
                 remove(model, Unwanted::Before(before.max(0).unsigned_abs()));
             }
         };
-        let of_each_model = |table: fn(&str) -> String| {
-            cutoffs.iter().map(move |(model, before)| (table(model), before.map(all_before)))
-        };
         let (inference, mut tables) = (&self.inference, Vec::new());
         for store in Store::ALL {
             match store {
@@ -164,12 +161,17 @@ impl InferenceLogInner {
                 Store::Caches => in_memory(&|model, _| inference.drop_probe_requests(model)),
                 // It has values only while they wait for another node, and drops the rest after `feedback_horizon`.
                 Store::FeedbackJournal => {}
-                Store::Feedback => tables.push((REWARDS.to_owned(), by_model(cutoffs))),
-                Store::Labels => tables.extend(of_each_model(labels_table)),
+                // These go with their predictions: see `OutcomeRetention`.
+                Store::Feedback => tables.push((REWARDS.to_owned(), None)),
+                Store::Labels => tables.extend(cutoffs.keys().map(|model| (labels_table(model), None))),
                 Store::Shadows => tables.push((SHADOWS.to_owned(), by_model(cutoffs))),
                 // A background lasts as long as its version, so that explanations can be reproduced.
                 Store::Backgrounds => {}
-                Store::Predictions => tables.extend(of_each_model(str::to_owned)),
+                Store::Predictions => {
+                    tables.extend(
+                        cutoffs.iter().map(|(model, before)| (model.clone(), before.map(all_before))),
+                    );
+                }
             }
         }
         tables
@@ -180,7 +182,7 @@ fn all_before(before: i64) -> ExpiredRows {
     ExpiredRows { condition: format!("{MICROS} < {before}"), before }
 }
 
-/// The expired rows of a table that all models share. Models that are no longer logged get the longest retention.
+/// The expired rows of a table that all models share. Those of models that are no longer logged stay, as their predictions do.
 fn by_model(cutoffs: &Cutoffs) -> Option<ExpiredRows> {
     let mut by_cutoff: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
     for (model, before) in cutoffs {
@@ -189,8 +191,7 @@ fn by_model(cutoffs: &Cutoffs) -> Option<ExpiredRows> {
     let of_models = |(before, models): (&i64, &Vec<&str>)| {
         Some(format!("{MICROS} < {before} AND {}", is_one_of("model", models)?))
     };
-    let mut alternatives = Vec::from_iter(by_cutoff.iter().filter_map(of_models));
-    alternatives.extend(cutoffs.values().min()?.map(|longest| all_before(longest).condition));
+    let alternatives = Vec::from_iter(by_cutoff.iter().filter_map(of_models));
     Some(ExpiredRows { condition: any_of(&alternatives), before: *by_cutoff.last_key_value()?.0 })
 }
 
@@ -204,7 +205,13 @@ mod tests {
             |kept_for_ever| Cutoffs::from([("a".to_owned(), Some(90)), ("b".to_owned(), kept_for_ever)]);
         let expired = by_model(&cutoffs(None)).unwrap();
         assert_eq!((expired.condition, expired.before), (format!("{MICROS} < 90 AND model IN ('a')"), 90));
-        assert!(by_model(&cutoffs(Some(10))).unwrap().condition.ends_with(&format!("OR ({MICROS} < 10))")));
+        assert!(
+            by_model(&cutoffs(Some(10)))
+                .unwrap()
+                .condition
+                .split(" OR ")
+                .all(|part| part.contains("AND model IN"))
+        );
         assert_eq!(by_model(&Cutoffs::from([("b".to_owned(), None)])), None);
     }
 }

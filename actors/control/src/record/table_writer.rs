@@ -8,15 +8,17 @@ use std::time::{Duration, Instant};
 use starling_domain::{NodeId, State, WallTime};
 use starling_raft::test_speedup::shortened;
 
-use super::inference_log::{InferenceLogInner, RecordError, captures, work};
+use super::inference_log::{InferenceLogInner, RecordError, captures, table, work};
 use super::peers;
 use super::stores::Cutoffs;
-use super::worker_protocol::RecordRequest;
+use super::worker_protocol::{OutcomeRetention, REWARDS, RecordRequest, labels_table};
 use crate::duration::Lasting;
 
 /// Most pieces for one process. If a process fails, only its own pieces are repeated.
 const PIECES_AT_ONCE: usize = 16;
 const TIDY_EVERY: Duration = Duration::from_hours(1);
+/// A prediction is in its journal at most this long after its response, also if a stream holds it back.
+const LOGGED_WITHIN: Duration = Duration::from_mins(2);
 /// After this many writes the tables are tidied, because each write adds a file to each table.
 const COMMITS_MAX: u32 = 20;
 /// A piece is put aside if the process fails this often with that piece alone.
@@ -134,13 +136,51 @@ impl InferenceLogInner {
         writing.distrusts_clock = now.is_none();
         let Some(now) = now else { return Ok(()) };
         (writing.tidied, writing.commits) = (Some(Instant::now()), 0);
-        let tables = self.expire(&cutoffs(&state, now));
-        work(&RecordRequest::Tidy { place: self.place(), tables: tables.clone() }).await?;
+        // Other nodes write their journals when they are asked for their tables, and may be asking this one.
+        drop(writing);
+        let cutoffs = cutoffs(&state, now);
+        let outcomes = self.outcome_retention(&cutoffs, now).await;
+        let (_writing, _copying) = (self.writing.lock().await, self.copying.lock().await);
+        let tables = self.expire(&cutoffs);
+        let tidy =
+            |place: String| RecordRequest::Tidy { place, tables: tables.clone(), outcomes: outcomes.clone() };
+        work(&tidy(self.place())).await?;
         for copy in self.left_copies()? {
             peers::mark_changed(&copy)?;
-            work(&RecordRequest::Tidy { place: copy.display().to_string(), tables: tables.clone() }).await?;
+            work(&tidy(copy.display().to_string())).await?;
         }
         Ok(())
+    }
+
+    /// Finds the predictions of all nodes for the models whose feedback or labels may have expired here.
+    async fn outcome_retention(&self, cutoffs: &Cutoffs, now: WallTime) -> OutcomeRetention {
+        let folders =
+            self.own_tables().map(|own| [vec![own], self.left_copies().unwrap_or_default()].concat());
+        let has = |name: &str| {
+            folders
+                .as_ref()
+                .is_none_or(|folders| folders.iter().any(|it| it.join(name).join("_delta_log").exists()))
+        };
+        let retained = cutoffs.iter().filter_map(|(model, before)| Some((model, (*before)?)));
+        let retained: Vec<_> =
+            retained.filter(|(model, _)| has(REWARDS) || has(&labels_table(model))).collect();
+        if retained.is_empty() {
+            return OutcomeRetention::default();
+        }
+        let mut notes = Vec::new();
+        let places = self.places(&mut notes).await;
+        if let Some(note) = notes.first() {
+            tracing::warn!(note, "feedback and labels whose predictions cannot be found are kept for now");
+        }
+        let log = |(model, before): (&String, i64)| {
+            (model.clone(), (places.iter().map(|place| table(place, model)).collect(), before))
+        };
+        let settled =
+            now.as_unix_micros().saturating_sub(starling_timing::as_micros(shortened(LOGGED_WITHIN)));
+        OutcomeRetention {
+            logs: retained.into_iter().map(log).collect(),
+            complete_until: notes.is_empty().then_some(settled.cast_signed()),
+        }
     }
 }
 

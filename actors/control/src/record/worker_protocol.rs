@@ -28,6 +28,7 @@ pub enum RecordRequest {
         place: String,
         /// The tables, each with its expired rows; `None` if its rows are kept for ever.
         tables: Vec<(String, Option<ExpiredRows>)>,
+        outcomes: OutcomeRetention,
     },
     /// Answer a query.
     Query {
@@ -136,6 +137,16 @@ pub struct ExpiredRows {
     pub condition: String,
     /// No later row matches. In microseconds since 1970.
     pub before: i64,
+}
+
+/// Decides which feedback and labels go with their expired predictions. Times are in microseconds since 1970.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct OutcomeRetention {
+    /// For each model with a retention, its tables of predictions on all nodes, and the time before which they have expired.
+    pub logs: BTreeMap<String, (Vec<String>, i64)>,
+    /// The tables have all predictions from before this time; `None` if those of some node may be missing.
+    pub complete_until: Option<i64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
