@@ -40,12 +40,12 @@ const CAUSES: [(&str, &str); 16] = [
 /// `Display` includes quotations, for the terminal. Use [`RowsError::reason`] for everything else.
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
-    /// The request does not fit the rows, the model or the target. The text has no value of a row.
+    /// The request does not fit the rows, the model or the target. The text has no value of a row, and lists no columns of a table: without a header, their names are values.
     #[error("{0}")]
     Refused(String),
     /// A flag such as `--keep` names a column that the rows do not have.
-    #[error("{option}: {problem}")]
-    NoColumn { option: &'static str, problem: String },
+    #[error("{option}: {}", .problem.with_quotation())]
+    NoColumn { option: &'static str, problem: Reason },
     /// Like `Refused`, with a message that quotes the rows or a library.
     #[error("{}", .0.with_quotation())]
     Unusable(Reason),
@@ -103,13 +103,18 @@ impl RowsError {
                 reason.clone().map(|text| format!("{path}: {text}"))
             }
             Self::Model(_) => Reason::quoting("the model failed", self),
+            Self::NoColumn { option, problem } => problem.clone().map(|text| format!("{option}: {text}")),
             Self::Refused(_)
-            | Self::NoColumn { .. }
             | Self::NoFile { .. }
             | Self::Changed { .. }
             | Self::NothingRecorded
             | Self::NobodyReads => self.to_string().into(),
         }
+    }
+
+    /// Like `Refused`, for a `message` that has values or column names from a table.
+    pub(crate) fn quoting(description: impl Into<String>, message: impl ToString) -> Self {
+        Self::Unusable(Reason::quoting(description, message))
     }
 
     pub(crate) fn file(path: impl ToString, reason: impl Into<Reason>) -> Self {
@@ -213,7 +218,10 @@ impl From<DataFusionError> for RowsError {
                 Self::storage(FILES, error)
             }
             DataFusionError::Context(_, inner) | DataFusionError::Diagnostic(_, inner) => (*inner).into(),
-            DataFusionError::SchemaError(error, _) => Self::Refused(unknown_names::describe(&error)),
+            DataFusionError::SchemaError(error, _) => Self::quoting(
+                "the SQL names a column that the rows do not have, or that is ambiguous",
+                unknown_names::describe(&error),
+            ),
             other if is_transient(&other) => Self::storage(FILES, other.strip_backtrace()),
             // No row has been read yet.
             other @ (DataFusionError::SQL(..)

@@ -220,7 +220,7 @@ async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> 
     // Mistakes in the mapping show here already, because all parts have the columns of the plan.
     let discarded = Arc::new(Quarantine::new(None, u64::MAX));
     let scorer = pipeline.scorer(&planner.open(&selection).await?, &request.looked_up, &discarded)?;
-    let fed = scorer.mapping.describe(pipeline.model.inputs());
+    let fed = scorer.mapping.describe_without_values(pipeline.model.inputs(), &pipeline.options);
     let per_second = match skips_calibration {
         false => rows_per_second(&planner, &selection, &pipeline).await?,
         true => 0.0,

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use datafusion::arrow::datatypes::{DataType, FieldRef};
+use starling_reason::Reason;
 
 use crate::RowsError;
 use crate::column::{Traits, holds_images};
@@ -62,6 +63,22 @@ impl Mapping {
             }
         };
         same.into_iter().chain(others.into_iter().map(words)).collect::<Vec<_>>().join("; ")
+    }
+
+    /// Like [`Self::describe`], for a text that is stored. A column of text that feeds an input of another name is not
+    /// named unless the user has chosen it, because in a file without a header its name is the first value.
+    pub fn describe_without_values(&self, inputs: &[ColumnSpec], options: &MapOptions) -> String {
+        let mut shown = self.clone();
+        for (feed, input) in
+            shown.feeds.iter_mut().zip(inputs).filter(|(_, input)| input.element == Element::Bytes)
+        {
+            let is_chosen = alike(&input.name, options.maps.iter().map(|(_, to)| to.as_str())).is_some();
+            let is_named = alike(&input.name, feed.columns().iter().map(String::as_str)).is_some();
+            if !is_chosen && !is_named && *feed != InputColumns::Default {
+                *feed = InputColumns::Column("the remaining text of each row".to_owned());
+            }
+        }
+        shown.describe(inputs)
     }
 
     /// The columns that feed the model, each once.
@@ -181,10 +198,14 @@ pub fn plan(
             let what = if rows == RowSource::OfTable { "columns" } else { "fields of the message" };
             let (first, missing) = (&inputs[missing[0]].name, missing.iter());
             let missing = listed(missing.map(|place| inputs[*place].name.as_str()));
-            return Err(RowsError::Refused(format!(
-                "no {what} are called like these inputs of the model: {missing}. There are {}. --map COLUMN={first} says what feeds an input (`map:` in a job)",
-                listed(names.iter().copied())
-            )));
+            let description = format!("no {what} are called like these inputs of the model: {missing}");
+            return Err(RowsError::quoting(
+                &description,
+                format!(
+                    "{description}. There are {}. --map COLUMN={first} says what feeds an input (`map:` in a job)",
+                    listed(names.iter().copied())
+                ),
+            ));
         }
     }
     let feeds: Vec<InputColumns> =
@@ -229,12 +250,16 @@ fn require_names_in_place(feed: &InputColumns, names: &[&str], input: &ColumnSpe
     if found.all(|(index, fed)| index.is_none_or(|index| names[index] == fed)) {
         return Ok(());
     }
-    Err(RowsError::Refused(format!(
-        "only some columns are named like the features of the model, and their order differs. The model has {}. The table has {}. Rename the columns, or list them in the model's order with --map COLUMN,COLUMN,…={} (`map:` in a job)",
-        listed(input.column_names.iter().map(String::as_str)),
-        listed(names.iter().copied()),
-        input.name
-    )))
+    let description = "only some columns are named like the features of the model, and their order differs";
+    Err(RowsError::quoting(
+        description,
+        format!(
+            "{description}. The model has {}. The table has {}. Rename the columns, or list them in the model's order with --map COLUMN,COLUMN,…={} (`map:` in a job)",
+            listed(input.column_names.iter().map(String::as_str)),
+            listed(names.iter().copied()),
+            input.name
+        ),
+    ))
 }
 
 /// Gives a column of images that feeds nothing yet to the only required bytes input without a column.
@@ -279,12 +304,15 @@ fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) 
         .any(|pair| columns[pair[0] + 1..=pair[1]].iter().any(|column| Traits::of(column).has_open_order));
     match is_open {
         false => Ok(()),
-        true => Err(RowsError::Refused(format!(
-            "the rows do not tell in which order these columns feed the input '{name}': {}. --map {}={name} says it",
-            listed(fed.iter().map(String::as_str)),
-            fed.join(","),
-            name = input.name
-        ))),
+        true => Err(RowsError::quoting(
+            format!("the rows do not tell in which order their columns feed the input '{}'", input.name),
+            format!(
+                "the rows do not tell in which order these columns feed the input '{name}': {}. --map {}={name} says it",
+                listed(fed.iter().map(String::as_str)),
+                fed.join(","),
+                name = input.name
+            ),
+        )),
     }
 }
 
@@ -335,7 +363,11 @@ fn existing(column: &str, names: &[&str], option: &'static str) -> Result<String
     let place = alike(column, names.iter().copied());
     place.map(|place| names[place].to_owned()).ok_or_else(|| {
         let known = listed(names.iter().copied());
-        RowsError::NoColumn { option, problem: format!("there is no column '{column}'; there are {known}") }
+        let description = format!("there is no column '{column}'");
+        RowsError::NoColumn {
+            option,
+            problem: Reason::quoting(&description, format!("{description}; there are {known}")),
+        }
     })
 }
 
@@ -398,9 +430,10 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
             features.join(",")
         ),
     };
-    Err(RowsError::Refused(format!(
-        "no column is called like the input '{name}', which takes {takes} values of {kind} from each row; {there}. {such}"
-    )))
+    let description = format!(
+        "no column is called like the input '{name}', which takes {takes} values of {kind} from each row"
+    );
+    Err(RowsError::quoting(&description, format!("{description}; {there}. {such}")))
 }
 
 /// A value that is not a number, from a column that may hold numbers; empty if the column has no values.

@@ -56,7 +56,7 @@ fn require_longs(rows: &RecordBatch) -> Result<(), RowsError> {
 
 /// The schema with types and names that Avro has.
 fn avro_schema(schema: &SchemaRef) -> Result<SchemaRef, RowsError> {
-    let schema = parquet_schema(schema).map_err(RowsError::Refused)?;
+    let schema = parquet_schema(schema).map_err(RowsError::unusable)?;
     let names = identifiers(schema.fields().iter().map(|field| field.name()), &[]);
     let fields = schema.fields().iter().zip(names);
     let plain = |(field, name): (&FieldRef, String)| {

@@ -18,6 +18,7 @@ use deltalake_core::writer::{DeltaWriter, RecordBatchWriter};
 use deltalake_core::{DeltaTable, DeltaTableError};
 use object_store::path::Path as StorePath;
 use serde::{Deserialize, Serialize};
+use starling_reason::Reason;
 use url::Url;
 
 use super::IfExists;
@@ -74,7 +75,10 @@ impl DeltaSink {
             let one = Schema::new(vec![Arc::clone(field)]);
             made.extend(columns(&one).map_err(|error| {
                 let reason = format!("Delta tables have no such column as '{}': {error}", field.name());
-                RowsError::file(&folder.name, reason)
+                RowsError::file(
+                    &folder.name,
+                    Reason::quoting("Delta tables do not allow the name or type of a column", reason),
+                )
             })?);
         }
         let mut places: Vec<usize> = (0..made.len()).collect();
@@ -83,8 +87,13 @@ impl DeltaSink {
             Some(table) => {
                 let writer = RecordBatchWriter::for_table(&table).map_err(wrong)?;
                 let partitions = table.snapshot().map_err(wrong)?.metadata().partition_columns();
-                places = places_of(&writer.arrow_schema(), &schema, !partitions.is_empty())
-                    .map_err(|reason| RowsError::file(&folder.name, reason))?;
+                places =
+                    places_of(&writer.arrow_schema(), &schema, !partitions.is_empty()).map_err(|reason| {
+                        RowsError::file(
+                            &folder.name,
+                            Reason::quoting("the Delta table has other columns than the output", reason),
+                        )
+                    })?;
                 schema = writer.arrow_schema();
                 writer
             }

@@ -77,8 +77,8 @@ fn parquet_error(error: ParquetError) -> RowsError {
     match error {
         ParquetError::External(inner) => match inner.downcast::<io::Error>() {
             Ok(error) => (*error).into(),
-            Err(other) => RowsError::Refused(other.to_string()),
+            Err(other) => RowsError::unusable(other),
         },
-        other => RowsError::Refused(other.to_string()),
+        other => RowsError::unusable(other),
     }
 }

@@ -106,7 +106,7 @@ impl CsvBlocks {
 fn refused(error: io::Error) -> RowsError {
     match error.kind() {
         // The content is invalid; reading it worked.
-        ErrorKind::InvalidData => RowsError::Refused(error.to_string()),
+        ErrorKind::InvalidData => RowsError::unusable(error),
         _ => error.into(),
     }
 }

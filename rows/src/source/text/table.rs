@@ -334,13 +334,15 @@ impl TableProvider for TextTable {
 
 /// Refuses a column whose numbers can be read in two ways, and tells the user how to decide.
 pub(crate) fn unclear(field: &Field, value: &str) -> RowsError {
-    RowsError::Refused(question(field.name(), value))
+    RowsError::Unusable(question(field.name(), value))
 }
 
-fn question(name: &str, value: &str) -> String {
+fn question(name: &str, value: &str) -> Reason {
     let other = value.replace(['.', ','], "");
-    format!(
-        "column '{name}': is {value} a number with a fraction, or {other}? --csv decimal=. or --csv decimal=, says it; --text {name} leaves it as it is"
+    let advice = format!("--csv decimal=. or --csv decimal=, says it; --text {name} leaves it as it is");
+    Reason::quoting(
+        format!("column '{name}': is the mark in its numbers a decimal one, or one for thousands? {advice}"),
+        format!("column '{name}': is {value} a number with a fraction, or {other}? {advice}"),
     )
 }
 

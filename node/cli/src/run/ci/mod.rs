@@ -292,7 +292,7 @@ async fn recorded_requests(
 fn about_labels(error: RowsError) -> CliError {
     let advice = "--label-column names the column with the truth, --keep others that are no inputs";
     if let RowsError::NoColumn { option: plan::KEEP, problem } = error {
-        return CliError::Local(format!("--labels: {problem}; {advice}"));
+        return CliError::Local(format!("--labels: {}; {advice}", problem.with_quotation()));
     }
     match error.into() {
         CliError::Local(reason) => CliError::Local(format!("--labels: {reason}")),
@@ -427,7 +427,7 @@ mod tests {
 
     #[test]
     fn only_a_missing_column_is_about_the_column_with_the_truth() {
-        let problem = "there is no column 'label'; there are age, truth".to_owned();
+        let problem = "there is no column 'label'; there are age, truth".into();
         let missing = about_labels(RowsError::NoColumn { option: plan::KEEP, problem }).to_string();
         assert!(
             missing.starts_with(

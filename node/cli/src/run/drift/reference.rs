@@ -149,7 +149,7 @@ async fn read(
         }
         Err(_) => planned(&wanted).map_err(|error| match error {
             // The messages of the mapping name the flag of `starling run`.
-            RowsError::Refused(_) | RowsError::NoColumn { .. } => {
+            RowsError::Refused(_) | RowsError::Unusable(_) | RowsError::NoColumn { .. } => {
                 CliError::Local(format!("{table}: {}", error.to_string().replace("--keep", "--ignore")))
             }
             other => other.into(),
