@@ -184,6 +184,7 @@ fn found_anew(
         history.import_segment(segment, &unfinished.join(&segment.name))?;
     }
     let last = LogIndex::new(meta.last_log_id.map_or(0, |log_id| log_id.index));
+    let last = beyond_the_lost_entries(last, state.cluster.wall_time, now());
     let founded = refound(state, last, cluster_id, joining, now()).map_err(io::Error::other)?;
     history.append(&founded.events)?;
     history.seal()?;
@@ -197,6 +198,19 @@ fn found_anew(
     let snapshots = SnapshotDir::open(&dir.join("snapshots"))?;
     snapshots.write(&Snapshot { meta, state: founded.state.clone(), segments: history.segments() })?;
     Ok(founded)
+}
+
+/// Models, nodes and resources are named by the index of the entry that created them, and clients may still hold the
+/// ids of those that came after the backup. So the log continues after all entries that can have been written since:
+/// by the old cluster, or by an earlier restore of the same backup.
+fn beyond_the_lost_entries(last: LogIndex, last_written: WallTime, now: WallTime) -> LogIndex {
+    const SKIPPED_MIN: u64 = 1_000_000;
+    /// Far above the mean rate of a busy cluster.
+    const ENTRIES_PER_SECOND: u64 = 20;
+    /// Keeps node ids within 32 bits, which the members of a stream need.
+    const SKIPPED_MAX: u64 = 300_000_000;
+    let seconds = now.as_unix_micros().saturating_sub(last_written.as_unix_micros()) / 1_000_000;
+    LogIndex::new(last.get() + (SKIPPED_MIN + seconds * ENTRIES_PER_SECOND).min(SKIPPED_MAX))
 }
 
 fn now() -> WallTime {
@@ -251,6 +265,16 @@ mod tests {
             max_feature_level: FeatureLevel::new(8),
             starling_version: String::new(),
         }
+    }
+
+    #[test]
+    fn a_later_restore_of_the_same_backup_continues_further_on() {
+        let day = |days: u64| WallTime::from_unix_micros(days * 86_400_000_000);
+        let after = |days| beyond_the_lost_entries(LogIndex::new(40), day(5), day(days)).get();
+        assert_eq!(
+            [after(0), after(5), after(6), after(9_999)],
+            [1_000_040, 1_000_040, 2_728_040, 300_000_040]
+        );
     }
 
     #[test]
