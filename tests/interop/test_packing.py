@@ -1,14 +1,18 @@
 """A push says what it packs, and `.starlingignore` leaves out what Git would with the same rules."""
 
+import itertools
 import os
 import random
 import re
 import subprocess
+import sys
 import tarfile
 import tempfile
 import unittest
 from pathlib import Path
 from unittest import mock
+
+from sum_model import sum_of
 
 from node import Node
 
@@ -18,6 +22,27 @@ RULES = [
     *["*.csv", "!a.csv", "/a.csv", "data", "data/", "/data/", "data/*", "!data/raw", "!data/raw/", "data/**", "**/raw"],
     *["lib/**/a.csv", "[ab].*", "[^am].txt", "?.txt", "!b.txt", "\\#c", "#c", "d e  ", "d\\ e", "b**t", "*/a.csv", ""],
 ]
+NUMBERS = itertools.count()
+# Random names and patterns are made of these.
+LETTERS = "aaabb1A-] é"
+WILDCARDS = ["*", "?", "[ab]", "[!a]", "[^b]", "[a-b]", "[\\]]", "[]a]", "[a\\-c]", "[[:digit:]]", "\\a", "{a,b}"]
+
+
+def random_path(draw):
+    return "/".join("".join(draw.choices(LETTERS, k=draw.randint(1, 2))) for _ in range(draw.randint(1, 3)))
+
+
+def random_pattern(draw, path):
+    """A pattern that resembles a part of the path, so that it often matches."""
+
+    def blurred(name):
+        if draw.random() < 0.2:
+            return draw.choice(["*", "**", "***"])
+        # Versions of Git disagree about two asterisks after a letter.
+        return "".join(draw.choice([letter, letter, "*", draw.choice(WILDCARDS)]) for letter in name).replace("**", "*")
+
+    names = path.split("/")[: draw.randint(1, 3)]
+    return "/".join(map(blurred, names)) + draw.choice(["", "", "", "/", "/**", "  "])
 
 
 def setUpModule():
@@ -64,23 +89,69 @@ class Packing(unittest.TestCase):
             self.assertNotEqual(done.returncode, 0)
             self.assertIn(reason, done.stderr)
 
+    def test_a_real_virtual_environment_gets_the_advice_to_ignore_it(self):
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", self.folder / "venv"], check=True)
+        said = node.attempt("model", "push", "with-venv", self.folder, "--no-wait").stderr
+        self.assertRegex(said, r"venv/.* is a virtual environment.*\.starlingignore")
+        self.write(".starlingignore", "venv/")
+        self.assertIn("packed 1 file", self.push("without-venv").stderr)
+
+    def test_an_ignored_file_does_not_decide_which_model_a_folder_is(self):
+        def assert_pushed_as_without(ignored):
+            digest = lambda model: re.search(r"sha256 (\w+)", self.push(model).stdout)[1]
+            expected = digest(f"without-{Path(ignored).stem}")
+            (self.folder / ignored).write_bytes(sum_of("old"))
+            self.write(".starlingignore", "model.onnx\nold.onnx\n")
+            self.assertEqual(digest(f"ignoring-{Path(ignored).stem}"), expected)
+            (self.folder / ignored).unlink()
+
+        assert_pushed_as_without("model.onnx")
+        (self.folder / "model.py").unlink()
+        (self.folder / "new.onnx").write_bytes(sum_of("new"))
+        assert_pushed_as_without("old.onnx")
+
+    def assert_packed_as_by_git(self, rules, names):
+        self.write(".starlingignore", rules)
+        git = ["git", "--git-dir", self.outside / "git", "--work-tree", self.folder]
+        subprocess.run([*git, "init", "--quiet"], check=True)
+        listing = [*git, "ls-files", "-z", "--others", "--exclude-from", self.folder / ".starlingignore"]
+        listed = subprocess.run(listing, check=True, capture_output=True, text=True).stdout.split("\0")
+        model = f"m{next(NUMBERS)}"
+        self.push(model)
+        pulled = self.outside / f"{model}.tar"
+        node.run("model", "pull", model, "--version", "v1", "--to", pulled)
+        node.run("model", "delete", model)
+        with tarfile.open(pulled) as bundle:
+            self.assertEqual(set(bundle.getnames()) & set(names), set(listed) & set(names), rules)
+
+    def test_unusual_rules_mean_what_they_mean_to_git(self):
+        names = ["a]", "b-", "bb", "a.csv", "signing.key", "lib/b.txt", "lib/data/a.csv"]
+        for name in names:
+            self.write(name)
+        self.assert_packed_as_by_git("a[\\]]\nb[a\\-c]\n***/a.csv\n/\n*.key\r", names)
+
+    def test_random_rules_select_the_files_of_a_random_tree_that_git_does(self):
+        draw = random.Random(1)
+        # Each folder has rules of its own, so that one push tries many.
+        trees = {f"t{number}": [random_path(draw) for _ in range(8)] for number in range(60)}
+        paths = {f"{top}/{path}" for top, tree in trees.items() for path in tree}
+        names = paths - {str(folder) for path in paths for folder in Path(path).parents}
+        for name in names:
+            self.write(name)
+        for _ in range(4):
+            rules = [random_pattern(draw, random_path(draw).split("/")[0]) for _ in range(2)] + ["!/t*", "!/model.py"]
+            for top, tree in trees.items():
+                for sign in ("", draw.choice(["", "!"]), "!"):
+                    start = draw.choice([f"{top}/", f"/{top}/", f"**/{top}/", f"{top}/**/"])
+                    rules.append(sign + start + random_pattern(draw, draw.choice(tree)))
+            self.assert_packed_as_by_git(draw.choice(["\n", "\r\n"]).join(rules), names)
+
     def test_the_rules_mean_what_they_mean_to_git(self):
         for name in FILES:
             self.write(name)
-        git = ["git", "--git-dir", self.outside / "git", "--work-tree", self.folder]
-        subprocess.run([*git, "init", "--quiet"], check=True)
         draw = random.Random(1)
-        for number in range(25):
-            rules = draw.sample(RULES, 4)
-            self.write(".starlingignore", "\n".join(rules))
-            listing = [*git, "ls-files", "-z", "--others", "--exclude-from", self.folder / ".starlingignore"]
-            listed = subprocess.run(listing, check=True, capture_output=True, text=True).stdout.split("\0")
-            self.push(f"m{number}")
-            pulled = self.outside / f"{number}.tar"
-            node.run("model", "pull", f"m{number}", "--version", "v1", "--to", pulled)
-            node.run("model", "delete", f"m{number}")
-            with tarfile.open(pulled) as bundle:
-                self.assertEqual(set(bundle.getnames()) & set(FILES), set(listed) & set(FILES), rules)
+        for _ in range(25):
+            self.assert_packed_as_by_git("\n".join(draw.sample(RULES, 4)), FILES)
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 import numpy as np
+import onnx_file
 import tritonclient.grpc
 from everything_readable import files, grpc_responses, http_responses, places_with, text_of
 from redis_server import Redis, free_port
@@ -408,6 +409,43 @@ def predict(rows):
         self.assertEqual(rows_of_others(), before)
         left = f"SELECT labels.label FROM clinic JOIN labels USING (decision, row) WHERE clinic.decision = '{self.shared}' ORDER BY 1"
         self.assertEqual(self.first.query(left), [{"label": marked("label", person)} for person in ("bob", "eve")])
+
+
+class JobErrors(unittest.TestCase):
+    def test_cells_in_messages_about_columns_stay_out_of_the_raft_log_and_backups(self):
+        lake = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-privacy-")))
+        node = Node("--job-places", lake)
+        self.addCleanup(node.stop)
+        node.serve("named", "v1", sum_of("age", "income"))
+        node.serve("matrix", "v1", onnx_file.identity([("x", "y", "FP32", [-1, 2])]))
+        node.serve("text", "v1", onnx_file.identity([("x", "y", "BYTES", [-1])]))
+        # Without a header, the first row is taken for the names of the columns.
+        headless = "{},north,gold\nother,south,basic\n"
+        failing = {
+            "unclear": ("987.654", "age;income\n40;{0}\n41;{0}\n", {"model": "named"}),
+            "doubtful": (f"{MARK}-a", "id,age,income\n1,40,10\n2,41,{}\n3,42,30\n4,43,40\n", {"model": "matrix"}),
+            "headless": (f"{MARK}-b", headless, {"model": "named"}),
+            "kept": (f"{MARK}-c", headless, {"model": "text", "keep": ["customer"]}),
+        }
+
+        def run(job, cell, table, spec):
+            (lake / f"{job}.csv").write_text(table.format(cell))
+            node.apply("Job", job, {**spec, "from": lake / f"{job}.csv", "to": f"{lake}/{job}/"})
+            return node.attempt("job", "run", job, "--wait")
+
+        for job, case in failing.items():
+            done = run(job, *case)
+            self.assertEqual((done.returncode != 0, "column" in done.stderr), (True, True), done.stderr)
+        # A run that succeeds stores which columns feed the model.
+        done = run("succeeds", f"{MARK}-d", "{}\nother\n", {"model": "text"})
+        self.assertEqual(done.returncode, 0, done.stderr)
+
+        node.run("cluster", "backup", lake / "backup.tar")
+        stored = {**files(node.data), "backup": text_of((lake / "backup.tar").read_bytes())}
+        self.assertEqual(places_with(rf"{MARK}-|987\.654", {**stored, "events": node.run("events")}), {})
+        logs = node.run("logs")
+        for cell, _, _ in failing.values():
+            self.assertIn(cell, logs)
 
 
 if __name__ == "__main__":

@@ -109,6 +109,25 @@ class Restore(unittest.TestCase):
         self.assertEqual(self.forget(copies[1], "ada"), 5)
         self.assertEqual(copies[0].query(counts), [{"n": 5, "ids": 5, "people": 1}])
 
+    def test_feedback_for_a_model_that_the_backup_lacks_is_stored_under_no_other(self):
+        def serve(node, name):
+            node.serve(name, "v1", sum_of("x"))
+            node.apply("Capture", name, {})
+            return node.post(f"/v1/models/{name}:predict", {"x": 1})[1]["x-starling-decision"]
+
+        original = self.start()
+        decisions = {"saved": serve(original, "saved")}
+        original.run("cluster", "backup", self.backup)
+        decisions |= {name: serve(original, name) for name in "abcdefgh"}
+        original.end()
+        node = self.start("--restore", self.backup)
+        for name in "abcdefgh":
+            serve(node, name)
+            # A model's id is a log index. With this entry, each model lies at another distance from its old one.
+            node.run("token", "create", name, "--role", "deployer", "--models", name)
+        node.post("/v1/feedback", [{"decision": decision, "label": name} for name, decision in decisions.items()])
+        self.assertEqual(node.query("SELECT model, label FROM feedback"), [{"model": "saved", "label": "saved"}])
+
     def test_the_backup_of_an_earlier_release_keeps_the_key_of_its_hashes(self):
         with tarfile.open(ROOT / "tests/released/a7012d0.tar.xz") as archive:
             self.backup.write_bytes(archive.extractfile("backup.tar").read())

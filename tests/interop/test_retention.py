@@ -12,14 +12,14 @@ from sum_model import sum_of
 
 from node import Node, eventually
 
-SIXTY_DAYS_AHEAD = """
+CLOCK_AHEAD = """
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int failed = syscall(SYS_clock_gettime, clock, now);
-    if (!failed && clock == CLOCK_REALTIME) now->tv_sec += 60 * 86400;
+    if (!failed && clock == CLOCK_REALTIME) now->tv_sec += HOURS * 3600;
     return failed;
 }
 """
@@ -46,10 +46,14 @@ class Retention(unittest.TestCase):
         self.assertEqual(status, 200, text)
         return headers["x-starling-decision"]
 
+    def clock_ahead(self, hours):
+        """The environment variables of a node whose clock is fast."""
+        library = self.folder / f"{hours}-ahead.so"
+        compile_it = ["cc", "-shared", "-fPIC", f"-DHOURS={hours}", "-o", library, "-x", "c", "-"]
+        subprocess.run(compile_it, input=CLOCK_AHEAD, text=True, check=True)
+        return {"LD_PRELOAD": str(library)}
+
     def test_a_node_with_a_wrong_clock_deletes_nothing(self):
-        library = self.folder / "ahead.so"
-        compile_it = ["cc", "-shared", "-fPIC", "-o", library, "-x", "c", "-"]
-        subprocess.run(compile_it, input=SIXTY_DAYS_AHEAD, text=True, check=True)
         first = self.start()
         self.start("--join", first.peer)
         third = self.start("--join", first.peer, data=self.folder / "third")
@@ -58,7 +62,7 @@ class Retention(unittest.TestCase):
         decision = self.predict(third)
         third.query("SELECT * FROM sum")
         third.end()
-        ahead = self.start("--join", first.peer, data=third.data, variables={"LD_PRELOAD": str(library)})
+        ahead = self.start("--join", first.peer, data=third.data, variables=self.clock_ahead(60 * 24))
         self.predict(ahead)
         warned = lambda: "does not confirm this node's clock" in ahead.run("logs", "--level", "warn")
         eventually("it has tried to delete", warned, 60)
@@ -85,6 +89,53 @@ class Retention(unittest.TestCase):
         eventually("only one model is left", lambda: node.query(tables) == [{"model": "lasting"}], 60)
         self.assertEqual(node.query(per_model), [{"model": "lasting"}])
 
+    def send_labels(self, node, decision, name, **fields):
+        """Sends a reward and a label for a row, which are stored in different tables."""
+        item = {"decision": decision, "label": name, **fields}
+        status, _, text = node.post("/v1/feedback", [item, {**item, "row": 0}])
+        self.assertEqual((status, "unknown" in text or "invalid" in text), (200, False), text)
+
+    def assert_labels(self, node, *names):
+        for table in ("feedback", "labels"):
+            self.assertCountEqual([row["label"] for row in node.query(f"SELECT label FROM {table}")], names, table)
+
+    def test_feedback_and_labels_live_as_long_as_their_prediction(self):
+        node = self.start()
+        for name in ("ads", "credit"):
+            self.serve(node, name)
+        self.send_labels(node, self.predict(node, "credit"), "kept-unlogged")
+        self.send_labels(node, self.predict(node, "ads"), "gone-postdated", observed_at="2100-01-01T00:00:00Z")
+        old = self.predict(node, "ads")
+        node.run("delete", "capture", "credit")
+        node.end()
+
+        two_hours_later = self.clock_ahead(2)
+        node = self.start(data=node.data, variables=two_hours_later)
+        self.send_labels(node, old, "gone-late")
+        self.send_labels(node, self.predict(node, "ads"), "kept-backdated", observed_at="2000-01-01T00:00:00Z")
+        self.assert_labels(node, "kept-unlogged", "gone-postdated", "gone-late", "kept-backdated")
+        node.apply("Capture", "ads", {"retention": "1h"})
+        node.end()
+
+        node = self.start(data=node.data, variables={**two_hours_later, "STARLING_TEST_SPEEDUP": "1000"})
+        eventually("the old predictions have expired", lambda: len(node.query("SELECT decision FROM ads")) == 1, 60)
+        self.assert_labels(node, "kept-unlogged", "kept-backdated")
+        eventually("no file has their labels", lambda: not places_with("gone-", files(node.data / "record")), 60)
+
+    def test_labels_follow_a_prediction_that_another_node_has(self):
+        often = {"STARLING_TEST_SPEEDUP": "1000"}
+        first = self.start(variables=often)
+        second = self.start("--join", first.peer, variables=often)
+        for name, observed in (("lasting", "2000-01-01T00:00:00Z"), ("brief", "2100-01-01T00:00:00Z")):
+            self.serve(first, name, capture={"retention": "30d"})
+            second.run("get", "captures")
+            self.send_labels(second, self.predict(first, name), f"of-{name}", observed_at=observed)
+        eventually("the labels are stored", lambda: places_with("of-brief", files(second.data / "record/tables")))
+        first.apply("Capture", "brief", {"retention": "1s"})
+        stored = lambda: files(first.data / "record", second.data / "record")
+        eventually("no file has the expired labels", lambda: not places_with("of-brief", stored()), 60)
+        self.assert_labels(first, "of-lasting")
+
     def test_forget_erases_feedback_that_waits_for_a_node(self):
         first = self.start()
         second = self.start("--join", first.peer)
@@ -99,6 +150,55 @@ class Retention(unittest.TestCase):
         self.assertEqual(done.returncode, 3, done.stderr)
         self.assertEqual(places_with("unit-ada", files(first.data)), {})
         self.assertTrue(places_with("unit-bob", files(first.data)))
+
+    def test_forget_by_a_parameter_erases_all_rows_of_a_large_request(self):
+        node = self.start()
+        self.serve(node)
+        # The copies of each account would take more than 1 MiB, so only the first row of a request stores it.
+        ada, bob = "a" * 200, "b" * 200
+        for account in (ada, bob):
+            tensor = {"name": "x", "datatype": "FP32", "shape": [6_000], "data": [1] * 6_000}
+            self.assertEqual(node.infer("sum", {"inputs": [tensor], "parameters": {"account": account}})[0], 200)
+        counts = "SELECT count(*) AS n, count(parameters.account) AS named, max(parameters.account) AS who FROM sum"
+        self.assertEqual(node.query(counts), [{"n": 12_000, "named": 2, "who": bob}])
+        self.assertIn("6000 rows", node.run("forget", "sum", "--where", f"parameters.account = '{ada}'"))
+        self.assertIn(" 0 rows", node.run("forget", "sum", "--where", "parameters.account IS NULL"))
+        self.assertEqual(node.query(counts), [{"n": 6_000, "named": 1, "who": bob}])
+
+    def test_forget_erases_merged_files_after_the_clock_was_set_back(self):
+        node = self.start(variables=self.clock_ahead(2))
+        self.serve(node)
+        self.predict(node, query="customer=customer-ada")
+        table = node.data / "record/tables/sum"
+        for _ in range(10):
+            self.predict(node, query="customer=customer-bob")
+            node.query("SELECT 1 FROM sum")
+        # A node merges small files soon after it starts.
+        node.end()
+        node.start_again()
+        eventually("they are merged", lambda: places_with("OPTIMIZE", files(table / "_delta_log")), 60)
+        node.end()
+        self.assertGreater(len(places_with("customer-ada", files(table))), 1)
+        node = self.start(data=node.data)
+        node.run("forget", "sum", "--where", "parameters.customer = 'customer-ada'")
+        self.assertEqual(places_with("customer-ada", files(node.data)), {})
+        self.assertEqual(node.query("SELECT DISTINCT parameters.customer AS who FROM sum"), [{"who": "customer-bob"}])
+
+    def test_forget_searches_the_other_stores_for_a_field_that_the_log_lacks(self):
+        node = self.start()
+        node.serve("sum", "v1", sum_of("x"))
+        self.predict(node, query="customer=customer-ada")
+        node.apply("Capture", "sum", {})
+        logged = self.predict(node)
+        recent = lambda: node.run("get", "decisions", "-o", "json")
+        self.assertIn("customer-ada", recent())
+        node.run("forget", "sum", "--where", "parameters.customer = 'customer-ada'")
+        self.assertNotIn("customer-ada", recent())
+        for misspelt in ("parameters.custmer = 'customer-ada'", "parameters.custmer IS NULL"):
+            done = node.attempt("forget", "sum", "--where", misspelt)
+            self.assertEqual((done.returncode, "has 'parameters.custmer'" in done.stderr), (5, True), done.stderr)
+        self.assertIn(logged, recent())
+        self.assertEqual(node.query("SELECT decision FROM sum"), [{"decision": logged}])
 
     def test_feedback_items_and_parameter_columns_are_limited(self):
         node = self.start()
