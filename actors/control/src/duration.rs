@@ -27,6 +27,11 @@ impl fmt::Display for Lasting {
     }
 }
 
+/// A timeout of gRPC has at most eight digits of hours.
+const WAIT_DAYS_MAX: u64 = 4_000_000;
+/// SQL counts intervals in nanoseconds, of which 64 bits hold 292 years.
+const PAST_DAYS_MAX: u64 = 100_000;
+
 /// Parses a duration of whole milliseconds.
 pub fn millis(text: &str) -> Result<u64, String> {
     let whole = parse(text).filter(|duration| duration.subsec_nanos().is_multiple_of(1_000_000));
@@ -42,7 +47,17 @@ pub fn micros(text: &str) -> Result<u64, String> {
 /// Parses the length of a pause, which may be a bare number of seconds.
 pub fn wait(text: &str) -> Result<Duration, String> {
     let whole = parse_or_seconds(text).filter(|duration| duration.subsec_nanos().is_multiple_of(1_000_000));
-    whole.ok_or_else(|| not_a_duration(text))
+    at_most(whole.ok_or_else(|| not_a_duration(text))?, WAIT_DAYS_MAX, text)
+}
+
+/// Like [`wait`], for a time that counts back from now.
+pub fn past(text: &str) -> Result<Duration, String> {
+    at_most(wait(text)?, PAST_DAYS_MAX, text)
+}
+
+fn at_most(duration: Duration, days: u64, text: &str) -> Result<Duration, String> {
+    let is_allowed = duration <= Duration::from_hours(days * 24);
+    is_allowed.then_some(duration).ok_or_else(|| format!("'{text}' is too long; the most is {days}d"))
 }
 
 fn not_a_duration(text: &str) -> String {

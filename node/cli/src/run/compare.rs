@@ -47,7 +47,7 @@ pub struct CompareArgs {
     /// The second version, by label or ordinal
     other: String,
     /// Replay the requests of this period
-    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::wait)]
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::past)]
     last: Duration,
     /// Use only rows that match this SQL condition
     #[arg(long, value_name = "CONDITION")]

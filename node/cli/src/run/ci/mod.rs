@@ -80,7 +80,7 @@ pub struct CiArgs {
     #[arg(long)]
     allow_new_model: bool,
     /// With --against: replay the requests of this period
-    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::wait)]
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::past)]
     last: Duration,
     /// Input rows to use instead of logged requests, in any format of `starling run`
     #[arg(long, value_name = "FILE")]

@@ -53,10 +53,10 @@ pub struct DriftArgs {
     version: Option<String>,
     /// Compare with an earlier period, which starts this long ago and ends where --last begins [default: 30d,
     /// unless a reference is stored]
-    #[arg(long, value_name = "DURATION", value_parser = duration::wait)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::past)]
     against: Option<Duration>,
     /// The recent period that is compared with the reference
-    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::wait)]
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::past)]
     last: Duration,
     /// Use only logged rows that match this SQL condition
     #[arg(long, value_name = "CONDITION")]
