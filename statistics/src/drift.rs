@@ -1,5 +1,5 @@
-//! Detects whether the values of a column are distributed differently from a reference. The test is chosen by
-//! the size and type of the reference, as in Evidently AI.
+//! Detects whether the values of a column are distributed differently from a reference. The comparison itself is
+//! [`summary::Summary::drift`]; this file has its tests and distances.
 
 pub mod shares;
 pub mod summary;
@@ -7,17 +7,19 @@ pub mod summary;
 use std::collections::BTreeMap;
 
 use crate::InferenceError;
-use crate::distribution::{chi_squared_upper_tail, normal_upper_tail};
+use crate::distribution::chi_squared_upper_tail;
 
 /// Largest reference for which a statistical test is used. With more values, even tiny differences are
 /// significant, so the size of the difference decides.
 const SMALL_MAX: usize = 1_000;
 const IMPROBABLE: f64 = 0.05;
-const LARGE: f64 = 0.1;
+/// The Jensen–Shannon distance from which categories have drifted.
+const CATEGORIES_APART: f64 = 0.1;
+/// The Kolmogorov–Smirnov distance from which numbers have drifted. A normal distribution reaches it when it moves by
+/// an eighth of its standard deviation.
+const NUMBERS_APART: f64 = 0.05;
 /// A column with at most this many distinct numbers is treated as words.
 const WORDS_MAX: usize = 5;
-/// A smaller standard deviation of the reference is not used as a scale.
-const DEVIATION_MIN: f64 = 0.001;
 /// An alarm is reported only if chance alone would raise it less than once in this many looks.
 const LOOKS_PER_FALSE_ALARM: f64 = 1_000.0;
 /// Words with a smaller expected count are counted together, since they say little on their own.
@@ -35,14 +37,12 @@ pub enum ColumnValues {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DriftMethod {
-    /// Largest distance between the two distribution functions (two-sample, exact).
+    /// Tests the largest distance between the two distribution functions (two-sample, exact).
     KolmogorovSmirnov,
-    /// Average distance that values have moved, in standard deviations of the reference.
-    Wasserstein,
-    /// Compares the counts with those that the reference predicts.
+    /// That distance itself. It depends only on the order of the values.
+    KolmogorovSmirnovDistance,
+    /// Tests whether both columns are drawn from the same words.
     ChiSquared,
-    /// Compares the shares of a column with two words.
-    Proportions,
     /// Jensen–Shannon distance between the shares of words, with the natural logarithm.
     JensenShannon,
 }
@@ -67,43 +67,13 @@ impl Drift {
 }
 
 impl DriftMethod {
-    /// Whether the score is a p-value.
-    pub fn is_test(self) -> bool {
-        matches!(self, Self::KolmogorovSmirnov | Self::ChiSquared | Self::Proportions)
-    }
-
     fn found(self, score: f64, chance: f64) -> Drift {
-        let has_drifted = if self.is_test() { score < IMPROBABLE } else { score >= LARGE };
+        let has_drifted = match self {
+            Self::KolmogorovSmirnov | Self::ChiSquared => score < IMPROBABLE,
+            Self::KolmogorovSmirnovDistance => score >= NUMBERS_APART,
+            Self::JensenShannon => score >= CATEGORIES_APART,
+        };
         Drift { measure: self, score, has_drifted, chance }
-    }
-}
-
-/// Compares a column with its reference. Both must have values.
-pub fn drift(reference: &ColumnValues, current: &ColumnValues) -> Result<Drift, InferenceError> {
-    match (reference, current) {
-        (ColumnValues::Numbers(reference), ColumnValues::Numbers(current))
-            if has_more_values(reference, WORDS_MAX) =>
-        {
-            let chance = kolmogorov_smirnov(reference, current);
-            if reference.len() <= SMALL_MAX {
-                return Ok(DriftMethod::KolmogorovSmirnov.found(chance, chance));
-            }
-            let moved = wasserstein(reference, current) / deviation(reference).max(DEVIATION_MIN);
-            Ok(DriftMethod::Wasserstein.found(moved, chance))
-        }
-        _ => {
-            let (reference, current) = (words(reference), words(current));
-            let chance = homogeneity(&reference, &current)?;
-            let rows: u64 = reference.values().sum();
-            if rows as usize > SMALL_MAX {
-                return Ok(DriftMethod::JensenShannon.found(jensen_shannon(&reference, &current), chance));
-            }
-            let known = reference.keys().chain(current.keys()).collect::<std::collections::BTreeSet<_>>();
-            if known.len() == 2 {
-                return Ok(DriftMethod::Proportions.found(proportions(&reference, &current), chance));
-            }
-            Ok(DriftMethod::ChiSquared.found(chi_squared(&reference, &current)?, chance))
-        }
     }
 }
 
@@ -120,19 +90,6 @@ fn has_more_values(numbers: &[f64], than: usize) -> bool {
     false
 }
 
-fn words(values: &ColumnValues) -> BTreeMap<String, u64> {
-    match values {
-        ColumnValues::Words(words) => words.clone(),
-        ColumnValues::Numbers(numbers) => {
-            let mut words = BTreeMap::new();
-            for number in numbers {
-                *words.entry(number.to_string()).or_default() += 1;
-            }
-            words
-        }
-    }
-}
-
 fn sorted(numbers: &[f64]) -> Vec<f64> {
     let mut sorted = numbers.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -143,37 +100,6 @@ fn deviation(numbers: &[f64]) -> f64 {
     let count = numbers.len() as f64;
     let mean = numbers.iter().sum::<f64>() / count;
     (numbers.iter().map(|number| (number - mean).powi(2)).sum::<f64>() / count).sqrt()
-}
-
-/// Calls `look` for each interval between neighbouring values of both samples, with its length and the share
-/// of values up to it in each sample.
-fn walk(one: &[f64], other: &[f64], mut look: impl FnMut(f64, f64, f64)) {
-    let (one, other) = (sorted(one), sorted(other));
-    let (mut seen_one, mut seen_other) = (0, 0);
-    let mut all: Vec<f64> = one.iter().chain(&other).copied().collect();
-    all.sort_by(f64::total_cmp);
-    for pair in all.windows(2) {
-        let &[at, next] = pair else { continue };
-        if next <= at {
-            continue;
-        }
-        seen_one += one[seen_one..].iter().take_while(|value| **value <= at).count();
-        seen_other += other[seen_other..].iter().take_while(|value| **value <= at).count();
-        look(next - at, seen_one as f64 / one.len() as f64, seen_other as f64 / other.len() as f64);
-    }
-}
-
-fn wasserstein(reference: &[f64], current: &[f64]) -> f64 {
-    let mut area = 0.0;
-    walk(reference, current, |length, one, other| area += length * (one - other).abs());
-    area
-}
-
-/// P-value of the largest distance between the distribution functions.
-fn kolmogorov_smirnov(reference: &[f64], current: &[f64]) -> f64 {
-    let mut distance = 0.0_f64;
-    walk(reference, current, |_, one, other| distance = distance.max((one - other).abs()));
-    distance_p_value(distance, reference.len(), current.len())
 }
 
 /// Probability of at least this Kolmogorov–Smirnov distance between samples of `m` and `n` values from the same
@@ -244,23 +170,6 @@ fn jensen_shannon(reference: &BTreeMap<String, u64>, current: &BTreeMap<String, 
     divergence.sum::<f64>().max(0.0).sqrt()
 }
 
-fn chi_squared(
-    reference: &BTreeMap<String, u64>,
-    current: &BTreeMap<String, u64>,
-) -> Result<f64, InferenceError> {
-    let rows = current.values().sum::<u64>() as f64;
-    let (mut statistic, mut words) = (0.0, 0);
-    for (expected, found) in shares(reference, current) {
-        // A word that the reference does not contain cannot appear by chance.
-        if expected == 0.0 {
-            return Ok(0.0);
-        }
-        statistic += rows * (found - expected).powi(2) / expected;
-        words += 1;
-    }
-    if words < 2 { Ok(1.0) } else { chi_squared_upper_tail(statistic, f64::from(words - 1)) }
-}
-
 /// P-value for the hypothesis that both columns are drawn from the same words. Words that hardly occur twice
 /// are counted together, so that new unique names are no difference.
 fn homogeneity(
@@ -292,18 +201,14 @@ fn homogeneity(
     chi_squared_upper_tail(frequent.iter().map(off).sum(), frequent.len() as f64 - 1.0)
 }
 
-/// P-value for the share of the first of two words.
-fn proportions(reference: &BTreeMap<String, u64>, current: &BTreeMap<String, u64>) -> f64 {
-    let (before, now) = (reference.values().sum::<u64>() as f64, current.values().sum::<u64>() as f64);
-    let Some((one, other)) = shares(reference, current).next() else { return 1.0 };
-    let both = (one * before + other * now) / (before + now);
-    let deviation = (both * (1.0 - both) * (1.0 / before + 1.0 / now)).sqrt();
-    if deviation > 0.0 { 2.0 * normal_upper_tail((one - other).abs() / deviation) } else { 1.0 }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::summary::{Summary, category_counts};
     use super::*;
+
+    fn drift(reference: &ColumnValues, current: &ColumnValues) -> Option<Drift> {
+        Summary::of(reference, 64).drift(category_counts(reference).values().sum(), current).unwrap()
+    }
 
     fn counts(counts: &[(&str, u64)]) -> ColumnValues {
         ColumnValues::Words(counts.iter().map(|(word, count)| ((*word).to_owned(), *count)).collect())
@@ -315,9 +220,9 @@ mod tests {
         let few = ColumnValues::Numbers([0.0, 1.0, 2.0].repeat(20));
         for (reference, current, measure) in [
             (ramp(900), ramp(900), DriftMethod::KolmogorovSmirnov),
-            (ramp(1_001), ramp(900), DriftMethod::Wasserstein),
+            (ramp(1_001), ramp(900), DriftMethod::KolmogorovSmirnovDistance),
             (few.clone(), few, DriftMethod::ChiSquared),
-            (counts(&[("a", 30), ("b", 30)]), counts(&[("a", 30), ("b", 30)]), DriftMethod::Proportions),
+            (counts(&[("a", 30), ("b", 30)]), counts(&[("a", 30), ("b", 30)]), DriftMethod::ChiSquared),
             (counts(&[("a", 900), ("b", 900)]), counts(&[("a", 30)]), DriftMethod::JensenShannon),
         ] {
             assert_eq!(drift(&reference, &current).unwrap().measure, measure);
@@ -334,14 +239,6 @@ mod tests {
             assert!((found / expected - 1.0).abs() < 1e-6, "{m} and {n} values: {found}");
         }
         assert_eq!(distance_p_value(0.0, 50_000, 50_000), 1.0);
-    }
-
-    #[test]
-    fn two_proportions_are_held_against_each_other() {
-        // Compares 40 of 100 with 50 of 100, for which z is 1.42134.
-        let (one, other) = (counts(&[("no", 60), ("yes", 40)]), counts(&[("no", 50), ("yes", 50)]));
-        let found = drift(&one, &other).unwrap();
-        assert!((found.score - 0.155_22).abs() < 1e-4, "{found:?}");
     }
 
     #[test]
@@ -369,14 +266,14 @@ mod tests {
             let mut alarms = 0;
             for _ in 0..100 {
                 for (reference, current) in drawn(before, 0.0).iter().zip(&drawn(now, 0.0)) {
-                    alarms += u32::from(drift(reference, current).unwrap().is_alarming(3));
+                    alarms += u32::from(drift(reference, current).is_some_and(|found| found.is_alarming(3)));
                 }
             }
             assert!(alarms <= 1, "{alarms} of 300 with {before} and {now} rows");
             let changed: Vec<bool> = drawn(before, 0.0)
                 .iter()
                 .zip(&drawn(now, 1.0))
-                .map(|(reference, current)| drift(reference, current).unwrap().is_alarming(3))
+                .map(|(reference, current)| drift(reference, current).is_some_and(|found| found.is_alarming(3)))
                 .collect();
             assert!(changed[0] && !changed[2], "{before} and {now} rows: {changed:?}");
         }

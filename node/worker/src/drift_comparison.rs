@@ -12,7 +12,7 @@ use starling_rows::features::{self, Feature, FeatureSet};
 use starling_statistics::InferenceError;
 use starling_statistics::drift::shares::BinShares;
 use starling_statistics::drift::summary::Summary;
-use starling_statistics::drift::{ColumnValues, Drift, DriftMethod, drift};
+use starling_statistics::drift::{ColumnValues, Drift, DriftMethod};
 use tempfile::NamedTempFile;
 
 use crate::ScoringError;
@@ -107,34 +107,16 @@ where
     ) -> Result<DriftReport, Error> {
         let (before, baseline_rows) = self.read("inputs.*, outputs.*", before, None).await?;
         let (now, rows) = self.read("inputs.*, outputs.*", now, None).await?;
-        let mut columns = Vec::new();
-        for (name, reference) in &before.by_name {
-            let Some(current) = now.by_name.get(name) else { continue };
-            let column = name;
-            let mut compare = |name: String, reference: &ColumnValues, current: &ColumnValues| {
-                if count(reference) > 0 && count(current) > 0 {
-                    let drift = drift(reference, current).map_err(|error| failed(&name, &error))?;
-                    let shares =
-                        with_shares.then(|| BinShares::of(&Summary::of(reference, BINS_MAX), current));
-                    columns.push(ComparedColumn {
-                        column: column.clone(),
-                        name,
-                        drift,
-                        source: String::new(),
-                        shares: shares.flatten(),
-                    });
-                }
-                Ok::<_, ScoringError>(())
-            };
-            compare(name.clone(), &reference.values, &current.values)?;
-            if reference.missing + current.missing > 0 {
-                let [reference, current] = [reference, current]
-                    .map(|feature| ColumnValues::Words(presence(count(&feature.values), feature.missing)));
-                compare(format!("{name}{IS_MISSING}"), &reference, &current)?;
+        let left_out = before.left_out.clone().into_iter().chain(now.left_out.clone()).collect();
+        let mut report = DriftReport { columns: Vec::new(), rows, baseline_rows, left_out };
+        for (name, earlier) in &before.by_name {
+            let (present, missing) = (count(&earlier.values), earlier.missing);
+            if let Some(current) = now.by_name.get(name) {
+                let summary = Summary::of(&earlier.values, BINS_MAX);
+                report.add(name, &BaselineColumn { summary, present, missing, source: "" }, current, with_shares)?;
             }
         }
-        let left_out = before.left_out.into_iter().chain(now.left_out).collect();
-        Ok(DriftReport { columns, rows, baseline_rows, left_out })
+        Ok(report.beyond_chance())
     }
 
     /// Compares the inputs that the reference's version was sent.
@@ -144,49 +126,20 @@ where
         now: &SqlPeriod,
     ) -> Result<DriftReport, Error> {
         let (now, rows) = self.read("inputs.*", now, Some(&reference.version)).await?;
-        let (mut columns, mut left_out) = (Vec::new(), reference.left_out.clone());
+        let (baseline_rows, left_out) = (reference.rows, reference.left_out.clone());
+        let mut report = DriftReport { columns: Vec::new(), rows, baseline_rows, left_out };
         for (name, column) in &reference.columns {
             let Some(current) = logged_feature(&now, name, reference) else {
                 let input = split_element(name).0;
                 let reason = now.left_out.get(input).map_or("no logged row has it", String::as_str);
-                left_out.insert(name.clone(), reason.to_owned());
+                report.left_out.insert(name.clone(), reason.to_owned());
                 continue;
             };
-            let (input, column) = (name, column.with_empty_strings_as_missing());
-            let mut compare = |name: String, summary: &Summary, rows: u64, current: &ColumnValues| {
-                let found = summary.drift(rows, current).map_err(|error| failed(&name, &error))?;
-                let (source, shares) = (column.source.clone(), BinShares::of(summary, current));
-                columns.extend(found.map(|drift| ComparedColumn {
-                    column: input.clone(),
-                    name,
-                    drift,
-                    source,
-                    shares,
-                }));
-                Ok::<_, ScoringError>(found.is_some())
-            };
-            let present = count(&current.values);
-            if !compare(name.clone(), &column.summary(), column.count, &current.values)? && present > 0 {
-                let reason = match column.summary() {
-                    Summary::Numbers(_) => "the reference has numbers, and the inference log has strings",
-                    Summary::Categories { .. } => "no value is frequent enough in the reference",
-                };
-                left_out.insert(name.clone(), reason.to_owned());
-            }
-            if column.missing + current.missing > 0 {
-                let mut named = BTreeMap::from([PRESENT, MISSING].map(|name| (name.to_owned(), 0)));
-                named.extend(presence(column.count, column.missing));
-                let (summary, rows) =
-                    (Summary::Categories { named, other: 0 }, column.count + column.missing);
-                let current = ColumnValues::Words(presence(present, current.missing));
-                compare(format!("{name}{IS_MISSING}"), &summary, rows, &current)?;
-            }
+            let column = column.with_empty_strings_as_missing();
+            let (summary, present, missing) = (column.summary(), column.count, column.missing);
+            report.add(name, &BaselineColumn { summary, present, missing, source: &column.source }, current, true)?;
         }
-        let tests = columns.len();
-        for column in &mut columns {
-            column.drift = column.drift.beyond_chance(tests);
-        }
-        Ok(DriftReport { columns, rows, baseline_rows: reference.rows, left_out })
+        Ok(report.beyond_chance())
     }
 
     /// Returns a sample of the rows of a period, and the number of all of them.
@@ -265,7 +218,57 @@ fn presence(present: u64, missing: u64) -> BTreeMap<String, u64> {
     counts.map(|(word, count)| (word.to_owned(), count)).collect()
 }
 
+/// A column of the training data or of an earlier period.
+struct BaselineColumn<'a> {
+    summary: Summary,
+    /// Numbers of rows with and without a value.
+    present: u64,
+    missing: u64,
+    source: &'a str,
+}
+
 impl DriftReport {
+    /// Compares the values of a column, and its share of missing ones.
+    fn add(
+        &mut self,
+        column: &str,
+        baseline: &BaselineColumn<'_>,
+        current: &Feature,
+        with_shares: bool,
+    ) -> Result<(), ScoringError> {
+        let mut compare = |name: String, summary: &Summary, rows: u64, current: &ColumnValues| {
+            let found = summary.drift(rows, current).map_err(|error| failed(&name, &error))?;
+            let shares = with_shares.then(|| BinShares::of(summary, current)).flatten();
+            let (column, source) = (column.to_owned(), baseline.source.to_owned());
+            self.columns.extend(found.map(|drift| ComparedColumn { column, name, drift, source, shares }));
+            Ok::<_, ScoringError>(found.is_some())
+        };
+        let present = count(&current.values);
+        if !compare(column.to_owned(), &baseline.summary, baseline.present, &current.values)? && present > 0 {
+            let reason = match baseline.summary {
+                Summary::Numbers(_) => "the reference has numbers, and the inference log has strings",
+                Summary::Categories { .. } => "no value is frequent enough in the reference",
+            };
+            self.left_out.insert(column.to_owned(), reason.to_owned());
+        }
+        if baseline.missing + current.missing > 0 {
+            let mut named = BTreeMap::from([PRESENT, MISSING].map(|name| (name.to_owned(), 0)));
+            named.extend(presence(baseline.present, baseline.missing));
+            let (summary, rows) = (Summary::Categories { named, other: 0 }, baseline.present + baseline.missing);
+            let current = ColumnValues::Words(presence(present, current.missing));
+            compare(format!("{column}{IS_MISSING}"), &summary, rows, &current)?;
+        }
+        Ok(())
+    }
+
+    fn beyond_chance(mut self) -> Self {
+        let tests = self.columns.len();
+        for column in &mut self.columns {
+            column.drift = column.drift.beyond_chance(tests);
+        }
+        self
+    }
+
     pub fn into_response(self) -> DriftResponse {
         let Self { mut columns, rows, baseline_rows, left_out } = self;
         columns.sort_by_key(|column| !column.drift.has_drifted);
@@ -279,9 +282,8 @@ impl ComparedColumn {
         let Self { name, drift, source, shares, .. } = self;
         let measure = match drift.measure {
             DriftMethod::KolmogorovSmirnov => "Kolmogorov-Smirnov p",
-            DriftMethod::Wasserstein => "Wasserstein distance",
+            DriftMethod::KolmogorovSmirnovDistance => "Kolmogorov-Smirnov distance",
             DriftMethod::ChiSquared => "chi-squared p",
-            DriftMethod::Proportions => "z-test p",
             DriftMethod::JensenShannon => "Jensen-Shannon distance",
         };
         let (drifted, measure, score, p_value) =

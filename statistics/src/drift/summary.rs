@@ -2,14 +2,14 @@
 //! summary.
 //!
 //! Numbers are kept as bins of about equal counts. The bins give the reference's distribution function exactly at
-//! their edges, and its integral over each bin. So the Kolmogorov–Smirnov and Wasserstein distances that are
-//! computed here are lower bounds of those of the raw values, and summarizing causes no false alarm.
+//! their edges. So the Kolmogorov–Smirnov distance that is computed here is a lower bound of that of the raw values,
+//! and summarizing causes no false alarm.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{
-    ColumnValues, DEVIATION_MIN, Drift, DriftMethod, EXPECTED_MIN, IMPROBABLE, SMALL_MAX, WORDS_MAX,
+    ColumnValues, Drift, DriftMethod, EXPECTED_MIN, IMPROBABLE, SMALL_MAX, WORDS_MAX,
     deviation, distance_p_value, has_more_values, homogeneity, jensen_shannon, sorted,
 };
 use crate::InferenceError;
@@ -66,14 +66,11 @@ impl Summary {
         Ok(match (self, current) {
             (Self::Numbers(bins), ColumnValues::Numbers(numbers)) if !numbers.is_empty() => {
                 let numbers = sorted(numbers);
-                let chance =
-                    distance_p_value(largest_gap(bins, &numbers), total(bins) as usize, numbers.len());
+                let distance = largest_gap(bins, &numbers);
+                let chance = distance_p_value(distance, total(bins) as usize, numbers.len());
                 Some(match is_small {
                     true => DriftMethod::KolmogorovSmirnov.found(chance, chance),
-                    false => {
-                        let moved = area_between(bins, &numbers) / overall_deviation(bins).max(DEVIATION_MIN);
-                        DriftMethod::Wasserstein.found(moved, chance)
-                    }
+                    false => DriftMethod::KolmogorovSmirnovDistance.found(distance, chance),
                 })
             }
             (Self::Numbers(_), _) => None,
@@ -145,14 +142,6 @@ fn shortest(number: f64, tolerance: f64) -> f64 {
     rounded.find(|rounded| (rounded - number).abs() <= tolerance).unwrap_or(number)
 }
 
-fn overall_deviation(bins: &[Bin]) -> f64 {
-    let total = total(bins);
-    let mean = bins.iter().map(|bin| bin.count as f64 * bin.mean).sum::<f64>() / total;
-    let squares =
-        bins.iter().map(|bin| bin.count as f64 * (bin.deviation.powi(2) + (bin.mean - mean).powi(2)));
-    (squares.sum::<f64>() / total).sqrt()
-}
-
 /// The largest distance between the distribution functions, at all points where that of the reference is known.
 fn largest_gap(bins: &[Bin], sorted: &[f64]) -> f64 {
     let up_to = |limit: f64| sorted.partition_point(|number| *number <= limit) as f64 / sorted.len() as f64;
@@ -169,26 +158,6 @@ fn largest_gap(bins: &[Bin], sorted: &[f64]) -> f64 {
         counted += bin.count as f64;
     }
     gap
-}
-
-/// The area between the distribution functions. It is exact if they do not cross within a bin.
-fn area_between(bins: &[Bin], sorted: &[f64]) -> f64 {
-    let (total, rows) = (total(bins), sorted.len() as f64);
-    // The distance between the distribution functions at the lower edge of the bin.
-    let (mut lower, mut gap, mut rest, mut area) = (f64::NEG_INFINITY, 0.0, sorted, 0.0);
-    for bin in bins {
-        let (inside, above) = rest.split_at(rest.partition_point(|number| *number <= bin.edge));
-        // Both functions end at 1, so the last bin can be measured from its lower edge.
-        let anchor = if bin.edge.is_finite() { bin.edge } else { lower };
-        let share = bin.count as f64 / total;
-        let within =
-            share * (anchor - bin.mean) - inside.iter().map(|number| anchor - number).sum::<f64>() / rows;
-        let carried = if lower.is_finite() { gap * (anchor - lower) } else { 0.0 };
-        area += (within + carried).abs();
-        gap += share - inside.len() as f64 / rows;
-        (lower, rest) = (bin.edge, above);
-    }
-    area
 }
 
 pub(super) fn category_counts(values: &ColumnValues) -> BTreeMap<String, u64> {
@@ -282,7 +251,6 @@ fn categories_p_value(
 
 #[cfg(test)]
 mod tests {
-    use super::super::drift;
     use super::*;
 
     /// Draws columns of several shapes. `shift` moves each of them.
@@ -332,16 +300,28 @@ mod tests {
     }
 
     #[test]
-    fn the_distance_is_close_to_that_of_the_raw_values_and_never_larger() {
-        for shift in [0.0, 0.05, 1.0] {
-            for (reference, current) in columns(1, 5_000, 0.0).iter().zip(&columns(2, 2_000, shift)).take(5) {
-                let raw = drift(reference, current).unwrap();
-                let found = Summary::of(reference, 64).drift(5_000, current).unwrap().unwrap();
-                assert_eq!(found.measure, raw.measure);
-                assert!(found.score <= raw.score * 1.002 + 1e-3, "{found:?} {raw:?}");
-                assert!(found.score >= raw.score * 0.97 - 0.02, "{found:?} {raw:?}");
-            }
+    fn the_distance_of_numbers_depends_neither_on_their_scale_nor_on_a_few_outliers() {
+        let distance = |scale: f64, outliers: usize| {
+            let scaled = |seed: u64, factor: f64| -> Vec<f64> {
+                (0..5_000).map(|row| (scrambled(seed << 32 | row) >> 40) as f64 * factor * scale).collect()
+            };
+            let mut reference = scaled(1, 1.0);
+            reference[..outliers].fill(1e15 * scale);
+            let summary = Summary::of(&ColumnValues::Numbers(reference), 64);
+            summary.drift(5_000, &ColumnValues::Numbers(scaled(2, 1.25))).unwrap().unwrap()
+        };
+        for (scale, outliers) in [(1.0, 0), (1e-14, 0), (1e9, 0), (1.0, 3)] {
+            let found = distance(scale, outliers);
+            assert!(found.has_drifted && (found.score - 0.2).abs() < 0.03, "{scale}, {outliers}: {found:?}");
         }
+    }
+
+    #[test]
+    fn one_row_of_a_new_category_is_no_drift() {
+        let known = [("car".to_owned(), 300), ("bus".to_owned(), 200)];
+        let current = known.iter().cloned().chain([("tram".to_owned(), 1)]).collect();
+        let found = Summary::of(&ColumnValues::Words(known.into()), 64).drift(500, &ColumnValues::Words(current));
+        assert!(!found.unwrap().unwrap().has_drifted);
     }
 
     #[test]

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use starling_statistics::drift::{ColumnValues, DriftMethod, drift};
+use starling_statistics::drift::ColumnValues;
+use starling_statistics::drift::summary::Summary;
 
 fn values(input: &Value, whose: &str) -> ColumnValues {
     if let Some(numbers) = input[whose].as_array() {
@@ -25,35 +26,24 @@ fn repeated(values: &ColumnValues, times: usize) -> ColumnValues {
 }
 
 #[test]
-fn scores_are_those_of_the_reference() {
+fn distances_are_those_of_the_reference() {
+    const BINS: usize = 64;
     let oracle: Value = serde_json::from_str(include_str!("../oracles/drift.json")).unwrap();
     let mut compared = 0;
     for case in oracle["cases"].as_array().unwrap() {
         let (input, Some(expected)) = (&case["input"], case["expected"].get("evidently")) else { continue };
-        let (reference, current) = (values(input, "reference"), values(input, "current"));
         // Repeating all rows keeps distances the same. Above 1,000 rows, the distances decide.
-        for times in [1, 3] {
-            let found = drift(&repeated(&reference, times), &repeated(&current, times)).unwrap();
-            let named = match found.measure {
-                DriftMethod::KolmogorovSmirnov => "ks_p",
-                DriftMethod::Wasserstein => "wasserstein_norm",
-                DriftMethod::ChiSquared => "chisquare_p",
-                DriftMethod::JensenShannon => "js_distance",
-                DriftMethod::Proportions => continue,
-            };
-            if found.measure.is_test() && times > 1 {
-                continue;
-            }
-            let expected = &expected[named];
-            let score = expected["value"].as_f64().unwrap();
-            assert!(
-                (found.score - score).abs() < 1e-6 * score.max(1e-3),
-                "{}, {named}: {found:?}, {score}",
-                case["name"]
-            );
-            assert_eq!(expected["drift"], found.has_drifted, "{}, {named}", case["name"]);
-            compared += 1;
-        }
+        let reference = repeated(&values(input, "reference"), 10);
+        let found = Summary::of(&reference, BINS).drift(2_000, &values(input, "current")).unwrap().unwrap();
+        // Within a bin, the summary does not know the distribution.
+        let (distance, lost) = match reference {
+            ColumnValues::Numbers(_) => (&expected["ks_statistic"], 1.2 / BINS as f64),
+            ColumnValues::Words(_) => (&expected["js_distance"]["value"], 0.0),
+        };
+        let distance = distance.as_f64().unwrap();
+        let allowed = distance - lost - 1e-6..distance + 1e-6;
+        assert!(allowed.contains(&found.score), "{}: {found:?}, {distance}", case["name"]);
+        compared += 1;
     }
-    assert!(compared >= 9, "{compared}");
+    assert_eq!(compared, 6);
 }
