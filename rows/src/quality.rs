@@ -18,6 +18,7 @@ use crate::RowsError;
 use crate::compare::numbers;
 use crate::model::{MapOutputs, RowModel, Tensor};
 use crate::scoring::RowReceiver;
+use crate::typing::is_missing;
 
 /// Most rows with a label, because the score of each is kept.
 const ROWS_MAX: u64 = 10_000_000;
@@ -118,8 +119,10 @@ impl RowReceiver for ScoreCollector {
         let (scores, numbers) = (values(self.outputs.score), values(self.outputs.number));
         let names = self.outputs.score.and_then(|(score, _)| self.class_names.get()?.get(score).cloned());
         self.scores.classes = names.unwrap_or_default();
+        let class_names = Arc::clone(&self.class_names);
+        let is_class = |label: &String| class_names.get().is_some_and(|all| all.iter().flatten().any(|class| class == label));
         for (row, label) in truth.as_string::<i32>().iter().enumerate() {
-            let Some(label) = label.map(plain).filter(|label| label != "NaN") else {
+            let Some(label) = label.map(plain).filter(|label| !is_missing(label) || is_class(label)) else {
                 self.unlabelled += 1;
                 continue;
             };

@@ -2,6 +2,8 @@
 
 /// The probabilities of a row may miss a sum of 1 by this much, which allows for half precision.
 const SUM_TOLERANCE: f64 = 1e-2;
+/// A probability that was computed as 1 minus another may be below 0 by this much.
+const ROUNDING: f64 = 2e-3;
 
 #[derive(Debug, Default)]
 pub(super) struct ScoreRange {
@@ -29,13 +31,13 @@ impl ScoreRange {
     }
 
     pub(super) fn are_probabilities(&self) -> bool {
-        let is_within = self.range.is_some_and(|(low, high)| low >= 0.0 && high <= 1.0 + SUM_TOLERANCE);
+        let is_within = self.range.is_some_and(|(low, high)| low >= -ROUNDING && high <= 1.0 + SUM_TOLERANCE);
         is_within && !self.has_other_sums && !self.is_named_logit()
     }
 
     /// Whether single values can be cut at 0.
     pub(super) fn are_logits(&self) -> bool {
-        self.range.is_some_and(|(low, _)| low < 0.0) || self.is_named_logit()
+        self.range.is_some_and(|(low, _)| low < -ROUNDING) || self.is_named_logit()
     }
 
     /// Whether single values are the numbers of classes.

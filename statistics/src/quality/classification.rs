@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use super::sample::{LABELS_MIN, Linearized};
-use super::{CalibrationBin, ConfusionMatrix, Estimate, Measured, Metric};
+use super::sample::Linearized;
+use super::units::LABELS_MIN;
+use super::{CalibrationBin, ConfusionMatrix, Estimate, Measured, Metric, Units};
 use crate::auc::with_placements;
 
 const CALIBRATION_BINS: usize = 10;
@@ -37,6 +38,15 @@ impl ClassCounts {
     fn denominator(&self, (labelled, predicted): (f64, f64)) -> f64 {
         labelled * self.labelled as f64 + predicted * self.predicted as f64
     }
+
+    /// The number of rows in that denominator.
+    fn rows(&self, (labelled, predicted): (f64, f64)) -> u64 {
+        match (labelled > 0.0, predicted > 0.0) {
+            (true, true) => self.labelled + self.predicted - self.correct,
+            (true, false) => self.labelled,
+            (false, _) => self.predicted,
+        }
+    }
 }
 
 impl ClassSample {
@@ -44,29 +54,73 @@ impl ClassSample {
         self.classes.len() == 2
     }
 
-    pub(super) fn label_counts(&self) -> Vec<u64> {
+    fn label_counts(&self) -> Vec<u64> {
         let mut counts = vec![0; self.classes.len()];
         self.labels.iter().for_each(|label| counts[usize::from(*label)] += 1);
         counts
     }
 
-    /// With two classes every metric needs enough labels of both. With more, only the means over the classes need
-    /// enough labels of each class that occurs.
-    pub(super) fn require_each_class(&self, metric: Metric) -> Result<(), String> {
-        let is_over_classes = matches!(metric, Metric::Auc | Metric::Precision | Metric::Recall | Metric::F1);
-        if !is_over_classes && !self.is_binary() {
+    /// For each class, the number of units that have a label of it.
+    pub(super) fn unit_counts(&self, units: &Units) -> Vec<usize> {
+        // The number of units, and the last one that was counted.
+        let mut counts = vec![(0, usize::MAX); self.classes.len()];
+        for (unit, rows) in units.ranges(self.labels.len()).enumerate() {
+            for label in &self.labels[rows] {
+                let (count, last) = &mut counts[usize::from(*label)];
+                *count += usize::from(std::mem::replace(last, unit) != unit);
+            }
+        }
+        counts.into_iter().map(|(count, _)| count).collect()
+    }
+
+    /// Whether the row is in the denominator of a metric of a binary classifier, or in that of accuracy.
+    fn is_in_denominator(&self, metric: Metric, row: usize) -> bool {
+        let is_predicted = || self.predicted.as_ref().is_ok_and(|predicted| predicted[row] == 1);
+        match metric {
+            Metric::Precision => is_predicted(),
+            Metric::Recall | Metric::Calibration => self.labels[row] == 1,
+            Metric::F1 => self.labels[row] == 1 || is_predicted(),
+            _ => true,
+        }
+    }
+
+    /// With two classes, a metric needs enough units in its own denominator, and the AUC enough of both classes. With
+    /// more, a rare class widens the intervals instead.
+    pub(super) fn require_denominator(&self, metric: Metric, units: &Units) -> Result<(), String> {
+        let (rows, first) = (self.labels.len(), self.labels.first().copied().unwrap_or_default());
+        let needs_positives = self.is_binary() && matches!(metric, Metric::Recall | Metric::Calibration);
+        if (metric == Metric::Auc || needs_positives && first == 0) && self.labels.iter().all(|label| *label == first) {
+            return Err(format!("only one class: all {rows} labels are '{}'", self.classes[usize::from(first)]));
+        }
+        if !self.is_binary() {
             return Ok(());
         }
-        let (counts, rows) = (self.label_counts(), self.labels.len() as u64);
-        if let Some(only) = counts.iter().position(|count| *count == rows) {
-            return Err(format!("only one class: all {rows} labels are '{}'", self.classes[only]));
+        let of_class = |class: u16| {
+            let what = format!("labels of class '{}'", self.classes[usize::from(class)]);
+            units.require(rows, &what, |row| self.labels[row] == class)
+        };
+        let what = match metric {
+            Metric::Auc => return of_class(0).and_then(|()| of_class(1)),
+            Metric::Recall | Metric::Calibration => return of_class(1),
+            Metric::Precision => "predictions",
+            Metric::F1 => "labels and predictions",
+            _ => return Ok(()),
+        };
+        if !self.predicted.as_ref().map_err(String::clone)?.contains(&1) && metric == Metric::Precision {
+            return Err(self.never_predicted(1));
         }
-        match counts.iter().zip(self.classes.iter()).find(|(count, _)| (1..LABELS_MIN).contains(*count)) {
-            Some((count, class)) => {
-                Err(format!("too few labels of class '{class}': {count} of the {LABELS_MIN} needed"))
-            }
-            None => Ok(()),
-        }
+        units.require(rows, &format!("{what} of class '{}'", self.classes[1]), |row| self.is_in_denominator(metric, row))
+    }
+
+    /// How many times larger the variance of a share is than with independent rows; at least 1. A share of 0 or 1 does
+    /// not show this, so then the rows of a unit count as equal (Kish 1965).
+    pub(super) fn design_effect(&self, metric: Metric, units: &Units) -> f64 {
+        let Some(Ok(Linearized { terms, .. })) = units.has_repeats().then(|| self.linearized(metric)).flatten() else {
+            return 1.0;
+        };
+        let is_constant = terms.iter().all(|term| *term == 0.0);
+        let term = |row| if is_constant { f64::from(self.is_in_denominator(metric, row)) } else { terms[row] };
+        (units.squares(terms.len(), term) / Units::default().squares(terms.len(), term)).max(1.0)
     }
 
     /// `None` unless the metric is a share of rows, which has a better interval than the normal one.
@@ -175,24 +229,20 @@ impl ClassSample {
         Ok(Linearized::mean(self.pairs()?.map(|(label, predicted)| f64::from(label == predicted))))
     }
 
-    /// Precision, recall or F1 of the positive class, or their mean over all classes that occur. `weights` are those
-    /// of the labelled and the predicted rows in the denominator.
+    /// Precision, recall or F1 of the positive class, or their mean over all classes whose denominator is not 0.
+    /// `weights` are those of the labelled and the predicted rows in the denominator.
     fn mean_over_classes(&self, weights: (f64, f64)) -> Result<Linearized, String> {
         let counts = self.counts()?;
-        // For each class that counts: its value, and the inverse of its denominator.
-        let (mut ratios, mut classes) = (vec![(0.0, 0.0); counts.len()], 0.0);
+        // For each class that counts: its value, and the inverse of its denominator unless the class is rare.
+        let (mut ratios, mut classes, mut rare_variance) = (vec![(0.0, 0.0); counts.len()], 0.0, 0.0);
         for (class, rows) in counts.iter().enumerate().skip(usize::from(self.is_binary())) {
-            match (rows.labelled, rows.predicted) {
-                (0, 0) => continue,
-                (0, _) => {
-                    return Err(format!("class '{}' is predicted, but no label has it", self.classes[class]));
-                }
-                (_, 0) if weights.0 == 0.0 => return Err(self.never_predicted(class)),
-                _ => {}
-            }
             let denominator = rows.denominator(weights);
-            ratios[class] = (rows.correct as f64 / denominator, 1.0 / denominator);
-            classes += 1.0;
+            if denominator > 0.0 {
+                let of_rare = self.variance_if_rare(rows.rows(weights));
+                ratios[class] = (rows.correct as f64 / denominator, if of_rare.is_some() { 0.0 } else { 1.0 / denominator });
+                rare_variance += of_rare.unwrap_or_default();
+                classes += 1.0;
+            }
         }
         let term = |(label, predicted): (usize, usize)| {
             let ((of_label, label_scale), (of_predicted, predicted_scale)) =
@@ -201,7 +251,12 @@ impl ClassSample {
             (as_labelled - weights.1 * of_predicted * predicted_scale) / classes
         };
         let value = ratios.iter().map(|(value, _)| value).sum::<f64>() / classes;
-        Ok(Linearized { value, terms: self.pairs()?.map(term).collect() })
+        Ok(Linearized { value, terms: self.pairs()?.map(term).collect(), rare_variance: rare_variance / (classes * classes) })
+    }
+
+    /// A few rows do not show the variance of their class's value, so it gets the largest that a share can have.
+    fn variance_if_rare(&self, rows: u64) -> Option<f64> {
+        (!self.is_binary() && rows < LABELS_MIN as u64).then(|| 0.25 / rows as f64)
     }
 
     /// With more than two classes: the mean AUC of each labelled class against the rest.
@@ -210,6 +265,7 @@ impl ClassSample {
         let (counts, rows, first) = (self.label_counts(), self.labels.len(), usize::from(self.is_binary()));
         let classes: Vec<usize> = (first..counts.len()).filter(|class| counts[*class] > 0).collect();
         let (mut value, mut terms, mut placements) = (0.0, vec![0.0; rows], vec![0.0; rows]);
+        let mut rare_variance = 0.0;
         for &class in &classes {
             let is_in_class = |row: usize| usize::from(self.labels[row]) == class;
             let column = scores.iter().skip(class - first).step_by(self.width());
@@ -218,14 +274,18 @@ impl ClassSample {
             let place = |(row, _): &(u32, bool), placement: f64| placements[*row as usize] = placement;
             let auc = with_placements(&mut scored, |(_, is_positive)| *is_positive, place);
             let auc = auc.ok_or("all labels are of one class")?;
+            value += auc;
+            if let Some(variance) = self.variance_if_rare(counts[class].min(rows as u64 - counts[class])) {
+                rare_variance += variance / (classes.len() as f64).powi(2);
+                continue;
+            }
             let (inside, outside) = (counts[class] as f64, rows as f64 - counts[class] as f64);
             for (row, (term, placement)) in terms.iter_mut().zip(&placements).enumerate() {
                 let peers = if is_in_class(row) { inside } else { outside };
                 *term += (placement - auc) / (peers * classes.len() as f64);
             }
-            value += auc;
         }
-        Ok(Linearized { value: value / classes.len() as f64, terms })
+        Ok(Linearized { value: value / classes.len() as f64, terms, rare_variance })
     }
 
     fn mean_loss(&self, loss: impl Fn(&[f64], usize) -> f64) -> Result<Linearized, String> {
@@ -237,7 +297,7 @@ impl ClassSample {
         let value = self.probabilities()?.map(|(scores, _)| scores[0]).sum::<f64>() / positives;
         let terms =
             self.probabilities()?.map(|(scores, label)| (scores[0] - value * label as f64) / positives);
-        Ok(Linearized { value, terms: terms.collect() })
+        Ok(Linearized { value, terms: terms.collect(), rare_variance: 0.0 })
     }
 }
 

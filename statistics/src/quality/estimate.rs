@@ -34,6 +34,8 @@ enum Spread {
     Root(f64),
     /// The normal interval of the value's logarithm, which has this standard error.
     Logarithm(f64),
+    /// The normal interval of the value's logit, which has this standard error.
+    Logit(f64),
 }
 
 impl Estimate {
@@ -63,6 +65,23 @@ impl Estimate {
 
     pub(super) fn ratio(value: f64, standard_error: f64) -> Self {
         Self { value, spread: Spread::Logarithm(if value > 0.0 { standard_error / value } else { 0.0 }) }
+    }
+
+    /// A value from 0 to 1. At either end its standard error says nothing, so it counts as a share of `trials`.
+    pub(super) fn logit(value: f64, standard_error: f64, trials: usize) -> Self {
+        let slope = value * (1.0 - value);
+        let spread = if slope > 0.0 { Spread::Logit(standard_error / slope) } else { Spread::Share(trials as f64) };
+        Self { value, spread }
+    }
+
+    /// Widens the interval of a share whose variance is this many times that of independent trials.
+    pub(super) fn with_design_effect(self, effect: f64) -> Self {
+        let spread = match self.spread {
+            Spread::Share(trials) => Spread::Share(trials / effect),
+            Spread::F1(trials) => Spread::F1(trials / effect),
+            other => other,
+        };
+        Self { spread, ..self }
     }
 
     /// The two-sided confidence interval at the level `1 - alpha`.
@@ -97,6 +116,7 @@ impl Estimate {
             Spread::Normal { error, least, most } => (self.value + z * error).max(least).min(most),
             Spread::Root(error) => (self.value * self.value + z * error).max(0.0).sqrt(),
             Spread::Logarithm(error) => (self.value * (z * error).exp()).min(f64::MAX),
+            Spread::Logit(error) => 1.0 / (1.0 + (1.0 - self.value) / self.value * (-z * error).exp()),
         }
     }
 }

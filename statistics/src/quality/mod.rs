@@ -10,6 +10,7 @@ mod query;
 pub mod regression;
 mod report;
 mod sample;
+mod units;
 
 pub use classification::ClassSample;
 pub use estimate::{Estimate, Measured};
@@ -20,3 +21,4 @@ pub use report::{
     Period, QualityReport, Segment,
 };
 pub use sample::LabelledSample;
+pub use units::Units;

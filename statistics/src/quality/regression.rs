@@ -30,10 +30,10 @@ fn absolute(errors: &[f64]) -> Linearized {
 }
 
 fn root_of_squares(errors: &[f64]) -> Linearized {
-    let Linearized { value, mut terms } = Linearized::mean(errors.iter().map(|error| error * error));
+    let Linearized { value, mut terms, .. } = Linearized::mean(errors.iter().map(|error| error * error));
     let value = value.sqrt();
     if value > 0.0 {
         terms.iter_mut().for_each(|term| *term /= 2.0 * value);
     }
-    Linearized { value, terms }
+    Linearized { value, terms, rare_variance: 0.0 }
 }

@@ -38,7 +38,7 @@ pub struct Group {
     pub rows: u64,
     /// The number of `rows` that have a label of their own. Coverage is `labelled_rows / rows`.
     pub labelled_rows: u64,
-    /// The rows that the metrics are computed from: each key once, including rows with the `missing` label.
+    /// The rows that the metrics are computed from, including rows with the `missing` label.
     pub measured_rows: u64,
     /// [`Metric::Coverage`], and every metric of the task.
     pub metrics: MetricValues,
@@ -109,7 +109,7 @@ pub struct PairedComparison {
     pub rows: u64,
     /// The number of `rows` that have a label of their own.
     pub labelled_rows: u64,
-    /// The labelled rows for which both versions have a prediction, each key once.
+    /// The labelled rows for which both versions have a prediction.
     pub measured_rows: u64,
     /// Candidate minus baseline, for every metric of the task.
     pub differences: MetricValues,

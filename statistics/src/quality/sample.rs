@@ -1,12 +1,11 @@
 //! Turns labelled predictions into estimates, for one version or for the difference of two on the same rows.
 //!
 //! The sampling error of every metric is approximately a sum with one term for each row (the delta method). The
-//! variance follows from these terms, and that of a difference from the differences of two versions' terms.
+//! variance follows from the sums of these terms for each unit, and that of a difference from the differences of two
+//! versions' terms.
 
-use super::{ClassSample, Estimate, Measured, Metric, MetricValues, Task, regression};
-
-/// With fewer labels, in all or of a class, the normal approximations do not hold and a metric is unknown.
-pub(super) const LABELS_MIN: u64 = 20;
+use super::units::bessel;
+use super::{ClassSample, Estimate, Measured, Metric, MetricValues, Task, Units, regression};
 
 /// The labelled predictions of one version.
 #[derive(Debug, Clone)]
@@ -20,6 +19,8 @@ pub enum LabelledSample {
 pub(super) struct Linearized {
     pub value: f64,
     pub terms: Vec<f64>,
+    /// The variance that classes with too few rows for terms add to a mean over the classes.
+    pub rare_variance: f64,
 }
 
 impl Linearized {
@@ -28,7 +29,7 @@ impl Linearized {
         let count = terms.len() as f64;
         let value = terms.iter().sum::<f64>() / count;
         terms.iter_mut().for_each(|term| *term = (*term - value) / count);
-        Self { value, terms }
+        Self { value, terms, rare_variance: 0.0 }
     }
 }
 
@@ -44,42 +45,48 @@ impl LabelledSample {
 
     /// All metrics of the task.
     #[must_use]
-    pub fn metrics(&self) -> MetricValues {
-        self.task().metrics().iter().map(|metric| (*metric, self.measure(*metric))).collect()
+    pub fn metrics(&self, units: &Units) -> MetricValues {
+        self.task().metrics().iter().map(|metric| (*metric, self.measure(*metric, units))).collect()
     }
 
     /// For each metric, this sample's value minus that of `baseline`, which must have the same labels in the same
     /// order.
     #[must_use]
-    pub fn differences(&self, baseline: &Self) -> MetricValues {
-        self.task().metrics().iter().map(|metric| (*metric, self.difference(baseline, *metric))).collect()
+    pub fn differences(&self, baseline: &Self, units: &Units) -> MetricValues {
+        let difference = |metric: &Metric| (*metric, self.difference(baseline, *metric, units));
+        self.task().metrics().iter().map(difference).collect()
     }
 
-    pub fn measure(&self, metric: Metric) -> Measured {
-        self.require_labels(metric)?;
+    fn measure(&self, metric: Metric, units: &Units) -> Measured {
+        self.require_labels(metric, units)?;
         if let Self::Classes(sample) = self
             && let Some(share) = sample.share(metric)
         {
-            return share;
+            return Ok(share?.with_design_effect(sample.design_effect(metric, units)));
         }
-        let Linearized { value, terms } = self.linearized(metric)?;
-        let error = self.standard_error(metric, value, &terms)?;
-        Ok(match metric {
-            Metric::Rmse => Estimate::root(value, error),
-            Metric::Calibration => Estimate::ratio(value, error),
-            Metric::Bias => Estimate::normal(value, error, f64::MIN, f64::MAX),
-            Metric::LogLoss | Metric::Brier | Metric::Mae => Estimate::normal(value, error, 0.0, f64::MAX),
+        let linearized = self.linearized(metric)?;
+        let (value, error) = (linearized.value, self.standard_error(metric, &linearized, units)?);
+        Ok(match (metric, self) {
+            (Metric::Auc, Self::Classes(sample)) => {
+                let rarest = sample.unit_counts(units).into_iter().filter(|units| *units > 0).min();
+                Estimate::logit(value, error, rarest.unwrap_or(1))
+            }
+            (Metric::Rmse, _) => Estimate::root(value, error),
+            (Metric::Calibration, _) => Estimate::ratio(value, error),
+            (Metric::Bias, _) => Estimate::normal(value, error, f64::MIN, f64::MAX),
+            (Metric::LogLoss | Metric::Brier | Metric::Mae, _) => Estimate::normal(value, error, 0.0, f64::MAX),
             _ => Estimate::normal(value, error, 0.0, 1.0),
         })
     }
 
-    fn difference(&self, baseline: &Self, metric: Metric) -> Measured {
-        self.require_labels(metric)?;
-        baseline.require_labels(metric)?;
+    fn difference(&self, baseline: &Self, metric: Metric, units: &Units) -> Measured {
+        self.require_labels(metric, units)?;
+        baseline.require_labels(metric, units)?;
         let (mut own, other) = (self.linearized(metric)?, baseline.linearized(metric)?);
         own.terms.iter_mut().zip(other.terms).for_each(|(term, other)| *term -= other);
-        let value = own.value - other.value;
-        Ok(Estimate::normal(value, self.standard_error(metric, value, &own.terms)?, f64::MIN, f64::MAX))
+        own.value -= other.value;
+        own.rare_variance += other.rare_variance;
+        Ok(Estimate::normal(own.value, self.standard_error(metric, &own, units)?, f64::MIN, f64::MAX))
     }
 
     fn len(&self) -> usize {
@@ -89,12 +96,14 @@ impl LabelledSample {
         }
     }
 
-    fn require_labels(&self, metric: Metric) -> Result<(), String> {
-        match (self.len() as u64, self) {
-            (0, _) => Err("no prediction has a label".to_owned()),
-            (rows @ ..LABELS_MIN, _) => Err(format!("too few labels: {rows} of the {LABELS_MIN} needed")),
-            (_, Self::Classes(sample)) => sample.require_each_class(metric),
-            (_, Self::Errors(_)) => Ok(()),
+    fn require_labels(&self, metric: Metric, units: &Units) -> Result<(), String> {
+        if self.len() == 0 {
+            return Err("no prediction has a label".to_owned());
+        }
+        units.require(self.len(), "labels", |_| true)?;
+        match self {
+            Self::Classes(sample) => sample.require_denominator(metric, units),
+            Self::Errors(_) => Ok(()),
         }
     }
 
@@ -107,17 +116,16 @@ impl LabelledSample {
     }
 
     /// Uses sample variances. For the AUC these are taken within each class, which gives DeLong's variance.
-    fn standard_error(&self, metric: Metric, value: f64, terms: &[f64]) -> Result<f64, String> {
-        let bessel = |rows: f64| rows / (rows - 1.0).max(1.0);
-        let variance: f64 = match self {
+    fn standard_error(&self, metric: Metric, linearized: &Linearized, units: &Units) -> Result<f64, String> {
+        let (Linearized { value, terms, rare_variance }, rows) = (linearized, self.len());
+        let of_terms = match self {
             Self::Classes(sample) if metric == Metric::Auc => {
-                let factors: Vec<f64> =
-                    sample.label_counts().into_iter().map(|rows| bessel(rows as f64)).collect();
-                let rows = terms.iter().zip(&sample.labels);
-                rows.map(|(term, label)| term * term * factors[usize::from(*label)]).sum()
+                let factors: Vec<f64> = sample.unit_counts(units).into_iter().map(|units| bessel(units).sqrt()).collect();
+                units.squares(rows, |row| terms[row] * factors[usize::from(sample.labels[row])])
             }
-            _ => terms.iter().map(|term| term * term).sum::<f64>() * bessel(terms.len() as f64),
+            _ => units.squares(rows, |row| terms[row]) * bessel(units.len(rows)),
         };
+        let variance = of_terms + rare_variance;
         match (value * value).is_finite() && variance.is_finite() {
             true => Ok(variance.sqrt()),
             false => Err("the numbers are too large".to_owned()),
@@ -150,8 +158,44 @@ mod tests {
         for (metric, expected) in [(Metric::Auc, 0.75), (Metric::LogLoss, 0.578_200), (Metric::Brier, 0.2)] {
             assert!((sample.linearized(metric).unwrap().value - expected).abs() < 1e-6, "{metric:?}");
         }
-        let Linearized { value, terms } = sample.linearized(Metric::Auc).unwrap();
-        assert!((sample.standard_error(Metric::Auc, value, &terms).unwrap() - 0.190_941).abs() < 1e-6);
+        let auc = sample.linearized(Metric::Auc).unwrap();
+        assert!((sample.standard_error(Metric::Auc, &auc, &Units::default()).unwrap() - 0.190_941).abs() < 1e-6);
+    }
+
+    #[test]
+    fn repeating_the_rows_of_each_unit_changes_no_interval() {
+        let (scores, labels) = (SCORES.repeat(10), LABELS.repeat(10));
+        let once = binary(&scores, &labels).metrics(&Units::default());
+        let scores: Vec<f64> = scores.iter().flat_map(|score| [*score; 5]).collect();
+        let labels: Vec<u16> = labels.iter().flat_map(|label| [*label; 5]).collect();
+        let repeated = binary(&scores, &labels).metrics(&Units::of((0..400).map(|row| row / 5)));
+        for (metric, estimate) in repeated {
+            let [one, other] = [estimate.unwrap(), once[&metric].clone().unwrap()].map(|it| it.interval(Alpha::FIVE_PERCENT));
+            let apart = (one.lower() - other.lower()).abs() + (one.upper() - other.upper()).abs();
+            assert!(apart < 1e-9, "{metric:?}: {one:?}, {other:?}");
+        }
+    }
+
+    #[test]
+    fn a_rare_class_leaves_the_metrics_with_other_denominators_known() {
+        let labels: Vec<u16> = (0..8_000).map(|row| u16::from(row < 15)).collect();
+        let metrics = binary(&vec![0.9; 8_000], &labels).metrics(&Units::default());
+        let known: Vec<&str> = metrics.iter().filter(|(_, found)| found.is_ok()).map(|(metric, _)| metric.name()).collect();
+        assert_eq!(known, ["accuracy", "precision", "f1", "logLoss", "brier"]);
+
+        // Class 2 has two labels, and is never predicted.
+        let labels: Vec<u16> = (0..100).map(|row| if row < 2 { 2 } else { row % 2 }).collect();
+        let sample = LabelledSample::Classes(ClassSample {
+            classes: ["a", "b", "c"].map(str::to_owned).into(),
+            predicted: Ok((0..100).map(|row| row % 2).collect()),
+            labels,
+            scores: Err("no scores".to_owned()),
+            not_probabilities: None,
+        });
+        let value = |metric| sample.measure(metric, &Units::default()).unwrap();
+        assert!((value(Metric::Precision).value - 0.98).abs() < 1e-12);
+        assert!((value(Metric::Recall).value - 2.0 / 3.0).abs() < 1e-12);
+        assert!(value(Metric::Recall).interval(Alpha::FIVE_PERCENT).upper() > 0.85);
     }
 
     #[test]
@@ -162,21 +206,21 @@ mod tests {
             (binary(&[0.3; 50], &[0; 50]), Metric::Auc, "only one class: all 50 labels are 'no'"),
             (
                 binary(&SCORES.repeat(4), &LABELS.repeat(4)),
-                Metric::Brier,
+                Metric::Auc,
                 "too few labels of class 'no': 16 of the 20 needed",
             ),
             (binary(&[0.3; 40], &LABELS.repeat(5)), Metric::Precision, "class 'yes' is never predicted"),
             (LabelledSample::Errors(vec![1e200; 20]), Metric::Rmse, "the numbers are too large"),
         ] {
-            assert_eq!(sample.measure(metric), Err(reason.to_owned()));
+            assert_eq!(sample.measure(metric, &Units::default()), Err(reason.to_owned()));
         }
     }
 
     #[test]
     fn a_p_value_is_the_level_at_which_the_interval_touches_the_limit() {
         let errors = LabelledSample::Errors(SCORES.repeat(10));
-        let metrics = binary(&SCORES.repeat(10), &LABELS.repeat(10)).metrics().into_iter();
-        for (metric, estimate) in metrics.chain(errors.metrics()) {
+        let metrics = binary(&SCORES.repeat(10), &LABELS.repeat(10)).metrics(&Units::default()).into_iter();
+        for (metric, estimate) in metrics.chain(errors.metrics(&Units::default())) {
             let estimate = estimate.unwrap();
             let interval = estimate.interval(Alpha::ONE_IN_A_THOUSAND);
             assert!((estimate.p_value_below(interval.upper()) - 0.001).abs() < 1e-9, "{metric:?}");

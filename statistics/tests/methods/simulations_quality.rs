@@ -1,10 +1,10 @@
 //! Simulations with fixed seeds: each 95% interval of a quality metric, and of the difference of two versions, covers
-//! the truth 93 to 97% of the time.
+//! the truth 93 to 97% of the time, and 92 to 98% with repeated keys or few positives.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use starling_statistics::Alpha;
-use starling_statistics::quality::{ClassSample, Estimate, LabelledSample};
+use starling_statistics::quality::{ClassSample, Estimate, LabelledSample, Metric, Units};
 
 const ROUNDS: usize = 2_000;
 const ROWS: usize = 600;
@@ -59,42 +59,94 @@ fn regressors(random: &mut StdRng, rows: usize) -> [LabelledSample; 2] {
     })
 }
 
-fn estimates([baseline, candidate]: [LabelledSample; 2]) -> Vec<(String, Estimate)> {
-    let own = baseline.metrics().into_iter().map(|(metric, found)| (metric.name().to_owned(), found));
-    let differences = candidate.differences(&baseline).into_iter();
+fn estimates([baseline, candidate]: [LabelledSample; 2], units: &Units) -> Vec<(String, Estimate)> {
+    let own = baseline.metrics(units).into_iter().map(|(metric, found)| (metric.name().to_owned(), found));
+    let differences = candidate.differences(&baseline, units).into_iter();
     let differences = differences.map(|(metric, found)| (format!("difference in {}", metric.name()), found));
     own.chain(differences).map(|(name, found)| (name, found.unwrap())).collect()
 }
 
-fn assert_coverage(seed: u64, draw: impl Fn(&mut StdRng, usize) -> [LabelledSample; 2]) {
+/// The sample with these of its rows.
+fn taken(sample: &LabelledSample, rows: &[usize]) -> LabelledSample {
+    fn of<T: Copy>(all: &[T], rows: &[usize]) -> Vec<T> {
+        rows.iter().map(|row| all[*row]).collect()
+    }
+    match sample {
+        LabelledSample::Errors(errors) => LabelledSample::Errors(of(errors, rows)),
+        LabelledSample::Classes(sample) => LabelledSample::Classes(ClassSample {
+            labels: of(&sample.labels, rows),
+            predicted: Ok(of(sample.predicted.as_ref().unwrap(), rows)),
+            scores: Ok(of(sample.scores.as_ref().unwrap(), rows)),
+            ..sample.clone()
+        }),
+    }
+}
+
+/// Each drawn row is a unit, and occurs up to `repeats` times.
+fn assert_coverage(seed: u64, repeats: usize, draw: impl Fn(&mut StdRng, usize) -> [LabelledSample; 2]) {
     let mut random = StdRng::seed_from_u64(seed);
-    let truths = estimates(draw(&mut random, POPULATION));
+    let truths = estimates(draw(&mut random, POPULATION), &Units::default());
+    let (rounds, allowed) = if repeats == 1 { (ROUNDS, 0.93..=0.97) } else { (ROUNDS / 2, 0.92..=0.98) };
     let mut covered = vec![0_u32; truths.len()];
-    for _ in 0..ROUNDS {
-        for (index, (_, estimate)) in estimates(draw(&mut random, ROWS)).iter().enumerate() {
+    for _ in 0..rounds {
+        let (mut samples, mut units) = (draw(&mut random, ROWS), Units::default());
+        if repeats > 1 {
+            let rows: Vec<usize> = (0..ROWS).flat_map(|row| std::iter::repeat_n(row, 1 + row % repeats)).collect();
+            samples = samples.map(|sample| taken(&sample, &rows));
+            units = Units::of(rows.iter().map(|row| *row as u64));
+        }
+        for (index, (_, estimate)) in estimates(samples, &units).iter().enumerate() {
             covered[index] +=
                 u32::from(estimate.interval(Alpha::FIVE_PERCENT).contains(truths[index].1.value));
         }
     }
-    let shares = covered.iter().map(|count| f64::from(*count) / ROUNDS as f64);
+    let shares = covered.iter().map(|count| f64::from(*count) / rounds as f64);
     let shares: Vec<(&str, f64)> = truths.iter().map(|(name, _)| name.as_str()).zip(shares).collect();
     println!("{shares:?}");
-    assert!(shares.iter().all(|(_, share)| (0.93..=0.97).contains(share)), "{shares:?}");
+    assert!(shares.iter().all(|(_, share)| allowed.contains(share)), "{shares:?}");
 }
 
 #[test]
 fn the_intervals_of_a_binary_classifier_cover_the_truth() {
-    assert_coverage(1, |random, rows| classifiers(random, 2, rows));
+    assert_coverage(1, 1, |random, rows| classifiers(random, 2, rows));
 }
 
 #[test]
 fn the_intervals_of_a_multiclass_classifier_cover_the_truth() {
-    assert_coverage(2, |random, rows| classifiers(random, 3, rows));
+    assert_coverage(2, 1, |random, rows| classifiers(random, 3, rows));
 }
 
 #[test]
 fn the_intervals_of_a_regression_model_cover_the_truth() {
-    assert_coverage(3, regressors);
+    assert_coverage(3, 1, regressors);
+}
+
+#[test]
+fn the_intervals_cover_the_truth_if_keys_repeat() {
+    assert_coverage(5, 4, |random, rows| classifiers(random, 2, rows));
+    assert_coverage(6, 4, regressors);
+}
+
+#[test]
+fn the_interval_of_a_high_auc_with_twenty_positives_covers_the_truth() {
+    // Normal scores that are this far apart have an AUC of 0.95.
+    const APART: f64 = 2.326_174;
+    let mut random = StdRng::seed_from_u64(7);
+    let labels: Vec<u16> = (0..320).map(|row| u16::from(row < 20)).collect();
+    let is_covered = |_: &usize| {
+        let sample = LabelledSample::Classes(ClassSample {
+            classes: ["no", "yes"].map(str::to_owned).into(),
+            scores: Ok(labels.iter().map(|label| normal(&mut random) + APART * f64::from(*label)).collect()),
+            labels: labels.clone(),
+            predicted: Err(String::new()),
+            not_probabilities: Some(String::new()),
+        });
+        let auc = sample.metrics(&Units::default()).remove(&Metric::Auc).unwrap().unwrap();
+        auc.interval(Alpha::FIVE_PERCENT).contains(0.95)
+    };
+    let share = (0..ROUNDS).filter(is_covered).count() as f64 / ROUNDS as f64;
+    println!("{share}");
+    assert!((0.92..=0.98).contains(&share), "{share}");
 }
 
 #[test]

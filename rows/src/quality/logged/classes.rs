@@ -76,7 +76,12 @@ impl ModelClasses {
     pub(super) fn complete(&mut self, labels: &[String]) {
         let count = self.columns.len();
         let all = sorted(self.known.iter().chain(labels));
-        let is_numbered = are_indexes(if self.known.is_empty() { labels } else { &self.known }, count);
+        // The labels 1 and 2 may as well be two of the classes 1 to 3.
+        let has_both_ends = [0, count - 1].iter().all(|end| labels.contains(&end.to_string()));
+        let is_numbered = match self.known.is_empty() {
+            true => has_both_ends && are_indexes(labels, count),
+            false => are_indexes(&self.known, count),
+        };
         // Without predicted classes nothing confirms the order of names.
         let guesses = [is_numbered.then(|| indexes(count)), Some(all).filter(|_| !self.known.is_empty())];
         let fits = |guess: &Vec<String>| {

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 
 use parking_lot::Mutex;
-use starling_statistics::quality::{ComparedVersion, PairedComparison, QualityReport};
+use starling_statistics::quality::{ComparedVersion, PairedComparison, QualityReport, Units};
 
 use super::codes::{Codes, NONE};
 use super::join::{JoinedRows, LabelledRow, LogPosition, prediction_ids};
@@ -61,11 +61,6 @@ pub(super) async fn add_to(
 ) -> Result<(), RowsError> {
     let (mut cases, mut found) = served(&mut joined, &pair.versions);
     add_shadows(measurement, pair, &mut cases, &mut found, &mut joined).await?;
-    // A key counts once: with its newest row that needs no replay, or else with its newest row.
-    cases.sort_unstable_by_key(|case| {
-        (case.row.key, !case.is_complete(), Reverse(case.row.time), case.origin.id)
-    });
-    cases.dedup_by_key(|case| case.row.key);
     cases.sort_unstable_by_key(|case| (!case.is_complete(), Reverse(case.row.time), case.origin.id));
     let complete = cases.partition_point(Case::is_complete);
     let (mut problems, incomplete) = (Vec::new(), cases.len() - complete);
@@ -215,6 +210,8 @@ fn measure(
         report.notes.extend(reading.notes.iter().cloned());
         report.notes.extend(unusable_note(&sides[side].version, before - cases.len()));
     }
+    cases.sort_unstable_by_key(|case| (case.row.unit, case.origin.id));
+    let units = Units::of(cases.iter().map(|case| case.row.unit));
     let samples = [0, 1].map(|side| {
         let rows: Vec<LabelledRow> = cases.iter().map(|case| row(case, side)).collect();
         reader.sample(&readings[side], &found[side], rows.iter())
@@ -229,10 +226,10 @@ fn measure(
         version.served_rows = count(Source::Served);
         version.shadow_rows = count(Source::Shadow);
         version.replayed_rows = count(Source::Replay);
-        version.metrics = samples[side].metrics();
+        version.metrics = samples[side].metrics(&units);
     }
     comparison.measured_rows = cases.len() as u64;
-    comparison.differences = samples[1].differences(&samples[0]);
+    comparison.differences = samples[1].differences(&samples[0], &units);
     (report.task, report.positive) = (Some(readings[0].task()), readings[0].positive());
     Ok(())
 }

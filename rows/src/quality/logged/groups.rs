@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use starling_reason::Reason;
 use starling_statistics::quality::{
-    ClassCoverage, Estimate, Group, LabelledSample, Metric, QualityQuery, QualityReport, Segment, Task,
+    ClassCoverage, Estimate, Group, LabelledSample, Metric, QualityQuery, QualityReport, Segment, Task, Units,
 };
 
 use super::codes::{NONE, VALUES_MAX};
@@ -134,14 +134,12 @@ impl Version {
         let (before, mut members) = (rows.rows.len(), FastMap::<GroupKey, Vec<u32>>::default());
         let Some(Ok(read)) = &reading else { return Self { number, rows, reading, unusable: 0, members } };
         rows.rows.retain(|row| reader.is_usable(read, &rows.predictions, row));
-        // A key counts once in each period and once in all, with its newest row. The order in which the rows were
-        // read must not decide between rows of the same time.
+        // The rows of a unit must be adjacent. The order in which they were read must not change how sums are rounded.
         rows.rows.sort_unstable_by(|one, other| {
             let scores =
                 |row: &LabelledRow| rows.predictions.scores(row.index).iter().map(|score| score.to_bits());
-            (one.key, other.time).cmp(&(other.key, one.time)).then_with(|| scores(one).cmp(scores(other)))
+            (one.unit, one.time).cmp(&(other.unit, other.time)).then_with(|| scores(one).cmp(scores(other)))
         });
-        let mut previous = None;
         for (row, at) in rows.rows.iter().zip(0..) {
             let period = periods.number(row.time);
             let values = &rows.segments[row.index as usize * segments..][..segments];
@@ -151,13 +149,10 @@ impl Version {
                     members.entry(GroupKey::new(number, period, field, *value)).or_default().push(at);
                 }
             };
-            if previous.is_none_or(|(key, _)| key != row.key) {
-                add(NONE, values);
-            }
-            if period != NONE && previous != Some((row.key, period)) {
+            add(NONE, values);
+            if period != NONE {
                 add(period, if has_segments_by_period { values } else { &[] });
             }
-            previous = Some((row.key, period));
         }
         Self { number, unusable: before - rows.rows.len(), rows, reading, members }
     }
@@ -166,8 +161,9 @@ impl Version {
         if let Some(Ok(reading)) = &self.reading {
             let members = self.members.get(&key).map_or(&[][..], Vec::as_slice);
             let rows = members.iter().map(|index| &self.rows.rows[*index as usize]);
+            let units = Units::of(rows.clone().map(|row| row.unit));
             let sample = reader.sample(reading, &self.rows.predictions, rows);
-            (group.measured_rows, group.metrics) = (members.len() as u64, sample.metrics());
+            (group.measured_rows, group.metrics) = (members.len() as u64, sample.metrics(&units));
             if let (LabelledSample::Classes(sample), None, None) = (&sample, group.period, &group.segment) {
                 (group.confusion, group.calibration) = (sample.confusion(), sample.calibration_bins());
             }

@@ -52,8 +52,8 @@ impl JoinCounts {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LabelledRow {
-    /// Rows with the same key count once.
-    pub key: u64,
+    /// Rows of the same unit are not independent.
+    pub unit: u64,
     pub time: i64,
     /// Index into the values of the labels.
     pub label: u32,
@@ -242,7 +242,7 @@ impl Join<'_> {
             let Some(version) = shared.labelled.get_mut(usize::from(versions[at])) else { continue };
             let index = version.predictions.push(outputs.score(row), classes[at]);
             version.rows.push(LabelledRow {
-                key: keys[row].unwrap_or_default(),
+                unit: keys[row].unwrap_or_default(),
                 time: times[row],
                 label,
                 index,

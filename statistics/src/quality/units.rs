@@ -1,0 +1,65 @@
+//! Groups the rows of a sample into units, such as customers. Units are independent of each other, and the rows of
+//! one unit are not.
+
+use std::ops::Range;
+
+/// With fewer units in its denominator, the normal approximations do not hold and a metric is unknown.
+pub(super) const LABELS_MIN: usize = 20;
+
+/// By default each row is a unit of its own.
+#[derive(Debug, Clone, Default)]
+pub struct Units {
+    /// The row after each unit's last one; empty if no unit has several rows.
+    ends: Vec<u32>,
+}
+
+impl Units {
+    /// Takes the unit of each row. The rows of one unit must be adjacent.
+    #[must_use]
+    pub fn of(units: impl Iterator<Item = u64>) -> Self {
+        let (mut ends, mut previous, mut rows) = (Vec::new(), None, 0);
+        for unit in units {
+            ends.extend(previous.filter(|previous| *previous != unit).map(|_| rows));
+            (previous, rows) = (Some(unit), rows + 1);
+        }
+        ends.push(rows);
+        Self { ends: if ends.len() < rows as usize { ends } else { Vec::new() } }
+    }
+
+    pub(super) fn has_repeats(&self) -> bool {
+        !self.ends.is_empty()
+    }
+
+    pub(super) fn len(&self, rows: usize) -> usize {
+        if self.has_repeats() { self.ends.len() } else { rows }
+    }
+
+    /// The rows of each unit.
+    pub(super) fn ranges(&self, rows: usize) -> impl Iterator<Item = Range<usize>> {
+        (0..self.len(rows)).map(|unit| match self.ends.get(unit) {
+            None => unit..unit + 1,
+            Some(end) => unit.checked_sub(1).map_or(0, |before| self.ends[before] as usize)..*end as usize,
+        })
+    }
+
+    /// Adds up the terms of each unit, and then the squares of these sums.
+    pub(super) fn squares(&self, rows: usize, term: impl Fn(usize) -> f64) -> f64 {
+        self.ranges(rows).map(|unit| unit.map(&term).sum::<f64>().powi(2)).sum()
+    }
+
+    /// Fails unless enough units have a row that counts. `what` names these rows.
+    pub(super) fn require(&self, rows: usize, what: &str, counts: impl Fn(usize) -> bool) -> Result<(), String> {
+        match self.ranges(rows).filter(|unit| unit.clone().any(&counts)).take(LABELS_MIN).count() {
+            LABELS_MIN => Ok(()),
+            units if self.has_repeats() => {
+                Err(format!("too few {what}: they belong to {units} different keys, and {LABELS_MIN} are needed"))
+            }
+            rows => Err(format!("too few {what}: {rows} of the {LABELS_MIN} needed")),
+        }
+    }
+}
+
+/// Turns a sum of squares of so many values into one of sample variances.
+pub(super) fn bessel(values: usize) -> f64 {
+    values as f64 / (values as f64 - 1.0).max(1.0)
+}
