@@ -7,6 +7,7 @@ use indicatif::HumanCount;
 use jiff::Timestamp;
 use starling_api::client::connection::admin;
 use starling_control::duration;
+use starling_control::quality::response::label_account;
 use starling_control::signals::{Signal, decimals};
 use starling_proto::admin::{
     QualityComparison, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
@@ -95,6 +96,8 @@ fn lines(response: &QualityResponse, chosen: &[String], is_wide: bool) -> Vec<St
     let (from, until) = (time(*from_unix_us), time(*until_unix_us));
     let mut lines =
         vec![format!("model {model}: predictions from {from} to {until}{positive}; 95% intervals")];
+    let account = label_account(response, |count| HumanCount(count).to_string());
+    lines.extend(account.map(|account| format!("labels: {account}")));
     let names = metric_names(&response.versions);
     let shown: Vec<&str> = match chosen {
         [] => names.iter().copied().filter(|name| is_wide || HEADLINE.contains(name)).collect(),

@@ -67,11 +67,13 @@ impl Estimate {
         Self { value, spread: Spread::Logarithm(if value > 0.0 { standard_error / value } else { 0.0 }) }
     }
 
-    /// A value from 0 to 1. At either end its standard error says nothing, so it counts as a share of `trials`.
-    pub(super) fn logit(value: f64, standard_error: f64, trials: usize) -> Self {
-        let slope = value * (1.0 - value);
-        let spread = if slope > 0.0 { Spread::Logit(standard_error / slope) } else { Spread::Share(trials as f64) };
-        Self { value, spread }
+    /// An AUC whose rarest class has this many `units`. A few units often lack the rare ones that rank badly, and then
+    /// show too small a variance, so a term is added that soon vanishes with more. At 0 and 1 the standard error says
+    /// nothing, and the value counts as a share of the units.
+    pub(super) fn logit(value: f64, standard_error: f64, units: usize) -> Self {
+        let (slope, units) = (value * (1.0 - value), units as f64);
+        let error = (standard_error.powi(2) + slope / (units * units)).sqrt();
+        Self { value, spread: if slope > 0.0 { Spread::Logit(error / slope) } else { Spread::Share(units) } }
     }
 
     /// Widens the interval of a share whose variance is this many times that of independent trials.

@@ -15,9 +15,9 @@ mod units;
 pub use classification::ClassSample;
 pub use estimate::{Estimate, Measured};
 pub use metric::{Metric, Task};
-pub use query::{LabelTable, QualityQuery};
+pub use query::{LabelTable, Pick, QualityQuery};
 pub use report::{
-    CalibrationBin, ClassCoverage, ComparedVersion, ConfusionMatrix, Group, MetricValues, PairedComparison,
+    CalibrationBin, ClassCoverage, ComparedVersion, ConfusionMatrix, Group, LabelCounts, MetricValues, PairedComparison,
     Period, QualityReport, Segment,
 };
 pub use sample::LabelledSample;

@@ -40,6 +40,8 @@ pub struct QualityQuery {
     /// The classes that the columns of the score stand for. By default they follow from the model's predicted
     /// classes, or are 0, 1, 2 and so on.
     pub classes: Vec<String>,
+    /// The field whose value makes predictions dependent, such as a customer. By default it is the join key.
+    pub unit: Option<String>,
     /// Also report each value of these fields.
     pub segments: Vec<String>,
     /// Report each segment in each period too, and not only over the whole time.
@@ -58,10 +60,26 @@ pub struct LabelTable {
     pub query: Option<String>,
     /// The column with the label.
     pub column: String,
-    /// The column with the join key.
-    pub by: String,
-    /// The field of the inference log with the join key, if its name is not `by`.
-    pub logged_as: Option<String>,
+    /// The columns with the join key.
+    pub by: Vec<String>,
+    /// For each of these columns, its field in the inference log.
+    pub logged_as: Vec<String>,
     /// The column with the time of the outcome.
     pub time: Option<String>,
+    /// The zone of times that have none; `None` for UTC.
+    pub time_zone: Option<String>,
+    /// `None` picks the newest, and warns if this matters.
+    pub pick: Option<Pick>,
+    /// The form of CSV files, as in `starling run --csv KEY=VALUE`.
+    pub csv: Vec<(String, String)>,
+    /// Columns of text files that are text, whatever they look like.
+    pub text: Vec<String>,
+}
+
+/// The label that counts, of several that follow a prediction in time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Pick {
+    Newest,
+    First,
 }

@@ -21,8 +21,34 @@ pub struct QualityReport {
     pub comparison: Option<PairedComparison>,
     /// Predictions in the time range that do not count yet, because they are younger than `after`.
     pub pending_rows: u64,
+    /// `None` if nothing was logged, so that no label was read.
+    pub labels: Option<LabelCounts>,
+    /// Predictions that are left out although a label may exist: they have no key, their labels contradict each other
+    /// or do not fit the model, or they are not finite.
+    pub unusable_rows: u64,
     /// Warnings for the user as whole sentences, such as that no key of the labels matches a prediction.
     pub notes: Vec<String>,
+}
+
+/// What became of the labels. The other counts add up to `read`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LabelCounts {
+    pub read: u64,
+    /// A prediction has the key, and the label follows it within `after`.
+    pub matched: u64,
+    /// No prediction that is measured has the key.
+    pub unknown_key: u64,
+    /// The label is older than all predictions of its key.
+    pub too_early: u64,
+    /// The label follows a prediction of its key, but later than `after`.
+    pub too_late: u64,
+    /// By its time, the label can belong to no prediction in the time range.
+    pub outside_range: u64,
+    /// Another label has the same key and time.
+    pub duplicates: u64,
+    /// The label has no key, or no time.
+    pub incomplete: u64,
 }
 
 /// The predictions of one version, in one period or all, and in one segment or all.

@@ -49,7 +49,7 @@ impl Csv {
     }
 
     /// Returns the first wrong key and the reason.
-    pub(super) fn check(&self) -> Result<(), (&'static str, &'static str)> {
+    pub(crate) fn check(&self) -> Result<(), (&'static str, &'static str)> {
         let is_delimiter = |text: &String| text == "tab" || text.len() == 1;
         if !self.delimiter.iter().all(is_delimiter) {
             return Err(("delimiter", "must be one character, or tab"));

@@ -219,11 +219,15 @@ pub enum IfRunning {
 }
 
 impl OneOrMany {
-    pub fn all(&self) -> Vec<String> {
+    pub fn as_slice(&self) -> &[String] {
         match self {
-            Self::One(one) => vec![one.clone()],
-            Self::Many(many) => many.clone(),
+            Self::One(one) => std::slice::from_ref(one),
+            Self::Many(many) => many,
         }
+    }
+
+    pub fn all(&self) -> Vec<String> {
+        self.as_slice().to_vec()
     }
 }
 

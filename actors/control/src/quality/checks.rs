@@ -3,7 +3,7 @@
 use starling_domain::{Model, State};
 use starling_serving::request_schema::RequestSchema;
 
-use super::{Quality, document_of};
+use super::{LabelSource, Quality, document_of};
 use crate::record::{Capture, names};
 use crate::resources::FieldError;
 use crate::suggestions::did_you_mean;
@@ -26,13 +26,11 @@ const LISTED_MAX: usize = 12;
 
 /// The paths in errors are those of a Model manifest, such as `quality.after`.
 impl Quality {
-    /// The join key and the segments, each with the field of the document that names it.
+    /// The join key, the unit and the segments, each with the field of the document that names it.
     pub(super) fn logged_fields(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let key = self.table().map(|table| match &table.logged_as {
-            Some(logged_as) => ("labels.loggedAs", logged_as.as_str()),
-            None => ("labels.by", table.by.as_str()),
-        });
-        key.into_iter().chain(self.segments.iter().map(|segment| ("segments", segment.as_str())))
+        let others = [("unit", self.unit.as_slice()), ("segments", self.segments.as_slice())];
+        let settings = self.table().map(LabelSource::logged_key).into_iter().chain(others);
+        settings.flat_map(|(field, names)| names.iter().map(move |name| (field, name.as_str())))
     }
 
     pub(super) fn outputs(&self) -> impl Iterator<Item = (&'static str, &str)> {

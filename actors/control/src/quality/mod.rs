@@ -15,21 +15,25 @@ use std::fmt;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use starling_domain::{FeatureLevel, ResourceKey, State};
-use starling_statistics::quality::{LabelTable, QualityQuery, Task};
+use starling_statistics::quality::{LabelTable, Pick, QualityQuery, Task};
 
 use crate::alerts::QUALITY_SINCE;
 use crate::duration::Lasting;
 use crate::factors::ClassLabel;
-use crate::jobs::{OneOrMany, check_table, covers};
+use crate::jobs::{Csv, OneOrMany, check_table, covers};
 use crate::resources::document::spec_of;
 use crate::resources::{FieldError, Kind, Subject};
 
+/// Older nodes know neither `unit`, nor keys of several fields, nor the options for reading labels.
+const JOIN_SETTINGS_SINCE: FeatureLevel = FeatureLevel::new(16);
 const SEGMENTS_MAX: usize = 8;
+const KEY_FIELDS_MAX: usize = 8;
 const FEEDBACK: &str = "feedback";
 
 /// How the quality of a model is measured. The resource has the name of its model.
@@ -68,6 +72,20 @@ pub struct Quality {
     /// Inputs or pass-through fields whose values are also measured separately, such as `country`.
     #[serde(default)]
     pub segments: Vec<String>,
+    /// The input or pass-through field that names what is predicted repeatedly, such as `customer_id`. Confidence
+    /// intervals allow for such repeats. By default it is the join key, and for feedback the logged routing key.
+    #[serde(default)]
+    pub unit: Option<String>,
+}
+
+/// The label that counts, of several that follow a prediction within `after`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum LabelPick {
+    /// The last one, which corrects earlier ones.
+    Newest,
+    /// The next one, as for a forecast that is made again and again.
+    First,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -101,14 +119,82 @@ pub struct LabelSource {
     pub query: Option<String>,
     /// The column with the label.
     pub column: String,
-    /// The column with the join key. Predictions have the key as an input or as a pass-through field.
-    pub by: String,
-    /// The field of the inference log with the join key, if its name is not `by`.
+    /// The column with the join key, or a list such as `[store, day]`. Predictions have the key as inputs or as
+    /// pass-through fields.
+    pub by: OneOrMany,
+    /// The fields of the inference log with the join key, if their names are not those in `by`.
     #[serde(default)]
-    pub logged_as: Option<String>,
+    pub logged_as: Option<OneOrMany>,
     /// The column with the time of the outcome. A label then counts only for predictions that came before it.
     #[serde(default)]
     pub time: Option<String>,
+    /// The zone of times and dates that have none, such as `Europe/Berlin`. The default is UTC.
+    #[serde(default)]
+    pub time_zone: Option<String>,
+    /// Chooses among several labels that follow a prediction. By default the newest counts, with a warning if they
+    /// differ.
+    #[serde(default)]
+    pub pick: Option<LabelPick>,
+    /// The form of CSV files, as in a batch job.
+    #[serde(default)]
+    pub csv: Option<Csv>,
+    /// Columns of text files that are text, whatever they look like.
+    #[serde(default)]
+    pub text: Option<Vec<String>>,
+}
+
+impl LabelSource {
+    /// The fields of the join key in the inference log, with the setting that names them.
+    fn logged_key(&self) -> (&'static str, &[String]) {
+        match &self.logged_as {
+            Some(logged_as) => ("labels.loggedAs", logged_as.as_slice()),
+            None => ("labels.by", self.by.as_slice()),
+        }
+    }
+
+    fn check(&self) -> Result<(), FieldError> {
+        check_table(&self.from.all()).map_err(|problem| wrong("labels.from", problem))?;
+        let by = self.by.as_slice();
+        if !(1..=KEY_FIELDS_MAX).contains(&by.len()) {
+            return Err(wrong("labels.by", format!("must name 1 to {KEY_FIELDS_MAX} columns")));
+        }
+        if let Some(twice) = repeated(by) {
+            return Err(wrong("labels.by", format!("has '{twice}' twice")));
+        }
+        if self.logged_key().1.len() != by.len() {
+            return Err(wrong("labels.loggedAs", "must name one field for each column in `by`"));
+        }
+        for (field, is_set) in [("labels.pick", self.pick.is_some()), ("labels.timeZone", self.time_zone.is_some())] {
+            if is_set && self.time.is_none() {
+                return Err(wrong(field, "needs `labels.time`, the column with the time of the outcome"));
+            }
+        }
+        if let Some(zone) = self.time_zone.as_ref().filter(|zone| TimeZone::get(zone).is_err()) {
+            return Err(wrong("labels.timeZone", format!("is '{zone}' and must be a zone such as Europe/Berlin")));
+        }
+        let csv = self.csv.as_ref().map_or(Ok(()), Csv::check);
+        csv.map_err(|(key, problem)| wrong(&format!("labels.csv.{key}"), problem))
+    }
+
+    fn to_read(&self) -> LabelTable {
+        let csv = self.csv.iter().flat_map(Csv::pairs);
+        LabelTable {
+            from: self.from.all(),
+            query: self.query.clone(),
+            column: self.column.clone(),
+            by: self.by.all(),
+            logged_as: self.logged_key().1.to_vec(),
+            time: self.time.clone(),
+            time_zone: self.time_zone.clone(),
+            pick: self.pick.map(|pick| if pick == LabelPick::First { Pick::First } else { Pick::Newest }),
+            csv: csv.map(|(key, value)| (key.to_owned(), value)).collect(),
+            text: self.text.clone().unwrap_or_default(),
+        }
+    }
+}
+
+fn repeated(names: &[String]) -> Option<&String> {
+    names.iter().enumerate().find(|(index, name)| names[..*index].contains(name)).map(|(_, name)| name)
 }
 
 /// An untagged enum would not say which field of a table is wrong.
@@ -168,14 +254,7 @@ impl Quality {
         let (after, now_us) = (self.after.map(|after| after.0), now.as_microsecond());
         let until_us = now_us.saturating_sub(after.map_or(0, micros)).max(0);
         QualityQuery {
-            labels: self.table().map(|table| LabelTable {
-                from: table.from.all(),
-                query: table.query.clone(),
-                column: table.column.clone(),
-                by: table.by.clone(),
-                logged_as: table.logged_as.clone(),
-                time: table.time.clone(),
-            }),
+            labels: self.table().map(LabelSource::to_read),
             from_us: until_us.saturating_sub(micros(last)).max(0),
             until_us,
             now_us,
@@ -190,6 +269,7 @@ impl Quality {
             positive: self.positive.as_ref().map(ClassLabel::text),
             threshold: self.threshold,
             classes: self.classes.iter().map(ClassLabel::text).collect(),
+            unit: self.unit.clone(),
             segments: self.segments.clone(),
             ..QualityQuery::default()
         }
@@ -213,8 +293,9 @@ impl Kind for Quality {
     fn check(&self) -> Result<(), FieldError> {
         let mut names = self.logged_fields().chain(self.outputs()).collect::<Vec<_>>();
         if let Some(table) = self.table() {
-            check_table(&table.from.all()).map_err(|problem| wrong("labels.from", problem))?;
-            names.extend([("labels.column", table.column.as_str()), ("labels.by", table.by.as_str())]);
+            table.check()?;
+            names.push(("labels.column", table.column.as_str()));
+            names.extend(table.by.as_slice().iter().map(|by| ("labels.by", by.as_str())));
             names.extend(table.time.as_deref().map(|time| ("labels.time", time)));
         }
         if let Some((field, _)) = names.iter().find(|(_, name)| name.trim().is_empty()) {
@@ -223,8 +304,7 @@ impl Kind for Quality {
         if self.segments.len() > SEGMENTS_MAX {
             return Err(wrong("segments", format!("has more than {SEGMENTS_MAX} fields")));
         }
-        let mut segments = self.segments.iter().enumerate();
-        if let Some((_, twice)) = segments.find(|(index, name)| self.segments[..*index].contains(name)) {
+        if let Some(twice) = repeated(&self.segments) {
             return Err(wrong("segments", format!("has '{twice}' twice")));
         }
         let has_time = self.table().is_some_and(|table| table.time.is_some());
@@ -251,6 +331,14 @@ impl Kind for Quality {
         }
     }
 
+    fn needs(&self) -> FeatureLevel {
+        let has_settings = |table: &LabelSource| {
+            let has_lists = [&table.by].into_iter().chain(&table.logged_as).any(|key| matches!(key, OneOrMany::Many(_)));
+            has_lists || table.time_zone.is_some() || table.pick.is_some() || table.csv.is_some() || table.text.is_some()
+        };
+        if self.unit.is_some() || self.table().is_some_and(has_settings) { JOIN_SETTINGS_SINCE } else { Self::SINCE }
+    }
+
     fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
         Subject::DataOf(Some(name.to_owned()))
     }
@@ -258,7 +346,7 @@ impl Kind for Quality {
     fn summary(&self) -> String {
         let labels = self.table().map_or_else(
             || "labels from feedback".to_owned(),
-            |table| format!("{} of {} by {}", table.column, table.from.all().join(", "), table.by),
+            |table| format!("{} of {} by {}", table.column, table.from.all().join(", "), table.by.all().join(", ")),
         );
         let after = self.after.map(|after| format!(", after {after}")).unwrap_or_default();
         let segments = if self.segments.is_empty() { "" } else { "; segments: " };
@@ -285,6 +373,21 @@ mod tests {
         json!({ "from": from, "column": "churned", "by": "customer_id" })
     }
 
+    fn with(field: &str, value: Value) -> Value {
+        let mut labels = table("/outcomes.csv");
+        labels[field] = value;
+        json!({ "labels": labels })
+    }
+
+    #[test]
+    fn only_the_newer_settings_keep_older_nodes_out() {
+        let needs = |spec| serde_json::from_value::<Quality>(spec).unwrap().needs().get();
+        assert_eq!(needs(with("loggedAs", json!("id"))), 14);
+        for spec in [with("by", json!(["id"])), with("text", json!([])), json!({ "labels": "feedback", "unit": "id" })] {
+            assert_eq!(needs(spec), 16);
+        }
+    }
+
     #[test]
     fn labels_come_from_a_table_or_from_feedback() {
         assert_eq!(read(json!({ "labels": "feedback" })).unwrap(), "labels from feedback");
@@ -308,6 +411,11 @@ mod tests {
             (json!({ "labels": table("a.csv") }), "spec.labels.from: is 'a.csv' and must be s3://"),
             (json!({ "labels": table("kafka://b:9092/a") }), "spec.labels.from: must be a table"),
             (json!({ "labels": "feedback", "segments": ["a", "a"] }), "spec.segments: has 'a' twice"),
+            (with("by", json!([])), "spec.labels.by: must name 1 to 8 columns"),
+            (with("by", json!(["day", "day"])), "spec.labels.by: has 'day' twice"),
+            (with("loggedAs", json!(["a", "b"])), "spec.labels.loggedAs: must name one field for each"),
+            (with("pick", json!("first")), "spec.labels.pick: needs `labels.time`"),
+            (with("csv", json!({ "decimal": ";" })), "spec.labels.csv.decimal: must be"),
             (json!({ "labels": "feedback", "missing": 0 }), "spec.missing: needs `after`"),
             (
                 json!({ "labels": "feedback", "task": "regression", "threshold": 0.3 }),

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use starling_proto::admin::{
-    CalibrationBin, ClassCoverage, ConfusionCell, QualityComparison, QualityDifference, QualityGroup,
+    CalibrationBin, ClassCoverage, ConfusionCell, LabelCounts, QualityComparison, QualityDifference, QualityGroup,
     QualityMetric, QualityResponse,
 };
 use starling_statistics::Alpha;
@@ -54,7 +54,38 @@ pub fn from_report(
         segments: groups(false, true),
         comparison: report.comparison.as_ref().map(|one| comparison(one, alpha)),
         notes: report.notes.clone(),
+        labels: report.labels.map(|counts| LabelCounts {
+            read: counts.read,
+            matched: counts.matched,
+            unknown_key: counts.unknown_key,
+            too_early: counts.too_early,
+            too_late: counts.too_late,
+            outside_range: counts.outside_range,
+            duplicates: counts.duplicates,
+            incomplete: counts.incomplete,
+        }),
+        unusable: report.unusable_rows,
     }
+}
+
+/// Says what became of the labels, such as `1200 read, 1200 matched, …`. `number` formats a count.
+pub fn label_account(response: &QualityResponse, number: impl Fn(u64) -> String) -> Option<String> {
+    let labels = response.labels?;
+    let always = [
+        (labels.read, "read"),
+        (labels.matched, "matched"),
+        (labels.unknown_key, "with an unknown key"),
+        (labels.too_early, "too early"),
+        (labels.too_late, "too late"),
+    ];
+    let rare = [
+        (labels.outside_range, "outside the time range"),
+        (labels.duplicates, "duplicates"),
+        (labels.incomplete, "without key or time"),
+    ];
+    let counts = always.into_iter().chain(rare.into_iter().filter(|(count, _)| *count > 0));
+    let counts: Vec<String> = counts.map(|(count, what)| format!("{} {what}", number(count))).collect();
+    Some(format!("{}; {} predictions unusable", counts.join(", "), number(response.unusable)))
 }
 
 fn group(group: &Group, range: Period, alpha: Alpha) -> QualityGroup {

@@ -13,7 +13,7 @@ use super::labels::LabelIndex;
 use super::outputs::{ChosenOutputs, Predictions};
 use super::reading::QueryReader;
 use super::replay::{ReplayedModel, replay};
-use super::{NO_LABELS, QualityMeasurement, integers, unusable_note};
+use super::{NO_LABELS, QualityMeasurement, add_unusable, integers};
 use crate::RowsError;
 use crate::record::scan::{LogField, LogFiles, RowGroup, for_each_batch};
 
@@ -208,7 +208,7 @@ fn measure(
         let before = cases.len();
         cases.retain(|case| reader.is_usable(reading, &found[side], &row(case, side)));
         report.notes.extend(reading.notes.iter().cloned());
-        report.notes.extend(unusable_note(&sides[side].version, before - cases.len()));
+        add_unusable(report, &sides[side].version, before - cases.len());
     }
     cases.sort_unstable_by_key(|case| (case.row.unit, case.origin.id));
     let units = Units::of(cases.iter().map(|case| case.row.unit));

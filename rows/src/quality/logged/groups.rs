@@ -11,7 +11,7 @@ use super::codes::{NONE, VALUES_MAX};
 use super::join::{BY_CLASS, GroupKey, JoinCounts, JoinedRows, LabelledRow, VersionRows};
 use super::keys::FastMap;
 use super::reading::{QueryReader, VersionReader};
-use super::{NO_LABELS, Periods, unusable_note};
+use super::{NO_LABELS, Periods, add_unusable};
 use crate::{RowsError, cores};
 
 /// Above this number of labelled rows the groups are measured one after the other, to save memory.
@@ -48,7 +48,7 @@ pub(super) fn add_to(
             }
             None => {}
         }
-        report.notes.extend(unusable_note(name(version), version.unusable));
+        add_unusable(report, name(version), version.unusable);
     }
     for (field, _) in query.segments.iter().zip(&joined.segments).filter(|(_, values)| values.is_full) {
         report.notes.push(format!(

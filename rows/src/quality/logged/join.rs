@@ -5,8 +5,9 @@ use parking_lot::Mutex;
 use starling_statistics::quality::QualityQuery;
 
 use super::codes::{Codes, Dictionary, NONE, VALUES_MAX};
-use super::keys::{FastMap, JoinKey, for_each_key, is_hash, with_row};
-use super::labels::{LabelIndex, LabelMatch};
+use super::keys::{FastMap, combined, fingerprints, for_each_key, with_row};
+use super::label_entries::LabelMatch;
+use super::labels::LabelIndex;
 use super::outputs::{ChosenOutputs, Predictions};
 use super::{Budget, HashFunction, Periods, integers};
 use crate::RowsError;
@@ -110,6 +111,8 @@ pub(super) struct JoinedRows {
     /// Each row is counted once [`BY_CLASS`], and once for each segment field.
     pub counts: FastMap<GroupKey, JoinCounts>,
     pub unlabelled: Unlabelled,
+    /// The number of predictions that are followed by several different labels.
+    pub ambiguous: u64,
 }
 
 impl JoinedRows {
@@ -128,7 +131,9 @@ pub(super) struct Join<'a> {
     pub periods: Periods,
     /// Predictions up to this time are old enough.
     pub complete_until: i64,
-    pub key: LogField,
+    pub key: &'a [LogField],
+    /// Rows without a value in this field have their key as their unit.
+    pub unit: Option<LogField>,
     pub segments: Vec<LogField>,
     pub outputs: &'a ChosenOutputs,
     pub labels: &'a LabelIndex,
@@ -140,7 +145,7 @@ pub(super) struct Join<'a> {
 }
 
 /// The fields that every join reads, before the key, the segments and the outputs.
-const FIXED_FIELDS: usize = 5;
+const FIXED_FIELDS: usize = 6;
 
 impl Join<'_> {
     pub(super) fn run(&self, groups: &[RowGroup]) -> Result<JoinedRows, RowsError> {
@@ -152,11 +157,12 @@ impl Join<'_> {
             LogField::column("version").with_dictionary(),
             only_if(self.keeps_origins || self.labels.rules.is_per_request, "row"),
             only_if(self.keeps_origins, "decision"),
+            self.unit.clone().unwrap_or_else(|| LogField::column("")),
         ];
         let segments = self.segments.iter().cloned().map(LogField::with_dictionary);
         let fields: Vec<LogField> = fixed
             .into_iter()
-            .chain([self.key.clone()])
+            .chain(self.key.iter().cloned())
             .chain(segments)
             .chain(self.outputs.fields())
             .collect();
@@ -167,7 +173,7 @@ impl Join<'_> {
     }
 
     fn add(&self, group: usize, batch: &LogBatch, joined: &Mutex<JoinedRows>) -> Result<(), RowsError> {
-        let [time, outcome, version, row, decision, key, others @ ..] = &batch.fields[..] else {
+        let [time, outcome, version, row, decision, unit, others @ ..] = &batch.fields[..] else {
             return Ok(());
         };
         let (Some(time), Some(outcome), Some(version)) = (time.first(), outcome.first(), version.first())
@@ -178,12 +184,14 @@ impl Join<'_> {
         let times: &[i64] = times.values();
         let mut unlabelled = Unlabelled::default();
         let rows = self.measured_rows(times, &Codes::of(outcome)?, &versions, &mut unlabelled.pending);
+        let (key, others) = others.split_at(self.key.len());
         let (segments, outputs) = others.split_at(self.segments.len());
         let segments: Vec<Vec<Codes>> =
             segments.iter().map(|types| Codes::of_all(types)).collect::<Result<_, _>>()?;
         let outputs = self.outputs.batch(outputs)?;
         let in_request = row.first().map(integers).transpose()?;
         let (keys, found) = self.look_up(key, in_request.as_ref(), times, &rows)?;
+        let units = fingerprints(unit, times.len(), false, |unit| unit.fingerprint())?;
 
         let mut shared = joined.lock();
         let versions = shared.versions.numbers(&[versions], &rows);
@@ -198,7 +206,7 @@ impl Join<'_> {
         for (at, (&row, &found)) in rows.iter().zip(&found).enumerate() {
             let row = row as usize;
             let label = match found {
-                Some(LabelMatch::Label(label)) => Some(label),
+                Some(LabelMatch::Label { value, .. }) => Some(value),
                 Some(LabelMatch::Nothing | LabelMatch::OtherTime) => self.missing,
                 Some(LabelMatch::Conflict) | None => None,
             };
@@ -214,7 +222,7 @@ impl Join<'_> {
                 class => class,
             };
             let one =
-                JoinCounts { rows: 1, labelled: u64::from(matches!(found, Some(LabelMatch::Label(_)))) };
+                JoinCounts { rows: 1, labelled: u64::from(matches!(found, Some(LabelMatch::Label { .. }))) };
             let period = self.periods.number(times[row]);
             counts.entry(GroupKey::new(versions[at], period, BY_CLASS, class)).or_default().add(one);
             let period = if self.query.has_segments_by_period { period } else { NONE };
@@ -230,6 +238,8 @@ impl Join<'_> {
 
         let mut shared = joined.lock();
         counts.into_iter().for_each(|(key, count)| shared.counts.entry(key).or_default().add(count));
+        let is_ambiguous = |found: &&LabelMatch| matches!(found, LabelMatch::Label { is_ambiguous: true, .. });
+        shared.ambiguous += found.iter().flatten().filter(is_ambiguous).count() as u64;
         shared.unlabelled.pending += unlabelled.pending;
         shared.unlabelled.without_key += unlabelled.without_key;
         shared.unlabelled.other_time += unlabelled.other_time;
@@ -242,7 +252,7 @@ impl Join<'_> {
             let Some(version) = shared.labelled.get_mut(usize::from(versions[at])) else { continue };
             let index = version.predictions.push(outputs.score(row), classes[at]);
             version.rows.push(LabelledRow {
-                unit: keys[row].unwrap_or_default(),
+                unit: units[row].or(keys[row]).unwrap_or_default(),
                 time: times[row],
                 label,
                 index,
@@ -279,29 +289,26 @@ impl Join<'_> {
     #[allow(clippy::type_complexity)]
     fn look_up(
         &self,
-        types: &[ArrayRef],
+        key: &[Vec<ArrayRef>],
         in_request: Option<&Int64Array>,
         times: &[i64],
         rows: &[u32],
     ) -> Result<(Vec<Option<u64>>, Vec<Option<LabelMatch>>), RowsError> {
-        let (labels, mut keys) = (self.labels, vec![None; times.len()]);
-        // Prediction ids and request ids are never hashed.
-        let may_be_hashed = !labels.rules.is_per_request;
-        for values in types.iter().rev().filter(|values| values.null_count() < values.len()) {
-            for_each_key(values, labels.rules.is_numeric, |row, key, _| {
-                let own = key.fingerprint();
-                let is_hashed = may_be_hashed && matches!(key, JoinKey::Text(text) if is_hash(text));
-                keys[row] =
-                    Some(if is_hashed { labels.unhashed(own, self.hash).unwrap_or(own) } else { own });
-            })?;
+        let (labels, mut keys) = (self.labels, None);
+        for (field, types) in labels.key_fields.iter().zip(key) {
+            // Prediction ids and request ids are never hashed.
+            let of_field = match labels.rules.is_per_request {
+                true => field.plain(types, times.len()),
+                false => field.logged(types, times.len(), self.hash),
+            };
+            keys = Some(combined(keys, of_field?));
         }
-        let in_request = in_request.filter(|_| labels.rules.is_per_request);
+        let (mut keys, in_request) = (keys.unwrap_or_default(), in_request.filter(|_| labels.has_rows));
         let find = |row: &u32| {
             let row = *row as usize;
-            let key = keys[row]?;
-            let own = in_request.map_or(key, |in_request| with_row(key, in_request.value(row)));
-            keys[row] = Some(own);
-            Some(labels.find(if labels.has_rows { own } else { key }, times[row]))
+            let key = keys.get_mut(row)?.as_mut()?;
+            *key = in_request.map_or(*key, |in_request| with_row(*key, in_request.value(row)));
+            Some(labels.entries.find(*key, times[row]))
         };
         let found = rows.iter().map(find).collect();
         Ok((keys, found))

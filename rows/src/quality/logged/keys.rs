@@ -45,6 +45,26 @@ pub(super) fn with_row(request: u64, row: i64) -> u64 {
     mix(mix(request) ^ 0x5555_5555_5555_5555).wrapping_add(row.cast_unsigned())
 }
 
+/// Adds a further field to the fingerprints of a key. A row that lacks any of the fields has no key.
+pub(super) fn combined(keys: Option<Vec<Option<u64>>>, field: Vec<Option<u64>>) -> Vec<Option<u64>> {
+    let Some(keys) = keys else { return field };
+    keys.into_iter().zip(field).map(|(key, field)| Some(with_row(key?, field?.cast_signed()))).collect()
+}
+
+/// The fingerprint of each row's value, from the first of a field's `types` that has one.
+pub(super) fn fingerprints(
+    types: &[ArrayRef],
+    rows: usize,
+    is_numeric: bool,
+    fingerprint: impl Fn(JoinKey<'_>) -> u64,
+) -> Result<Vec<Option<u64>>, RowsError> {
+    let mut keys = vec![None; rows];
+    for values in types.iter().rev().filter(|values| values.null_count() < values.len()) {
+        for_each_key(values, is_numeric, |row, key, _| keys[row] = Some(fingerprint(key)))?;
+    }
+    Ok(keys)
+}
+
 /// Whether the text has the form of a logged hash: 16 bytes in URL-safe Base64.
 pub(super) fn is_hash(text: &[u8]) -> bool {
     let is_base64 = |letter: &u8| letter.is_ascii_alphanumeric() || matches!(letter, b'-' | b'_');
@@ -109,7 +129,7 @@ pub(super) fn for_each_key(
                 let Some(number) = number.filter(|number| !number.is_nan()) else { continue };
                 if number.abs() > (1_u64 << digits) as f64 {
                     return Err(RowsError::Refused(format!(
-                        "labels.by: the key has the type {}, which cannot hold such large whole numbers exactly; use integers or strings",
+                        "a key has the type {}, which cannot hold such large whole numbers exactly; use integers or strings",
                         keys.data_type()
                     )));
                 }

@@ -1,19 +1,21 @@
-//! Reads the labels into memory, as the small side of the join, and finds the label of a prediction.
+//! Reads the labels into memory, as the small side of the join.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, AsArray, Int64Array, RecordBatch};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type, TimeUnit};
+use datafusion::arrow::datatypes::{DataType, Float64Type};
 use futures::StreamExt;
-use starling_reason::Reason;
-use starling_statistics::quality::LabelTable;
+use starling_statistics::quality::{LabelCounts, LabelTable, Pick};
 
 use super::codes::Codes;
-use super::keys::{FastMap, JoinKey, for_each_key, with_row};
-use super::{Budget, HashFunction, integers};
+use super::key_fields::KeyField;
+use super::keys::{FastMap, combined, with_row};
+use super::label_entries::{DAY_US, Entry, LabelEntries};
+use super::label_times::{LabelTime, TimeReader};
+use super::{Budget, integers};
 use crate::RowsError;
 use crate::mapping::UsedColumn;
 use crate::mapping::plan::{alike, listed};
@@ -21,13 +23,11 @@ use crate::quality::plain;
 use crate::quarantine::Quarantine;
 use crate::record::query::Recording;
 use crate::record::scan::feedback_labels;
-use crate::source::{Selection, Source};
+use crate::source::{CsvForm, Selection, Source};
+use crate::typing::is_missing;
 
-const DAY_US: i64 = 86_400_000_000;
 /// Memory for one label: its entry, its slot in the hash table, and a value of its own.
-const LABEL_BYTES: usize = 80;
-/// The value of labels that contradict each other.
-const CONFLICT: u32 = u32::MAX;
+const LABEL_BYTES: usize = 88;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Value {
@@ -52,39 +52,19 @@ impl Value {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
-struct Entry {
-    key: u64,
-    /// Microseconds since 1970; 0 if the labels have no time.
-    time: i64,
-    /// Index into the values.
-    value: u32,
-    /// The time is a date, so the outcome happened at any time of that day.
-    is_date: bool,
-}
-
-/// The result of looking for a prediction's label.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LabelMatch {
-    /// Index into the values.
-    Label(u32),
-    Nothing,
-    /// The key has labels, but none in the time after the prediction.
-    OtherTime,
-    Conflict,
-}
-
 /// How the predictions are joined.
 #[derive(Debug, Clone, Default)]
 pub(super) struct JoinRules {
-    /// The log or the label table has the key as a number.
-    pub is_numeric: bool,
+    /// For each field of the key, whether the inference log has it as a number.
+    pub are_logged_as_numbers: Vec<bool>,
     /// The key identifies a request, which may have several rows.
     pub is_per_request: bool,
     /// The times of the predictions. Labels that can belong to none of them are not kept.
     pub times: Range<i64>,
     /// Longest time from a prediction to its label, in microseconds.
     pub after: i64,
+    /// Texts that are labels even if they are words for a missing value.
+    pub classes: Vec<String>,
 }
 
 #[derive(Default)]
@@ -92,41 +72,48 @@ pub(super) struct LabelIndex {
     pub rules: JoinRules,
     pub values: Vec<Value>,
     pub notes: Vec<String>,
-    /// Number of labels that were read.
-    pub count: u64,
     /// The labels say which row of a request they are for.
     pub has_rows: bool,
-    /// The type of the key, if the format of the table has types.
-    pub key_type: Option<DataType>,
-    has_times: bool,
-    /// Sorted by key and time.
-    entries: Vec<Entry>,
-    by_key: FastMap<u64, Range<u32>>,
+    pub key_fields: Vec<KeyField>,
+    /// `None` if the labels have no time.
+    pub times: Option<TimeReader>,
+    pub entries: LabelEntries,
+    /// The labels that have been read so far.
+    unsorted: Vec<Entry>,
+    /// The counts that are known before the join.
+    counts: LabelCounts,
     by_text: HashMap<String, u32>,
-    /// The keys as they were read, in case the log has them as hashes.
-    keys: Vec<ArrayRef>,
-    by_hash: OnceLock<FastMap<u64, u64>>,
-    incomplete: u64,
+    /// The number of rows with each word for a missing value.
+    missing_words: BTreeMap<String, u64>,
+}
+
+/// The messages of a source name the flags of `starling run`.
+fn with_field_names(text: &str) -> String {
+    text.replace("--query", "labels.query").replace("--text", "labels.text").replace("--csv ", "labels.csv: ")
 }
 
 impl LabelIndex {
+    fn new(rules: JoinRules) -> Self {
+        let key_fields = rules.are_logged_as_numbers.iter().copied().map(KeyField::new).collect();
+        Self { rules, key_fields, ..Self::default() }
+    }
+
     pub(super) async fn of_table(
         table: &LabelTable,
         rules: JoinRules,
         budget: &Budget,
     ) -> Result<Self, RowsError> {
         let unreadable = |error: RowsError| {
-            // The messages of a source name the flag of `starling run`.
-            let said = |text: String| {
-                format!("the labels cannot be read: {}", text.replace("--query", "labels.query"))
-            };
+            let said = |text: String| format!("the labels cannot be read: {}", with_field_names(&text));
             RowsError::Unusable(error.reason().map(said))
         };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
+        let csv = CsvForm::of(table.csv.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         let selection = Selection {
             from: table.from.clone(),
             query: table.query.clone(),
-            texts: vec![table.by.to_lowercase()],
+            texts: table.by.iter().chain(&table.text).map(|name| name.to_lowercase()).collect(),
+            csv: csv.map_err(|why| RowsError::Refused(format!("labels.csv: {why}")))?,
             ..Selection::default()
         };
         let source = Box::pin(Source::open(&selection, Arc::clone(&quarantine))).await.map_err(unreadable)?;
@@ -142,32 +129,40 @@ impl LabelIndex {
             };
             Err(RowsError::Refused(format!("{setting}: {problem}")))
         };
-        let mut wanted =
-            vec![used("labels.by", &table.by, true)?, used("labels.column", &table.column, false)?];
-        wanted.extend(table.time.as_ref().map(|time| used("labels.time", time, true)).transpose()?);
+        let mut wanted = table.by.iter().map(|by| used("labels.by", by, true)).collect::<Result<Vec<_>, _>>()?;
+        wanted.push(used("labels.column", &table.column, false)?);
+        // The time may also be a field of the key, and a column is read only once.
+        let time = table.time.as_ref().map(|time| used("labels.time", time, true)).transpose()?;
+        let time = time.map(|time| {
+            wanted.iter().position(|column| column.name == time.name).unwrap_or_else(|| {
+                wanted.push(time);
+                wanted.len() - 1
+            })
+        });
         let row = used("", "row", false).ok().filter(|_| rules.is_per_request);
-        let mut labels =
-            Self { rules, has_times: table.time.is_some(), has_rows: row.is_some(), ..Self::default() };
+        let mut labels = Self { has_rows: row.is_some(), ..Self::new(rules) };
+        labels.times = time.map(|_| TimeReader::new(table.time_zone.as_deref())).transpose()?;
+        labels.notes.extend(source.notes().iter().map(|note| format!("The label table: {}", with_field_names(note))));
         wanted.extend(row);
         let mut batches = source.read(&wanted, &[]).await.map_err(unreadable)?;
         while let Some(batch) = batches.next().await {
             let batch = batch.map_err(unreadable)?.fed()?;
             let known = labels.values.len();
-            let (keys, values) = (batch.column(0), labels.intern_all(batch.column(1))?);
+            let (keys, values) = (&batch.columns()[..table.by.len()], labels.intern_all(batch.column(table.by.len()))?);
             budget.take(labels.values[known..].iter().map(Value::text_bytes).sum())?;
-            labels.rules.is_numeric |= keys.data_type().is_numeric();
-            labels.key_type = Some(keys.data_type().clone());
-            let times = labels.has_times.then(|| times(batch.column(2))).transpose()?;
+            let times = labels.times.as_mut().zip(time).map(|(reader, time)| reader.read(batch.column(time))).transpose()?;
             let rows = batch.columns().last().filter(|_| labels.has_rows);
-            budget.take(keys.get_array_memory_size().min(keys.len() * LABEL_BYTES))?;
-            labels.keys.push(Arc::clone(keys));
-            labels.add(keys, rows, &values, times, budget)?;
+            for (field, keys) in labels.key_fields.iter_mut().zip(keys) {
+                budget.take(keys.get_array_memory_size().min(keys.len() * LABEL_BYTES))?;
+                field.batches.push(Arc::clone(keys));
+            }
+            labels.add(keys, rows, &values, times.as_deref(), budget)?;
         }
         if let Some(first) = quarantine.first() {
             let count = quarantine.count();
             labels.notes.push(format!("{count} rows of the label table cannot be read. The first: {first}"));
         }
-        Ok(labels.indexed())
+        Ok(labels.indexed(table.pick))
     }
 
     /// Feedback belongs to its prediction however late it was sent, so its time is not read.
@@ -179,15 +174,15 @@ impl LabelIndex {
         let sent = Box::pin(feedback_labels(recording)).await?;
         let mut batches =
             sent.select_columns(&["decision", "row", "label", "value"])?.execute_stream().await?;
-        let mut labels = Self { rules, has_rows: true, ..Self::default() };
+        let mut labels = Self { has_rows: true, ..Self::new(rules) };
         while let Some(batch) = batches.next().await {
             let batch: RecordBatch = batch?;
             let (names, numbers) = (labels.intern_all(batch.column(2))?, labels.intern_all(batch.column(3))?);
             let values: Vec<_> =
                 names.into_iter().zip(numbers).map(|(name, number)| name.or(number)).collect();
-            labels.add(batch.column(0), Some(batch.column(1)), &values, None, budget)?;
+            labels.add(&batch.columns()[..1], Some(batch.column(1)), &values, None, budget)?;
         }
-        Ok(labels.indexed())
+        Ok(labels.indexed(None))
     }
 
     /// Returns the index of the value; `None` if the text stands for no label.
@@ -223,148 +218,76 @@ impl LabelIndex {
                 .collect());
         }
         let codes = Codes::of(column)?;
-        let by_code: Vec<Option<u32>> = codes.texts.iter().map(|text| self.intern(text?)).collect();
+        let mut rows = vec![0; codes.texts.len()];
+        codes.rows.iter().flatten().for_each(|code| rows[code as usize] += 1);
+        let value = |(text, rows): (Option<&str>, u64)| {
+            let text = text?.trim();
+            if text.is_empty() || !is_missing(text) || self.rules.classes.iter().any(|class| class == text) {
+                return self.intern(text);
+            }
+            *self.missing_words.entry(text.to_owned()).or_default() += rows;
+            None
+        };
+        let by_code: Vec<Option<u32>> = codes.texts.iter().zip(rows).map(value).collect();
         Ok(codes.rows.iter().map(|code| by_code[code? as usize]).collect())
+    }
+
+    /// The fingerprints of a batch of the labels' keys, which has one column for each field.
+    pub(super) fn fingerprints(&self, keys: &[ArrayRef]) -> Result<Vec<Option<u64>>, RowsError> {
+        let mut all = None;
+        for (field, keys) in self.key_fields.iter().zip(keys) {
+            all = Some(combined(all, field.plain(std::slice::from_ref(keys), keys.len())?));
+        }
+        Ok(all.unwrap_or_default())
     }
 
     fn add(
         &mut self,
-        keys: &ArrayRef,
+        keys: &[ArrayRef],
         rows: Option<&ArrayRef>,
         values: &[Option<u32>],
-        times: Option<(Int64Array, Vec<bool>)>,
+        times: Option<&[Option<LabelTime>]>,
         budget: &Budget,
     ) -> Result<(), RowsError> {
-        let rows = rows.map(integers).transpose()?;
-        let (before, mut complete) = (self.entries.len(), 0);
-        let JoinRules { is_numeric, times: predicted, after, .. } = self.rules.clone();
-        let useful = predicted.start.saturating_sub(DAY_US)..predicted.end.saturating_add(after);
-        for_each_key(keys, is_numeric, |index, key, _| {
-            let Some(value) = values[index] else { return };
-            let (time, is_date) = match &times {
-                Some((times, _)) if times.is_null(index) => return,
-                Some((times, dates)) => (times.value(index), dates[index]),
-                None => (0, false),
-            };
+        let (keys, rows, before) = (self.fingerprints(keys)?, rows.map(integers).transpose()?, self.unsorted.len());
+        let JoinRules { times: predicted, after, .. } = &self.rules;
+        let useful = predicted.start.saturating_sub(DAY_US)..predicted.end.saturating_add(*after);
+        for (index, (key, value)) in keys.into_iter().zip(values).enumerate() {
+            let Some(value) = *value else { continue };
             let key = match &rows {
-                Some(rows) if rows.is_null(index) => return,
-                Some(rows) => with_row(key.fingerprint(), rows.value(index)),
-                None => key.fingerprint(),
+                Some(rows) => key.filter(|_| rows.is_valid(index)).map(|key| with_row(key, rows.value(index))),
+                None => key,
             };
-            complete += 1;
-            if times.is_none() || useful.contains(&time) {
-                self.entries.push(Entry { key, time, value, is_date });
+            self.counts.read += 1;
+            match key.zip(times.map_or_else(|| Some(LabelTime::default()), |times| times[index])) {
+                None => self.counts.incomplete += 1,
+                Some((_, time)) if times.is_some() && !useful.contains(&time.micros) => self.counts.outside_range += 1,
+                Some((key, time)) => self.unsorted.push(Entry::new(key, time, value)),
             }
-        })?;
-        self.count += complete;
-        self.incomplete += values.iter().flatten().count() as u64 - complete;
-        budget.take((self.entries.len() - before) * LABEL_BYTES)
+        }
+        budget.take((self.unsorted.len() - before) * LABEL_BYTES)
     }
 
-    /// Merges the duplicates, and builds the hash table.
-    fn indexed(mut self) -> Self {
-        self.entries.sort_unstable_by_key(|entry| (entry.key, entry.time));
-        self.entries.dedup_by(|next, kept| {
-            let is_duplicate = (next.key, next.time) == (kept.key, kept.time);
-            if is_duplicate && self.values.get(next.value as usize) != self.values.get(kept.value as usize) {
-                kept.value = CONFLICT;
-            }
-            is_duplicate
-        });
-        self.by_key.reserve(self.entries.len());
-        let mut start = 0;
-        for entries in self.entries.chunk_by(|one, other| one.key == other.key) {
-            let end = start + entries.len() as u32;
-            self.by_key.insert(entries[0].key, start..end);
-            start = end;
+    fn indexed(mut self, pick: Option<Pick>) -> Self {
+        let (unsorted, after) = (std::mem::take(&mut self.unsorted), self.times.as_ref().map(|_| self.rules.after));
+        let (all, values) = (unsorted.len(), &self.values);
+        let are_same = |one: u32, other: u32| values.get(one as usize) == values.get(other as usize);
+        self.entries = LabelEntries::new(unsorted, after, pick, are_same);
+        self.counts.duplicates = (all - self.entries.len()) as u64;
+        if self.counts.incomplete > 0 {
+            let (count, lack) = (self.counts.incomplete, if self.times.is_some() { "key or time" } else { "key" });
+            self.notes.push(format!("{count} labels are left out because they have no {lack}."));
         }
-        if self.incomplete > 0 {
-            let lack = if self.has_times { "key or time" } else { "key" };
-            self.notes.push(format!("{} labels are left out because they have no {lack}.", self.incomplete));
-        }
+        self.notes.extend(self.missing_words.iter().map(|(word, rows)| {
+            format!("{rows} rows have '{word}' as their label, which counts as no label; if it is a class, list it in `classes`.")
+        }));
         self
     }
 
-    /// Finds the newest label of the key in the time after the prediction.
-    pub(super) fn find(&self, key: u64, predicted_at: i64) -> LabelMatch {
-        let Some(range) = self.by_key.get(&key) else { return LabelMatch::Nothing };
-        let mut entries = &self.entries[range.start as usize..range.end as usize];
-        if self.has_times {
-            let end = predicted_at.saturating_add(self.rules.after);
-            entries = &entries[..entries.partition_point(|entry| entry.time <= end)];
-        }
-        let is_later = |entry: &&Entry| {
-            !self.has_times
-                || entry.time.saturating_add(if entry.is_date { DAY_US } else { 0 }) > predicted_at
-        };
-        match entries.last().filter(is_later) {
-            None => LabelMatch::OtherTime,
-            Some(Entry { value: CONFLICT, .. }) => LabelMatch::Conflict,
-            Some(entry) => LabelMatch::Label(entry.value),
-        }
-    }
-
-    /// The fingerprint of the label key that has this hash. The keys are hashed on the first call.
-    pub(super) fn unhashed(&self, hashed: u64, hash: &HashFunction) -> Option<u64> {
-        let by_hash = self.by_hash.get_or_init(|| {
-            let mut by_hash = FastMap::default();
-            let mut add = |text: &[u8], key: JoinKey<'_>| {
-                by_hash.insert(JoinKey::Text(hash(text).as_bytes()).fingerprint(), key.fingerprint());
-            };
-            for keys in &self.keys {
-                // These keys were read before, so they cause no error.
-                let _ = for_each_key(keys, self.rules.is_numeric, |_, key, written| match key {
-                    JoinKey::Text(text) => add(text, key),
-                    JoinKey::Whole(number) => {
-                        let digits = number.to_string();
-                        add(digits.as_bytes(), key);
-                        written
-                            .filter(|text| *text != digits.as_bytes())
-                            .into_iter()
-                            .for_each(|text| add(text, key));
-                    }
-                });
-            }
-            by_hash
-        });
-        by_hash.get(&hashed).copied()
-    }
-
-    pub(super) fn has_times(&self) -> bool {
-        self.has_times
-    }
-}
-
-/// Microseconds since 1970, and whether each time is only a date. A time without a zone is in UTC.
-fn times(column: &ArrayRef) -> Result<(Int64Array, Vec<bool>), RowsError> {
-    let in_micros = |column: &ArrayRef| -> Result<Int64Array, RowsError> {
-        let times = cast(column, &DataType::Timestamp(TimeUnit::Microsecond, None))?;
-        Ok(cast(&times, &DataType::Int64)?.as_primitive::<Int64Type>().clone())
-    };
-    let advice = "`labels.query` can convert it, for example with to_timestamp()";
-    match column.data_type() {
-        DataType::Timestamp(..) => Ok((in_micros(column)?, vec![false; column.len()])),
-        DataType::Date32 | DataType::Date64 => Ok((in_micros(column)?, vec![true; column.len()])),
-        number if number.is_numeric() => Err(RowsError::Refused(format!(
-            "labels.time: the column has numbers and not timestamps; {advice}"
-        ))),
-        _ => {
-            let texts = cast(column, &DataType::Utf8)?;
-            let (times, texts) = (in_micros(&texts)?, texts.as_string::<i32>());
-            let mut unread =
-                texts.iter().zip(&times).filter_map(|(text, time)| text.filter(|_| time.is_none()));
-            if let Some(text) = unread.find(|text| !text.trim().is_empty()) {
-                let said = |value: &str| {
-                    format!(
-                        "labels.time: {value} is not a time such as 2025-03-01 or 2025-03-01T14:30:00Z; {advice}"
-                    )
-                };
-                return Err(RowsError::Unusable(Reason::quoting(
-                    said("a value"),
-                    said(&format!("'{text}'")),
-                )));
-            }
-            Ok((times, texts.iter().map(|text| text.is_some_and(|text| !text.contains(':'))).collect()))
-        }
+    /// What became of the labels in the join.
+    pub(super) fn counts(&self) -> LabelCounts {
+        let mut counts = self.counts;
+        self.entries.count(&mut counts);
+        counts
     }
 }

@@ -13,11 +13,17 @@ mod codes;
 mod comparison;
 mod groups;
 mod join;
+mod join_notes;
+mod key_fields;
 mod keys;
+mod label_entries;
+mod label_times;
 mod labels;
+mod near_misses;
 mod outputs;
 mod reading;
 mod replay;
+mod unit;
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -75,19 +81,20 @@ impl QualityMeasurement<'_> {
             return Err(RowsError::Refused(format!("segments: there may be at most {SEGMENTS_MAX} fields")));
         }
         let periods = Periods::of(query)?;
-        let key = match &query.labels {
-            Some(table) => log.find("labels.by", table.logged_as.as_ref().unwrap_or(&table.by))?,
-            None => LogField::column("decision"),
+        let key: Vec<LogField> = match &query.labels {
+            Some(table) => table.logged_as.iter().map(|name| log.find("labels.by", name)).collect::<Result<_, _>>()?,
+            None => vec![LogField::column("decision")],
         };
         let segments =
             query.segments.iter().filter(|_| pair.is_none()).map(|name| log.find("segments", name));
         let segments: Vec<LogField> = segments.collect::<Result<_, _>>()?;
         let outputs = ChosenOutputs::among(&log.fields_of("outputs"), query, self.names)?;
 
-        let is_log_numeric = log.types_of(&key).iter().any(|data_type| data_type.is_numeric());
+        let is_number = |field: &LogField| log.types_of(field).iter().any(|data_type| data_type.is_numeric());
         let rules = JoinRules {
-            is_numeric: is_log_numeric,
-            is_per_request: ["decision", "request_id"].map(LogField::column).contains(&key),
+            are_logged_as_numbers: key.iter().map(is_number).collect(),
+            is_per_request: ["decision", "request_id"].iter().any(|id| key == [LogField::column(id)]),
+            classes: query.classes.iter().chain(&query.positive).chain(&query.missing).cloned().collect(),
             times: query.from_us..query.until_us,
             after: query.after.filter(|after| !after.is_zero()).map_or(i64::MAX, micros),
         };
@@ -102,7 +109,8 @@ impl QualityMeasurement<'_> {
             query,
             periods,
             complete_until: query.now_us.saturating_sub(query.after.map_or(0, micros)),
-            key,
+            key: &key,
+            unit: unit::field(query, log, &groups)?,
             segments,
             outputs: &outputs,
             labels: &labels,
@@ -113,12 +121,16 @@ impl QualityMeasurement<'_> {
         };
         let joined = join.run(&groups)?;
 
+        let counts = labels.counts();
         let mut report = QualityReport {
             task: Some(self.likely_task(&outputs, &joined)),
             pending_rows: joined.unlabelled.pending,
-            notes: join_notes(query, &labels, &joined, is_log_numeric),
+            labels: Some(counts),
+            unusable_rows: joined.unlabelled.without_key + joined.unlabelled.conflict,
+            notes: join_notes::of(query, &labels, &counts, &joined),
             ..QualityReport::default()
         };
+        report.notes.extend(near_misses::notes(&labels, &key, &groups)?);
         report.notes.extend(outputs.guesses(query, self.names));
         if let Some(pair) = pair {
             Box::pin(comparison::add_to(&mut report, self, pair, (&labels, &outputs, &groups), joined))
@@ -151,55 +163,11 @@ impl QualityMeasurement<'_> {
     }
 }
 
-/// Explains predictions that have no label for another reason than that none has arrived.
-fn join_notes(
-    query: &QualityQuery,
-    labels: &LabelIndex,
-    joined: &JoinedRows,
-    is_log_numeric: bool,
-) -> Vec<String> {
-    let (mut notes, total, unlabelled) = (labels.notes.clone(), joined.total(), &joined.unlabelled);
-    let by = query.labels.as_ref().map_or("decision", |table| table.by.as_str());
-    if unlabelled.without_key > 0 {
-        let rows = unlabelled.without_key;
-        notes.push(format!("{rows} predictions cannot have a label, because their requests had no '{by}'."));
-    }
-    if unlabelled.conflict > 0 {
-        let (when, advice) = match labels.has_times() {
-            true => (" for the same time", ""),
-            false => ("", "; with `labels.time` the newest label counts"),
-        };
-        notes.push(format!(
-            "{} predictions are left out because the label table has duplicate keys with different labels{when}{advice}.",
-            unlabelled.conflict
-        ));
-    }
-    if total.labelled > 0 || unlabelled.conflict > 0 || total.rows == unlabelled.without_key {
-        return notes;
-    }
-    let kind = |is_numeric: bool| if is_numeric { "numbers" } else { "strings" };
-    notes.push(match (&query.labels, labels.count) {
-        (None, 0) => "No labels have been sent as feedback.".to_owned(),
-        (None, count) => format!("None of the {count} labels that were sent is for a prediction in this time."),
-        (Some(_), 0) => "The label table has no labels.".to_owned(),
-        (Some(_), _) if unlabelled.other_time > 0 => format!(
-            "{} predictions have labels with their key, but none whose time is after the prediction and within `after`.",
-            unlabelled.other_time
-        ),
-        (Some(_), count) => format!(
-            "None of the {count} labels matches a prediction by '{by}'{}. The label table has the key as {}, and the inference log as {}.",
-            if labels.has_times() { " and by time" } else { "" },
-            kind(labels.key_type.as_ref().is_some_and(DataType::is_numeric)),
-            kind(is_log_numeric)
-        ),
-    });
-    notes
-}
-
-fn unusable_note(version: &str, rows: usize) -> Option<String> {
-    (rows > 0).then(|| {
+fn add_unusable(report: &mut QualityReport, version: &str, rows: usize) {
+    report.unusable_rows += rows as u64;
+    report.notes.extend((rows > 0).then(|| {
         format!("{rows} labeled rows of version {version} are left out: the prediction is missing, NaN or infinite, or the label does not fit the model.")
-    })
+    }));
 }
 
 fn micros(duration: Duration) -> i64 {

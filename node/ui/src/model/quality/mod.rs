@@ -12,6 +12,7 @@ use http::HeaderMap;
 use jiff::Timestamp;
 use maud::{Markup, html};
 use starling_control::quality::Quality;
+use starling_control::quality::response::label_account;
 use starling_control::resources::Kind;
 use starling_proto::admin::{
     GetResourceRequest, Model, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
@@ -214,6 +215,7 @@ fn results(found: &QualityPanel, every: Duration, view: &PageContext) -> Markup 
             "Predictions from " (view.time(time(measured.from_unix_us))) " to " (view.time(time(measured.until_unix_us)))
             ". Ranges and shaded bands are 95% confidence intervals."
             @if !measured.positive.is_empty() { " The positive class is " span.long { (measured.positive) } "." }
+            @if let Some(account) = label_account(measured, |count| count.to_string()) { " Labels: " (account) "." }
         }
         (report::notes(&measured.notes))
         @if versions.iter().all(|group| group.rows == 0) {

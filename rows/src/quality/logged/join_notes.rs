@@ -1,0 +1,66 @@
+//! Explains predictions that have no label for another reason than that none has arrived, and labels that find no
+//! prediction.
+
+use starling_statistics::quality::{LabelCounts, QualityQuery};
+
+use super::join::JoinedRows;
+use super::label_times::TimeReader;
+use super::labels::LabelIndex;
+
+/// If more than one in this many labels of predicted keys comes at the wrong time, the report says so.
+const WRONG_TIME_AMONG: u64 = 10;
+
+pub(super) fn of(query: &QualityQuery, labels: &LabelIndex, counts: &LabelCounts, joined: &JoinedRows) -> Vec<String> {
+    let (mut notes, total, unlabelled) = (labels.notes.clone(), joined.total(), &joined.unlabelled);
+    let by = query.labels.as_ref().map_or_else(|| "decision".to_owned(), |table| table.by.join("' and '"));
+    if unlabelled.without_key > 0 {
+        let rows = unlabelled.without_key;
+        notes.push(format!("{rows} predictions cannot have a label, because their requests had no '{by}'."));
+    }
+    if unlabelled.conflict > 0 {
+        let (when, advice) = match labels.times {
+            Some(_) => (" for the same time", ""),
+            None => ("", "; with `labels.time` the newest label counts"),
+        };
+        notes.push(format!(
+            "{} predictions are left out because the label table has duplicate keys with different labels{when}{advice}.",
+            unlabelled.conflict
+        ));
+    }
+    if joined.ambiguous > 0 && query.labels.as_ref().is_some_and(|table| table.pick.is_none()) {
+        notes.push(format!(
+            "{} predictions are followed by several different labels, and the newest counts. Set `labels.pick` to first or newest, or add the field that tells them apart to `labels.by`.",
+            joined.ambiguous
+        ));
+    }
+    let is_many = |wrong: u64| wrong * WRONG_TIME_AMONG > counts.matched + counts.too_early + counts.too_late;
+    if let Some(fault) = labels.times.as_ref().and_then(TimeReader::likely_fault).filter(|_| is_many(counts.too_early)) {
+        notes.push(format!("{} labels are older than all predictions of their key. {fault}", counts.too_early));
+    }
+    if is_many(counts.too_late) {
+        notes.push(format!("{} labels follow their predictions by more than `after`, and are not used.", counts.too_late));
+    }
+    if total.labelled > 0 || unlabelled.conflict > 0 || total.rows == unlabelled.without_key {
+        return notes;
+    }
+    let kinds = |is_numeric: &dyn Fn(usize) -> bool| {
+        let kinds = (0..labels.key_fields.len()).map(|field| if is_numeric(field) { "numbers" } else { "strings" });
+        kinds.collect::<Vec<_>>().join(" and ")
+    };
+    notes.push(match (&query.labels, counts.read - counts.incomplete) {
+        (None, 0) => "No labels have been sent as feedback.".to_owned(),
+        (None, count) => format!("None of the {count} labels that were sent is for a prediction in this time."),
+        (Some(_), 0) => "The label table has no labels.".to_owned(),
+        (Some(_), _) if unlabelled.other_time > 0 => format!(
+            "{} predictions have labels with their key, but none whose time is after the prediction and within `after`.",
+            unlabelled.other_time
+        ),
+        (Some(_), count) => format!(
+            "None of the {count} labels matches a prediction by '{by}'{}. The label table has the key as {}, and the inference log as {}.",
+            if labels.times.is_some() { " and by time" } else { "" },
+            kinds(&|field| labels.key_fields[field].is_number_in_labels()),
+            kinds(&|field| labels.key_fields[field].is_logged_as_number)
+        ),
+    });
+    notes
+}

@@ -1,0 +1,200 @@
+//! Finds the label of a prediction by its key and time, and keeps track of what became of each label.
+
+use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
+
+use starling_statistics::quality::{LabelCounts, Pick};
+
+use super::keys::FastMap;
+use super::label_times::LabelTime;
+
+pub(super) const DAY_US: i64 = 86_400_000_000;
+/// The value of labels that contradict each other.
+const CONFLICT: u32 = u32::MAX;
+
+#[derive(Debug, Default)]
+pub(super) struct Entry {
+    key: u64,
+    /// Microseconds since 1970; 0 if the labels have no time.
+    time: i64,
+    is_date: bool,
+    /// Index into the values.
+    value: u32,
+    /// The labels of the key from this one up to the present one have the same value.
+    same_since: u32,
+    /// If this is the first label after a prediction: 1 more than the end of the labels that follow it in time.
+    reach: AtomicU32,
+    /// Only in the first label of a key: a prediction has the key.
+    is_predicted: AtomicBool,
+}
+
+impl Entry {
+    pub(super) fn new(key: u64, time: LabelTime, value: u32) -> Self {
+        Self { key, time: time.micros, is_date: time.is_date, value, ..Self::default() }
+    }
+}
+
+/// The result of looking for a prediction's label.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LabelMatch {
+    Label {
+        /// Index into the values.
+        value: u32,
+        /// Another `pick` could give another label.
+        is_ambiguous: bool,
+    },
+    Nothing,
+    /// The key has labels, but none in the time after the prediction.
+    OtherTime,
+    Conflict,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct LabelEntries {
+    /// Sorted by key and time.
+    entries: Vec<Entry>,
+    by_key: FastMap<u64, Range<u32>>,
+    /// Longest time from a prediction to its label, in microseconds; `None` if the labels have no time.
+    after: Option<i64>,
+    picks_first: bool,
+}
+
+impl LabelEntries {
+    /// Merges the labels that have the same key and time. `are_same` compares two values by their indexes.
+    pub(super) fn new(
+        mut entries: Vec<Entry>,
+        after: Option<i64>,
+        pick: Option<Pick>,
+        are_same: impl Fn(u32, u32) -> bool,
+    ) -> Self {
+        entries.sort_unstable_by_key(|entry| (entry.key, entry.time));
+        entries.dedup_by(|next, kept| {
+            let is_duplicate = (next.key, next.time) == (kept.key, kept.time);
+            if is_duplicate && !are_same(next.value, kept.value) {
+                kept.value = CONFLICT;
+            }
+            is_duplicate
+        });
+        let (mut by_key, mut start) = (FastMap::default(), 0);
+        by_key.reserve(entries.len());
+        for of_key in entries.chunk_by_mut(|one, other| one.key == other.key) {
+            for at in 1..of_key.len() {
+                let is_same = are_same(of_key[at - 1].value, of_key[at].value);
+                of_key[at].same_since = if is_same { of_key[at - 1].same_since } else { at as u32 };
+            }
+            let end = start + of_key.len() as u32;
+            by_key.insert(of_key[0].key, start..end);
+            start = end;
+        }
+        Self { entries, by_key, after, picks_first: pick == Some(Pick::First) }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    fn of_key(&self, key: u64) -> &[Entry] {
+        self.by_key.get(&key).map_or(&[], |range| &self.entries[range.start as usize..range.end as usize])
+    }
+
+    pub(super) fn has(&self, key: u64) -> bool {
+        self.by_key.contains_key(&key)
+    }
+
+    /// Whether labels have the key, and [`Self::find`] was never asked for it.
+    pub(super) fn is_unknown(&self, key: u64) -> bool {
+        self.of_key(key).first().is_some_and(|first| !first.is_predicted.load(Relaxed))
+    }
+
+    /// Picks among the labels of the key that follow the prediction within `after`.
+    pub(super) fn find(&self, key: u64, predicted_at: i64) -> LabelMatch {
+        let entries = self.of_key(key);
+        let Some(oldest) = entries.first() else { return LabelMatch::Nothing };
+        let Range { start, end } = self.following(entries, predicted_at);
+        // Reading first keeps the cores from taking a frequent key's memory from each other.
+        if !oldest.is_predicted.load(Relaxed) {
+            oldest.is_predicted.store(true, Relaxed);
+        }
+        if let Some(first) = entries.get(start).filter(|first| first.reach.load(Relaxed) <= end as u32) {
+            first.reach.fetch_max(end as u32 + 1, Relaxed);
+        }
+        let (Some(first), Some(newest)) = (entries[start..end].first(), entries[start..end].last()) else {
+            return LabelMatch::OtherTime;
+        };
+        match if self.picks_first { first.value } else { newest.value } {
+            CONFLICT => LabelMatch::Conflict,
+            value => LabelMatch::Label { value, is_ambiguous: newest.same_since as usize > start },
+        }
+    }
+
+    fn following(&self, entries: &[Entry], predicted_at: i64) -> Range<usize> {
+        let Some(after) = self.after else { return 0..entries.len() };
+        let later = entries.partition_point(|entry| entry.time <= predicted_at);
+        let is_same_day = |entry: &&Entry| entry.is_date && entry.time.saturating_add(DAY_US) > predicted_at;
+        let start = later - entries[..later].iter().rev().take_while(is_same_day).count();
+        start..entries.partition_point(|entry| entry.time <= predicted_at.saturating_add(after))
+    }
+
+    /// Adds what became of each label to the counts. All predictions must have been looked for.
+    pub(super) fn count(&self, counts: &mut LabelCounts) {
+        for of_key in self.entries.chunk_by(|one, other| one.key == other.key) {
+            if !of_key[0].is_predicted.load(Relaxed) {
+                counts.unknown_key += of_key.len() as u64;
+                continue;
+            }
+            let mut reach = 0;
+            for (entry, number) in of_key.iter().zip(1_u32..) {
+                reach = entry.reach.load(Relaxed).max(reach);
+                match reach {
+                    0 => counts.too_early += 1,
+                    reach if reach > number => counts.matched += 1,
+                    _ => counts.too_late += 1,
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_statistics::drift::summary::scrambled;
+
+    use super::*;
+
+    #[test]
+    fn labels_are_picked_and_counted_as_by_a_search_of_all_pairs() {
+        const AFTER: i64 = 6;
+        for (seed, pick) in (0..200).zip([Pick::Newest, Pick::First].into_iter().cycle()) {
+            let drawn = |number: u64, below: u64| scrambled(seed << 16 | number) % below;
+            // The key, the time and the value.
+            let labels: Vec<(u64, i64, u32)> =
+                (0..30).map(|time| (drawn(time, 4), time.cast_signed(), drawn(100 + time, 2) as u32)).collect();
+            let predictions: Vec<(u64, i64)> = (0..6).map(|at| (drawn(200 + at, 5), drawn(300 + at, 30).cast_signed())).collect();
+            let entries = labels.iter().map(|&(key, micros, value)| Entry::new(key, LabelTime { micros, is_date: false }, value));
+            let entries = LabelEntries::new(entries.collect(), Some(AFTER), Some(pick), |one, other| one == other);
+            for &(key, time) in &predictions {
+                let following = labels.iter().filter(|label| label.0 == key && (time + 1..=time + AFTER).contains(&label.1));
+                let values: Vec<u32> = following.map(|label| label.2).collect();
+                let picked = if pick == Pick::First { values.first() } else { values.last() };
+                let found = match entries.find(key, time) {
+                    LabelMatch::Label { value, is_ambiguous } => Some((value, is_ambiguous)),
+                    _ => None,
+                };
+                assert_eq!(found, picked.map(|value| (*value, values.iter().any(|other| other != value))));
+            }
+            let (mut found, mut expected) = (LabelCounts::default(), LabelCounts::default());
+            entries.count(&mut found);
+            for &(key, time, _) in &labels {
+                let delays = predictions.iter().filter(|prediction| prediction.0 == key).map(|(_, at)| time - at);
+                match (delays.clone().next(), delays.filter(|delay| *delay > 0).min()) {
+                    (None, _) => expected.unknown_key += 1,
+                    (_, None) => expected.too_early += 1,
+                    (_, Some(..=AFTER)) => expected.matched += 1,
+                    _ => expected.too_late += 1,
+                }
+            }
+            assert_eq!(found, expected, "{seed}");
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Reads the column with the times of the outcomes.
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, Int64Array};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, Int64Type, TimeUnit};
+use jiff::Timestamp;
+use jiff::civil::Time;
+use jiff::tz::{Offset, TimeZone};
+use starling_reason::Reason;
+
+use crate::RowsError;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct LabelTime {
+    /// Microseconds since 1970.
+    pub micros: i64,
+    /// The time is a date, so the outcome happened at any time of that day.
+    pub is_date: bool,
+}
+
+/// Reads times, and remembers what could explain labels that come too early.
+#[derive(Debug, Default)]
+pub(super) struct TimeReader {
+    /// The zone of times that have none; `None` for UTC.
+    zone: Option<TimeZone>,
+    has_midnights: bool,
+    has_other_times: bool,
+    has_times_without_zone: bool,
+}
+
+impl TimeReader {
+    pub(super) fn new(zone: Option<&str>) -> Result<Self, RowsError> {
+        let zone = zone.map(TimeZone::get).transpose();
+        let zone = zone.map_err(|error| RowsError::Refused(format!("labels.timeZone: {error}")))?;
+        Ok(Self { zone, ..Self::default() })
+    }
+
+    pub(super) fn read(&mut self, column: &ArrayRef) -> Result<Vec<Option<LabelTime>>, RowsError> {
+        let advice = "`labels.query` can convert it, for example with to_timestamp()";
+        let (is_date, has_zone) = match column.data_type() {
+            DataType::Timestamp(_, zone) => (false, zone.is_some()),
+            DataType::Date32 | DataType::Date64 => (true, false),
+            number if number.is_numeric() => {
+                let problem = format!("labels.time: the column has numbers and not timestamps; {advice}");
+                return Err(RowsError::Refused(problem));
+            }
+            _ => return self.read_texts(&cast(column, &DataType::Utf8)?, advice),
+        };
+        Ok(in_micros(column)?.iter().map(|micros| Some(self.time(micros?, is_date, has_zone))).collect())
+    }
+
+    fn read_texts(&mut self, texts: &ArrayRef, advice: &str) -> Result<Vec<Option<LabelTime>>, RowsError> {
+        let time = |(text, micros): (Option<&str>, Option<i64>)| match (text, micros) {
+            (Some(text), Some(micros)) => Ok(Some(self.time(micros, !text.contains(':'), has_zone(text)))),
+            (Some(text), None) if !crate::typing::is_missing(text) => {
+                let said = |value: &str| {
+                    format!("labels.time: {value} is not a time such as 2025-03-01 or 2025-03-01T14:30:00Z; {advice}")
+                };
+                Err(RowsError::Unusable(Reason::quoting(said("a value"), said(&format!("'{text}'")))))
+            }
+            _ => Ok(None),
+        };
+        let micros = in_micros(texts)?;
+        texts.as_string::<i32>().iter().zip(&micros).map(time).collect()
+    }
+
+    /// `micros` reads a time without a zone as UTC.
+    fn time(&mut self, micros: i64, is_date: bool, has_zone: bool) -> LabelTime {
+        let Ok(written) = Timestamp::from_microsecond(micros).map(|time| Offset::UTC.to_datetime(time)) else {
+            return LabelTime { micros, is_date };
+        };
+        let is_midnight = written.time() == Time::midnight();
+        self.has_midnights |= is_midnight && !is_date;
+        self.has_other_times |= !is_midnight;
+        self.has_times_without_zone |= !has_zone;
+        let in_zone = self.zone.as_ref().filter(|_| !has_zone).and_then(|zone| zone.to_timestamp(written).ok());
+        LabelTime { micros: in_zone.map_or(micros, Timestamp::as_microsecond), is_date }
+    }
+
+    /// A likely reason why labels seem to be older than their predictions, as a sentence.
+    pub(super) fn likely_fault(&self) -> Option<&'static str> {
+        if self.has_midnights && !self.has_other_times {
+            return Some(
+                "All their times are midnight, so they are probably dates without a time; `labels.query` can cast them to DATE, which stands for the whole day.",
+            );
+        }
+        (self.has_times_without_zone && self.zone.is_none())
+            .then_some("Their times have no zone and are read as UTC; `labels.timeZone` sets it.")
+    }
+}
+
+fn in_micros(column: &ArrayRef) -> Result<Int64Array, RowsError> {
+    let times = cast(column, &DataType::Timestamp(TimeUnit::Microsecond, None))?;
+    Ok(cast(&times, &DataType::Int64)?.as_primitive::<Int64Type>().clone())
+}
+
+/// Whether an offset or the name of a zone follows the time of day.
+fn has_zone(text: &str) -> bool {
+    let time_of_day = text.split_once(':').map_or("", |(_, rest)| rest);
+    time_of_day.contains(|letter: char| matches!(letter, '+' | '-') || letter.is_ascii_alphabetic())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use datafusion::arrow::array::StringArray;
+
+    use super::*;
+
+    #[test]
+    fn the_zone_applies_only_to_times_without_one() {
+        let cases = [
+            ("2025-07-01 12:00:00", "2025-07-01T10:00:00Z"),
+            ("2025-01-01T12:00:00.5", "2025-01-01T11:00:00.5Z"),
+            ("2025-07-01", "2025-06-30T22:00:00Z"),
+            ("2025-07-01T12:00:00Z", "2025-07-01T12:00:00Z"),
+            ("2025-07-01 12:00:00-05:00", "2025-07-01T17:00:00Z"),
+        ];
+        let texts: ArrayRef = Arc::new(StringArray::from_iter_values(cases.map(|(text, _)| text)));
+        let times = TimeReader::new(Some("Europe/Berlin")).unwrap().read(&texts).unwrap();
+        for (time, (text, expected)) in times.into_iter().zip(cases) {
+            assert_eq!(Timestamp::from_microsecond(time.unwrap().micros).unwrap().to_string(), expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Finds labels whose keys would match a prediction if they were spelled a little differently. It only names the cause:
+//! `007` and `7` may be different customers, so no key is ever repaired.
+
+use std::collections::BTreeMap;
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::DataType;
+use parking_lot::Mutex;
+
+use super::key_fields::KeyField;
+use super::keys::{FastMap, JoinKey, combined, with_row};
+use super::labels::LabelIndex;
+use crate::RowsError;
+use crate::record::scan::{LogField, RowGroup, for_each_batch};
+
+/// Most unknown keys that are tried again.
+const KEYS_MAX: usize = 100_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cause {
+    Padding,
+    Case,
+    Midnight,
+    Zeros,
+}
+
+impl Cause {
+    /// The two texts must have the same [`loose`] fingerprint. `None` if they are the same key.
+    fn of(one: &str, other: &str, is_numeric: bool) -> Option<Self> {
+        if JoinKey::of_text(one.as_bytes(), is_numeric) == JoinKey::of_text(other.as_bytes(), is_numeric) {
+            return None;
+        }
+        let (one, other) = (one.trim(), other.trim());
+        Some(if one == other {
+            Self::Padding
+        } else if one.to_lowercase() == other.to_lowercase() {
+            Self::Case
+        } else if without_midnight(one) == without_midnight(other) {
+            Self::Midnight
+        } else {
+            Self::Zeros
+        })
+    }
+
+    fn describe(self) -> &'static str {
+        match self {
+            Self::Padding => "spaces before or after the key",
+            Self::Case => "upper and lower case",
+            Self::Midnight => "the time 00:00:00, which only one side has after its dates",
+            Self::Zeros => "leading zeros, which spreadsheets remove",
+        }
+    }
+}
+
+fn without_midnight(text: &str) -> &str {
+    let is_midnight = |time: &str| time.starts_with(['T', ' ']) && time[1..].trim_end_matches('Z').chars().all(|sign| "0:.+".contains(sign));
+    text.split_at_checked(10).filter(|(_, time)| time.contains("00:00") && is_midnight(time)).map_or(text, |(date, _)| date)
+}
+
+/// A fingerprint that ignores all of the causes.
+fn loose(texts: &[&str]) -> u64 {
+    texts.iter().fold(0, |all, text| {
+        let text = without_midnight(text.trim()).to_lowercase();
+        with_row(all, JoinKey::of_text(text.as_bytes(), true).fingerprint().cast_signed())
+    })
+}
+
+/// The fields of a batch of keys as texts. Each field has one array for each of its types.
+struct KeyTexts(Vec<Vec<ArrayRef>>);
+
+impl KeyTexts {
+    fn of<'a>(fields: impl Iterator<Item = &'a [ArrayRef]>) -> Self {
+        let texts = |types: &[ArrayRef]| types.iter().filter_map(|values| cast(values, &DataType::Utf8).ok()).collect();
+        Self(fields.map(texts).collect())
+    }
+
+    fn row(&self, row: usize) -> Option<Vec<&str>> {
+        let mut texts = Vec::with_capacity(self.0.len());
+        for types in &self.0 {
+            texts.push(types.iter().find(|texts| texts.is_valid(row))?.as_string::<i32>().value(row));
+        }
+        Some(texts)
+    }
+}
+
+/// Returns a note for each cause. The join must have run; `key` has the fields of the key in the inference log.
+pub(super) fn notes(labels: &LabelIndex, key: &[LogField], groups: &[RowGroup]) -> Result<Vec<String>, RowsError> {
+    // Numbers are already compared by their values.
+    if labels.rules.is_per_request || labels.key_fields.iter().all(KeyField::is_numeric) {
+        return Ok(Vec::new());
+    }
+    let unknown = unknown_keys(labels)?;
+    if unknown.is_empty() {
+        return Ok(Vec::new());
+    }
+    let found = Mutex::new(FastMap::<u64, Cause>::default());
+    for_each_batch(groups, key, |_, batch| {
+        let (mut exact, texts) = (None, KeyTexts::of(batch.fields.iter().map(Vec::as_slice)));
+        for (field, types) in labels.key_fields.iter().zip(&batch.fields) {
+            exact = Some(combined(exact, field.plain(types, batch.rows)?));
+        }
+        for (row, exact) in exact.into_iter().flatten().enumerate() {
+            let is_unmatched = exact.is_some_and(|key| !labels.entries.has(key));
+            let Some(logged) = is_unmatched.then(|| texts.row(row)).flatten() else { continue };
+            let fingerprint = loose(&logged);
+            let Some(of_label) = unknown.get(&fingerprint) else { continue };
+            let mut fields = logged.iter().zip(of_label).zip(&labels.key_fields);
+            let cause = fields.find_map(|((logged, of_label), field)| Cause::of(logged, of_label, field.is_numeric()));
+            found.lock().extend(cause.map(|cause| (fingerprint, cause)));
+        }
+        Ok(())
+    })?;
+    let mut counts: BTreeMap<Cause, u64> = BTreeMap::new();
+    found.into_inner().into_values().for_each(|cause| *counts.entry(cause).or_default() += 1);
+    let at_least = if unknown.len() < KEYS_MAX { "" } else { "At least " };
+    let note = |(cause, keys): (Cause, u64)| {
+        format!(
+            "{at_least}{keys} keys of the labels match no prediction, and differ from a logged key only in {}. Correct the table, or convert the key with `labels.query`.",
+            cause.describe()
+        )
+    };
+    Ok(counts.into_iter().map(note).collect())
+}
+
+/// The keys of labels that no prediction has, by their loose fingerprints.
+fn unknown_keys(labels: &LabelIndex) -> Result<FastMap<u64, Vec<String>>, RowsError> {
+    let mut unknown = FastMap::default();
+    for batch in 0..labels.key_fields.first().map_or(0, |field| field.batches.len()) {
+        let keys: Vec<ArrayRef> = labels.key_fields.iter().map(|field| ArrayRef::clone(&field.batches[batch])).collect();
+        let texts = KeyTexts::of(keys.chunks(1));
+        for (row, key) in labels.fingerprints(&keys)?.into_iter().enumerate() {
+            if unknown.len() < KEYS_MAX
+                && key.is_some_and(|key| labels.entries.is_unknown(key))
+                && let Some(texts) = texts.row(row)
+            {
+                unknown.insert(loose(&texts), texts.into_iter().map(str::to_owned).collect());
+            }
+        }
+    }
+    Ok(unknown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_nearly_match_have_their_cause() {
+        for (one, other, cause) in [
+            ("004217", "4217", Cause::Zeros),
+            ("c-17  ", "c-17", Cause::Padding),
+            ("AB17", "ab17", Cause::Case),
+            ("2025-03-01T00:00:00", "2025-03-01", Cause::Midnight),
+            ("2025-03-01 00:00:00+00:00", "2025-03-01", Cause::Midnight),
+        ] {
+            assert_eq!((loose(&[one]), Cause::of(one, other, false)), (loose(&[other]), Some(cause)), "{one}");
+        }
+        for (one, other) in [("2025-03-01T00:00:01", "2025-03-01"), ("4217", "42170"), ("A007", "A7")] {
+            assert_ne!(loose(&[one]), loose(&[other]), "{one}");
+        }
+    }
+}
