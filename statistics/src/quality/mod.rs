@@ -18,7 +18,7 @@ pub use metric::{Metric, Task};
 pub use query::{LabelTable, Pick, QualityQuery};
 pub use report::{
     CalibrationBin, ClassCoverage, ComparedVersion, ConfusionMatrix, Group, LabelCounts, MetricValues, PairedComparison,
-    Period, QualityReport, Segment,
+    Period, QualityReport, RecentRows, Segment,
 };
 pub use sample::LabelledSample;
 pub use units::Units;

@@ -1,5 +1,6 @@
 //! Describes which logged predictions are measured, and how they are joined with their labels.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,15 @@ pub struct QualityQuery {
     pub has_segments_by_period: bool,
     /// Labels of the versions to report; empty for all.
     pub versions: Vec<String>,
+}
+
+impl QualityQuery {
+    /// A range as long as that of the measured predictions, which ends now. A broken model must show before `after`
+    /// has passed.
+    #[must_use]
+    pub fn recent(&self) -> Range<i64> {
+        self.now_us.saturating_sub(self.until_us.saturating_sub(self.from_us))..self.now_us
+    }
 }
 
 /// A table of labels, in any place and format that batch jobs can read.

@@ -21,6 +21,10 @@ pub struct QualityReport {
     pub comparison: Option<PairedComparison>,
     /// Predictions in the time range that do not count yet, because they are younger than `after`.
     pub pending_rows: u64,
+    /// For each version, its predictions in a range of the same length that ends now, whether they have labels or not.
+    pub recent: BTreeMap<String, RecentRows>,
+    /// Predictions of a node could not be read.
+    pub is_incomplete: bool,
     /// `None` if nothing was logged, so that no label was read.
     pub labels: Option<LabelCounts>,
     /// Predictions that are left out although a label may exist: they have no key, their labels contradict each other
@@ -28,6 +32,14 @@ pub struct QualityReport {
     pub unusable_rows: u64,
     /// Warnings for the user as whole sentences, such as that no key of the labels matches a prediction.
     pub notes: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RecentRows {
+    pub rows: u64,
+    /// The number of `rows` whose score is NaN or infinite.
+    pub non_finite_rows: u64,
 }
 
 /// What became of the labels. The other counts add up to `read`.

@@ -29,6 +29,7 @@ fn built_in() -> Vec<AlertCondition> {
         json!({ "signal": "unrecorded", "atLeast": "1" }),
         json!({ "signal": "errorRatio", "atLeast": "0.1%" }),
         json!({ "signal": "turnedAwayRatio", "atLeast": "0.1%" }),
+        json!({ "signal": "nonFiniteRatio", "atLeast": "0.1%" }),
     ];
     // Every fact is a problem while it is true.
     let is_fact = |signal: &Signal| signal.unit() == Unit::Fact && *signal != Signal::NodeDown;
@@ -138,7 +139,7 @@ fn with_numbers(finding: Finding, condition: &AlertCondition, value: Option<f64>
 fn command_for(signal: Signal, about: &str) -> String {
     let (kind, name) = (about.split(' ').next().unwrap_or_default(), name_of(about));
     match kind {
-        _ if signal == Signal::QualityFailing => format!("starling quality {name}"),
+        _ if matches!(signal, Signal::QualityFailing | Signal::NonFiniteRatio) => format!("starling quality {name}"),
         "rollout" => format!("starling rollout status {name}"),
         "node" if signal != Signal::NodeDown => format!("starling logs --node {name}"),
         _ => format!("starling describe {about}"),
@@ -206,7 +207,7 @@ mod tests {
 
     #[test]
     fn each_has_its_line_and_the_command_that_shows_more() {
-        assert_eq!(built_in().len(), 18);
+        assert_eq!(built_in().len(), 19);
         let mut cluster = TestState::default();
         cluster.register("digits");
         let (here, gone) = (cluster.join().get(), cluster.join().get());

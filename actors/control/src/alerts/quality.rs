@@ -27,13 +27,14 @@ pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over
     let mut open_segments = None;
     for model in all_named(state, KIND).filter_map(|quality| state.models.get(quality.key.name.as_str())) {
         let measured = measured.get(&model.id);
+        let is_incomplete = measured.is_some_and(|one| one.incomplete || !one.failure.is_empty());
         let why = match measured {
             None => {
                 readings.is_complete = false;
                 "the measurement has not finished yet"
             }
             Some(measured) if !measured.failure.is_empty() => measured.failure.as_str(),
-            Some(measured) if measured.groups.is_empty() => {
+            Some(measured) if measured.groups.is_empty() && !is_incomplete => {
                 "the window has no logged predictions that are older than `after`"
             }
             Some(measured) => {
@@ -42,12 +43,15 @@ pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over
                         && model.versions.values().any(|version| version.label.as_str() == group.version)
                 };
                 let groups = measured.groups.iter().filter(is_wanted);
-                readings.all.extend(groups.map(|group| reading(model, group, signal)));
-                continue;
+                readings.all.extend(groups.map(|group| Reading { is_incomplete, ..reading(model, group, signal) }));
+                if !is_incomplete {
+                    continue;
+                }
+                "the predictions of a node cannot be read"
             }
         };
         // The subjects stay listed, or their alerts would resolve with every new leader and every outage.
-        let unknown = |about: String| Reading { why: why.to_owned(), ..Reading::amount(about, None) };
+        let unknown = |about: String| Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
         let versions =
             model.versions.values().map(|version| format!("version {} {}", model.name, version.label));
         readings.all.extend(versions.map(unknown));
@@ -59,7 +63,7 @@ pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over
             );
         }
     }
-    // Two long values may have been cut to the same name.
+    // A subject may be listed as measured and then as unknown, and two long values may have been cut to the same name.
     readings.all.sort_by(|one, other| one.about.cmp(&other.about));
     readings.all.dedup_by(|one, other| one.about == other.about);
     readings

@@ -445,8 +445,14 @@ fn a_quality_alert_needs_the_whole_interval_and_outlasts_a_missing_measurement()
             ..QualityGroup::default()
         };
         let quality =
-            MeasuredQuality { model_id, over_ms: 60_000, groups: vec![group], failure: String::new() };
+            MeasuredQuality { model_id, over_ms: 60_000, groups: vec![group], ..MeasuredQuality::default() };
         NodeReport { qualities: vec![quality], ..report(node, &[]) }
+    };
+    let without_a_node = |auc: f64, groups: usize| {
+        let mut report = measured(auc);
+        report.qualities[0].incomplete = true;
+        report.qualities[0].groups.truncate(groups);
+        report
     };
     for (report, messages) in [
         (measured(0.78), 0),
@@ -454,6 +460,8 @@ fn a_quality_alert_needs_the_whole_interval_and_outlasts_a_missing_measurement()
         // A new leader has not measured yet.
         (report(node, &[]), 1),
         (measured(0.78), 1),
+        (without_a_node(0.95, 1), 1),
+        (without_a_node(0.95, 0), 1),
         (measured(0.81), 2),
     ] {
         world.rounds(2, SECOND, &[report]);

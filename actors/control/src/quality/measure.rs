@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use starling_domain::State;
 use starling_proto::admin::{QualityRequest, QualityResponse};
-use starling_statistics::quality::{Period, QualityReport};
+use starling_statistics::quality::Period;
 use tokio::sync::Semaphore;
 
 use super::Quality;
@@ -75,10 +75,7 @@ impl Quality {
         let work =
             WorkerRequest { model: model.clone(), query, places, databases, comparison, is_waited_for };
         let _permit = MEASURING.acquire().await;
-        let report = match log.quality(work).await {
-            Err(RecordError::NothingRecorded(_)) => QualityReport::default(),
-            measured => measured.map_err(QualityError::Record)?,
-        };
+        let report = log.quality(work).await.map_err(QualityError::Record)?;
         let mut response = response::from_report(&model, range, &report, confidence);
         if report.groups.is_empty() && report.comparison.as_ref().is_none_or(|compared| compared.rows == 0) {
             response.notes.insert(0, no_predictions(&subject, self));

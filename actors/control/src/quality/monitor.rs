@@ -1,6 +1,7 @@
 //! The leader measures the quality of every model that has `quality`, and puts the results into its report. Alerts
 //! and `starling status` read them from there.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +16,13 @@ use tokio::time::Instant;
 
 use super::Quality;
 use crate::alerts::{Alert, AlertCondition};
-use crate::record::Capture;
+use crate::record::{Capture, INTERVALS_AFTER_FAILURE};
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
 use crate::signals::{ClusterView, Monitored, Per, Probe, QUALITY_WINDOW, Reading, Signal};
 
 /// A measurement reads the whole label table, so it is repeated only after this many intervals of the journal.
 const INTERVALS_BETWEEN: u32 = 60;
-/// A failed measurement is repeated sooner.
-const INTERVALS_AFTER_FAILURE: u32 = 5;
 /// How often the monitor looks for measurements that are due.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// A failure becomes part of the status of alerts, whose size is limited.
@@ -93,7 +92,8 @@ impl QualityMonitor {
             if let Err(error) = &outcome {
                 tracing::warn!(model = wanted.model, error, "the quality of a model cannot be measured");
             }
-            let intervals = if outcome.is_ok() { INTERVALS_BETWEEN } else { INTERVALS_AFTER_FAILURE };
+            let is_complete = outcome.as_ref().is_ok_and(|response| !response.incomplete);
+            let intervals = if is_complete { INTERVALS_BETWEEN } else { INTERVALS_AFTER_FAILURE };
             let result = for_alerts(key, outcome, &wanted.segment_signals);
             let due = Instant::now() + self.interval * intervals;
             self.measurements.lock().insert(key, Measurement { wanted, due, result });
@@ -158,7 +158,7 @@ pub fn for_alerts(
         Ok(response) => response,
         Err(error) => {
             let failure = error.chars().take(FAILURE_CHARACTERS_MAX).collect();
-            return MeasuredQuality { model_id, over_ms, groups: Vec::new(), failure };
+            return MeasuredQuality { model_id, over_ms, failure, ..MeasuredQuality::default() };
         }
     };
     let versions = response.versions.into_iter().map(|version| QualityGroup {
@@ -174,11 +174,32 @@ pub fn for_alerts(
                 .retain(|metric| segment_signals.iter().any(|signal| signal.name() == metric.name));
             segment
         });
-    MeasuredQuality { model_id, over_ms, groups: versions.chain(segments).collect(), failure: String::new() }
+    MeasuredQuality { model_id, over_ms, groups: versions.chain(segments).collect(), failure: String::new(), incomplete: response.incomplete, recent: response.recent }
 }
 
 impl Monitored for Quality {
-    const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::QualityFailing, failing)];
+    const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::QualityFailing, failing), (Signal::NonFiniteRatio, non_finite)];
+}
+
+/// Returns each version's share of NaN and infinite predictions, in the shortest window that its model is measured over.
+fn non_finite(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let mut measured = Vec::from_iter(cluster.live_reports().flat_map(|report| &report.qualities));
+    measured.sort_by_key(|one| (one.failure.is_empty(), Reverse(one.over_ms)));
+    let measured: BTreeMap<u64, &MeasuredQuality> = measured.into_iter().map(|one| (one.model_id, one)).collect();
+    let mut readings = Vec::new();
+    for model in all_of::<Quality>(cluster.state).filter_map(|quality| cluster.state.models.get(quality.key.name.as_str())) {
+        let measured = measured.get(&model.id);
+        let is_incomplete = measured.is_none_or(|one| one.incomplete || !one.failure.is_empty());
+        for version in model.versions.values() {
+            let recent = measured.and_then(|one| one.recent.iter().find(|recent| recent.version == version.label.as_str()));
+            // A version without predictions has no bad ones, so that its alert resolves after a rollback.
+            let (rows, non_finite) = recent.map_or((0, 0), |recent| (recent.rows, recent.non_finite));
+            let value = (rows > 0 || !is_incomplete).then(|| non_finite as f64 / rows.max(1) as f64);
+            let about = format!("version {} {}", model.name, version.label);
+            readings.push(Reading { requests: rows, is_incomplete, ..Reading::amount(about, value) });
+        }
+    }
+    readings
 }
 
 /// Returns the models whose last measurement failed.

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use starling_proto::admin::{
     CalibrationBin, ClassCoverage, ConfusionCell, LabelCounts, QualityComparison, QualityDifference, QualityGroup,
-    QualityMetric, QualityResponse,
+    QualityMetric, QualityResponse, RecentPredictions,
 };
 use starling_statistics::Alpha;
 use starling_statistics::quality::{
@@ -43,6 +43,11 @@ pub fn from_report(
     };
     let mut periods = groups(true, false);
     periods.sort_by_key(|period| period.from_unix_us);
+    let recent = report.recent.iter().map(|(version, recent)| RecentPredictions {
+        version: version.clone(),
+        rows: recent.rows,
+        non_finite: recent.non_finite_rows,
+    });
     QualityResponse {
         model: model.to_owned(),
         task: report.task.map(|task| task.name().to_owned()).unwrap_or_default(),
@@ -65,6 +70,8 @@ pub fn from_report(
             incomplete: counts.incomplete,
         }),
         unusable: report.unusable_rows,
+        incomplete: report.is_incomplete,
+        recent: recent.collect(),
     }
 }
 

@@ -14,7 +14,7 @@ use starling_proto::admin::DriftResponse;
 use starling_proto::peer::node_report::Drift;
 use tokio::time::Instant;
 
-use super::Capture;
+use super::{Capture, INTERVALS_AFTER_FAILURE};
 use super::drift_reference::{DriftReference, orphans};
 use super::inference_log::{InferenceLog, InferenceLogInner, RecordError, call_worker, captures, work};
 use super::worker_protocol::{DriftQuestion, DriftResult, RecordReply, RecordRequest};
@@ -36,6 +36,8 @@ struct Check {
     /// The revision of the reference that was used. A model is checked again at once if it changes.
     reference: Option<LogIndex>,
     found: DriftResult,
+    /// The check failed, or the predictions of a node could not be read.
+    is_incomplete: bool,
 }
 
 /// The last check of each model, by its id; empty unless this node leads.
@@ -66,12 +68,13 @@ impl DriftResults {
 
     /// The results for the leader's report.
     fn to_wire(&self) -> Vec<Drift> {
-        let to_wire = |(model_id, Check { found, .. }): (&u64, &Check)| Drift {
+        let to_wire = |(model_id, Check { found, is_incomplete, .. }): (&u64, &Check)| Drift {
             model_id: *model_id,
             rows: found.rows,
             columns: found.columns,
             named: found.drifted.iter().take(NAMED_MAX).cloned().collect(),
             drifted: u32::try_from(found.drifted.len()).unwrap_or(u32::MAX),
+            incomplete: *is_incomplete,
         };
         self.change(|looks| looks.iter().map(to_wire).collect())
     }
@@ -97,12 +100,13 @@ fn readings(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let logged: BTreeSet<&str> = all_of::<Capture>(state).map(|capture| capture.key.name.as_str()).collect();
     let reading = |model: &Model| {
         let about = format!("model {}", model.name);
+        let is_incomplete = known.get(&model.id).is_some_and(|drift| drift.incomplete);
         let Some(drift) = known.get(&model.id).filter(|drift| drift.rows > 0 && drift.columns > 0) else {
             let why = match logged.contains(model.name.as_str()) {
                 true => "too few predictions have been logged and compared so far",
                 false => "inference logging (`capture`) is off for this model",
             };
-            return Reading { why: why.to_owned(), ..Reading::amount(about, None) };
+            return Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
         };
         let more = (drift.drifted as usize).saturating_sub(drift.named.len());
         let why = match drift.named.join(", ") {
@@ -111,7 +115,7 @@ fn readings(cluster: &ClusterView<'_>) -> Vec<Reading> {
             named => named,
         };
         let value = Some(f64::from(drift.drifted) / f64::from(drift.columns));
-        Reading { requests: drift.rows, why, ..Reading::amount(about, value) }
+        Reading { requests: drift.rows, why, is_incomplete, ..Reading::amount(about, value) }
     };
     state.models.iter().map(|model| reading(model)).collect()
 }
@@ -134,26 +138,26 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
             let (reference, spec) =
                 stored.map(|(revision, spec)| (revision, json!(spec).to_string())).unzip();
             let is_recent = |check: &Check| {
-                check.reference == reference
-                    && check.at.elapsed() < record.config.interval * INTERVALS_BETWEEN
+                let intervals = if check.is_incomplete { INTERVALS_AFTER_FAILURE } else { INTERVALS_BETWEEN };
+                check.reference == reference && check.at.elapsed() < record.config.interval * intervals
             };
             if looks.change(|looks| looks.get(&model_id).is_some_and(is_recent)) {
                 continue;
             }
-            // Rows that other nodes do not provide are left out.
-            let tables = record.tables_of(&model, &mut Vec::new()).await;
-            let found =
-                match call_worker(&RecordRequest::Drift { model: model.clone(), tables, reference: spec })
-                    .await
-                {
-                    Ok(RecordReply::Looked(found)) => found,
-                    Ok(_) => DriftResult::default(),
-                    Err(error) => {
-                        tracing::warn!(model, %error, "whether it has drifted is not known");
-                        DriftResult::default()
-                    }
-                };
-            looks.change(|looks| looks.insert(model_id, Check { at: Instant::now(), reference, found }));
+            let mut gaps = Vec::new();
+            let tables = record.tables_of(&model, &mut gaps).await;
+            let reply = call_worker(&RecordRequest::Drift { model: model.clone(), tables, reference: spec }).await;
+            let is_incomplete = !gaps.is_empty() || reply.is_err();
+            let found = match reply {
+                Ok(RecordReply::Looked(found)) => found,
+                Ok(_) => DriftResult::default(),
+                Err(error) => {
+                    tracing::warn!(model, %error, "whether it has drifted is not known");
+                    DriftResult::default()
+                }
+            };
+            let check = Check { at: Instant::now(), reference, found, is_incomplete };
+            looks.change(|looks| looks.insert(model_id, check));
         }
     }
 }

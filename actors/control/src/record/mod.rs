@@ -45,6 +45,10 @@ pub use inference_log::{InferenceLog, RecordConfig};
 pub use labels::FeedbackEntries;
 pub use peers::PeerRecordService;
 
+/// A measurement of drift or quality that failed, or that lacked the predictions of a node, is repeated after this many
+/// intervals of the journal.
+pub(crate) const INTERVALS_AFTER_FAILURE: u32 = 5;
+
 /// Inference logging: which predictions of a model are logged. The resource has the name of its model.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]

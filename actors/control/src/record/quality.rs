@@ -84,9 +84,13 @@ impl InferenceLog {
         let file = tempfile::NamedTempFile::new()?;
         let task =
             QualityWork { request, predictions, shadows, hash_key, hashed, out: file.path().to_owned() };
-        work(&RecordRequest::Quality(Box::new(task))).await?;
-        let mut report: QualityReport = serde_json::from_slice(&tokio::fs::read(file.path()).await?)
-            .map_err(|error| RecordError::Failed(error.to_string()))?;
+        let mut report: QualityReport = match work(&RecordRequest::Quality(Box::new(task))).await {
+            Err(RecordError::NothingRecorded(_)) => QualityReport::default(),
+            Err(error) => return Err(error),
+            Ok(_) => serde_json::from_slice(&tokio::fs::read(file.path()).await?)
+                .map_err(|error| RecordError::Failed(error.to_string()))?,
+        };
+        report.is_incomplete = !notes.is_empty();
         report.notes.extend(notes);
         Ok(report)
     }

@@ -61,6 +61,8 @@ pub enum Signal {
     /// The share of predictions that have a label, among those that are old enough to have one.
     #[serde(alias = "coverage")]
     LabelCoverage,
+    /// The share of a version's predictions whose score is NaN or infinite.
+    NonFiniteRatio,
     /// The quality of a model cannot be measured, for example because its label table is unreachable.
     QualityFailing,
     /// How far a node's clock is from those of the others.
@@ -180,7 +182,7 @@ impl Per {
 
 impl Signal {
     /// All signals, in the order in which they are shown.
-    pub const ALL: [Self; 45] = [
+    pub const ALL: [Self; 46] = [
         Self::NodeDown,
         Self::DiskFree,
         Self::Memory,
@@ -203,6 +205,7 @@ impl Signal {
         Self::Rmse,
         Self::Bias,
         Self::LabelCoverage,
+        Self::NonFiniteRatio,
         Self::QualityFailing,
         Self::ErrorRatio,
         Self::TurnedAwayRatio,
@@ -252,6 +255,7 @@ impl Signal {
             Self::Rmse => "rmse",
             Self::Bias => "bias",
             Self::LabelCoverage => "labelCoverage",
+            Self::NonFiniteRatio => "nonFiniteRatio",
             Self::QualityFailing => "qualityFailing",
             Self::RequestRate => "requestRate",
             Self::ErrorRatio => "errorRatio",
@@ -299,7 +303,7 @@ impl Signal {
             Self::Auc | Self::Accuracy | Self::Precision | Self::Recall | Self::F1 => Unit::Number,
             Self::LogLoss | Self::Brier | Self::Calibration => Unit::Number,
             Self::Mae | Self::Rmse | Self::Bias => Unit::Number,
-            Self::LabelCoverage => Unit::Ratio,
+            Self::LabelCoverage | Self::NonFiniteRatio => Unit::Ratio,
             Self::QualityFailing => Unit::Fact,
             Self::LookupFailing => Unit::Fact,
             Self::LookupMissRatio => Unit::Ratio,
@@ -321,7 +325,7 @@ impl Signal {
             Self::Drift => &[Per::Model],
             Self::QualityFailing => &[Per::Model],
             _ if self.is_of_labels() => &[Per::Segment, Per::Version],
-            Self::VersionNotServed => &[Per::Version],
+            Self::VersionNotServed | Self::NonFiniteRatio => &[Per::Version],
             Self::RolloutHeld => &[Per::Rollout],
             Self::ContactFailing => &[Per::Contact],
             Self::AutomationFailing => &[Per::Automation],

@@ -55,6 +55,8 @@ pub struct Reading {
     pub why: String,
     /// The time at which a fact became true, if it is known.
     pub since: Option<Timestamp>,
+    /// Some of the rows could not be read. Such a reading may fire an alert, but never resolves one.
+    pub is_incomplete: bool,
 }
 
 impl Reading {
@@ -81,16 +83,21 @@ impl Reading {
     /// Describes the value, such as `errorRatio is 2%, of 340 requests`.
     pub fn describe(&self, signal: Signal) -> String {
         let name = signal.name();
+        let gap = if self.is_incomplete && self.value.is_some() { " (those of a node are missing)" } else { "" };
         match (self.value, signal.unit()) {
+            (Some(value), unit) if signal == Signal::NonFiniteRatio => {
+                let why = if value > 0.0 { ": scores are NaN or infinite" } else { "" };
+                format!("{name} is {}, of {} predictions{gap}{why}", unit.show(value), self.requests)
+            }
             (_, Unit::Fact) => self.why.clone(),
             (Some(value), unit) if signal == Signal::Drift => {
-                format!("{name} is {}, of {} rows: {}", unit.show(value), self.requests, self.why)
+                format!("{name} is {}, of {} rows{gap}: {}", unit.show(value), self.requests, self.why)
             }
             (Some(value), unit) if signal.is_of_labels() => {
                 let (low, high) = self.interval.unwrap_or((value, value));
                 let [value, low, high] = [value, low, high].map(|number| unit.show(number));
                 let rows = if signal == Signal::LabelCoverage { "rows" } else { "labeled rows" };
-                format!("{name} is {value} ({low} to {high}), of {} {rows}", self.requests)
+                format!("{name} is {value} ({low} to {high}), of {} {rows}{gap}", self.requests)
             }
             (Some(value), _) if signal.is_time_left() && value <= 0.0 => {
                 format!("{name} is 0s: {}", self.why)

@@ -1,14 +1,16 @@
 //! Streams the logged predictions past the labels. It counts all rows, and keeps only those with a label.
 
-use datafusion::arrow::array::{ArrayRef, Int64Array};
+use std::collections::BTreeMap;
+
+use datafusion::arrow::array::{Array, ArrayRef, Int64Array};
 use parking_lot::Mutex;
-use starling_statistics::quality::QualityQuery;
+use starling_statistics::quality::{QualityQuery, RecentRows};
 
 use super::codes::{Codes, Dictionary, NONE, VALUES_MAX};
 use super::keys::{FastMap, combined, fingerprints, for_each_key, with_row};
 use super::label_entries::LabelMatch;
 use super::labels::LabelIndex;
-use super::outputs::{ChosenOutputs, Predictions};
+use super::outputs::{ChosenOutputs, OutputBatch, Predictions};
 use super::{Budget, HashFunction, Periods, integers};
 use crate::RowsError;
 use crate::quality::score_range::largest;
@@ -113,6 +115,8 @@ pub(super) struct JoinedRows {
     pub unlabelled: Unlabelled,
     /// The number of predictions that are followed by several different labels.
     pub ambiguous: u64,
+    /// By the label of the version.
+    pub recent: BTreeMap<String, RecentRows>,
 }
 
 impl JoinedRows {
@@ -182,13 +186,17 @@ impl Join<'_> {
         };
         let (times, versions) = (integers(time)?, Codes::of(version)?);
         let times: &[i64] = times.values();
-        let mut unlabelled = Unlabelled::default();
-        let rows = self.measured_rows(times, &Codes::of(outcome)?, &versions, &mut unlabelled.pending);
         let (key, others) = others.split_at(self.key.len());
         let (segments, outputs) = others.split_at(self.segments.len());
+        let (is_wanted, outputs) = (self.wanted_rows(&Codes::of(outcome)?, &versions), self.outputs.batch(outputs)?);
+        self.count_recent(times, &is_wanted, &versions, &outputs, joined);
+        let mut unlabelled = Unlabelled::default();
+        let rows = self.measured_rows(times, &is_wanted, &mut unlabelled.pending);
+        if rows.is_empty() && unlabelled.pending == 0 {
+            return Ok(());
+        }
         let segments: Vec<Vec<Codes>> =
             segments.iter().map(|types| Codes::of_all(types)).collect::<Result<_, _>>()?;
-        let outputs = self.outputs.batch(outputs)?;
         let in_request = row.first().map(integers).transpose()?;
         let (keys, found) = self.look_up(key, in_request.as_ref(), times, &rows)?;
         let units = fingerprints(unit, times.len(), false, |unit| unit.fingerprint())?;
@@ -264,21 +272,43 @@ impl Join<'_> {
         self.budget.take(bytes(&shared) - before)
     }
 
-    /// The successful predictions in the time range that are old enough.
-    fn measured_rows(
+    /// For each row, whether it is a successful prediction of a version that is measured.
+    fn wanted_rows(&self, outcomes: &Codes, versions: &Codes) -> Vec<bool> {
+        let mut is_wanted = outcomes.is_any_of(&["OK"]);
+        if !self.query.versions.is_empty() && !self.keeps_origins {
+            let of_versions = versions.is_any_of(&self.query.versions);
+            is_wanted.iter_mut().zip(of_versions).for_each(|(is_wanted, is_of_version)| *is_wanted &= is_of_version);
+        }
+        is_wanted
+    }
+
+    fn count_recent(
         &self,
         times: &[i64],
-        outcomes: &Codes,
+        is_wanted: &[bool],
         versions: &Codes,
-        pending: &mut u64,
-    ) -> Vec<u32> {
-        let is_ok = outcomes.is_any_of(&["OK"]);
-        let is_wanted = !self.query.versions.is_empty() && !self.keeps_origins;
-        let is_wanted = is_wanted.then(|| versions.is_any_of(&self.query.versions));
+        outputs: &OutputBatch<'_>,
+        joined: &Mutex<JoinedRows>,
+    ) {
+        let (recent, mut by_code) = (self.query.recent(), vec![RecentRows::default(); versions.texts.len()]);
+        for row in (0..times.len()).filter(|row| is_wanted[*row] && recent.contains(&times[*row])) {
+            let Some(code) = versions.code(row) else { continue };
+            by_code[code].rows += 1;
+            by_code[code].non_finite_rows += u64::from(outputs.score(row).1.iter().any(|score| !score.is_finite()));
+        }
+        let mut shared = joined.lock();
+        for (code, counted) in by_code.into_iter().enumerate().filter(|(_, counted)| counted.rows > 0) {
+            let all = shared.recent.entry(versions.texts.value(code).to_owned()).or_default();
+            all.rows += counted.rows;
+            all.non_finite_rows += counted.non_finite_rows;
+        }
+    }
+
+    /// The wanted predictions in the time range that are old enough.
+    fn measured_rows(&self, times: &[i64], is_wanted: &[bool], pending: &mut u64) -> Vec<u32> {
         let mut rows = Vec::with_capacity(times.len());
         for (row, time) in times.iter().enumerate() {
-            let is_in_range = (self.query.from_us..self.query.until_us).contains(time);
-            if is_in_range && is_ok[row] && is_wanted.as_ref().is_none_or(|is_wanted| is_wanted[row]) {
+            if is_wanted[row] && (self.query.from_us..self.query.until_us).contains(time) {
                 if *time <= self.complete_until { rows.push(row as u32) } else { *pending += 1 }
             }
         }

@@ -13,6 +13,10 @@ const WRONG_TIME_AMONG: u64 = 10;
 pub(super) fn of(query: &QualityQuery, labels: &LabelIndex, counts: &LabelCounts, joined: &JoinedRows) -> Vec<String> {
     let (mut notes, total, unlabelled) = (labels.notes.clone(), joined.total(), &joined.unlabelled);
     let by = query.labels.as_ref().map_or_else(|| "decision".to_owned(), |table| table.by.join("' and '"));
+    for (version, recent) in joined.recent.iter().filter(|(_, recent)| recent.non_finite_rows > 0) {
+        let (non_finite, rows) = (recent.non_finite_rows, recent.rows);
+        notes.push(format!("{non_finite} of the newest {rows} predictions of version {version} are NaN or infinite."));
+    }
     if unlabelled.without_key > 0 {
         let rows = unlabelled.without_key;
         notes.push(format!("{rows} predictions cannot have a label, because their requests had no '{by}'."));

@@ -104,7 +104,7 @@ impl QualityMeasurement<'_> {
             None => Box::pin(LabelIndex::of_feedback(self.recording, rules, &budget)).await?,
         };
         let missing = query.missing.as_ref().and_then(|missing| labels.intern(missing));
-        let groups = log.row_groups(query.from_us..query.until_us).await?;
+        let groups = log.row_groups(query.from_us..query.until_us.max(query.now_us)).await?;
         let join = Join {
             query,
             periods,
@@ -125,6 +125,7 @@ impl QualityMeasurement<'_> {
         let mut report = QualityReport {
             task: Some(self.likely_task(&outputs, &joined)),
             pending_rows: joined.unlabelled.pending,
+            recent: joined.recent.clone(),
             labels: Some(counts),
             unusable_rows: joined.unlabelled.without_key + joined.unlabelled.conflict,
             notes: join_notes::of(query, &labels, &counts, &joined),
