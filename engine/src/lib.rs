@@ -19,6 +19,7 @@ pub mod local_model;
 pub mod memory;
 pub mod message_tensors;
 mod named_axes;
+pub mod named_classes;
 pub mod named_columns;
 mod onnx_messages;
 mod onnx_session;

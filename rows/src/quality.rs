@@ -120,7 +120,9 @@ impl RowReceiver for ScoreCollector {
         let names = self.outputs.score.and_then(|(score, _)| self.class_names.get()?.get(score).cloned());
         self.scores.classes = names.unwrap_or_default();
         let class_names = Arc::clone(&self.class_names);
-        let is_class = |label: &String| class_names.get().is_some_and(|all| all.iter().flatten().any(|class| class == label));
+        let is_class = |label: &String| {
+            class_names.get().is_some_and(|all| all.iter().flatten().any(|class| class == label))
+        };
         for (row, label) in truth.as_string::<i32>().iter().enumerate() {
             let Some(label) = label.map(plain).filter(|label| !is_missing(label) || is_class(label)) else {
                 self.unlabelled += 1;

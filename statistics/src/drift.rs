@@ -273,7 +273,9 @@ mod tests {
             let changed: Vec<bool> = drawn(before, 0.0)
                 .iter()
                 .zip(&drawn(now, 1.0))
-                .map(|(reference, current)| drift(reference, current).is_some_and(|found| found.is_alarming(3)))
+                .map(|(reference, current)| {
+                    drift(reference, current).is_some_and(|found| found.is_alarming(3))
+                })
                 .collect();
             assert!(changed[0] && !changed[2], "{before} and {now} rows: {changed:?}");
         }

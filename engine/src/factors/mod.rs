@@ -37,6 +37,7 @@ use serde::{Deserialize, Serialize};
 use starling_domain::Signature;
 pub use table::Background;
 use table::InputRows;
+pub(crate) use target::classes_in_graph;
 pub use target::{OutputChoice, OutputError, default_output, find_output, is_label, is_probability};
 use trees::PreparedTrees;
 
@@ -219,7 +220,7 @@ impl Explainer {
             mixtures::pairs(&columns, &background)?;
         }
         let classes = match kind {
-            ModelKind::Onnx => target::classes_in_graph(path, &signature.outputs[choice.output]),
+            ModelKind::Onnx => classes_in_graph(path, &signature.outputs[choice.output]),
             _ => None,
         };
         Ok(Self {

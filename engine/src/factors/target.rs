@@ -118,7 +118,7 @@ fn is_same_value(one: &str, other: &str) -> bool {
 
 /// Returns the classes of an ONNX classifier whose probabilities are a plain matrix. With a `ZipMap`, the
 /// response names them. Blocking.
-pub(super) fn classes_in_graph(path: &Path, output: &TensorSpec) -> Option<Vec<String>> {
+pub(crate) fn classes_in_graph(path: &Path, output: &TensorSpec) -> Option<Vec<String>> {
     if !is_probability(&output.name) {
         return None;
     }

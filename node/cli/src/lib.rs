@@ -38,6 +38,7 @@ mod model;
 mod node;
 mod other_tools;
 mod output;
+mod output_meaning;
 mod packed_files;
 mod predict;
 mod pull;

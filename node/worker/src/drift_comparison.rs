@@ -113,7 +113,12 @@ where
             let (present, missing) = (count(&earlier.values), earlier.missing);
             if let Some(current) = now.by_name.get(name) {
                 let summary = Summary::of(&earlier.values, BINS_MAX);
-                report.add(name, &BaselineColumn { summary, present, missing, source: "" }, current, with_shares)?;
+                report.add(
+                    name,
+                    &BaselineColumn { summary, present, missing, source: "" },
+                    current,
+                    with_shares,
+                )?;
             }
         }
         Ok(report.beyond_chance())
@@ -137,7 +142,12 @@ where
             };
             let column = column.with_empty_strings_as_missing();
             let (summary, present, missing) = (column.summary(), column.count, column.missing);
-            report.add(name, &BaselineColumn { summary, present, missing, source: &column.source }, current, true)?;
+            report.add(
+                name,
+                &BaselineColumn { summary, present, missing, source: &column.source },
+                current,
+                true,
+            )?;
         }
         Ok(report.beyond_chance())
     }
@@ -254,7 +264,8 @@ impl DriftReport {
         if baseline.missing + current.missing > 0 {
             let mut named = BTreeMap::from([PRESENT, MISSING].map(|name| (name.to_owned(), 0)));
             named.extend(presence(baseline.present, baseline.missing));
-            let (summary, rows) = (Summary::Categories { named, other: 0 }, baseline.present + baseline.missing);
+            let (summary, rows) =
+                (Summary::Categories { named, other: 0 }, baseline.present + baseline.missing);
             let current = ColumnValues::Words(presence(present, current.missing));
             compare(format!("{column}{IS_MISSING}"), &summary, rows, &current)?;
         }

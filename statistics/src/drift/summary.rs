@@ -9,8 +9,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{
-    ColumnValues, Drift, DriftMethod, EXPECTED_MIN, IMPROBABLE, SMALL_MAX, WORDS_MAX,
-    deviation, distance_p_value, has_more_values, homogeneity, jensen_shannon, sorted,
+    ColumnValues, Drift, DriftMethod, EXPECTED_MIN, IMPROBABLE, SMALL_MAX, WORDS_MAX, deviation,
+    distance_p_value, has_more_values, homogeneity, jensen_shannon, sorted,
 };
 use crate::InferenceError;
 
@@ -320,7 +320,8 @@ mod tests {
     fn one_row_of_a_new_category_is_no_drift() {
         let known = [("car".to_owned(), 300), ("bus".to_owned(), 200)];
         let current = known.iter().cloned().chain([("tram".to_owned(), 1)]).collect();
-        let found = Summary::of(&ColumnValues::Words(known.into()), 64).drift(500, &ColumnValues::Words(current));
+        let found =
+            Summary::of(&ColumnValues::Words(known.into()), 64).drift(500, &ColumnValues::Words(current));
         assert!(!found.unwrap().unwrap().has_drifted);
     }
 

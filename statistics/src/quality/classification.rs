@@ -89,8 +89,13 @@ impl ClassSample {
     pub(super) fn require_denominator(&self, metric: Metric, units: &Units) -> Result<(), String> {
         let (rows, first) = (self.labels.len(), self.labels.first().copied().unwrap_or_default());
         let needs_positives = self.is_binary() && matches!(metric, Metric::Recall | Metric::Calibration);
-        if (metric == Metric::Auc || needs_positives && first == 0) && self.labels.iter().all(|label| *label == first) {
-            return Err(format!("only one class: all {rows} labels are '{}'", self.classes[usize::from(first)]));
+        if (metric == Metric::Auc || needs_positives && first == 0)
+            && self.labels.iter().all(|label| *label == first)
+        {
+            return Err(format!(
+                "only one class: all {rows} labels are '{}'",
+                self.classes[usize::from(first)]
+            ));
         }
         if !self.is_binary() {
             return Ok(());
@@ -109,17 +114,22 @@ impl ClassSample {
         if !self.predicted.as_ref().map_err(String::clone)?.contains(&1) && metric == Metric::Precision {
             return Err(self.never_predicted(1));
         }
-        units.require(rows, &format!("{what} of class '{}'", self.classes[1]), |row| self.is_in_denominator(metric, row))
+        units.require(rows, &format!("{what} of class '{}'", self.classes[1]), |row| {
+            self.is_in_denominator(metric, row)
+        })
     }
 
     /// How many times larger the variance of a share is than with independent rows; at least 1. A share of 0 or 1 does
     /// not show this, so then the rows of a unit count as equal (Kish 1965).
     pub(super) fn design_effect(&self, metric: Metric, units: &Units) -> f64 {
-        let Some(Ok(Linearized { terms, .. })) = units.has_repeats().then(|| self.linearized(metric)).flatten() else {
+        let Some(Ok(Linearized { terms, .. })) =
+            units.has_repeats().then(|| self.linearized(metric)).flatten()
+        else {
             return 1.0;
         };
         let is_constant = terms.iter().all(|term| *term == 0.0);
-        let term = |row| if is_constant { f64::from(self.is_in_denominator(metric, row)) } else { terms[row] };
+        let term =
+            |row| if is_constant { f64::from(self.is_in_denominator(metric, row)) } else { terms[row] };
         (units.squares(terms.len(), term) / Units::default().squares(terms.len(), term)).max(1.0)
     }
 
@@ -239,7 +249,10 @@ impl ClassSample {
             let denominator = rows.denominator(weights);
             if denominator > 0.0 {
                 let of_rare = self.variance_if_rare(rows.rows(weights));
-                ratios[class] = (rows.correct as f64 / denominator, if of_rare.is_some() { 0.0 } else { 1.0 / denominator });
+                ratios[class] = (
+                    rows.correct as f64 / denominator,
+                    if of_rare.is_some() { 0.0 } else { 1.0 / denominator },
+                );
                 rare_variance += of_rare.unwrap_or_default();
                 classes += 1.0;
             }
@@ -251,7 +264,11 @@ impl ClassSample {
             (as_labelled - weights.1 * of_predicted * predicted_scale) / classes
         };
         let value = ratios.iter().map(|(value, _)| value).sum::<f64>() / classes;
-        Ok(Linearized { value, terms: self.pairs()?.map(term).collect(), rare_variance: rare_variance / (classes * classes) })
+        Ok(Linearized {
+            value,
+            terms: self.pairs()?.map(term).collect(),
+            rare_variance: rare_variance / (classes * classes),
+        })
     }
 
     /// A few rows do not show the variance of their class's value, so it gets the largest that a share can have.

@@ -17,8 +17,8 @@ pub use estimate::{Estimate, Measured};
 pub use metric::{Metric, Task};
 pub use query::{LabelTable, Pick, QualityQuery};
 pub use report::{
-    CalibrationBin, ClassCoverage, ComparedVersion, ConfusionMatrix, Group, LabelCounts, MetricValues, PairedComparison,
-    Period, QualityReport, RecentRows, Segment,
+    CalibrationBin, ClassCoverage, ComparedVersion, ConfusionMatrix, Group, LabelCounts, MetricValues,
+    PairedComparison, Period, QualityReport, RecentRows, Segment,
 };
 pub use sample::LabelledSample;
 pub use units::Units;

@@ -1,5 +1,6 @@
 //! Describes which logged predictions are measured, and how they are joined with their labels.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -41,6 +42,8 @@ pub struct QualityQuery {
     /// The classes that the columns of the score stand for. By default they follow from the model's predicted
     /// classes, or are 0, 1, 2 and so on.
     pub classes: Vec<String>,
+    /// Like `classes`, for each version that is known to name its classes.
+    pub version_classes: BTreeMap<String, Vec<String>>,
     /// The field whose value makes predictions dependent, such as a customer. By default it is the join key.
     pub unit: Option<String>,
     /// Also report each value of these fields.

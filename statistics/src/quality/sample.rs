@@ -74,7 +74,9 @@ impl LabelledSample {
             (Metric::Rmse, _) => Estimate::root(value, error),
             (Metric::Calibration, _) => Estimate::ratio(value, error),
             (Metric::Bias, _) => Estimate::normal(value, error, f64::MIN, f64::MAX),
-            (Metric::LogLoss | Metric::Brier | Metric::Mae, _) => Estimate::normal(value, error, 0.0, f64::MAX),
+            (Metric::LogLoss | Metric::Brier | Metric::Mae, _) => {
+                Estimate::normal(value, error, 0.0, f64::MAX)
+            }
             _ => Estimate::normal(value, error, 0.0, 1.0),
         })
     }
@@ -120,7 +122,8 @@ impl LabelledSample {
         let (Linearized { value, terms, rare_variance }, rows) = (linearized, self.len());
         let of_terms = match self {
             Self::Classes(sample) if metric == Metric::Auc => {
-                let factors: Vec<f64> = sample.unit_counts(units).into_iter().map(|units| bessel(units).sqrt()).collect();
+                let factors: Vec<f64> =
+                    sample.unit_counts(units).into_iter().map(|units| bessel(units).sqrt()).collect();
                 units.squares(rows, |row| terms[row] * factors[usize::from(sample.labels[row])])
             }
             _ => units.squares(rows, |row| terms[row]) * bessel(units.len(rows)),
@@ -159,7 +162,9 @@ mod tests {
             assert!((sample.linearized(metric).unwrap().value - expected).abs() < 1e-6, "{metric:?}");
         }
         let auc = sample.linearized(Metric::Auc).unwrap();
-        assert!((sample.standard_error(Metric::Auc, &auc, &Units::default()).unwrap() - 0.190_941).abs() < 1e-6);
+        assert!(
+            (sample.standard_error(Metric::Auc, &auc, &Units::default()).unwrap() - 0.190_941).abs() < 1e-6
+        );
     }
 
     #[test]
@@ -170,7 +175,8 @@ mod tests {
         let labels: Vec<u16> = labels.iter().flat_map(|label| [*label; 5]).collect();
         let repeated = binary(&scores, &labels).metrics(&Units::of((0..400).map(|row| row / 5)));
         for (metric, estimate) in repeated {
-            let [one, other] = [estimate.unwrap(), once[&metric].clone().unwrap()].map(|it| it.interval(Alpha::FIVE_PERCENT));
+            let [one, other] = [estimate.unwrap(), once[&metric].clone().unwrap()]
+                .map(|it| it.interval(Alpha::FIVE_PERCENT));
             let apart = (one.lower() - other.lower()).abs() + (one.upper() - other.upper()).abs();
             assert!(apart < 1e-9, "{metric:?}: {one:?}, {other:?}");
         }
@@ -180,7 +186,8 @@ mod tests {
     fn a_rare_class_leaves_the_metrics_with_other_denominators_known() {
         let labels: Vec<u16> = (0..8_000).map(|row| u16::from(row < 15)).collect();
         let metrics = binary(&vec![0.9; 8_000], &labels).metrics(&Units::default());
-        let known: Vec<&str> = metrics.iter().filter(|(_, found)| found.is_ok()).map(|(metric, _)| metric.name()).collect();
+        let known: Vec<&str> =
+            metrics.iter().filter(|(_, found)| found.is_ok()).map(|(metric, _)| metric.name()).collect();
         assert_eq!(known, ["accuracy", "precision", "f1", "logLoss", "brier"]);
 
         // Class 2 has two labels, and is never predicted.

@@ -48,12 +48,17 @@ impl Units {
     }
 
     /// Fails unless enough units have a row that counts. `what` names these rows.
-    pub(super) fn require(&self, rows: usize, what: &str, counts: impl Fn(usize) -> bool) -> Result<(), String> {
+    pub(super) fn require(
+        &self,
+        rows: usize,
+        what: &str,
+        counts: impl Fn(usize) -> bool,
+    ) -> Result<(), String> {
         match self.ranges(rows).filter(|unit| unit.clone().any(&counts)).take(LABELS_MIN).count() {
             LABELS_MIN => Ok(()),
-            units if self.has_repeats() => {
-                Err(format!("too few {what}: they belong to {units} different keys, and {LABELS_MIN} are needed"))
-            }
+            units if self.has_repeats() => Err(format!(
+                "too few {what}: they belong to {units} different keys, and {LABELS_MIN} are needed"
+            )),
             rows => Err(format!("too few {what}: {rows} of the {LABELS_MIN} needed")),
         }
     }

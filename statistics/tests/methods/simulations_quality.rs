@@ -91,7 +91,8 @@ fn assert_coverage(seed: u64, repeats: usize, draw: impl Fn(&mut StdRng, usize) 
     for _ in 0..rounds {
         let (mut samples, mut units) = (draw(&mut random, ROWS), Units::default());
         if repeats > 1 {
-            let rows: Vec<usize> = (0..ROWS).flat_map(|row| std::iter::repeat_n(row, 1 + row % repeats)).collect();
+            let rows: Vec<usize> =
+                (0..ROWS).flat_map(|row| std::iter::repeat_n(row, 1 + row % repeats)).collect();
             samples = samples.map(|sample| taken(&sample, &rows));
             units = Units::of(rows.iter().map(|row| *row as u64));
         }

@@ -139,7 +139,9 @@ fn with_numbers(finding: Finding, condition: &AlertCondition, value: Option<f64>
 fn command_for(signal: Signal, about: &str) -> String {
     let (kind, name) = (about.split(' ').next().unwrap_or_default(), name_of(about));
     match kind {
-        _ if matches!(signal, Signal::QualityFailing | Signal::NonFiniteRatio) => format!("starling quality {name}"),
+        _ if matches!(signal, Signal::QualityFailing | Signal::NonFiniteRatio) => {
+            format!("starling quality {name}")
+        }
         "rollout" => format!("starling rollout status {name}"),
         "node" if signal != Signal::NodeDown => format!("starling logs --node {name}"),
         _ => format!("starling describe {about}"),

@@ -238,7 +238,9 @@ impl When {
             let known: Vec<&str> = known.iter().map(|per| per.name()).collect();
             return Err(wrong(".per", format!("of {} is {}", signal.name(), known.join(", "))));
         }
-        let has_count = signal.is_of_requests() || signal.is_of_labels() || matches!(signal, Signal::Drift | Signal::NonFiniteRatio);
+        let has_count = signal.is_of_requests()
+            || signal.is_of_labels()
+            || matches!(signal, Signal::Drift | Signal::NonFiniteRatio);
         if !has_count && self.min_requests > 0 {
             return Err(wrong(".minRequests", format!("does not apply to {}", signal.name())));
         }

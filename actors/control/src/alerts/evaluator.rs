@@ -297,7 +297,11 @@ impl ConditionReadings {
     /// Whether the condition holds (`None` if that is unknown), and whether the alert is clear.
     pub(super) fn verdict(&self, condition: &AlertCondition, place: usize) -> (Option<bool>, bool) {
         let (holds, is_clear) = self.verdict_on_known_rows(condition, place);
-        if self.first.all[place].is_incomplete { (holds.filter(|holds| *holds), false) } else { (holds, is_clear) }
+        if self.first.all[place].is_incomplete {
+            (holds.filter(|holds| *holds), false)
+        } else {
+            (holds, is_clear)
+        }
     }
 
     fn verdict_on_known_rows(&self, condition: &AlertCondition, place: usize) -> (Option<bool>, bool) {

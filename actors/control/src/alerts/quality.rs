@@ -43,7 +43,9 @@ pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over
                         && model.versions.values().any(|version| version.label.as_str() == group.version)
                 };
                 let groups = measured.groups.iter().filter(is_wanted);
-                readings.all.extend(groups.map(|group| Reading { is_incomplete, ..reading(model, group, signal) }));
+                readings
+                    .all
+                    .extend(groups.map(|group| Reading { is_incomplete, ..reading(model, group, signal) }));
                 if !is_incomplete {
                     continue;
                 }
@@ -51,7 +53,8 @@ pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over
             }
         };
         // The subjects stay listed, or their alerts would resolve with every new leader and every outage.
-        let unknown = |about: String| Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
+        let unknown =
+            |about: String| Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
         let versions =
             model.versions.values().map(|version| format!("version {} {}", model.name, version.label));
         readings.all.extend(versions.map(unknown));

@@ -11,6 +11,7 @@ use starling_statistics::quality::Period;
 use tokio::sync::Semaphore;
 
 use super::Quality;
+use super::meaning::Meaning;
 use super::response::{self, Confidence};
 use crate::record::inference_log::{InferenceLog, RecordError};
 use crate::record::quality::{ComparisonRequest, QualityRequest as WorkerRequest};
@@ -42,6 +43,8 @@ pub struct Measurement {
     pub databases: BTreeMap<String, PathBuf>,
     /// Set if the request has two versions.
     pub comparison: Option<ComparisonRequest>,
+    /// By the label of the version.
+    pub meanings: BTreeMap<String, Meaning>,
 }
 
 impl Quality {
@@ -58,10 +61,12 @@ impl Quality {
         log: &InferenceLog,
         measurement: Measurement,
     ) -> Result<QualityResponse, QualityError> {
-        let Measurement { request, confidence, places, databases, comparison } = measurement;
+        let Measurement { request, confidence, places, databases, comparison, meanings } = measurement;
         let QualityRequest { model, last_ms, every_ms, versions } = request;
         let last = if last_ms == 0 { LAST_DEFAULT } else { Duration::from_millis(last_ms) };
         let mut query = self.query(Timestamp::now(), last);
+        query.version_classes =
+            meanings.into_iter().map(|(version, meaning)| (version, meaning.classes)).collect();
         query.every = (every_ms > 0).then(|| Duration::from_millis(every_ms));
         match &versions[..] {
             [] | [_] => query.versions = versions,

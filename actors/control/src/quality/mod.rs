@@ -7,6 +7,7 @@
 //! ```
 
 mod checks;
+pub mod meaning;
 pub mod measure;
 pub mod monitor;
 pub mod response;
@@ -164,13 +165,18 @@ impl LabelSource {
         if self.logged_key().1.len() != by.len() {
             return Err(wrong("labels.loggedAs", "must name one field for each column in `by`"));
         }
-        for (field, is_set) in [("labels.pick", self.pick.is_some()), ("labels.timeZone", self.time_zone.is_some())] {
+        for (field, is_set) in
+            [("labels.pick", self.pick.is_some()), ("labels.timeZone", self.time_zone.is_some())]
+        {
             if is_set && self.time.is_none() {
                 return Err(wrong(field, "needs `labels.time`, the column with the time of the outcome"));
             }
         }
         if let Some(zone) = self.time_zone.as_ref().filter(|zone| TimeZone::get(zone).is_err()) {
-            return Err(wrong("labels.timeZone", format!("is '{zone}' and must be a zone such as Europe/Berlin")));
+            return Err(wrong(
+                "labels.timeZone",
+                format!("is '{zone}' and must be a zone such as Europe/Berlin"),
+            ));
         }
         let csv = self.csv.as_ref().map_or(Ok(()), Csv::check);
         csv.map_err(|(key, problem)| wrong(&format!("labels.csv.{key}"), problem))
@@ -333,10 +339,19 @@ impl Kind for Quality {
 
     fn needs(&self) -> FeatureLevel {
         let has_settings = |table: &LabelSource| {
-            let has_lists = [&table.by].into_iter().chain(&table.logged_as).any(|key| matches!(key, OneOrMany::Many(_)));
-            has_lists || table.time_zone.is_some() || table.pick.is_some() || table.csv.is_some() || table.text.is_some()
+            let has_lists =
+                [&table.by].into_iter().chain(&table.logged_as).any(|key| matches!(key, OneOrMany::Many(_)));
+            has_lists
+                || table.time_zone.is_some()
+                || table.pick.is_some()
+                || table.csv.is_some()
+                || table.text.is_some()
         };
-        if self.unit.is_some() || self.table().is_some_and(has_settings) { JOIN_SETTINGS_SINCE } else { Self::SINCE }
+        if self.unit.is_some() || self.table().is_some_and(has_settings) {
+            JOIN_SETTINGS_SINCE
+        } else {
+            Self::SINCE
+        }
     }
 
     fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
@@ -346,7 +361,14 @@ impl Kind for Quality {
     fn summary(&self) -> String {
         let labels = self.table().map_or_else(
             || "labels from feedback".to_owned(),
-            |table| format!("{} of {} by {}", table.column, table.from.all().join(", "), table.by.all().join(", ")),
+            |table| {
+                format!(
+                    "{} of {} by {}",
+                    table.column,
+                    table.from.all().join(", "),
+                    table.by.all().join(", ")
+                )
+            },
         );
         let after = self.after.map(|after| format!(", after {after}")).unwrap_or_default();
         let segments = if self.segments.is_empty() { "" } else { "; segments: " };
@@ -383,7 +405,11 @@ mod tests {
     fn only_the_newer_settings_keep_older_nodes_out() {
         let needs = |spec| serde_json::from_value::<Quality>(spec).unwrap().needs().get();
         assert_eq!(needs(with("loggedAs", json!("id"))), 14);
-        for spec in [with("by", json!(["id"])), with("text", json!([])), json!({ "labels": "feedback", "unit": "id" })] {
+        for spec in [
+            with("by", json!(["id"])),
+            with("text", json!([])),
+            json!({ "labels": "feedback", "unit": "id" }),
+        ] {
             assert_eq!(needs(spec), 16);
         }
     }

@@ -174,24 +174,36 @@ pub fn for_alerts(
                 .retain(|metric| segment_signals.iter().any(|signal| signal.name() == metric.name));
             segment
         });
-    MeasuredQuality { model_id, over_ms, groups: versions.chain(segments).collect(), failure: String::new(), incomplete: response.incomplete, recent: response.recent }
+    MeasuredQuality {
+        model_id,
+        over_ms,
+        groups: versions.chain(segments).collect(),
+        failure: String::new(),
+        incomplete: response.incomplete,
+        recent: response.recent,
+    }
 }
 
 impl Monitored for Quality {
-    const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::QualityFailing, failing), (Signal::NonFiniteRatio, non_finite)];
+    const SIGNALS: &'static [(Signal, Probe)] =
+        &[(Signal::QualityFailing, failing), (Signal::NonFiniteRatio, non_finite)];
 }
 
 /// Returns each version's share of NaN and infinite predictions, in the shortest window that its model is measured over.
 fn non_finite(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let mut measured = Vec::from_iter(cluster.live_reports().flat_map(|report| &report.qualities));
     measured.sort_by_key(|one| (one.failure.is_empty(), Reverse(one.over_ms)));
-    let measured: BTreeMap<u64, &MeasuredQuality> = measured.into_iter().map(|one| (one.model_id, one)).collect();
+    let measured: BTreeMap<u64, &MeasuredQuality> =
+        measured.into_iter().map(|one| (one.model_id, one)).collect();
     let mut readings = Vec::new();
-    for model in all_of::<Quality>(cluster.state).filter_map(|quality| cluster.state.models.get(quality.key.name.as_str())) {
+    for model in all_of::<Quality>(cluster.state)
+        .filter_map(|quality| cluster.state.models.get(quality.key.name.as_str()))
+    {
         let measured = measured.get(&model.id);
         let is_incomplete = measured.is_none_or(|one| one.incomplete || !one.failure.is_empty());
         for version in model.versions.values() {
-            let recent = measured.and_then(|one| one.recent.iter().find(|recent| recent.version == version.label.as_str()));
+            let recent = measured
+                .and_then(|one| one.recent.iter().find(|recent| recent.version == version.label.as_str()));
             // A version without predictions has no bad ones, so that its alert resolves after a rollback.
             let (rows, non_finite) = recent.map_or((0, 0), |recent| (recent.rows, recent.non_finite));
             let value = (rows > 0 || !is_incomplete).then(|| non_finite as f64 / rows.max(1) as f64);

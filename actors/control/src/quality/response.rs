@@ -3,8 +3,8 @@
 use std::cmp::Ordering;
 
 use starling_proto::admin::{
-    CalibrationBin, ClassCoverage, ConfusionCell, LabelCounts, QualityComparison, QualityDifference, QualityGroup,
-    QualityMetric, QualityResponse, RecentPredictions,
+    CalibrationBin, ClassCoverage, ConfusionCell, LabelCounts, QualityComparison, QualityDifference,
+    QualityGroup, QualityMetric, QualityResponse, RecentPredictions,
 };
 use starling_statistics::Alpha;
 use starling_statistics::quality::{

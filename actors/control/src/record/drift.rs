@@ -14,10 +14,10 @@ use starling_proto::admin::DriftResponse;
 use starling_proto::peer::node_report::Drift;
 use tokio::time::Instant;
 
-use super::{Capture, INTERVALS_AFTER_FAILURE};
 use super::drift_reference::{DriftReference, orphans};
 use super::inference_log::{InferenceLog, InferenceLogInner, RecordError, call_worker, captures, work};
 use super::worker_protocol::{DriftQuestion, DriftResult, RecordReply, RecordRequest};
+use super::{Capture, INTERVALS_AFTER_FAILURE};
 use crate::alerts::Alert;
 use crate::resources::all_of;
 use crate::resources::controller::propose;
@@ -146,7 +146,8 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
             }
             let mut gaps = Vec::new();
             let tables = record.tables_of(&model, &mut gaps).await;
-            let reply = call_worker(&RecordRequest::Drift { model: model.clone(), tables, reference: spec }).await;
+            let reply =
+                call_worker(&RecordRequest::Drift { model: model.clone(), tables, reference: spec }).await;
             let is_incomplete = !gaps.is_empty() || reply.is_err();
             let found = match reply {
                 Ok(RecordReply::Looked(found)) => found,

@@ -83,7 +83,8 @@ impl Reading {
     /// Describes the value, such as `errorRatio is 2%, of 340 requests`.
     pub fn describe(&self, signal: Signal) -> String {
         let name = signal.name();
-        let gap = if self.is_incomplete && self.value.is_some() { " (those of a node are missing)" } else { "" };
+        let gap =
+            if self.is_incomplete && self.value.is_some() { " (those of a node are missing)" } else { "" };
         match (self.value, signal.unit()) {
             (Some(value), unit) if signal == Signal::NonFiniteRatio => {
                 let why = if value > 0.0 { ": scores are NaN or infinite" } else { "" };

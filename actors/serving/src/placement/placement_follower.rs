@@ -209,6 +209,7 @@ impl Entry {
                     report
                         .batching_notices
                         .extend(version.batching_notice().map(|text| (id, text.to_owned())));
+                    report.named_classes.extend(version.named_classes().map(|classes| (id, classes.clone())));
                     report.engines.extend(version.engine_note().map(|text| (id, text.to_owned())));
                 }
                 Some(reason) => {

@@ -9,6 +9,7 @@ use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use starling_domain::NodeId;
 use starling_domain::changes::differences;
+use starling_engine::named_classes::NamedClasses;
 use tokio_util::sync::CancellationToken;
 
 use crate::routing::routing_table::{RoutedVersion, VersionId};
@@ -32,6 +33,8 @@ pub struct NodeReadiness {
     pub batching_notices: OrdMap<VersionId, String>,
     /// Loaded tree models, each with the engine that runs it and the reason.
     pub engines: OrdMap<VersionId, String>,
+    /// Loaded classifiers that name their classes.
+    pub named_classes: OrdMap<VersionId, NamedClasses>,
     /// Versions that could not be loaded or do not work.
     pub failed: OrdMap<VersionId, LoadFailure>,
     /// Versions that are being fetched or loaded, perhaps after a failure.
@@ -99,6 +102,7 @@ impl NodeReadiness {
         let mut changed = BTreeSet::new();
         changed.extend(differences(&older.loaded, &self.loaded).map(|(id, _)| *id));
         changed.extend(differences(&older.batching_notices, &self.batching_notices).map(|(id, _)| *id));
+        changed.extend(differences(&older.named_classes, &self.named_classes).map(|(id, _)| *id));
         changed.extend(differences(&older.engines, &self.engines).map(|(id, _)| *id));
         changed.extend(differences(&older.failed, &self.failed).map(|(id, _)| *id));
         for item in older.loading.diff(&self.loading).chain(older.in_use.diff(&self.in_use)) {
@@ -113,6 +117,7 @@ impl NodeReadiness {
         self.loaded.remove(&id);
         self.batching_notices.remove(&id);
         self.engines.remove(&id);
+        self.named_classes.remove(&id);
         self.failed.remove(&id);
         self.loading.remove(&id);
         self.in_use.remove(&id);
@@ -233,6 +238,11 @@ impl ReadinessView {
             .values()
             .find_map(|known| known.readiness.batching_notices.get(&version))
             .map(String::as_str)
+    }
+
+    /// The classes of a version, as reported by any node that has it loaded.
+    pub fn named_classes(&self, version: VersionId) -> Option<&NamedClasses> {
+        self.by_node.values().find_map(|known| known.readiness.named_classes.get(&version))
     }
 
     /// Says which engine runs a tree model, as reported by any node that has it loaded.

@@ -1,6 +1,8 @@
 //! Converts the report of a node to the messages of its readiness stream, and back.
 
 use starling_domain::Ordinal;
+use starling_engine::named_classes::NamedClasses;
+use starling_proto::admin::OutputClasses;
 use starling_proto::peer::Readiness;
 use starling_proto::peer::readiness::{FailedVersion, LoadedVersion, VersionId as WireId};
 
@@ -21,7 +23,17 @@ impl NodeReadiness {
             if let Some(&max_batch) = self.loaded.get(&id) {
                 let batching_notice = self.batching_notices.get(&id).cloned().unwrap_or_default();
                 let engine = self.engines.get(&id).cloned().unwrap_or_default();
-                message.loaded.push(LoadedVersion { model_id, ordinal, max_batch, batching_notice, engine });
+                let named = self.named_classes.get(&id).cloned();
+                let named_classes =
+                    named.map(|NamedClasses { output, classes }| OutputClasses { output, classes });
+                message.loaded.push(LoadedVersion {
+                    model_id,
+                    ordinal,
+                    max_batch,
+                    batching_notice,
+                    engine,
+                    named_classes,
+                });
             }
             if let Some(LoadFailure { reason, refused }) = self.failed.get(&id).cloned() {
                 message.failed.push(FailedVersion { model_id, ordinal, reason, refused });
@@ -43,6 +55,9 @@ impl NodeReadiness {
         for version in &message.loaded {
             let id = id(version.model_id, version.ordinal);
             self.loaded.insert(id, version.max_batch);
+            if let Some(OutputClasses { output, classes }) = version.named_classes.clone() {
+                self.named_classes.insert(id, NamedClasses { output, classes });
+            }
             self.engines.extend((!version.engine.is_empty()).then(|| (id, version.engine.clone())));
             if !version.batching_notice.is_empty() {
                 self.batching_notices.insert(id, version.batching_notice.clone());
@@ -71,6 +86,9 @@ mod tests {
         report.loading.extend((state == 1).then_some(id));
         report.loaded.extend((2..5).contains(&state).then_some((id, state)));
         report.batching_notices.extend((state == 4).then(|| (id, "not batched".to_owned())));
+        let named =
+            || NamedClasses { output: "probabilities".to_owned(), classes: vec!["no".into(), "yes".into()] };
+        report.named_classes.extend((state == 3).then(|| (id, named())));
         report.engines.extend((state == 3).then(|| (id, "trees".to_owned())));
         let failure = LoadFailure { reason: "no such operator".to_owned(), refused: state == 5 };
         report.failed.extend((state >= 5).then_some((id, failure)));

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use starling_domain::routes::fence::WhenCutOff;
 use starling_domain::{Model, NodeId, Ordinal, Phase, State};
 use starling_engine::InferError;
+use starling_engine::named_classes::NamedClasses;
 use starling_engine::text::is_prompt_name;
 use starling_proto::admin::ModelSampleResponse;
 use starling_proto::inference::{
@@ -250,6 +251,13 @@ impl Inference {
         let table = self.inner.routing.table();
         let version = table.model(model)?.version(Ordinal::new(ordinal))?;
         self.inner.board.view().batching_notice(version.id).map(str::to_owned)
+    }
+
+    /// The classes of a loaded version, if it names them.
+    pub fn named_classes(&self, model: &str, ordinal: u64) -> Option<NamedClasses> {
+        let table = self.inner.routing.table();
+        let version = table.model(model)?.version(Ordinal::new(ordinal))?;
+        self.inner.board.view().named_classes(version.id).cloned()
     }
 
     /// Says which engine runs a loaded tree model, and why.

@@ -11,6 +11,7 @@ use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
+use starling_engine::named_classes::NamedClasses;
 use starling_engine::version_key::VersionKey;
 use starling_engine::{InferError, OnnxRuntime};
 use starling_proto::admin::ModelSampleResponse;
@@ -174,6 +175,10 @@ impl LoadedVersion {
     /// Says why a Python model is not batched and how to change that; `None` if it needs no declaration.
     pub(crate) fn batching_notice(&self) -> Option<&str> {
         self.version.plan.unbatched.as_ref().map(|unbatched| unbatched.notice.as_str())
+    }
+
+    pub(crate) fn named_classes(&self) -> Option<&NamedClasses> {
+        self.version.plan.named_classes.as_ref()
     }
 
     /// For a tree model: the engine that runs it, and why.

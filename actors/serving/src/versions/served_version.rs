@@ -12,6 +12,7 @@ use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, VersionSettings};
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::{self, Device};
+use starling_engine::named_classes::NamedClasses;
 use starling_engine::session::ModelSession;
 use starling_engine::session_options::SessionOptions;
 use starling_engine::tensor::input_rules::InputRules;
@@ -63,6 +64,8 @@ pub(crate) struct VersionPlan {
     pub unbatched: Option<Unbatched>,
     /// Set by the actor of the version, for a tree model.
     pub engine_note: Option<String>,
+    /// Set by the actor of the version, for a classifier that names its classes.
+    pub named_classes: Option<NamedClasses>,
     /// Set by the actor of the version, for an MLflow model.
     pub mlflow_form: Option<String>,
     /// Set by the actor of the version, like `unbatched`.

@@ -181,6 +181,7 @@ impl SupervisorState {
             settings,
             unbatched: None,
             engine_note: None,
+            named_classes: None,
             mlflow_form: None,
             input_rules: InputRules::default(),
             queue_defaults: self.queue_defaults,

@@ -11,6 +11,7 @@ use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, RpcReplyPort, Supervi
 use starling_domain::models::InstanceMode;
 use starling_engine::bundle::{ModelFiles, ModelKind};
 use starling_engine::devices::Device;
+use starling_engine::named_classes::NamedClasses;
 use starling_engine::runtime::panic_text;
 use starling_engine::session::ModelSession;
 use starling_engine::session_options::SessionOptions;
@@ -375,13 +376,13 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         let options = plan.session_options(device);
         let mut session = plan.open(&options)?;
         check_names(&plan, &session)?;
-        let times = warm_up(&mut session, plan.batching(), plan.max_run_time());
+        let (times, output) = warm_up(&mut session, plan.batching(), plan.max_run_time());
         match session.loss() {
             Some(reason) => Err(reason),
-            None => Ok((session, times)),
+            None => Ok((session, times, output)),
         }
     }));
-    let (session, times) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
+    let (session, times, output) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
     plan.runtime = plan.runtime.like(&session);
     if session.is_compiled() {
         plan.kind = ModelKind::Trees;
@@ -389,6 +390,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let device = if session.is_compiled() { Device::Cpu } else { device };
     plan.input_rules = session.input_rules_with_categories(&plan.file);
     plan.mlflow_form = session.mlflow_form().map(str::to_owned);
+    plan.named_classes = NamedClasses::of(session.declared(), output.as_ref(), &plan.file);
     plan.engine_note = session.engine_note().map(str::to_owned);
     let on_a_core = local_session(&plan, &session, device);
     let (best, short) = (times.best(), times.best_short());

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 use starling_engine::run_stop::RunStop;
-use starling_engine::session::ModelSession;
+use starling_engine::session::{ModelSession, RunOutput};
 use starling_engine::time_limit::with_time_limit;
 
 use crate::scheduling::batch_size::{ROWS_MAX, RunTimes};
@@ -16,23 +16,28 @@ const RUNS_PER_SIZE: usize = 3;
 /// Measurements of all sizes, if there is time.
 const PASSES: usize = 4;
 
-/// Runs the session a few times, so that the first request finds it warm. Returns how long runs take; without
-/// `batching`, only for one row. If a model refuses made-up rows, it stays cold. Blocking, for `max_run_time`
-/// at most.
-pub(crate) fn warm_up(session: &mut ModelSession, batching: bool, max_run_time: Duration) -> RunTimes {
+/// Runs the session a few times, so that the first request finds it warm. Returns how long runs take (without
+/// `batching`, only for one row), and the first output. If a model refuses made-up rows, it stays cold. Blocking, for
+/// `max_run_time` at most.
+pub(crate) fn warm_up(
+    session: &mut ModelSession,
+    batching: bool,
+    max_run_time: Duration,
+) -> (RunTimes, Option<RunOutput>) {
+    let mut first_output = None;
     let measured = with_time_limit(max_run_time, |stop| {
         let clock = Clock::of(session);
         let give_up_at = clock.now() + MEASURING_TIME_MAX;
         let mut pass = || {
             RunTimes::measure(if batching { ROWS_MAX } else { 1 }, |rows| {
                 session.fill_with_samples(0..rows);
-                best_run(session, stop, clock, give_up_at)
+                best_run(session, stop, clock, give_up_at, &mut first_output)
             })
         };
         let first = pass();
         (1..PASSES).fold(first, |best, _| best.at_best(pass()))
     });
-    measured.unwrap_or_else(RunTimes::unknown)
+    (measured.unwrap_or_else(RunTimes::unknown), first_output)
 }
 
 /// Warms a session that is like one already measured, with one row and with `rows`. Blocking, for
@@ -52,6 +57,7 @@ fn best_run(
     stop: &RunStop,
     clock: Clock,
     give_up_at: Duration,
+    first_output: &mut Option<RunOutput>,
 ) -> Option<Duration> {
     let mut best = None;
     for _ in 0..RUNS_PER_SIZE {
@@ -59,7 +65,7 @@ fn best_run(
         if began >= give_up_at {
             break;
         }
-        session.run(stop).ok()?;
+        first_output.get_or_insert(session.run(stop).ok()?);
         let took = clock.now().saturating_sub(began);
         best = Some(best.map_or(took, |best: Duration| best.min(took)));
     }

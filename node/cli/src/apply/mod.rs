@@ -173,6 +173,7 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
     let (others, qualities) = quality::split(&later);
     documents::apply(server, &others, false).await?;
     documents::apply(server, &qualities, false).await?;
+    quality::show_meanings(server, &qualities).await;
     lookups::warn(&mut client, &declared).await;
     captured_names::warn(&mut client, &declared).await?;
     unknown_contacts::warn(server, &declared, &rollouts).await?;

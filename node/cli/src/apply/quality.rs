@@ -1,14 +1,16 @@
-//! Refuses manifests after which a model's `quality` would contradict its `capture`.
+//! Refuses manifests after which a model's `quality` would contradict its `capture`, and shows how it reads the outputs.
 
 use std::collections::BTreeMap;
 
+use starling_api::client::connection::admin;
 use starling_control::quality::Quality;
 use starling_control::record::Capture;
 use starling_control::resources::document::spec;
 use starling_control::resources::{Document, Kind};
+use starling_proto::admin::ListRequest;
 
-use super::super::CliError;
 use super::super::resource::{all, resources};
+use super::super::{CliError, output, output_meaning};
 
 /// Splits off the `Quality` documents. They are applied last, because the node checks them against the others.
 pub fn split(documents: &[Document]) -> (Vec<Document>, Vec<Document>) {
@@ -35,6 +37,21 @@ pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError>
         checked.map_err(|error| CliError::Local(format!("model {model}: {error}")))?;
     }
     Ok(())
+}
+
+/// Called after the documents are applied, so a failure to look them up is no error.
+pub async fn show_meanings(server: &str, qualities: &[Document]) {
+    for name in qualities.iter().map(|quality| quality.key.name.as_str()) {
+        let Ok(mut client) = admin(server).await else { return };
+        let Ok(found) = client.list_models(ListRequest { model: name.to_owned(), stale: false }).await else {
+            continue;
+        };
+        for model in found.into_inner().models {
+            for line in output_meaning::lines(server, name, &model.versions).await {
+                output::remark(&format!("quality of {name} {line}"));
+            }
+        }
+    }
 }
 
 /// Returns the documents of a kind that the cluster will have, by name.

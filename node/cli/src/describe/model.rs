@@ -18,7 +18,7 @@ use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use super::super::get::{percent, placement};
 use super::super::output::{self, OutputFormat};
 use super::super::resource::resources;
-use super::super::{CliError, captured_names};
+use super::super::{CliError, captured_names, output_meaning};
 use super::example_request::{self, ExampleSource};
 use super::{plots, signals};
 
@@ -108,6 +108,8 @@ pub async fn describe(
         }
         Some(_) => lines.extend(section("version", facts(&model, version).into_iter())),
     }
+    let shown = if wanted.is_some() { std::slice::from_ref(version) } else { &model.versions[..] };
+    lines.extend(section("quality", output_meaning::lines(server, name, shown).await.into_iter()));
     lines.extend(section("engine", engine_lines(&model, wanted.map(|_| version)).into_iter()));
     lines.extend(section("batching", batching_lines(&model, wanted.map(|_| version)).into_iter()));
     lines.extend(plots::section(&series, wanted.map_or("", |_| version.label.as_str())));

@@ -192,13 +192,16 @@ fn measure(
     mut cases: Vec<Case>,
     found: &[Predictions; 2],
 ) -> Result<(), String> {
-    let readings = [reader.reading(&found[0])?, reader.reading(&found[1])?];
+    let readings = [
+        reader.reading(&comparison.baseline.version, &found[0])?,
+        reader.reading(&comparison.candidate.version, &found[1])?,
+    ];
     let row = |case: &Case, side: usize| LabelledRow {
         index: case.predictions[side].map_or(0, |(_, index)| index),
         ..case.row
     };
     let sides = [&mut comparison.baseline, &mut comparison.candidate];
-    if readings[0].task() != readings[1].task() || readings[0].positive() != readings[1].positive() {
+    if !readings[0].is_comparable_to(&readings[1]) {
         return Err(format!(
             "versions {} and {} do not predict the same classes",
             sides[0].version, sides[1].version

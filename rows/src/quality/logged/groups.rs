@@ -27,7 +27,8 @@ pub(super) fn add_to(
     let segments = joined.segments.len();
     let versions = std::mem::take(&mut joined.labelled).into_iter().zip(0..).collect();
     let versions: Vec<Version> = cores::on_all(versions, |(rows, number)| {
-        Version::new(number, rows, reader, periods, segments, query.has_segments_by_period)
+        let name = joined.versions.text(number).unwrap_or_default();
+        Version::new((number, name), rows, reader, periods, segments, query.has_segments_by_period)
     });
     let name = |version: &Version| joined.versions.text(version.number).unwrap_or_default();
     let mut by_name: Vec<&Version> = versions.iter().collect();
@@ -123,14 +124,14 @@ struct Version {
 
 impl Version {
     fn new(
-        number: u16,
+        (number, name): (u16, &str),
         mut rows: VersionRows,
         reader: &QueryReader<'_>,
         periods: Periods,
         segments: usize,
         has_segments_by_period: bool,
     ) -> Self {
-        let reading = (!rows.rows.is_empty()).then(|| reader.reading(&rows.predictions));
+        let reading = (!rows.rows.is_empty()).then(|| reader.reading(name, &rows.predictions));
         let (before, mut members) = (rows.rows.len(), FastMap::<GroupKey, Vec<u32>>::default());
         let Some(Ok(read)) = &reading else { return Self { number, rows, reading, unusable: 0, members } };
         rows.rows.retain(|row| reader.is_usable(read, &rows.predictions, row));

@@ -188,7 +188,8 @@ impl Join<'_> {
         let times: &[i64] = times.values();
         let (key, others) = others.split_at(self.key.len());
         let (segments, outputs) = others.split_at(self.segments.len());
-        let (is_wanted, outputs) = (self.wanted_rows(&Codes::of(outcome)?, &versions), self.outputs.batch(outputs)?);
+        let (is_wanted, outputs) =
+            (self.wanted_rows(&Codes::of(outcome)?, &versions), self.outputs.batch(outputs)?);
         self.count_recent(times, &is_wanted, &versions, &outputs, joined);
         let mut unlabelled = Unlabelled::default();
         let rows = self.measured_rows(times, &is_wanted, &mut unlabelled.pending);
@@ -246,7 +247,8 @@ impl Join<'_> {
 
         let mut shared = joined.lock();
         counts.into_iter().for_each(|(key, count)| shared.counts.entry(key).or_default().add(count));
-        let is_ambiguous = |found: &&LabelMatch| matches!(found, LabelMatch::Label { is_ambiguous: true, .. });
+        let is_ambiguous =
+            |found: &&LabelMatch| matches!(found, LabelMatch::Label { is_ambiguous: true, .. });
         shared.ambiguous += found.iter().flatten().filter(is_ambiguous).count() as u64;
         shared.unlabelled.pending += unlabelled.pending;
         shared.unlabelled.without_key += unlabelled.without_key;
@@ -277,7 +279,10 @@ impl Join<'_> {
         let mut is_wanted = outcomes.is_any_of(&["OK"]);
         if !self.query.versions.is_empty() && !self.keeps_origins {
             let of_versions = versions.is_any_of(&self.query.versions);
-            is_wanted.iter_mut().zip(of_versions).for_each(|(is_wanted, is_of_version)| *is_wanted &= is_of_version);
+            is_wanted
+                .iter_mut()
+                .zip(of_versions)
+                .for_each(|(is_wanted, is_of_version)| *is_wanted &= is_of_version);
         }
         is_wanted
     }
@@ -294,7 +299,8 @@ impl Join<'_> {
         for row in (0..times.len()).filter(|row| is_wanted[*row] && recent.contains(&times[*row])) {
             let Some(code) = versions.code(row) else { continue };
             by_code[code].rows += 1;
-            by_code[code].non_finite_rows += u64::from(outputs.score(row).1.iter().any(|score| !score.is_finite()));
+            by_code[code].non_finite_rows +=
+                u64::from(outputs.score(row).1.iter().any(|score| !score.is_finite()));
         }
         let mut shared = joined.lock();
         for (code, counted) in by_code.into_iter().enumerate().filter(|(_, counted)| counted.rows > 0) {

@@ -10,12 +10,19 @@ use super::labels::LabelIndex;
 /// If more than one in this many labels of predicted keys comes at the wrong time, the report says so.
 const WRONG_TIME_AMONG: u64 = 10;
 
-pub(super) fn of(query: &QualityQuery, labels: &LabelIndex, counts: &LabelCounts, joined: &JoinedRows) -> Vec<String> {
+pub(super) fn of(
+    query: &QualityQuery,
+    labels: &LabelIndex,
+    counts: &LabelCounts,
+    joined: &JoinedRows,
+) -> Vec<String> {
     let (mut notes, total, unlabelled) = (labels.notes.clone(), joined.total(), &joined.unlabelled);
     let by = query.labels.as_ref().map_or_else(|| "decision".to_owned(), |table| table.by.join("' and '"));
     for (version, recent) in joined.recent.iter().filter(|(_, recent)| recent.non_finite_rows > 0) {
         let (non_finite, rows) = (recent.non_finite_rows, recent.rows);
-        notes.push(format!("{non_finite} of the newest {rows} predictions of version {version} are NaN or infinite."));
+        notes.push(format!(
+            "{non_finite} of the newest {rows} predictions of version {version} are NaN or infinite."
+        ));
     }
     if unlabelled.without_key > 0 {
         let rows = unlabelled.without_key;
@@ -38,17 +45,26 @@ pub(super) fn of(query: &QualityQuery, labels: &LabelIndex, counts: &LabelCounts
         ));
     }
     let is_many = |wrong: u64| wrong * WRONG_TIME_AMONG > counts.matched + counts.too_early + counts.too_late;
-    if let Some(fault) = labels.times.as_ref().and_then(TimeReader::likely_fault).filter(|_| is_many(counts.too_early)) {
-        notes.push(format!("{} labels are older than all predictions of their key. {fault}", counts.too_early));
+    if let Some(fault) =
+        labels.times.as_ref().and_then(TimeReader::likely_fault).filter(|_| is_many(counts.too_early))
+    {
+        notes.push(format!(
+            "{} labels are older than all predictions of their key. {fault}",
+            counts.too_early
+        ));
     }
     if is_many(counts.too_late) {
-        notes.push(format!("{} labels follow their predictions by more than `after`, and are not used.", counts.too_late));
+        notes.push(format!(
+            "{} labels follow their predictions by more than `after`, and are not used.",
+            counts.too_late
+        ));
     }
     if total.labelled > 0 || unlabelled.conflict > 0 || total.rows == unlabelled.without_key {
         return notes;
     }
     let kinds = |is_numeric: &dyn Fn(usize) -> bool| {
-        let kinds = (0..labels.key_fields.len()).map(|field| if is_numeric(field) { "numbers" } else { "strings" });
+        let kinds =
+            (0..labels.key_fields.len()).map(|field| if is_numeric(field) { "numbers" } else { "strings" });
         kinds.collect::<Vec<_>>().join(" and ")
     };
     notes.push(match (&query.labels, counts.read - counts.incomplete) {

@@ -64,7 +64,10 @@ impl KeyField {
                     JoinKey::Whole(number) => {
                         let digits = number.to_string();
                         add(digits.as_bytes(), key);
-                        written.filter(|text| *text != digits.as_bytes()).into_iter().for_each(|text| add(text, key));
+                        written
+                            .filter(|text| *text != digits.as_bytes())
+                            .into_iter()
+                            .for_each(|text| add(text, key));
                     }
                 });
             }

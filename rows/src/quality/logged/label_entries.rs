@@ -168,13 +168,20 @@ mod tests {
         for (seed, pick) in (0..200).zip([Pick::Newest, Pick::First].into_iter().cycle()) {
             let drawn = |number: u64, below: u64| scrambled(seed << 16 | number) % below;
             // The key, the time and the value.
-            let labels: Vec<(u64, i64, u32)> =
-                (0..30).map(|time| (drawn(time, 4), time.cast_signed(), drawn(100 + time, 2) as u32)).collect();
-            let predictions: Vec<(u64, i64)> = (0..6).map(|at| (drawn(200 + at, 5), drawn(300 + at, 30).cast_signed())).collect();
-            let entries = labels.iter().map(|&(key, micros, value)| Entry::new(key, LabelTime { micros, is_date: false }, value));
-            let entries = LabelEntries::new(entries.collect(), Some(AFTER), Some(pick), |one, other| one == other);
+            let labels: Vec<(u64, i64, u32)> = (0..30)
+                .map(|time| (drawn(time, 4), time.cast_signed(), drawn(100 + time, 2) as u32))
+                .collect();
+            let predictions: Vec<(u64, i64)> =
+                (0..6).map(|at| (drawn(200 + at, 5), drawn(300 + at, 30).cast_signed())).collect();
+            let entries = labels
+                .iter()
+                .map(|&(key, micros, value)| Entry::new(key, LabelTime { micros, is_date: false }, value));
+            let entries =
+                LabelEntries::new(entries.collect(), Some(AFTER), Some(pick), |one, other| one == other);
             for &(key, time) in &predictions {
-                let following = labels.iter().filter(|label| label.0 == key && (time + 1..=time + AFTER).contains(&label.1));
+                let following = labels
+                    .iter()
+                    .filter(|label| label.0 == key && (time + 1..=time + AFTER).contains(&label.1));
                 let values: Vec<u32> = following.map(|label| label.2).collect();
                 let picked = if pick == Pick::First { values.first() } else { values.last() };
                 let found = match entries.find(key, time) {
@@ -186,7 +193,8 @@ mod tests {
             let (mut found, mut expected) = (LabelCounts::default(), LabelCounts::default());
             entries.count(&mut found);
             for &(key, time, _) in &labels {
-                let delays = predictions.iter().filter(|prediction| prediction.0 == key).map(|(_, at)| time - at);
+                let delays =
+                    predictions.iter().filter(|prediction| prediction.0 == key).map(|(_, at)| time - at);
                 match (delays.clone().next(), delays.filter(|delay| *delay > 0).min()) {
                     (None, _) => expected.unknown_key += 1,
                     (_, None) => expected.too_early += 1,

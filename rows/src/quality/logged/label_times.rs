@@ -54,7 +54,9 @@ impl TimeReader {
             (Some(text), Some(micros)) => Ok(Some(self.time(micros, !text.contains(':'), has_zone(text)))),
             (Some(text), None) if !crate::typing::is_missing(text) => {
                 let said = |value: &str| {
-                    format!("labels.time: {value} is not a time such as 2025-03-01 or 2025-03-01T14:30:00Z; {advice}")
+                    format!(
+                        "labels.time: {value} is not a time such as 2025-03-01 or 2025-03-01T14:30:00Z; {advice}"
+                    )
                 };
                 Err(RowsError::Unusable(Reason::quoting(said("a value"), said(&format!("'{text}'")))))
             }
@@ -66,14 +68,16 @@ impl TimeReader {
 
     /// `micros` reads a time without a zone as UTC.
     fn time(&mut self, micros: i64, is_date: bool, has_zone: bool) -> LabelTime {
-        let Ok(written) = Timestamp::from_microsecond(micros).map(|time| Offset::UTC.to_datetime(time)) else {
+        let Ok(written) = Timestamp::from_microsecond(micros).map(|time| Offset::UTC.to_datetime(time))
+        else {
             return LabelTime { micros, is_date };
         };
         let is_midnight = written.time() == Time::midnight();
         self.has_midnights |= is_midnight && !is_date;
         self.has_other_times |= !is_midnight;
         self.has_times_without_zone |= !has_zone;
-        let in_zone = self.zone.as_ref().filter(|_| !has_zone).and_then(|zone| zone.to_timestamp(written).ok());
+        let in_zone =
+            self.zone.as_ref().filter(|_| !has_zone).and_then(|zone| zone.to_timestamp(written).ok());
         LabelTime { micros: in_zone.map_or(micros, Timestamp::as_microsecond), is_date }
     }
 
@@ -120,7 +124,11 @@ mod tests {
         let texts: ArrayRef = Arc::new(StringArray::from_iter_values(cases.map(|(text, _)| text)));
         let times = TimeReader::new(Some("Europe/Berlin")).unwrap().read(&texts).unwrap();
         for (time, (text, expected)) in times.into_iter().zip(cases) {
-            assert_eq!(Timestamp::from_microsecond(time.unwrap().micros).unwrap().to_string(), expected, "{text}");
+            assert_eq!(
+                Timestamp::from_microsecond(time.unwrap().micros).unwrap().to_string(),
+                expected,
+                "{text}"
+            );
         }
     }
 }

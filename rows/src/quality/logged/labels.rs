@@ -129,7 +129,8 @@ impl LabelIndex {
             };
             Err(RowsError::Refused(format!("{setting}: {problem}")))
         };
-        let mut wanted = table.by.iter().map(|by| used("labels.by", by, true)).collect::<Result<Vec<_>, _>>()?;
+        let mut wanted =
+            table.by.iter().map(|by| used("labels.by", by, true)).collect::<Result<Vec<_>, _>>()?;
         wanted.push(used("labels.column", &table.column, false)?);
         // The time may also be a field of the key, and a column is read only once.
         let time = table.time.as_ref().map(|time| used("labels.time", time, true)).transpose()?;
@@ -142,15 +143,23 @@ impl LabelIndex {
         let row = used("", "row", false).ok().filter(|_| rules.is_per_request);
         let mut labels = Self { has_rows: row.is_some(), ..Self::new(rules) };
         labels.times = time.map(|_| TimeReader::new(table.time_zone.as_deref())).transpose()?;
-        labels.notes.extend(source.notes().iter().map(|note| format!("The label table: {}", with_field_names(note))));
+        labels
+            .notes
+            .extend(source.notes().iter().map(|note| format!("The label table: {}", with_field_names(note))));
         wanted.extend(row);
         let mut batches = source.read(&wanted, &[]).await.map_err(unreadable)?;
         while let Some(batch) = batches.next().await {
             let batch = batch.map_err(unreadable)?.fed()?;
             let known = labels.values.len();
-            let (keys, values) = (&batch.columns()[..table.by.len()], labels.intern_all(batch.column(table.by.len()))?);
+            let (keys, values) =
+                (&batch.columns()[..table.by.len()], labels.intern_all(batch.column(table.by.len()))?);
             budget.take(labels.values[known..].iter().map(Value::text_bytes).sum())?;
-            let times = labels.times.as_mut().zip(time).map(|(reader, time)| reader.read(batch.column(time))).transpose()?;
+            let times = labels
+                .times
+                .as_mut()
+                .zip(time)
+                .map(|(reader, time)| reader.read(batch.column(time)))
+                .transpose()?;
             let rows = batch.columns().last().filter(|_| labels.has_rows);
             for (field, keys) in labels.key_fields.iter_mut().zip(keys) {
                 budget.take(keys.get_array_memory_size().min(keys.len() * LABEL_BYTES))?;
@@ -249,19 +258,24 @@ impl LabelIndex {
         times: Option<&[Option<LabelTime>]>,
         budget: &Budget,
     ) -> Result<(), RowsError> {
-        let (keys, rows, before) = (self.fingerprints(keys)?, rows.map(integers).transpose()?, self.unsorted.len());
+        let (keys, rows, before) =
+            (self.fingerprints(keys)?, rows.map(integers).transpose()?, self.unsorted.len());
         let JoinRules { times: predicted, after, .. } = &self.rules;
         let useful = predicted.start.saturating_sub(DAY_US)..predicted.end.saturating_add(*after);
         for (index, (key, value)) in keys.into_iter().zip(values).enumerate() {
             let Some(value) = *value else { continue };
             let key = match &rows {
-                Some(rows) => key.filter(|_| rows.is_valid(index)).map(|key| with_row(key, rows.value(index))),
+                Some(rows) => {
+                    key.filter(|_| rows.is_valid(index)).map(|key| with_row(key, rows.value(index)))
+                }
                 None => key,
             };
             self.counts.read += 1;
             match key.zip(times.map_or_else(|| Some(LabelTime::default()), |times| times[index])) {
                 None => self.counts.incomplete += 1,
-                Some((_, time)) if times.is_some() && !useful.contains(&time.micros) => self.counts.outside_range += 1,
+                Some((_, time)) if times.is_some() && !useful.contains(&time.micros) => {
+                    self.counts.outside_range += 1
+                }
                 Some((key, time)) => self.unsorted.push(Entry::new(key, time, value)),
             }
         }
@@ -269,13 +283,15 @@ impl LabelIndex {
     }
 
     fn indexed(mut self, pick: Option<Pick>) -> Self {
-        let (unsorted, after) = (std::mem::take(&mut self.unsorted), self.times.as_ref().map(|_| self.rules.after));
+        let (unsorted, after) =
+            (std::mem::take(&mut self.unsorted), self.times.as_ref().map(|_| self.rules.after));
         let (all, values) = (unsorted.len(), &self.values);
         let are_same = |one: u32, other: u32| values.get(one as usize) == values.get(other as usize);
         self.entries = LabelEntries::new(unsorted, after, pick, are_same);
         self.counts.duplicates = (all - self.entries.len()) as u64;
         if self.counts.incomplete > 0 {
-            let (count, lack) = (self.counts.incomplete, if self.times.is_some() { "key or time" } else { "key" });
+            let (count, lack) =
+                (self.counts.incomplete, if self.times.is_some() { "key or time" } else { "key" });
             self.notes.push(format!("{count} labels are left out because they have no {lack}."));
         }
         self.notes.extend(self.missing_words.iter().map(|(word, rows)| {

@@ -82,7 +82,9 @@ impl QualityMeasurement<'_> {
         }
         let periods = Periods::of(query)?;
         let key: Vec<LogField> = match &query.labels {
-            Some(table) => table.logged_as.iter().map(|name| log.find("labels.by", name)).collect::<Result<_, _>>()?,
+            Some(table) => {
+                table.logged_as.iter().map(|name| log.find("labels.by", name)).collect::<Result<_, _>>()?
+            }
             None => vec![LogField::column("decision")],
         };
         let segments =
@@ -91,10 +93,11 @@ impl QualityMeasurement<'_> {
         let outputs = ChosenOutputs::among(&log.fields_of("outputs"), query, self.names)?;
 
         let is_number = |field: &LogField| log.types_of(field).iter().any(|data_type| data_type.is_numeric());
+        let classes = query.classes.iter().chain(query.version_classes.values().flatten());
         let rules = JoinRules {
             are_logged_as_numbers: key.iter().map(is_number).collect(),
             is_per_request: ["decision", "request_id"].iter().any(|id| key == [LogField::column(id)]),
-            classes: query.classes.iter().chain(&query.positive).chain(&query.missing).cloned().collect(),
+            classes: classes.chain(&query.positive).chain(&query.missing).cloned().collect(),
             times: query.from_us..query.until_us,
             after: query.after.filter(|after| !after.is_zero()).map_or(i64::MAX, micros),
         };

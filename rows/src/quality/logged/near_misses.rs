@@ -54,8 +54,13 @@ impl Cause {
 }
 
 fn without_midnight(text: &str) -> &str {
-    let is_midnight = |time: &str| time.starts_with(['T', ' ']) && time[1..].trim_end_matches('Z').chars().all(|sign| "0:.+".contains(sign));
-    text.split_at_checked(10).filter(|(_, time)| time.contains("00:00") && is_midnight(time)).map_or(text, |(date, _)| date)
+    let is_midnight = |time: &str| {
+        time.starts_with(['T', ' '])
+            && time[1..].trim_end_matches('Z').chars().all(|sign| "0:.+".contains(sign))
+    };
+    text.split_at_checked(10)
+        .filter(|(_, time)| time.contains("00:00") && is_midnight(time))
+        .map_or(text, |(date, _)| date)
 }
 
 /// A fingerprint that ignores all of the causes.
@@ -71,7 +76,9 @@ struct KeyTexts(Vec<Vec<ArrayRef>>);
 
 impl KeyTexts {
     fn of<'a>(fields: impl Iterator<Item = &'a [ArrayRef]>) -> Self {
-        let texts = |types: &[ArrayRef]| types.iter().filter_map(|values| cast(values, &DataType::Utf8).ok()).collect();
+        let texts = |types: &[ArrayRef]| {
+            types.iter().filter_map(|values| cast(values, &DataType::Utf8).ok()).collect()
+        };
         Self(fields.map(texts).collect())
     }
 
@@ -85,7 +92,11 @@ impl KeyTexts {
 }
 
 /// Returns a note for each cause. The join must have run; `key` has the fields of the key in the inference log.
-pub(super) fn notes(labels: &LabelIndex, key: &[LogField], groups: &[RowGroup]) -> Result<Vec<String>, RowsError> {
+pub(super) fn notes(
+    labels: &LabelIndex,
+    key: &[LogField],
+    groups: &[RowGroup],
+) -> Result<Vec<String>, RowsError> {
     // Numbers are already compared by their values.
     if labels.rules.is_per_request || labels.key_fields.iter().all(KeyField::is_numeric) {
         return Ok(Vec::new());
@@ -106,7 +117,8 @@ pub(super) fn notes(labels: &LabelIndex, key: &[LogField], groups: &[RowGroup]) 
             let fingerprint = loose(&logged);
             let Some(of_label) = unknown.get(&fingerprint) else { continue };
             let mut fields = logged.iter().zip(of_label).zip(&labels.key_fields);
-            let cause = fields.find_map(|((logged, of_label), field)| Cause::of(logged, of_label, field.is_numeric()));
+            let cause = fields
+                .find_map(|((logged, of_label), field)| Cause::of(logged, of_label, field.is_numeric()));
             found.lock().extend(cause.map(|cause| (fingerprint, cause)));
         }
         Ok(())
@@ -127,7 +139,8 @@ pub(super) fn notes(labels: &LabelIndex, key: &[LogField], groups: &[RowGroup]) 
 fn unknown_keys(labels: &LabelIndex) -> Result<FastMap<u64, Vec<String>>, RowsError> {
     let mut unknown = FastMap::default();
     for batch in 0..labels.key_fields.first().map_or(0, |field| field.batches.len()) {
-        let keys: Vec<ArrayRef> = labels.key_fields.iter().map(|field| ArrayRef::clone(&field.batches[batch])).collect();
+        let keys: Vec<ArrayRef> =
+            labels.key_fields.iter().map(|field| ArrayRef::clone(&field.batches[batch])).collect();
         let texts = KeyTexts::of(keys.chunks(1));
         for (row, key) in labels.fingerprints(&keys)?.into_iter().enumerate() {
             if unknown.len() < KEYS_MAX
@@ -154,7 +167,11 @@ mod tests {
             ("2025-03-01T00:00:00", "2025-03-01", Cause::Midnight),
             ("2025-03-01 00:00:00+00:00", "2025-03-01", Cause::Midnight),
         ] {
-            assert_eq!((loose(&[one]), Cause::of(one, other, false)), (loose(&[other]), Some(cause)), "{one}");
+            assert_eq!(
+                (loose(&[one]), Cause::of(one, other, false)),
+                (loose(&[other]), Some(cause)),
+                "{one}"
+            );
         }
         for (one, other) in [("2025-03-01T00:00:01", "2025-03-01"), ("4217", "42170"), ("A007", "A7")] {
             assert_ne!(loose(&[one]), loose(&[other]), "{one}");

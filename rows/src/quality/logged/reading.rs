@@ -127,7 +127,7 @@ impl<'a> QueryReader<'a> {
     }
 
     /// Fails if the labels do not fit the outputs. The message says which setting helps.
-    pub(super) fn reading(&self, predictions: &Predictions) -> Result<VersionReader, String> {
+    pub(super) fn reading(&self, version: &str, predictions: &Predictions) -> Result<VersionReader, String> {
         let (query, name, width) = (self.query, &predictions.score_name, predictions.width);
         if let Some(column) = self.column.filter(|column| *column >= width) {
             return Err(format!("score: there are {width} values in each row, and no column {}", column + 1));
@@ -157,8 +157,8 @@ impl<'a> QueryReader<'a> {
                 "there are more than {VALUES_MAX} different labels, which are too many for classes; if they are quantities, set `task: regression`"
             ));
         };
-        let listed = query.classes.iter().map(|class| plain(class)).collect();
-        let mut model = ModelClasses::of(predictions, &self.classes, listed)?;
+        let mut model =
+            ModelClasses::of(predictions, &self.classes, self.listed_classes(version, predictions))?;
         let labels = respelled(labels, &model.known);
         let column = self.column.filter(|_| width > 1);
         let mut range = ScoreRange::new(name.clone());
@@ -183,6 +183,22 @@ impl<'a> QueryReader<'a> {
                 .push(format!("The score {reason}, so log loss, Brier score and calibration are unknown."));
         }
         Ok(reading)
+    }
+
+    /// The classes of the settings, or else the version's own names. These do not count if it predicts other classes,
+    /// as a model does that renames them in its last step.
+    fn listed_classes(&self, version: &str, predictions: &Predictions) -> Vec<String> {
+        let in_plain =
+            |classes: &[String]| -> Vec<String> { classes.iter().map(|class| plain(class)).collect() };
+        if !self.query.classes.is_empty() {
+            return in_plain(&self.query.classes);
+        }
+        let own =
+            self.query.version_classes.get(version).map(|classes| in_plain(classes)).unwrap_or_default();
+        let is_foreign: Vec<bool> = self.classes.iter().map(|class| !own.contains(class)).collect();
+        let predicts_others =
+            predictions.classes.iter().any(|class| is_foreign.get(usize::from(*class)) == Some(&true));
+        if own.len() == predictions.width && !predicts_others { own } else { Vec::new() }
     }
 
     fn multiclass(&self, version: &Version<'_>) -> Result<VersionReader, String> {
@@ -452,6 +468,16 @@ impl VersionReader {
 
     pub(super) fn positive(&self) -> Option<String> {
         self.classes().filter(|classes| classes.len() == 2).map(|classes| classes[1].clone())
+    }
+
+    /// Whether both versions have the same task and the same positive labels, however they spell their classes.
+    pub(super) fn is_comparable_to(&self, other: &Self) -> bool {
+        let Some((own, others)) = self.classifier.as_ref().zip(other.classifier.as_ref()) else {
+            return self.task() == other.task();
+        };
+        let agree = |(one, other): (&u16, &u16)| one == other || [one, other].contains(&&NONE);
+        self.task() == other.task()
+            && (self.task() == Task::Multiclass || own.of_label.iter().zip(&others.of_label).all(agree))
     }
 
     /// The predicted class of the rows that the join has counted under this number, if that is known.

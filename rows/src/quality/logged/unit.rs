@@ -13,7 +13,11 @@ use crate::record::scan::{LogField, LogFiles, RowGroup, for_each_batch};
 const ROUTING_KEYS_MIN: usize = 20;
 
 /// `None` if the join key is the unit. The key of feedback is a single prediction, so the routing key comes first.
-pub(super) fn field(query: &QualityQuery, log: &LogFiles, groups: &[RowGroup]) -> Result<Option<LogField>, RowsError> {
+pub(super) fn field(
+    query: &QualityQuery,
+    log: &LogFiles,
+    groups: &[RowGroup],
+) -> Result<Option<LogField>, RowsError> {
     if query.unit.is_some() || query.labels.is_some() {
         return query.unit.as_ref().map(|name| log.find("unit", name)).transpose();
     }

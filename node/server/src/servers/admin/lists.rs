@@ -10,8 +10,8 @@ use starling_domain::{Member, Model, Phase, Rejection, Route, State, Version};
 use starling_engine::text::is_prompt_name;
 use starling_proto::admin::{
     ListModelsResponse, ListNodesResponse, ListRequest, ListRoutesResponse, ListVersionsResponse,
-    Model as ModelWire, Node as NodeWire, NodeLoad, Origin as OriginWire, Route as RouteWire, Tensor,
-    Version as VersionWire, VersionAbsence,
+    Model as ModelWire, Node as NodeWire, NodeLoad, Origin as OriginWire, OutputClasses, Route as RouteWire,
+    Tensor, Version as VersionWire, VersionAbsence,
 };
 use starling_proto::peer::NodeReport;
 use starling_raft::consensus::{AppliedState, RaftStatus};
@@ -252,6 +252,10 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         loaded_on: loaded_on.into_iter().map(|node_id| node_id.get()).collect(),
         missing_on: Vec::new(),
         idle: running.inference.is_idle(model.name.as_str(), version.ordinal.get()),
+        named_classes: running
+            .inference
+            .named_classes(model.name.as_str(), version.ordinal.get())
+            .map(|named| OutputClasses { output: named.output, classes: named.classes }),
         engine: running.inference.engine(model.name.as_str(), version.ordinal.get()).unwrap_or_default(),
         batching_notice: running
             .inference

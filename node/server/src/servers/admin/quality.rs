@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use starling_control::alerts::AlertCondition;
 use starling_control::quality::Quality;
+use starling_control::quality::meaning::{Meaning, Output};
 use starling_control::quality::measure::{Measurement, QualityError};
 use starling_control::quality::monitor::{QualityMonitor, for_alerts};
 use starling_control::quality::response::Confidence;
@@ -206,7 +207,19 @@ async fn measure_with(
     };
     let places = node.settings.job_places.clone();
     let databases = node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect();
-    let measurement = Measurement { request, confidence, places, databases, comparison };
+    let inference = &node.running()?.inference;
+    let meaning = |version: &Version| {
+        let outputs = version.signature.outputs.iter();
+        let outputs = Vec::from_iter(outputs.map(|one| Output {
+            name: &one.name,
+            is_float: one.data_type.is_float(),
+            shape: &one.shape,
+        }));
+        let named = inference.named_classes(model.name.as_str(), version.ordinal.get());
+        (version.label.to_string(), Meaning::of(quality, &outputs, named.as_ref()))
+    };
+    let meanings = model.versions.values().map(|version| meaning(version)).collect();
+    let measurement = Measurement { request, confidence, places, databases, comparison, meanings };
     quality.measure(&node.running()?.record, measurement).await.map_err(status)
 }
 
