@@ -98,9 +98,7 @@ class DriftReferenceTest(unittest.TestCase):
         self.assertEqual(set(scores), {*INPUTS, "income is missing"})
         for name in ("income", "support calls"):
             before, now = train[name].dropna().astype(float), live[name].dropna().astype(float)
-            self.assertAlmostEqual(
-                scores[name], stats.wasserstein_distance(before, now) / before.std(ddof=0), delta=0.005
-            )
+            self.assertAlmostEqual(scores[name], stats.ks_2samp(before, now).statistic, delta=0.01)
         shares = pd.concat([rows["country"].value_counts() for rows in (train, live)], axis=1).fillna(0).to_numpy()
         self.assertAlmostEqual(scores["country"], spatial.distance.jensenshannon(*shares.T), places=9)
 
@@ -112,6 +110,17 @@ class DriftReferenceTest(unittest.TestCase):
         periods = attempt("drift", "churn", "--against", "30d")
         self.assertEqual(periods.returncode, 1)
         self.assertIn("0 logged rows between 30d and 1d ago", periods.stderr)
+
+    def test_a_few_outliers_in_the_training_data_do_not_hide_a_shift(self):
+        serve("amounts", {"amount": "FP64"})
+        random = np.random.default_rng(1)
+        train, live = random.lognormal(4, 0.5, 5000), random.lognormal(4, 0.5, 500) * 10
+        train[:3] = 999_999
+        send("amounts", pd.DataFrame({"amount": live}))
+        [column] = drift("amounts", "--reference", table(pd.DataFrame({"amount": train})), "--no-save")["columns"]
+        self.assertEqual((column["drifted"], column["measure"]), (True, "Kolmogorov-Smirnov distance"))
+        # One of the 64 bins is the resolution of the summary.
+        self.assertAlmostEqual(column["score"], stats.ks_2samp(train, live).statistic, delta=1 / 64)
 
     def test_a_small_csv_gives_the_p_values_of_scipy_and_is_not_stored_with_no_save(self):
         serve("small")

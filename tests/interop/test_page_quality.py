@@ -52,6 +52,7 @@ class ReportPagesTest(unittest.TestCase):
         page = self.visit("churn")
         page.get_by_role("link", name="Model quality").click()
         expect(page.get_by_role("heading", name="Over time")).to_be_visible()
+        expect(page.locator("main")).to_contain_text("0 too early, 0 too late")
         plot = page.get_by_role("img", name="AUC over time")
         self.assertRegex(plot.get_attribute("aria-label"), r"v1 from 0\.\d+ to 0\.\d+, v2 from 0\.\d+")
         expect(plot.locator("line.event").first).to_contain_text("v2=100%")

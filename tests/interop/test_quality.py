@@ -127,6 +127,7 @@ class Quality(unittest.TestCase):
         self.assertEqual((report["task"], version["rows"], version["labeled"]), ("binary", ROWS, 1200))
         self.assertEqual(metric(version, "labelCoverage")["value"], 0.8)
         self.assertEqual(metric(period, "auc"), metric(version, "auc"))
+        self.assertEqual((report["labels"]["read"], report["labels"]["matched"]), (1200, 1200))
         groups = {segment["segment_value"]: segment for segment in report["segments"]} | {"all": version}
         for name, rows in [*labeled.groupby("country"), ("all", labeled)]:
             auc = metric(groups.pop(name), "auc")

@@ -141,7 +141,7 @@ class QualityMetrics(unittest.TestCase):
         for group in report["segments"]:
             self.assert_churn(group, labelled & (group["segment_value"] == COUNTRIES))
 
-    def test_a_multiclass_classifier_counts_each_key_once(self):
+    def test_a_multiclass_classifier_measures_every_prediction_of_a_key(self):
         self.enterContext(warnings.catch_warnings())
         warnings.filterwarnings("ignore", "The y_prob values do not sum to one")  # They were float32.
         self.predict("iris")
@@ -155,9 +155,9 @@ class QualityMetrics(unittest.TestCase):
             "logLoss": metrics.log_loss(KINDS, scores),
             "brier": metrics.brier_score_loss(KINDS, scores),
         }
-        self.assert_metrics(
-            self.report("iris")["versions"][0], expected | {"precision": precision, "recall": recall, "f1": f1}
-        )
+        (group,) = self.report("iris")["versions"]
+        self.assertEqual(group["measured"], 2 * ROWS)
+        self.assert_metrics(group, expected | {"precision": precision, "recall": recall, "f1": f1})
         self.declare({"id": IDS, "truth": KINDS}, "iris", positive="versicolor")
         against_the_rest = of_binary(KINDS == "versicolor", predicted == "versicolor", scores[:, 1])
         self.assert_metrics(self.report("iris")["versions"][0], against_the_rest)

@@ -535,6 +535,26 @@ class TypesAndNames(unittest.TestCase):
             self.assertIn("did you mean 'customer'?", said)
             self.assertNotIn("SSN]`", said)
 
+    def test_new_rare_categories_are_no_drift_between_periods(self):
+        names, random = [f"c{number}" for number in range(10)], np.random.default_rng(1)
+        self.capture("words", {})
+        self.node.serve("words", "v1", onnx_file.identity([(name, f"same_{name}", "BYTES", [-1, 1]) for name in names]))
+
+        def send():
+            columns = {name: [f"k{value}" for value in random.geometric(0.35, 800)] for name in names}
+            inputs = [{"name": name, "datatype": "BYTES", "shape": [800, 1], "data": data} for name, data in columns.items()]
+            self.assertEqual(self.node.infer("words", {"inputs": inputs})[0], 200)
+            return {(name, value) for name, data in columns.items() for value in data}
+
+        before = send()
+        (first,) = self.node.query("SELECT DISTINCT decision FROM words")
+        repeat_three_days_earlier(self.node.data / "record/tables/words")
+        self.assertGreater(len({name for name, _ in send() - before}), 2)
+        # The first request counts only in the earlier period.
+        where = f"time < now() - interval '1 day' OR decision <> '{first['decision']}'"
+        found = json.loads(self.node.run("drift", "words", "--where", where, "-o", "json"))
+        self.assertEqual((found["rows"], [column["drifted"] for column in found["columns"]]), (800, [False] * 20))
+
     def test_drift_says_what_it_leaves_out(self):
         self.capture("wide", {})
         self.node.serve("wide", "v1", onnx_file.identity([("x", "y", "FP32", [-1, 257]), ("id", "same", "BYTES", [-1, 1])]))

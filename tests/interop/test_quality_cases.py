@@ -1,0 +1,410 @@
+"""Seeded simulations of models in production, whose reports must equal a plain computation with pandas or scikit-learn.
+
+The times of labels are derived from the logged times of the predictions, so a millisecond can stand for a day."""
+
+import json
+import tempfile
+import unittest
+from pathlib import Path
+
+import lightgbm
+import numpy as np
+import onnx_file
+import pandas as pd
+import xgboost
+from scipy import special, stats
+from skl2onnx import to_onnx
+from sklearn import metrics
+from sklearn.ensemble import RandomForestClassifier
+from sklearn.linear_model import LogisticRegression
+
+from node import Node, eventually
+
+LIMIT_SECONDS = 180
+MILLISECOND = pd.Timedelta(milliseconds=1)
+
+
+def setUpModule():
+    global folder, node
+    folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-quality-cases-")))
+    node = Node("--job-places", folder)
+    unittest.addModuleCleanup(node.stop)
+
+
+def echo(output="probability"):
+    """A model that returns its input `x`."""
+    return onnx_file.identity([("x", output, "FP64", [-1])])
+
+
+def serve(model, keep, file=None, *flags, **capture):
+    node.serve(model, "v1", file or echo(), *flags)
+    node.apply("Model", model, {"capture": capture, "keep": keep})
+
+
+def post(server, model, rows, query=""):
+    return server.ask("POST", f"/v1/models/{model}:predict{query}", json.dumps(rows.to_dict("records")).encode())
+
+
+def predict(model, rows, query=""):
+    status, _, body = post(node, model, rows, query)
+    assert status == 200, body
+
+
+def logged_times(model):
+    """The time of each request, oldest first."""
+    logged = node.query(f"SELECT min(time) AS time FROM {model} GROUP BY decision ORDER BY 1")
+    return pd.to_datetime([row["time"] for row in logged], utc=True, format="ISO8601").as_unit("us")
+
+
+def table(rows, name, **options):
+    """Writes labels, and returns the settings that read them."""
+    path = folder / name
+    rows.to_csv(path, index=False, **options) if name.endswith(".csv") else rows.to_parquet(path, index=False)
+    return {"from": str(path), "column": "truth", "by": "id"}
+
+
+def declare(model, labels, **settings):
+    """Returns the remarks of `apply`."""
+    spec = {"labels": labels} | settings
+    manifest = {"apiVersion": "starling/v1", "kind": "Quality", "metadata": {"name": model}, "spec": spec}
+    done = node.attempt("apply", "-f", "-", text=json.dumps(manifest))
+    assert done.returncode == 0, done.stderr
+    return done.stderr
+
+
+def report(*arguments):
+    """The report with the fields of its first version, metrics by name, and the notes as one text."""
+
+    def by_name(fields):
+        return fields | {"metrics": {one["name"]: one for one in fields["metrics"]}} if "metrics" in fields else fields
+
+    found = json.loads(node.run("quality", *arguments, "-o", "json"), object_hook=by_name)
+    return found | next(iter(found["versions"]), {}) | {"notes": " ".join(found["notes"])}
+
+
+def measure(model, labels, **settings):
+    declare(model, labels, **settings)
+    return report(model)
+
+
+def alert_status(server, name):
+    """Empty while the cluster has no leader."""
+    done = server.attempt("get", "alerts", name, "-o", "json")
+    return json.loads(done.stdout).get("status", {}) if done.returncode == 0 else {}
+
+
+def wait_until_firing(server, name):
+    eventually(f"alert {name} fires", lambda: alert_status(server, name).get("state") == "firing", LIMIT_SECONDS)
+
+
+def wilson(hits, trials):
+    return stats.binomtest(int(hits), trials).proportion_ci(method="wilson")
+
+
+def auc_interval(truth, scores):
+    """The logit interval for independent rows without ties."""
+    wins = scores[truth == 1, None] > scores[truth == 0]
+    slope = wins.mean() * (1 - wins.mean())
+    delong = sum(wins.mean(axis).var(ddof=1) / wins.shape[1 - axis] for axis in (0, 1))
+    error = np.sqrt(delong + slope / min(wins.shape) ** 2) / slope
+    return special.expit(stats.norm.interval(0.95, special.logit(wins.mean()), error))
+
+
+class Case(unittest.TestCase):
+    def setUp(self):
+        self.random = np.random.default_rng(1)
+
+    def assert_values(self, found, delta=1e-9, **expected):
+        for name, value in expected.items():
+            self.assertIsNotNone(found["metrics"][name].get("value"), found["metrics"][name])
+            self.assertAlmostEqual(found["metrics"][name]["value"], value, delta=delta, msg=name)
+
+    def assert_interval(self, found, name, expected):
+        ends = [found["metrics"][name][end] for end in ("low", "high")]
+        np.testing.assert_allclose(ends, expected, atol=1e-6, err_msg=name)
+
+
+class Joins(Case):
+    def test_daily_scoring_of_customers_who_leave_measures_every_prediction(self):
+        serve("daily", ["id"])
+        customers = pd.DataFrame({"id": range(600), "x": self.random.uniform(0.02, 0.3, 600)})
+        last_day = self.random.geometric(customers["x"]) - 1
+        days = [customers[last_day >= day] for day in range(8)]
+        for rows in days:
+            predict("daily", rows)
+        times, has_left = logged_times("daily"), last_day < len(days)
+        left = customers[has_left][["id"]].assign(truth=1, at=times[last_day[has_left]] + MILLISECOND)
+        found = measure("daily", table(left, "left.parquet") | {"time": "at"}, after="1ms", missing=0)
+
+        scored = pd.concat(rows.assign(time=time) for rows, time in zip(days, times, strict=True))
+        joined = scored.merge(left, on="id", how="left")
+        truth, scores = joined["at"] - joined["time"] == MILLISECOND, joined["x"]
+        self.assertEqual((found["labeled"], found["measured"]), (len(left), len(scored)))
+        self.assert_values(
+            found,
+            calibration=scores.sum() / truth.sum(),
+            auc=metrics.roc_auc_score(truth, scores),
+            brier=((scores - truth) ** 2).mean(),
+        )
+        self.assertTrue(found["metrics"]["calibration"]["low"] < 1 < found["metrics"]["calibration"]["high"])
+
+    def test_a_forecast_is_compared_with_the_sales_of_its_own_day(self):
+        serve("forecast", ["store", "day"], echo("sales"))
+        rows = pd.merge(pd.Series(range(4), name="day"), pd.Series(range(30), name="store"), how="cross")
+        rows["truth"] = self.random.uniform(100, 900, len(rows))
+        rows["x"] = rows["truth"] + self.random.normal(2, 5, len(rows))
+        for _, of_day in rows.groupby("day"):
+            predict("forecast", of_day[["store", "day", "x"]])
+        rows["at"] = logged_times("forecast")[rows["day"]] + MILLISECOND
+        sales, errors = table(rows.drop(columns="x"), "sales.parquet"), rows["x"] - rows["truth"]
+        by_time = {"by": "store", "time": "at"}
+        for join in ({"by": ["store", "day"]}, by_time | {"pick": "first"}):
+            with self.subTest(join):
+                found = measure("forecast", sales | join)
+                self.assert_values(found, mae=errors.abs().mean(), rmse=(errors**2).mean() ** 0.5, bias=errors.mean())
+                self.assertEqual((found["measured"], found["notes"]), (120, ""))
+
+        of_last_day = (rows["x"] - rows.groupby("store")["truth"].transform("last")).abs().mean()
+        found = measure("forecast", sales | by_time)
+        self.assert_values(found, mae=of_last_day)
+        self.assertIn("90 predictions are followed by several different labels", found["notes"])
+        found = measure("forecast", sales | by_time | {"pick": "newest"})
+        self.assert_values(found, mae=of_last_day)
+        self.assertEqual(found["notes"], "")
+
+    def test_a_key_of_several_fields_may_have_a_hashed_one(self):
+        serve("visits", ["email", "visit"], echo("minutes"), hash=["email"])
+        rows = pd.DataFrame({"email": [f"{n // 3}@example.com" for n in range(60)], "visit": [0, 1, 2] * 20})
+        minutes = self.random.uniform(1, 60, 60)
+        predict("visits", rows.assign(x=minutes + 1))
+        self.assertNotIn("example.com", node.run("query", "SELECT * FROM visits", "-o", "json"))
+        labels = table(rows.set_axis(["user", "number"], axis=1).assign(truth=minutes), "visits.csv")
+        found = measure("visits", labels | {"by": ["number", "user"], "loggedAs": ["visit", "email"]})
+        self.assertEqual(found["measured"], 60)
+        self.assert_values(found, mae=1)
+
+    def test_rare_frauds_are_the_only_labels_and_lost_zeros_are_named(self):
+        serve("fraud", ["id"])
+        numbers, risk = self.random.choice(200_000, 3000, replace=False), self.random.beta(0.05, 2, 3000)
+        predict("fraud", pd.DataFrame({"id": [f"{number:06}" for number in numbers], "x": risk}))
+        is_fraud = self.random.random(3000) < risk
+        frauds = pd.DataFrame({"id": numbers[is_fraud], "truth": 1})
+        settings = {"after": "1ms", "missing": 0, "threshold": 0.2}
+        found = measure("fraud", table(frauds, "frauds.parquet"), **settings)
+        self.assertEqual((found["labeled"], found["measured"]), (len(frauds), 3000))
+        self.assert_values(
+            found,
+            precision=is_fraud[risk >= 0.2].mean(),
+            recall=(risk[is_fraud] >= 0.2).mean(),
+            calibration=risk.sum() / len(frauds),
+        )
+        self.assert_interval(found, "auc", auc_interval(is_fraud, risk))
+
+        # In a CSV file the ids are text, and 4217 is not 004217.
+        found, short = measure("fraud", table(frauds, "frauds.csv"), **settings), (frauds["id"] < 100_000).sum()
+        self.assertEqual((found["labels"]["unknown_key"], found["labeled"]), (short, len(frauds) - short))
+        self.assertRegex(found["notes"], rf"\b{short} keys of the labels match no prediction.* leading zeros")
+
+    def test_a_label_file_as_a_spreadsheet_saves_it(self):
+        serve("prices", ["id"], echo("price"))
+        rows = pd.DataFrame({"id": [f"Bücher {n}" for n in range(100)], "x": self.random.uniform(5, 50, 100)})
+        predict("prices", rows)
+        sold = logged_times("prices")[0].tz_convert("America/Sao_Paulo") + pd.Timedelta(minutes=1)
+        rows["truth"] = (rows["x"] + self.random.normal(size=100)).round(2).mask(rows.index < 10)
+        sheet = rows.drop(columns="x").assign(at=f"{sold:%Y-%m-%d %H:%M:%S}")
+        text = sheet.to_csv(index=False, sep=";", decimal=",", na_rep="offen", lineterminator="\r\n")
+        (folder / "sheet.csv").write_bytes(f"Verkäufe;;\r\n;;\r\n{text}".encode("cp1252"))
+        csv = {"delimiter": ";", "decimal": ",", "encoding": "windows-1252", "missing": "offen"}
+        labels = {"from": str(folder / "sheet.csv"), "column": "truth", "by": "id", "time": "at", "csv": csv}
+
+        found = measure("prices", labels | {"timeZone": "America/Sao_Paulo"})
+        self.assert_values(found, mae=(rows["x"] - rows["truth"]).abs().mean(), labelCoverage=0.9)
+        self.assertIn("The label table: ", found["notes"])
+        found = measure("prices", labels)
+        self.assertEqual((found["labels"]["too_early"], found["labeled"]), (90, 0))
+        self.assertIn("read as UTC; `labels.timeZone` sets it", found["notes"])
+
+    def test_every_label_is_accounted_for(self):
+        serve("counted", ["id"], echo("amount"))
+        predict("counted", pd.DataFrame({"id": range(50), "x": 1.0}))
+        predict("counted", pd.DataFrame({"x": [1.0] * 6}))
+        # The ids, and the milliseconds from the prediction to their label.
+        kinds = {
+            "matched": (range(30), 1),
+            "unknown_key": (range(100, 107), 1),
+            "too_early": (range(30, 35), -1),
+            "too_late": (range(35, 43), 2),
+            "outside_range": (range(2), 10**9),
+            "duplicates": (range(3), 1),
+            "incomplete": ([None], 1),
+        }
+        time = logged_times("counted")[0]
+        rows = [(key, time + delay * MILLISECOND, 1.5) for keys, delay in kinds.values() for key in keys]
+        labels = table(pd.DataFrame(rows, columns=["id", "at", "truth"]), "counted.parquet")
+        found = measure("counted", labels | {"time": "at"}, after="1ms")
+        self.assertEqual(found["labels"], {kind: len(keys) for kind, (keys, _) in kinds.items()} | {"read": 56})
+        self.assertIn("8 labels follow their predictions by more than `after`", found["notes"])
+        self.assertIn(
+            "\nlabels: 56 read, 30 matched, 7 with an unknown key, 5 too early, 8 too late, 2 outside the time range, "
+            "3 duplicates, 1 without key or time; 6 predictions unusable\n",
+            node.run("quality", "counted"),
+        )
+
+    def test_repeated_predictions_for_a_unit_do_not_narrow_the_intervals(self):
+        serve("repeats", ["id", "customer"], key="plain")
+        risk = self.random.random(60)
+        truth = (self.random.random(60) < risk).astype(int)
+        rows = pd.DataFrame({"id": range(240), "customer": np.arange(240) // 4, "x": risk.repeat(4)})
+        for customer, of_customer in rows.groupby("customer"):
+            predict("repeats", of_customer, f"?routing_key=c{customer}")
+        logged = pd.DataFrame(node.query("SELECT decision, row, kept.customer AS customer FROM repeats"))
+        feedback = table(logged.assign(value=truth[logged["customer"]]).drop(columns="customer"), "feedback.csv")
+        node.run("feedback", "import", feedback["from"], "--label-only")
+        labels, hits = table(rows.assign(truth=truth.repeat(4)), "repeats.csv"), ((risk >= 0.5) == truth).sum()
+        for name, source, settings in [
+            ("the routing key", "feedback", {}),
+            ("the join key", labels | {"by": "customer"}, {}),
+            ("unit", labels, {"unit": "customer"}),
+        ]:
+            with self.subTest(name):
+                found = measure("repeats", source, **settings)
+                self.assertEqual(found["measured"], 240)
+                self.assert_interval(found, "accuracy", wilson(hits, 60))
+                self.assert_interval(found, "auc", auc_interval(truth, risk))
+        self.assert_interval(measure("repeats", "feedback", unit="id"), "accuracy", wilson(4 * hits, 240))
+
+
+class Classes(Case):
+    def features(self, rows):
+        return pd.DataFrame(self.random.normal(size=(rows, 2)).astype(np.float32), columns=["a", "b"])
+
+    def serve_onnx(self, model, estimator, features):
+        exported = to_onnx(estimator, features.to_numpy()[:1], options={"zipmap": False})
+        serve(model, ["id"], exported.SerializeToString(), "--columns", "a,b")
+
+    def test_a_rare_class_leaves_the_metrics_with_other_denominators_known(self):
+        serve("flags", ["id"])
+        rows = pd.DataFrame({"id": range(2000), "x": self.random.uniform(0.9, 1, 2000)})
+        predict("flags", rows)
+        truth = (rows["id"] < 15).astype(int)
+        found = measure("flags", table(rows.assign(truth=truth), "flags.csv"))
+        self.assert_values(found, accuracy=15 / 2000, precision=15 / 2000, brier=((rows["x"] - truth) ** 2).mean())
+        for name in ("accuracy", "precision"):
+            self.assert_interval(found, name, wilson(15, 2000))
+        for name in ("auc", "recall", "calibration"):
+            self.assertEqual(found["metrics"][name]["unknown"], "too few labels of class '1': 15 of the 20 needed")
+
+    def test_words_for_a_missing_value_are_no_class(self):
+        serve("unknown", ["id"])
+        rows = pd.DataFrame({"id": range(500), "x": self.random.beta(1, 4, 500)})
+        predict("unknown", rows)
+        truth = (self.random.random(500) < rows["x"]).astype(int)
+        words = ["NA", "NULL", "null", "N/A", "#N/A"] * 40 + list(truth[200:].astype(str))
+        for name in ("unknown.csv", "unknown.parquet"):
+            with self.subTest(name):
+                found = measure("unknown", table(rows.assign(truth=words), name))
+                self.assert_values(found, labelCoverage=0.6, auc=metrics.roc_auc_score(truth[200:], rows["x"][200:]))
+        self.assertIn("40 rows have 'NA' as their label, which counts as no label", found["notes"])
+
+    def test_rounding_below_zero_does_not_turn_probabilities_into_logits(self):
+        rows = self.features(600)
+        truth = (rows["a"] + self.random.normal(0, 0.5, 600) > 0).astype(int)
+        forest = RandomForestClassifier(10, random_state=0).fit(rows[:300].to_numpy(), truth[:300])
+        self.serve_onnx("forest", forest, rows)
+        predict("forest", rows.assign(id=rows.index))
+        self.assertLess(node.query("SELECT min(outputs.probabilities[1]) AS least FROM forest")[0]["least"], 0)
+        found = measure("forest", table(rows.assign(id=rows.index, truth=truth), "forest.csv"), threshold=0.35)
+        scores = forest.predict_proba(rows.to_numpy())[:, 1]
+        recall, brier = metrics.recall_score(truth, scores >= 0.35), metrics.brier_score_loss(truth, scores)
+        self.assert_values(found, delta=1e-6, recall=recall, brier=brier)
+
+    def test_a_model_without_class_names_asks_for_them(self):
+        rows = self.features(300)
+        truth = np.digitize(rows["a"], [-0.5, 0.5]) + 1
+        booster = lightgbm.LGBMClassifier(n_estimators=10, n_jobs=1, verbose=-1).fit(rows, truth)
+        booster.booster_.save_model(folder / "grades.txt")
+        serve("grades", ["id"], folder / "grades.txt")
+        predict("grades", rows.assign(id=rows.index))
+        # The labels 1 and 2 would also fit the classes 0 to 2.
+        arrived = truth < 3
+        labels = table(rows.assign(id=rows.index, truth=truth)[arrived], "grades.csv")
+        self.assertRegex(declare("grades", labels), "quality of grades v1: .*the model does not name its classes")
+        refused = node.attempt("quality", "grades")
+        self.assertNotEqual(refused.returncode, 0, refused.stdout)
+        self.assertIn("list them in `classes`", refused.stderr)
+
+        self.assertIn("classes 1, 2, 3", declare("grades", labels, classes=[1, 2, 3]))
+        pair = truth[arrived], booster.predict(rows[arrived])
+        recall = metrics.recall_score(*pair, labels=[1, 2, 3], average="macro", zero_division=np.nan)
+        self.assert_values(report("grades"), accuracy=metrics.accuracy_score(*pair), recall=recall)
+
+    def test_versions_that_spell_their_classes_differently_are_described_and_compared(self):
+        rows = self.features(300)
+        is_yes = rows["a"] + self.random.normal(size=300) > 0
+        truth = np.where(is_yes, "Yes", "No")
+        linear = LogisticRegression().fit(rows.to_numpy(), truth)
+        trees = xgboost.XGBClassifier(n_estimators=5, n_jobs=1).fit(rows, is_yes)
+        trees.save_model(folder / "spelling.json")
+        self.serve_onnx("spelling", linear, rows)
+        node.run("model", "push", "spelling", folder / "spelling.json", "--label", "v2")
+        predict("spelling", rows.assign(id=rows.index))
+
+        remarks = declare("spelling", table(rows.assign(id=rows.index, truth=truth), "spelling.csv"))
+        meaning = "v1: score probabilities; classes No, Yes; positive class Yes"
+        self.assertIn(f"quality of spelling {meaning}", remarks)
+        self.assertIn(meaning, node.run("describe", "model", "spelling"))
+        comparison = report("spelling", "v1", "v2")["comparison"]
+        self.assertEqual(comparison["rows"], 300)
+        gain = trees.score(rows, is_yes) - linear.score(rows.to_numpy(), truth)
+        self.assertAlmostEqual(comparison["metrics"]["accuracy"]["difference"]["value"], gain, delta=1e-9)
+
+
+class Alerts(Case):
+    def test_nan_predictions_appear_in_status_and_fire_an_alert_without_labels(self):
+        serve("broken", ["id"])
+        rows = pd.DataFrame({"id": range(200), "x": [0.7, np.nan] * 100})
+        predict("broken", rows)
+        found = measure("broken", table(rows[:40].assign(truth=1), "broken.csv"))
+        self.assertEqual(found["unusable"], 20)
+        self.assertIn("100 of the newest 200 predictions of version v1 are NaN or infinite", found["notes"])
+        status = eventually(
+            "status shows them", lambda: "NaN" in (said := node.attempt("status").stdout) and said, LIMIT_SECONDS
+        )
+        self.assertRegex(status, r"nonFiniteRatio +version broken v1 +starling quality broken\n.*is 50%, of 200")
+        node.apply("Alert", "nan", {"when": {"signal": "nonFiniteRatio", "above": "1%", "only": "broken"}})
+        wait_until_firing(node, "nan")
+
+    def test_an_alert_keeps_firing_when_the_node_with_the_bad_rows_dies(self):
+        nodes = []
+        for _ in range(3):
+            nodes.append(Node("--job-places", folder, *(["--join", nodes[0].peer] if nodes else [])))
+            self.addCleanup(nodes[-1].stop)
+        leader, survivor, _ = nodes
+        leader.serve("risk", "v1", echo())
+        leader.apply("Model", "risk", {"capture": {}, "keep": ["id", "country"]})
+        truth = self.random.integers(0, 2, 900)
+        rows = pd.DataFrame({"id": range(900), "country": np.repeat(["FR", "DE", "US"], 300), "x": truth * 0.8 + 0.1})
+        rows.loc[:299, "x"] = self.random.random(300)
+        for server, (_, served) in zip(nodes, rows.groupby("country", sort=False), strict=True):
+            eventually("the node logs the model", lambda: "risk" in server.run("get", "captures"))  # noqa: B023
+            eventually("the node serves", lambda: post(server, "risk", served)[0] == 200)  # noqa: B023
+        labels = table(rows.assign(truth=truth), "risk.csv")
+        leader.apply("Quality", "risk", {"labels": labels, "segments": ["country"]})
+        leader.apply("Alert", "ranking", {"when": {"signal": "auc", "below": 0.8, "clear": {"for": "0s"}}})
+        # This alert shows when the new leader has measured: it fires only without the French rows.
+        leader.apply("Alert", "measured", {"when": {"signal": "accuracy", "above": 0.95, "per": "version"}})
+        wait_until_firing(survivor, "ranking")
+        self.assertNotEqual(alert_status(survivor, "measured").get("state"), "firing")
+        eventually(
+            "all nodes vote", lambda: len(json.loads(leader.run("cluster", "status", "-o", "json"))["voters"]) == 3
+        )
+
+        leader.kill()
+        wait_until_firing(survivor, "measured")
+        self.assertIn("(those of a node are missing)", " ".join(survivor.attempt("status").stdout.split()))
+        status = alert_status(survivor, "ranking")
+        self.assertEqual((status["state"], status["reason"]), ("firing", "segment risk v1 country=FR"))
+
+
+if __name__ == "__main__":
+    unittest.main()
