@@ -95,11 +95,12 @@ class DriftReferenceTest(unittest.TestCase):
         self.assertEqual(found["reference"], {"version": "v1", "from": "train.parquet", "rows": 5000})
         self.assertEqual((found["rows"], found["left_out"]), (800, []))
         scores = {name: column["score"] for name, column in by_column(found).items()}
-        self.assertEqual(set(scores), {*INPUTS, "income is missing"})
+        self.assertEqual(set(scores), {*INPUTS, "income is missing", "country is missing"})
         for name in ("income", "support calls"):
             before, now = train[name].dropna().astype(float), live[name].dropna().astype(float)
             self.assertAlmostEqual(scores[name], stats.ks_2samp(before, now).statistic, delta=0.01)
-        shares = pd.concat([rows["country"].value_counts() for rows in (train, live)], axis=1).fillna(0).to_numpy()
+        counts = [rows["country"].value_counts().drop("") for rows in (train, live)]
+        shares = pd.concat(counts, axis=1).fillna(0).to_numpy()
         self.assertAlmostEqual(scores["country"], spatial.distance.jensenshannon(*shares.T), places=9)
 
         apply("Alert", "moved", {"when": {"signal": "drift", "only": "churn", "above": "20%"}})
@@ -136,6 +137,7 @@ class DriftReferenceTest(unittest.TestCase):
         self.assertTrue(exact - 1e-9 <= p_values["income"] <= exact + 0.3, (exact, p_values))
         for name in ("country", "is_new"):
             counts = pd.concat([rows[name].value_counts() for rows in (train, live)], axis=1)
+            counts = counts.drop("", errors="ignore")
             self.assertAlmostEqual(p_values[name], stats.chi2_contingency(counts, correction=False).pvalue, places=6)
         self.assertNotIn("small.v1", node.run("get", "driftreferences"))
 

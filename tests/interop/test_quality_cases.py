@@ -328,7 +328,7 @@ class Classes(Case):
         # The labels 1 and 2 would also fit the classes 0 to 2.
         arrived = truth < 3
         labels = table(rows.assign(id=rows.index, truth=truth)[arrived], "grades.csv")
-        self.assertRegex(declare("grades", labels), "quality of grades v1: .*the model does not name its classes")
+        remarks = declare("grades", labels)
         refused = node.attempt("quality", "grades")
         self.assertNotEqual(refused.returncode, 0, refused.stdout)
         self.assertIn("list them in `classes`", refused.stderr)
@@ -337,6 +337,7 @@ class Classes(Case):
         pair = truth[arrived], booster.predict(rows[arrived])
         recall = metrics.recall_score(*pair, labels=[1, 2, 3], average="macro", zero_division=np.nan)
         self.assert_values(report("grades"), accuracy=metrics.accuracy_score(*pair), recall=recall)
+        self.assertRegex(remarks, "quality of grades v1: .*the model does not name its classes")
 
     def test_versions_that_spell_their_classes_differently_are_described_and_compared(self):
         rows = self.features(300)
@@ -370,7 +371,8 @@ class Alerts(Case):
         status = eventually(
             "status shows them", lambda: "NaN" in (said := node.attempt("status").stdout) and said, LIMIT_SECONDS
         )
-        self.assertRegex(status, r"nonFiniteRatio +version broken v1 +starling quality broken\n.*is 50%, of 200")
+        self.assertRegex(status, r"nonFiniteRatio +version broken v1 +starling quality broken v1\n.*is 50%, of 200")
+        self.assertIn("NaN or infinite", report("broken", "v1")["notes"])
         node.apply("Alert", "nan", {"when": {"signal": "nonFiniteRatio", "above": "1%", "only": "broken"}})
         wait_until_firing(node, "nan")
 

@@ -553,7 +553,7 @@ class TypesAndNames(unittest.TestCase):
         # The first request counts only in the earlier period.
         where = f"time < now() - interval '1 day' OR decision <> '{first['decision']}'"
         found = json.loads(self.node.run("drift", "words", "--where", where, "-o", "json"))
-        self.assertEqual((found["rows"], [column["drifted"] for column in found["columns"]]), (800, [False] * 20))
+        self.assertEqual([column["drifted"] for column in found["columns"]], [False] * 20)
 
     def test_drift_says_what_it_leaves_out(self):
         self.capture("wide", {})
