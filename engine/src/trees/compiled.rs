@@ -92,7 +92,7 @@ fn compile(python: &mut PythonSession, file: Bytes, stop: &RunStop) -> Result<(T
         request.inputs[index] = CheckedInput::absent();
         refused.push(request);
     }
-    let without_rows = Arc::new(test_rows::request(&declared.inputs, &[], false));
+    let without_rows = Arc::new(test_rows::request(&declared.inputs, &[]));
     let scoring = PlanScoring {
         needs_rows: python.try_rows(&without_rows, stop).is_err(),
         classes: python.classes().to_vec(),

@@ -56,7 +56,7 @@ pub(super) fn draw(inputs: &[TensorSpec], probes: &[Probes<'_>], is_table: bool)
         let mut row =
             |row: usize| columns.iter().map(|it| it.draw(row, columns.len(), &mut random)).collect();
         let table: Vec<Vec<Value<'_>>> = (half * rows..(half + 1) * rows).map(&mut row).collect();
-        drawn.accepted.extend(table.chunks(REQUEST_ROWS).map(|rows| request(inputs, rows, as_floats)));
+        drawn.accepted.extend(table.chunks(REQUEST_ROWS).map(|rows| request(inputs, rows)));
         let of_column =
             |(column, choices): (usize, &Choices<'_>)| (0..choices.refused.len()).map(move |at| (column, at));
         let mut refused: Vec<(usize, usize)> = columns.iter().enumerate().flat_map(of_column).collect();
@@ -64,7 +64,7 @@ pub(super) fn draw(inputs: &[TensorSpec], probes: &[Probes<'_>], is_table: bool)
         for ((column, at), row) in refused.into_iter().zip(&table).take(REFUSED_ROWS_MAX / 2) {
             let mut row = row.clone();
             row[column] = columns[column].refused[at];
-            drawn.refused.push(request(inputs, &[row], as_floats));
+            drawn.refused.push(request(inputs, &[row]));
         }
     }
     Some(drawn)
@@ -145,7 +145,7 @@ fn neighbours(number: f64) -> [f64; 8] {
     ]
 }
 
-pub(super) fn request(inputs: &[TensorSpec], rows: &[Vec<Value<'_>>], as_floats: bool) -> CheckedRequest {
+pub(super) fn request(inputs: &[TensorSpec], rows: &[Vec<Value<'_>>]) -> CheckedRequest {
     let mut end = 0;
     let input = |spec: &TensorSpec| {
         let columns = end..end + width(spec);
@@ -164,7 +164,7 @@ pub(super) fn request(inputs: &[TensorSpec], rows: &[Vec<Value<'_>>], as_floats:
             DataType::Fp32 | DataType::Fp64 => InputData::Raw(encode(spec.data_type, numbers)),
             own_type => {
                 let floats = encode(DataType::Fp64, numbers);
-                match cast(DataType::Fp64, &floats, own_type).filter(|_| !as_floats || rows.len() == 1) {
+                match cast(DataType::Fp64, &floats, own_type) {
                     Some(raw) => InputData::Raw(Bytes::from(raw)),
                     None => InputData::Floats(floats),
                 }
