@@ -7,6 +7,7 @@ import unittest
 import lightgbm
 import numpy as np
 import pandas as pd
+import random_pipelines
 import xgboost
 from native_cases import (
     BINARY,
@@ -24,7 +25,7 @@ from native_cases import (
     NativeTest,
     outputs_of,
 )
-from sklearn import ensemble, model_selection, svm, tree
+from sklearn import base, compose, ensemble, model_selection, pipeline, preprocessing, svm, tree
 from sklearn.experimental import enable_halving_search_cv  # noqa: F401 - it adds the halving searches
 
 from node import Node, eventually
@@ -126,6 +127,44 @@ class Native(NativeTest):
         search = model_selection.HalvingGridSearchCV(ensemble.ExtraTreesRegressor(**FOREST), depths, cv=2)
         self.assert_compiles("scikit-learn", search.fit(NUMBERS, NUMBER), NUMBERS)
 
+    def test_random_pipelines(self):
+        # Each has its library, and whether it takes gaps in a sparse matrix, and such a matrix at all.
+        estimators = [
+            ("XGBoost", xgboost.XGBClassifier(**XGBOOST), True, True),
+            ("scikit-learn", ensemble.HistGradientBoostingRegressor(max_iter=6), True, False),
+            ("scikit-learn", ensemble.RandomForestClassifier(**FOREST), False, True),
+            ("LightGBM", lightgbm.LGBMClassifier(**LIGHTGBM), True, True),
+            ("scikit-learn", ensemble.GradientBoostingRegressor(**FOREST), False, True),
+        ]
+        for seed in range(10):
+            library, estimator, *takes = estimators[seed // 2]
+            model = random_pipelines.pipeline(seed, base.clone(estimator), *takes)
+            with self.subTest(seed=seed, model=model):
+                self.assert_compiles(library, model.fit(MIXED, CLASSES if seed % 3 else BINARY), MIXED, SAMPLE)
+
+    def test_categories_reach_the_last_step_of_a_pipeline(self):
+        encoder = preprocessing.OrdinalEncoder(handle_unknown="use_encoded_value", unknown_value=np.nan)
+        columns = compose.make_column_transformer((encoder, ["plan"]), remainder="passthrough")
+        boosting = ensemble.HistGradientBoostingRegressor(max_iter=6, categorical_features=[0])
+        self.assert_compiles(
+            "scikit-learn", pipeline.make_pipeline(columns, boosting).fit(MIXED, NUMBER), MIXED, SAMPLE
+        )
+        options = {"remainder": "passthrough", "verbose_feature_names_out": False}
+        columns = compose.make_column_transformer((preprocessing.StandardScaler(), ["age"]), **options)
+        model = pipeline.make_pipeline(columns.set_output(transform="pandas"), xgboost.XGBRegressor(**XGBOOST))
+        self.assert_compiles("XGBoost", model.fit(CATEGORIES, NUMBER), CATEGORIES, SAMPLE)
+
+    def test_a_pipeline_names_the_step_that_keeps_it_in_python(self):
+        single = preprocessing.OrdinalEncoder(dtype=np.float32)
+        rows = COMPLETE[["visits", "member"]]
+        for steps, reason in [
+            ([preprocessing.PolynomialFeatures()], "its step 'polynomialfeatures' is of the class PolynomialFeatures"),
+            ([single, preprocessing.StandardScaler()], "its step 'standardscaler' computes in float32"),
+        ]:
+            with self.subTest(reason):
+                model = pipeline.make_pipeline(*steps, tree.DecisionTreeRegressor(max_depth=3))
+                self.assert_stays_in_python(model.fit(rows, NUMBER), rows, reason, rows.head())
+
     def test_other_models_stay_in_python_and_say_why(self):
         started = ensemble.GradientBoostingRegressor(init=tree.DecisionTreeRegressor(max_depth=1), **FOREST)
         for model, reason in [
@@ -147,7 +186,7 @@ class Native(NativeTest):
         model = tree.DecisionTreeRegressor(max_depth=3).fit(COMPLETE, NUMBER)
         folder = self.saved(model)
         (folder / "own.py").write_text(SUBCLASS)
-        pickled = pickle.dumps(model, protocol=0)
+        pickled = pickle.dumps(model, protocol=2)
         pickled = pickled.replace(b"sklearn.tree._classes\nDecisionTreeRegressor", b"own\nDoubled")
         (folder / "model.joblib").write_bytes(pickled)
         self.assert_pushed(folder, "Python and not the native engine, because it is of the class own.Doubled")

@@ -24,7 +24,7 @@ macro_rules! files {
     ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("runner/", $name)))),*] };
 }
 
-const RUNNER_FILES: [(&str, &str); 29] = files![
+const RUNNER_FILES: [(&str, &str); 30] = files![
     "__init__.py",
     "__main__.py",
     "arrays.py",
@@ -37,6 +37,7 @@ const RUNNER_FILES: [(&str, &str); 29] = files![
     "export.py",
     "export_boosters.py",
     "export_catboost.py",
+    "export_columns.py",
     "export_inputs.py",
     "export_trees.py",
     "features.py",

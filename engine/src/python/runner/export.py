@@ -13,6 +13,7 @@ from typing import Any
 import numpy
 
 from . import arrays, export_boosters, export_catboost, export_trees, plan_file
+from .export_columns import through_steps
 from .export_inputs import Exporter, Inputs, Rows
 from .plan_file import Exported, Output, Prevented, exact_class, other_class, part
 
@@ -73,6 +74,11 @@ def export_estimator(model: Any, rows: Rows) -> Exported:
     if name in SEARCHES:
         with part("its best estimator"):
             return export_estimator(model.best_estimator_, rows)
+    if name == "sklearn.Pipeline":
+        *steps, (last_name, last) = model.steps
+        rows = through_steps(steps, rows)
+        with part(f"its step '{last_name}'"):
+            return export_estimator(last, rows)
     if name not in EXPORTERS:
         raise other_class(model)
     return EXPORTERS[name](model, rows)

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy
 
-from .export_inputs import Exporter, Rows
+from .export_inputs import Exporter, Rows, dtype_of
 from .plan_file import Exported, Output, Prevented, Step, exact_class, part
 
 # The steps from a margin to the result of `Booster.predict`, by objective.
@@ -50,7 +50,9 @@ def export_xgboost_estimator(model: Any, rows: Rows) -> Exported:
     # The file does not have `missing`. XGBoost compares it in float32.
     missing = float(numpy.float32(model.missing))
     gaps: list[Step] = [] if math.isnan(missing) else [{"gap_if": missing}]
-    exported = xgboost_trees(booster, rows, best_rounds(booster), "to_single", *gaps)
+    # A sparse matrix does not store zeros, and XGBoost takes what is not stored for missing.
+    zeros: list[Step] = [{"gap_if": 0.0}] if rows.is_sparse else []
+    exported = xgboost_trees(booster, rows, best_rounds(booster), *zeros, "to_single", *gaps)
     if not hasattr(model, "predict_proba"):
         return exported
     output = exported.outputs["predict"]
@@ -73,7 +75,7 @@ def xgboost_trees(booster: Any, rows: Rows, rounds: int | None, *ops: Step) -> E
         raise Prevented("it has the booster gblinear")
     if objective not in XGBOOST_LINKS:
         raise Prevented(f"it has the objective {objective}")
-    features = rows.with_codes().features(booster.num_features(), *ops)
+    features = rows.for_booster().features(booster.num_features(), *ops)
     # A slice is a copy. Without names, the engine does not look for the categories in it.
     used = booster[: rounds or booster.num_boosted_rounds()]
     used.feature_names = None
@@ -101,12 +103,12 @@ def export_lightgbm_booster(booster: Any, rows: Rows) -> Exported:
         raise Prevented("it has a custom objective")
     if "\nis_linear=1" in text:
         raise Prevented("it has linear models in its leaves (`linear_tree`)")
-    if not rows.inputs.columns and rows.inputs.dtype(0).kind in "iu":
+    if not rows.labels and dtype_of(rows.example).kind in "iu":
         # LightGBM rounds a matrix of integers to float32, but not one that has a gap and so arrives as float64.
         thresholds = numpy.array(" ".join(re.findall(r"^threshold=(.*)$", text, re.MULTILINE)).split(), float)
         if any(SINGLE_INTEGER_MAX <= threshold < 2**64 for threshold in abs(thresholds)):
             raise Prevented("it takes a matrix of integers, and LightGBM rounds those beyond 2^24")
-    features = rows.with_codes().features(booster.num_feature())
+    features = rows.for_booster().features(booster.num_feature())
     return Exported.of("LightGBM", features, {"lightgbm": text.encode()}, {"predict": Output(["link"])})
 
 

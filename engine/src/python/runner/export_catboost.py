@@ -78,7 +78,7 @@ def raw_scores(model: Any, rows: Rows) -> Exported:
     if "oblivious_trees" not in contents:
         raise Prevented("it has trees that are not symmetric (`grow_policy`)")
     # CatBoost finds its features by name if the table has all of them.
-    places = {str(value.label): place for place, value in enumerate(rows.values)}
+    places = {str(label): place for place, label in enumerate(rows.labels)}
     if all(name in places for name in model.feature_names_):
         rows = rows.select([places[name] for name in model.feature_names_])
     described = contents["features_info"]["float_features"]

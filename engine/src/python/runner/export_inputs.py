@@ -9,12 +9,14 @@ import math
 import numbers
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 import numpy
 
 from . import arrays, errors
 from .features import preparation
+from .independence import package_of
 from .loaded import Call
 from .plan_file import Exported, Prevented, Step
 
@@ -23,6 +25,8 @@ KEY_MAX = 2**53
 # Most numbers that one trial of an encoder gives. One-hot columns grow with the square of the categories.
 TRIAL_NUMBERS_MAX = 1 << 22
 KINDS = {"bytes": "bytes", "json": "JSON", "datetime": "dates", "date": "dates", "duration": "durations"}
+# Operations after which a category is still the value that the request has, or a replacement for a gap.
+IMPUTING = {"fill", "gap_if", "is_gap", "refuse_gap", "refuse_infinite"}
 
 
 @dataclass(frozen=True)
@@ -31,11 +35,12 @@ class Value:
 
     # The place of the input column that it is made from.
     column: int
-    # Its label in a DataFrame.
-    label: Any = None
     # The number for each slot of a lookup; None if it is the input itself.
     table: dict[str, Any] | None = None
     ops: tuple[Step, ...] = ()
+    # The values that imputers have taken for gaps, and whether one has filled them with something else than a number.
+    markers: tuple[Any, ...] = ()
+    may_be_text: bool = False
 
     def then(self, *ops: Step) -> "Value":
         return replace(self, ops=self.ops + ops)
@@ -67,7 +72,7 @@ class Inputs:
         if not self.columns:
             return Rows(self, [Value(place) for place in range(len(self.first_row))])
         places = {column.label: place for place, column in enumerate(self.columns)}
-        return Rows(self, [Value(places[label], label) for label in self.call.order or places])
+        return Rows(self, [Value(places[label]) for label in self.call.order or places])
 
     def dtype(self, column: int) -> Any:
         return self.first_row[column].dtype
@@ -116,28 +121,28 @@ class Inputs:
             tensor = text_tensor(cells) if is_text else numpy.array(cells, dtype)
             return numpy.asarray(encode(tensor), float)
 
-        def is_accepted(cell: Any) -> bool:
+        def are_accepted(*cells: Any) -> bool:
             try:
-                run([cell])
+                run(cells)
             except errors.OF_THE_REQUEST:
                 return False
             return True
 
-        if is_text and "" not in keys and is_accepted(""):
-            keys.append("")
-        others = {"gap": math.nan, "unknown": unknown}
-        others = {name: cell for name, cell in others.items() if cell is not None and is_accepted(cell)}
-        if is_text and "" not in keys and "unknown" in others:
+        others = {"empty": "" if is_text else None, "gap": math.nan, "unknown": unknown}
+        others = {name: cell for name, cell in others.items() if cell is not None}
+        if not are_accepted(*others.values()):
+            others = {name: cell for name, cell in others.items() if are_accepted(cell)}
+        if "empty" in others:
+            keys.append(others.pop("empty"))
+        elif is_text and "unknown" in others:
             raise Prevented(f"it refuses an empty text in its {self.name(column)}, but no other unknown one")
         lookup = {
             "column": column,
             "keys": {"strings" if is_text else "numbers": keys},
             "gap": None,
             "unknown": None,
-            "refuses_infinite": not is_text and dtype.kind != "b" and not is_accepted(math.inf),
+            "refuses_infinite": not is_text and dtype.kind != "b" and not are_accepted(math.inf),
         } | {name: slot for slot, name in enumerate(others, len(keys))}
-        if lookup not in self.lookups:
-            self.lookups.append(lookup)
 
         cells = [*keys, *others.values()]
         tables: list[list[Any]] = [[] for _ in run(cells[:1])[0]]
@@ -150,19 +155,35 @@ class Inputs:
                 raise Prevented(f"it reads its {self.name(column)} differently if another row has a gap")
             for slot, place in numpy.argwhere(found != 0).tolist():
                 tables[place].append([start + slot, found[slot, place]])
-        index = self.lookups.index(lookup)
+        index = self.add(lookup)
         return [Value(column, table={"lookup": index, "usual": 0.0, "others": table}) for table in tables]
 
+    def add(self, lookup: dict[str, Any]) -> int:
+        if lookup not in self.lookups:
+            self.lookups.append(lookup)
+        return self.lookups.index(lookup)
+
+    def drop(self, value: Value) -> None:
+        """Keeps the refusals of the steps that have read a value, which no feature is made from."""
+        if "refuse_gap" in value.ops or value.table and value.ops:
+            raise Prevented("it drops a column that an earlier step has changed")
+        if "refuse_infinite" in value.ops:
+            self.add(
+                {"column": value.column, "keys": {"numbers": []}, "gap": 0, "unknown": 0, "refuses_infinite": True}
+            )
+
     def keys(self, column: int, categories: Any) -> tuple[list[Any], Any]:
-        """The categories that a request can hold, and a value that is none of them, if there is one."""
+        """The categories that a request can hold, apart from "", and a value that is none of them, if there is one."""
         if self.is_text(column):
-            texts = [str(category) for category in categories if isinstance(category, str)]
+            texts = list(
+                dict.fromkeys(str(category) for category in categories if isinstance(category, str) and category)
+            )
             return texts, max(texts, key=len, default="") + "?"
         dtype = self.dtype(column)
         keys = [float(category) for category in categories if isinstance(category, (numbers.Real, numpy.bool_))]
         if any(abs(key) >= KEY_MAX for key in keys):
             raise Prevented(f"its {self.name(column)} has categories beyond 2^53")
-        keys = [key for key in keys if not math.isnan(key) and (dtype.kind in "iu" or fits(key, dtype))]
+        keys = [key for key in dict.fromkeys(keys) if not math.isnan(key) and (dtype.kind in "iu" or fits(key, dtype))]
         known = set(keys)
         candidates = range(2) if dtype.kind == "b" else itertools.count()
         return keys, next((float(number) for number in candidates if number not in known), None)
@@ -181,25 +202,64 @@ class Rows:
 
     inputs: Inputs
     values: Sequence[Value]
+    # Runs the steps so far, with the arguments `varied` and `tensor` of `Inputs.given`. None before the first step.
+    replay: Callable[[int, Any], Any] | None = None
+
+    def given(self, varied: int, tensor: Any) -> Any:
+        if self.replay:
+            return self.replay(varied, tensor)
+        return self.inputs.given([value.column for value in self.values], varied, tensor)
+
+    @cached_property
+    def example(self) -> Any:
+        """A row of the sample. It shows which container and which types the steps so far produce."""
+        return self.given(0, self.inputs.first_row[0])
+
+    @property
+    def labels(self) -> Sequence[Any]:
+        """Empty for a matrix."""
+        return list(getattr(self.example, "columns", ()))
+
+    @property
+    def is_sparse(self) -> bool:
+        return hasattr(self.example, "toarray")
+
+    def after(self, transform: Callable[[Any], Any], values: Sequence[Value]) -> "Rows":
+        rows = Rows(self.inputs, values, lambda varied, tensor: transform(self.given(varied, tensor)))
+        if package_of(type(rows.example)) == "polars":
+            raise Prevented("it gives a table of Polars")
+        return rows
 
     def select(self, places: Sequence[int]) -> "Rows":
-        return replace(self, values=[self.values[place] for place in places])
+        values = [self.values[place] for place in places]
+        if not self.replay:
+            return Rows(self.inputs, values)
+        return self.after(lambda given: getattr(given, "iloc", given)[:, places], values)
 
-    def with_codes(self) -> "Rows":
-        """Replaces the categorical columns by their codes."""
-        values = [
-            self.inputs.codes(value) if not value.table and self.inputs.categories(value.column) is not None else value
-            for value in self.values
-        ]
-        return replace(self, values=values)
+    def for_booster(self) -> "Rows":
+        """XGBoost and LightGBM read the codes of categorical columns, and refuse booleans that gaps make objects."""
+
+        def read(place: int, value: Value) -> Value:
+            dtype = self.example.dtypes.iloc[place]
+            if dtype.name == "category":
+                return self.inputs.codes(value)
+            is_flag = dtype.kind == "b" and not value.table and not value.ops
+            if is_flag and self.given(value.column, numpy.array([math.nan])).dtypes.iloc[place].kind == "O":
+                return value.then("refuse_gap")
+            return value
+
+        return replace(self, values=list(itertools.starmap(read, enumerate(self.values)))) if self.labels else self
+
+    def holds_numbers(self, value: Value) -> bool:
+        is_plain = not self.inputs.is_text(value.column) and self.inputs.categories(value.column) is None
+        return (bool(value.table) or is_plain) and not value.may_be_text
 
     def numbers(self, count: int) -> Sequence[Value]:
         """The values, for an estimator that reads this many columns as numbers."""
         if len(self.values) != count:
             raise Prevented(f"it has {count} features and gets {len(self.values)} columns")
-        for column in (value.column for value in self.values if not value.table):
-            if self.inputs.is_text(column) or self.inputs.categories(column) is not None:
-                raise Prevented(f"it reads the {self.inputs.name(column)}, which holds no plain numbers, as numbers")
+        for value in itertools.filterfalse(self.holds_numbers, self.values):
+            raise Prevented(f"it reads the {self.inputs.name(value.column)}, which holds no plain numbers, as numbers")
         return self.values
 
     def features(self, count: int, *ops: Step) -> list[dict[str, Any]]:
@@ -211,12 +271,23 @@ class Rows:
 
     def encoded(self, place: int, categories: Any, encode: Callable[[Any], Any]) -> list[Value]:
         """The values that an encoder makes of one column. `encode` gets all columns, and gives those values."""
-        columns = [value.column for value in self.values]
-        varied = columns[place]
-        return self.inputs.encoded(varied, categories, lambda cells: encode(self.inputs.given(columns, varied, cells)))
+        value = self.values[place]
+        if value.table:
+            # It encodes the result of an earlier encoder, so the categories of the input are those of that one.
+            earlier = (lookup["keys"] for lookup in self.inputs.lookups if lookup["column"] == value.column)
+            categories = [key for keys in earlier for listed in keys.values() for key in listed]
+        elif not all((op if isinstance(op, str) else next(iter(op))) in IMPUTING for op in value.ops):
+            raise Prevented("it encodes a column that an earlier step has scaled")
+        categories = [*categories, *value.markers]
+        return self.inputs.encoded(value.column, categories, lambda tensor: encode(self.given(value.column, tensor)))
 
 
 Exporter = Callable[[Any, Rows], Exported]
+
+
+def dtype_of(given: Any) -> Any:
+    """The type of a matrix, or the one that the columns of a table have in common."""
+    return numpy.asarray(given).dtype if hasattr(given, "columns") else given.dtype
 
 
 def text_tensor(cells: Sequence[Any]) -> Any:

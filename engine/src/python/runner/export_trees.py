@@ -102,7 +102,7 @@ def export_forest(model: Any, rows: Rows) -> Exported:
         outputs = {"predict": Output([*mean, "best"], model.classes_), "predict_proba": Output(mean)}
     else:
         raise Prevented("it is a classifier with several targets")
-    takes_gaps = estimators[0]._support_missing_values(numpy.zeros((1, 1)))
+    takes_gaps = estimators[0]._support_missing_values(rows.example)
     refusals = ["refuse_infinite"] if takes_gaps else ["refuse_infinite", "refuse_gap"]
     features = rows.features(model.n_features_in_, "to_single", *refusals)
     return Exported.of(LIBRARY, features, tree_arrays(trees, [0.0] * trees[0].values.shape[1]), outputs)
