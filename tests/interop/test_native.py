@@ -25,7 +25,19 @@ from native_cases import (
     NativeTest,
     outputs_of,
 )
-from sklearn import base, compose, ensemble, model_selection, pipeline, preprocessing, svm, tree
+from sklearn import (
+    base,
+    calibration,
+    compose,
+    ensemble,
+    frozen,
+    linear_model,
+    model_selection,
+    pipeline,
+    preprocessing,
+    svm,
+    tree,
+)
 from sklearn.experimental import enable_halving_search_cv  # noqa: F401 - it adds the halving searches
 
 from node import Node, eventually
@@ -164,6 +176,29 @@ class Native(NativeTest):
             with self.subTest(reason):
                 model = pipeline.make_pipeline(*steps, tree.DecisionTreeRegressor(max_depth=3))
                 self.assert_stays_in_python(model.fit(rows, NUMBER), rows, reason, rows.head())
+
+    def test_linear_models(self):
+        one_hot = random_pipelines.pipeline(0, linear_model.LogisticRegression(), takes_gaps=False, takes_sparse=True)
+        cases = [
+            (one_hot, MIXED, BINARY == 1, SAMPLE),
+            (linear_model.LogisticRegression(), COMPLETE, NAMES, None),
+            (linear_model.SGDClassifier(loss="log_loss", random_state=1), COMPLETE, CLASSES, None),
+            (svm.LinearSVC(), COMPLETE, NAMES, SAMPLE),
+            (linear_model.Ridge(), COMPLETE.to_numpy(float), np.c_[NUMBER, POSITIVE], None),
+        ]
+        self.check_all("scikit-learn", cases)
+
+    def test_calibrated_classifiers(self):
+        calibrated = calibration.CalibratedClassifierCV
+        encoded = random_pipelines.pipeline(1, svm.LinearSVC(), takes_gaps=False, takes_sparse=False)
+        forest = frozen.FrozenEstimator(ensemble.RandomForestClassifier(**FOREST).fit(NUMBERS, NAMES))
+        cases = [
+            (calibrated(encoded, cv=2), MIXED, NAMES, SAMPLE),
+            (calibrated(xgboost.XGBClassifier(**XGBOOST), method="isotonic", cv=2), NUMBERS, BINARY, None),
+            (calibrated(lightgbm.LGBMClassifier(**LIGHTGBM), method="isotonic", cv=2), NUMBERS, CLASSES, None),
+            (calibrated(forest), NUMBERS, NAMES, None),
+        ]
+        self.check_all("scikit-learn", cases)
 
     def test_other_models_stay_in_python_and_say_why(self):
         started = ensemble.GradientBoostingRegressor(init=tree.DecisionTreeRegressor(max_depth=1), **FOREST)

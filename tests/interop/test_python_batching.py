@@ -217,7 +217,8 @@ class Batching(unittest.TestCase):
     def test_a_plain_pipeline_is_batched_without_a_warning(self):
         joblib.dump(encoded(LogisticRegression()), folder / "plain.joblib")
         customers.head(5).to_csv(folder / "sample.csv", index=False)
-        _, said = starling("model", "push", "plain", folder / "plain.joblib", "--sample", folder / "sample.csv")
+        options = ["--sample", folder / "sample.csv", "--engine", "python"]
+        _, said = starling("model", "push", "plain", folder / "plain.joblib", *options)
         self.assertNotIn("warning", said)
         self.assertTrue(is_batched("plain"))
 

@@ -24,7 +24,7 @@ macro_rules! files {
     ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("runner/", $name)))),*] };
 }
 
-const RUNNER_FILES: [(&str, &str); 30] = files![
+const RUNNER_FILES: [(&str, &str); 32] = files![
     "__init__.py",
     "__main__.py",
     "arrays.py",
@@ -36,9 +36,11 @@ const RUNNER_FILES: [(&str, &str); 30] = files![
     "estimators.py",
     "export.py",
     "export_boosters.py",
+    "export_calibration.py",
     "export_catboost.py",
     "export_columns.py",
     "export_inputs.py",
+    "export_linear.py",
     "export_trees.py",
     "features.py",
     "forms.py",

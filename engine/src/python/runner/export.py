@@ -12,7 +12,8 @@ from typing import Any
 
 import numpy
 
-from . import arrays, export_boosters, export_catboost, export_trees, plan_file
+from . import arrays, export_boosters, export_catboost, export_linear, export_trees, plan_file
+from .export_calibration import export_calibrated
 from .export_columns import through_steps
 from .export_inputs import Exporter, Inputs, Rows
 from .plan_file import Exported, Output, Prevented, exact_class, other_class, part
@@ -22,7 +23,12 @@ PLAN_FILE = "model.plan"
 SEARCHES = {f"sklearn.{name}SearchCV" for name in ("Grid", "Randomized", "HalvingGrid", "HalvingRandom")}
 
 # By the class of a pickled object.
-EXPORTERS: dict[str, Exporter] = {**export_boosters.EXPORTERS, **export_catboost.EXPORTERS, **export_trees.EXPORTERS}
+EXPORTERS: dict[str, Exporter] = {
+    **export_boosters.EXPORTERS,
+    **export_catboost.EXPORTERS,
+    **export_linear.EXPORTERS,
+    **export_trees.EXPORTERS,
+}
 # By the kind of a library's own file.
 FILE_EXPORTERS: dict[str, Exporter] = {
     "xgboost": export_boosters.export_xgboost_file,
@@ -79,6 +85,10 @@ def export_estimator(model: Any, rows: Rows) -> Exported:
         rows = through_steps(steps, rows)
         with part(f"its step '{last_name}'"):
             return export_estimator(last, rows)
+    if name == "sklearn.CalibratedClassifierCV":
+        return export_calibrated(model, rows, export_estimator)
+    if name == "sklearn.FrozenEstimator":
+        return export_estimator(model.estimator, rows)
     if name not in EXPORTERS:
         raise other_class(model)
     return EXPORTERS[name](model, rows)

@@ -129,6 +129,10 @@ def export_lightgbm_estimator(model: Any, rows: Rows) -> Exported:
         return exported
     steps = ["link", "with_complement"] if model.booster_.num_model_per_iteration() == 1 else ["link"]
     outputs = {"predict": Output([*steps, "best"], model.classes_), "predict_proba": Output(steps)}
+    # The engine's scores include the factor `sigmoid` and the averaging of a forest, and LightGBM's raw ones do not.
+    header = exported.members[0]["predictor"]["lightgbm"].partition(b"\nTree=")[0]
+    if not re.search(rb"^average_output|sigmoid:(?!1\s)", header, re.MULTILINE):
+        outputs["decision_function"] = Output()
     return replace(exported, outputs=outputs)
 
 

@@ -1,0 +1,50 @@
+"""Exports CalibratedClassifierCV, which averages the calibrated probabilities of one classifier for each fold."""
+
+from typing import Any
+
+from .export_inputs import Exporter, Rows
+from .export_trees import LIBRARY
+from .plan_file import Exported, Output, Prevented, Step, part
+
+
+def export_calibrated(model: Any, rows: Rows, export_estimator: Exporter) -> Exported:
+    if model.method not in ("sigmoid", "isotonic"):
+        raise Prevented(f"it has the method {model.method}")
+    members = []
+    for fold in model.calibrated_classifiers_:
+        if len(fold.estimator.classes_) != len(model.classes_):
+            raise Prevented("it has a fold that lacks a class")
+        with part("its calibrated classifier"):
+            exported = export_estimator(fold.estimator, rows)
+            steps = [*scores_of(fold.estimator, exported), *calibration(fold, model.method)]
+        members.append({**exported.members[0], "steps": steps})
+    # The outputs of a plan with one member have all steps.
+    steps = members[0]["steps"] if len(members) == 1 else []
+    if len(members) == 1:
+        members[0]["steps"] = []
+    outputs = {"predict": Output([*steps, "best"], model.classes_), "predict_proba": Output(steps)}
+    return Exported(LIBRARY, members, outputs)
+
+
+def scores_of(classifier: Any, exported: Exported) -> list[Step]:
+    """The steps that give the numbers that are calibrated."""
+    method = "decision_function" if hasattr(classifier, "decision_function") else "predict_proba"
+    if len(exported.members) > 1 or method not in exported.outputs or "link" in exported.outputs[method].steps:
+        raise Prevented(f"it has a `{method}` that only Python computes")
+    steps = list(exported.outputs[method].steps)
+    return [*steps, {"take": 1}] if method == "predict_proba" and len(classifier.classes_) == 2 else steps
+
+
+def calibration(fold: Any, method: str) -> list[Step]:
+    steps: list[Step]
+    if method == "sigmoid":
+        steps = [{"calibrate": [{"sigmoid": [float(one.a_), float(one.b_)]} for one in fold.calibrators]}]
+    else:
+        curves = [
+            {"x": one.X_thresholds_.astype("f8"), "y": one.y_thresholds_.astype("f8")} for one in fold.calibrators
+        ]
+        steps = [{"calibrate": [{"isotonic": curve} for curve in curves]}]
+        # Isotonic regression keeps the precision of the scores that it was fitted on.
+        if fold.calibrators[0].X_thresholds_.dtype == "float32":
+            steps = ["to_single", *steps, "to_single"]
+    return [*steps, "with_complement" if len(fold.classes) == 2 else "normalize"]
