@@ -200,6 +200,42 @@ class Native(NativeTest):
         ]
         self.check_all("scikit-learn", cases)
 
+    def logged(self, flavor, model, example, **options):
+        # Its import reads the variables that switch off telemetry, which the class sets.
+        import mlflow
+
+        folder = self.folder / f"m{next(self.numbers)}"
+        options |= {"serialization_format": "cloudpickle"} if flavor == "sklearn" else {}
+        options.setdefault("signature", mlflow.models.infer_signature(example))
+        getattr(mlflow, flavor).save_model(model, folder, input_example=example, pip_requirements=[], **options)
+        return folder
+
+    def test_mlflow_models(self):
+        rows = MIXED[["age", "net income", "plan"]]
+        columns = compose.make_column_transformer((preprocessing.OneHotEncoder(), ["plan"]), remainder="passthrough")
+        model = pipeline.make_pipeline(columns, ensemble.RandomForestClassifier(**FOREST)).fit(rows, NAMES)
+        expected = {"output": model.predict(rows), "probabilities": model.predict_proba(rows)}
+        self.assert_folder_compiles("scikit-learn", self.logged("sklearn", model, rows[:20]), rows, expected)
+        folder = self.logged("sklearn", model, rows[:20], pyfunc_predict_fn="predict_proba")
+        self.assert_folder_compiles("scikit-learn", folder, rows, {"output": expected["probabilities"]})
+        model = xgboost.XGBRegressor(**XGBOOST).fit(MATRIX, NUMBER)
+        folder = self.logged("xgboost", model, MATRIX[:5])
+        self.assert_folder_compiles("XGBoost", folder, MATRIX, outputs_of(model, MATRIX))
+
+    def test_mlflow_refuses_gaps_and_fractions_in_integer_columns(self):
+        model = xgboost.XGBRegressor(**XGBOOST).fit(NUMBERS, NUMBER)
+        folder = self.logged("xgboost", model, NUMBERS[:20])
+        self.assert_folder_compiles("XGBoost", folder, NUMBERS, outputs_of(model, NUMBERS))
+
+    def test_an_mlflow_model_that_can_do_without_an_input_stays_in_python(self):
+        rows = NUMBERS[["age", "net income"]]
+        columns = compose.make_column_transformer(("passthrough", ["net income"]))
+        model = pipeline.make_pipeline(columns, tree.DecisionTreeRegressor(max_depth=3)).fit(rows, NUMBER)
+        reason = "it can do without its optional input 'age'"
+        self.assert_pushed(
+            self.logged("sklearn", model, rows[:20]), f"Python and not the native engine, because {reason}"
+        )
+
     def test_other_models_stay_in_python_and_say_why(self):
         started = ensemble.GradientBoostingRegressor(init=tree.DecisionTreeRegressor(max_depth=1), **FOREST)
         for model, reason in [

@@ -24,7 +24,7 @@ macro_rules! files {
     ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("runner/", $name)))),*] };
 }
 
-const RUNNER_FILES: [(&str, &str); 32] = files![
+const RUNNER_FILES: [(&str, &str); 33] = files![
     "__init__.py",
     "__main__.py",
     "arrays.py",
@@ -41,6 +41,7 @@ const RUNNER_FILES: [(&str, &str); 32] = files![
     "export_columns.py",
     "export_inputs.py",
     "export_linear.py",
+    "export_mlflow.py",
     "export_trees.py",
     "features.py",
     "forms.py",

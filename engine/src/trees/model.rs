@@ -246,6 +246,7 @@ pub(super) fn refusal(input: &str, kind: RefusalKind) -> RunError {
         RefusalKind::Gap => "a missing value (NaN), which the model does not accept",
         RefusalKind::Infinite => "a number that is infinite or too large for the model",
         RefusalKind::UnknownCategory => "a category that was not in the training data",
+        RefusalKind::NotInteger => "a number that is no integer of the type in the model's signature",
     };
     RunError::Invalid(format!("input '{input}' has {problem}").into())
 }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
+use std::ops::RangeInclusive;
 
 use serde::Deserialize;
 
@@ -36,6 +37,8 @@ pub enum RefusalKind {
     /// Also a number that becomes infinite in the precision of the model.
     Infinite,
     UnknownCategory,
+    /// A number that the integer type of its column cannot hold.
+    NotInteger,
 }
 
 /// Gives each value of a column a slot: the index of its category, or the slot for gaps or for other values.
@@ -47,6 +50,8 @@ pub(super) struct Lookup {
     pub gap: Option<u32>,
     pub unknown: Option<u32>,
     pub refuses_infinite: bool,
+    /// If set, only the whole numbers in this range are accepted.
+    pub integers: Option<RangeInclusive<f64>>,
 }
 
 #[derive(Debug)]
@@ -130,7 +135,14 @@ impl Lookup {
             (Value::Number(number), _) if number.is_infinite() && self.refuses_infinite => {
                 return Err(refuse(RefusalKind::Infinite));
             }
-            (Value::Number(number), Keys::Numbers(keys)) if !number.is_nan() => keys.get(&number_key(number)),
+            (Value::Number(number), Keys::Numbers(keys)) if !number.is_nan() => {
+                let is_held =
+                    |integers: &RangeInclusive<f64>| number.fract() == 0.0 && integers.contains(&number);
+                if !self.integers.as_ref().is_none_or(is_held) {
+                    return Err(refuse(RefusalKind::NotInteger));
+                }
+                keys.get(&number_key(number))
+            }
             _ => return self.gap.ok_or_else(|| refuse(RefusalKind::Gap)),
         };
         known.copied().or(self.unknown).ok_or_else(|| refuse(RefusalKind::UnknownCategory))

@@ -66,6 +66,8 @@ struct StoredLookup {
     gap: Option<u32>,
     unknown: Option<u32>,
     refuses_infinite: bool,
+    #[serde(default)]
+    integers: Option<[Number; 2]>,
 }
 
 #[derive(Deserialize)]
@@ -200,14 +202,21 @@ fn split(bytes: &[u8]) -> Result<(&[u8], Data<'_>), TreeError> {
     Ok((header, Data(data)))
 }
 
-fn lookup(StoredLookup { column, keys, gap, unknown, refuses_infinite }: StoredLookup) -> Lookup {
+fn lookup(StoredLookup { column, keys, gap, unknown, refuses_infinite, integers }: StoredLookup) -> Lookup {
     let keys = match keys {
         StoredKeys::Strings(keys) => Keys::Strings(keys.into_iter().zip(0..).collect()),
         StoredKeys::Numbers(keys) => {
             Keys::Numbers(keys.iter().map(|key| number_key(key.0)).zip(0..).collect())
         }
     };
-    Lookup { column, keys, gap, unknown, refuses_infinite }
+    Lookup {
+        column,
+        keys,
+        gap,
+        unknown,
+        refuses_infinite,
+        integers: integers.map(|[low, high]| low.0..=high.0),
+    }
 }
 
 fn feature(StoredFeature { source, ops }: StoredFeature, lookups: &[Lookup]) -> Option<Feature> {

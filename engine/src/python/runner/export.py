@@ -16,6 +16,7 @@ from . import arrays, export_boosters, export_catboost, export_linear, export_tr
 from .export_calibration import export_calibrated
 from .export_columns import through_steps
 from .export_inputs import Exporter, Inputs, Rows
+from .export_mlflow import add_signature
 from .plan_file import Exported, Output, Prevented, exact_class, other_class, part
 
 # The node looks for it beside the model's folder.
@@ -36,7 +37,7 @@ FILE_EXPORTERS: dict[str, Exporter] = {
     "catboost": export_catboost.export_catboost_file,
 }
 # The method of a pickled object that each output comes from, as in `estimators.prediction_of`.
-METHODS = {"output": "predict", "label": "predict", "probabilities": "predict_proba"}
+METHODS = {"label": "predict", "probabilities": "predict_proba"}
 
 
 def export(runs: Any, kind: str) -> dict[str, str]:
@@ -62,10 +63,14 @@ def export(runs: Any, kind: str) -> dict[str, str]:
 def plan_of(runs: Any, kind: str) -> dict[str, Any]:
     call = runs.loaded.call
     if call is None:
-        raise Prevented("it is an MLflow model" if kind == "mlflow" else "it takes no plain table or matrix")
+        if kind == "mlflow":
+            raise Prevented("it is an MLflow model with params, or with more than an estimator on a table or matrix")
+        raise Prevented("it takes no plain table or matrix")
     inputs = Inputs(runs, call)
     exported = FILE_EXPORTERS.get(kind, export_estimator)(call.model, inputs.rows())
-    methods = {} if kind in FILE_EXPORTERS else METHODS
+    if kind == "mlflow":
+        add_signature(runs, inputs)
+    methods = {} if kind in FILE_EXPORTERS else METHODS | {"output": call.method}
     return {
         "library": exported.library,
         "columns": len(inputs.first_row),

@@ -59,7 +59,9 @@ class Inputs:
             if len(tensors) != 1 or tensors[0].ndim != 2 or tensors[0].dtype.kind not in "biuf":
                 raise Prevented("its input is neither a table nor a matrix of numbers")
             tensors = list(tensors[0].T)
-        for column in self.columns:
+        for column, tensor in zip(self.columns, tensors, strict=False):
+            if not len(tensor):
+                raise Prevented(f"its sample lacks the optional input '{column.label}'")
             if column.depth or column.kind in KINDS:
                 raise Prevented(f"its input '{column.label}' holds {'lists' if column.depth else KINDS[column.kind]}")
             if column.kind == "number" and column.dtype is not None:

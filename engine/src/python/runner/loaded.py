@@ -40,6 +40,10 @@ class Call:
     order: Sequence[Any] = ()
     # The `Feature` of each column by its label, where the model describes one.
     features: dict[Any, Any] = field(default_factory=dict)
+    # The method that gives the output `output`.
+    method: str = "predict"
+    # Labels of the columns whose types MLflow enforces.
+    enforced: Sequence[Any] = ()
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 gets a DataFrame, a list or a dict, and supplies the rows that are tried."""
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -15,7 +15,7 @@ from .columns import Column, Table
 from .errors import NotServable, WrongInput
 from .estimators import best_of_search, feature_names, named_features, probability_outputs
 from .features import Feature, feature_order, same_name
-from .loaded import SAMPLE_NEEDED, Loaded, Version, class_names
+from .loaded import SAMPLE_NEEDED, Call, Loaded, Version, class_names
 from .runs import is_record
 from .wire import is_missing
 
@@ -75,7 +75,7 @@ def ways_to_call(version: Version) -> Iterator[Callable[[], Loaded]]:
     if example is None and schema is None:
         raise NotServable(f"it was logged with neither a signature nor an input_example; {SAMPLE_NEEDED}")
     if schema is not None and schema.is_tensor_spec() and not hasattr(example, "columns"):
-        ways = for_tensors(base, schema, example)
+        ways = for_tensors(replace(base, call=call_of(model)), schema, example)
     else:
         ways = for_columns(base, model, columns, example)
     for way in ways:
@@ -198,6 +198,8 @@ def for_columns(base: Loaded, model: Any, columns: list[Column], example: Any) -
         yield lambda: replace(row_by_row(base, numpy.ndarray.tolist), samples=[[logged, logged]])
     elif example is None or hasattr(example, "columns"):
         rows = made_up_rows(columns) if example is None else example
+        if has_names or schema is None:
+            base = replace(base, call=call_of(model, [column.label for column in columns]))
         yield lambda: as_table(base if has_names else in_feature_order(base, model, rows), columns, rows)
     else:
         yield lambda: as_array(base, example)
@@ -232,7 +234,7 @@ def calling(base: Loaded, convert: Callable[[Any], Any]) -> Loaded:
     def predict(rows: Any, *parameters: Any) -> Any:
         return base.predict(convert(rows), *parameters)
 
-    return replace(base, predict=predict, correction=FORM_CORRECTED)
+    return replace(base, predict=predict, correction=FORM_CORRECTED, call=None)
 
 
 def row_by_row(base: Loaded, split: Callable[[Any], Any]) -> Loaded:
@@ -332,6 +334,15 @@ def estimator_in(model: Any) -> Any:
         return model.get_raw_model()
     except (AttributeError, NotImplementedError):
         return None
+
+
+def call_of(model: Any, names: Sequence[Any] = ()) -> Call | None:
+    """MLflow hands on the columns that its signature names, in that order."""
+    estimator = estimator_in(model)
+    method = model.metadata.flavors.get("python_function", {}).get("predict_fn", "predict")
+    if estimator is None or method not in ("predict", "predict_proba") or model.metadata.get_params_schema():
+        return None
+    return Call(estimator, names, method=method, enforced=names)
 
 
 def with_probabilities(way: Callable[[], Loaded], model: Any, version: Version) -> Loaded:
