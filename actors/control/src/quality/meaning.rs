@@ -49,7 +49,7 @@ impl Meaning {
             _ => quality.classes.iter().map(ClassLabel::text).collect(),
         };
         let has_columns = column.is_empty()
-            && outputs.iter().any(|one| one.name == output && matches!(one.shape, [_, 2..]));
+            && outputs.iter().any(|one| one.name == output && matches!(one.shape, [_, (2..)]));
         let column = column.parse().ok().or_else(|| (classes.len() == 2).then_some(2_usize));
         let own = column.and_then(|column| classes.get(column.checked_sub(1)?)).cloned();
         let positive = quality.positive.as_ref().map(ClassLabel::text).or(own);
