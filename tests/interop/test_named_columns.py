@@ -211,7 +211,8 @@ class NamedColumns(unittest.TestCase):
         for way, done, written in by_every_way("income,age,years", "2,1,3"):
             with self.subTest(way, header="income,age,years"):
                 self.assertNotEqual(done.returncode, 0, written)
-                said = " ".join((done.stdout + done.stderr).split())
+                # A job's error enters the Raft log, so the names from its table are only in the node's log.
+                said = " ".join((node.run("logs") if way == "job" else done.stdout + done.stderr).split())
                 self.assertRegex(said, r"age\W+income\W+(and )?tenure")
                 self.assertRegex(said, r"income\W+age\W+(and )?years")
 
