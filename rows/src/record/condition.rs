@@ -211,6 +211,9 @@ impl VisitorMut for Paths {
         }
         match expr {
             Expr::CompoundIdentifier(path) if path.len() > 2 => ControlFlow::Break(named(path)),
+            Expr::Function(function) if function.name.0.len() > 1 => {
+                ControlFlow::Break(function.name.to_string())
+            }
             Expr::CompoundFieldAccess { access_chain, .. }
                 if access_chain.iter().any(|access| matches!(access, AccessExpr::Dot(_))) =>
             {
