@@ -19,6 +19,20 @@ const AT_ONCE_MAX: usize = 32;
 /// Writes the documents, or shows what would change. A document that somebody else has changed in the
 /// meantime is refused, not overwritten.
 pub async fn apply(server: &str, documents: &[Document], dry_run: bool) -> Result<(), CliError> {
+    send(server, documents, dry_run, output::print_done).await
+}
+
+/// Fails if the node would refuse a document now, for example because the user may not write it.
+pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError> {
+    send(server, documents, true, |_| Ok(())).await
+}
+
+async fn send(
+    server: &str,
+    documents: &[Document],
+    dry_run: bool,
+    show: impl Fn(&str) -> Result<(), CliError>,
+) -> Result<(), CliError> {
     if documents.is_empty() {
         return Ok(());
     }
@@ -35,7 +49,7 @@ pub async fn apply(server: &str, documents: &[Document], dry_run: bool) -> Resul
     });
     let mut lines = futures::stream::iter(done).buffered(AT_ONCE_MAX);
     while let Some(line) = lines.next().await {
-        output::print_done(&line?)?;
+        show(&line?)?;
     }
     Ok(())
 }

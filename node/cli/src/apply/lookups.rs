@@ -1,57 +1,123 @@
-//! Orders the documents of lookups within `apply`, and reports bindings that do not fit their model.
+//! Checks the bindings of `apply` against the cluster, and drops only those that no version with traffic needs.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use starling_api::client::connection::Channel;
 use starling_control::lookups::{Inputs, Lookup};
 use starling_control::resources::{Document, Kind};
-use starling_proto::admin::RequestSchemaRequest;
+use starling_control::suggestions::did_you_mean;
 use starling_proto::admin::admin_client::AdminClient;
+use starling_proto::admin::{RequestSchemaRequest, Route};
 use starling_serving::request_schema::RequestSchema;
 
 use super::super::resource::{all, resources};
 use super::super::{CliError, output};
-use super::documents;
+use super::order::{self, Bindings, Rebinding};
+use super::{current_model, documents};
 
-/// Writes the lookups and then the new bindings, before any version that needs them gets traffic. Bindings that add
-/// no input wait with the other documents, because a version may need them until its traffic has moved. Returns the
-/// documents that are left.
-pub async fn apply_first(
+/// Returns the bindings that the cluster has, by model.
+pub async fn stored_bindings(
     server: &str,
     declared: &[Document],
-    dry_run: bool,
-) -> Result<Vec<Document>, CliError> {
-    let (lookups, others): (Vec<Document>, Vec<Document>) =
-        declared.iter().cloned().partition(|document| document.key.kind.as_str() == Lookup::NAME);
-    documents::apply(server, &lookups, dry_run).await?;
-    if !others.iter().any(is_bindings) {
-        return Ok(others);
+) -> Result<BTreeMap<String, Bindings>, CliError> {
+    if !declared.iter().any(is_bindings) {
+        return Ok(BTreeMap::new());
+    }
+    let stored = all(&mut resources(server).await?, Inputs::NAME.to_owned(), false).await?;
+    Ok(stored.into_iter().map(|one| (one.name, order::bindings(&one.document))).collect())
+}
+
+/// Describes a changed binding whose lookup will not exist. The node cannot check this before the lookups of the same
+/// manifests are written.
+pub async fn unknown_lookup(
+    server: &str,
+    declared: &[Document],
+    stored: &BTreeMap<String, Bindings>,
+) -> Result<Option<String>, CliError> {
+    let is_changed = |document: &&Document| {
+        is_bindings(document)
+            && stored.get(document.key.name.as_str()) != Some(&order::bindings(&document.text))
+    };
+    let changed = Vec::from_iter(declared.iter().filter(is_changed));
+    if changed.is_empty() {
+        return Ok(None);
     }
     let mut client = resources(server).await?;
-    let known = all(&mut client, Inputs::NAME.to_owned(), false).await?;
-    let adds_an_input = |document: &Document| {
-        let before = known.iter().find(|known| known.name == document.key.name.as_str());
-        let before = before.map(|before| bindings(&before.document)).unwrap_or_default();
-        bindings(&document.text).0.keys().any(|input| !before.0.contains_key(input))
+    let lookups = all(&mut client, Lookup::NAME.to_owned(), false).await?;
+    let exists = |name: &str| {
+        let is_it = |one: &Document| one.key.kind.as_str() == Lookup::NAME && one.key.name.as_str() == name;
+        lookups.iter().any(|one| one.name == name) || declared.iter().any(is_it)
     };
-    let (first, left): (Vec<Document>, Vec<Document>) =
-        others.into_iter().partition(|document| is_bindings(document) && adds_an_input(document));
-    documents::apply(server, &first, dry_run).await?;
-    if dry_run {
-        let stored = all(&mut client, Lookup::NAME.to_owned(), false).await?;
-        let exists = |name: &str| {
-            stored.iter().any(|one| one.name == name)
-                || lookups.iter().any(|one| one.key.name.as_str() == name)
-        };
-        for document in declared.iter().filter(|document| is_bindings(document)) {
-            if let Some(binding) =
-                bindings(&document.text).0.into_values().find(|binding| !exists(&binding.lookup))
-            {
-                let (model, lookup) = (&document.key.name, binding.lookup);
-                return Err(CliError::No(format!("inputs {model}: there is no lookup '{lookup}'")));
-            }
+    Ok(changed.into_iter().find_map(|document| {
+        let lookup =
+            bindings(&document.text).0.into_values().find(|binding| !exists(&binding.lookup))?.lookup;
+        let (model, meant) =
+            (&document.key.name, did_you_mean(&lookup, lookups.iter().map(|one| one.name.as_str())));
+        Some(format!(
+            "inputs {model}: there is no lookup '{lookup}'; declare it with `kind: Lookup` first{meant}"
+        ))
+    }))
+}
+
+/// What the manifests say about the versions of a model.
+pub struct Release<'a> {
+    /// They push a version, or have a rollout.
+    pub is_under_way: bool,
+    pub versions: Vec<&'a str>,
+}
+
+/// Writes the final bindings. A binding that a version with traffic takes stays, if the manifests replace that version.
+pub async fn rebind(
+    server: &str,
+    client: &mut AdminClient<Channel>,
+    Rebinding { declared, dropped }: &Rebinding,
+    release: &Release<'_>,
+) -> Result<(), CliError> {
+    let model = declared.key.name.as_str();
+    let route = if dropped.is_empty() {
+        None
+    } else {
+        current_model(client, model).await?.and_then(|model| model.route)
+    };
+    let serving = route.as_ref().map(serving_versions).unwrap_or_default();
+    let mut schemas = BTreeMap::new();
+    for version in serving.iter().chain(&release.versions).filter(|_| !serving.is_empty()) {
+        let request = RequestSchemaRequest { model: model.to_owned(), version: (*version).to_owned() };
+        // A version that is not ready has no schema.
+        if let Ok(schema) = client.request_schema(request).await {
+            schemas.insert(*version, RequestSchema::from_wire(schema.into_inner()));
         }
     }
-    Ok(left)
+    let (mut kept, mut warnings) = (Bindings::new(), Vec::new());
+    for (input, binding) in dropped {
+        let takes =
+            |version: &str| Some(schemas.get(version)?.field(input).is_some_and(|field| field.is_used));
+        let users = Vec::from_iter(serving.iter().copied().filter(|version| takes(version) != Some(false)))
+            .join(", ");
+        if users.is_empty() {
+            continue;
+        }
+        let outcome =
+            if release.is_under_way || release.versions.iter().any(|version| takes(version) != Some(true)) {
+                kept.insert(input.clone(), binding.clone());
+                "so its binding stays; apply the manifest again when the traffic has moved"
+            } else {
+                "so from now on callers must send it"
+            };
+        warnings.push(format!("warning: inputs {model}: '{input}' is an input of {users}, {outcome}"));
+    }
+    documents::apply(server, &[order::with_bindings(declared, &kept).map_err(CliError::No)?], false).await?;
+    warnings.iter().for_each(|warning| output::remark(warning));
+    Ok(())
+}
+
+/// The versions that get requests or copies, or that the route's rollout may give some.
+fn serving_versions(route: &Route) -> BTreeSet<&str> {
+    let weighted = route.weights.iter().filter(|one| one.weight_ppm > 0 || !route.owner.is_empty());
+    let (rules, shadows) =
+        (route.rules.iter().map(|rule| &rule.version), route.shadows.iter().map(|shadow| &shadow.version));
+    weighted.map(|one| &one.version).chain(rules).chain(shadows).map(String::as_str).collect()
 }
 
 /// Called after the versions from the same manifests have been pushed. Bindings may come before their model.

@@ -9,6 +9,7 @@ mod lines;
 mod lookups;
 mod manifest;
 mod model;
+mod order;
 mod plan;
 mod quality;
 mod raw_values;
@@ -33,7 +34,8 @@ use starling_proto::admin::{ListRequest, Model, Version};
 
 use self::manifest::{ModelManifest, ParsedManifest};
 use self::model::ModelForm;
-use self::plan::{ApplyPlan, PlanError};
+use self::order::Step;
+use self::plan::{ApplyPlan, ApplyStep, PlanError};
 pub(super) use self::rollouts::{dry_run as dry_run_rollouts, start as start_rollout};
 use super::{CliError, duration, output};
 
@@ -133,7 +135,7 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
     let mut client = admin(server).await?;
     // A manifest without versions may add to a model that another manifest creates.
     models.sort_by_key(|manifest| !manifest.lists_versions);
-    let mut plans: Vec<(ModelManifest, Option<Model>, ApplyPlan)> = Vec::with_capacity(models.len());
+    let mut plans: Vec<PlannedModel> = Vec::with_capacity(models.len());
     for mut manifest in models {
         let current = current_model(&mut client, &manifest.name).await?;
         let is_created = || plans.iter().any(|(earlier, ..)| earlier.name == manifest.name);
@@ -156,24 +158,31 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
     let beside: Vec<&str> = plans.iter().map(|(manifest, ..)| manifest.name.as_str()).collect();
     quality::check(server, &declared).await?;
     unknown_models::warn(&mut client, &declared, &beside).await?;
-    let later = lookups::apply_first(server, &declared, args.dry_run).await?;
+    let stored = lookups::stored_bindings(server, &declared).await?;
+    let steps = order::steps(&declared, &stored, plans.len()).map_err(CliError::No)?;
+    let unknown_lookup = lookups::unknown_lookup(server, &declared, &stored).await?;
     if args.dry_run {
-        for (manifest, current, plan) in &plans {
-            output::print_line(&diff::render(manifest, current.as_ref(), plan))?;
-            warn_of_embedding_mix(manifest, current.as_ref(), plan);
-        }
-        documents::apply(server, &later, true).await?;
+        unknown_lookup.map_or(Ok(()), |why| Err(CliError::No(why)))?;
+        show_steps(server, &steps, &plans).await?;
         captured_names::warn(&mut client, &declared).await?;
         rollouts::dry_run(server, &rollouts, false).await?;
         return unknown_contacts::warn(server, &declared, &rollouts).await;
     }
-    for (manifest, _, plan) in &plans {
-        execute::execute(&mut client, manifest, plan, &args).await?;
+    check_steps(server, &steps).await?;
+    unknown_lookup.map_or(Ok(()), |why| Err(tonic::Status::failed_precondition(why)))?;
+    for step in &steps {
+        match step {
+            Step::Write(documents) => documents::apply(server, documents, false).await?,
+            Step::Model(index) => {
+                execute::execute(&mut client, &plans[*index].0, &plans[*index].2, &args).await?
+            }
+            Step::Rebind(rebinding) => {
+                let release = release_of(rebinding.declared.key.name.as_str(), &plans, &rollouts);
+                lookups::rebind(server, &mut client, rebinding, &release).await?;
+            }
+        }
     }
-    let (others, qualities) = quality::split(&later);
-    documents::apply(server, &others, false).await?;
-    documents::apply(server, &qualities, false).await?;
-    quality::show_meanings(server, &qualities).await;
+    quality::show_meanings(server, &declared).await;
     lookups::warn(&mut client, &declared).await;
     captured_names::warn(&mut client, &declared).await?;
     unknown_contacts::warn(server, &declared, &rollouts).await?;
@@ -185,6 +194,64 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
         super::rollout::wait_for_outcome(server, rollout.name.to_string(), timeout).await?;
     }
     Ok(())
+}
+
+/// A manifest, the model as the cluster has it, and the changes between them.
+type PlannedModel = (ModelManifest, Option<Model>, ApplyPlan);
+
+async fn show_steps(server: &str, steps: &[Step], plans: &[PlannedModel]) -> Result<(), CliError> {
+    for step in steps {
+        match step {
+            Step::Write(documents) => documents::apply(server, documents, true).await?,
+            Step::Rebind(rebinding) => {
+                documents::apply(server, std::slice::from_ref(&rebinding.declared), true).await?
+            }
+            Step::Model(index) => {
+                let (manifest, current, plan) = &plans[*index];
+                output::print_line(&diff::render(manifest, current.as_ref(), plan))?;
+                warn_of_embedding_mix(manifest, current.as_ref(), plan);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Has the node check all changed documents before the first is written.
+async fn check_steps(server: &str, steps: &[Step]) -> Result<(), CliError> {
+    for step in steps {
+        match step {
+            Step::Write(documents) => documents::check(server, documents).await?,
+            // Other refusals may depend on the version that has the traffic by then.
+            Step::Rebind(rebinding) => {
+                match documents::check(server, std::slice::from_ref(&rebinding.declared)).await {
+                    Err(CliError::Refused(status)) if status.code() == tonic::Code::PermissionDenied => {
+                        return Err(CliError::Refused(status));
+                    }
+                    _ => {}
+                }
+            }
+            Step::Model(_) => {}
+        }
+    }
+    Ok(())
+}
+
+fn release_of<'a>(
+    model: &str,
+    plans: &'a [PlannedModel],
+    rollouts: &[RolloutManifest],
+) -> lookups::Release<'a> {
+    let plans = Vec::from_iter(plans.iter().filter(|(manifest, ..)| manifest.name == model));
+    let pushes =
+        plans.iter().flat_map(|(.., plan)| &plan.steps).any(|step| matches!(step, ApplyStep::Push { .. }));
+    lookups::Release {
+        is_under_way: pushes || rollouts.iter().any(|rollout| rollout.spec.model.as_str() == model),
+        versions: plans
+            .into_iter()
+            .flat_map(|(manifest, ..)| &manifest.versions)
+            .map(|one| one.label.as_str())
+            .collect(),
+    }
 }
 
 /// Gives a dry run the warning that the node would give for the traffic split. Versions that are not pushed yet have

@@ -12,11 +12,6 @@ use starling_proto::admin::ListRequest;
 use super::super::resource::{all, resources};
 use super::super::{CliError, output, output_meaning};
 
-/// Splits off the `Quality` documents. They are applied last, because the node checks them against the others.
-pub fn split(documents: &[Document]) -> (Vec<Document>, Vec<Document>) {
-    documents.iter().cloned().partition(|document| document.key.kind.as_str() != Quality::NAME)
-}
-
 /// Called before anything is changed. Either document may come from the manifests or from the cluster.
 pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError> {
     let is_relevant =
@@ -40,8 +35,9 @@ pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError>
 }
 
 /// Called after the documents are applied, so a failure to look them up is no error.
-pub async fn show_meanings(server: &str, qualities: &[Document]) {
-    for name in qualities.iter().map(|quality| quality.key.name.as_str()) {
+pub async fn show_meanings(server: &str, declared: &[Document]) {
+    let qualities = declared.iter().filter(|document| document.key.kind.as_str() == Quality::NAME);
+    for name in qualities.map(|quality| quality.key.name.as_str()) {
         let Ok(mut client) = admin(server).await else { return };
         let Ok(found) = client.list_models(ListRequest { model: name.to_owned(), stale: false }).await else {
             continue;

@@ -1,0 +1,127 @@
+//! Orders the changes of `apply` so that, after each of them, the versions with traffic have all that they need. Pure.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+use starling_control::catalog::KINDS;
+use starling_control::lookups::{Inputs, Lookup};
+use starling_control::quality::Quality;
+use starling_control::resources::{Document, Kind};
+
+/// The bindings of a model, by the name of the input.
+pub type Bindings = Map<String, Value>;
+
+#[derive(Debug)]
+pub enum Step {
+    /// Documents that do not depend on each other.
+    Write(Vec<Document>),
+    /// The pushes and the route of the model with this index.
+    Model(usize),
+    /// Changes or drops bindings, which a version may need until its traffic has moved.
+    Rebind(Rebinding),
+}
+
+#[derive(Debug)]
+pub struct Rebinding {
+    pub declared: Document,
+    /// The bindings that the cluster has and the manifest does not.
+    pub dropped: Bindings,
+}
+
+/// `stored` has the bindings that the cluster has, by model. Rollouts follow these steps.
+pub fn steps(
+    declared: &[Document],
+    stored: &BTreeMap<String, Bindings>,
+    models: usize,
+) -> Result<Vec<Step>, String> {
+    let of_kind =
+        |kind: &'static str| declared.iter().filter(move |document| document.key.kind.as_str() == kind);
+    let (mut added, mut rebindings) = (Vec::new(), Vec::new());
+    for document in of_kind(Inputs::NAME) {
+        let new = bindings(&document.text);
+        let old = stored.get(document.key.name.as_str()).cloned().unwrap_or_default();
+        let adds_an_input = new.keys().any(|input| !old.contains_key(input));
+        if adds_an_input {
+            added.push(with_bindings(document, &old)?);
+        }
+        if !adds_an_input || old.iter().any(|(input, binding)| new.get(input) != Some(binding)) {
+            let dropped = old.into_iter().filter(|(input, _)| !new.contains_key(input)).collect();
+            rebindings.push(Step::Rebind(Rebinding { declared: document.clone(), dropped }));
+        }
+    }
+    let is_other = |document: &&Document| {
+        ![Lookup::NAME, Inputs::NAME, Quality::NAME].contains(&document.key.kind.as_str())
+    };
+    let mut steps = vec![Step::Write(of_kind(Lookup::NAME).cloned().collect()), Step::Write(added)];
+    steps.extend((0..models).map(Step::Model));
+    steps.push(Step::Write(declared.iter().filter(is_other).cloned().collect()));
+    steps.extend(rebindings);
+    // The node checks a model's `quality` against the other documents.
+    steps.push(Step::Write(of_kind(Quality::NAME).cloned().collect()));
+    Ok(steps)
+}
+
+pub fn bindings(document: &str) -> Bindings {
+    let mut document: Value = serde_json::from_str(document).unwrap_or_default();
+    serde_json::from_value(document["spec"].take()).unwrap_or_default()
+}
+
+/// Adds the `old` bindings to a document. They win over its own.
+pub fn with_bindings(document: &Document, old: &Bindings) -> Result<Document, String> {
+    let (mut whole, mut all) =
+        (serde_json::from_str::<Value>(&document.text).unwrap_or_default(), bindings(&document.text));
+    all.extend(old.clone());
+    whole["spec"] = Value::Object(all);
+    Document::read(whole, KINDS).map_err(|error| {
+        format!(
+            "inputs {}: the old and the new bindings are needed together for a while, but {error}",
+            document.key.name
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// `names` has an input for each letter. Those in upper case come from another lookup.
+    fn inputs(names: &str) -> Document {
+        let binding = |name: char| {
+            (
+                name.to_ascii_lowercase().to_string(),
+                json!({ "lookup": if name.is_uppercase() { "other" } else { "store" } }),
+            )
+        };
+        let spec: Bindings = names.chars().map(binding).collect();
+        let document = json!({ "apiVersion": "starling/v1", "kind": "Inputs", "metadata": { "name": "churn" }, "spec": spec });
+        Document::read(document, KINDS).unwrap()
+    }
+
+    #[test]
+    fn while_traffic_moves_both_versions_have_their_bindings_and_in_the_end_only_the_new() {
+        let all = ["", "a", "A", "ab", "ac", "Ac", "bc", "abc"];
+        for (old, new) in all.into_iter().flat_map(|old| all.map(|new| (old, new))) {
+            let (before, after) = (bindings(&inputs(old).text), bindings(&inputs(new).text));
+            let stored = BTreeMap::from([("churn".to_owned(), before.clone())]);
+            let mut now = before.clone();
+            for step in steps(&[inputs(new)], &stored, 1).unwrap() {
+                match step {
+                    Step::Write(documents) => {
+                        documents.iter().for_each(|document| now = bindings(&document.text))
+                    }
+                    Step::Rebind(rebinding) => now = bindings(&rebinding.declared.text),
+                    Step::Model(_) => {
+                        assert!(
+                            before.iter().all(|(input, binding)| now.get(input) == Some(binding)),
+                            "{old} to {new}"
+                        );
+                        assert!(after.keys().all(|input| now.contains_key(input)), "{old} to {new}");
+                    }
+                }
+            }
+            assert_eq!(now, after, "{old} to {new}");
+        }
+    }
+}
