@@ -12,7 +12,7 @@ use starling_control::jobs::protocol::{
     WorkerTask,
 };
 use starling_control::jobs::run::{PARTITIONS_MAX, UnknownCategories};
-use starling_control::jobs::{Delivery, Job, dead_letters};
+use starling_control::jobs::{Delivery, Job, OnOutage, dead_letters};
 use starling_control::lookups::LookedUpColumns;
 use starling_engine::devices::Device;
 use starling_engine::{OrtOptions, PythonSettings, preload};
@@ -139,6 +139,7 @@ async fn consume(request: &WorkerRequest, node: u32) -> Result<TaskOutput, Failu
         &request.config.server,
         &job.model,
         job.version.as_deref().unwrap_or_default(),
+        job.on_outage.unwrap_or(OnOutage::Wait),
     )
     .await?;
     let options = mapping_options(&job);

@@ -13,6 +13,7 @@ mod headers;
 mod proxies;
 mod request;
 mod response;
+mod self_signed;
 mod socks;
 #[cfg(test)]
 pub(crate) mod test_server;

@@ -3,12 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use url::Url;
 
 use super::error::ErrorKind;
+use super::self_signed::WithSelfSigned;
 
 /// A certificate for mutual TLS. The files are read again after a failed connection, so they can be renewed.
 #[derive(Debug, Clone)]
@@ -27,18 +29,26 @@ pub(crate) fn client_config(
     identity: Option<&ClientCertificate>,
 ) -> Result<ClientConfig, ErrorKind> {
     let mut roots = RootCertStore::empty();
+    let named = ca_file.filter(|_| is_needed).map(certificates).transpose()?.unwrap_or_default();
     if is_needed {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        roots.add_parsable_certificates(ca_file.map(certificates).transpose()?.unwrap_or_default());
+        roots.add_parsable_certificates(named.iter().cloned());
         if roots.is_empty() {
             return Err(ErrorKind::NoTrustedCertificates);
         }
     }
     // Two providers are compiled in, so rustls has no default.
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder =
+        ClientConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| ErrorKind::Configuration(error.to_string()))?;
-    let builder = builder.with_root_certificates(roots);
+    let builder = if named.is_empty() {
+        builder.with_root_certificates(roots)
+    } else {
+        let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        let usual = usual.map_err(|error| ErrorKind::Configuration(error.to_string()))?;
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(WithSelfSigned { usual, named }))
+    };
     let Some(ClientCertificate { certificate_file, key_file, .. }) = identity.filter(|_| is_needed) else {
         return Ok(builder.with_no_client_auth());
     };

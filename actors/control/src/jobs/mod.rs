@@ -54,6 +54,7 @@ use crate::resources::{FieldError, Kind, Subject};
 /// Values of `start`, which may also be a time.
 const STARTS: [&str; 3] = ["earliest", "latest", "committed"];
 const BAD_ROWS_MAX: u64 = 1_000;
+const ON_OUTAGE_SINCE: FeatureLevel = FeatureLevel::new(16);
 const CAPTURE_SINCE: FeatureLevel = FeatureLevel::new(14);
 
 /// Rows of files through a model into a folder or table.
@@ -133,6 +134,9 @@ pub struct Job {
     /// The topic for messages that cannot be answered: that of the answers, with `.dead-letters` after it.
     #[serde(default)]
     pub dead_letters: Option<String>,
+    /// Of a topic: what happens while a feature store fails. By default the stream waits.
+    #[serde(default)]
+    pub on_outage: Option<OnOutage>,
     /// A run that takes longer is late, which the signal `jobLate` says.
     #[serde(default)]
     pub finish_within: Option<Lasting>,
@@ -181,6 +185,16 @@ pub enum Delivery {
     ExactlyOnce,
     /// After a failure some are answered again.
     AtLeastOnce,
+}
+
+/// What a stream does while a feature store fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum OnOutage {
+    /// It tries again until the store answers.
+    Wait,
+    /// Inputs that have a default get it.
+    Default,
 }
 
 /// The kind of the messages of a topic.
@@ -403,6 +417,7 @@ impl Kind for Job {
             ("start", self.start.is_some()),
             ("deadLetters", self.dead_letters.is_some()),
             ("delivery", self.delivery != Delivery::default()),
+            ("onOutage", self.on_outage.is_some()),
             ("value", self.value.is_some()),
             ("values", self.values != Values::default()),
         ];
@@ -429,7 +444,11 @@ impl Kind for Job {
     }
 
     fn needs(&self) -> FeatureLevel {
-        if self.capture.is_some() { CAPTURE_SINCE } else { Self::SINCE }
+        match (self.on_outage, self.capture) {
+            (Some(_), _) => ON_OUTAGE_SINCE,
+            (None, Some(_)) => CAPTURE_SINCE,
+            (None, None) => Self::SINCE,
+        }
     }
 
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {

@@ -9,13 +9,14 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use starling_reason::Reason;
-use starling_serving::lookups::{EntityId, StoredRow, StoredValue};
+use starling_serving::lookups::{EntityId, StoreQuery, StoredRow, StoredValue};
 use starling_tensors::stored_values::text_of;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use url::Url;
 
+use super::failing_ids::{self, CallFailure, Entity};
 use super::spec::{DEADLINE_MAX, FeastSpec, Tls, read_secret};
 use super::store::{of_core, row_of};
 use crate::http::{Client, ClientOptions, Credentials, ErrorKind, Request, Retry};
@@ -35,6 +36,8 @@ pub(super) struct FeastClient {
     pools: Vec<Pool>,
     /// When a reply of the server was last written to the node's log.
     logged_at: Mutex<Option<Instant>>,
+    /// An entity of a call that succeeded. It tells an id that fails from a server that does.
+    answered: Mutex<Option<Entity>>,
 }
 
 struct Pool {
@@ -86,24 +89,50 @@ impl FeastClient {
             Pool { endpoint, unreachable, calls: Semaphore::new(CALLS_MAX) }
         };
         let pools = runtimes.iter().map(start).collect();
-        Self { spec, pools, logged_at: Mutex::default() }
+        Self { spec, pools, logged_at: Mutex::default(), answered: Mutex::default() }
     }
 
     pub(super) fn why_unreachable(&self) -> Option<String> {
         self.pools.iter().find_map(|pool| pool.unreachable.borrow().clone())
     }
 
+    pub(super) fn forget_answered(&self) {
+        *self.answered.lock() = None;
+    }
+
     pub(super) async fn read(
         &self,
-        core: Option<usize>,
+        query: StoreQuery<'_>,
         ids: &[&EntityId],
-        fields: &[String],
     ) -> Result<Vec<StoredRow>, String> {
+        let is_json = |place: usize| query.are_json.get(place) == Some(&true);
+        let entities: Vec<Entity> = ids.iter().map(|id| entity(id, is_json)).collect();
+        let call =
+            |entities: Vec<Entity>| async move { self.call(query.core, &entities, query.fields).await };
+        match self.call(query.core, &entities, query.fields).await {
+            Ok(rows) => Ok(rows),
+            Err(CallFailure::Other(why)) => Err(why),
+            Err(CallFailure::Raised(why)) => {
+                let answered = self.answered.lock().clone();
+                failing_ids::isolate(&entities, answered, why, call).await
+            }
+        }
+    }
+
+    async fn call(
+        &self,
+        core: Option<usize>,
+        ids: &[Entity],
+        fields: &[String],
+    ) -> Result<Vec<StoredRow>, CallFailure> {
         if let Some(features) = self.features(core, ids).await? {
-            return features.rows(ids.len(), fields);
+            return Ok(features.rows(ids.len(), fields)?);
         }
         // Ids are grouped by the types they can have, so that an invalid one does not fail the other rows.
-        let fits = |part: &String| (part.parse::<i32>().is_ok(), part.parse::<i64>().is_ok());
+        let fits = |part: &Value| {
+            let part = part.as_str().unwrap_or("0");
+            (part.parse::<i32>().is_ok(), part.parse::<i64>().is_ok())
+        };
         let mut groups: BTreeMap<Vec<(bool, bool)>, Vec<usize>> = BTreeMap::new();
         for (place, id) in ids.iter().enumerate() {
             groups.entry(id.iter().map(fits).collect()).or_default().push(place);
@@ -114,7 +143,7 @@ impl FeastClient {
         }
         let mut calls = Vec::with_capacity(groups.len());
         for places in groups.values() {
-            let group: Vec<&EntityId> = places.iter().map(|place| ids[*place]).collect();
+            let group: Vec<Entity> = places.iter().map(|place| ids[*place].clone()).collect();
             calls.push(async move { self.features(core, &group).await });
         }
         let answers = try_join_all(calls).await?;
@@ -127,8 +156,14 @@ impl FeastClient {
         Ok(rows)
     }
 
-    pub(super) async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, String> {
-        let Some(features) = self.features(None, &[id]).await? else { return Ok(Vec::new()) };
+    /// The parts of the id after its `keys` are request data. They are read as JSON if they can be.
+    pub(super) async fn read_all(
+        &self,
+        id: &EntityId,
+        keys: usize,
+    ) -> Result<Vec<(String, StoredValue)>, String> {
+        let features = self.features(None, &[entity(id, |place| place >= keys)]).await;
+        let Some(features) = features.map_err(CallFailure::into_text)? else { return Ok(Vec::new()) };
         let columns = features.metadata.feature_names.iter().zip(&features.results);
         let columns = columns.filter(|(name, _)| !self.spec.join_keys().contains(name));
         Ok(columns
@@ -140,8 +175,8 @@ impl FeastClient {
     async fn features(
         &self,
         core: Option<usize>,
-        ids: &[&EntityId],
-    ) -> Result<Option<FeastResponse>, String> {
+        ids: &[Entity],
+    ) -> Result<Option<FeastResponse>, CallFailure> {
         let pool = of_core(&self.pools, core)?;
         let endpoint =
             pool.endpoint.clone().wait_for(Option::is_some).await.ok().and_then(|known| known.clone());
@@ -150,7 +185,8 @@ impl FeastClient {
         let column = |(place, key): (usize, &String)| {
             (key.clone(), ids.iter().map(|id| id.get(place).cloned()).collect::<Value>())
         };
-        let entities: Map<String, Value> = self.spec.join_keys().iter().enumerate().map(column).collect();
+        let fields = self.spec.join_keys().iter().chain(self.spec.request_data());
+        let entities: Map<String, Value> = fields.enumerate().map(column).collect();
         // Without full names, Feast refuses a service in which two views have a feature of the same name.
         let body =
             json!({ "feature_service": self.spec.service, "entities": entities, "full_feature_names": true });
@@ -164,10 +200,17 @@ impl FeastClient {
         }
         let is_unfit_id = |message: &str| UNFIT_ID.iter().any(|text| message.contains(text));
         match sent.and_then(|response| response.json()) {
-            Ok(features) => Ok(Some(features)),
+            Ok(features) => {
+                *self.answered.lock() = ids.first().cloned();
+                Ok(Some(features))
+            }
             Err(error) if error.rejection().is_some_and(|it| is_unfit_id(&it.message)) => Ok(None),
             // The address may be a secret.
-            Err(error) => Err(self.logged(&describe(&error.kind))),
+            Err(error) => {
+                let why = self.logged(&describe(&error.kind));
+                let has_raised = error.status().is_some_and(|status| status.as_u16() == 500);
+                Err(if has_raised { CallFailure::Raised(why) } else { CallFailure::Other(why) })
+            }
         }
     }
 
@@ -184,6 +227,16 @@ impl FeastClient {
         }
         reason.pointing_to_log()
     }
+}
+
+fn entity(id: &EntityId, is_json: impl Fn(usize) -> bool) -> Entity {
+    let value = |(place, part): (usize, &String)| {
+        is_json(place)
+            .then(|| serde_json::from_str(part).ok())
+            .flatten()
+            .unwrap_or_else(|| Value::from(part.as_str()))
+    };
+    id.iter().enumerate().map(value).collect()
 }
 
 impl FeastResponse {

@@ -23,6 +23,8 @@ use crate::suggestions::did_you_mean;
 const BINDINGS_MAX: usize = 1_000;
 /// Each lookup costs every request a round trip.
 const LOOKUPS_MAX: usize = 8;
+/// An input that got its default in this many rows in a row is probably not in the store.
+const DEFAULT_ROWS_MIN: u64 = 100;
 
 /// The inputs of a model that come from feature stores, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -37,7 +39,8 @@ pub struct Binding {
     pub lookup: String,
     /// The field in the store. Default: the name of the input.
     field: Option<String>,
-    /// The value to use if the store has no usable one, or fails. Without it, such a request fails.
+    /// The value to use if the store has no usable one, or fails. Without it, such a request fails. A stream
+    /// waits for a store that fails.
     #[serde(default, deserialize_with = "present")]
     default: Option<Value>,
     /// A value that was updated longer ago than this counts as missing.
@@ -59,6 +62,11 @@ impl Inputs {
         bound.peek()?;
         if let Some(key) = lookup.key_fields().into_iter().find(|key| self.0.contains_key(key)) {
             return Some(format!("'{key}' is the key of lookup '{name}', so it cannot be looked up itself"));
+        }
+        if let Some(field) = lookup.request_data().iter().find(|field| self.0.contains_key(*field)) {
+            return Some(format!(
+                "'{field}' is request data of lookup '{name}', so it cannot be looked up itself"
+            ));
         }
         let (input, _) = bound.find(|(_, binding)| binding.max_age.is_some() && !lookup.has_timestamps())?;
         Some(format!("input '{input}' has `maxAge`, which needs `redis.timestampField` in lookup '{name}'"))
@@ -111,7 +119,34 @@ pub fn models_using(state: &State, lookup: &str) -> Vec<(String, Inputs)> {
 
 impl Monitored for Inputs {
     const SIGNALS: &'static [(Signal, Probe)] = &[];
-    const FINDINGS: &'static [(&'static str, Probe)] = &[("bindingUnusable", unusable_bindings)];
+    const FINDINGS: &'static [(&'static str, Probe)] =
+        &[("bindingUnusable", unusable_bindings), ("featureAlwaysDefault", always_default)];
+}
+
+/// A misspelt field causes no error if its input has a default.
+fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let reports = cluster.live_reports().flat_map(|report| &report.lookups);
+    let reports = Vec::from_iter(reports.filter(|report| !report.default_streaks.is_empty()));
+    let reading = |resource: &Arc<Resource>| {
+        let (model, inputs) =
+            (cluster.state.models.get(resource.key.name.as_str())?, spec_of::<Inputs>(resource)?);
+        let streak = |(input, binding): (&String, &Binding)| {
+            let (field, lookup) = (binding.field.as_ref().unwrap_or(input), &binding.lookup);
+            let of_lookup = reports.iter().filter(|report| report.name == *lookup);
+            let rows: u64 = of_lookup.filter_map(|report| report.default_streaks.get(field)).sum();
+            (rows >= DEFAULT_ROWS_MIN && binding.default.is_some()).then(|| {
+                format!(
+                    "input '{input}' got its default in all of the last {rows} rows; `starling lookup {lookup} ID` shows whether the store has the field '{field}'"
+                )
+            })
+        };
+        let mut found = inputs.0.iter().filter_map(streak);
+        let (first, others) = (found.next()?, found.count());
+        let others =
+            if others > 0 { format!(" ({others} more inputs are like this)") } else { String::new() };
+        Some(Reading::fact(format!("inputs {}", model.name), first + &others))
+    };
+    all_of::<Inputs>(cluster.state).filter(|_| !reports.is_empty()).filter_map(reading).collect()
 }
 
 /// `apply` refuses these bindings, but a version can be pushed, or a model created, after they were declared.

@@ -6,11 +6,13 @@
 //! ```
 
 mod cache;
+mod failing_ids;
 mod feast;
 mod inputs;
 mod looked_up_columns;
 mod metrics;
 mod redis;
+mod redis_address;
 mod registry;
 mod signals;
 mod spec;
@@ -21,5 +23,6 @@ mod tests;
 pub use inputs::{Binding, Inputs, models_using};
 pub use looked_up_columns::LookedUpColumns;
 pub use registry::Lookups;
+pub(crate) use signals::outages;
 pub use spec::Lookup;
 pub use store::{LookupReadError, LookupStore};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use redis::aio::{AsyncStream, MultiplexedConnection};
-use redis::{AsyncConnectionConfig, Cmd, ConnectionAddr, IntoConnectionInfo, Pipeline, Value};
+use redis::{AsyncConnectionConfig, Cmd, ConnectionAddr, Pipeline, Value};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use starling_serving::lookups::key_template::KeyTemplate;
@@ -19,8 +19,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
-use url::Url;
 
+use super::redis_address::RedisAddress;
 use super::spec::{Address, DEADLINE_MAX, RedisSpec, Tls};
 use super::store::{of_core, row_of, too_slow};
 use crate::http::client_config;
@@ -103,7 +103,14 @@ impl RedisClient {
             pipeline.add_command(command);
         }
         let replies = connection.send_packed_commands(&pipeline, 0, ids.len()).await;
-        replies.map_err(|error| describe(&error))?.into_iter().map(|reply| self.row(reply)).collect()
+        let rows = Vec::from_iter(
+            replies.map_err(|error| describe(&error))?.into_iter().map(|reply| self.row(reply)),
+        );
+        // An error for some keys, such as a missing permission, is no failure of the store.
+        if rows.iter().all(Result::is_err) {
+            return rows.into_iter().collect();
+        }
+        Ok(rows.into_iter().map(|row| row.unwrap_or_else(|why| StoredRow::Failed(why.into()))).collect())
     }
 
     pub(super) async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, String> {
@@ -158,10 +165,10 @@ async fn stay_connected(connector: Arc<Connector>, link: watch::Sender<Link>) {
     let mut backoff = Backoff::new(RECONNECT_AFTER_MIN, RECONNECT_AFTER_MAX);
     loop {
         let why = match timeout(PATIENCE, Box::pin(connector.open())).await {
-            Ok(Ok((connection, driver))) => tokio::select! {
+            Ok(Ok((connection, driver, name))) => tokio::select! {
                 biased;
                 () = driver => CLOSED.to_owned(),
-                why = check_until_it_fails(connection, &link) => why,
+                why = check_until_it_fails(connection, name, &link) => why,
             },
             Ok(Err(why)) => why,
             Err(_) => too_slow(PATIENCE),
@@ -174,7 +181,21 @@ async fn stay_connected(connector: Arc<Connector>, link: watch::Sender<Link>) {
 }
 
 /// Publishes the connection after its first `PING`. Returns the reason why a later one has failed.
-async fn check_until_it_fails(mut connection: MultiplexedConnection, link: &watch::Sender<Link>) -> String {
+async fn check_until_it_fails(
+    mut connection: MultiplexedConnection,
+    name: Option<String>,
+    link: &watch::Sender<Link>,
+) -> String {
+    if let Some(name) = name {
+        let mut command = redis::cmd("CLIENT");
+        command.arg("SETNAME").arg(name);
+        // Any other failure shows in the first `PING`.
+        if let Ok(Ok(Value::ServerError(error))) =
+            timeout(PATIENCE, connection.send_packed_command(&command)).await
+        {
+            return format!("it answered {} to the `client_name` of its `url`", error.code());
+        }
+    }
     loop {
         match timeout(PATIENCE, connection.send_packed_command(&redis::cmd("PING"))).await {
             // A user that may only read hashes gets NOPERM.
@@ -193,40 +214,35 @@ async fn check_until_it_fails(mut connection: MultiplexedConnection, link: &watc
 }
 
 impl Connector {
-    /// Returns the connection, and the future that does its reads and writes. The address is read each time, so a
-    /// password in a file can be changed.
-    async fn open(&self) -> Result<(MultiplexedConnection, BoxFuture<'static, ()>), String> {
-        let url = self.url.read().await?;
-        let info = url.as_str().into_connection_info();
-        let info = info.map_err(|_| "its `url` is not an address such as redis://HOST:6379/0".to_owned())?;
-        let stream = self.stream(info.addr(), &url).await?;
-        let config = AsyncConnectionConfig::new().set_response_timeout(None);
+    /// Returns the connection, the future that does its reads and writes, and the name that it is to get. The address
+    /// is read each time, so a password in a file can be changed.
+    async fn open(&self) -> Result<(MultiplexedConnection, BoxFuture<'static, ()>, Option<String>), String> {
+        let address = RedisAddress::parse(self.url.read().await?, self.tls.clone())?;
+        let (info, patience) = (&address.info, address.connect_timeout.unwrap_or(PATIENCE));
+        let stream = timeout(patience, self.stream(&address)).await.map_err(|_| too_slow(patience))??;
+        let config = AsyncConnectionConfig::new().set_response_timeout(address.response_timeout);
         let opened = MultiplexedConnection::new_with_config(info.redis_settings(), stream, config).await;
         let (connection, driver) = opened.map_err(|error| {
             // A server may repeat the arguments of a command that it refuses.
             let password = info.redis_settings().password().filter(|password| !password.is_empty());
             password.map_or_else(|| describe(&error), |password| describe(&error).replace(password, "…"))
         })?;
-        Ok((connection, Box::pin(driver)))
+        Ok((connection, Box::pin(driver), address.client_name.clone()))
     }
 
-    async fn stream(
-        &self,
-        address: &ConnectionAddr,
-        url: &Url,
-    ) -> Result<Pin<Box<dyn AsyncStream + Send>>, String> {
-        match address {
+    async fn stream(&self, address: &RedisAddress) -> Result<Pin<Box<dyn AsyncStream + Send>>, String> {
+        match address.info.addr() {
             ConnectionAddr::TcpTls { insecure: true, .. } => {
                 Err("`#insecure` is not supported; name the server's authority in `tls.caFile`".to_owned())
             }
             ConnectionAddr::TcpTls { host, port, .. } => {
                 let name = ServerName::try_from(host.clone())
                     .map_err(|_| "its host name is not valid".to_owned())?;
-                let connector = TlsConnector::from(self.tls_config(url).await?);
+                let connector = TlsConnector::from(self.tls_config(address).await?);
                 let stream = connector.connect(name, tcp(host, *port).await?).await;
                 Ok(Box::pin(stream.map_err(|error| format!("TLS: {error}"))?))
             }
-            _ if self.tls.is_some() => {
+            _ if address.tls.is_some() => {
                 Err("it has `tls`, but its `url` does not begin with rediss://".to_owned())
             }
             ConnectionAddr::Tcp(host, port) => Ok(Box::pin(tcp(host, *port).await?)),
@@ -237,14 +253,14 @@ impl Connector {
         }
     }
 
-    async fn tls_config(&self, url: &Url) -> Result<Arc<ClientConfig>, String> {
+    async fn tls_config(&self, address: &RedisAddress) -> Result<Arc<ClientConfig>, String> {
         let mut kept = self.tls_config.lock().await;
         if let Some((_, config)) = kept.as_ref().filter(|(read_at, _)| read_at.elapsed() < TLS_FILES_KEPT_FOR)
         {
             return Ok(Arc::clone(config));
         }
-        let tls = self.tls.clone().unwrap_or_default();
-        let certificate = tls.certificate(url);
+        let tls = address.tls.clone().unwrap_or_default();
+        let certificate = tls.certificate(&address.url);
         let read = tokio::task::spawn_blocking(move || {
             client_config(true, tls.ca_file.as_deref(), certificate.as_ref())
         });

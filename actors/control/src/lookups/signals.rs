@@ -1,6 +1,6 @@
 //! The signals of lookups: each node reports its last minute, and the leader adds the reports up.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -94,6 +94,11 @@ fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
         );
         (failures.saturating_mul(FAILING_ONE_IN) >= all).then(|| Reading::fact(about, why))
     })
+}
+
+/// The lookups whose stores fail, by name, each with the reason.
+pub(crate) fn outages(cluster: &ClusterView<'_>) -> BTreeMap<String, String> {
+    failing(cluster).into_iter().map(|reading| (reading.name().to_owned(), reading.why)).collect()
 }
 
 fn miss_ratio(cluster: &ClusterView<'_>) -> Vec<Reading> {

@@ -18,12 +18,15 @@ use crate::resources::{FieldError, Kind, Secret, Subject};
 use crate::units::parse_bytes;
 
 pub(super) const LOOKUPS_SINCE: FeatureLevel = FeatureLevel::new(14);
+const REQUEST_DATA_SINCE: FeatureLevel = FeatureLevel::new(16);
+const REQUEST_DATA_MAX: usize = 100;
 pub(super) const DEADLINE_MAX: Duration = Duration::from_secs(5);
 const DEFAULT_DEADLINE: Duration = Duration::from_millis(100);
 const DEFAULT_CACHE_BYTES: u64 = 64 << 20;
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 const KEY_FIELDS_MAX: usize = 8;
-const REDIS_SCHEMES: [&str; 6] = ["redis", "rediss", "valkey", "valkeys", "redis+unix", "valkey+unix"];
+const REDIS_SCHEMES: [&str; 7] =
+    ["redis", "rediss", "valkey", "valkeys", "unix", "redis+unix", "valkey+unix"];
 
 /// A feature store from which models get inputs. It has either `redis` or `feast`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -58,7 +61,7 @@ pub(super) struct RedisSpec {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct FeastSpec {
     /// The address of the feature server, such as `http://feast:6566`.
     pub url: Address,
@@ -66,6 +69,8 @@ pub(super) struct FeastSpec {
     pub service: String,
     /// The join key of the entity, or a list of join keys. Requests have fields with these names.
     entity: JoinKeys,
+    /// Inputs or pass-through fields that the on-demand views of the service take. They are sent with their types.
+    request_data: Option<Vec<String>>,
     /// A bearer token for the server.
     pub token: Option<Secret>,
 }
@@ -84,9 +89,9 @@ pub(super) struct Tls {
     /// Certificate authorities to trust in addition to those of the machine.
     pub ca_file: Option<PathBuf>,
     /// A client certificate.
-    cert_file: Option<PathBuf>,
+    pub cert_file: Option<PathBuf>,
     /// The key of the client certificate. Default: the certificate's file.
-    key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
 }
 
 /// An address without credentials, or a secret that holds an address.
@@ -147,6 +152,10 @@ impl FeastSpec {
             JoinKeys::Several(keys) => keys,
         }
     }
+
+    pub(super) fn request_data(&self) -> &[String] {
+        self.request_data.as_deref().unwrap_or_default()
+    }
 }
 
 impl RedisSpec {
@@ -195,6 +204,10 @@ impl Lookup {
         of_redis.or_else(|| Some(self.feast.as_ref()?.join_keys().to_vec())).unwrap_or_default()
     }
 
+    pub(super) fn request_data(&self) -> &[String] {
+        self.feast.as_ref().map_or(&[], FeastSpec::request_data)
+    }
+
     pub(super) fn has_timestamps(&self) -> bool {
         self.redis.as_ref().is_none_or(|redis| redis.timestamp_field.is_some())
     }
@@ -230,6 +243,14 @@ impl Kind for Lookup {
         if !(1..=KEY_FIELDS_MAX).contains(&fields.len()) || fields.iter().any(String::is_empty) {
             return Err(FieldError::new(key_path, format!("must name 1 to {KEY_FIELDS_MAX} request fields")));
         }
+        let data = self.request_data();
+        if data.len() > REQUEST_DATA_MAX
+            || data.iter().any(|field| field.is_empty() || fields.contains(field))
+        {
+            let problem =
+                format!("must name at most {REQUEST_DATA_MAX} request fields, and none that is in `entity`");
+            return Err(FieldError::new("spec.feast.requestData", problem));
+        }
         if self.deadline().is_zero() || self.deadline() > DEADLINE_MAX {
             return Err(FieldError::new(
                 "spec.deadline",
@@ -248,6 +269,11 @@ impl Kind for Lookup {
             }
         }
         self.tls.as_ref().map_or(Ok(()), Tls::check)
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        let has_request_data = self.feast.as_ref().is_some_and(|feast| feast.request_data.is_some());
+        if has_request_data { REQUEST_DATA_SINCE } else { Self::SINCE }
     }
 
     fn subject(name: &str, _: Option<Self>, state: &State) -> Subject {

@@ -1,6 +1,9 @@
 //! The client of one lookup. It adds the checks of ids, the cache, the deadline and the metrics to Redis or Feast.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
@@ -22,11 +25,14 @@ use super::spec::DEADLINE_MAX;
 use crate::duration::Lasting;
 
 const ID_BYTES_MAX: usize = 512;
+/// Most fields whose defaults are counted.
+const STREAKS_MAX: usize = 1_000;
 pub(super) const NOT_FOUND: &str = "the store has nothing for this id";
 
 pub struct LookupStore {
     backend: Backend,
     key_fields: Vec<String>,
+    request_data: Vec<String>,
     /// Empty if ids may contain any text.
     separator: String,
     deadline: Duration,
@@ -34,6 +40,10 @@ pub struct LookupStore {
     metrics: StoreMetrics,
     recent: Mutex<RecentTotals>,
     last_failure: Mutex<String>,
+    /// For each field, the number of rows that got its default since one had a value.
+    default_streaks: Mutex<BTreeMap<String, u64>>,
+    /// Spares most requests the lock.
+    has_streaks: AtomicBool,
     /// Keep the connections open. They end with the store.
     _tasks: JoinSet<()>,
 }
@@ -64,20 +74,23 @@ impl LookupStore {
         Some(Self {
             backend,
             key_fields: spec.key_fields(),
+            request_data: spec.request_data().to_vec(),
             separator: spec.redis.as_ref().map(|redis| redis.separator.clone()).unwrap_or_default(),
             deadline: spec.deadline(),
             cache: spec.cache().map(|(lifetime, bytes_max)| RowCache::new(lifetime, bytes_max)),
             recent: Mutex::new(RecentTotals::new(metrics.totals(), Instant::now())),
             metrics,
             last_failure: Mutex::default(),
+            default_streaks: Mutex::default(),
+            has_streaks: AtomicBool::new(false),
             _tasks: tasks,
         })
     }
 
     /// Returns all fields of one id, without the cache and the metrics.
     pub async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, LookupReadError> {
-        if id.len() != self.key_fields.len() {
-            let fields = self.key_fields.join(", ");
+        if id.len() != self.key_fields.len() + self.request_data.len() {
+            let fields = [&self.key_fields[..], &self.request_data].concat().join(", ");
             return Err(LookupReadError::InvalidId(format!("it needs one value for each of: {fields}")));
         }
         if let Some(why) = self.refusal(id) {
@@ -86,7 +99,7 @@ impl LookupStore {
         let read = async {
             match &self.backend {
                 Backend::Redis(redis) => redis.read_all(id).await,
-                Backend::Feast(feast) => Box::pin(feast.read_all(id)).await,
+                Backend::Feast(feast) => Box::pin(feast.read_all(id, self.key_fields.len())).await,
             }
         };
         timeout(DEADLINE_MAX, read)
@@ -106,16 +119,17 @@ impl LookupStore {
             name: name.to_owned(),
             unreachable: bounded(unreachable.unwrap_or_default()),
             last_failure: self.last_failure.lock().clone(),
+            default_streaks: self.default_streaks.lock().clone().into_iter().collect(),
             ..recent
         }
     }
 
     /// The reason why an id is not sent to the store.
     fn refusal(&self, id: &EntityId) -> Option<&'static str> {
-        if id.len() != self.key_fields.len() {
+        if id.len() != self.key_fields.len() + self.request_data.len() {
             return Some("the key of the lookup has just changed");
         }
-        id.iter().find_map(|part| match part.len() {
+        id[..self.key_fields.len()].iter().find_map(|part| match part.len() {
             0 => Some("the id is empty"),
             1..=ID_BYTES_MAX => (!self.separator.is_empty() && part.contains(&self.separator))
                 .then_some("the id contains the separator of the key"),
@@ -160,11 +174,12 @@ impl LookupStore {
     async fn round_trip(&self, query: StoreQuery<'_>, ids: &[&EntityId], began: Instant) -> Vec<StoredRow> {
         // The model gets at least half of the caller's time, or a slow store would make a version time out.
         let half = query.deadline.map(|deadline| deadline.saturating_duration_since(began) / 2);
-        let wait = half.map_or(self.deadline, |half| half.min(self.deadline));
+        let longest = if query.is_of_stream { DEADLINE_MAX } else { self.deadline };
+        let wait = half.map_or(longest, |half| half.min(longest));
         let read = async {
             match &self.backend {
                 Backend::Redis(redis) => redis.read(query.core, ids, query.fields).await,
-                Backend::Feast(feast) => Box::pin(feast.read(query.core, ids, query.fields)).await,
+                Backend::Feast(feast) => Box::pin(feast.read(query, ids)).await,
             }
         };
         let read = timeout(wait, read).await;
@@ -173,7 +188,7 @@ impl LookupStore {
             Ok(Ok(rows)) => return rows,
             Ok(Err(why)) => (bounded(why), Some(&self.metrics.errors)),
             // An impatient caller says nothing about the store.
-            Err(_) => (too_slow(wait), (wait == self.deadline).then_some(&self.metrics.timeouts)),
+            Err(_) => (too_slow(wait), (wait == longest).then_some(&self.metrics.timeouts)),
         };
         if let Some(counter) = counter {
             counter.inc();
@@ -189,7 +204,25 @@ impl FeatureStore for LookupStore {
     }
 
     fn clear_cache(&self) -> usize {
+        if let Backend::Feast(feast) = &self.backend {
+            feast.forget_answered();
+        }
         self.cache.as_ref().map_or(0, RowCache::clear)
+    }
+
+    fn count_defaults(&self, field: &str, rows: u64, has_value: bool) {
+        if has_value && !self.has_streaks.load(Relaxed) {
+            return;
+        }
+        let mut streaks = self.default_streaks.lock();
+        if has_value {
+            streaks.remove(field);
+        } else if let Some(streak) = streaks.get_mut(field) {
+            *streak += rows;
+        } else if streaks.len() < STREAKS_MAX {
+            streaks.insert(field.to_owned(), rows);
+        }
+        self.has_streaks.store(!streaks.is_empty(), Relaxed);
     }
 
     fn count(&self, counts: ValueCounts) {

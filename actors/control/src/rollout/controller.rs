@@ -5,7 +5,7 @@
 //! Each command names the revision that was looked at. So a step happens only once, whichever node leads and
 //! whenever a leader dies.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,6 +31,9 @@ use super::plan::PlanMemory;
 use super::presence::MissingVersions;
 use super::report::{DryRun, RolloutReport};
 use super::rounds::{PlannedRollout, RoundInput, Rounds};
+use crate::lookups::{Lookup, outages};
+use crate::resources::all_of;
+use crate::signals::ClusterView;
 use starling_serving::Inference;
 use starling_serving::node_reports::NodeReports;
 use starling_serving::placement::readiness::ReadinessBoard;
@@ -187,6 +190,7 @@ impl RolloutController {
     ) -> T {
         let health = self.peers.health().borrow().clone();
         let unreported = self.unreported(state, &health.healthy);
+        let failing_lookups = self.failing_lookups(state, &health.healthy);
         let mut kept = self.kept.lock();
         let SharedState { rounds, presence } = &mut *kept;
         presence.update(state, &self.board.view(), &health.in_contact(), at);
@@ -196,9 +200,16 @@ impl RolloutController {
             traffic,
             now: self.consensus.log_time_now(),
             unreported: &unreported,
+            failing_lookups: &failing_lookups,
             gone: &|rollout, model| presence.lost(rollout, model, at),
         };
         use_view(&view, rounds)
+    }
+
+    fn failing_lookups(&self, state: &State, live: &BTreeSet<NodeId>) -> BTreeMap<String, String> {
+        let is_needed = state.rollouts.active().next().is_some() && all_of::<Lookup>(state).next().is_some();
+        let reports = if is_needed { self.reports.latest(self.heard_within) } else { Vec::new() };
+        outages(&ClusterView { state, live, reports: &reports, now: jiff::Timestamp::now() })
     }
 
     /// Healthy members whose last report is too old.

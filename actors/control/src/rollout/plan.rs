@@ -40,6 +40,8 @@ pub struct PlanInput<'a> {
     pub unreported: &'a [NodeId],
     /// Conditions that the fence of the route still waits for, in words.
     pub behind_fence: &'a [String],
+    /// The feature stores that a tried version needs and that fail, in words. Its counts say little meanwhile.
+    pub outages: &'a [String],
     pub memory: &'a PlanMemory,
 }
 
@@ -179,6 +181,9 @@ fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult], arms: &Arm
             Decided::waiting(format!("nothing: held ({why})"), vec![person])
         }
         _ => match &rollout.spec.strategy {
+            Strategy::AbTest(_) | Strategy::Bandit(_) if !input.outages.is_empty() => {
+                Decided::waiting("nothing while a feature store fails".to_owned(), input.outages.to_vec())
+            }
             Strategy::AbTest(experiment) => arms::decide_experiment(input, experiment, gates, arms),
             Strategy::Bandit(bandit) => arms::decide_bandit(input, bandit, gates, arms),
             _ => stages::decide(input, stage, gates),

@@ -1,7 +1,7 @@
 //! One pass over all rollouts that are due. Keeps the time of each rollout's next look, and the memory of the
 //! last one. Uses no clock and no network.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,10 @@ use starling_proto::peer::node_report::WaitingRollout;
 
 use super::approvals;
 use super::fence_wait::pending_conditions;
+use super::gates::tried_versions;
 use super::measures::Measures;
 use super::plan::{LostVersions, PlanInput, PlanMemory, RolloutPlan, plan};
+use starling_serving::lookups::bindings::{self, BoundInput, BoundLookup};
 use starling_serving::traffic::stage_traffic::Traffic;
 
 pub struct RoundInput<'a> {
@@ -22,6 +24,8 @@ pub struct RoundInput<'a> {
     pub now: LogTime,
     /// Live nodes whose present counts are not known.
     pub unreported: &'a [NodeId],
+    /// The lookups whose stores fail, by name, each with the reason.
+    pub failing_lookups: &'a BTreeMap<String, String>,
     /// Returns the versions of a rollout that no live node has had loaded for a while.
     pub gone: &'a dyn Fn(&Rollout, &Model) -> LostVersions,
 }
@@ -64,9 +68,30 @@ impl RoundInput<'_> {
             gone: &gone,
             unreported: self.unreported,
             behind_fence: &behind_fence,
+            outages: &self.outages(rollout, model),
             memory,
         });
         Some(PlannedRollout { rollout: Arc::clone(rollout), measures, plan })
+    }
+
+    /// Describes the failing stores from which a version that the rollout tries gets an input.
+    fn outages(&self, rollout: &Rollout, model: &Model) -> Vec<String> {
+        if self.failing_lookups.is_empty() {
+            return Vec::new();
+        }
+        let tried =
+            Vec::from_iter(tried_versions(rollout).iter().filter_map(|ordinal| model.versions.get(ordinal)));
+        let outage = |lookup: BoundLookup| {
+            let why = self.failing_lookups.get(&lookup.name)?;
+            let is_taken =
+                |input: &BoundInput| tried.iter().any(|version| version.signature.knows_input(&input.name));
+            lookup
+                .inputs
+                .iter()
+                .any(is_taken)
+                .then(|| format!("the store of lookup {} to work again ({why})", lookup.name))
+        };
+        bindings::of_model(self.state, model.name.as_str()).into_iter().filter_map(outage).collect()
     }
 }
 
@@ -219,6 +244,7 @@ mod tests {
                 traffic: &world.traffic,
                 now: LogTime::from_micros(world.now_micros),
                 unreported: &[],
+                failing_lookups: &BTreeMap::new(),
                 gone: &|rollout, model| presence.lost(rollout, model, at),
             };
             let looked = rounds.evaluate(&view, &rounds.due(&state, at), at);

@@ -37,6 +37,7 @@ pub(crate) struct World {
     pub(crate) memory: PlanMemory,
     pub(crate) gone: LostVersions,
     pub(crate) unreported: Vec<NodeId>,
+    pub(crate) outages: Vec<String>,
     node: NodeId,
     deltas: u64,
 }
@@ -60,6 +61,7 @@ impl World {
             memory: PlanMemory::default(),
             gone: LostVersions::new(),
             unreported: Vec::new(),
+            outages: Vec::new(),
             node,
             deltas: 0,
         };
@@ -230,6 +232,7 @@ impl World {
             gone: &self.gone,
             unreported: &self.unreported,
             behind_fence: &behind_fence,
+            outages: &self.outages,
             memory: &self.memory,
         });
         self.memory = plan.memory.clone();

@@ -22,6 +22,8 @@ pub struct BoundLookup {
     pub name: String,
     /// The request fields that identify an entity. Empty if the lookup does not exist.
     pub key_fields: Vec<String>,
+    /// The request fields that Feast's on-demand views take; `None` for other stores.
+    pub request_data: Option<Vec<String>>,
     pub inputs: Vec<BoundInput>,
     /// The stored field of each input.
     pub fields: Vec<String>,
@@ -45,6 +47,7 @@ pub fn of_model(state: &State, model: &str) -> Vec<BoundLookup> {
         let lookup = lookups.entry(name).or_insert_with(|| BoundLookup {
             name: name.to_owned(),
             key_fields: spec(state, LOOKUP_KIND, name).as_ref().and_then(key_fields).unwrap_or_default(),
+            request_data: spec(state, LOOKUP_KIND, name).as_ref().and_then(request_data),
             inputs: Vec::new(),
             fields: Vec::new(),
         });
@@ -65,4 +68,9 @@ fn key_fields(lookup: &Value) -> Option<Vec<String>> {
         (_, Value::String(entity)) => Some(vec![entity.clone()]),
         (_, entities) => serde_json::from_value(entities.clone()).ok(),
     }
+}
+
+fn request_data(lookup: &Value) -> Option<Vec<String>> {
+    let feast = lookup.get("feast").filter(|feast| feast.is_object())?;
+    Some(serde_json::from_value(feast["requestData"].clone()).unwrap_or_default())
 }

@@ -2,12 +2,12 @@
 //! version, shadows, a retry and the inference log share one round trip.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use futures::future::join_all;
+use futures::future::try_join_all;
+use parking_lot::Mutex;
 use starling_domain::Version;
-use starling_domain::models::{DataType, NamedMatrix};
+use starling_domain::models::NamedMatrix;
 use starling_engine::InferError;
 use starling_engine::message_tensors::push_input;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
@@ -15,23 +15,33 @@ use starling_tensors::stored_values::InputBuilder;
 
 use super::bindings::{BoundInput, BoundLookup};
 use super::defaults::UsedDefaults;
-use super::{EntityId, FeatureStore, FeatureStores, StoreQuery, StoredRow, StoredValue, ValueCounts, ids};
-use crate::RequestContext;
+use super::fetch::{ADDED_BYTES_MAX, Fetching, Task, Wanted, too_large};
+use super::ids::Form;
+use super::{DEFAULT_ON_OUTAGE_PARAMETER, FeatureStores, StoredRow, StoredValue, ValueCounts, ids};
+use crate::request::decision_parameters::boolean_parameter;
 use crate::request_schema::RequestSchema;
 use crate::routing::router::Routed;
-use crate::scheduling::local::core;
+use crate::routing::routing_table::VersionId;
+use crate::scheduling::admission::AdmissionPermit;
+use crate::{COUNT_WITH, RequestContext};
 
-/// Most bytes that lookups add to one request.
-const ADDED_BYTES_MAX: usize = 64 << 20;
+/// A shadow that gets no copy of a request, because it lacks an input or would get a default for a failed store.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LackingShadow {
+    pub(crate) version: VersionId,
+    /// A store failed, which says nothing about the shadow. Otherwise the copy counts as its error.
+    pub(crate) is_outage: bool,
+}
 
 /// A request that has its looked-up inputs.
 pub(crate) struct FilledRequest<'a> {
     /// The request's context, with its arrival moved to the end of the lookups. A slow store therefore makes no
     /// version look slow.
     pub(crate) context: RequestContext<'a>,
-    /// False if a shadow lacks an input, or has a default because a store failed. Its result would say nothing about
-    /// the shadow.
-    pub(crate) suits_shadows: bool,
+    /// Set if the chosen version is a rollout's candidate, and lacks an input although the stable version has all of
+    /// its own. The request then counts as the candidate's error.
+    pub(crate) candidate_error: Option<InferError>,
+    pub(crate) lacking_shadows: Vec<LackingShadow>,
     /// False if the caller has sent every input itself.
     pub(crate) has_values: bool,
     defaults: UsedDefaults,
@@ -44,23 +54,6 @@ impl FilledRequest<'_> {
         let defaults = if is_retried { &self.defaults } else { &self.own_defaults };
         defaults.write(&mut response.parameters);
     }
-}
-
-/// An input that some version takes and the request does not have.
-struct Wanted<'a> {
-    binding: &'a BoundInput,
-    /// Index of its field in the stored rows.
-    place: usize,
-    data_type: DataType,
-    shape: &'a [i64],
-}
-
-/// The work for one lookup.
-struct Task<'a> {
-    lookup: &'a BoundLookup,
-    store: Option<Arc<dyn FeatureStore>>,
-    wanted: Vec<Wanted<'a>>,
-    ids: Vec<EntityId>,
 }
 
 /// The reason why a row has no usable value for an input.
@@ -79,40 +72,73 @@ struct Filling<'a> {
     /// Only for the inputs that the chosen version takes.
     own_defaults: UsedDefaults,
     added_bytes: usize,
-    suits_shadows: bool,
+    /// While a store fails, the request fails too and gets no defaults.
+    waits_for_stores: bool,
+    candidate_error: Option<InferError>,
+    lacking_shadows: Vec<LackingShadow>,
+    /// The stable version of the rollout lacks an input too.
+    stable_lacks_input: bool,
 }
 
 impl FeatureStores {
     /// Fails if the request has an input that it may not send, or if the chosen version lacks an input without a
-    /// default.
+    /// default, unless that is a candidate's error.
     pub(crate) async fn fill<'a>(
         &self,
         request: &mut ModelInferRequest,
         routed: &Routed,
         context: &RequestContext<'a>,
+        permit: &mut AdmissionPermit,
     ) -> Result<Box<FilledRequest<'a>>, InferError> {
-        let began = Instant::now();
-        let (defaults, own_defaults) = Default::default();
-        let mut filling = Filling { routed, defaults, own_defaults, added_bytes: 0, suits_shadows: true };
+        let (began, is_of_stream) = (Instant::now(), request.parameters.contains_key(COUNT_WITH));
+        let mut filling = Filling {
+            routed,
+            defaults: UsedDefaults::default(),
+            own_defaults: UsedDefaults::default(),
+            added_bytes: 0,
+            waits_for_stores: is_of_stream
+                && !boolean_parameter(&request.parameters, DEFAULT_ON_OUTAGE_PARAMETER),
+            candidate_error: None,
+            lacking_shadows: Vec::new(),
+            stable_lacks_input: false,
+        };
+        request.parameters.remove(DEFAULT_ON_OUTAGE_PARAMETER);
         let tasks = filling.plan(self, request)?;
-        let fetched = join_all(tasks.iter().map(|task| task.fetch(context.deadline))).await;
+        let mut known_bytes = 0_usize;
+        for task in &tasks {
+            known_bytes = known_bytes.saturating_add(task.known_bytes());
+            if known_bytes > ADDED_BYTES_MAX {
+                return Err(too_large(task.lookup));
+            }
+        }
+        permit.grow(known_bytes as u64)?;
+        let fetching = Fetching { deadline: context.deadline, is_of_stream, permit: Mutex::new(permit) };
+        let fetched = try_join_all(tasks.iter().map(|task| task.fetch(&fetching))).await?;
         for (task, rows) in tasks.iter().zip(&fetched) {
             let mut counts = ValueCounts::default();
             let added = task
                 .wanted
                 .iter()
-                .try_for_each(|wanted| filling.add(request, task.lookup, wanted, rows, &mut counts));
+                .try_for_each(|wanted| filling.add(request, task, wanted, rows, &mut counts));
             if let Some(store) = &task.store {
                 store.count(counts);
             }
             added?;
         }
-        let Filling { defaults, own_defaults, suits_shadows, .. } = filling;
+        let Filling { defaults, own_defaults, candidate_error, lacking_shadows, stable_lacks_input, .. } =
+            filling;
+        let candidate_error = match candidate_error {
+            Some(error) if stable_lacks_input => return Err(error),
+            // The caller sees the same status, and the rollout an error of the version.
+            Some(InferError::InvalidArgument(why)) => Some(InferError::RefusedByModel(why)),
+            other => other,
+        };
         defaults.write(&mut request.parameters);
         let context = RequestContext { arrived: context.arrived + began.elapsed(), ..context.clone() };
         Ok(Box::new(FilledRequest {
             context,
-            suits_shadows,
+            candidate_error,
+            lacking_shadows,
             has_values: !tasks.is_empty(),
             defaults,
             own_defaults,
@@ -120,15 +146,14 @@ impl FeatureStores {
     }
 }
 
-impl Task<'_> {
-    async fn fetch(&self, deadline: Option<Instant>) -> Vec<StoredRow> {
-        let query =
-            StoreQuery { ids: &self.ids, fields: &self.lookup.fields, deadline, core: core::current() };
-        match &self.store {
-            Some(store) => store.fetch(query).await,
-            None => vec![StoredRow::Failed("this node has no client for it yet".into()); self.ids.len()],
-        }
-    }
+/// The request fields that a lookup sends to its store. A key of Feast that the model takes as a float may be request
+/// data.
+fn sent_fields<'a>(lookup: &'a BoundLookup, schema: &RequestSchema) -> Vec<(&'a String, Form)> {
+    let is_float = |field: &str| schema.input_type(field).is_some_and(|(data_type, _)| data_type.is_float());
+    let form =
+        |key: &str| if lookup.request_data.is_some() && is_float(key) { Form::Number } else { Form::Id };
+    let keys = lookup.key_fields.iter().map(|key| (key, form(key)));
+    keys.chain(lookup.request_data.iter().flatten().map(|field| (field, Form::Json))).collect()
 }
 
 impl<'a> Filling<'a> {
@@ -145,18 +170,22 @@ impl<'a> Filling<'a> {
             if wanted.is_empty() {
                 continue;
             }
+            let fields = sent_fields(lookup, &routed.model.schema);
             let ids = match lookup.key_fields.is_empty() {
                 true => Err(InferError::Unavailable(format!(
                     "lookup '{}' does not exist; `starling apply` creates it",
                     lookup.name
                 ))),
-                false => ids::of(request, &lookup.key_fields)
+                false => ids::of(request, &fields)
                     .map_err(|why| InferError::InvalidArgument(format!("lookup '{}': {why}", lookup.name))),
             };
             match ids {
-                Ok(ids) => tasks.push(Task { lookup, store: stores.get(&lookup.name), wanted, ids }),
+                Ok(ids) => {
+                    let are_json = fields.iter().map(|(_, form)| *form != Form::Id).collect();
+                    tasks.push(Task { lookup, store: stores.get(&lookup.name), wanted, ids, are_json });
+                }
                 Err(error) => {
-                    wanted.iter().try_for_each(|wanted| self.leave_out(wanted, || error.clone()))?
+                    wanted.iter().try_for_each(|wanted| self.leave_out(wanted, false, || error.clone()))?
                 }
             }
         }
@@ -166,7 +195,7 @@ impl<'a> Filling<'a> {
     fn add(
         &mut self,
         request: &mut ModelInferRequest,
-        lookup: &BoundLookup,
+        Task { lookup, store, .. }: &Task<'_>,
         wanted: &Wanted<'_>,
         rows: &[StoredRow],
         counts: &mut ValueCounts,
@@ -183,22 +212,27 @@ impl<'a> Filling<'a> {
                     Gap::WrongType => counts.wrong_type += 1,
                     Gap::Failed(_) => has_failed = true,
                 }
-                if !default.as_ref().is_some_and(|default| column.push(default)) {
-                    let row = (rows.len() > 1).then_some(number + 1);
-                    return self
-                        .leave_out(wanted, || no_value(lookup, wanted, row, &gap, &column.expected()));
+                let row = (rows.len() > 1).then_some(number + 1);
+                let is_outage = matches!(gap, Gap::Failed(_));
+                let waits = is_outage && self.waits_for_stores;
+                if waits || !default.as_ref().is_some_and(|default| column.push(default)) {
+                    let error = || no_value(lookup, wanted, row, &gap, &column.expected(), waits);
+                    return self.leave_out(wanted, is_outage, error);
                 }
                 defaulted.push(number);
             }
             if self.added_bytes + column.bytes() > ADDED_BYTES_MAX {
-                return Err(InferError::InvalidArgument(format!(
-                    "lookup '{}': the values for this request exceed {ADDED_BYTES_MAX} bytes; send fewer rows",
-                    lookup.name
-                )));
+                return Err(too_large(lookup));
             }
         }
         if has_failed {
-            self.withhold_from_shadows(name);
+            self.withhold_from_shadows(name, true);
+        } else if let Some(store) = store.as_ref().filter(|_| default.is_some()) {
+            store.count_defaults(
+                &lookup.fields[wanted.place],
+                defaulted.len() as u64,
+                defaulted.len() < rows.len(),
+            );
         }
         counts.defaults += defaulted.len() as u64;
         self.defaults.add(name, &defaulted, rows.len());
@@ -211,24 +245,34 @@ impl<'a> Filling<'a> {
         Ok(())
     }
 
-    /// Fails the request if the chosen version takes the input. Other versions do not matter to the caller.
+    /// Fails the request if the chosen version takes the input. Other versions do not matter to the caller. Whether
+    /// it is a candidate's error shows only once all inputs of the stable version are known.
     fn leave_out(
         &mut self,
         wanted: &Wanted<'_>,
+        is_outage: bool,
         error: impl FnOnce() -> InferError,
     ) -> Result<(), InferError> {
-        let name = &wanted.binding.name;
-        if takes(&self.routed.model.schema, &self.routed.version.version, name) {
-            return Err(error());
+        let (name, Routed { model, version, .. }) = (&wanted.binding.name, self.routed);
+        let stable = self.routed.rollout().map(|rollout| &rollout.stable);
+        let is_of_stable = stable.is_none_or(|stable| takes(&model.schema, &stable.version, name));
+        self.stable_lacks_input |= is_of_stable;
+        if takes(&model.schema, &version.version, name) {
+            if is_outage || is_of_stable {
+                return Err(error());
+            }
+            self.candidate_error.get_or_insert_with(error);
         }
-        self.withhold_from_shadows(name);
+        self.withhold_from_shadows(name, is_outage);
         Ok(())
     }
 
-    fn withhold_from_shadows(&mut self, input: &str) {
+    fn withhold_from_shadows(&mut self, input: &str, is_outage: bool) {
         let model = &self.routed.model;
-        self.suits_shadows = self.suits_shadows
-            && !model.shadows.iter().any(|shadow| takes(&model.schema, &shadow.version.version, input));
+        let lacking =
+            model.shadows.iter().filter(|shadow| takes(&model.schema, &shadow.version.version, input));
+        self.lacking_shadows
+            .extend(lacking.map(|shadow| LackingShadow { version: shadow.version.id, is_outage }));
     }
 }
 
@@ -308,6 +352,7 @@ fn no_value(
     row: Option<usize>,
     gap: &Gap<'_>,
     expected: &str,
+    waits: bool,
 ) -> InferError {
     let (input, field) = (&wanted.binding.name, &lookup.fields[wanted.place]);
     let why = match gap {
@@ -319,6 +364,7 @@ fn no_value(
     };
     let row = row.map(|row| format!(", row {row}")).unwrap_or_default();
     let default = match wanted.binding.default {
+        Some(_) if waits => "a stream waits for it unless it has `onOutage: default`".to_owned(),
         Some(_) => format!("the default of input '{input}' cannot be read as {expected}"),
         None => format!("input '{input}' has no default"),
     };

@@ -1,10 +1,11 @@
-//! Reads the ids that a request has in the key fields of a lookup.
+//! Reads the ids that a request has in the key fields of a lookup, and its request data.
 
 use starling_domain::models::DataType;
 use starling_engine::message_tensors;
 use starling_proto::inference::ModelInferRequest;
 use starling_tensors::EXACT_BELOW;
 use starling_tensors::elements::{Elements, float, integer};
+use starling_tensors::missing::MISSING_TEXT;
 
 use super::EntityId;
 
@@ -13,31 +14,38 @@ const ROWS_MAX: usize = 10_000;
 /// Below this magnitude, every integer has an exact FP32.
 const EXACT_FP32_BELOW: f64 = 16_777_216.0;
 
+/// How the values of a field are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    Id,
+    /// Like an id, but it may have a fraction, and is sent as JSON.
+    Number,
+    Json,
+}
+
 /// Returns the id of each row. An error describes the caller's mistake, and contains no value.
-pub(super) fn of(request: &ModelInferRequest, key_fields: &[String]) -> Result<Vec<EntityId>, String> {
+pub(super) fn of(request: &ModelInferRequest, fields: &[(&String, Form)]) -> Result<Vec<EntityId>, String> {
     let mut ids: Vec<EntityId> = Vec::new();
-    for (place, field) in key_fields.iter().enumerate() {
-        let values = values(request, field)?;
+    for (place, (field, form)) in fields.iter().enumerate() {
+        let values = values(request, field, *form)?;
         if place == 0 {
             ids.resize_with(values.len(), Vec::new);
         } else if values.len() != ids.len() {
-            return Err(format!(
-                "the fields '{}' and '{field}' differ in their number of rows",
-                key_fields[0]
-            ));
+            return Err(format!("the fields '{}' and '{field}' differ in their number of rows", fields[0].0));
         }
         ids.iter_mut().zip(values).for_each(|(id, value)| id.push(value));
     }
     Ok(ids)
 }
 
-fn values(request: &ModelInferRequest, field: &str) -> Result<Vec<String>, String> {
+fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<String>, String> {
     let mut places = (0..request.inputs.len()).filter(|place| request.inputs[*place].name == field);
     let place = places.next().ok_or_else(|| format!("the request needs the field '{field}'"))?;
     if places.next().is_some() {
         return Err(format!("the request has the field '{field}' twice"));
     }
-    let wrong = || format!("the field '{field}' must have one string or one whole number in each row");
+    let kinds = if form == Form::Json { "one value" } else { "one string or one whole number" };
+    let wrong = || format!("the field '{field}' must have {kinds} in each row");
     let tensor = message_tensors::input(request, place);
     let rows = match tensor.shape {
         [] => 1,
@@ -49,7 +57,31 @@ fn values(request: &ModelInferRequest, field: &str) -> Result<Vec<String>, Strin
     }
     let (data_type, raw) = tensor.data_type().zip(tensor.raw.as_ref()).ok_or_else(wrong)?;
     let elements = Elements::of(data_type, raw);
-    elements.iter().map(|element| text(data_type, element).ok_or_else(wrong)).collect()
+    let write = |element: &[u8]| match form {
+        Form::Id => text(data_type, element),
+        // A large whole number may be an id that has lost digits.
+        Form::Number => {
+            text(data_type, element).or_else(|| json(data_type, element).filter(|json| json.contains('.')))
+        }
+        Form::Json => json(data_type, element),
+    };
+    elements.iter().map(|element| write(element).ok_or_else(wrong)).collect()
+}
+
+/// A whole number is written without a fraction, whatever its type, and a missing value as `null`.
+fn json(data_type: DataType, element: &[u8]) -> Option<String> {
+    match data_type {
+        DataType::Bytes if element == MISSING_TEXT => Some("null".to_owned()),
+        DataType::Bytes => serde_json::to_string(str::from_utf8(element).ok()?).ok(),
+        DataType::Bool => Some((element != [0]).to_string()),
+        _ if !data_type.is_float() => text(data_type, element),
+        _ => match float(data_type, element)? {
+            number if number.is_nan() => Some("null".to_owned()),
+            number if number.is_infinite() => None,
+            number if data_type == DataType::Fp32 => Some((number as f32).to_string()),
+            number => Some(number.to_string()),
+        },
+    }
 }
 
 /// NaN stands for a missing id, and becomes an empty one.

@@ -6,6 +6,7 @@
 
 pub mod bindings;
 mod defaults;
+mod fetch;
 mod fill;
 mod ids;
 pub mod key_template;
@@ -20,8 +21,12 @@ use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 
 pub use defaults::DEFAULTS_PARAMETER;
+pub(crate) use fill::LackingShadow;
 
-/// The values of the key fields in one row, in the order of the lookup's key fields.
+/// A stream sets this parameter to true if its requests get their defaults while a store fails, instead of waiting.
+pub const DEFAULT_ON_OUTAGE_PARAMETER: &str = "starling_default_on_outage";
+
+/// The values of the key fields in one row, in the order of the lookup's key fields, and then its request data.
 pub type EntityId = Vec<String>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +51,11 @@ pub enum StoredRow {
 #[derive(Debug, Clone, Copy)]
 pub struct StoreQuery<'a> {
     pub ids: &'a [EntityId],
+    /// For each part of an id, whether it is written as JSON. Any other part is a string.
+    pub are_json: &'a [bool],
     pub fields: &'a [String],
+    /// A stream asks. Nobody waits for it, and its many requests wait for each other, so it gets the longest deadline.
+    pub is_of_stream: bool,
     /// The caller's deadline. The store has its own as well.
     pub deadline: Option<Instant>,
     /// The data-plane core that serves the request, if any.
@@ -63,10 +72,14 @@ pub struct ValueCounts {
 }
 
 pub trait FeatureStore: Send + Sync {
-    /// Returns one row for each id, after at most one round trip.
+    /// Returns one row for each id, within the store's deadline.
     fn fetch<'a>(&'a self, query: StoreQuery<'a>) -> BoxFuture<'a, Vec<StoredRow>>;
 
     fn count(&self, counts: ValueCounts);
+
+    /// Counts rows in which the store had no usable value for the field, so that a default took its place.
+    /// `has_value` says whether another row of the request had one.
+    fn count_defaults(&self, field: &str, rows: u64, has_value: bool);
 
     /// Returns the number of rows that were cached.
     fn clear_cache(&self) -> usize;

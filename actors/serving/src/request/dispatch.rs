@@ -139,12 +139,16 @@ impl InferenceInner {
         routed: &Routed,
         context: &RequestContext<'_>,
         tally: CountGuard<'_>,
+        lacks_input: Option<&InferError>,
     ) -> Result<NodeResponse, InferError> {
         // The tensors are shared, not copied.
         let spare = routed.retried_on().map(|stable| (stable, request.clone()));
         // If another version can answer, there is no wait for a node that has this one.
         let patience = if spare.is_some() { Duration::ZERO } else { HOLDER_WAIT_MAX };
-        let answer = self.answer(request, &routed.version, &routed.decision, context, patience).await;
+        let answer = match lacks_input {
+            Some(error) => Err(error.clone()),
+            None => self.answer(request, &routed.version, &routed.decision, context, patience).await,
+        };
         tally.finish(answer.as_ref().err());
         if let Err(error) = &answer {
             self.error_texts.record(routed, error);

@@ -279,16 +279,16 @@ impl Inference {
             Ok((admitted, routed))
         });
         let refused = |error: &InferError| inner.metrics.refused(error);
-        let (_admitted, routed) = found.inspect_err(refused)?;
+        let (mut admitted, routed) = found.inspect_err(refused)?;
         let schema = &routed.model.schema;
         let sent =
             if context.has_joined_columns { SentFields::All } else { SentFields::of(schema, &request) };
         let is_directed = !request.model_version.is_empty() || routed.decision.rule.is_some();
-        // The node's own trial requests bring every input. A failed lookup counts against no version.
+        // The node's own trial requests bring every input. A lookup that fails here counts against no version.
         let mut filled = None;
         if schema.has_lookups() && context.principal != Principal::node(inner.this_node) {
             // Boxed, because every request holds space for the largest of its futures.
-            let filling = Box::pin(inner.feature_stores.fill(&mut request, &routed, context));
+            let filling = Box::pin(inner.feature_stores.fill(&mut request, &routed, context, &mut admitted));
             filled = Some(filling.await.inspect_err(refused)?);
         }
         let context = filled.as_ref().map_or(context, |filled| &filled.context);
@@ -307,10 +307,11 @@ impl Inference {
         let record = inner.recorder.begin(&request, context, &routed);
         // A shadow stays loaded while its model gets requests, even if it samples only a few of them.
         routed.model.shadows.iter().for_each(|shadow| inner.usage.record(&shadow.version));
-        let suits_shadows = filled.as_ref().is_none_or(|filled| filled.suits_shadows);
-        let shadowed = if suits_shadows { inner.shadowing.begin(&request, &routed, context) } else { None };
+        let lacking_shadows = filled.as_ref().map_or(&[][..], |filled| &filled.lacking_shadows);
+        let shadowed = inner.shadowing.begin(&request, &routed, context, lacking_shadows);
         let captured = inner.capturing.begin(&request, context, &routed);
-        let answer = inner.answer_or_retry(request, &routed, context, tally).await;
+        let lacks_input = filled.as_ref().and_then(|filled| filled.candidate_error.as_ref());
+        let answer = inner.answer_or_retry(request, &routed, context, tally, lacks_input).await;
         let latency = context.arrived.elapsed();
         let answer = PendingCapture::end(captured, latency, answer.as_ref()).await.and(answer);
         let by = answer.as_ref().map(|answered| (answered.by, answered.retried_on.as_ref()));

@@ -43,6 +43,19 @@ pub struct ReceivePermit {
     bytes: u64,
 }
 
+impl AdmissionPermit {
+    /// Reserves memory for values that are added to the request. If they do not fit beside the other requests, fails
+    /// and releases the reservation.
+    pub(crate) fn grow(&mut self, bytes: u64) -> Result<(), InferError> {
+        let (admission, before) = (&self.admission, std::mem::take(&mut self.bytes));
+        if !admission.exchange(before, before + bytes, admission.max_bytes) {
+            return Err(admission.no_memory(bytes));
+        }
+        self.bytes = before + bytes;
+        Ok(())
+    }
+}
+
 impl ReceivePermit {
     /// Reserves `bytes` in place of the bytes reserved before. If they do not fit beside the other requests,
     /// fails and releases the reservation. A request that is alone always fits.

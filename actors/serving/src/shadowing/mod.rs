@@ -21,6 +21,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use crate::lookups::LackingShadow;
 use copier::Copier;
 use examples::ShadowExamples;
 use metrics::ShadowCollector;
@@ -40,7 +41,7 @@ use super::routing::rule_matching::Attributes;
 use super::traffic::CellKey;
 use super::versions::local_versions::LocalVersions;
 use crate::routing::request_context::RequestContext;
-use crate::traffic::shadow_cells::{DropReason, ShadowRecorder};
+use crate::traffic::shadow_cells::{DropReason, ShadowCell, ShadowRecorder};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShadowLimits {
@@ -128,6 +129,7 @@ impl Shadowing {
         request: &ModelInferRequest,
         routed: &Routed,
         context: &RequestContext<'_>,
+        lacking: &[LackingShadow],
     ) -> Option<Box<PendingCopies>> {
         if routed.model.shadows.is_empty() {
             return None;
@@ -136,7 +138,15 @@ impl Shadowing {
         let picked = routed.model.shadows.iter().filter(|shadow| {
             shadow.version.id != routed.version.id && shadow.picks(attributes, &routed.decision)
         });
-        let shadows: Vec<_> = picked.cloned().collect();
+        let mut shadows: Vec<_> = picked.cloned().collect();
+        shadows.retain(|shadow| {
+            let gaps = || lacking.iter().filter(|gap| gap.version == shadow.version.id);
+            if gaps().any(|gap| !gap.is_outage) {
+                let key = CellKey { version: shadow.version.id, epoch: routed.decision.epoch.get() };
+                self.sink.recorder.count(key, ShadowCell::failed);
+            }
+            gaps().next().is_none()
+        });
         if shadows.is_empty() {
             return None;
         }

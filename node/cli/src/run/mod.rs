@@ -24,7 +24,8 @@ use clap::builder::PossibleValue;
 use starling_api::process::{exit, python, scratch};
 use starling_api::version_settings::ModelOptions;
 use starling_control::jobs::{
-    Format, READS_OWN_OUTPUT, Values, Write, check_source, check_target, dead_letters, reads_own_output,
+    Format, OnOutage, READS_OWN_OUTPUT, Values, Write, check_source, check_target, dead_letters,
+    reads_own_output,
 };
 use starling_control::lookups::LookedUpColumns;
 use starling_engine::devices::Device;
@@ -107,6 +108,9 @@ pub struct RunArgs {
     /// For a Kafka topic: the field of each message that holds the row, such as after
     #[arg(long, value_name = "FIELD")]
     value: Option<String>,
+    /// For a Kafka topic: while a feature store fails, wait for it, or give inputs their defaults [default: wait]
+    #[arg(long, value_name = "ACTION", value_parser = ["wait", "default"])]
+    on_outage: Option<String>,
     #[command(flatten)]
     factors: FactorArgs,
     /// Maximum rows per model call. A value above 1 also declares that rows do not affect each other's
@@ -175,6 +179,11 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         let why =
             "a deployed model keeps the options that it was pushed with; give them to `starling model push`";
         return Err(CliError::Local(why.to_owned()));
+    }
+    if args.on_outage.is_some() && (!args.is_of_topic() || args.is_of_file()) {
+        return Err(CliError::Local(
+            "--on-outage is for a Kafka topic that a deployed model scores".to_owned(),
+        ));
     }
     if args.on_cluster {
         return super::on_runtime(on_cluster::run(server, args));
@@ -450,7 +459,11 @@ async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer, CliError>
             let why = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
             return Err(CliError::Local(why.to_owned()));
         }
-        false => ModelLocation::cluster(server, &args.model, &args.version).await?,
+        false => {
+            let uses_defaults = args.on_outage.as_deref() == Some("default");
+            let on_outage = if uses_defaults { OnOutage::Default } else { OnOutage::Wait };
+            ModelLocation::cluster(server, &args.model, &args.version, on_outage).await?
+        }
         true => {
             let file =
                 ModelFile { max_batch: args.max_batch, ..ModelFile::at(args.model_to_open().as_ref()) };

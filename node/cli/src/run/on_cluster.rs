@@ -113,6 +113,7 @@ fn spec(args: &RunArgs) -> Result<Value, CliError> {
     add("capture", args.capture.then_some(Value::Bool(true)));
     add("csv", csv(&args.csv));
     add("value", args.value.as_ref().map(|part| json!(part)));
+    add("onOutage", args.on_outage.as_ref().map(|action| json!(action)));
     add("text", (!args.text.is_empty()).then(|| json!(args.text)));
     add("format", args.format.map(|format| json!(format)));
     add("write", args.write.map(|write| json!(write)));

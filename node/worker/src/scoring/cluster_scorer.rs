@@ -10,6 +10,7 @@ use sha2::{Digest, Sha256};
 use starling_api::client::ClientError;
 use starling_api::client::connection::{self, Channel};
 use starling_api::protocol::{CALL_BYTES_MAX, CALL_REQUESTS_MAX, STREAM_STATUS_CODE};
+use starling_control::jobs::OnOutage;
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::feedback::CountRequest;
@@ -27,7 +28,9 @@ use starling_rows::messages::ExtraField;
 use starling_rows::model::ColumnSpec;
 use starling_rows::stream::OutputRanks;
 use starling_serving::COUNT_WITH;
+use starling_serving::lookups::DEFAULT_ON_OUTAGE_PARAMETER;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+use starling_timing::Backoff;
 use tonic::Code;
 
 use super::table_request;
@@ -50,7 +53,8 @@ const ROUTING_KEY_BYTES_MAX: usize = 1_024;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which the extra fields of the model are fetched again.
 const EXTRA_FIELDS_TTL: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 
 pub(super) type MessageResult = Result<ModelInferResponse, String>;
 
@@ -59,6 +63,7 @@ pub struct ClusterScorer {
     connections: Vec<Channel>,
     model: String,
     version: String,
+    on_outage: OnOutage,
     /// The inputs as the model's metadata lists them.
     listed: Vec<TensorMetadata>,
     inputs: Vec<ColumnSpec>,
@@ -74,7 +79,12 @@ pub struct ClusterScorer {
 }
 
 impl ClusterScorer {
-    pub(super) async fn connect(servers: &str, model: &str, version: &str) -> Result<Self, ScoringError> {
+    pub(super) async fn connect(
+        servers: &str,
+        model: &str,
+        version: &str,
+        on_outage: OnOutage,
+    ) -> Result<Self, ScoringError> {
         let (server, first) = connection::connect_to_any(servers).await?;
         let cores = super::pipeline::threads();
         let mut connections = vec![first];
@@ -86,6 +96,7 @@ impl ClusterScorer {
             connections,
             model,
             version,
+            on_outage,
             listed: Vec::new(),
             inputs: Vec::new(),
             extra: Vec::new(),
@@ -217,6 +228,12 @@ impl ClusterScorer {
         request.parameters.insert(COUNT_WITH.to_owned(), InferParameter::text(self.group.clone()));
         // The stream decides how long an answer may take, not the message.
         request.parameters.remove("timeout");
+        match self.on_outage {
+            OnOutage::Wait => request.parameters.remove(DEFAULT_ON_OUTAGE_PARAMETER),
+            OnOutage::Default => {
+                request.parameters.insert(DEFAULT_ON_OUTAGE_PARAMETER.to_owned(), InferParameter::TRUE)
+            }
+        };
         if let Some(key) = key {
             request
                 .parameters
@@ -362,6 +379,7 @@ async fn infer_with_retries(
     until: Instant,
 ) -> Result<MessageResult, String> {
     let mut client = GrpcInferenceServiceClient::new(connection.clone());
+    let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
     loop {
         let status = match client.model_infer(request.clone()).await {
             Ok(answer) => return Ok(Ok(answer.into_inner())),
@@ -373,7 +391,7 @@ async fn infer_with_retries(
         if Instant::now() >= until {
             return Err(status.message().to_owned());
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        tokio::time::sleep(backoff.next_wait()).await;
     }
 }
 

@@ -9,7 +9,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use starling_api::rest::decode::{OutputForm, decode, decode_raw};
 use starling_api::rest::encode::encode;
-use starling_control::jobs::Values;
+use starling_control::jobs::{OnOutage, Values};
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
@@ -40,8 +40,13 @@ pub enum ModelLocation {
 }
 
 impl ModelLocation {
-    pub async fn cluster(server: &str, model: &str, version: &str) -> Result<Self, ScoringError> {
-        Ok(Self::Cluster(Box::new(ClusterScorer::connect(server, model, version).await?)))
+    pub async fn cluster(
+        server: &str,
+        model: &str,
+        version: &str,
+        on_outage: OnOutage,
+    ) -> Result<Self, ScoringError> {
+        Ok(Self::Cluster(Box::new(ClusterScorer::connect(server, model, version, on_outage).await?)))
     }
 
     fn inputs(&self) -> &[ColumnSpec] {

@@ -25,7 +25,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     waits_for.extend(too_few.clone());
     waits_for.extend(open.iter().cloned());
     waits_for.extend(input.unreported());
-    waits_for.extend(input.behind_fence.iter().cloned());
+    waits_for.extend(input.behind_fence.iter().chain(input.outages).cloned());
     let what = next_in_words(input, stage);
     if waits_for.is_empty() {
         let passed: Vec<_> = gates.iter().filter(|gate| gate.is_enforced()).map(|gate| gate.name()).collect();
@@ -48,6 +48,12 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         return waiting;
     }
 
+    // An outage is no reason to roll back, and none to go on.
+    if !input.outages.is_empty() {
+        let why = format!("the rollout has waited in vain for {}", input.outages.join("; "));
+        let step = input.step(why.clone(), evidence_of(&gates));
+        return Decided::doing(RolloutCommand::Hold { step }, format!("a person is asked: {why}"));
+    }
     let mut missing: Vec<String> = too_few.iter().cloned().collect();
     missing.extend(open.iter().cloned());
     let said = if open.is_empty() { "there was too little traffic" } else { "the gates could not tell" };

@@ -217,6 +217,26 @@ fn a_node_that_has_not_reported_is_waited_for() {
 }
 
 #[test]
+fn an_outage_of_a_feature_store_is_waited_out_and_at_worst_holds_the_rollout() {
+    for on_inconclusive in [OnInconclusive::Hold, OnInconclusive::Rollback, OnInconclusive::Promote] {
+        for (minutes, expected) in [(0, "advance"), (5, "hold")] {
+            let mut plan = canary(vec![]);
+            plan.on_inconclusive = on_inconclusive;
+            let mut world = World::start(plan);
+            world.requests(CANDIDATE, 1, 0, MS);
+            world.pass(MINUTE);
+            world.outages.push("the store".to_owned());
+            assert_eq!(world.step().next.waits_for, ["the store"]);
+            match minutes {
+                0 => world.outages.clear(),
+                _ => world.pass(MINUTE * minutes),
+            }
+            assert_eq!(kind(&world.step()), expected, "{on_inconclusive:?}");
+        }
+    }
+}
+
+#[test]
 fn a_stage_that_waits_for_approval_ends_after_it_and_not_before_its_gates_pass() {
     let step = |weight, pause| CanaryStep { weight: ppm(weight), pause, gates: vec![max_error_rate(10_000)] };
     let steps = vec![step(500_000, Pause::UntilApproved), step(1_000_000, Pause::For(Millis(0)))];

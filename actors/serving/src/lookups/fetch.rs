@@ -1,0 +1,126 @@
+//! Fetches the rows of one lookup for one request, within the memory that the request may take.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use starling_domain::models::DataType;
+use starling_engine::InferError;
+use starling_tensors::stored_values::InputBuilder;
+
+use super::bindings::{BoundInput, BoundLookup};
+use super::{EntityId, FeatureStore, StoreQuery, StoredRow};
+use crate::scheduling::admission::AdmissionPermit;
+use crate::scheduling::local::core;
+
+/// Most bytes that lookups add to one request.
+pub(super) const ADDED_BYTES_MAX: usize = 64 << 20;
+/// If the size of the values is unknown or large, the first round trip fetches this many rows and shows it.
+const FIRST_ROWS: usize = 256;
+/// Each further round trip fetches about this much.
+const PART_BYTES: usize = 4 << 20;
+/// As text, a number takes at most about this many times the bytes that it has in a tensor.
+const TEXT_BYTES_PER_BYTE: usize = 16;
+
+/// An input that some version takes and the request does not have.
+pub(super) struct Wanted<'a> {
+    pub binding: &'a BoundInput,
+    /// Index of its field in the stored rows.
+    pub place: usize,
+    pub data_type: DataType,
+    pub shape: &'a [i64],
+}
+
+impl Wanted<'_> {
+    fn row_bytes(&self) -> Option<usize> {
+        InputBuilder::new(self.data_type, self.shape).row_bytes()
+    }
+}
+
+/// The work for one lookup.
+pub(super) struct Task<'a> {
+    pub lookup: &'a BoundLookup,
+    pub store: Option<Arc<dyn FeatureStore>>,
+    pub wanted: Vec<Wanted<'a>>,
+    pub ids: Vec<EntityId>,
+    pub are_json: Vec<bool>,
+}
+
+/// What the lookups of one request share.
+pub(super) struct Fetching<'a> {
+    pub deadline: Option<Instant>,
+    pub is_of_stream: bool,
+    pub permit: Mutex<&'a mut AdmissionPermit>,
+}
+
+pub(super) fn too_large(lookup: &BoundLookup) -> InferError {
+    InferError::InvalidArgument(format!(
+        "lookup '{}': the values for this request exceed {ADDED_BYTES_MAX} bytes; send fewer rows",
+        lookup.name
+    ))
+}
+
+impl Task<'_> {
+    /// The size of the inputs, as far as their types and shapes decide it.
+    pub(super) fn known_bytes(&self) -> usize {
+        let of_row = self.wanted.iter().filter_map(Wanted::row_bytes).fold(0, usize::saturating_add);
+        of_row.saturating_mul(self.ids.len())
+    }
+
+    pub(super) async fn fetch(&self, fetching: &Fetching<'_>) -> Result<Vec<StoredRow>, InferError> {
+        let Some(store) = &self.store else {
+            return Ok(vec![StoredRow::Failed("this node has no client for it yet".into()); self.ids.len()]);
+        };
+        let is_small = || {
+            self.wanted.iter().all(|wanted| wanted.row_bytes().is_some()) && self.known_bytes() <= PART_BYTES
+        };
+        let mut part_rows =
+            if self.ids.len() <= FIRST_ROWS || is_small() { self.ids.len() } else { FIRST_ROWS };
+        let (mut rows, mut text_bytes, mut least_bytes) = (Vec::with_capacity(self.ids.len()), 0, 0);
+        while rows.len() < self.ids.len() {
+            let ids = &self.ids[rows.len()..self.ids.len().min(rows.len() + part_rows)];
+            let (deadline, is_of_stream, core) = (fetching.deadline, fetching.is_of_stream, core::current());
+            let query = StoreQuery {
+                ids,
+                are_json: &self.are_json,
+                fields: &self.lookup.fields,
+                is_of_stream,
+                deadline,
+                core,
+            };
+            let part = store.fetch(query).await;
+            let (of_text, at_least) = self.sizes(&part);
+            fetching.permit.lock().grow(of_text as u64)?;
+            (text_bytes, least_bytes) = (text_bytes + of_text, least_bytes + at_least);
+            if least_bytes > ADDED_BYTES_MAX {
+                return Err(too_large(self.lookup));
+            }
+            // In an outage, each further part would wait for its deadline too.
+            let is_outage = part.iter().all(|row| matches!(row, StoredRow::Failed(_)));
+            rows.extend(part);
+            if is_outage {
+                let failure =
+                    rows.last().cloned().unwrap_or_else(|| StoredRow::Failed("its response is empty".into()));
+                rows.resize(self.ids.len(), failure);
+            }
+            // The first rows may be unusually small, so parts grow step by step.
+            part_rows = (PART_BYTES * rows.len() / text_bytes.max(1)).clamp(1, part_rows * 4);
+        }
+        Ok(rows)
+    }
+
+    /// The bytes of the wanted values as they are stored, and the least that they will take in tensors.
+    fn sizes(&self, rows: &[StoredRow]) -> (usize, usize) {
+        let (mut of_text, mut at_least) = (0, 0);
+        for wanted in &self.wanted {
+            let bytes = |row: &StoredRow| match row {
+                StoredRow::Found(values) => Some(values.get(wanted.place)?.as_ref()?.text.len()),
+                StoredRow::Missing(_) | StoredRow::Failed(_) => None,
+            };
+            let bytes: usize = rows.iter().filter_map(bytes).sum();
+            of_text += bytes;
+            at_least += if wanted.data_type == DataType::Bytes { bytes } else { bytes / TEXT_BYTES_PER_BYTE };
+        }
+        (of_text, at_least)
+    }
+}
