@@ -1,12 +1,16 @@
-"""Inputs that come from a real Redis, on a cluster of two nodes."""
+"""Inputs that come from a real Redis or a stand-in for Feast, on a cluster of two nodes."""
 
+import itertools
 import json
 import os
+import re
 import signal
 import subprocess
 import tempfile
+import threading
 import time
 import unittest
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from unittest import mock
 
@@ -22,6 +26,9 @@ PASSWORD = "correct-horse"
 PIPE = ("--from", "-", "--to", "-", "--format", "ndjson")
 KEY = "customer:{customer_id}"
 BINDINGS = {"age": {"lookup": "customers", "default": 40}, "income": {"lookup": "customers", "field": "yearly_income"}}
+# A release that replaces `income` by `tenure`. For the id c-17, v1 predicts 541 and v2 predicts 3041.
+REPLACING = {"v1": ["age", "income"], "v2": ["age", "tenure"]}
+REPLACED_BINDINGS = {"age": BINDINGS["age"], "tenure": {"lookup": "customers"}}
 
 
 def setUpModule():
@@ -82,10 +89,22 @@ def model(name, inputs, versions=None, **spec):
     return manifest("Model", name, versions=files, inputs=inputs, **{"route": {"v1": 100}, **spec})
 
 
-def apply(*manifests, flags=("--wait",), token=None):
+def canary(name, pause, **spec):
+    """A rollout that gives `v2` half of the traffic, and after the pause all of it."""
+    steps = [{"weight": "50%", "pause": pause}, {"weight": "100%", "pause": "0s"}]
+    return manifest(
+        "Rollout", name, model=name, to="v2", strategy={"canary": {"steps": steps}}, interval="200ms", **spec
+    )
+
+
+def write(*manifests):
     path = folder / "manifests.yaml"
     path.write_text("\n---\n".join(map(json.dumps, manifests)))
-    return command("apply", "-f", path, *flags, token=token)
+    return path
+
+
+def apply(*manifests, flags=("--wait",), token=None):
+    return command("apply", "-f", write(*manifests), *flags, token=token)
 
 
 def post(name, body, node=None):
@@ -101,6 +120,70 @@ def predict(name, customer_id, node=None, **fields):
 
 def query(sql):
     return json.loads(first.run("query", sql, "-o", "json"))
+
+
+def status_has(*texts):
+    shown = " ".join(command("status")[1].split())
+    return all(text in shown for text in texts)
+
+
+def is_bound(name, feature):
+    return feature in first.run("get", "inputs", name, "-o", "json")
+
+
+def rollout_after_requests(name, *customer_ids):
+    """Sends ten requests for each id, and returns the status of the model's rollout."""
+    for customer_id in customer_ids * 10:
+        predict(name, customer_id)
+    return first.run("rollout", "status", name)
+
+
+class FeastHandler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def reply(self, status, body):
+        text = json.dumps(body).encode()
+        head = b"HTTP/1.1 %d -\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % (status, len(text))
+        self.wfile.write(head + text)
+
+    def do_GET(self):
+        self.reply(200, None)
+
+    def do_POST(self):
+        entities = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["entities"]
+        try:
+            columns = entities | self.server.view(entities)
+        except (KeyError, TypeError) as error:
+            return self.reply(500, repr(error))
+        rows = len(entities["customer_id"])
+        present = {"statuses": ["PRESENT"] * rows, "event_timestamps": ["2024-01-01T00:00:00Z"] * rows}
+        results = [{"values": values, **present} for values in columns.values()]
+        self.reply(200, {"metadata": {"feature_names": list(columns)}, "results": results})
+
+
+class Feast(ThreadingHTTPServer):
+    """Responds as Feast 0.68 does. `view` maps the columns of the entities to those of the features. If it raises an
+    error, the whole call fails."""
+
+    request_queue_size = 256
+
+    def __init__(self, test, view):
+        super().__init__(("127.0.0.1", 0), FeastHandler)
+        self.view = view
+        threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
+        test.addCleanup(self.server_close)
+        test.addCleanup(self.shutdown)
+
+    def spec(self, **fields):
+        return {"url": f"http://127.0.0.1:{self.server_port}", "service": "churn", "entity": "customer_id", **fields}
+
+    def handle_error(self, *_):
+        """A node closes its connection when a deadline passes."""
+
+
+def incomes(entities):
+    """An on-demand view that raises an error for any id but c-17."""
+    return {"derived__income": [{"c-17": 500}[one] for one in entities["customer_id"]]}
 
 
 class LookupTest(unittest.TestCase):
@@ -173,6 +256,18 @@ class Requests(LookupTest):
         self.fails((status, answer["error"]), 400, "lookup 'customers'", "one string or one whole number")
         status, _, answer = post("churn", [{"customer_id": "18"}] * 10_001)
         self.fails((status, answer["error"]), 400, "at most 10000")
+
+    def test_values_that_would_be_too_large_are_not_fetched(self):
+        redis.put("customer:wide", embedding=json.dumps([0.12345678901234567] * 3072))
+        versions = {"v1": identity([("embedding", "score", "FP32", [-1, 3072])])}
+        succeed(apply(model("wide", {"embedding": {"lookup": "customers"}}, versions)))
+        self.assertEqual(len(predict("wide", "wide")[0]), 3072)
+        first.forget_peak()
+        peak, reads = first.peak_bytes(), redis.count("hmget")
+        status, _, answer = post("wide", [{"customer_id": "wide"}] * 10_000)
+        self.fails((status, answer["error"]), 400, "lookup 'customers'", "send fewer rows")
+        self.assertEqual(redis.count("hmget"), reads)
+        self.assertLess(first.peak_bytes() - peak, 256 << 20)
 
     def test_values_are_logged_and_replay_does_not_look_them_up_again(self):
         redis.put("customer:moved", yearly_income=100, tenure=1000)
@@ -305,9 +400,179 @@ class Bindings(LookupTest):
         self.fails(bind(embedding={"lookup": "items", "default": 0}), 5, "a list of 2 FP32 values")
         self.fails(bind(colour={"lookup": "items", "default": False}), 5, "in quotes")
         self.fails(bind(colour={"lookup": "item"}), 5, "did you mean 'items'?")
-        self.assertIn("did you mean 'colour'?", succeed(bind(color={"lookup": "items"})))
+        warnings = succeed(bind(color={"lookup": "items"}))
+        self.assertIn("did you mean 'colour'?", warnings)
+        self.assertIn("'embedding' is an input of v1, so from now on callers must send it", warnings)
+        self.assertFalse(is_bound("items", "embedding"))
         succeed(bind())
         succeed(command("delete", "lookup", "items"))
+
+    def test_status_shows_an_input_that_always_gets_its_default_until_it_has_a_value(self):
+        redis.put("customer:typo", yearly_income=100)
+        succeed(apply(model("typo", {**BINDINGS, "age": {**BINDINGS["age"], "field": "years"}})))
+        self.assertEqual(post("typo", [{"customer_id": "typo"}] * 100)[2], [{"score": 140}] * 100)
+        finding = "featureAlwaysDefault inputs typo"
+        eventually("the status shows it", lambda: status_has(finding, "input 'age'", "last 100 rows", "'years'"))
+        redis.put("customer:typo", years=1)
+        self.assertEqual(predict("typo", "typo"), (101, None))
+        eventually("the status no longer shows it", lambda: not status_has(finding))
+
+
+class Apply(LookupTest):
+    def test_a_version_that_is_refused_leaves_the_live_one_its_bindings(self):
+        def tensors(**values):
+            return [{"name": name, "datatype": "FP32", "shape": [1], "data": [one]} for name, one in values.items()]
+
+        succeed(apply(model("refused", BINDINGS)))
+        sample = {"request": {"inputs": tensors(age=1, tenure=1)}, "response": {"outputs": tensors(score=5)}}
+        (folder / "golden.json").write_text(json.dumps(sample))
+        release = model("refused", REPLACED_BINDINGS, REPLACING, route={"v2": 100})
+        release["spec"]["versions"]["v2"]["golden"] = ["golden.json"]
+        self.fails(apply(release), 5, "golden")
+        second.run("get", "lookups")
+        self.assertTrue(is_bound("refused", "income"))
+        self.assertEqual([predict("refused", "c-17", node) for node in (first, second)], [(541, None)] * 2)
+
+    def test_the_model_serves_after_whichever_step_apply_is_killed(self):
+        succeed(apply(model("killed", BINDINGS)))
+        path = write(model("killed", REPLACED_BINDINGS, REPLACING, route={"v2": 100}))
+        line = [BINARY, "--server", first.grpc, "apply", "-f", path, "--wait"]
+        for steps in itertools.count(1):
+            with subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+                printed = list(itertools.islice(process.stdout, steps))
+                if len(printed) == steps:
+                    process.kill()
+            for node in (first, second):
+                self.assertIn(predict("killed", "c-17", node), [(541, None), (3041, None)], printed)
+            if len(printed) < steps:
+                break
+        self.assertEqual(process.returncode, 0, printed)
+        self.assertEqual(predict("killed", "c-17"), (3041, None))
+        self.assertFalse(is_bound("killed", "income"))
+
+    def test_a_dropped_binding_stays_until_the_traffic_has_moved(self):
+        succeed(apply(model("replaced", BINDINGS)))
+        release = model("replaced", REPLACED_BINDINGS, REPLACING), canary("replaced", "untilApproved")
+        del release[0]["spec"]["route"]
+        self.assertIn("'income' is an input of v1, so its binding stays", succeed(apply(*release)))
+        self.assertTrue(is_bound("replaced", "income"))
+        eventually("the candidate has traffic", lambda: predict("replaced", "c-17")[0] == 3041)
+        self.assertEqual({predict("replaced", "c-17")[0] for _ in range(40)}, {541, 3041})
+
+        first.run("rollout", "promote", "replaced", "--full")
+        eventually("v2 is promoted", lambda: ", promoted," in rollout_after_requests("replaced", "c-17"))
+        self.assertNotIn("warning", succeed(apply(*release)))
+        self.assertFalse(is_bound("replaced", "income"))
+        self.assertEqual(predict("replaced", "c-17"), (3041, None))
+
+    def test_nothing_changes_if_the_token_may_not_write_one_of_the_documents(self):
+        succeed(apply(model("guarded", BINDINGS)))
+        deployer = first.run("token", "create", "releaser", "--role", "deployer").strip()
+        versions = {"v1": ["age", "income"], "v2": ["age"]}
+        alert = manifest("Alert", "guarded", when={"signal": "lookupFailing", "for": "1m"})
+        # An alert and a dropped binding are both written after the versions and the route.
+        for inputs, others in [(BINDINGS, [alert]), ({"age": BINDINGS["age"]}, [])]:
+            with self.subTest(inputs=list(inputs)):
+                result = apply(model("guarded", inputs, versions, route={"v2": 100}), *others, token=deployer)
+                self.fails(result, 5, "requires the role admin")
+                stored = listed(json.loads(first.run("get", "versions", "guarded", "-o", "json")))
+                self.assertEqual([version["label"] for version in stored], ["v1"])
+                self.assertEqual(predict("guarded", "c-17"), (541, None))
+
+
+class Candidates(LookupTest):
+    """Version v2 adds an input that the store has for the id c-17, and not for the id 18."""
+
+    def deploy(self, name, **spec):
+        # The new input is first in the alphabet, so a node finds it missing before it has checked those of v1.
+        inputs = {**BINDINGS, "added": {"lookup": "customers", "field": "tenure"}}
+        succeed(apply(model(name, inputs, {"v1": ["age", "income"], "v2": ["added", "age", "income"]}, **spec)))
+
+    def test_a_canary_whose_feature_is_missing_for_half_of_the_callers_is_rolled_back(self):
+        self.deploy("lacking")
+        succeed(apply(canary("lacking", "0s", gates=[{"errorRate": {"max": "5%", "minSamples": 10}}])))
+        eventually("the rollout ends", lambda: ", running," not in rollout_after_requests("lacking", "c-17", 18))
+        self.fails(command("rollout", "status", "lacking", "--wait"), 7, "rolled back", "error rate")
+        self.assertEqual({predict("lacking", 18) for _ in range(20)}, {(22, None)})
+
+    def test_the_stable_version_answers_for_a_candidate_that_lacks_a_value(self):
+        self.deploy("retried")
+        succeed(apply(canary("retried", "untilApproved", retryOnStable=True)))
+        eventually("the candidate has traffic", lambda: predict("retried", "c-17")[0] == 3541)
+        retries = 'starling_retried_on_stable_total{model="retried",version="v2"}'
+        self.assertEqual({predict("retried", "nobody")[0] for _ in range(40)}, {400})
+        self.assertFalse(first.metric(retries), "a request that v1 would fail too is no error of v2")
+        self.assertEqual({predict("retried", 18) for _ in range(40)}, {(22, None)})
+        self.assertTrue(first.metric(retries))
+        first.run("rollout", "abort", "retried")
+
+    def test_a_missing_value_is_an_error_of_a_shadow(self):
+        self.deploy("shadowed", shadows=[{"version": "v2"}])
+        self.assertEqual(predict("shadowed", 18), (22, None))
+        errors = 'starling_shadow_errors_total{model="shadowed",version="v2"}'
+        self.assertEqual(eventually("the error is counted", lambda: first.metric(errors)), 1)
+
+
+class OnDemandViews(LookupTest):
+    def test_an_id_for_which_the_view_raises_an_error_costs_only_its_own_row(self):
+        derived = manifest("Lookup", "derived", feast=Feast(self, incomes).spec(), deadline="5s")
+        succeed(apply(derived, model("derived", {"income": {"lookup": "derived", "default": 0}})))
+        status, headers, rows = post("derived", [{"customer_id": one, "age": 1} for one in ("c-17", "new", "c-17")])
+        self.assertEqual((status, rows), (200, [{"score": 501}, {"score": 1}, {"score": 501}]))
+        self.assertEqual((headers["x-starling-defaults"], headers["x-starling-default-rows"]), ("income", "1"))
+        succeed(apply(manifest("Model", "derived", inputs={"income": {"lookup": "derived"}})))
+        self.fails(predict("derived", "new", age=1), 400, "lookup 'derived'", "fails for this one")
+
+    def test_request_data_is_sent_as_a_number_and_is_part_of_the_cache_key(self):
+        feast = Feast(self, lambda entities: {"derived__half": [amount / 2 for amount in entities["amount"]]})
+        for name, fields in [("data", {"requestData": ["amount"]}), ("entity", {"entity": ["customer_id", "amount"]})]:
+            with self.subTest(fields):
+                halves = manifest("Lookup", name, feast=feast.spec(**fields), deadline="5s", cache="1h")
+                succeed(apply(halves, model(name, {"half": {"lookup": name}}, {"v1": ["amount", "half"]})))
+                scores = [predict(name, "c-17", amount=amount)[0] for amount in (12.5, 3, 12.5)]
+                self.assertEqual(scores, [18.75, 4.5, 18.75])
+                self.assertEqual(first.metric(f'starling_lookup_ids_total{{lookup="{name}",outcome="cached"}}'), 1)
+
+
+class Addresses(LookupTest):
+    def declare(self, name, url, **more):
+        (folder / f"{name}.url").write_text(url)
+        succeed(apply(lookup(name, {"file": str(folder / f"{name}.url")}, more=more)))
+        self.addCleanup(command, "delete", "lookup", name)
+
+    def test_the_option_db_chooses_the_database(self):
+        redis.put("customer:twice", database="three")
+        redis.call("MOVE", "customer:twice", 3)
+        redis.put("customer:twice", database="zero")
+        self.declare("numbered", f"{redis.url}?db=3")
+        self.assertRegex(succeed(command("lookup", "numbered", "twice")), r"database +three")
+
+    def test_status_names_an_unknown_option(self):
+        self.declare("pooled", f"{redis.url}?max_connections=5")
+        eventually("the status names it", lambda: status_has("lookup pooled", "`max_connections`"))
+        self.assertFalse(status_has(PASSWORD))
+        self.fails(command("lookup", "pooled", "c-17"), 5, "`max_connections`")
+
+    def test_a_self_signed_certificate_is_trusted_only_if_it_is_the_given_one_and_has_the_name(self):
+        # These are marked as authorities, as by `openssl req -x509` with its usual configuration.
+        for name, subject in [("own", "IP:127.0.0.1"), ("twin", "IP:127.0.0.1"), ("misnamed", "DNS:redis.invalid")]:
+            request = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -subj /CN=redis"
+            request += f" -addext subjectAltName={subject} -addext basicConstraints=critical,CA:TRUE"
+            files = ("-keyout", folder / f"{name}.key", "-out", folder / f"{name}.pem")
+            subprocess.run(["openssl", *request.split(), *files], check=True, capture_output=True)
+
+        def read(served, trusted):
+            port, name = free_port(), f"{served}-as-{trusted}"
+            files = ("--tls-cert-file", folder / f"{served}.pem", "--tls-key-file", folder / f"{served}.key")
+            store = Redis("--tls-port", port, *files, "--tls-auth-clients", "no")
+            self.addCleanup(store.stop)
+            store.put("customer:c-17", age=41)
+            self.declare(name, f"rediss://127.0.0.1:{port}", tls={"caFile": str(folder / f"{trusted}.pem")})
+            return command("lookup", name, "c-17")
+
+        self.assertRegex(succeed(read("own", "own")), r"age +41")
+        self.fails(read("twin", "own"), 5, "invalid peer certificate")
+        self.fails(read("misnamed", "misnamed"), 5, "not valid for name")
 
 
 class Outages(LookupTest):
@@ -318,11 +583,9 @@ class Outages(LookupTest):
         versions = {"v1": ["age", "income"], "v2": ["age", "income", "tenure"]}
         succeed(apply(model("canary", BINDINGS, versions)))
         self.assertEqual(predict("canary", "c-17"), (541, None))
-        steps = [{"weight": "50%", "pause": "untilApproved"}, {"weight": "100%", "pause": "0s"}]
         gates = [{"errorRate": {"max": "20%", "minSamples": 10}}]
-        plan = {"model": "canary", "to": "v2", "strategy": {"canary": {"steps": steps}}, "interval": "200ms"}
         bound = manifest("Model", "canary", inputs={**BINDINGS, "tenure": {"lookup": "history"}})
-        succeed(apply(lookup("history", store.url), bound, manifest("Rollout", "canary", gates=gates, **plan)))
+        succeed(apply(lookup("history", store.url), bound, canary("canary", "untilApproved", gates=gates)))
         eventually("the candidate answers", lambda: predict("canary", "c-17")[0] == 3541)
 
         store.end()
@@ -343,6 +606,30 @@ class Outages(LookupTest):
         eventually(
             "the candidate gets every request", lambda: {predict("canary", "c-17")[0] for _ in range(20)} == {3541}
         )
+
+    def test_a_rollout_waits_during_an_outage_and_continues_after_it(self):
+        store = Redis()
+        self.addCleanup(store.stop)
+        store.put("customer:c-17", tenure=3000)
+        # With the default, no request fails, so only the outage can keep the rollout from going on.
+        inputs = {**BINDINGS, "tenure": {"lookup": "archive", "default": 0}}
+        versions = {"v1": ["age", "income"], "v2": ["age", "income", "tenure"]}
+        succeed(apply(lookup("archive", store.url), model("waiting", inputs, versions)))
+        store.end()
+        eventually("the status names the lookup", lambda: status_has("lookup archive"))
+        succeed(apply(canary("waiting", "0s", gates=[{"errorRate": {"max": "50%", "minSamples": 10}}])))
+
+        def waits_only_for_the_store():
+            shown = rollout_after_requests("waiting", "c-17")
+            self.assertIn("running, stage 1 of 2", shown)
+            return re.findall(r"waits for (.*?)(?: \(|$)", shown, re.MULTILINE) == [
+                "the store of lookup archive to work again"
+            ]
+
+        eventually("the gates have passed", waits_only_for_the_store)
+        store.start()
+        eventually("v2 is promoted", lambda: ", promoted," in rollout_after_requests("waiting", "c-17"), 90)
+        self.assertEqual(predict("waiting", "c-17"), (3541, None))
 
     def test_defaults_answer_for_a_store_that_hangs_and_shadows_are_spared(self):
         store = Redis()
