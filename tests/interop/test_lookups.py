@@ -547,6 +547,19 @@ class Addresses(LookupTest):
         self.declare("numbered", f"{redis.url}?db=3")
         self.assertRegex(succeed(command("lookup", "numbered", "twice")), r"database +three")
 
+    def test_a_forbidden_key_costs_only_its_row_and_a_user_without_rights_is_an_outage(self):
+        redis.call("ACL", "SETUSER", "narrow", "on", ">secret", "~customer:c-*", "+@read", "+ping")
+        self.declare("narrow", f"redis://narrow:secret@127.0.0.1:{redis.port}")
+        bindings = {"age": {"lookup": "narrow", "default": 40}, "yearly_income": {"lookup": "narrow"}}
+        succeed(apply(model("narrow", bindings, {"v1": ["age", "yearly_income"]})))
+        self.addCleanup(command, "delete", "inputs", "narrow")
+        eventually("the lookup works", lambda: predict("narrow", "c-17") == (541, None))
+        status, error = predict("narrow", "18")
+        self.assertEqual(status, 400, error)
+        self.assertIn("may not read the key of this id", error)
+        redis.call("ACL", "SETUSER", "narrow", "resetkeys")
+        self.assertEqual([predict("narrow", one)[0] for one in ("18", "c-17")], [503, 503])
+
     def test_status_names_an_unknown_option(self):
         self.declare("pooled", f"{redis.url}?max_connections=5")
         eventually("the status names it", lambda: status_has("lookup pooled", "`max_connections`"))

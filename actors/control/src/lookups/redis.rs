@@ -2,7 +2,7 @@
 //! drives and checks. The commands of concurrent requests share it.
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
@@ -38,6 +38,8 @@ pub(super) struct RedisClient {
     template: KeyTemplate,
     timestamp_field: Option<String>,
     links: Vec<watch::Receiver<Link>>,
+    /// An id whose key could be read. It tells a key that is forbidden from a user who may read nothing.
+    readable: OnceLock<EntityId>,
 }
 
 /// The state of one connection.
@@ -73,6 +75,7 @@ impl RedisClient {
             template,
             timestamp_field: spec.timestamp_field.clone(),
             links: runtimes.iter().map(start).collect(),
+            readable: OnceLock::new(),
         })
     }
 
@@ -83,13 +86,39 @@ impl RedisClient {
         })
     }
 
-    /// Sends one `HMGET` for each id, all in one write.
+    /// An id whose key the user may not read is missing, provided that the user may read another.
     pub(super) async fn read(
         &self,
         core: Option<usize>,
         ids: &[&EntityId],
         fields: &[String],
     ) -> Result<Vec<StoredRow>, String> {
+        let is_forbidden =
+            |reply: &Value| matches!(reply, Value::ServerError(error) if error.code() == "NOPERM");
+        let mut replies = self.replies(core, ids, fields).await?;
+        if let Some(readable) = self.readable.get().filter(|_| replies.iter().all(is_forbidden)) {
+            replies = self.replies(core, &[ids, &[readable]].concat(), fields).await?;
+        }
+        let read = replies.iter().position(|reply| matches!(reply, Value::Array(_)));
+        if let Some(id) = read.and_then(|at| ids.get(at)) {
+            self.readable.get_or_init(|| (*id).clone());
+        }
+        let row = |reply: Value| match read {
+            Some(_) if is_forbidden(&reply) => {
+                Ok(StoredRow::Missing("the user may not read the key of this id"))
+            }
+            _ => self.row(reply),
+        };
+        replies.into_iter().take(ids.len()).map(row).collect()
+    }
+
+    /// Sends one `HMGET` for each id, all in one write.
+    async fn replies(
+        &self,
+        core: Option<usize>,
+        ids: &[&EntityId],
+        fields: &[String],
+    ) -> Result<Vec<Value>, String> {
         let mut connection = self.connection(core).await?;
         let name_bytes: usize = fields.iter().chain(&self.timestamp_field).map(String::len).sum();
         let mut pipeline = Pipeline::with_capacity(ids.len());
@@ -102,15 +131,7 @@ impl RedisClient {
             }
             pipeline.add_command(command);
         }
-        let replies = connection.send_packed_commands(&pipeline, 0, ids.len()).await;
-        let rows = Vec::from_iter(
-            replies.map_err(|error| describe(&error))?.into_iter().map(|reply| self.row(reply)),
-        );
-        // An error for some keys, such as a missing permission, is no failure of the store.
-        if rows.iter().all(Result::is_err) {
-            return rows.into_iter().collect();
-        }
-        Ok(rows.into_iter().map(|row| row.unwrap_or_else(|why| StoredRow::Failed(why.into()))).collect())
+        connection.send_packed_commands(&pipeline, 0, ids.len()).await.map_err(|error| describe(&error))
     }
 
     pub(super) async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, String> {
