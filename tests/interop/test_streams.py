@@ -268,7 +268,7 @@ class Streams(unittest.TestCase):
         topic, answers = kafka.topic("news"), kafka.topic("news-scores")
         kafka.write("news", messages(3))
         declare("news", topic, answers, start="latest")
-        eventually("somebody reads", lambda: re.search(r"^\d+ +0 +0 +0 +", first.run("describe", "job", "news"), re.MULTILINE), 60)
+        eventually("a node reads the partition", lambda: is_idle_on_partition_0("news"), 60)
         end_workers()
         kafka.write("news", messages(3, 3))
         self.assertEqual([json.loads(message.value())["id"] for message in kafka.read("news-scores", 3, 60)], [3, 4, 5])
@@ -300,9 +300,7 @@ class Streams(unittest.TestCase):
         kafka.write("rested", messages(300))
         self.once_and_in_order(kafka.read("rested-scores", 300), 300)
         end_workers()
-        # Node, partition, messages since it began, per second, behind.
-        is_rested = lambda: re.search(r"^\d+ +0 +0 +0 +0 ", first.run("describe", "job", "rested"), re.MULTILINE)
-        eventually("it reads again, and nothing waits", is_rested, 60)
+        eventually("it reads again, and nothing waits", lambda: is_idle_on_partition_0("rested"), 60)
 
     def test_partitions_that_come_later_are_read_within_seconds(self):
         start("grown", kafka.topic("grown"), kafka.topic("grown-scores"))
@@ -584,6 +582,12 @@ class IdentityProvider(BaseHTTPRequestHandler):
 
     def log_message(self, *_):
         pass
+
+
+def is_idle_on_partition_0(name):
+    """A node that is still connecting has a row of zeros too, but no partition."""
+    # Node, partition, messages since its process began, per second, behind, latency.
+    return re.search(r"^\d+ +0 +0 +0 +0 +0 ms", first.run("describe", "job", name), re.MULTILINE)
 
 
 def seen(name):
