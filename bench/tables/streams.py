@@ -103,6 +103,8 @@ def rate(contestants, who, source, total):
 
     deadline, first = time.monotonic() + 600, 0
     while not first:
+        if time.monotonic() > deadline - 540:
+            raise SystemExit(f"{who}: no answer came within a minute")
         time.sleep(0.02)
         first, began = written(), time.monotonic()
     while (now := written()) < total and time.monotonic() < deadline:
@@ -125,10 +127,12 @@ def latency(contestants, who, seconds):
 
     def send():
         producer = Producer({"bootstrap.servers": kafka.address, "linger.ms": 0})
+        began = time.monotonic()
         for number, (key, value, _) in enumerate(messages(1, count + 1), 1):
+            time.sleep(max(0, began + number / PER_SECOND - time.monotonic()))
             sent[number] = time.monotonic()
             producer.produce(source, value, key)
-            producer.poll(1 / PER_SECOND)
+            producer.poll(0)
         producer.flush(10)
 
     settings = {"bootstrap.servers": kafka.address, "group.id": f"reader-{target}", "fetch.wait.max.ms": 10}

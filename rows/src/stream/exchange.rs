@@ -1,23 +1,23 @@
 //! Passes messages from the reader of a stream to the scorer, and the answers to the writer, in one
 //! transaction. While more messages wait, the next batch is scored during the transaction of the last.
 
-use std::any::Any;
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rdkafka::consumer::{CommitMode, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::{Header, Message, OwnedMessage, Timestamp};
-use rdkafka::producer::{BaseRecord, Producer, PurgeConfig};
+use rdkafka::message::{Message, OwnedMessage, Timestamp};
+use rdkafka::producer::{Producer, PurgeConfig};
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
+use super::panics::answer;
+use super::records::{is_its_own_fault, letter, send};
 use super::retention::Retention;
 use super::watchdog::ClientWatchdog;
-use super::{Incoming, MessageScorer, OnCommit, Outgoing, Stream, StreamStatus, registry, topic};
+use super::{MessageScorer, OnCommit, Outgoing, Stream, StreamStatus, registry, topic};
 
 /// Most messages in a transaction. A transaction costs the same whatever its size.
 const MESSAGES_MAX: usize = 5_000;
@@ -26,7 +26,7 @@ const BYTES_MAX: usize = 16 << 20;
 /// than twice as long: a client that is away from the broker for minutes loses its partitions.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 const MESSAGES_AT_FIRST: usize = 64;
-/// Wait for further messages. If none arrives in this time, the batch is answered.
+/// Longest wait for further messages, counted from the first of a batch. Later, it only takes those that have arrived.
 const GATHER: Duration = Duration::from_millis(5);
 const IDLE: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(1);
@@ -83,16 +83,6 @@ pub(super) enum SendResult {
     Alone,
     /// The broker has the answer. Without a transaction, sending it again would duplicate it.
     Taken,
-}
-
-/// The record that is written for a message.
-#[derive(Debug, PartialEq, Eq)]
-struct Letter<'a> {
-    topic: &'a str,
-    /// `None` deletes the earlier value of the key.
-    value: Option<Vec<u8>>,
-    /// Headers that are added to those of the message.
-    headers: Vec<(&'static str, String)>,
 }
 
 impl<'a> Exchange<'a> {
@@ -228,8 +218,9 @@ impl<'a> Exchange<'a> {
     /// messages.
     fn gather(&self, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, BatchError> {
         let (mut messages, mut bytes, mut pending) = (Vec::new(), 0, self.pending.lock());
+        let mut first_came = pending.as_ref().map(|_| Instant::now());
         while messages.len() < self.at_once && bytes < BYTES_MAX {
-            let patience = if messages.is_empty() && pending.is_none() { IDLE } else { GATHER };
+            let patience = first_came.map_or(IDLE, |first| GATHER.saturating_sub(first.elapsed()));
             let polled = self.watchdog.watch(|| self.reader.poll(patience));
             let revoked = self.reader.context().take();
             if !revoked.is_empty() {
@@ -243,6 +234,7 @@ impl<'a> Exchange<'a> {
             match polled {
                 None => break,
                 Some(Ok(message)) => {
+                    first_came.get_or_insert_with(Instant::now);
                     bytes += message.payload_len() + message.key_len();
                     messages.push(message.detach());
                 }
@@ -497,84 +489,6 @@ fn behind(position: Offset, committed: Option<Offset>, ends: (i64, i64)) -> u64 
     end.saturating_sub(at).max(0).cast_unsigned()
 }
 
-/// Answers the messages. A message that makes the scorer panic is refused by itself.
-fn answer(scorer: &mut dyn MessageScorer, messages: &[&OwnedMessage]) -> Result<Vec<Outgoing>, String> {
-    if messages.is_empty() {
-        return Ok(Vec::new());
-    }
-    let asked = messages.iter().map(|message| Incoming {
-        key: message.key(),
-        value: message.payload().unwrap_or_default(),
-        is_decoded: false,
-    });
-    let asked: Vec<Incoming<'_>> = asked.collect();
-    let answered = catch_unwind(AssertUnwindSafe(|| scorer.score(&asked)));
-    match (answered, messages) {
-        (Ok(answers), _) => answers,
-        (Err(panic), [message]) => {
-            let why = format!("it cannot be answered: {}; {}", said(&*panic), place_of(message));
-            Ok(vec![Outgoing::Refused(why)])
-        }
-        (Err(_), _) => {
-            let (first, second) = messages.split_at(messages.len() / 2);
-            let mut answers = answer(scorer, first)?;
-            answers.extend(answer(scorer, second)?);
-            Ok(answers)
-        }
-    }
-}
-
-/// Text of a panic.
-fn said(panic: &(dyn Any + Send)) -> &str {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("the program failed")
-}
-
-fn place_of(message: &OwnedMessage) -> String {
-    let (topic, partition, offset) = (message.topic(), message.partition(), message.offset());
-    format!("the message is at {topic}, partition {partition}, offset {offset}")
-}
-
-/// Chooses topic, value and headers. A deletion has no `answer`, and is passed on as a deletion.
-fn letter<'a>(
-    message: &OwnedMessage,
-    answer: Option<Outgoing>,
-    to: &'a str,
-    dead_letters: &'a str,
-) -> Letter<'a> {
-    match answer {
-        None | Some(Outgoing::Deletion) => Letter { topic: to, value: None, headers: Vec::new() },
-        Some(Outgoing::Message(value, headers)) => Letter { topic: to, value: Some(value), headers },
-        Some(Outgoing::Refused(why)) => {
-            let value = message.payload().map(<[u8]>::to_vec);
-            Letter { topic: dead_letters, value, headers: vec![("starling-error", why)] }
-        }
-        Some(Outgoing::Outputs(_)) => letter(
-            message,
-            Some(Outgoing::Refused("its outputs were not encoded".to_owned())),
-            to,
-            dead_letters,
-        ),
-        Some(Outgoing::TooLarge) => {
-            let why = format!(
-                "the brokers refuse the answer: it is larger than the topic allows, has a time that is too far off, or no key where one has to be; {}",
-                place_of(message)
-            );
-            Letter { topic: dead_letters, value: Some(Vec::new()), headers: vec![("starling-error", why)] }
-        }
-    }
-}
-
-/// Whether the broker refuses the message itself, so that it is useless to send it again.
-fn is_its_own_fault(code: RDKafkaErrorCode) -> bool {
-    matches!(
-        code,
-        RDKafkaErrorCode::MessageSizeTooLarge
-            | RDKafkaErrorCode::InvalidRecord
-            | RDKafkaErrorCode::InvalidTimestamp
-    )
-}
-
 /// Number of messages to take next, after `answered` messages took this long.
 fn next_size(at_once: usize, answered: usize, took: Duration) -> usize {
     if took > ANSWERED_WITHIN * 2 {
@@ -587,94 +501,9 @@ fn next_size(at_once: usize, answered: usize, took: Duration) -> usize {
     }
 }
 
-/// Sends a record with the key, headers and time of the message that it answers. `is_bare` leaves out
-/// everything that a broker may refuse.
-fn send(
-    writer: &KafkaProducer,
-    message: &OwnedMessage,
-    place: usize,
-    letter: &Letter<'_>,
-    is_bare: bool,
-) -> Result<(), KafkaError> {
-    // The headers are copied as a whole: reading a header whose name is not UTF-8 panics.
-    let mut headers = message.headers().filter(|_| !is_bare).cloned().unwrap_or_default();
-    for (key, value) in &letter.headers {
-        headers = headers.insert(Header { key, value: Some(value) });
-    }
-    let mut record = BaseRecord::with_opaque_to(letter.topic, Box::new(place)).headers(headers);
-    if let Some(value) = &letter.value {
-        record = record.payload(value.as_slice());
-    }
-    let place_in_topic = format!("{}-{}", message.partition(), message.offset());
-    if let Some(key) = message.key().or_else(|| is_bare.then_some(place_in_topic.as_bytes())) {
-        record = record.key(key);
-    }
-    if let Some(millis) = message.timestamp().to_millis().filter(|_| !is_bare) {
-        record = record.timestamp(millis);
-    }
-    let begun = Instant::now();
-    loop {
-        match writer.send(record) {
-            Ok(()) => return Ok(()),
-            // The writer's queue is full.
-            Err((KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull), again))
-                if begun.elapsed() < BROKER_TIMEOUT =>
-            {
-                record = again;
-                writer.poll(Duration::from_millis(10));
-            }
-            Err((error, _)) => return Err(error),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn message(offset: i64, value: Option<&[u8]>) -> OwnedMessage {
-        let (key, topic) = (Some(b"ada".to_vec()), "payments".to_owned());
-        OwnedMessage::new(value.map(<[u8]>::to_vec), key, topic, Timestamp::NotAvailable, 2, offset, None)
-    }
-
-    #[test]
-    fn deletions_go_on_as_deletions_and_dead_letters_repeat_what_came() {
-        let deletion = letter(&message(7, None), None, "scores", "dead");
-        assert_eq!(deletion, Letter { topic: "scores", value: None, headers: vec![] });
-
-        let refused = Some(Outgoing::Refused("no JSON".to_owned()));
-        let dead = letter(&message(7, Some(b"?")), refused, "scores", "dead");
-        let headers = vec![("starling-error", "no JSON".to_owned())];
-        assert_eq!(dead, Letter { topic: "dead", value: Some(b"?".to_vec()), headers });
-
-        let dead = letter(&message(7, Some(b"?")), Some(Outgoing::TooLarge), "scores", "dead");
-        assert_eq!((dead.topic, dead.value), ("dead", Some(vec![])));
-        assert!(dead.headers[0].1.ends_with("the message is at payments, partition 2, offset 7"));
-    }
-
-    /// Repeats each message, and panics at "bad".
-    struct Fragile;
-
-    impl MessageScorer for Fragile {
-        fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
-            assert!(messages.iter().all(|message| message.value != b"bad"), "a bad one");
-            Ok(messages.iter().map(|message| Outgoing::Message(message.value.to_vec(), vec![])).collect())
-        }
-    }
-
-    #[test]
-    fn a_message_that_makes_the_scorer_panic_is_refused_alone() {
-        let values: [&[u8]; 5] = [b"0", b"1", b"bad", b"3", b"4"];
-        let messages: Vec<_> = (0..).zip(values).map(|(at, value)| message(at, Some(value))).collect();
-        let answers = answer(&mut Fragile, &messages.iter().collect::<Vec<_>>()).unwrap_or_default();
-        let said = answers.into_iter().map(|answer| match answer {
-            Outgoing::Message(value, _) => String::from_utf8_lossy(&value).into_owned(),
-            Outgoing::Refused(why) => why,
-            Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
-        });
-        let refused = "it cannot be answered: a bad one; the message is at payments, partition 2, offset 2";
-        assert_eq!(said.collect::<Vec<_>>(), ["0", "1", refused, "3", "4"]);
-    }
 
     #[test]
     fn what_was_committed_counts_until_a_partition_has_a_position() {

@@ -3,7 +3,9 @@
 
 mod clients;
 mod exchange;
+mod panics;
 mod properties;
+mod records;
 mod registry;
 mod retention;
 mod schema_check;

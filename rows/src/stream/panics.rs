@@ -1,0 +1,75 @@
+//! Finds the message that makes a scorer panic, so that it costs only itself.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use rdkafka::message::{Message, OwnedMessage};
+
+use super::records::place_of;
+use super::{Incoming, MessageScorer, Outgoing};
+
+/// Answers the messages. A message that makes the scorer panic is refused by itself.
+pub(super) fn answer(
+    scorer: &mut dyn MessageScorer,
+    messages: &[&OwnedMessage],
+) -> Result<Vec<Outgoing>, String> {
+    if messages.is_empty() {
+        return Ok(Vec::new());
+    }
+    let asked = messages.iter().map(|message| Incoming {
+        key: message.key(),
+        value: message.payload().unwrap_or_default(),
+        is_decoded: false,
+    });
+    let asked: Vec<Incoming<'_>> = asked.collect();
+    let answered = catch_unwind(AssertUnwindSafe(|| scorer.score(&asked)));
+    match (answered, messages) {
+        (Ok(answers), _) => answers,
+        (Err(panic), [message]) => {
+            let why = format!("it cannot be answered: {}; {}", said(&*panic), place_of(message));
+            Ok(vec![Outgoing::Refused(why)])
+        }
+        (Err(_), _) => {
+            let (first, second) = messages.split_at(messages.len() / 2);
+            let mut answers = answer(scorer, first)?;
+            answers.extend(answer(scorer, second)?);
+            Ok(answers)
+        }
+    }
+}
+
+/// Text of a panic.
+fn said(panic: &(dyn Any + Send)) -> &str {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("the program failed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::records::tests::message;
+    use super::*;
+
+    /// Repeats each message, and panics at "bad".
+    struct Fragile;
+
+    impl MessageScorer for Fragile {
+        fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+            assert!(messages.iter().all(|message| message.value != b"bad"), "a bad one");
+            Ok(messages.iter().map(|message| Outgoing::Message(message.value.to_vec(), vec![])).collect())
+        }
+    }
+
+    #[test]
+    fn a_message_that_makes_the_scorer_panic_is_refused_alone() {
+        let values: [&[u8]; 5] = [b"0", b"1", b"bad", b"3", b"4"];
+        let messages: Vec<_> = (0..).zip(values).map(|(at, value)| message(at, Some(value))).collect();
+        let answers = answer(&mut Fragile, &messages.iter().collect::<Vec<_>>()).unwrap_or_default();
+        let said = answers.into_iter().map(|answer| match answer {
+            Outgoing::Message(value, _) => String::from_utf8_lossy(&value).into_owned(),
+            Outgoing::Refused(why) => why,
+            Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
+        });
+        let refused = "it cannot be answered: a bad one; the message is at payments, partition 2, offset 2";
+        assert_eq!(said.collect::<Vec<_>>(), ["0", "1", refused, "3", "4"]);
+    }
+}

@@ -1,0 +1,133 @@
+//! Builds the record that answers a message, and hands it to the writer.
+
+use std::time::{Duration, Instant};
+
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::message::{Header, Message, OwnedMessage};
+use rdkafka::producer::BaseRecord;
+
+use super::Outgoing;
+use super::clients::{BROKER_TIMEOUT, KafkaProducer};
+
+/// The record that is written for a message.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Letter<'a> {
+    topic: &'a str,
+    /// `None` deletes the earlier value of the key.
+    value: Option<Vec<u8>>,
+    /// Headers that are added to those of the message.
+    headers: Vec<(&'static str, String)>,
+}
+
+pub(super) fn place_of(message: &OwnedMessage) -> String {
+    let (topic, partition, offset) = (message.topic(), message.partition(), message.offset());
+    format!("the message is at {topic}, partition {partition}, offset {offset}")
+}
+
+/// Chooses topic, value and headers. A deletion has no `answer`, and is passed on as a deletion.
+pub(super) fn letter<'a>(
+    message: &OwnedMessage,
+    answer: Option<Outgoing>,
+    to: &'a str,
+    dead_letters: &'a str,
+) -> Letter<'a> {
+    match answer {
+        None | Some(Outgoing::Deletion) => Letter { topic: to, value: None, headers: Vec::new() },
+        Some(Outgoing::Message(value, headers)) => Letter { topic: to, value: Some(value), headers },
+        Some(Outgoing::Refused(why)) => {
+            let value = message.payload().map(<[u8]>::to_vec);
+            Letter { topic: dead_letters, value, headers: vec![("starling-error", why)] }
+        }
+        Some(Outgoing::Outputs(_)) => letter(
+            message,
+            Some(Outgoing::Refused("its outputs were not encoded".to_owned())),
+            to,
+            dead_letters,
+        ),
+        Some(Outgoing::TooLarge) => {
+            let why = format!(
+                "the brokers refuse the answer: it is larger than the topic allows, has a time that is too far off, or no key where one has to be; {}",
+                place_of(message)
+            );
+            Letter { topic: dead_letters, value: Some(Vec::new()), headers: vec![("starling-error", why)] }
+        }
+    }
+}
+
+/// Whether the broker refuses the message itself, so that it is useless to send it again.
+pub(super) fn is_its_own_fault(code: RDKafkaErrorCode) -> bool {
+    matches!(
+        code,
+        RDKafkaErrorCode::MessageSizeTooLarge
+            | RDKafkaErrorCode::InvalidRecord
+            | RDKafkaErrorCode::InvalidTimestamp
+    )
+}
+
+/// Sends a record with the key, headers and time of the message that it answers. `is_bare` leaves out
+/// everything that a broker may refuse.
+pub(super) fn send(
+    writer: &KafkaProducer,
+    message: &OwnedMessage,
+    place: usize,
+    letter: &Letter<'_>,
+    is_bare: bool,
+) -> Result<(), KafkaError> {
+    // The headers are copied as a whole: reading a header whose name is not UTF-8 panics.
+    let mut headers = message.headers().filter(|_| !is_bare).cloned().unwrap_or_default();
+    for (key, value) in &letter.headers {
+        headers = headers.insert(Header { key, value: Some(value) });
+    }
+    let mut record = BaseRecord::with_opaque_to(letter.topic, Box::new(place)).headers(headers);
+    if let Some(value) = &letter.value {
+        record = record.payload(value.as_slice());
+    }
+    let place_in_topic = format!("{}-{}", message.partition(), message.offset());
+    if let Some(key) = message.key().or_else(|| is_bare.then_some(place_in_topic.as_bytes())) {
+        record = record.key(key);
+    }
+    if let Some(millis) = message.timestamp().to_millis().filter(|_| !is_bare) {
+        record = record.timestamp(millis);
+    }
+    let begun = Instant::now();
+    loop {
+        match writer.send(record) {
+            Ok(()) => return Ok(()),
+            // The writer's queue is full.
+            Err((KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull), again))
+                if begun.elapsed() < BROKER_TIMEOUT =>
+            {
+                record = again;
+                writer.poll(Duration::from_millis(10));
+            }
+            Err((error, _)) => return Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use rdkafka::Timestamp;
+
+    use super::*;
+
+    pub fn message(offset: i64, value: Option<&[u8]>) -> OwnedMessage {
+        let (key, topic) = (Some(b"ada".to_vec()), "payments".to_owned());
+        OwnedMessage::new(value.map(<[u8]>::to_vec), key, topic, Timestamp::NotAvailable, 2, offset, None)
+    }
+
+    #[test]
+    fn deletions_go_on_as_deletions_and_dead_letters_repeat_what_came() {
+        let deletion = letter(&message(7, None), None, "scores", "dead");
+        assert_eq!(deletion, Letter { topic: "scores", value: None, headers: vec![] });
+
+        let refused = Some(Outgoing::Refused("no JSON".to_owned()));
+        let dead = letter(&message(7, Some(b"?")), refused, "scores", "dead");
+        let headers = vec![("starling-error", "no JSON".to_owned())];
+        assert_eq!(dead, Letter { topic: "dead", value: Some(b"?".to_vec()), headers });
+
+        let dead = letter(&message(7, Some(b"?")), Some(Outgoing::TooLarge), "scores", "dead");
+        assert_eq!((dead.topic, dead.value), ("dead", Some(vec![])));
+        assert!(dead.headers[0].1.ends_with("the message is at payments, partition 2, offset 7"));
+    }
+}
