@@ -3,7 +3,9 @@
 mod extra_fields;
 mod output;
 mod plain;
+mod tables;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -13,7 +15,7 @@ use serde_json::value::RawValue;
 
 pub use self::extra_fields::{ExtraField, read_extra};
 pub use self::output::write;
-use self::plain::Fields;
+pub use self::tables::{MessageTable, read_tables};
 use crate::RowsError;
 use crate::mapping::{self, InputColumns, MapOptions, Mapping, plan, to_tensors};
 use crate::model::{ColumnSpec, Tensor};
@@ -24,7 +26,8 @@ use crate::source::{Source, as_json};
 const BYTES_AT_ONCE: usize = 512 << 10;
 
 /// Fields of a message as their original text, so that copied numbers keep all their digits.
-type Object = BTreeMap<String, Box<RawValue>>;
+type Object = BTreeMap<String, String>;
+type Fields<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;
 
 /// The request in one message.
 pub struct RowRequest {
@@ -80,9 +83,17 @@ async fn read_some(
     inputs: &[ColumnSpec],
     options: &MapOptions,
 ) -> Result<Vec<Result<RowRequest, String>>, RowsError> {
+    let mut plain = Vec::from_iter(messages.iter().map(|_| None));
+    for table in read_tables(messages, inputs, &[], options) {
+        table.places.iter().enumerate().for_each(|(row, place)| plain[*place] = Some(table.row(row)));
+    }
     let mut read: Vec<Result<RowRequest, String>> = Vec::with_capacity(messages.len());
     let (mut lines, mut places, mut objects) = (Vec::new(), Vec::new(), Vec::new());
-    for (place, message) in messages.iter().enumerate() {
+    for (place, (message, plain)) in messages.iter().zip(plain).enumerate() {
+        if let Some(request) = plain {
+            read.push(Ok(request));
+            continue;
+        }
         let written;
         // Python writes NaN and Infinity, which JSON lacks.
         let (message, fields) = match serde_json::from_slice::<Fields<'_>>(message) {
@@ -99,21 +110,14 @@ async fn read_some(
                 continue;
             }
         };
-        if options.maps.is_empty()
-            && let Some(tensors) = plain::tensors(&fields, inputs)
-        {
-            let is_kept = |name: &str| {
-                options.keep.as_ref().is_none_or(|keep| keep.iter().any(|wanted| wanted == name))
-            };
-            read.push(Ok(RowRequest { tensors, kept: copied(fields, is_kept) }));
-            continue;
-        }
         read.push(Err("it does not fit the other messages".to_owned()));
         // The message has to stand on one line. JSON texts contain no line ends, so they stay unchanged.
         lines.extend(message.iter().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { *byte }));
         lines.push(b'\n');
         places.push(place);
-        objects.push(copied(fields, |_| true));
+        objects.push(Object::from_iter(
+            fields.into_iter().map(|(name, value)| (name.into_owned(), value.get().to_owned())),
+        ));
     }
     if places.is_empty() {
         return Ok(read);
@@ -145,11 +149,6 @@ async fn read_some(
         Err(error) => read[places[0]] = Err(error.to_string()),
     }
     Ok(read)
-}
-
-fn copied(fields: Fields<'_>, is_wanted: impl Fn(&str) -> bool) -> Object {
-    let wanted = fields.into_iter().filter(|(name, _)| is_wanted(name));
-    wanted.map(|(name, value)| (name.into_owned(), value.to_owned())).collect()
 }
 
 /// Reads the lines as a table. Returns the mapping of its columns, and the inputs from each line.
@@ -322,8 +321,7 @@ mod tests {
                 let mut answers = Vec::new();
                 for options in [&MapOptions::default(), &said] {
                     let question = read(&[message.as_bytes()], &inputs, options).await.unwrap().remove(0);
-                    let kept = |kept: Object| serde_json::to_string(&kept).unwrap();
-                    answers.push(question.map(|question| (question.tensors, kept(question.kept))).ok());
+                    answers.push(question.map(|question| (question.tensors, question.kept)).ok());
                 }
                 assert_eq!(answers[0], answers[1], "{value} for {inputs:?}");
             }

@@ -4,8 +4,7 @@
 use serde_json::Value;
 use starling_tensors::bytes_elements;
 
-use super::plain::Fields;
-use super::read;
+use super::{Fields, read};
 use crate::RowsError;
 use crate::mapping::MapOptions;
 use crate::mapping::plan::alike;
@@ -52,7 +51,7 @@ pub async fn read_extra(
         let text_in = |place: usize| {
             let similar =
                 || objects[place].values().nth(alike(source, objects[place].keys().map(AsRef::as_ref))?);
-            objects[place].get(source).or_else(|| similar().filter(|_| matches!(field, ExtraField::Key(_))))
+            objects[place].get(source).or_else(|| matches!(field, ExtraField::Key(_)).then(similar)?)
         };
         let places = (0..messages.len()).filter(|place| text_in(*place).is_some());
         let places: Vec<usize> = places.collect();
@@ -79,7 +78,7 @@ pub async fn read_extra(
 }
 
 /// A string, number or boolean as a tensor of one row.
-fn value(name: &str, json: &str) -> Option<Tensor> {
+pub(super) fn value(name: &str, json: &str) -> Option<Tensor> {
     let string = |text: &str| (Element::Bytes, bytes_elements::single(text));
     let (element, raw) = match serde_json::from_str(json).ok()? {
         Value::String(text) => string(&text),

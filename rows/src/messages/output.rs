@@ -20,7 +20,16 @@ impl RowRequest {
 pub fn write(questions: &[&RowRequest], outputs: &[Tensor]) -> Result<Vec<Vec<u8>>, String> {
     let Some(first) = questions.first() else { return Ok(Vec::new()) };
     let taken: Vec<String> = first.kept.keys().cloned().collect();
-    let columns = from_tensors::columns(outputs, questions.len(), &taken, &[])?;
+    messages(&taken, questions.iter().map(|question| question.kept.values().map(String::as_str)), outputs)
+}
+
+/// `taken` are the names of the copied fields in ascending order, and each of `rows` has their JSON.
+pub(super) fn messages<'a>(
+    taken: &[String],
+    rows: impl ExactSizeIterator<Item = impl Iterator<Item = &'a str>>,
+    outputs: &[Tensor],
+) -> Result<Vec<Vec<u8>>, String> {
+    let columns = from_tensors::columns(outputs, rows.len(), taken, &[])?;
     let options = EncoderOptions::default();
     // The fields in the order of their names. `None` stands for a field of the message.
     let mut fields: BTreeMap<&str, Option<NullableEncoder<'_>>> =
@@ -31,18 +40,17 @@ pub fn write(questions: &[&RowRequest], outputs: &[Tensor]) -> Result<Vec<Vec<u8
     }
     let mut fields: Vec<(String, Option<NullableEncoder<'_>>)> =
         fields.into_iter().map(|(name, values)| (Value::from(name).to_string(), values)).collect();
-    let mut answers: Vec<Vec<u8>> = Vec::with_capacity(questions.len());
-    for (row, question) in questions.iter().enumerate() {
+    let mut answers: Vec<Vec<u8>> = Vec::with_capacity(rows.len());
+    for (row, mut kept) in rows.enumerate() {
         // Most answers are about as long as the one before.
         let mut text = Vec::with_capacity(answers.last().map_or(0, |before| before.len() + 16));
-        let mut kept = question.kept.values();
         for (name, values) in &mut fields {
             text.push(if text.is_empty() { b'{' } else { b',' });
             text.extend_from_slice(name.as_bytes());
             text.push(b':');
             match values {
                 Some(values) => push_value(values, row, &mut text),
-                None => text.extend_from_slice(kept.next().map_or("null", |value| value.get()).as_bytes()),
+                None => text.extend_from_slice(kept.next().unwrap_or("null").as_bytes()),
             }
         }
         text.extend_from_slice(if text.is_empty() { b"{}" } else { b"}" });
@@ -69,7 +77,9 @@ mod tests {
     use crate::model::Element;
 
     fn question(kept: &str) -> RowRequest {
-        RowRequest { tensors: Vec::new(), kept: serde_json::from_str(kept).unwrap() }
+        let fields: super::super::Fields<'_> = serde_json::from_str(kept).unwrap();
+        let kept = fields.into_iter().map(|(name, value)| (name.into_owned(), value.get().to_owned()));
+        RowRequest { tensors: Vec::new(), kept: kept.collect() }
     }
 
     fn singles(name: &str, shape: &[i64], values: &[f32]) -> Tensor {

@@ -1,90 +1,97 @@
-//! Reads messages that have a field of the right name, type and size for each input. This skips the analysis
-//! of columns, which takes longer than most models.
+//! Reads JSON values that have the type and size of their input. This skips the analysis of columns, which takes longer
+//! than most models. Whatever needs a conversion is left to that analysis.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::fmt;
 
-use serde::de::{DeserializeSeed, Deserializer, Error, SeqAccess, Visitor};
-use serde_json::value::RawValue;
-use starling_tensors::{Scalar, TensorBuilder, coercion, element_count};
+use serde::Deserialize;
+use starling_tensors::bytes_elements;
+use starling_tensors::missing::MISSING_TEXT;
 
-use crate::model::{ColumnSpec, Element, Tensor};
+use crate::model::{ColumnSpec, Element};
 
-/// Fields of a message as their original text.
-pub(super) type Fields<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;
+/// Every integer with this many digits has an exact FP64.
+const EXACT_DIGITS: usize = 15;
+const POWERS_OF_TEN: [f64; EXACT_DIGITS] =
+    [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14];
 
-/// Returns `None` if a field is missing, does not fit or needs a conversion.
-pub(super) fn tensors(fields: &Fields<'_>, inputs: &[ColumnSpec]) -> Option<Vec<Tensor>> {
-    let tensor = |input: &ColumnSpec| {
-        let axes = input.row_axes();
-        let (values, text) = (element_count(axes)?, fields.get(input.name.as_str())?.get());
-        // For other types, the general conversion has rules of its own.
-        let element = Some(input.element)
-            .filter(|element| matches!(element, Element::Fp32 | Element::Int64 | Element::Bytes))?;
-        let mut builder = TensorBuilder::new(element, coercion::NONE, values.min(text.len()));
-        let read = Values { builder: &mut builder, is_in_list: false };
-        read.deserialize(&mut serde_json::Deserializer::from_str(text)).ok()?;
-        let has_row_axis = axes.len() < input.shape.len();
-        let raw = (builder.count() == values && has_row_axis).then(|| builder.finish().ok())??.raw.into();
-        Some(Tensor { name: input.name.clone(), element, shape: [&[1], axes].concat(), raw, classes: None })
-    };
-    inputs.iter().map(tensor).collect()
-}
+/// A JSON string, which is copied only if it has escapes.
+#[derive(Deserialize)]
+pub(super) struct Text<'a>(#[serde(borrow)] pub Cow<'a, str>);
 
-/// Appends a value, or the values of a list, to the contents of a tensor.
-struct Values<'a> {
-    builder: &'a mut TensorBuilder,
-    is_in_list: bool,
-}
-
-impl Values<'_> {
-    fn push<E: Error>(self, value: Scalar<'_>) -> Result<(), E> {
-        self.builder.push(value).map_err(|_| Self::unfit())
+/// Appends a value, or the values of a flat list, and returns their number. `json` must be valid. After `None`, `raw`
+/// may end with some of the values.
+pub(super) fn append(raw: &mut Vec<u8>, input: &ColumnSpec, json: &str) -> Option<usize> {
+    if input.element == Element::Bytes && json.starts_with('[') {
+        let texts: Vec<Text<'_>> = serde_json::from_str(json).ok()?;
+        texts.iter().for_each(|text| bytes_elements::push(raw, text.0.as_bytes()));
+        return Some(texts.len());
     }
-
-    fn unfit<E: Error>() -> E {
-        E::custom("the value needs a conversion")
-    }
-}
-
-impl<'de> DeserializeSeed<'de> for Values<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        deserializer.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for Values<'_> {
-    type Value = ();
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("values of the input's type")
-    }
-
-    fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
-        self.push(Scalar::Float(value))
-    }
-
-    fn visit_i64<E: Error>(self, value: i64) -> Result<(), E> {
-        self.push(Scalar::Integer(value.into()))
-    }
-
-    fn visit_u64<E: Error>(self, value: u64) -> Result<(), E> {
-        self.push(Scalar::Integer(value.into()))
-    }
-
-    fn visit_str<E: Error>(self, value: &str) -> Result<(), E> {
-        self.push(Scalar::Text(value))
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<(), A::Error> {
-        // Nested lists are left to the general conversion, which checks their lengths.
-        if self.is_in_list {
-            return Err(Self::unfit());
+    // NaN would replace the default of an optional input.
+    let float_or_gap =
+        |value: &[u8]| float(value).or_else(|| (value == b"null" && !input.optional).then_some(f64::NAN));
+    match input.element {
+        Element::Fp64 => each(raw, json, |value| Some(float_or_gap(value)?.to_le_bytes())),
+        Element::Fp32 => each(raw, json, |value| {
+            Some(float_or_gap(value)? as f32).filter(|it| !it.is_infinite()).map(f32::to_le_bytes)
+        }),
+        Element::Int64 => each(raw, json, |value| Some(integer(value)?.to_le_bytes())),
+        Element::Int32 => each(raw, json, |value| Some(i32::try_from(integer(value)?).ok()?.to_le_bytes())),
+        Element::Bool => each(raw, json, |value| match value {
+            b"true" => Some([1]),
+            b"false" => Some([0]),
+            _ => None,
+        }),
+        Element::Bytes => {
+            match json {
+                "null" if input.takes_gaps && !input.optional => bytes_elements::push(raw, MISSING_TEXT),
+                _ if integer(json.as_bytes()).is_some() => bytes_elements::push(raw, json.as_bytes()),
+                _ => bytes_elements::push(raw, serde_json::from_str::<Text<'_>>(json).ok()?.0.as_bytes()),
+            }
+            Some(1)
         }
-        while values.next_element_seed(Values { builder: self.builder, is_in_list: true })?.is_some() {}
-        Ok(())
+        _ => None,
+    }
+}
+
+/// Splits a list at every comma. If it holds strings, lists or objects, `read` refuses their first piece.
+fn each<const BYTES: usize>(
+    raw: &mut Vec<u8>,
+    json: &str,
+    read: impl Fn(&[u8]) -> Option<[u8; BYTES]>,
+) -> Option<usize> {
+    let values = match json.as_bytes() {
+        [b'[', values @ .., b']'] => values,
+        value => value,
+    };
+    let before = raw.len();
+    for value in values.split(|byte| *byte == b',') {
+        raw.extend_from_slice(&read(value.trim_ascii())?);
+    }
+    Some((raw.len() - before) / BYTES)
+}
+
+fn integer(json: &[u8]) -> Option<i64> {
+    str::from_utf8(json).ok().filter(|text| *text != "-0")?.parse().ok()
+}
+
+/// The nearest FP64. `None` also for an integer that it may not hold exactly.
+#[inline]
+fn float(json: &[u8]) -> Option<f64> {
+    let unsigned = json.strip_prefix(b"-").unwrap_or(json);
+    let (mut digits, mut point) = (0_u64, None);
+    for (at, byte) in unsigned.iter().enumerate() {
+        match byte {
+            b'0'..=b'9' if at < EXACT_DIGITS => digits = digits * 10 + u64::from(byte - b'0'),
+            b'.' if at < EXACT_DIGITS => point = Some(at),
+            _ if point.is_none() && unsigned.iter().all(u8::is_ascii_digit) => return None,
+            _ => return str::from_utf8(json).ok()?.parse().ok().filter(|it: &f64| it.is_finite()),
+        }
+    }
+    // Both numbers are exact, so the division rounds correctly.
+    let value = digits as f64 / POWERS_OF_TEN[point.map_or(0, |point| unsigned.len() - point - 1)];
+    match json {
+        b"" | b"-0" => None,
+        [b'-', ..] => Some(-value),
+        _ => Some(value),
     }
 }

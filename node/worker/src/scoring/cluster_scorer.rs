@@ -22,8 +22,8 @@ use starling_proto::inference::{
     InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest, ModelMetadataResponse,
     ModelStreamInferResponse,
 };
-use starling_proto::messages::InferAllRequest;
 use starling_proto::messages::messages_client::MessagesClient;
+use starling_proto::messages::{InferAllRequest, InferRowsRequest, InferRowsResponse};
 use starling_rows::messages::ExtraField;
 use starling_rows::model::ColumnSpec;
 use starling_rows::stream::OutputRanks;
@@ -246,6 +246,16 @@ impl ClusterScorer {
         }
     }
 
+    /// Passes on the responses to one `InferRows` call. They may leave rows out.
+    pub(super) async fn answer_rows(
+        &self,
+        part: usize,
+        rows: InferRowsRequest,
+        take: impl FnMut(InferRowsResponse),
+    ) {
+        row_calls::call(&self.connections[part % self.connections.len()], rows, RESPONSE_TIMEOUT, take).await;
+    }
+
     /// Answers requests in their order. `part` is the number of the part to which they belong, and `rows` are the places
     /// of those that were made from rows. Fails if some of them may be answered later.
     pub(super) async fn answer(
@@ -405,7 +415,7 @@ async fn infer_with_retries(
 
 /// A key that is not text or is too long is replaced by hexadecimal digits, so that it still determines the
 /// route.
-fn routing_key(key: &[u8]) -> String {
+pub(super) fn routing_key(key: &[u8]) -> String {
     match str::from_utf8(key) {
         Ok(text) if key.len() <= ROUTING_KEY_BYTES_MAX => text.to_owned(),
         _ if key.len() * 2 <= ROUTING_KEY_BYTES_MAX => hex::encode(key),

@@ -6,5 +6,6 @@ pub mod looked_up;
 pub mod pipeline;
 mod row_calls;
 pub mod stream;
+mod stream_answers;
 pub mod stream_scorer;
 pub mod table_request;

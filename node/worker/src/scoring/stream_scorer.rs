@@ -2,6 +2,7 @@
 //! process.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,32 +10,22 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::json;
-use starling_api::rest::decode::{OutputForm, decode, decode_raw};
-use starling_api::rest::encode::encode;
+use starling_api::rest::decode::{decode, decode_raw};
 use starling_control::jobs::{OnOutage, Values};
-use starling_engine::tensor::respond::{EXTRA_PARAMETER, mark_missing_texts};
-use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
-use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_proto::inference::{InferParameter, ModelInferRequest};
+use starling_proto::messages::{InferRowsRequest, InferRowsResponse};
 use starling_rows::mapping::MapOptions;
-use starling_rows::messages::{self, ExtraField, RowRequest};
+use starling_rows::messages::{self, ExtraField, MessageTable, RowRequest};
 use starling_rows::model::{ColumnSpec, RowModel};
-use starling_rows::stream::{Incoming, MessageScorer, OnCommit, Outgoing, OutputRanks, RowOutputs};
+use starling_rows::stream::{Incoming, MessageScorer, OnCommit, Outgoing, OutputRanks};
 use tokio::runtime::Handle;
 
-use super::cluster_scorer::{ClusterScorer, MessageResult};
+use super::cluster_scorer::{ClusterScorer, routing_key};
 use super::local_scorer::LocalScorer;
-use super::table_request;
+use super::stream_answers::{Form, write, write_together};
+use super::{row_calls, table_request};
 use crate::ScoringError;
-
-/// Parameters of an answer, and the headers that pass them on.
-const HEADERS: [(&str, &str); 4] = [
-    ("starling_version", "starling-version"),
-    ("starling_decision", "starling-decision"),
-    ("starling_epoch", "starling-epoch"),
-    ("starling_defaults", "starling-defaults"),
-];
 
 pub enum ModelLocation {
     /// Any node, with the version that the route chooses.
@@ -93,17 +84,6 @@ pub struct StreamScorer {
 struct MessageRequest {
     request: ModelInferRequest,
     form: Form,
-}
-
-enum Form {
-    /// The fields of the message, with the answer.
-    Row(RowRequest),
-    /// The output tensors, for a row that a schema describes.
-    Decoded,
-    /// An answer of the Open Inference Protocol.
-    Protocol,
-    /// Only the contents of the outputs.
-    Tensors,
 }
 
 impl MessageScorer for StreamScorer {
@@ -206,16 +186,95 @@ impl StreamScorer {
         })
     }
 
+    /// Sends the messages that need no conversion as tables, and makes a request of each other one.
     fn score_part(&self, part: usize, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+        let (ModelLocation::Cluster(cluster), false) = (&self.model, self.values == Values::Tensors) else {
+            return self.score_each(part, incoming, true);
+        };
+        let (mut results, mut takes_rows) = (Vec::from_iter(incoming.iter().map(|_| None)), true);
+        let is_row = |(_, it): &(usize, &Incoming<'_>)| !it.is_decoded && !is_of_protocol(it.value);
+        let (places, values): (Vec<_>, Vec<_>) =
+            incoming.iter().enumerate().filter(is_row).map(|(place, it)| (place, it.value)).unzip();
+        let default_key =
+            self.parameters.get("routing_key").and_then(InferParameter::as_text).unwrap_or_default();
+        for table in messages::read_tables(&values, cluster.inputs(), cluster.extra(), &self.options) {
+            let place = |row: usize| places[table.places[row]];
+            let keys = (0..table.places.len()).map(|row| incoming[place(row)].key);
+            let mut keys =
+                Vec::from_iter(keys.map(|key| key.map_or_else(|| default_key.to_owned(), routing_key)));
+            for rows in
+                row_calls::ranges(keys.iter().enumerate().map(|(row, key)| table.bytes(row) + key.len()))
+            {
+                // After a failure, another call of this kind would only wait as long.
+                if takes_rows {
+                    let keys = keys[rows.clone()].iter_mut().map(std::mem::take).collect();
+                    let answers = self.score_rows(cluster, part, (&table, rows.clone()), keys);
+                    takes_rows = answers.len() == rows.len();
+                    answers.into_iter().for_each(|(row, answer)| results[place(row)] = Some(answer));
+                }
+            }
+        }
+        let open = results.iter_mut().zip(incoming).filter(|(result, _)| result.is_none());
+        let (open, others): (Vec<_>, Vec<_>) = open.map(|(result, it)| (result, Incoming { ..*it })).unzip();
+        for (result, answer) in open.into_iter().zip(self.score_each(part, &others, takes_rows)?) {
+            *result = Some(answer);
+        }
+        Ok(results.into_iter().flatten().collect())
+    }
+
+    /// Returns the rows that have a result. The others may get one later, or from another node.
+    fn score_rows(
+        &self,
+        cluster: &ClusterScorer,
+        part: usize,
+        (table, rows): (&MessageTable, Range<usize>),
+        keys: Vec<String>,
+    ) -> Vec<(usize, Outgoing)> {
+        let mut request = table_request::request(table.tensors(rows.clone()));
+        self.address(&mut request, None);
+        let in_table = |row: &u32| rows.clone().nth(*row as usize);
+        let (mut results, mut alone) = (Vec::with_capacity(rows.len()), Vec::new());
+        let take = |response: InferRowsResponse| {
+            let Some(rows) = response.rows.iter().map(in_table).collect::<Option<Vec<usize>>>() else {
+                return;
+            };
+            match write_together(table, &rows, &response) {
+                Some(written) => results.extend(rows.into_iter().zip(written)),
+                None => alone.extend(row_calls::by_row(response)),
+            }
+        };
+        self.runtime.block_on(cluster.answer_rows(
+            part,
+            InferRowsRequest { request: Some(request), keys },
+            take,
+        ));
+        let alone = alone.into_iter().filter_map(|(row, answer)| Some((in_table(&row)?, answer)));
+        let (rows, answers): (Vec<_>, Vec<_>) = alone.unzip();
+        let forms = rows.iter().map(|row| Ok(Form::Row(table.row(*row)))).collect();
+        results.extend(rows.into_iter().zip(write(forms, answers, &self.has_left_out_fields)));
+        results
+    }
+
+    fn address(&self, request: &mut ModelInferRequest, key: Option<&[u8]>) {
+        if let ModelLocation::Cluster(cluster) = &self.model {
+            cluster.address(request, key);
+        }
+        for (name, value) in &self.parameters {
+            request.parameters.entry(name.clone()).or_insert_with(|| value.clone());
+        }
+    }
+
+    /// `takes_rows` says whether to try `InferRows`.
+    fn score_each(
+        &self,
+        part: usize,
+        incoming: &[Incoming<'_>],
+        takes_rows: bool,
+    ) -> Result<Vec<Outgoing>, String> {
         let (mut requests, mut forms) = (Vec::with_capacity(incoming.len()), Vec::new());
         for (parsed, message) in self.runtime.block_on(self.read(incoming))?.into_iter().zip(incoming) {
             forms.push(parsed.map(|MessageRequest { mut request, form }| {
-                if let ModelLocation::Cluster(cluster) = &self.model {
-                    cluster.address(&mut request, message.key);
-                }
-                for (name, value) in &self.parameters {
-                    request.parameters.entry(name.clone()).or_insert_with(|| value.clone());
-                }
+                self.address(&mut request, message.key);
                 requests.push(request);
                 form
             }));
@@ -226,7 +285,7 @@ impl StreamScorer {
                     .iter()
                     .flatten()
                     .enumerate()
-                    .filter(|(_, form)| matches!(form, Form::Row(_) | Form::Decoded));
+                    .filter(|(_, form)| takes_rows && matches!(form, Form::Row(_) | Form::Decoded));
                 let rows: Vec<usize> = rows.map(|(place, _)| place).collect();
                 self.runtime.block_on(cluster.answer(part, requests, &rows))?
             }
@@ -339,196 +398,4 @@ fn is_of_protocol(value: &[u8]) -> bool {
     // Most messages are rows, which this check recognises without parsing them.
     str::from_utf8(value).is_ok_and(|text| text.contains("\"datatype\""))
         && serde_json::from_slice::<Request>(value).is_ok()
-}
-
-/// A row of a message, with the answer to it.
-type Row = (RowRequest, ModelInferResponse);
-
-/// Writes the answer to each message, or the reason why it has none. `answers` are those to the messages that
-/// could be read.
-fn write(
-    forms: Vec<Result<Form, String>>,
-    answers: Vec<MessageResult>,
-    has_left_out_fields: &AtomicBool,
-) -> Vec<Outgoing> {
-    let (mut answers, mut rows) = (answers.into_iter(), Vec::with_capacity(forms.len()));
-    let mut finish = |form: Result<Form, String>| {
-        let answer = form.and_then(|form| Ok((form, answers.next().ok_or("it was not asked")??)));
-        match answer {
-            Ok((Form::Row(row_request), mut answer)) => {
-                mark_missing_texts(&mut answer);
-                rows.push((row_request, answer));
-                None
-            }
-            Ok((Form::Decoded, mut answer)) => {
-                while let Some(at) =
-                    answer.outputs.iter().position(|it| it.parameters.contains_key(EXTRA_PARAMETER))
-                {
-                    has_left_out_fields.store(true, Relaxed);
-                    answer.outputs.remove(at);
-                    answer.raw_output_contents.remove(at);
-                }
-                Some(as_outputs(answer))
-            }
-            Ok((Form::Protocol, answer)) => Some(in_protocol(&answer)),
-            Ok((Form::Tensors, answer)) => Some(in_tensors(&answer)),
-            Err(why) => Some(Outgoing::Refused(why)),
-        }
-    };
-    // `None` stands for a row.
-    let others: Vec<Option<Outgoing>> = forms.into_iter().map(&mut finish).collect();
-    let written = write_rows(&rows).into_iter().zip(&rows);
-    let mut written = written.map(|(value, (_, answer))| outgoing(value, headers(answer)));
-    let not_written = || Outgoing::Refused("it was not written".to_owned());
-    others.into_iter().map(|other| other.or_else(|| written.next()).unwrap_or_else(not_written)).collect()
-}
-
-/// Writes the answers to similar rows together, which costs much less.
-fn write_rows(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
-    let are_alike =
-        |(one, answer): &Row, (next, other): &Row| one.is_like(next) && answer.outputs == other.outputs;
-    rows.chunk_by(are_alike).flat_map(write_alike).collect()
-}
-
-fn write_alike(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
-    let row_requests: Vec<&RowRequest> = rows.iter().map(|(row_request, _)| row_request).collect();
-    let outputs = table_request::outputs(joined(rows));
-    match outputs.and_then(|outputs| messages::write(&row_requests, &outputs)) {
-        Ok(answers) => answers.into_iter().map(Ok).collect(),
-        Err(why) if rows.len() == 1 => vec![Err(why)],
-        // An odd answer must not spoil the others.
-        Err(_) => rows.chunks(1).flat_map(write_alike).collect(),
-    }
-}
-
-/// Joins answers to single rows, which have the same outputs, to one answer to all rows.
-fn joined(rows: &[Row]) -> ModelInferResponse {
-    let Some((_, first)) = rows.first() else { return ModelInferResponse::default() };
-    let output = |output: &InferOutputTensor| {
-        let of_row = match &output.shape[..] {
-            [1, of_row @ ..] => of_row,
-            whole => whole,
-        };
-        InferOutputTensor { shape: [&[rows.len() as i64][..], of_row].concat(), ..output.clone() }
-    };
-    let raw = |index: usize| match rows {
-        [(_, alone)] => alone.raw_output_contents[index].clone(),
-        _ => {
-            let raw = rows.iter().filter_map(|(_, answer)| answer.raw_output_contents.get(index));
-            raw.map(|raw| &raw[..]).collect::<Vec<&[u8]>>().concat().into()
-        }
-    };
-    ModelInferResponse {
-        outputs: first.outputs.iter().map(output).collect(),
-        raw_output_contents: (0..first.raw_output_contents.len()).map(raw).collect(),
-        ..ModelInferResponse::default()
-    }
-}
-
-fn as_outputs(response: ModelInferResponse) -> Outgoing {
-    let (version, headers) = (response.model_version.clone(), headers(&response));
-    match table_request::outputs(response) {
-        Ok(tensors) => {
-            Outgoing::Outputs(RowOutputs { version, tensors, rows: 1, ranks: Arc::default(), headers })
-        }
-        Err(why) => Outgoing::Refused(why),
-    }
-}
-
-fn in_protocol(answer: &ModelInferResponse) -> Outgoing {
-    let value = encode(answer, &[], &OutputForm::default())
-        .map(|encoded| encoded.body)
-        .map_err(|error| error.to_string());
-    outgoing(value, headers(answer))
-}
-
-fn in_tensors(answer: &ModelInferResponse) -> Outgoing {
-    let output = answer.outputs.iter().zip(&answer.raw_output_contents).map(|(output, raw)| {
-        json!({ "name": output.name, "datatype": output.datatype, "shape": output.shape, "bytes": raw.len() })
-    });
-    let mut headers = headers(answer);
-    headers.push(("starling-outputs", output.collect::<serde_json::Value>().to_string()));
-    Outgoing::Message(answer.raw_output_contents.concat(), headers)
-}
-
-fn outgoing(value: Result<Vec<u8>, String>, headers: Vec<(&'static str, String)>) -> Outgoing {
-    match value {
-        Ok(value) => Outgoing::Message(value, headers),
-        Err(why) => Outgoing::Refused(why),
-    }
-}
-
-fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
-    let header_of = |(name, header): &(&str, &'static str)| {
-        Some((*header, answer.parameters.get(*name)?.parameter_choice.as_ref()?.to_text().into_owned()))
-    };
-    HEADERS.iter().filter_map(header_of).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use starling_proto::inference::InferParameter;
-    use starling_proto::inference::infer_parameter::ParameterChoice;
-    use starling_rows::model::Element;
-
-    use super::*;
-
-    /// The answer of a version that has this one output.
-    fn answer(version: &str, output: &str, values: &[f32]) -> MessageResult {
-        let parameter_choice = Some(ParameterChoice::StringParam(version.to_owned()));
-        let output = InferOutputTensor {
-            name: output.to_owned(),
-            datatype: "FP32".to_owned(),
-            shape: vec![1, values.len() as i64],
-            ..InferOutputTensor::default()
-        };
-        let raw: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
-        Ok(ModelInferResponse {
-            parameters: [("starling_version".to_owned(), InferParameter { parameter_choice })].into(),
-            outputs: vec![output],
-            raw_output_contents: vec![raw.into()],
-            ..ModelInferResponse::default()
-        })
-    }
-
-    #[tokio::test]
-    async fn each_message_has_its_own_answer_whatever_those_beside_it_get() {
-        let input = ColumnSpec::new("x", Element::Fp32, &[-1, 1]);
-        let messages: [&[u8]; 6] = [
-            br#"{"id": 1, "x": 1}"#,
-            br#"{"id": 2, "x": 1}"#,
-            b"{",
-            br#"{"id": 3, "x": 1}"#,
-            br#"{"id": 4, "x": 1}"#,
-            br#"{"x": 1}"#,
-        ];
-        let row_requests = messages::read(&messages, &[input], &MapOptions::default()).await.unwrap();
-        let forms = row_requests.into_iter().map(|row_request| row_request.map(Form::Row)).collect();
-        let answers = vec![
-            answer("v1", "y", &[0.5]),
-            answer("v1", "y", &[1.5]),
-            Err("the model refuses it".to_owned()),
-            answer("v2", "z", &[1.0, 2.0]),
-            answer("v1", "y", &[2.5]),
-        ];
-        let written =
-            write(forms, answers, &AtomicBool::default()).into_iter().map(|outgoing| match outgoing {
-                Outgoing::Message(value, headers) => {
-                    format!("{}: {}", headers[0].1, String::from_utf8_lossy(&value))
-                }
-                Outgoing::Refused(why) => why.chars().take(20).collect(),
-                Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
-            });
-        assert_eq!(
-            written.collect::<Vec<_>>(),
-            [
-                r#"v1: {"id":1,"x":1,"y":0.5}"#,
-                r#"v1: {"id":2,"x":1,"y":1.5}"#,
-                "it is no JSON object",
-                "the model refuses it",
-                r#"v2: {"id":4,"x":1,"z":[1.0,2.0]}"#,
-                r#"v1: {"x":1,"y":2.5}"#,
-            ]
-        );
-    }
 }

@@ -1,0 +1,260 @@
+//! Turns the responses of a model into the messages that a stream writes.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use serde_json::json;
+use starling_api::rest::decode::OutputForm;
+use starling_api::rest::encode::encode;
+use starling_engine::tensor::respond::{EXTRA_PARAMETER, mark_missing_texts};
+use starling_proto::inference::ModelInferResponse;
+use starling_proto::inference::model_infer_response::InferOutputTensor;
+use starling_proto::messages::InferRowsResponse;
+use starling_rows::messages::{self, MessageTable, RowRequest};
+use starling_rows::stream::{Outgoing, RowOutputs};
+
+use super::cluster_scorer::MessageResult;
+use super::table_request;
+
+const DECISION_HEADER: &str = "starling-decision";
+const DEFAULTS_HEADER: &str = "starling-defaults";
+/// Parameters of an answer, and the headers that pass them on.
+const HEADERS: [(&str, &str); 4] = [
+    ("starling_version", "starling-version"),
+    ("starling_decision", DECISION_HEADER),
+    ("starling_epoch", "starling-epoch"),
+    ("starling_defaults", DEFAULTS_HEADER),
+];
+
+pub(super) enum Form {
+    /// The fields of the message, with the answer.
+    Row(RowRequest),
+    /// The output tensors, for a row that a schema describes.
+    Decoded,
+    /// An answer of the Open Inference Protocol.
+    Protocol,
+    /// Only the contents of the outputs.
+    Tensors,
+}
+
+/// A row of a message, with the answer to it.
+type Row = (RowRequest, ModelInferResponse);
+
+/// Writes the answer to each message, or the reason why it has none. `answers` are those to the messages that
+/// could be read.
+pub(super) fn write(
+    forms: Vec<Result<Form, String>>,
+    answers: Vec<MessageResult>,
+    has_left_out_fields: &AtomicBool,
+) -> Vec<Outgoing> {
+    let (mut answers, mut rows) = (answers.into_iter(), Vec::with_capacity(forms.len()));
+    let mut finish = |form: Result<Form, String>| {
+        let answer = form.and_then(|form| Ok((form, answers.next().ok_or("it was not asked")??)));
+        match answer {
+            Ok((Form::Row(row_request), mut answer)) => {
+                mark_missing_texts(&mut answer);
+                rows.push((row_request, answer));
+                None
+            }
+            Ok((Form::Decoded, mut answer)) => {
+                while let Some(at) =
+                    answer.outputs.iter().position(|it| it.parameters.contains_key(EXTRA_PARAMETER))
+                {
+                    has_left_out_fields.store(true, Relaxed);
+                    answer.outputs.remove(at);
+                    answer.raw_output_contents.remove(at);
+                }
+                Some(as_outputs(answer))
+            }
+            Ok((Form::Protocol, answer)) => Some(in_protocol(&answer)),
+            Ok((Form::Tensors, answer)) => Some(in_tensors(&answer)),
+            Err(why) => Some(Outgoing::Refused(why)),
+        }
+    };
+    // `None` stands for a row.
+    let others: Vec<Option<Outgoing>> = forms.into_iter().map(&mut finish).collect();
+    let written = write_rows(&rows).into_iter().zip(&rows);
+    let mut written = written.map(|(value, (_, answer))| outgoing(value, headers(answer)));
+    let not_written = || Outgoing::Refused("it was not written".to_owned());
+    others.into_iter().map(|other| other.or_else(|| written.next()).unwrap_or_else(not_written)).collect()
+}
+
+/// Writes the answers to similar rows together, which costs much less.
+fn write_rows(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
+    let are_alike =
+        |(one, answer): &Row, (next, other): &Row| one.is_like(next) && answer.outputs == other.outputs;
+    rows.chunk_by(are_alike).flat_map(write_alike).collect()
+}
+
+fn write_alike(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
+    let row_requests: Vec<&RowRequest> = rows.iter().map(|(row_request, _)| row_request).collect();
+    let outputs = table_request::outputs(joined(rows));
+    match outputs.and_then(|outputs| messages::write(&row_requests, &outputs)) {
+        Ok(answers) => answers.into_iter().map(Ok).collect(),
+        Err(why) if rows.len() == 1 => vec![Err(why)],
+        // An odd answer must not spoil the others.
+        Err(_) => rows.chunks(1).flat_map(write_alike).collect(),
+    }
+}
+
+/// Joins answers to single rows, which have the same outputs, to one answer to all rows.
+fn joined(rows: &[Row]) -> ModelInferResponse {
+    let Some((_, first)) = rows.first() else { return ModelInferResponse::default() };
+    let output = |output: &InferOutputTensor| {
+        let of_row = match &output.shape[..] {
+            [1, of_row @ ..] => of_row,
+            whole => whole,
+        };
+        InferOutputTensor { shape: [&[rows.len() as i64][..], of_row].concat(), ..output.clone() }
+    };
+    let raw = |index: usize| match rows {
+        [(_, alone)] => alone.raw_output_contents[index].clone(),
+        _ => {
+            let raw = rows.iter().filter_map(|(_, answer)| answer.raw_output_contents.get(index));
+            raw.map(|raw| &raw[..]).collect::<Vec<&[u8]>>().concat().into()
+        }
+    };
+    ModelInferResponse {
+        outputs: first.outputs.iter().map(output).collect(),
+        raw_output_contents: (0..first.raw_output_contents.len()).map(raw).collect(),
+        ..ModelInferResponse::default()
+    }
+}
+
+fn as_outputs(response: ModelInferResponse) -> Outgoing {
+    let (version, headers) = (response.model_version.clone(), headers(&response));
+    match table_request::outputs(response) {
+        Ok(tensors) => {
+            Outgoing::Outputs(RowOutputs { version, tensors, rows: 1, ranks: Arc::default(), headers })
+        }
+        Err(why) => Outgoing::Refused(why),
+    }
+}
+
+fn in_protocol(answer: &ModelInferResponse) -> Outgoing {
+    let value = encode(answer, &[], &OutputForm::default())
+        .map(|encoded| encoded.body)
+        .map_err(|error| error.to_string());
+    outgoing(value, headers(answer))
+}
+
+fn in_tensors(answer: &ModelInferResponse) -> Outgoing {
+    let output = answer.outputs.iter().zip(&answer.raw_output_contents).map(|(output, raw)| {
+        json!({ "name": output.name, "datatype": output.datatype, "shape": output.shape, "bytes": raw.len() })
+    });
+    let mut headers = headers(answer);
+    headers.push(("starling-outputs", output.collect::<serde_json::Value>().to_string()));
+    Outgoing::Message(answer.raw_output_contents.concat(), headers)
+}
+
+fn outgoing(value: Result<Vec<u8>, String>, headers: Vec<(&'static str, String)>) -> Outgoing {
+    match value {
+        Ok(value) => Outgoing::Message(value, headers),
+        Err(why) => Outgoing::Refused(why),
+    }
+}
+
+fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
+    let header_of = |(name, header): &(&str, &'static str)| {
+        Some((*header, answer.parameters.get(*name)?.parameter_choice.as_ref()?.to_text().into_owned()))
+    };
+    HEADERS.iter().filter_map(header_of).collect()
+}
+
+/// Writes the answers to the rows of a table that ran together, without taking their response apart. `None` if it is
+/// another kind of response, or if some row cannot be written.
+pub(super) fn write_together(
+    table: &MessageTable,
+    rows: &[usize],
+    response: &InferRowsResponse,
+) -> Option<Vec<Outgoing>> {
+    let answer =
+        response.answer.as_ref().filter(|answer| rows.len() > 1 && answer.error_message.is_empty())?;
+    let mut answer = answer.infer_response.clone()?;
+    mark_missing_texts(&mut answer);
+    let shared = headers(&answer);
+    let values = table.write(rows, &table_request::outputs(answer).ok()?).ok()?;
+    let message = |(place, value)| {
+        let header = |(_, header): &(&str, &'static str)| {
+            let own = match *header {
+                DECISION_HEADER => response.decisions.get(place),
+                DEFAULTS_HEADER => response.defaults.get(place),
+                _ => None,
+            };
+            let shared = || shared.iter().find(|(name, _)| name == header).map(|(_, text)| text);
+            Some((*header, own.filter(|text: &&String| !text.is_empty()).or_else(shared)?.clone()))
+        };
+        Outgoing::Message(value, HEADERS.iter().filter_map(header).collect())
+    };
+    Some(values.into_iter().enumerate().map(message).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::inference::InferParameter;
+    use starling_proto::inference::infer_parameter::ParameterChoice;
+    use starling_rows::mapping::MapOptions;
+    use starling_rows::model::{ColumnSpec, Element};
+
+    use super::*;
+
+    /// The answer of a version that has this one output.
+    fn answer(version: &str, output: &str, values: &[f32]) -> MessageResult {
+        let parameter_choice = Some(ParameterChoice::StringParam(version.to_owned()));
+        let output = InferOutputTensor {
+            name: output.to_owned(),
+            datatype: "FP32".to_owned(),
+            shape: vec![1, values.len() as i64],
+            ..InferOutputTensor::default()
+        };
+        let raw: Vec<u8> = values.iter().flat_map(|value| value.to_le_bytes()).collect();
+        Ok(ModelInferResponse {
+            parameters: [("starling_version".to_owned(), InferParameter { parameter_choice })].into(),
+            outputs: vec![output],
+            raw_output_contents: vec![raw.into()],
+            ..ModelInferResponse::default()
+        })
+    }
+
+    #[tokio::test]
+    async fn each_message_has_its_own_answer_whatever_those_beside_it_get() {
+        let input = ColumnSpec::new("x", Element::Fp32, &[-1, 1]);
+        let messages: [&[u8]; 6] = [
+            br#"{"id": 1, "x": 1}"#,
+            br#"{"id": 2, "x": 1}"#,
+            b"{",
+            br#"{"id": 3, "x": 1}"#,
+            br#"{"id": 4, "x": 1}"#,
+            br#"{"x": 1}"#,
+        ];
+        let row_requests = messages::read(&messages, &[input], &MapOptions::default()).await.unwrap();
+        let forms = row_requests.into_iter().map(|row_request| row_request.map(Form::Row)).collect();
+        let answers = vec![
+            answer("v1", "y", &[0.5]),
+            answer("v1", "y", &[1.5]),
+            Err("the model refuses it".to_owned()),
+            answer("v2", "z", &[1.0, 2.0]),
+            answer("v1", "y", &[2.5]),
+        ];
+        let written =
+            write(forms, answers, &AtomicBool::default()).into_iter().map(|outgoing| match outgoing {
+                Outgoing::Message(value, headers) => {
+                    format!("{}: {}", headers[0].1, String::from_utf8_lossy(&value))
+                }
+                Outgoing::Refused(why) => why.chars().take(20).collect(),
+                Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => String::new(),
+            });
+        assert_eq!(
+            written.collect::<Vec<_>>(),
+            [
+                r#"v1: {"id":1,"x":1,"y":0.5}"#,
+                r#"v1: {"id":2,"x":1,"y":1.5}"#,
+                "it is no JSON object",
+                "the model refuses it",
+                r#"v2: {"id":4,"x":1,"z":[1.0,2.0]}"#,
+                r#"v1: {"x":1,"y":2.5}"#,
+            ]
+        );
+    }
+}
