@@ -100,6 +100,10 @@ impl ModelLoader for Versions {
         let model = Box::pin(LocalScorer::open(ModelFile::at(path), options, pipeline::threads())).await;
         let model = model.map_err(|error| error.to_string())?;
         model.require_logged_parameters(&[&self.hashed[..], &self.dropped[..]].concat())?;
-        Ok(ReplayedModel { model: Arc::new(model).for_replay(), named_matrix })
+        let required = other.iter().flat_map(|other| &other.inputs).filter(|input| !input.optional);
+        let required = required.map(|input| input.name.as_str());
+        let dropped = names::matching(&self.dropped, required.clone());
+        let shared_inputs = required.filter(|name| !dropped.contains(name)).map(str::to_owned).collect();
+        Ok(ReplayedModel { model: Arc::new(model).for_replay(), named_matrix, shared_inputs })
     }
 }

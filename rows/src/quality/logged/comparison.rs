@@ -72,7 +72,9 @@ pub(super) async fn add_to(
             continue;
         }
         wanted.sort_unstable_by_key(|case| (case.origin.group, case.origin.position));
-        let origins: Vec<LogPosition> = wanted.iter().map(|case| case.origin).collect();
+        let is_of_other =
+            |case: &Case| matches!(case.predictions[1 - side], Some((Source::Served | Source::Shadow, _)));
+        let origins = Vec::from_iter(wanted.iter().map(|case| (case.origin, is_of_other(case))));
         let replayed = async {
             let model = pair.loader.load(side).await?;
             let keep = |at: usize, score: (&str, &[f64]), class: u16| {

@@ -39,15 +39,17 @@ pub struct ReplayedModel {
     pub model: Arc<dyn RowModel>,
     /// The name of a matrix and those of its columns. The log may have one form, and the model take the other.
     pub named_matrix: Option<(String, Vec<String>)>,
+    /// Inputs that the other version of the pair requires too. In the requests that it has answered, NULL is a missing value.
+    pub shared_inputs: Vec<String>,
 }
 
 /// Calls `keep` with the index into `origins`, the score and the class of each row. `origins` are sorted by their
-/// place in the log. If some rows were skipped, returns the rest of a sentence about the version that says why.
+/// place in the log, and say whether the other version has answered the request. If some rows were skipped, returns the rest of a sentence about the version that says why.
 pub(super) async fn replay(
     measurement: &QualityMeasurement<'_>,
     replayed: &ReplayedModel,
     groups: &[RowGroup],
-    origins: &[LogPosition],
+    origins: &[(LogPosition, bool)],
     classes: &mut Dictionary,
     keep: impl FnMut(usize, (&str, &[f64]), u16),
 ) -> Result<Option<String>, RowsError> {
@@ -61,12 +63,14 @@ pub(super) async fn replay(
     let scored = one_column_per_output(Arc::clone(model), Arc::default());
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
     let (mut first, mut incomplete, mut waiting) = (0, None, Vec::<RecordBatch>::new());
-    for origins in origins.chunk_by(|one, other| one.group == other.group) {
-        let positions: Vec<u32> = origins.iter().map(|origin| origin.position).collect();
-        for batch in groups[origins[0].group as usize].read(&fields, Some(&positions)).await? {
+    for origins in origins.chunk_by(|one, other| one.0.group == other.0.group) {
+        let positions: Vec<u32> = origins.iter().map(|(origin, _)| origin.position).collect();
+        let mut unread = origins;
+        for batch in groups[origins[0].0.group as usize].read(&fields, Some(&positions)).await? {
             let batch = batch?;
             let indexes = Int64Array::from_iter_values(first..first + batch.rows as i64);
             first += batch.rows as i64;
+            let origins = unread.split_off(..batch.rows).unwrap_or_default();
             let mut columns: Vec<(&str, ArrayRef)> = vec![(INDEX, Arc::new(indexes))];
             if !logged.is_empty() {
                 let named = logged.iter().zip(&batch.fields[first_parameter..]);
@@ -75,12 +79,16 @@ pub(super) async fn replay(
             }
             let mut is_complete = vec![true; batch.rows];
             for feed @ Feed { input, .. } in &feeds {
-                // NULL means that the request did not have the input. A missing number was logged as NaN.
-                let values = feed.values(&batch)?;
+                // A missing number is logged as NaN, but a missing string as NULL, like an input that was not sent.
+                let logged = feed.own.and_then(|own| batch.fields[own].first());
+                let gaps =
+                    logged.filter(|_| input.takes_gaps && replayed.shared_inputs.contains(&input.name));
+                let values = feed.values(&batch)?.or_else(|| gaps.cloned());
                 if values.is_some() || !input.optional {
-                    for row in (0..batch.rows)
-                        .filter(|row| values.as_ref().is_none_or(|values| values.is_null(*row)))
-                    {
+                    let is_gap =
+                        |row: usize| gaps.is_some() && origins.get(row).is_some_and(|origin| origin.1);
+                    let is_null = |row: usize| values.as_ref().is_none_or(|values| values.is_null(row));
+                    for row in (0..batch.rows).filter(|row| is_null(*row) && !is_gap(*row)) {
                         incomplete.get_or_insert(&input.name);
                         is_complete[row] = false;
                     }
@@ -103,7 +111,9 @@ pub(super) async fn replay(
     }
     Box::pin(score_batches(&scored, waiting, &quarantine, &mut receiver)).await?;
     Ok(match (incomplete, quarantine.first()) {
-        (Some(input), _) => Some(format!("needs the input '{input}', which logged requests lack")),
+        (Some(input), _) => {
+            Some(format!("needs the input '{input}', for which logged requests have no value"))
+        }
         (None, Some(first)) => {
             // The place of the row is in a temporary file.
             let reason = first.split_once(": ").map_or(first.as_str(), |(_, reason)| reason);
