@@ -6,10 +6,11 @@ use starling_api::process::exit;
 
 fn main() {
     let code = std::panic::catch_unwind(|| {
-        starling_cli::Cli::typed().run(|args| {
+        let cli = starling_cli::Cli::typed();
+        if cli.has_memory_limit() {
             allocator::purge_soon();
-            starling_node::serve::run(args)
-        })
+        }
+        cli.run(starling_node::serve::run)
     });
     exit::end(code.unwrap_or(exit::PANICKED))
 }

@@ -231,6 +231,16 @@ impl Cli {
         })
     }
 
+    /// Whether the process is a node or its query worker, whose free memory counts against their limits.
+    pub fn has_memory_limit(&self) -> bool {
+        match self.command {
+            CliCommand::Serve(_) => true,
+            #[cfg(feature = "tables")]
+            CliCommand::RecordWork => true,
+            _ => false,
+        }
+    }
+
     /// Runs the command. Errors go to stderr and determine the exit code, which is returned.
     pub fn run(self, serve: fn(ServeArgs) -> u8) -> u8 {
         #[cfg(feature = "tables")]

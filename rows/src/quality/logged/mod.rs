@@ -147,6 +147,8 @@ impl QualityMeasurement<'_> {
             Box::pin(comparison::add_to(&mut report, self, pair, (&labels, &outputs, &groups), joined))
                 .await?;
         } else {
+            // The metrics need the memory.
+            drop(std::mem::take(&mut labels.entries));
             let values = joined.labelled.iter().flat_map(|version| &version.rows).map(|row| row.label);
             let reader = QueryReader::new(
                 query,
