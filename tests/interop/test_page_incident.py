@@ -23,6 +23,15 @@ sample = {"contract": ["month", "year"]}
 def predict(rows):
     return {"churn": np.array([{"month": 0.5, "year": 0.25}[str(contract)] for contract in rows["contract"]])}
 """
+MARKUP = "<b>&</b><script>broken = true</script>"
+FAILING = f"""
+import numpy as np
+sample = {{"<i>x": [1.0]}}
+def predict(rows):
+    if rows["<i>x"][0] < 0:
+        raise RuntimeError("{MARKUP}")
+    return {{"y": np.asarray(rows["<i>x"])}}
+"""
 OVERLAPS = """() => [...document.querySelectorAll("svg.area")].flatMap((area) => {
   const texts = [...area.querySelectorAll("text")].map((text) => [text.textContent, text.getBoundingClientRect()]);
   const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top + 2 < b.bottom && b.top + 2 < a.bottom;
@@ -121,6 +130,49 @@ class Incident(unittest.TestCase):
         page = self.visit("models/risk")
         page.get_by_role("button", name="Send request").click()
         expect(page.get_by_role("cell", name="0.5", exact=True)).to_be_visible()
+
+    def test_the_page_of_a_version_shows_each_token_what_the_command_line_shows_it(self):
+        (folder / "price").mkdir()
+        (folder / "price/model.py").write_text(FAILING)
+        push("price", "v1", folder / "price")
+        echo_model("price", "v2")
+        self.assertEqual(node.post("/v1/models/price:predict", [{"<i>x": -1.0}])[0], 500)
+        commands = [("describe", "model", "price"), ("logs", "--model", "price")]
+        for command in commands:
+            eventually("the error is reported", lambda command=command: MARKUP in node.run(*command))
+
+        def section(title):
+            return page.locator("section", has=page.get_by_role("heading", name=title))
+
+        page = self.visit("models/price")
+        page.locator("th").get_by_role("link", name="v1", exact=True).first.click()
+        expect(page.locator("h1")).to_have_text("v1")
+        for row in ("Traffic 100%", "Source an upload", "Engine Python", "<i>x FP64 [any]", "y FP64 [any]"):
+            expect(page.get_by_role("row", name=row)).to_be_visible()
+        expect(page.get_by_role("row", name="Packages")).to_contain_text("numpy")
+        expect(section("Nodes").get_by_role("row")).to_have_text(f"Node {node.node_id()}loaded")
+        expect(section("Why requests fail")).to_contain_text(MARKUP)
+        expect(section("Exceptions and warnings")).to_contain_text(MARKUP)
+        expect(page.locator("main i, main script")).to_have_count(0)
+        other = text_of("models/price/versions/v2")
+        self.assertIn("ONNX Runtime", other)
+        self.assertNotIn("broken = true", other)
+        self.assertEqual(node.ask("GET", "/ui/models/price/versions/v3")[0], 404)
+
+        for role, model in [("viewer", "price"), ("deployer", "price"), ("deployer", "eta")]:
+            with self.subTest(role=role, model=model):
+                token = node.run("token", "create", f"{role}-{model}", "--role", role, "--models", model).strip()
+                page = self.visit("sign-in?back=models/price/versions/v1")
+                page.get_by_label("Token").fill(token)
+                with page.expect_navigation():
+                    page.get_by_role("button", name="Sign in").click()
+                shown = page.locator("main").text_content()
+                for title, command in zip(("Why requests fail", "Exceptions and warnings"), commands, strict=True):
+                    is_on_page = MARKUP in "".join(section(title).all_text_contents())
+                    self.assertEqual(is_on_page, MARKUP in node.attempt(*command, token=token).stdout, title)
+                self.assertEqual(MARKUP in shown, (role, model) == ("deployer", "price"))
+                described = node.attempt("describe", "version", "price", "v1", token=token).stdout
+                self.assertEqual("numpy" in shown, "numpy" in described)
 
     def test_the_example_of_an_onnx_model_is_the_first_row_of_its_golden_sample(self):
         (folder / "golden/golden").mkdir(parents=True)

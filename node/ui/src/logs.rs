@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use maud::{Markup, html};
 use serde_json::{Map, Value};
-use starling_proto::admin::{LogsRequest, LogsResponse};
+use starling_proto::admin::{LogsRequest, LogsResponse, Version};
 use starling_server::telemetry::level_of;
 use tonic::Status;
 
@@ -141,7 +141,7 @@ pub(super) async fn gather(
 
 /// The newest warnings and errors about a model, such as its exceptions. Empty if they cannot be read.
 /// With `version`, lines that name another version are left out.
-pub(super) async fn of_model(api: &AdminApi, model: &str, version: Option<&str>) -> LogData {
+pub(super) async fn of_model(api: &AdminApi, model: &str, version: Option<&Version>) -> LogData {
     let request = LogsRequest {
         lines: LINES_MAX,
         about: model.to_owned(),
@@ -151,15 +151,25 @@ pub(super) async fn of_model(api: &AdminApi, model: &str, version: Option<&str>)
     };
     let Ok(answers) = api.logs(request).await else { return LogData::default() };
     let mut answers: Vec<LogsResponse> = answers.try_collect().await.unwrap_or_default();
-    let is_of_another = |line: &str| {
-        let text = read(line).1;
-        let named = text
-            .split_whitespace()
-            .find_map(|word| word.strip_prefix("version=").or_else(|| word.strip_prefix("label=")));
-        version.zip(named).is_some_and(|(version, named)| named.trim_matches('"') != version)
-    };
+    let is_of_another = |line: &str| version.is_some_and(|version| names_another(line, version));
     answers.retain(|answer| answer.model == model && !is_of_another(&answer.line));
     LogData::from(answers.split_off(answers.len().saturating_sub(MODEL_LINES_MAX)))
+}
+
+/// Whether the line is about another version. Its field `version` is an ordinal if it is a number, or else a label.
+fn names_another(line: &str, version: &Version) -> bool {
+    let text = read(line).1;
+    // The fields follow the message, which may contain the same words.
+    let verdict = text.split_whitespace().rev().find_map(|word| {
+        let (field, value) = word.split_once('=')?;
+        let value = value.trim_matches('"');
+        match (field, value.parse::<u64>()) {
+            ("version" | "ordinal", Ok(ordinal)) => Some(ordinal != version.ordinal),
+            ("version" | "label", _) => Some(value != version.label),
+            _ => None,
+        }
+    });
+    verdict.unwrap_or(false)
 }
 
 /// A section of a model's page; nothing if there are no lines.

@@ -25,7 +25,7 @@ pub(crate) async fn page(visit: PageRequest, Path((name, label)): Path<(String, 
     let (past, errors, log, is_recorded, signals) = tokio::join!(
         history::gather(api, &model),
         api.list_errors(ListErrorsRequest { model: name.clone(), limit: 0 }),
-        logs::of_model(api, &name, Some(&label)),
+        logs::of_model(api, &name, Some(version)),
         is_recorded(api, &name),
         latest::gather(api, &name),
     );
