@@ -108,7 +108,16 @@ fn show(decided: &Decided, view: &PageContext) -> Markup {
                     @if rows.is_empty() {
                         p.soft { "This prediction is not in the inference log. Only models with capture are logged." }
                     }
-                    @for row in rows { (recorded_row(row)) }
+                    @if let Some(first) = rows.first() { (recorded_row(first)) }
+                    @if rows.len() > 1 {
+                        details.after {
+                            summary {
+                                @if rows.len() < ROWS_MAX { "The other rows of this request" }
+                                @else { "The next rows of this request, up to row " (ROWS_MAX) }
+                            }
+                            @for row in rows.iter().skip(1) { (recorded_row(row)) }
+                        }
+                    }
                 })),
             }
         }
