@@ -141,7 +141,7 @@ class LabelsTest(unittest.TestCase):
         (folder / "a.csv").write_text("order,churned,note\n000,yes,a\n001,no,b\n")
         mapped = ["--map", "order=request_id", "--map", "churned=value"]
         done = attempt("feedback", "import", folder / "a.csv", "--model", "files", *mapped)
-        self.assertEqual(done.stdout.strip(), "not_in_experiment 2", done.stderr)
+        self.assertEqual(done.stdout.strip(), "stored (not in an experiment) 2", done.stderr)
         self.assertIn("ignoring these columns: note", done.stderr)
         observed = pyarrow.array([datetime(2020, 1, 1, tzinfo=UTC)] * 2, pyarrow.timestamp("ms"))
         table = {"request_id": [17, 17], "row": [0.0, 1.0], "label": [3, 4], "observed_at": observed}

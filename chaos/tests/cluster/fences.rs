@@ -318,7 +318,7 @@ async fn apply_returns_once_it_is_proven_and_says_for_whom_it_waits() -> Result<
     };
     manifest(&cluster, "v2")?;
     let said = rollouts::apply(&mut cluster, &path).await?;
-    let fenced = "model digits: has a fence: a node that is cut off refuses\nmodel digits: route is v2=100% (revision ";
+    let fenced = "model digits: has a fence: a node that loses contact with the cluster rejects requests\nmodel digits: route is v2=100% (revision ";
     assert!(said.starts_with(fenced), "{said}");
     assert!(rollouts::apply(&mut cluster, &path).await?.contains("nothing changed"));
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_control::alerts::notifications::notified;
-use starling_control::contacts::last_delivery::{DeliveryResult, LAST_MESSAGE, LastDelivery};
+use starling_control::contacts::last_delivery::{DeliveryResult, LAST_MESSAGE, LastDelivery, state_text};
 use starling_proto::admin::ResourceChange;
 
 /// Results of messages, by contact, by the index of the log entry that the message was about, and by thread.
@@ -54,6 +54,13 @@ impl Deliveries {
     }
 }
 
+/// Returns the `words` of an event as tables and pages show them. JSON keeps the stored names of delivery results.
+pub fn event_text(words: &str) -> String {
+    ["told", "partlyTold", "notTold"].into_iter().fold(words.to_owned(), |text, state| {
+        text.replace(&format!("{LAST_MESSAGE}: {state}"), &format!("{LAST_MESSAGE}: {}", state_text(state)))
+    })
+}
+
 pub fn state_name(state: &str) -> &str {
     match state {
         "clearing" => "resolving",
@@ -79,6 +86,15 @@ mod tests {
             json: json.to_string(),
             ..ResourceChange::default()
         }
+    }
+
+    #[test]
+    fn an_event_says_whether_a_message_was_delivered() {
+        let shown = event_text("contact told, last message: told; contact ml, last message: notTold: 403");
+        assert_eq!(
+            shown,
+            "contact told, last message: delivered; contact ml, last message: not delivered: 403"
+        );
     }
 
     #[test]

@@ -42,15 +42,15 @@ pub fn waits_for(fence: &RouteFence) -> Vec<String> {
     fence.waits_for.iter().map(|awaited| format!("node {}: {}", awaited.node_id, awaited.why)).collect()
 }
 
-/// Returns a text such as `a fence: a node that is cut off refuses`.
+/// Returns a text such as `a fence: a node that loses contact with the cluster rejects requests`.
 pub fn fence(when_cut_off: WhenCutOff) -> String {
     let does = match when_cut_off {
         WhenCutOff::NoFence => return "no fence".to_owned(),
-        WhenCutOff::Freeze => "goes on with the weights that it knows",
+        WhenCutOff::Freeze => "keeps its last traffic split",
         WhenCutOff::StableOnly => "sends all requests to the stable version",
-        WhenCutOff::Refuse => "refuses",
+        WhenCutOff::Refuse => "rejects requests",
     };
-    format!("a fence: a node that is cut off {does}")
+    format!("a fence: a node that loses contact with the cluster {does}")
 }
 
 /// Returns a text such as `rule 1 gold: 10% of parameter tier = gold -> v2`.
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(
             fence_lines(&fence),
             [
-                "a fence: a node that is cut off refuses",
+                "a fence: a node that loses contact with the cluster rejects requests",
                 "next v2=100%, once every node can go by it",
                 "waits for node 1003: it has not applied entry 57 yet",
             ]

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use clap::{Args, ValueEnum};
 use starling_api::client::connection::admin;
+use starling_api::deliveries::event_text;
 use starling_proto::admin::{EventRecord, EventsRequest};
 
 use super::CliError;
@@ -92,6 +93,7 @@ pub async fn run(server: &str, args: EventsArgs) -> Result<(), CliError> {
 
 fn in_words(event: &EventRecord) -> String {
     let EventRecord { log_index, wall_time_us, principal, words, .. } = event;
+    let words = event_text(words);
     format!("{log_index:>8}  {}  {principal:<12}  {words}", wall_time(*wall_time_us))
 }
 

@@ -4,7 +4,8 @@ use std::ffi::OsString;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use starling_control::catalog::{KINDS, find_kind};
-use starling_control::resources::KindInfo;
+use starling_control::factors::Factors;
+use starling_control::resources::{Kind, KindInfo};
 
 #[derive(Debug, Clone, Copy)]
 pub enum Listing {
@@ -27,6 +28,9 @@ const WORDS: &[(&str, &str, Listing)] = &[
     ("decisions", "decision", Listing::Decisions),
 ];
 
+/// The kind `Factors` is called like the field of a model that declares it. Its own name works too.
+const EXPLANATIONS: [&str; 2] = ["explanations", "explanation"];
+
 /// Commands that take a kind and a name.
 const TAKE_A_KIND: [&str; 3] = ["get", "describe", "delete"];
 
@@ -47,6 +51,7 @@ fn resources_and(words: &[(&'static str, &'static str, Listing)]) -> impl TypedV
 }
 
 fn called(word: &str) -> Option<Listing> {
+    let word = if EXPLANATIONS.contains(&word) { Factors::PLURAL } else { word };
     let known = WORDS.iter().find(|(several, one, _)| [*several, *one].contains(&word));
     known.map(|(_, _, listing)| *listing).or_else(|| find_kind(word).map(Listing::Resources))
 }
@@ -72,12 +77,28 @@ pub fn split_kind_and_name(mut words: Vec<OsString>) -> Vec<OsString> {
 }
 
 fn possible(kind: &'static KindInfo) -> PossibleValue {
+    if kind.name == Factors::NAME {
+        return PossibleValue::new(EXPLANATIONS[0]).alias(EXPLANATIONS[1]).alias(kind.plural);
+    }
     PossibleValue::new(kind.plural).alias(kind.name.to_lowercase())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn explanations_are_the_kind_factors() {
+        let command = clap::Command::new("get").arg(clap::Arg::new("what").value_parser(any()));
+        for word in ["explanations", "explanation", "factors"] {
+            let matches = command.clone().try_get_matches_from(["get", word]).unwrap();
+            let listing = matches.get_one::<Listing>("what");
+            assert!(
+                matches!(listing, Some(Listing::Resources(kind)) if kind.name == Factors::NAME),
+                "{word}"
+            );
+        }
+    }
 
     #[test]
     fn a_kind_and_a_name_may_be_written_with_a_slash() {

@@ -3,6 +3,7 @@
 use clap::Args;
 use serde_json::{Value, json};
 use starling_api::client::connection::{Channel, connect, new_request_id};
+use starling_control::contacts::last_delivery::state_text;
 use starling_control::resources::KindInfo;
 use starling_proto::admin::resources_client::ResourcesClient;
 use starling_proto::admin::{
@@ -174,7 +175,7 @@ pub fn document(resource: &Resource) -> Value {
 fn state(status: &Value) -> String {
     let text = |name: &str| status[name].as_str().unwrap_or_default();
     let reason = [text("reason"), text("why")].concat();
-    match text("state") {
+    match state_text(text("state")) {
         state if reason.is_empty() => state.to_owned(),
         state => format!("{state}: {reason}"),
     }

@@ -4,6 +4,7 @@
 use futures::StreamExt;
 use jiff::Timestamp;
 use maud::{Markup, html};
+use starling_api::deliveries::event_text;
 use starling_proto::admin::{EventRecord, EventsRequest};
 use tonic::Status;
 
@@ -98,7 +99,7 @@ fn row(record: &EventRecord, view: &PageContext) -> Markup {
         tr id=(format!("event-{log_index}-{kind}-{}", about.concat())) {
             th scope="row" { (view.exact_time(at)) }
             td {
-                span.long { (words) }
+                span.long { (event_text(words)) }
                 @for thing in about {
                     @if let Some(address) = subject::address(thing, view) {
                         " " a.small.long href=(address) { (thing) }

@@ -3,6 +3,7 @@
 
 use jiff::Timestamp;
 use maud::{Markup, html};
+use starling_api::deliveries::event_text;
 use starling_proto::admin::{Change, EventRecord, Finding};
 use tonic::Status;
 
@@ -246,7 +247,7 @@ fn news(changes: &[EventRecord], view: &PageContext) -> Markup {
                         None => { span {} }
                     }
                     span.long {
-                        (subject::leading_to(about, &event.words, view)) " " span.soft { (event.principal) }
+                        (subject::leading_to(about, &event_text(&event.words), view)) " " span.soft { (event.principal) }
                     }
                 }
             }

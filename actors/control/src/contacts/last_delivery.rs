@@ -29,6 +29,16 @@ pub enum DeliveryResult {
     SecretMissing,
 }
 
+/// Returns the text for people of a serialized [`DeliveryResult`]. Any other state is returned unchanged.
+pub fn state_text(state: &str) -> &str {
+    match state {
+        "told" => "delivered",
+        "partlyTold" => "partly delivered",
+        "notTold" => "not delivered",
+        other => other,
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LastDelivery {

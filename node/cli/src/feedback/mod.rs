@@ -138,7 +138,7 @@ fn in_words(result: &FeedbackResult) -> String {
     }
 }
 
-/// Returns the name that metrics and REST use.
+/// Returns the name that metrics and REST use, except where that name would make a success read like a failure.
 fn name(verdict: FeedbackVerdict) -> &'static str {
     match verdict {
         FeedbackVerdict::Unspecified => "unspecified",
@@ -146,7 +146,7 @@ fn name(verdict: FeedbackVerdict) -> &'static str {
         FeedbackVerdict::Stored => "stored",
         FeedbackVerdict::Duplicate => "duplicate",
         FeedbackVerdict::Retracted => "retracted",
-        FeedbackVerdict::NotInExperiment => "not_in_experiment",
+        FeedbackVerdict::NotInExperiment => "stored (not in an experiment)",
         FeedbackVerdict::Late => "late",
         FeedbackVerdict::OutOfRange => "out_of_range",
         FeedbackVerdict::Unknown => "unknown",

@@ -49,7 +49,7 @@ pub(super) async fn dry_run(source: Source, scorer: RowScorer, threads: usize) -
         };
         vec![input.name.clone(), format!("{} {:?}", input.element.name(), input.shape), from]
     });
-    output::print_table(&["input", "takes", "from"], rows.collect())?;
+    output::print_table(&["input", "type", "from"], rows.collect())?;
     if let Some(rows) = source.known_rows() {
         output::print_line(&format!("\nrows: {}", HumanCount(rows)))?;
     }

@@ -47,6 +47,14 @@ impl Check {
         Self { says, ..Self::of(name, None) }
     }
 
+    /// The name in tables. JSON has `name`, which scripts rely on.
+    fn title(&self) -> &'static str {
+        match self.name {
+            "time beside live" => "latency vs. live",
+            name => name,
+        }
+    }
+
     fn result(&self) -> &'static str {
         match self.passed {
             Some(true) => "passed",
@@ -73,7 +81,7 @@ impl Report {
     /// Each check has a row, and below it what it says.
     pub(super) fn lines(&self) -> Vec<String> {
         let row = |check: &Check| {
-            [check.name, check.result(), &check.found, &check.wanted].map(str::to_owned).to_vec()
+            [check.title(), check.result(), &check.found, &check.wanted].map(str::to_owned).to_vec()
         };
         let says: Vec<String> = self.checks.iter().map(|check| check.says.clone()).collect();
         let columns = ["check", "result", "found", "wanted"];
@@ -85,7 +93,8 @@ impl Report {
         let mut text = format!("### {}: {verdict}\n\n", in_cell(&self.model));
         text += "| check | result | found | wanted | |\n|---|---|---|---|---|\n";
         for check in &self.checks {
-            let cells = [check.name, check.result(), &check.found, &check.wanted, &check.says].map(in_cell);
+            let cells =
+                [check.title(), check.result(), &check.found, &check.wanted, &check.says].map(in_cell);
             text += &format!("| {} |\n", cells.join(" | "));
         }
         text += &format!("\nSHA-256 of what a push sends: `{}`\n", self.digest);

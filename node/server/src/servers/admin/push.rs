@@ -66,7 +66,7 @@ pub(super) async fn push(
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
         let label = announced.label.as_ref().map(ToString::to_string);
-        tracing::warn!(model = %announced.model, label, notice, "a version was pushed that is run in another way than its axes or its settings say");
+        tracing::warn!(model = %announced.model, label, notice, "check the batching and the settings of the pushed version");
     }
     let (digest, size_bytes) =
         upload.keep(announced.digest).await.map_err(|error| artefact_status(&error))?;
