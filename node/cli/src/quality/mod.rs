@@ -189,7 +189,7 @@ fn versions(versions: &[QualityGroup], names: &[&str]) -> Vec<String> {
 
 /// The metrics of each class against all others.
 fn classes(versions: &[QualityGroup], is_wanted: bool) -> Vec<String> {
-    let names = ["precision", "recall", "f1", "auc"];
+    let names = ["precision", "recall", "f1", "auc", "averagePrecision"];
     let mut rows = Vec::new();
     for version in versions.iter().filter(|_| is_wanted) {
         for class in &version.classes {
