@@ -102,23 +102,17 @@ impl TensorBuilder {
     /// Appends a value, or changes nothing if it does not fit.
     #[inline]
     pub fn push(&mut self, value: Scalar<'_>) -> Result<(), ValueError> {
-        let converts = self.coercion.converts;
         match (self.data_type, value) {
             (_, Scalar::Null) => self.push_null()?,
             (DataType::Bytes, Scalar::Text(text)) => self.push_bytes(text.as_bytes())?,
             (DataType::Bytes, Scalar::Bytes(bytes)) => self.push_bytes(bytes)?,
-            (DataType::Bytes, Scalar::Integer(number)) if converts => {
-                self.push_bytes(number.to_string().as_bytes())?
-            }
-            (DataType::Bytes, Scalar::Bool(flag)) if converts => {
-                self.push_bytes(flag.to_string().as_bytes())?
-            }
+            (DataType::Bytes, Scalar::Integer(number)) => self.push_bytes(number.to_string().as_bytes())?,
+            (DataType::Bytes, Scalar::Bool(flag)) => self.push_bytes(flag.to_string().as_bytes())?,
             // pandas writes a missing string in this way.
-            (DataType::Bytes, Scalar::Float(number)) if converts && number.is_nan() => self.push_null()?,
+            (DataType::Bytes, Scalar::Float(number)) if number.is_nan() => self.push_null()?,
             (DataType::Bytes, _) | (_, Scalar::Bytes(_)) => return Err(ValueError::WrongKind),
             (_, Scalar::Text(text)) => return self.push_parsed(text),
             (DataType::Bool, Scalar::Bool(flag)) => self.raw.push(flag.into()),
-            (DataType::Bool, _) | (_, Scalar::Bool(_)) if !converts => return Err(ValueError::WrongKind),
             (_, Scalar::Bool(flag)) => self.push_integer(flag.into())?,
             (_, Scalar::Integer(number)) => self.push_integer(number)?,
             (data_type, Scalar::Float(number)) if data_type.is_float() => self.push_float(number)?,
@@ -192,7 +186,6 @@ impl TensorBuilder {
 
     fn push_parsed(&mut self, text: &str) -> Result<(), ValueError> {
         let value = match text.trim() {
-            _ if !self.coercion.converts => None,
             "" => Some(Scalar::Null),
             flag if flag.eq_ignore_ascii_case("true") => Some(Scalar::Bool(true)),
             flag if flag.eq_ignore_ascii_case("false") => Some(Scalar::Bool(false)),
@@ -232,9 +225,6 @@ impl TensorBuilder {
     }
 
     fn push_float_as_integer(&mut self, number: f64) -> Result<(), ValueError> {
-        if !self.coercion.converts {
-            return Err(ValueError::WrongKind);
-        }
         if number.fract() == 0.0 {
             let whole = (number.abs() < EXACT_BELOW).then_some(number as i64);
             return self.push_integer(whole.ok_or(ValueError::Inexact)?.into());

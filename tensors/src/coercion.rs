@@ -2,11 +2,9 @@
 //! Floats may be rounded. Tables keep Arrow's vectorised conversion in `rows`, and `tests/interop/test_value_rules.py`
 //! compares all entry points.
 
+/// Values of another kind are always converted: `true` and 1, `41.0`, `"1.5"`, and an integer or a boolean for a string.
 #[derive(Debug, Clone, Copy)]
 pub struct Coercion {
-    /// Whether a value of another kind is converted: `true` and 1, `41.0`, `"1.5"`, and an integer or a boolean for a
-    /// string. An integer for a float always is.
-    pub(crate) converts: bool,
     /// Whether a fraction turns a tensor of integers into one of FP64.
     pub(crate) keeps_fractions: bool,
     /// Whether a number that is too large for a type of floats becomes infinite.
@@ -24,14 +22,10 @@ pub(crate) enum Nulls {
     Recorded,
 }
 
-pub const VALUES: Coercion =
-    Coercion { converts: true, keeps_fractions: false, overflows: false, nulls: Nulls::Widen };
+pub const VALUES: Coercion = Coercion { keeps_fractions: false, overflows: false, nulls: Nulls::Widen };
 
 /// Rows of plain JSON have no types, so the version that answers decides whether it takes fractions for integers.
 pub const ROWS: Coercion = Coercion { keeps_fractions: true, ..VALUES };
-
-/// No conversion. A stream tries this first, and reads other messages as a table.
-pub const NONE: Coercion = Coercion { converts: false, nulls: Nulls::Refused, ..VALUES };
 
 /// Pass-through fields and lookup keys, whose type is chosen to fit their values.
 pub const UNTYPED: Coercion = Coercion { nulls: Nulls::Recorded, overflows: true, ..VALUES };
