@@ -102,7 +102,8 @@ pub struct ForgetArgs {
 pub async fn forget(server: &str, args: ForgetArgs) -> Result<(), CliError> {
     let request = ForgetRequest { model: args.model.clone(), condition: args.r#where };
     let ForgetResponse { rows, stores } = admin(server).await?.forget(request).await?.into_inner();
-    output::print_done(&format!("inference log of {}: {rows} rows were erased", args.model))?;
+    let erased = if rows == 1 { "row was erased" } else { "rows were erased" };
+    output::print_done(&format!("inference log of {}: {rows} {erased}", args.model))?;
     for store in stores {
         output::print_done(&format!("{}: {}", store.name, store.erased))?;
     }

@@ -118,7 +118,7 @@ fn colours(view: &PageContext) -> Markup {
     html! {
         form method="post" action=(view.link(&["preferences"])) {
             input type="hidden" name="back" value=(view.here);
-            span { "Colours" }
+            span { "Colors" }
             @for (value, words) in others.into_iter().filter(|(value, _)| *value != shown) {
                 " " button name="colours" value=(value) { (words) }
             }

@@ -140,6 +140,9 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
             "late feedback is no reward, but it counts as a label if the prediction is logged; see --label-only",
         );
     }
+    if summary.by_verdict.contains_key(name(FeedbackVerdict::NotInExperiment)) {
+        output::remark("not_in_experiment: the feedback is stored, and no A/B test or bandit uses it");
+    }
     let shown: Vec<String> =
         summary.by_verdict.iter().map(|(name, count)| format!("{name} {count}")).collect();
     let shown = if shown.is_empty() { "there was nothing in it".to_owned() } else { shown.join(", ") };

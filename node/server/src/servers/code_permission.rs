@@ -8,12 +8,12 @@ pub(crate) type CodePermission = Result<(), CodeForbidden>;
 pub enum CodeForbidden {
     /// The caller has shown no token, and is not the node's own user.
     #[error(
-        "without a token only the node's own user may, from the node's machine by the address localhost: run the command as that user, or show a token of an administrator, or of `starling token create NAME --role deployer --code`"
+        "without a token only the node's own user may, from the node's machine by the address localhost; run the command as that user, or use an admin token or one from `starling token create NAME --role deployer --code`"
     )]
     NoToken,
     /// The caller's token does not include it.
     #[error(
-        "your token does not allow it: that of an administrator does, or of `starling token create NAME --role deployer --code`"
+        "your token does not allow it; use an admin token, or one from `starling token create NAME --role deployer --code`"
     )]
     OtherToken,
     /// The automation that pushes the model was not given the right.

@@ -19,7 +19,7 @@ pub(super) fn check(
     let (needed, is_code) = (OTHER_ENGINES_SINCE, matches!(kind, ModelKind::Python));
     if is_code {
         code.map_err(|reason| {
-            let what = "this is a Python model, whose code can do whatever the node's user can. To push it:";
+            let what = "cannot push a Python model, whose code can do whatever the node's user can:";
             Status::permission_denied(format!("{what} {reason}"))
         })?;
     }
