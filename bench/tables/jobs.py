@@ -37,7 +37,8 @@ class Cluster:
             if core == 0:
                 known = json.loads(ready.read_text())
                 self.peer, self.grpc = known["peer"], known["grpc"]
-        self.run("model", "push", "trees", MODEL, "--label", "v1")
+        # With the native engine, a job would end too soon to be timed, and before the requests beside it.
+        self.run("model", "push", "trees", MODEL, "--label", "v1", "--engine", "onnxruntime")
         while "Job" in self.run("get", "jobs", check=False):
             time.sleep(0.2)
 
