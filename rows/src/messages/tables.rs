@@ -1,5 +1,6 @@
 //! Reads messages that have the same fields into shared columns, if their values need no conversion.
 
+use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::fmt;
 use std::ops::Range;
@@ -8,6 +9,7 @@ use bytes::Bytes;
 use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use starling_tensors::element_count;
+use starling_tensors::names::NameIndex;
 
 use super::extra_fields::{self, ExtraField};
 use super::plain::{self, Text};
@@ -173,13 +175,14 @@ fn columns(names: &[&str], inputs: &[ColumnSpec], extra: &[ExtraField]) -> Optio
         ExtraField::Input(input) => place(&input.name).map(|_| input),
         ExtraField::Value(_) | ExtraField::Key(_) => None,
     });
+    let similar = LazyCell::new(|| NameIndex::from_iter(names.iter().copied()));
     let mut columns = Vec::new();
     for input in inputs.iter().chain(extra) {
         let (axes, named) = (input.row_axes(), &input.column_names);
         let count = element_count(axes).filter(|count| *count > 0 && axes.len() < input.shape.len());
         let feed = match place(&input.name) {
             Some(at) => Feed::Field(at, count?),
-            None if alike(&input.name, names.iter().copied()).is_some() => return None,
+            None if similar.find(&input.name).is_some() => return None,
             None if axes == [named.len() as i64] && count.is_some() => {
                 Feed::Fields(named.iter().map(place).collect::<Option<_>>()?)
             }
