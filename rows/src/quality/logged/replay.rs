@@ -39,12 +39,13 @@ pub struct ReplayedModel {
     pub model: Arc<dyn RowModel>,
     /// The name of a matrix and those of its columns. The log may have one form, and the model take the other.
     pub named_matrix: Option<(String, Vec<String>)>,
-    /// Inputs that the other version of the pair requires too. In the requests that it has answered, NULL is a missing value.
+    /// Inputs that the other version of the pair requires too. In the requests that it has answered, NULL is a missing string.
     pub shared_inputs: Vec<String>,
 }
 
 /// Calls `keep` with the index into `origins`, the score and the class of each row. `origins` are sorted by their
-/// place in the log, and say whether the other version has answered the request. If some rows were skipped, returns the rest of a sentence about the version that says why.
+/// place in the log, and say whether the other version has answered the request. If some rows were skipped, returns the
+/// rest of a sentence about the version that says why.
 pub(super) async fn replay(
     measurement: &QualityMeasurement<'_>,
     replayed: &ReplayedModel,
@@ -81,8 +82,8 @@ pub(super) async fn replay(
             for feed @ Feed { input, .. } in &feeds {
                 // A missing number is logged as NaN, but a missing string as NULL, like an input that was not sent.
                 let logged = feed.own.and_then(|own| batch.fields[own].first());
-                let gaps =
-                    logged.filter(|_| input.takes_gaps && replayed.shared_inputs.contains(&input.name));
+                let takes_null = input.element == Element::Bytes && input.takes_gaps;
+                let gaps = logged.filter(|_| takes_null && replayed.shared_inputs.contains(&input.name));
                 let values = feed.values(&batch)?.or_else(|| gaps.cloned());
                 if values.is_some() || !input.optional {
                     let is_gap =
