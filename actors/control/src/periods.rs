@@ -21,7 +21,7 @@ pub enum PeriodError {
     Zone(String),
     #[error("every_ms and calendar exclude each other")]
     Both,
-    #[error("this node does not know the calendar periods that are asked for")]
+    #[error("this node does not support the requested calendar period")]
     UnknownCalendar,
 }
 

@@ -107,7 +107,7 @@ pub struct Rollout {
     /// Arms that a gate has taken out. They get no traffic, and keep their rewards.
     pub quarantined: BTreeSet<Ordinal>,
     pub evidence: Vec<Measure>,
-    /// Those of gates on quality, each with the stage in which it was made.
+    /// The verdicts of quality gates, each with the stage in which it was made.
     pub verdicts: Vec<(u32, quality::QualityVerdict)>,
     /// The rollout's epochs, oldest first, at most [`EPOCHS_KEPT_MAX`].
     pub epochs: Arc<Vec<RolloutEpoch>>,

@@ -23,7 +23,7 @@ pub enum RunRows {
     OfRequest,
 }
 
-/// What TensorRT is told about one session.
+/// The TensorRT options of one session.
 #[derive(Debug)]
 pub(crate) struct EnginePlan {
     pub(crate) profile: ShapeProfile,

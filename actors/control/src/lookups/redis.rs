@@ -97,7 +97,7 @@ impl Connection {
 struct Connector {
     url: Address,
     sentinel: Option<SentinelSpec>,
-    /// Set once a proxy has closed the connection when it was asked whether it is a cluster.
+    /// Set once a proxy has closed the connection in response to cluster detection.
     knows_no_cluster: AtomicBool,
     tls: Option<Tls>,
     tls_config: Mutex<Option<(Instant, Arc<ClientConfig>)>>,

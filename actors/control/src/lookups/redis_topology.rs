@@ -57,7 +57,7 @@ pub(super) async fn open_cluster(
     builder.build().map_err(describe)?.get_async_connection().await.map_err(describe)
 }
 
-/// Returns the host and the port of the primary. Each Sentinel is asked without the credentials of the address, which
+/// Returns the host and the port of the primary. Each Sentinel is queried without the credentials of the address, which
 /// one without a password would refuse, and then with them.
 pub(super) async fn primary(address: &RedisAddress, spec: &SentinelSpec) -> Result<ConnectionAddr, String> {
     let (settings, certificates) = (address.info.redis_settings(), certificates(address).await?);

@@ -59,7 +59,7 @@ pub(super) struct RedisSpec {
     pub separator: String,
     /// The field of the hash with the time of its last update, in Unix seconds or RFC 3339. `maxAge` needs it.
     pub timestamp_field: Option<String>,
-    /// If it is set, `url` is that of a Sentinel, which is asked for the primary.
+    /// If it is set, `url` is that of a Sentinel, which provides the address of the primary.
     pub sentinel: Option<SentinelSpec>,
 }
 

@@ -19,7 +19,7 @@ const SCORED_SHARE_MIN: f64 = 0.9;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QualityProgress {
     pub labels: u64,
-    /// What stands in the way, other than too few labels.
+    /// The reason why there is no verdict, other than too few labels.
     pub problem: Option<String>,
     /// No number of labels will help.
     pub is_hopeless: bool,

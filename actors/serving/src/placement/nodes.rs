@@ -41,7 +41,7 @@ pub fn candidates(state: &State, available: &BTreeSet<NodeId>) -> Vec<NodeId> {
     serving.map(|member| member.node_id).collect()
 }
 
-/// What is kept from one look at the nodes to the next.
+/// State that is kept between placement rounds.
 #[derive(Debug, Default)]
 pub(super) struct NodeWatch {
     /// The time at which each silent candidate will count as unreachable.

@@ -15,7 +15,7 @@ pub(super) struct Packing {
     pub(super) shortages: Vec<Shortage>,
 }
 
-/// A version that is placed on nodes that have no room for it, because no others have.
+/// A version that is placed beyond the memory budget of its nodes, because no node has enough free memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shortage {
     pub model: ModelName,

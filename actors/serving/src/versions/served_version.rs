@@ -71,7 +71,7 @@ pub(crate) struct VersionPlan {
     pub engine_note: Option<String>,
     /// Those of the first session.
     pub warnings: Vec<String>,
-    /// Those of the first session of a Python model.
+    /// The packages that the first session of a Python model has loaded.
     pub packages: Option<String>,
     /// Set by the actor of the version, for a classifier that names its classes.
     pub named_classes: Option<NamedClasses>,

@@ -21,7 +21,7 @@ pub(super) struct Candidate {
     pub(super) settings: VersionSettings,
     /// Whether it has the model, the options and the settings of the live version.
     pub(super) equals_live: bool,
-    /// What it has taken from the live version, in words.
+    /// Descriptions of the settings that it inherits from the live version.
     pub(super) inherited: Vec<String>,
     pub(super) copy: LocalCopy,
     _folder: TempDir,

@@ -1,4 +1,4 @@
-//! What a version's artefact holds, so that an unchanged model is recognized whatever samples come with it.
+//! The contents of a version's artefact, so that an unchanged model is recognized whatever samples come with it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
