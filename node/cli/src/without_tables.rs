@@ -5,6 +5,7 @@ use std::path::Path;
 use clap::Args;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
+use starling_serving::request_schema::RequestSchema;
 
 use super::CliError;
 
@@ -24,6 +25,10 @@ pub fn is_table(_path: &Path) -> bool {
     false
 }
 
-pub async fn read(_path: &Path, _inputs: &[TensorMetadata]) -> Result<ModelInferRequest, CliError> {
+pub async fn read(
+    _path: &Path,
+    _inputs: &[TensorMetadata],
+    _schema: Option<&RequestSchema>,
+) -> Result<ModelInferRequest, CliError> {
     Err(left_out())
 }
