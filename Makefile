@@ -204,19 +204,30 @@ bench-triton: release packages-triton ## Measure a Triton from PyPI (its Python 
 test: ## Run every lint and test, and show where the time went (RECORD=1 saves the times that order the queue)
 	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py $(if $(filter-out 0,$(RECORD)),--record)
 
+.PHONY: test-quick
+test-quick: ## Run the lints and the Rust tests that need no cluster, Java, Kafka or browser
+	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py --quick
+
 .PHONY: check
 check: $(ORT_DYLIB_PATH) ## Test one crate or Python suite: P=serving or P=test_streams, and T=part_of_a_test_name
 	$(if $(P),,$(error name a crate or a Python suite, such as `make check P=serving T=batch`))
 	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py --part='$(P)' --filter='$(T)'
 
 .PHONY: test-setup
-test-setup: programs $(ORT_DYLIB_PATH) packages-interop $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(REDIS) $(CHROMIUM)
+test-setup: programs test-quick-setup $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(REDIS) $(CHROMIUM)
 	@tests/interop/kafka.sh fetch
+
+.PHONY: test-quick-setup
+test-quick-setup: build-programs $(ORT_DYLIB_PATH) packages-interop
 	@tools/prune-builds.sh
 
 .PHONY: programs
 programs:
 	@tools/require-programs.sh
+
+.PHONY: build-programs
+build-programs:
+	@tools/require-programs.sh --build
 
 # The newest commit that counts as released.
 RELEASED := 179847c
@@ -293,7 +304,7 @@ lint: lint-sources ## Run every lint of `make test`: rustfmt, clippy, cargo-deny
 	@python3 tools/testing/run_tests.py --build-only
 
 .PHONY: lint-sources
-lint-sources: programs deny
+lint-sources: build-programs deny
 	cargo fmt --all --check
 	python3 tools/unify_features.py --check
 	tools/lint-python.sh

@@ -1,5 +1,6 @@
 #!/bin/sh
 # Names every program that the tests need and that `make test` cannot fetch into its cache.
+# With --build, it names only those for the build, the lints and `make test-quick`.
 set -eu
 missing=''
 need() { # Debian's package, then a command that works if it is installed
@@ -7,8 +8,9 @@ need() { # Debian's package, then a command that works if it is installed
     shift
     "$@" >/dev/null 2>&1 || missing="$missing $package"
 }
-for pair in cc:gcc c++:g++ perl:perl git:git curl:curl openssl:openssl java:openjdk-17-jre-headless mvn:maven \
-    pgrep:procps ip:iproute2 mount:mount unshare:util-linux flock:util-linux; do
+pairs='cc:gcc c++:g++ perl:perl git:git curl:curl openssl:openssl pgrep:procps flock:util-linux'
+[ "${1:-}" = --build ] || pairs="$pairs java:openjdk-17-jre-headless mvn:maven ip:iproute2 mount:mount unshare:util-linux"
+for pair in $pairs; do
     need "${pair#*:}" command -v "${pair%:*}"
 done
 need python3-pip python3 -m pip --version

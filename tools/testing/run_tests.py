@@ -1,4 +1,4 @@
-"""Run every check (`make test`), or the tests of one crate or Python suite (`make check`)."""
+"""Run every check (`make test`), the quick ones (`make test-quick`), or one crate or Python suite (`make check`)."""
 
 import argparse
 import contextlib
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import scheduler
 from scheduler import CpuTime, Result
-from suites import INTEROP, ROOT, Counts, Executable, Suite, build, demo_suites, python_suite, rust_suites
+from suites import CLUSTER_TESTS, INTEROP, ROOT, Counts, Executable, Suite, build, demo_suites, python_suite, rust_suites
 
 HERE = Path(__file__).resolve().parent
 DURATIONS = HERE / "durations.json"
@@ -94,13 +94,25 @@ def build_without_warnings() -> list[Executable]:
     return executables
 
 
-def test_everything(run: Run, record: bool) -> None:
+def lint_and_build(run: Run, setup_target: str) -> list[Executable]:
     with run.phase("set-up"):
-        make("test-setup")
+        make(setup_target)
     with run.phase("lints"):
         make("lint-sources")
     with run.phase("build and clippy"):
-        executables = build_without_warnings()
+        return build_without_warnings()
+
+
+def test_quickly(run: Run) -> None:
+    """The cluster tests are the only Rust tests that start nodes or Kafka."""
+    executables = [one for one in lint_and_build(run, "test-quick-setup") if one.name != CLUSTER_TESTS]
+    run.test([suite for executable in executables for suite in rust_suites(executable, "", ALONE)])
+    run.print_failures()
+    run.print_times()
+
+
+def test_everything(run: Run, record: bool) -> None:
+    executables = lint_and_build(run, "test-setup")
     suites = [suite for executable in executables for suite in rust_suites(executable, "", ALONE)]
     suites += [python_suite(path) for folder in (INTEROP, HERE) for path in sorted(folder.glob("test_*.py"))]
     suites += demo_suites()
@@ -138,8 +150,11 @@ def main() -> None:
     parser.add_argument("--part", help="a crate such as serving, or a Python suite such as test_streams")
     parser.add_argument("--filter", default="", help="with --part: only tests whose names contain this text")
     parser.add_argument("--record", action="store_true", help="write the suites' times to durations.json")
+    parser.add_argument("--quick", action="store_true", help="only the lints and the Rust tests without a cluster")
     parser.add_argument("--build-only", action="store_true", help="build everything, and fail on a warning")
     arguments = parser.parse_args()
+    if arguments.quick and (arguments.part or arguments.record):
+        parser.error("--quick cannot be combined with --part or --record")
     if arguments.build_only:
         build_without_warnings()
         return
@@ -148,6 +163,8 @@ def main() -> None:
     run = Run()
     if arguments.part:
         test_part(run, arguments.part, arguments.filter)
+    elif arguments.quick:
+        test_quickly(run)
     else:
         test_everything(run, arguments.record)
     run.finish()
