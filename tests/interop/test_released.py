@@ -114,6 +114,13 @@ class Released(unittest.TestCase):
             self.python_texts_and_factors_answer(node, expected)
         if "labelled" in expected:
             self.labels_and_their_documents_are_there(node, expected["labelled"])
+        if "compiled" in expected:
+            self.compiled_files_answer(node, expected["compiled"])
+
+    def compiled_files_answer(self, node, compiled):
+        """Stored since 1904d7e."""
+        status, _, text = node.post(compiled["path"], compiled["rows"])
+        self.assertEqual((status, json.loads(text)), (200, compiled["result"]))
 
     def labels_and_their_documents_are_there(self, node, labelled):
         """Stored since 2d7ea6c."""
@@ -137,9 +144,9 @@ class Released(unittest.TestCase):
             return answer["outputs"][0]
 
         self.assertEqual(first_output("double", "FP64", [1.5, 4])["data"], [3, 8])
-        # The text model is a reranker in the data of 179847c, and makes embeddings in that of earlier releases.
+        # The text model is a reranker in the data since 179847c, and makes embeddings in that of earlier releases.
         found = first_output("search", "BYTES", ["a", "b"])
-        wanted = ("score", [2]) if expected["commit"].startswith("179847c") else ("embedding", [2, 3])
+        wanted = ("embedding", [2, 3]) if expected["commit"].startswith(("4f25d02", "2d7ea6c")) else ("score", [2])
         self.assertEqual((found["name"], found["shape"]), wanted)
         factors = listed(json.loads(node.run("get", "factors", "-o", "json")))
         self.assertEqual([(one["metadata"]["name"], one["status"]["state"]) for one in factors], [("trees", "ready")])
