@@ -268,9 +268,9 @@ interop: ## Run only the Python suites: official clients, browsers, brokers, bad
 
 # Not part of `make test`: what it needs takes long to build or to fetch, and stays in the cache.
 .PHONY: test-outside
-test-outside: build test-deploy packages-interop packages-outside packages-feast packages-openapi packages-gpu-wheel $(OTELCOL) $(ACTIONLINT) $(PGVECTOR)/bin/postgres ## Test beside real programs of others: a Collector, a schema registry, MLflow, Cohere's client, PyTorch
+test-outside: build test-deploy packages-interop packages-outside packages-feast packages-openapi packages-gpu-wheel $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres ## Test beside real programs of others: a Collector, a schema registry, MLflow, Cohere's client, PyTorch
 	PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling OTELCOL=$(OTELCOL) \
-	    ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) OPENAPI_PACKAGES=$(CACHE)/openapi GPU_WHEEL=$(CACHE)/gpu-wheel \
+	    ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) OPENAPI_PACKAGES=$(CACHE)/openapi GPU_WHEEL=$(CACHE)/gpu-wheel REDIS=$(REDIS) \
 	    python3 -m unittest discover --start-directory tests/outside
 
 .PHONY: test-gpu

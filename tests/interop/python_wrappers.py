@@ -57,6 +57,11 @@ class Cell(NamedTuple):
         """Starling gives dicts and pandas categories to a model only behind the wrappers of scikit-learn."""
         return self.wrapper != "own class" or self.encoder not in ("dicts", "lightgbm")
 
+    @property
+    def refuses_gaps(self):
+        """A user's class may fill gaps itself, so it gets them as they are. This one hands them to CatBoost."""
+        return (self.wrapper, self.encoder) == ("own class", "catboost") and self.kind != "integers"
+
 
 def cells(encoders=ENCODERS):
     every = itertools.starmap(Cell, itertools.product(WRAPPERS, encoders, ZONES, (True, False)))
@@ -162,11 +167,22 @@ class WrapperTest(python_matrix.WarmNode):
         answers = json.loads(text)
         return {output: [answer[output] for answer in answers] for output in answers[0]}
 
+    def without_refused_gap(self, model, rows, expected):
+        """Only the row with a gap must be rejected, with CatBoost's message. Returns the other rows and answers."""
+        is_whole, bad = rows.zone.notna().to_numpy(), self.folder / f"{model.name}-bad.ndjson"
+        expected = {name: values[is_whole] for name, values in expected.items()}
+        python_matrix.assert_same(self.scored(model, rows, "--quarantine", bad), expected)
+        [rejected] = bad.read_text().splitlines()
+        self.assertIn("cat_features must be integer or string", rejected)
+        return rows[is_whole], expected
+
     def check_wrapped(self, chosen):
         for number, cell in enumerate(chosen):
             with self.subTest(cell):
                 name = f"wrapped-{number}"
                 rows, expected = build(cell, self.folder / name)
+                if cell.refuses_gaps:
+                    rows, expected = self.without_refused_gap(self.folder / name, rows, expected)
                 python_matrix.assert_same(self.scored(self.folder / name, rows), expected)
                 inputs = self.push(name, self.folder / name)["inputs"]
                 types = {spec["name"]: spec["datatype"] for spec in inputs}
