@@ -12,6 +12,7 @@ use ort::environment::Environment;
 use ort::logging::LogLevel;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
+use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::models::VersionSettings;
 use starling_domain::{FeatureLevel, Signature};
 
@@ -24,8 +25,7 @@ use super::session::{Compilation, ModelSession};
 use super::session_options;
 use super::signature::{self, Inspection};
 use super::trees::TREE_ENGINE_SINCE;
-use super::trees::compiled_file::COMPILED_FILES_SINCE;
-use crate::gpu_options::{GPU_OPTIONS_SINCE, GpuOptions};
+use crate::gpu_options::GpuOptions;
 use crate::tensorrt::{EnginePlan, RunRows};
 use crate::{LoadError, VersionKey};
 
@@ -42,13 +42,10 @@ pub struct OnnxRuntime {
     pub(super) texts_cut: Option<IntCounter>,
     /// Set once the first session of a Python model is open.
     pub(super) compilation: Option<Arc<Compilation>>,
-    has_older_nodes: bool,
+    /// For a push, the lowest feature level in the cluster; else that of this release.
+    pub(super) lowest_level: FeatureLevel,
     /// False while some nodes of the cluster lack the tree engine.
     pub has_tree_engine: bool,
-    /// False for a push while some nodes of the cluster cannot.
-    pub(super) reads_compiled_files: bool,
-    /// False for a push while some nodes of the cluster do not.
-    pub(super) reads_gpu_options: bool,
     /// Those of the model whose session is being opened.
     pub(super) gpu_options: Option<Arc<GpuOptions>>,
     /// Set for a version that answers requests.
@@ -194,19 +191,13 @@ impl OnnxRuntime {
 
     /// Returns the same library for inspecting a push to a cluster whose lowest feature level is `lowest`.
     pub fn for_cluster_at(self, lowest: FeatureLevel) -> Self {
-        Self {
-            has_older_nodes: lowest < REGISTERED_SIGNATURES_SINCE,
-            has_tree_engine: lowest >= TREE_ENGINE_SINCE,
-            reads_compiled_files: lowest >= COMPILED_FILES_SINCE,
-            reads_gpu_options: lowest >= GPU_OPTIONS_SINCE,
-            ..self
-        }
+        Self { lowest_level: lowest, has_tree_engine: lowest >= TREE_ENGINE_SINCE, ..self }
     }
 
     /// Whether some nodes load a version only if their own engine declares the same signature. An engine must then
     /// add no inputs or outputs.
     pub(crate) fn has_older_nodes(&self) -> bool {
-        self.has_older_nodes
+        self.lowest_level < REGISTERED_SIGNATURES_SINCE
     }
 
     /// Returns the engine that runs the model here. Blocking.
@@ -326,10 +317,8 @@ fn load(path: &Path) -> Result<OnnxRuntime, String> {
         log: Arc::default(),
         texts_cut: None,
         compilation: None,
-        has_older_nodes: false,
+        lowest_level: FEATURE_LEVEL_SUPPORTED,
         has_tree_engine: true,
-        reads_compiled_files: true,
-        reads_gpu_options: true,
         gpu_options: None,
         run_rows: None,
         engine_plan: None,

@@ -9,7 +9,7 @@ use starling_domain::models::{DeviceKind, TensorSpec, VersionSettings};
 
 use super::bundle::{self, ModelKind};
 use super::devices::{self, Device};
-use super::gpu_options::{GpuOptions, WITHOUT_EFFECT};
+use super::gpu_options::{GPU_OPTIONS_SINCE, GpuOptions, WITHOUT_EFFECT};
 use super::named_columns::naming::{self, ColumnNaming};
 use super::onnx_messages::graph_of;
 use super::output_kind::OutputKind;
@@ -121,7 +121,7 @@ fn check_gpu_options(
     if options.is_empty() {
         return Ok(());
     }
-    if !runtime.reads_gpu_options {
+    if runtime.lowest_level < GPU_OPTIONS_SINCE {
         return Err(
             "gpus, gpuMemory, fp16 and shapes need a newer release on some nodes; upgrade all nodes first"
                 .to_owned()

@@ -18,7 +18,7 @@ use crate::{
 
 /// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
 /// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key.
-pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(16);
+pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(17);
 pub(super) const STATE_NEWEST: u16 = 16;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde_json::{Value, json};
-use starling_domain::Signature;
+use starling_domain::{FeatureLevel, Signature};
 use tempfile::TempDir;
 
 use crate::bundle::{IgnoreRules, python_files};
@@ -24,7 +24,7 @@ macro_rules! files {
     ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("runner/", $name)))),*] };
 }
 
-const RUNNER_FILES: [(&str, &str); 50] = files![
+const RUNNER_FILES: &[(&str, &str)] = &files![
     "__init__.py",
     "__main__.py",
     "answers.py",
@@ -119,13 +119,13 @@ impl RunFolder {
         self.path().join(MODEL)
     }
 
-    /// Says which signature the model must have, if it is registered, and whether it may have more than before.
+    /// Says which signature the model must have, if it is registered, and which nodes must be able to load it.
     pub(super) fn describe_version(
         &self,
         registered: Option<&Signature>,
-        has_older_nodes: bool,
+        lowest_level: FeatureLevel,
     ) -> Result<(), String> {
-        self.write(VERSION, &json!({ "registered": registered, "has_older_nodes": has_older_nodes }))
+        self.write(VERSION, &json!({ "registered": registered, "lowest_level": lowest_level.get() }))
     }
 
     /// Writes a file for the runner.

@@ -54,7 +54,7 @@ pub(crate) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions)
         folder,
         fingerprint,
         registered: registered.as_deref(),
-        has_older_nodes: runtime.has_older_nodes(),
+        lowest_level: runtime.lowest_level,
     });
     if let Some(model) = cache.as_ref().and_then(PlanCache::read) {
         return Ok(Opened::Native(TreeSession::new(model, options.threads)));

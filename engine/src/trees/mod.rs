@@ -89,7 +89,7 @@ pub(super) fn open_booster(
 
 /// Opens the file of `starling model compile` that is at or in `path`. Blocking.
 pub(super) fn open_compiled(runtime: &OnnxRuntime, path: &Path) -> Result<TreeModel, String> {
-    if !runtime.reads_compiled_files {
+    if runtime.lowest_level < compiled_file::COMPILED_FILES_SINCE {
         return Err(
             "some nodes run a release that cannot read compiled models; upgrade all nodes first".to_owned()
         );

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use std::time::SystemTime;
 
 use sha2::{Digest, Sha256};
-use starling_domain::Signature;
+use starling_domain::{FeatureLevel, Signature};
 
 use super::compiled_file;
 use super::model::TreeModel;
@@ -23,7 +23,7 @@ pub(super) struct PlanCache<'a> {
     pub fingerprint: &'a [u8],
     /// The signature of a stored version, which the runner then loads in other ways than a new push.
     pub registered: Option<&'a Signature>,
-    pub has_older_nodes: bool,
+    pub lowest_level: FeatureLevel,
 }
 
 impl PlanCache<'_> {
@@ -60,7 +60,7 @@ impl PlanCache<'_> {
 
     fn entry(&self, registered: Option<&Signature>) -> PathBuf {
         let settings =
-            serde_json::json!([env!("CARGO_PKG_VERSION"), *BUILD, registered, self.has_older_nodes]);
+            serde_json::json!([env!("CARGO_PKG_VERSION"), *BUILD, registered, self.lowest_level.get()]);
         let key = Sha256::new().chain_update(self.fingerprint).chain_update(settings.to_string()).finalize();
         self.folder.join(key.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat())
     }
@@ -107,7 +107,7 @@ mod tests {
             folder: folder.path(),
             fingerprint,
             registered,
-            has_older_nodes: false,
+            lowest_level: FeatureLevel::new(17),
         };
         cache(b"a", None).write(&sound_file());
         cache(b"b", Some(&own)).write(&sound_file());

@@ -5,6 +5,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from .errors import NotServable
+
+# Feature levels of the cluster.
+REGISTERED_SIGNATURES_SINCE = 13
+TRAINING_TYPES_SINCE = 17
 # The node writes this file beside the model's folder.
 VERSION_FILE = "../version.json"
 SAMPLE_NEEDED = (
@@ -16,13 +21,23 @@ SAMPLE_NEEDED = (
 class Version:
     # The signature that the version was registered with; None for a new push or a local file.
     registered: dict[str, Any] | None = None
-    # Whether some nodes of the cluster load a version only with the signature that an earlier release would find.
-    has_older_nodes: bool = False
+    # For a push, the lowest feature level in the cluster; else that of this release.
+    lowest_level: int = TRAINING_TYPES_SINCE
 
     @classmethod
     def read(cls) -> "Version":
         with open(VERSION_FILE, "rb") as file:
             return cls(**json.load(file))
+
+    @property
+    def has_older_nodes(self) -> bool:
+        """Whether some nodes load a version only with the signature that an earlier release would find."""
+        return self.lowest_level < REGISTERED_SIGNATURES_SINCE
+
+    def require_level(self, level: int, subject: str) -> None:
+        """Refuses a push that some nodes would fail to load. `subject` completes "cannot serve"."""
+        if self.lowest_level < level:
+            raise NotServable(f"some nodes run a release that cannot serve {subject}; upgrade all nodes first")
 
     def may_add(self, output: str) -> bool:
         """Whether the model gets an output that earlier releases did not give it."""
