@@ -167,11 +167,11 @@ class Native(NativeTest):
         self.assert_compiles("XGBoost", model.fit(CATEGORIES, NUMBER), CATEGORIES, SAMPLE)
 
     def test_a_pipeline_names_the_step_that_keeps_it_in_python(self):
-        single = preprocessing.OrdinalEncoder(dtype=np.float32)
+        half = preprocessing.OrdinalEncoder(dtype=np.float16)
         rows = COMPLETE[["visits", "member"]]
         for steps, reason in [
             ([preprocessing.PolynomialFeatures()], "its step 'polynomialfeatures' is of the class PolynomialFeatures"),
-            ([single, preprocessing.StandardScaler()], "its step 'standardscaler' computes in float32"),
+            ([half, preprocessing.StandardScaler()], "its step 'standardscaler' computes in float16"),
         ]:
             with self.subTest(reason):
                 model = pipeline.make_pipeline(*steps, tree.DecisionTreeRegressor(max_depth=3))

@@ -13,7 +13,7 @@ use starling_tensors::categories::KnownCategories;
 use starling_trees::formats::{Booster, CategoryValues, read_lightgbm, read_xgboost};
 use starling_trees::{Link, Scorer, TreeError, unsupported};
 
-use super::CategoryCodes;
+use super::{CategoryCodes, TREE_ENGINE_SINCE};
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
 use crate::bundle::{GOLDEN_FOLDER, IgnoreRules, Library, OPTIONS_FILE, PythonForm};
@@ -204,6 +204,7 @@ impl BoosterFile {
             feature_names: booster.feature_names.clone().unwrap_or_default(),
             correction: booster.correction.map(str::to_owned),
             declared,
+            since: TREE_ENGINE_SINCE,
         })
     }
 }

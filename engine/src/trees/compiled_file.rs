@@ -23,6 +23,8 @@ use crate::tensor::input_rules::InputRules;
 
 /// Feature level from which every node reads such files.
 pub(crate) const COMPILED_FILES_SINCE: FeatureLevel = FeatureLevel::new(16);
+/// Feature level from which every node reads plans of format 2.
+const SINGLE_LOOKUPS_SINCE: FeatureLevel = FeatureLevel::new(17);
 const COMPILED: Container = Container { magic: b"STARLING", format: 1 };
 
 /// The data is the description, the sample's raw contents for each input, and then the plan.
@@ -68,7 +70,7 @@ pub(super) fn open(path: &Path) -> Result<TreeModel, TreeError> {
 /// Anyone who may push a model may have written the file, so nothing in it is trusted.
 pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
     let damaged = |reason: &str| TreeError::Invalid(bounded(reason.to_owned()));
-    let (header, mut data) = COMPILED.split(&file)?;
+    let (_, header, mut data) = COMPILED.split(&file)?;
     let Header { description_bytes, sample_bytes, check } = serde_json::from_slice(header)
         .map_err(|error| damaged(&format!("its header is damaged: {error}")))?;
     let mut take = |bytes: usize| {
@@ -82,7 +84,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
     } = description;
     let sample = sample_bytes.into_iter().map(take).collect::<Result<Vec<_>, _>>()?;
     let plan_file = file.slice_ref(data);
-    let PlanFile { plan, library, .. } = PlanFile::read(&plan_file)?;
+    let PlanFile { plan, library, format, .. } = PlanFile::read(&plan_file)?;
     if !plan_scoring::fits(&plan, &declared) || input_rules.takes_parameters() {
         return Err(unsupported("it has inputs, outputs or parameters that only Python handles"));
     }
@@ -113,6 +115,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         feature_names,
         sample,
         correction,
+        since: if format > 1 { SINGLE_LOOKUPS_SINCE } else { COMPILED_FILES_SINCE },
     })
 }
 

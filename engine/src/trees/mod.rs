@@ -96,14 +96,16 @@ pub(super) fn open_compiled(runtime: &OnnxRuntime, path: &Path) -> Result<TreeMo
     }
     let file = compiled_file_at(path).map_err(|error| error.to_string())?;
     let model = compiled_file::open(&file.ok_or("it is no compiled model any more")?);
-    model.map_err(|error| match error {
+    let model = model.map_err(|error| match error {
         TreeError::Invalid(reason) => {
             format!("the compiled model is damaged: {reason}; compile or copy it again")
         }
         TreeError::Unsupported(reason) => {
             format!("the compiled model cannot be read: {reason}; compile it again with this release")
         }
-    })
+    })?;
+    model.check_level(runtime.lowest_level)?;
+    Ok(model)
 }
 
 /// Whether two engines give the same output. Floats may differ by `tolerance`, relative to their size if that is above 1.

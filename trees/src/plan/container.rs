@@ -13,18 +13,18 @@ use crate::{TreeError, invalid, unsupported};
 /// A header takes up to ten times its size in memory.
 const HEADER_BYTES_MAX: usize = 64 << 20;
 
-/// One kind of file, in the only format that this release reads and writes.
+/// One kind of file. This release reads all formats up to `format`, which is the one that it writes.
 pub struct Container {
     pub magic: &'static [u8; 8],
     pub format: u32,
 }
 
 impl Container {
-    /// Returns the header and the data.
+    /// Returns the format, the header and the data.
     ///
     /// # Errors
     /// The file is damaged, or has another format.
-    pub fn split<'a>(&self, file: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), TreeError> {
+    pub fn split<'a>(&self, file: &'a [u8]) -> Result<(u32, &'a [u8], &'a [u8]), TreeError> {
         let cut_off = || invalid("it is cut off");
         let (contents, checksum) = file.split_last_chunk::<32>().ok_or_else(cut_off)?;
         let rest = contents.strip_prefix(self.magic).ok_or_else(cut_off)?;
@@ -33,9 +33,9 @@ impl Container {
         }
         let (format, rest) = rest.split_first_chunk().ok_or_else(cut_off)?;
         let format = u32::from_le_bytes(*format);
-        if format != self.format {
+        if !(1..=self.format).contains(&format) {
             return Err(unsupported(format!(
-                "it has format {format}, and this release reads {}",
+                "it has format {format}, and this release reads formats up to {}",
                 self.format
             )));
         }
@@ -44,7 +44,8 @@ impl Container {
         if length > HEADER_BYTES_MAX {
             return Err(unsupported(format!("its header is larger than {} MiB", HEADER_BYTES_MAX >> 20)));
         }
-        rest.split_at_checked(length).ok_or_else(cut_off)
+        let (header, data) = rest.split_at_checked(length).ok_or_else(cut_off)?;
+        Ok((format, header, data))
     }
 
     pub fn join(&self, header: &[u8], data: &[u8]) -> Vec<u8> {

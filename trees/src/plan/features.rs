@@ -52,6 +52,8 @@ pub(super) struct Lookup {
     pub refuses_infinite: bool,
     /// If set, only the whole numbers in this range are accepted.
     pub integers: Option<RangeInclusive<f64>>,
+    /// Whether a number is rounded to float32 first.
+    pub is_single: bool,
 }
 
 #[derive(Debug)]
@@ -130,6 +132,10 @@ impl Lookup {
 
     pub(super) fn slot(&self, value: Value<'_>) -> Result<u32, Refusal> {
         let refuse = |kind| Refusal { column: self.column, kind };
+        let value = match value {
+            Value::Number(number) if self.is_single => Value::Number((number as f32).into()),
+            other => other,
+        };
         let known = match (value, &self.keys) {
             (Value::Text(Some(text)), Keys::Strings(keys)) => keys.get(text),
             (Value::Number(number), _) if number.is_infinite() && self.refuses_infinite => {

@@ -14,7 +14,8 @@ use crate::{
     unsupported,
 };
 
-const PLAN: Container = Container { magic: b"STARPLAN", format: 1 };
+/// Format 2 adds `is_single` to lookups.
+const PLAN: Container = Container { magic: b"STARPLAN", format: 2 };
 const COLUMNS_MAX: usize = 1 << 16;
 /// Most lookups, and most features of a member. Each takes up to 2 KiB during a call.
 const FEATURES_MAX: usize = 1 << 18;
@@ -28,6 +29,7 @@ pub struct PlanFile {
     pub plan: Plan,
     /// The library whose model it is, such as `XGBoost`.
     pub library: String,
+    pub format: u32,
     /// For each member.
     pub(super) trees: Vec<Option<Ensemble>>,
 }
@@ -68,6 +70,8 @@ struct StoredLookup {
     refuses_infinite: bool,
     #[serde(default)]
     integers: Option<[Number; 2]>,
+    #[serde(default)]
+    is_single: bool,
 }
 
 #[derive(Deserialize)]
@@ -163,7 +167,7 @@ impl PlanFile {
     /// # Errors
     /// The file is damaged, or has trees that the kernels cannot run.
     pub fn read(bytes: &[u8]) -> Result<Self, TreeError> {
-        let (header, data) = PLAN.split(bytes)?;
+        let (format, header, data) = PLAN.split(bytes)?;
         let data = Data { bytes: data, unread: Cell::new(data.len()), numbers: Cell::new(0) };
         let Header { library, columns, lookups, members, outputs } = serde_json::from_slice(header)
             .map_err(|error| invalid(format!("its header is damaged: {error}")))?;
@@ -189,11 +193,12 @@ impl PlanFile {
             Ok(Output { steps, width, labels: labels.map(read).transpose()? })
         };
         let outputs = outputs.into_iter().map(output).collect::<Result<_, TreeError>>()?;
-        Ok(Self { plan: Plan { columns, outputs, lookups, members, width }, library, trees })
+        Ok(Self { plan: Plan { columns, outputs, lookups, members, width }, library, format, trees })
     }
 }
 
-fn lookup(StoredLookup { column, keys, gap, unknown, refuses_infinite, integers }: StoredLookup) -> Lookup {
+fn lookup(stored: StoredLookup) -> Lookup {
+    let StoredLookup { column, keys, gap, unknown, refuses_infinite, integers, is_single } = stored;
     let keys = match keys {
         StoredKeys::Strings(keys) => Keys::Strings(keys.into_iter().zip(0..).collect()),
         StoredKeys::Numbers(keys) => {
@@ -207,6 +212,7 @@ fn lookup(StoredLookup { column, keys, gap, unknown, refuses_infinite, integers 
         unknown,
         refuses_infinite,
         integers: integers.map(|[low, high]| low.0..=high.0),
+        is_single,
     }
 }
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy
 
-from . import boosters
+from . import boosters, training_types
 from .errors import NotServable
-from .features import Feature
+from .features import Feature, Reading
 from .independence import LIBRARIES, package_of
 from .wire import is_missing
 
@@ -35,11 +35,13 @@ SEARCHED_MAX = 20_000
 
 @dataclass(frozen=True)
 class Source:
-    """A column that still has the values of an input, apart from the gaps that an imputer has filled."""
+    """A column that still has the values of an input, apart from filled gaps and a scaler's arithmetic."""
 
     place: int
     # What the first imputer on its way takes for a gap; empty if there was none.
     markers: tuple[Any, ...] = ()
+    # Steps behind a scaler show only the precision of the input, and not which values it takes.
+    is_scaled: bool = False
 
 
 # The columns that a step gets or gives, with None for each that was computed.
@@ -94,6 +96,8 @@ def follow_step(step: Any, sources: Sources, features: list[Feature]) -> Sources
     kind, is_of_sklearn = type(step).__name__, package_of(type(step)) == "sklearn"
     if members := members_of(step):
         given = [follow(member, sources, features) for member in members]
+        if hasattr(step, "final_estimator_") and not training_types.is_linear(step.final_estimator_):
+            note_readings(sources, [Reading()], features)
         if getattr(step, "passthrough", False):
             follow(
                 step.final_estimator_,
@@ -110,19 +114,24 @@ def follow_step(step: Any, sources: Sources, features: list[Feature]) -> Sources
         return ()
     if kind == "FunctionTransformer" and is_of_sklearn and step.func is None and not step.validate:
         return sources
+    read = Feature(None, readings=(training_types.reading_by(step, is_whole=all(sources)),))
+    note_training_values(step, sources, features)
     if kind == "SimpleImputer":
-        return follow_imputer(step, sources, features)
-    described = described_by(step)
+        return follow_imputer(step, read, sources, features)
+    if kind in training_types.SCALERS and is_of_sklearn:
+        note_all(sources, replace(read, is_text=False), features)
+        return [source and replace(source, is_scaled=True) for source in sources]
+    described = described_by(step) if any(source and not source.is_scaled for source in sources) else []
     if len(described) == len(sources):
         for source, feature in zip(sources, described, strict=True):
-            note_all([source], feature, features)
+            note_all([source], replace(feature, readings=feature.readings or read.readings), features)
     elif reads_texts(step):
         # An empty cell is an empty text, which is the only kind of gap that a vectorizer takes.
         note_all(sources, Feature(None, True, missing=""), features)
     elif package_of(type(step)) == "category_encoders":
         return follow_category_encoder(step, sources, features)
     else:
-        note_all(sources, Feature(None, False if takes_numbers(step) else None), features)
+        note_all(sources, replace(read, is_text=False if takes_numbers(step) else None), features)
     return ()
 
 
@@ -144,9 +153,9 @@ def follow_branches(transformer: Any, sources: Sources, features: list[Feature])
     return given
 
 
-def follow_imputer(imputer: Any, sources: Sources, features: list[Feature]) -> Sources:
+def follow_imputer(imputer: Any, read: Feature, sources: Sources, features: list[Feature]) -> Sources:
     is_numeric = getattr(imputer, "_fit_dtype", numpy.dtype(object)).kind in "biuf"
-    note_all(sources, Feature(None, False if is_numeric else None), features)
+    note_all(sources, replace(read, is_text=False if is_numeric else None), features)
     marked = [source and replace(source, markers=source.markers or (imputer.missing_values,)) for source in sources]
     # It leaves out the columns that had no value in training.
     keeps_all = getattr(imputer, "keep_empty_features", False)
@@ -187,7 +196,10 @@ def described_by(step: Any) -> list[Feature]:
     """The features of an encoder or a booster; empty for any other step."""
     kind = type(step).__name__
     if kind in ENCODERS and hasattr(step, "categories_"):
-        return [of_categories(categories.tolist()) for categories in step.categories_]
+        return [
+            replace(of_categories(categories.tolist()), readings=(Reading(categories.dtype.name),))
+            for categories in step.categories_
+        ]
     if kind.startswith("HistGradientBoosting") and getattr(step, "_preprocessor", None) is not None:
         found = encoded_features(step._preprocessor, [None] * step.n_features_in_)
         return [replace(feature, is_text=bool(feature.is_text), keeps_objects=True) for feature in found]
@@ -218,9 +230,12 @@ def takes_numbers(step: Any) -> bool:
 
 def note_all(sources: Sources, read: Feature, features: list[Feature]) -> None:
     """Adds how one step reads these columns to what other steps have said."""
+    note_readings(sources, read.readings or [Reading()], features)
     for source in filter(None, sources):
+        if source.is_scaled:
+            continue
         known = features[source.place]
-        found = replace(read, name=known.name)
+        found = replace(read, name=known.name, readings=known.readings, training_values=known.training_values)
         if source.markers and found.categories is not None:
             [marker] = source.markers
             word = marker if isinstance(marker, str) else None
@@ -229,6 +244,19 @@ def note_all(sources: Sources, read: Feature, features: list[Feature]) -> None:
             # The members of an ensemble may have seen different rows.
             found = replace(found, categories=list(dict.fromkeys([*known.categories, *found.categories])))
         features[source.place] = max(found, known, key=precedence)
+
+
+def note_readings(sources: Sources, readings: Sequence[Reading], features: list[Feature]) -> None:
+    for source in filter(None, sources):
+        known = features[source.place]
+        features[source.place] = replace(known, readings=(*known.readings, *readings))
+
+
+def note_training_values(step: Any, sources: Sources, features: list[Feature]) -> None:
+    for source, values in zip(sources, training_types.training_values(step), strict=False):
+        if source and not source.is_scaled:
+            known = features[source.place]
+            features[source.place] = replace(known, training_values=(*known.training_values, *values))
 
 
 def precedence(feature: Feature) -> tuple[bool, ...]:

@@ -13,6 +13,7 @@ from typing import Any
 import numpy
 
 from .export_inputs import Rows, Value, dtype_of
+from .export_scalers import scaled
 from .plan_file import Prevented, Step, exact_class, other_class, part
 from .wire import is_missing
 
@@ -75,13 +76,15 @@ def imputed(imputer: Any, rows: Rows) -> Sequence[Value]:
     # Infinity among objects goes unnoticed.
     ops: list[Step] = [] if takes_objects else ["refuse_infinite"]
     marker = imputer.missing_values
+    is_single = dtype_of(imputer.transform(rows.example)) == "float32"
     if marker is None or not is_missing(marker):
         ops.append("refuse_gap")
     if isinstance(marker, numbers.Real) and not math.isnan(marker):
-        ops.append({"gap_if": float(marker)})
+        # numpy rounds a float of Python before it compares it with float32, but not a float64 of its own.
+        is_rounded = is_single and (numpy.array([marker], "f4") == marker).all()
+        ops.append({"gap_if": float(numpy.float32(float(marker))) if is_rounded else float(marker)})
     marked = [replace(value.then(*ops), markers=(*value.markers, marker)) for value in rows.values]
 
-    is_single = dtype_of(imputer.transform(rows.example)) == "float32"
     values = []
     for value, fill in zip(marked, imputer.statistics_, strict=True):
         if fill is not None and is_missing(fill) and not imputer.keep_empty_features:
@@ -97,30 +100,6 @@ def imputed(imputer: Any, rows: Rows) -> Sequence[Value]:
         else:
             values += rows.encoded(place, [marker], columns_of(imputer, len(values), len(values) + 1))
     return values
-
-
-def scaled(scaler: Any, rows: Rows) -> Sequence[Value]:
-    values = rows.numbers(scaler.n_features_in_)
-    if dtype_of(scaler.transform(rows.example)) != "float64":
-        raise Prevented("it computes in float32")
-    kind, scale = type(scaler).__name__, scaler.scale_
-    # Each entry has an operation, and its argument for each column.
-    steps: list[tuple[str, Any]] = []
-    if kind == "StandardScaler" and scaler.with_mean:
-        steps.append(("add", -scaler.mean_))
-    if kind == "RobustScaler" and scaler.with_centering and not rows.is_sparse:
-        steps.append(("add", -scaler.center_))
-    if kind == "MinMaxScaler":
-        steps += [("multiply", scale), ("add", scaler.min_)]
-    elif scale is not None:
-        # The two differ in the last bit, which decides at a threshold.
-        steps.append(("multiply", 1 / scale) if rows.is_sparse else ("divide", scale))
-    limits = [float(limit) for limit in getattr(scaler, "feature_range", (-1, 1))]
-    clip: list[Step] = [{"clip": limits}] if getattr(scaler, "clip", False) else []
-    return [
-        value.then("refuse_infinite", *({op: float(arguments[place])} for op, arguments in steps), *clip)
-        for place, value in enumerate(values)
-    ]
 
 
 def encoded(encoder: Any, rows: Rows) -> Sequence[Value]:

@@ -15,7 +15,7 @@ from typing import Any
 import numpy
 
 from . import arrays, errors
-from .features import preparation
+from .features import Feature, narrowed_matrix, preparation
 from .independence import package_of
 from .loaded import Call
 from .plan_file import Exported, Prevented, Step
@@ -27,7 +27,7 @@ KEY_MAX = 2**53
 TRIAL_NUMBERS_MAX = 1 << 22
 KINDS = {"bytes": "bytes", "json": "JSON", "datetime": "dates", "date": "dates", "duration": "durations"}
 # Operations after which a category is still the value that the request has, or a replacement for a gap.
-IMPUTING = {"fill", "gap_if", "is_gap", "refuse_gap", "refuse_infinite"}
+IMPUTING = {"fill", "gap_if", "is_gap", "refuse_gap", "refuse_infinite", "to_single"}
 
 
 @dataclass(frozen=True)
@@ -72,10 +72,19 @@ class Inputs:
 
     def rows(self) -> "Rows":
         """The columns as the model gets them."""
-        if not self.columns:
-            return Rows(self, [Value(place) for place in range(len(self.first_row))])
         places = {column.label: place for place, column in enumerate(self.columns)}
-        return Rows(self, [Value(places[label]) for label in self.call.order or places])
+        order = [places[label] for label in self.call.order] or range(len(self.first_row))
+        return Rows(self, [Value(place, ops=("to_single",) if self.is_single(place) else ()) for place in order])
+
+    def feature(self, column: int) -> Feature:
+        feature: Feature = self.call.features.get(self.columns[column].label if self.columns else column, Feature(None))
+        return feature
+
+    def is_single(self, column: int) -> bool:
+        """Whether the numbers of a column are rounded to float32 before the model gets them."""
+        if self.feature(column).dtype == "float16":
+            raise Prevented(f"its {self.name(column)} was trained as float16")
+        return self.feature(column).is_narrow and not self.is_text(column)
 
     def dtype(self, column: int) -> Any:
         return self.first_row[column].dtype
@@ -88,14 +97,14 @@ class Inputs:
 
     def categories(self, column: int) -> Any:
         """None unless the model gets the column as a categorical one of pandas."""
-        feature = self.call.features.get(self.columns[column].label) if self.columns else None
-        return feature.categories if feature and feature.is_categorical else None
+        feature = self.feature(column)
+        return feature.categories if self.columns and feature.is_categorical else None
 
     def given(self, columns: Sequence[int], varied: int, tensor: Any) -> Any:
         """These columns as the model gets them, if one has the values of `tensor` and the others stay the same."""
         tensors = [tensor if place == varied else self.first_row[place].repeat(len(tensor)) for place in columns]
         if not self.columns:
-            return numpy.column_stack(tensors)
+            return narrowed_matrix(numpy.column_stack(tensors), self.call.features)
         from .columns import Table
 
         chosen = [self.columns[place] for place in columns]
@@ -162,6 +171,8 @@ class Inputs:
         return [Value(column, table={"lookup": index, "usual": 0.0, "others": table}) for table in tables]
 
     def add(self, lookup: dict[str, Any]) -> int:
+        if self.is_single(lookup["column"]):
+            lookup = lookup | {"is_single": True}
         if lookup not in self.lookups:
             self.lookups.append(lookup)
         return self.lookups.index(lookup)
@@ -187,6 +198,8 @@ class Inputs:
         if any(abs(key) >= KEY_MAX for key in keys):
             raise Prevented(f"its {self.name(column)} has categories beyond 2^53")
         keys = [key for key in dict.fromkeys(keys) if not math.isnan(key) and (dtype.kind in "iu" or fits(key, dtype))]
+        if self.is_single(column):
+            keys = list(dict.fromkeys(float(numpy.float32(key)) for key in keys))
         known = set(keys)
         candidates = range(2) if dtype.kind == "b" else itertools.count()
         return keys, next((float(number) for number in candidates if number not in known), None)

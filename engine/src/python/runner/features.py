@@ -7,10 +7,25 @@ from typing import Any
 
 import numpy
 
+from .errors import NotServable
 from .loaded import Loaded, Version
 
 # Most columns that a warning names.
 LISTED_MAX = 20
+# The floats that have fewer digits than those of a request, the narrowest first.
+NARROW_TYPES = ("float16", "float32")
+
+
+@dataclass(frozen=True, eq=False)
+class Reading:
+    """How a step got a matrix in training. The features of all its columns hold the same object."""
+
+    # The numpy type of the matrix; None if the step has not stored it.
+    stored: str | None = None
+    # False if the matrix also had computed columns.
+    is_whole: bool = False
+    # Whether the step only fills gaps, scales or adds up its columns.
+    is_linear: bool = False
 
 
 @dataclass(frozen=True)
@@ -34,6 +49,17 @@ class Feature:
     is_dropped: bool = False
     # Whether booleans with gaps stay objects. An encoder that was trained on a matrix of objects fails on floats.
     keeps_objects: bool = False
+    # An entry for each step that reads the column, also behind imputers and scalers.
+    readings: tuple[Reading, ...] = ()
+    # Values of the training data that those steps have stored, such as the smallest.
+    training_values: tuple[Any, ...] = ()
+    # The precision in which the model gets numbers; None if it is unknown. training_types.py decides it.
+    dtype: str | None = None
+
+    @property
+    def is_narrow(self) -> bool:
+        """Whether the numbers of a request are rounded."""
+        return self.dtype in NARROW_TYPES
 
     def known_texts(self) -> list[Any]:
         """The values that a text feature knows; empty if it takes any."""
@@ -64,6 +90,13 @@ class Estimator:
     # The model as it was called when its feature names were not found, for the versions that were stored then.
     earlier: "Estimator | None" = None
     warnings: Sequence[str] = ()
+
+    def described(self) -> Sequence[Feature]:
+        """Empty for the boosters that describe their features only with the help of a sample."""
+        try:
+            return self.features(()) or ()
+        except NotServable:
+            return ()
 
 
 def same_name(name: object) -> str:
@@ -103,16 +136,36 @@ def preparation(features: dict[Any, Feature], flags: list[Any]) -> Callable[[Any
     # Booleans with gaps are objects, which boosters refuse.
     plain = [label for label, feature in features.items() if feature.is_text is False and feature.categories is None]
     flags = [label for label in flags if label in plain and not features[label].keeps_objects]
+    narrow = {label: feature.dtype for label, feature in features.items() if feature.is_narrow}
 
     def prepare(rows: Any) -> Any:
-        for label, (dtype, refuses_unknown) in encoded.items():
-            rows[label] = categorical(str(label), rows[label], dtype, refuses_unknown)
         for label in flags:
             if rows[label].dtype == object:
                 rows[label] = rows[label].astype(float)
+        if narrow:
+            rows = narrowed(rows, narrow)
+        for label, (dtype, refuses_unknown) in encoded.items():
+            rows[label] = categorical(str(label), rows[label], dtype, refuses_unknown)
         return rows
 
     return prepare
+
+
+def narrowed(rows: Any, types: dict[Any, Any]) -> Any:
+    """A number that is too large becomes infinite, which the model then treats as its library does."""
+    wanted = {label: types[label] for label, dtype in rows.dtypes.items() if label in types and dtype.kind in "biuf"}
+    distinct = set(wanted.values())
+    with numpy.errstate(over="ignore"):
+        # One conversion for all columns takes a fraction of the time.
+        return rows.astype(distinct.pop() if len(distinct) == 1 and len(wanted) == rows.shape[1] else wanted)
+
+
+def narrowed_matrix(matrix: Any, features: dict[Any, Feature]) -> Any:
+    """`features` are those of the columns, by their places. They all have one type."""
+    if not features:
+        return matrix
+    with numpy.errstate(over="ignore"):
+        return matrix.astype(features[0].dtype)
 
 
 def made_up_rows(features: Sequence[Feature]) -> Any:

@@ -53,7 +53,7 @@ class Call:
     model: Any
     # Labels of the columns in the order in which it gets them; empty for the order of the inputs.
     order: Sequence[Any] = ()
-    # The `Feature` of each column by its label, where the model describes one.
+    # The `Feature` of each column by its label, where the model describes one. A matrix has places for labels.
     features: dict[Any, Any] = field(default_factory=dict)
     # The method that gives the output `output`.
     method: str = "predict"
@@ -80,6 +80,8 @@ class Loaded:
     takes_any_parameter: bool = False
     # Outputs that the model declares as floating-point, whatever its answers to the sample are.
     float_outputs: Sequence[str] = ()
+    # Outputs that are FP64, although the model gives narrower floats.
+    double_outputs: Sequence[str] = ()
     # Reason why answers may differ from those of an earlier release.
     correction: str | None = None
     # Goes before the error if the model fails on a sample that was made up.

@@ -8,14 +8,16 @@ from typing import Any
 
 import numpy
 
-from . import arrays, samples
+from . import answers, arrays, samples
 from .errors import NotServable
-from .features import Estimator, Feature, feature_order, listed, preparation, same_name
+from .features import Estimator, Feature, feature_order, listed, narrowed_matrix, preparation, same_name
 from .forms import Alone
 from .loaded import Call, Loaded, Version
+from .training_types import trained_as
 
 # What a model gets in the columns that it drops. Some wrappers would refuse NaN.
 FILLER = 0.0
+NARROWED = "it now gets its numbers in the precision that it was trained with"
 
 
 @dataclass(frozen=True)
@@ -44,11 +46,7 @@ def calling(base: Loaded, convert: Callable[[Any], Any]) -> Loaded:
 def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, tries: bool) -> Loaded:
     """With `tries`, the types that the file does not give are found by trial."""
     if not hasattr(sample, "columns"):
-        form = Alone(arrays, is_table=sample.dtype.kind in "biuf")
-        base = replace(
-            base, call=Call(estimator.model), correction=base.correction or in_place(estimator, version, sample)
-        )
-        return replace(base, samples=[sample], form=form, feature_names=[name for name in estimator.names if name])
+        return for_matrix(base, estimator, version, sample)
     from .columns import Table
 
     sample = two_rows_at_least(sample)
@@ -57,15 +55,19 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         base, match = calling(base, lambda rows: rows.to_dict("records")), match_keys(estimator, sample)
     else:
         match = match_columns(base.predict, estimator, version, sample)
-    sample, by_label = sample[match.inputs], match.features
+    sample = sample[match.inputs]
+    by_label = dict(zip(match.features, trained_as(list(match.features.values())), strict=True))
     order = [label for label in match.order if label in sample]
     unread = [label for label in sample if label not in order or label in by_label and by_label[label].is_dropped]
     # A request needs one input at least, which gives the number of rows.
     unread = unread[1:] if len(unread) == sample.shape[1] else unread
     sample = with_plain_texts(sample, unread)
-    prepare = arrangement(
-        match, unread, preparation({label: by_label[label] for label in order if label in by_label}, flags)
-    )
+
+    def arranged(features: dict[Any, Feature]) -> Callable[[Any], Any]:
+        known = {label: features[label] for label in order if label in features}
+        return arrangement(match, unread, preparation(known, flags))
+
+    prepare, unprepared = arranged(by_label), base
     base = calling(base, prepare)
     notes, optional = [*base.warnings, *filter(None, [match.warning])], set(unread)
 
@@ -76,6 +78,8 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         trial = Trial([base.predict, *base.scores.values()], sample, samples.read(lambda *_: True), estimator.hints())
         trial.run(unknown)
         sample, notes, optional = trial.sample, notes + trial.warnings, optional | set(trial.optional)
+    if any(feature.is_narrow for feature in by_label.values()):
+        base = with_output_types_of(calling(unprepared, arranged(match.features)), base, sample)
     if version.registered is not None:
         names = {spec["name"] for spec in version.registered["inputs"] if spec["optional"]}
         optional = {label for label in sample if str(label) in names}
@@ -103,6 +107,34 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         warnings=notes,
         correction=base.correction or correction or in_place(estimator, version, sample, prepare),
     )
+
+
+def for_matrix(base: Loaded, estimator: Estimator, version: Version, sample: Any) -> Loaded:
+    is_numeric = sample.dtype.kind in "biuf"
+    features = trained_as(estimator.described()) if is_numeric and sample.shape[1:] == (len(estimator.names),) else []
+    # The columns of a matrix have one type, so one of them shows it for all.
+    dtype = next((feature.dtype for feature in features if feature.is_narrow), None)
+    by_place = {place: replace(feature, dtype=dtype) for place, feature in enumerate(features) if dtype}
+    base = replace(base, correction=base.correction or in_place(estimator, version, sample))
+    if by_place:
+        base = with_output_types_of(base, calling(base, lambda rows: narrowed_matrix(rows, by_place)), sample)
+    return replace(
+        base,
+        samples=[sample],
+        form=Alone(arrays, is_table=is_numeric),
+        call=Call(estimator.model, features=by_place),
+        feature_names=[name for name in estimator.names if name],
+    )
+
+
+def with_output_types_of(wide: Loaded, narrow: Loaded, sample: Any) -> Loaded:
+    """A model may answer in the type of its input. Its signature must not depend on that, because versions with
+    different signatures cannot share a route."""
+    doubles = []
+    with contextlib.suppress(Exception):
+        fields = answers.fields_of(wide.predict(sample[:2].copy()))
+        doubles = [name for name, values in fields.items() if arrays.tensor(values).dtype == "float64"]
+    return replace(narrow, double_outputs=doubles, correction=narrow.correction or NARROWED)
 
 
 def is_unknown(feature: Feature) -> bool:
@@ -140,9 +172,7 @@ def match_columns(predict: Callable[[Any], Any], estimator: Estimator, version: 
 
 
 def are_dropped(names: Sequence[str], estimator: Estimator) -> bool:
-    with contextlib.suppress(NotServable):
-        return set(names) <= {feature.name for feature in estimator.features(()) or () if feature.is_dropped}
-    return False
+    return set(names) <= {feature.name for feature in estimator.described() if feature.is_dropped}
 
 
 def is_by_name(predict: Callable[[Any], Any], sample: Any) -> bool:

@@ -16,7 +16,6 @@ import numpy
 from .independence import LIBRARIES, package_of
 
 MAGIC = b"STARPLAN"
-FORMAT = 1
 
 # An operation on a feature or a step on the scores: its name, or its name with an argument.
 Step = str | dict[str, Any]
@@ -94,9 +93,11 @@ def write(file: str, plan: dict[str, Any]) -> None:
         return [size - len(value), len(value)]
 
     header = json.dumps(encoded(plan), ensure_ascii=False, separators=(",", ":")).encode()
+    # Earlier releases read only format 1, so it is used whenever it suffices.
+    file_format = 2 if any("is_single" in lookup for lookup in plan["lookups"]) else 1
     checksum = hashlib.sha256()
     with open(file, "wb") as written:
-        for contents in (MAGIC, struct.pack("<II", FORMAT, len(header)), header, *sections):
+        for contents in (MAGIC, struct.pack("<II", file_format, len(header)), header, *sections):
             checksum.update(contents)
             written.write(contents)
         written.write(checksum.digest())

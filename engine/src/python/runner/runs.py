@@ -86,6 +86,8 @@ class Runs:
         for spec in outputs:
             if spec["name"] in self.loaded.float_outputs and "INT" in spec["datatype"]:
                 spec["datatype"] = "FP64"
+            if spec["name"] in self.loaded.double_outputs:
+                spec["datatype"] = "FP64"
             classes = self.loaded.classes.get(spec["name"])
             if classes and spec["shape"] == [-1, len(classes)]:
                 spec["classes"] = classes

@@ -78,7 +78,7 @@ def stored_ways(base: Loaded, estimator: Estimator, version: Version) -> Iterato
         found = estimator.features(texts)
         return [with_type(one, type_of(place, one), estimator) for place, one in enumerate(found)] if found else None
 
-    described = enumerate(features_if_any(estimator))
+    described = enumerate(estimator.described())
     codes = [
         f"'{one.name or place + 1}'"
         for place, one in described
@@ -119,16 +119,8 @@ def with_working_scores(way: Callable[[], Loaded]) -> Loaded:
     return replace(loaded, scores={name: one for name, one in loaded.scores.items() if works(one, loaded.samples[0])})
 
 
-def features_if_any(estimator: Estimator) -> Sequence[Feature]:
-    """Some boosters describe their features only with the help of a sample."""
-    try:
-        return estimator.features(()) or ()
-    except NotServable:
-        return ()
-
-
 def read_sample(estimator: Estimator) -> Any:
-    features = features_if_any(estimator)
+    features = estimator.described()
     by_name = {same_name(feature.name): feature for feature in features if feature.name is not None}
 
     def feature_of(name: str, place: int) -> Feature:

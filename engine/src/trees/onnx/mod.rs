@@ -18,7 +18,7 @@ use starling_trees::{Ensemble, Precision, Scorer, SplitTest, TreeError, unsuppor
 
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
-use super::{TreeSession, agree, check_is_wanted};
+use super::{TREE_ENGINE_SINCE, TreeSession, agree, check_is_wanted};
 use crate::onnx_messages::{NodeProto, graph_of, has_operator};
 use crate::onnx_session::OnnxSession;
 use crate::run_stop::RunStop;
@@ -88,6 +88,7 @@ fn compile(onnx: &mut OnnxSession, path: &Path, threads: usize) -> Result<TreeSe
         feature_names: onnx.feature_names(),
         sample: Arc::new(rows_at_thresholds(&declared, &ensemble, 1)),
         correction: None,
+        since: TREE_ENGINE_SINCE,
         declared,
     };
     let mut session = TreeSession::new(model, threads);

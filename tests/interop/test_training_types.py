@@ -1,0 +1,63 @@
+"""A saved model gets each column in the type of its training, and answers as its library does for the original table."""
+
+import unittest
+
+import numpy as np
+import xgboost
+from sklearn.compose import make_column_transformer
+from sklearn.decomposition import PCA
+from sklearn.impute import SimpleImputer
+from sklearn.linear_model import Ridge
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import MaxAbsScaler, MinMaxScaler, OneHotEncoder, RobustScaler, StandardScaler
+from training_cases import HAS_GAP, SINGLE, TARGET, TrainingTest
+
+from node import Node
+
+
+def boosted(*steps):
+    return make_pipeline(*steps, xgboost.XGBRegressor(n_estimators=12, n_jobs=1))
+
+
+class TrainingTypes(TrainingTest):
+    def test_steps_that_store_float32_get_float32(self):
+        table = SINGLE.assign(marked=SINGLE.stars.mask(HAS_GAP, -99.9), spread=SINGLE.age, share=SINGLE.stars)
+        table["age"] = table.age.mask(HAS_GAP)
+        columns = make_column_transformer(
+            (make_pipeline(SimpleImputer(), StandardScaler()), ["age", "visits"]),
+            (make_pipeline(SimpleImputer(missing_values=-99.9), StandardScaler()), ["marked"]),
+            (MinMaxScaler((0.1, 0.9), clip=True), ["stars"]),
+            (RobustScaler(), ["spread"]),
+            (MaxAbsScaler(), ["share"]),
+            (OneHotEncoder(), ["rate"]),
+        )
+        folder = self.assert_exact(boosted(columns).fit(table, TARGET), table)
+        self.assertEqual({spec["datatype"] for spec in self.metadata(folder.name)["inputs"]}, {"FP64"})
+
+        compiled = self.folder / "single.starling"
+        self.node.run("model", "compile", folder, "-o", compiled)
+        older = Node("--announce-feature-level", "16")
+        self.addCleanup(older.stop)
+        self.assertIn("upgrade all nodes first", older.attempt("model", "push", "single", compiled).stderr)
+
+    def test_a_matrix_of_float32(self):
+        matrix = SINGLE.to_numpy()
+        self.assert_exact(boosted(SimpleImputer(), StandardScaler()).fit(matrix, TARGET), matrix)
+
+    def test_a_linear_model_stays_native_and_finds_its_float32_categories(self):
+        numbers = make_pipeline(SimpleImputer(), StandardScaler())
+        columns = make_column_transformer((OneHotEncoder(handle_unknown="ignore"), ["rate"]), remainder=numbers)
+        self.assert_exact(make_pipeline(columns, Ridge()).fit(SINGLE, TARGET), SINGLE)
+
+    def test_a_later_step_shows_the_type_and_the_outputs_keep_theirs(self):
+        model = make_pipeline(StandardScaler(), PCA(2)).fit(SINGLE)
+        folder = self.saved(model)
+        self.pushed(folder)
+        self.assertEqual([spec["datatype"] for spec in self.metadata(folder.name)["outputs"]], ["FP64"])
+        found = np.array(self.predicted(folder.name, SINGLE)["output"])
+        np.testing.assert_array_equal(found, found.astype("float32"))
+        np.testing.assert_allclose(found, model.transform(SINGLE), atol=1e-6)
+
+
+if __name__ == "__main__":
+    unittest.main()
