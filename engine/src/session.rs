@@ -135,7 +135,10 @@ impl ModelSession {
             ModelKind::Python => {
                 let booster = trees::open_booster(path, runtime.registered(), runtime.has_tree_engine);
                 let of_file = match booster.transpose() {
-                    Ok(Some(model)) => return Ok(with_trees(TreeSession::new(model, options.threads))),
+                    Ok(Some(model)) => {
+                        model.check_level(runtime.lowest_level)?;
+                        return Ok(with_trees(TreeSession::new(model, options.threads)));
+                    }
                     Err(TreeError::Invalid(reason)) => return Err(reason.into()),
                     other => other.err().map(|reason| instead("Python", reason)),
                 };

@@ -18,7 +18,7 @@ use super::session::ModelSession;
 use super::session_options::SessionOptions;
 use super::tensor::data_type::from_runtime;
 use super::trial::{self, TrialResult};
-use super::{category_rows, declared_batching, golden, unused_settings};
+use super::{category_rows, declared_batching, golden, trees, unused_settings};
 use crate::{LoadError, OnnxRuntime};
 
 /// If a model has more inputs with defaults than this, they are its weights.
@@ -101,6 +101,9 @@ pub(crate) fn read(
     }
     golden::try_on(runtime, &mut session, &signature, path)?;
     if runtime.registered().is_none() {
+        if session.is_compiled() || session.process_bytes().is_some() {
+            trees::check_load_is_sound(path, &signature)?;
+        }
         let gpu_options = GpuOptions::read(path)?;
         gpu_options.check_shapes(&signature, settings)?;
         let is_on_cpu = session.is_compiled() && matches!(ModelKind::of(path), Ok(ModelKind::Python));

@@ -1,5 +1,6 @@
 """A saved model gets each column in the type of its training, and answers as its library does for the original table."""
 
+import json
 import unittest
 
 import numpy as np
@@ -57,6 +58,16 @@ class TrainingTypes(TrainingTest):
         found = np.array(self.predicted(folder.name, SINGLE)["output"])
         np.testing.assert_array_equal(found, found.astype("float32"))
         np.testing.assert_allclose(found, model.transform(SINGLE), atol=1e-6)
+
+    def test_a_push_is_refused_if_nodes_would_serve_it_with_a_doubt(self):
+        booster = xgboost.train({"nthread": 1}, xgboost.DMatrix(SINGLE, TARGET), 3)
+        # Python reads these labels, and the native engine cannot.
+        booster.set_attr(scikit_learn=json.dumps({"classes_": [0.5, 1.5], "_estimator_type": "regressor"}))
+        folder = self.saved(booster, file="model.json")
+        refusal = " ".join(self.node.attempt("model", "push", folder.name, folder).stderr.split())
+        self.assertRegex(refusal, "may predict wrongly, because it does not have .* --engine python")
+        self.pushed(folder, "--engine", "python")
+        self.assert_close(self.predicted(folder.name, SINGLE), {"output": booster.inplace_predict(SINGLE)})
 
 
 if __name__ == "__main__":

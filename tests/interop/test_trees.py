@@ -13,7 +13,7 @@ from skl2onnx import to_onnx
 from sklearn import ensemble, pipeline, preprocessing, tree
 from tree_cases import CATEGORIES, NUMBERS, TARGETS, TreeEngineTest, probe_rows
 
-from node import BINARY, ROOT
+from node import BINARY, ROOT, Node
 
 BOOSTERS = [
     *[({"objective": f"reg:{loss}error"}, "number") for loss in ["squared", "absolute", "pseudohuber"]],
@@ -151,6 +151,46 @@ class FilesOfOtherReleases(TreeEngineTest):
                     np.testing.assert_allclose(found.ravel(), np.ravel(recorded["output"]), atol=1e-5)
                     if "label" in recorded:
                         self.assertEqual(scores.label.tolist(), recorded["label"])
+
+    def rewritten(self, booster, change):
+        saved = json.loads(booster.save_raw("json"))
+        change(saved)
+        (self.folder / "model.json").write_text(json.dumps(saved))
+        return self.folder / "model.json"
+
+    def assert_both_engines(self, file, rows, expected):
+        model = self.assert_serves(file, rows, {"output": expected})
+        rows.to_csv(self.folder / "rows.csv", index=False)
+        command = [BINARY, "run", file, "--from", "rows.csv", "--to", "scores.parquet", "--engine", "python"]
+        variables = os.environ | {"STARLING_PYTHON": "python3", "STARLING_PYTHON_ENV": "PYTHONPATH"}
+        done = subprocess.run(command, cwd=self.folder, env=variables, check=False, capture_output=True, text=True)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        np.testing.assert_allclose(pd.read_parquet(self.folder / "scores.parquet").output, expected, atol=1e-6)
+        return model
+
+    def test_the_number_missing_of_an_old_class_is_a_missing_value(self):
+        rows = NUMBERS.fillna(-99.9)
+        matrix = xgboost.DMatrix(rows, NUMBERS.gaps.fillna(0.3), missing=-99.9)
+        booster = xgboost.train({"nthread": 1}, matrix, 8)
+        booster.set_attr(scikit_learn=json.dumps({"missing": -99.9, "_estimator_type": "regressor"}))
+        file = self.rewritten(booster, lambda saved: saved.update(version=[1, 7, 6]))
+        self.assert_both_engines(file, rows, booster.predict(matrix))
+        older = Node("--announce-feature-level", "16")
+        self.addCleanup(older.stop)
+        self.assertIn("upgrade all nodes first", older.attempt("model", "push", "marked", file).stderr)
+
+    def test_unsigned_categories_are_stored_with_a_sign(self):
+        # By XGBoost's number for the type.
+        bits = {10: 8, 12: 16, 14: 32}
+        rows = pd.DataFrame({f"u{n}": pd.Categorical(np.where(NUMBERS.age > n / 32, 2**n - 3, 7)) for n in bits.values()})
+        booster = train({}, rows, "number")
+
+        def with_signs(saved):
+            saved["version"] = [3, 4, 1]
+            encodings = [{"type": kind, "values": [7, -3]} for kind in bits]
+            saved["learner"]["gradient_booster"]["model"]["cats"]["enc"] = encodings
+
+        self.assert_both_engines(self.rewritten(booster, with_signs), rows, booster.inplace_predict(rows))
 
     def test_a_file_without_its_categories_takes_codes_and_says_so(self):
         model = self.push(ROOT / "trees/tests/releases/xgboost-2.1.4/categories.ubj")

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::Value;
-use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
+use starling_domain::{FeatureLevel, Signature};
 use starling_tensors::bytes_elements;
 use starling_tensors::categories::KnownCategories;
 use starling_trees::formats::{Booster, CategoryValues, read_lightgbm, read_xgboost};
@@ -22,6 +22,8 @@ use crate::tensor::input_rules::InputRules;
 
 /// Reading takes several times the file's size in memory.
 const FILE_BYTES_MAX: u64 = 256 << 20;
+/// Feature level from which every node honours the number `missing` of an XGBoost file.
+const MISSING_SINCE: FeatureLevel = FeatureLevel::new(17);
 const UNPAIRED: &str = "it does not say which features its pandas categories belong to";
 const STATE_THEM: &str = "state the categories in the order of their codes, with --categories NAME=A,B,C";
 /// Most features that a warning names.
@@ -192,6 +194,7 @@ impl BoosterFile {
                     .map(|input| values_of(input).map(CategoryCodes::new))
                     .collect(),
                 refuses_unknown_categories: self.is_xgboost,
+                missing: booster.missing,
                 warnings,
             }),
             input_rules: InputRules {
@@ -204,7 +207,7 @@ impl BoosterFile {
             feature_names: booster.feature_names.clone().unwrap_or_default(),
             correction: booster.correction.map(str::to_owned),
             declared,
-            since: TREE_ENGINE_SINCE,
+            since: if booster.missing.is_some() { MISSING_SINCE } else { TREE_ENGINE_SINCE },
         })
     }
 }

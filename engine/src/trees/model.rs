@@ -57,6 +57,8 @@ pub(super) struct TreeScoring {
     pub categories: Vec<Option<CategoryCodes>>,
     /// XGBoost refuses a category that it was not trained on. LightGBM treats it as missing.
     pub refuses_unknown_categories: bool,
+    /// A number that stands for a missing value.
+    pub missing: Option<f32>,
     /// Sentences for the user who pushes the model.
     pub warnings: Vec<String>,
 }
@@ -133,10 +135,7 @@ impl TreeModel {
     ) -> Result<Vec<OutputColumn>, RunError> {
         match &self.scoring {
             Scoring::Trees(trees) => {
-                let scores = crew.scores(rows, |part, scores| {
-                    trees.scorer.score(columns, part, scores);
-                    Ok(())
-                })?;
+                let scores = trees.scores(columns, rows, crew)?;
                 Ok(trees.outputs.iter().map(|output| trees.column(output, &scores, rows)).collect())
             }
             Scoring::Plan(plan) => {
@@ -191,6 +190,18 @@ impl Crew<'_> {
 }
 
 impl TreeScoring {
+    fn scores(&self, columns: &[FeatureBytes<'_>], rows: usize, crew: Crew<'_>) -> Result<Vec<f64>, RunError> {
+        let score = |columns: &[FeatureBytes<'_>]| {
+            crew.scores(rows, |part, scores| {
+                self.scorer.score(columns, part, scores);
+                Ok(())
+            })
+        };
+        let Some(missing) = self.missing else { return score(columns) };
+        let copies: Vec<_> = columns.iter().map(|column| column.with_gaps(missing, rows)).collect();
+        score(&copies.iter().map(|values| FeatureBytes::Single { values, stride: 1 }).collect::<Vec<_>>())
+    }
+
     /// Like [`Input::floats`], and replaces categories by their codes.
     fn floats<'a>(
         &self,

@@ -120,6 +120,7 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
         is_classifier: false,
         labels: None,
         sorts_scores: false,
+        missing: None,
         correction: has_linked_leaves.then_some("it no longer applies the link function to its forest twice"),
         objection: is_cut_off.then(|| invalid(CUT_OFF)),
         warning: None,

@@ -38,6 +38,8 @@ pub struct Booster {
     pub labels: Option<CategoryValues>,
     /// Whether the library sorts the scores of each row, so that quantiles cannot cross.
     pub sorts_scores: bool,
+    /// A number that stands for a missing value. XGBoost compares it in single precision.
+    pub missing: Option<f32>,
     /// Why predictions may differ from those of an earlier release of Starling.
     pub correction: Option<&'static str>,
     /// Why the trees may not predict what the library does. Earlier releases served such files, so the caller decides.

@@ -20,6 +20,11 @@ const PARALLEL_TREES_SINCE: Release = (1, 6);
 const SORTED_QUANTILES_SINCE: Release = (3, 4);
 /// Earlier releases count the offsets of categories in characters, and store only that many bytes.
 const BYTE_OFFSETS_SINCE: Release = (3, 4);
+/// XGBoost's numbers for the unsigned types of categories.
+const UINT8: i64 = 10;
+const UINT16: i64 = 12;
+const UINT32: i64 = 14;
+const UINT64: i64 = 16;
 const OUTPUTS_MAX: usize = 1 << 16;
 /// Most words in the category sets of all splits together.
 const CATEGORY_WORDS_MAX: usize = 1 << 24;
@@ -99,6 +104,9 @@ struct Encodings {
 #[derive(Deserialize)]
 struct Encoding {
     offsets: Option<Vec<usize>>,
+    /// XGBoost's number for the type of the integers.
+    #[serde(rename = "type")]
+    kind: Option<i64>,
     values: Vec<i64>,
 }
 
@@ -181,13 +189,14 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
         }
         Err(_) => (Estimator::default(), Err(unsupported("its attribute scikit_learn cannot be read"))),
     };
-    let missing = estimator.missing.map(|_| unsupported("it takes a number for a missing value (`missing`)"));
-    let (objection, labels) = (labels.clone().err().or(missing), labels.ok().flatten());
+    let missing = estimator.missing.map(|number| number as f32);
+    let (objection, labels) = (labels.clone().err(), labels.ok().flatten());
     let sorts_scores =
         release >= SORTED_QUANTILES_SINCE && objective.name == "reg:quantileerror" && outputs > 1;
     let corrections = [
         (last != best_iteration, "it now uses all trees of its forest"),
         (labels.is_some(), "it now answers with the labels that its file stores"),
+        (missing.is_some(), "it now takes its number `missing` for a missing value"),
         (sorts_scores, "it now sorts its quantiles, as XGBoost 3.4 does"),
         (used < model.trees.len(), "it now stops at its best iteration, as the class that saved it does"),
     ];
@@ -227,6 +236,7 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
         unpaired_categories: Vec::new(),
         labels,
         sorts_scores,
+        missing,
         correction: corrections.into_iter().find_map(|(applies, reason)| applies.then_some(reason)),
         objection,
         warning: (release > NEWEST_TESTED).then(|| untested(release)),
@@ -367,9 +377,23 @@ impl Model {
 }
 
 impl Encoding {
+    /// XGBoost 3.4 stores an unsigned integer as the signed one with the same bits.
+    fn integers(&self) -> Result<Vec<i64>, TreeError> {
+        let mask: i64 = match self.kind {
+            Some(UINT8) => u8::MAX.into(),
+            Some(UINT16) => u16::MAX.into(),
+            Some(UINT32) => u32::MAX.into(),
+            Some(UINT64) if self.values.iter().any(|value| *value < 0) => {
+                return Err(unsupported("it has categories beyond 2^63"));
+            }
+            _ => -1,
+        };
+        Ok(self.values.iter().map(|value| value & mask).collect())
+    }
+
     fn categories(&self, release: Release) -> Result<CategoryValues, TreeError> {
         let Some(offsets) = &self.offsets else {
-            return Ok(CategoryValues::Integers(self.values.clone()));
+            return self.integers().map(CategoryValues::Integers);
         };
         // The bytes are stored with a sign.
         let bytes: Vec<u8> = self.values.iter().map(|value| *value as u8).collect();

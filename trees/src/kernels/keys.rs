@@ -29,6 +29,12 @@ impl FeatureBytes<'_> {
         }
     }
 
+    /// The first `rows` values in single precision, with NaN for those that equal `missing`.
+    pub fn with_gaps(self, missing: f32, rows: usize) -> Vec<[u8; 4]> {
+        let singles = (0..rows).map(|row| self.get(row) as f32);
+        singles.map(|value| if value == missing { f32::NAN } else { value }.to_le_bytes()).collect()
+    }
+
     pub(crate) fn without_first(self, rows: usize) -> Self {
         match self {
             Self::Single { values, stride } => Self::Single { values: &values[rows * stride..], stride },

@@ -106,7 +106,8 @@ fn settings_that_only_old_classes_of_xgboost_store_are_not_ignored() {
     let labels = r#"[\"low\", \"medium\", \"top\"]"#;
     assert_eq!(old(labels, "[1.0, 2.0, 3.0]").labels, Some(CategoryValues::Integers(vec![1, 2, 3])));
     assert!(old(labels, "[0.5, 1, 2]").objection.is_some());
-    assert!(old(r#"missing\": NaN"#, r#"missing\": -999"#).objection.is_some());
+    let marked = old(r#"missing\": NaN"#, r#"missing\": -999"#);
+    assert_eq!((marked.missing, marked.objection), (Some(-999.0), None));
 }
 
 #[test]

@@ -48,8 +48,8 @@ type Categories = Vec<(usize, CategoryCodes)>;
 /// How the trees get their features.
 #[derive(Debug)]
 enum Features {
-    /// The features are the columns.
-    Columns(Categories),
+    /// The features are the columns. A number may stand for a missing value.
+    Columns(Categories, Option<f32>),
     /// The plan of a Python model makes them, each from one of these columns.
     Planned(Box<Plan>, Vec<usize>),
 }
@@ -85,7 +85,7 @@ impl PreparedTrees {
                 of_plan(file, background, output)
                     .filter(|(trees, _)| is_file || trees.link == Link::Identity)?
             }
-            (None, None) => (of_graph(path, signature, background)?, Features::Columns(Vec::new())),
+            (None, None) => (of_graph(path, signature, background)?, Features::Columns(Vec::new(), None)),
         };
         if let ([score], [_, 2]) = (&trees.scores[..], &signature.outputs[output].shape[..]) {
             // The probabilities of both classes come from one score.
@@ -141,7 +141,7 @@ impl PreparedTrees {
         let score = self.trees.scores[element];
         let (trees, shares, passing) = (&self.trees, &self.shares, &self.passing);
         let players = match &self.features {
-            Features::Columns(_) => Cow::Borrowed(&columns.factors[..]),
+            Features::Columns(..) => Cow::Borrowed(&columns.factors[..]),
             Features::Planned(_, sources) => sources.iter().map(|column| columns.factors[*column]).collect(),
         };
         let walk = ShapleyWalk { trees, shares, passing, row, players: &players, sum: score.sum };
@@ -217,7 +217,7 @@ fn of_booster(
         return None;
     }
     let Booster {
-        ensemble: mut trees, feature_count, feature_names, categories, predicts_best_class, ..
+        ensemble: mut trees, feature_count, feature_names, categories, predicts_best_class, missing, ..
     } = booster;
     if predicts_best_class {
         // The trees can explain only the probabilities that `XGBClassifier` adds to such a model.
@@ -238,7 +238,7 @@ fn of_booster(
     let categories = categories
         .iter()
         .map(|(feature, values)| Some((*columns.get(*feature)?, CategoryCodes::new(values))));
-    Some((trees, Features::Columns(categories.collect::<Option<_>>()?)))
+    Some((trees, Features::Columns(categories.collect::<Option<_>>()?, missing)))
 }
 
 fn of_plan(file: &[u8], background: &InputRows, output: usize) -> Option<(Ensemble, Features)> {
@@ -255,13 +255,14 @@ fn numbers(
 ) -> Vec<f64> {
     let numbers = match features {
         Features::Planned(plan, _) => plan.features_of(&rows.values(pick)),
-        Features::Columns(categories) => {
+        Features::Columns(categories, missing) => {
             let mut numbers = rows.numbers(&pick);
             for (column, codes) in categories {
                 let element = rows.element(pick(*column), *column);
                 numbers[*column] =
                     element.and_then(|(data_type, it)| codes.code(data_type, it)).unwrap_or(f64::NAN);
             }
+            numbers.iter_mut().filter(|number| Some(**number as f32) == *missing).for_each(|gap| *gap = f64::NAN);
             numbers
         }
     };

@@ -71,7 +71,7 @@ proptest! {
         let trees = forest(&mut random, 3, depth, 4);
         let (background, columns) = rows(&mut random, 5, 4);
         let (explained, _) = rows(&mut random, 1, 4);
-        let trees = PreparedTrees::new(trees, Features::Columns(Vec::new()), &background);
+        let trees = PreparedTrees::new(trees, Features::Columns(Vec::new(), None), &background);
         let row = trees.numbers(&explained, |_| 0);
         let found = trees.share_out(&row, 0, &columns);
 
@@ -143,7 +143,7 @@ fn factors_of_a_hundred_trees_add_up_to_the_score() {
     let trees = forest(&mut random, 100, 6, 30);
     let (background, columns) = rows(&mut random, 20, 30);
     let (explained, _) = rows(&mut random, 50, 30);
-    let trees = PreparedTrees::new(trees, Features::Columns(Vec::new()), &background);
+    let trees = PreparedTrees::new(trees, Features::Columns(Vec::new(), None), &background);
     for explained_row in 0..explained.rows {
         let row = trees.numbers(&explained, |_| explained_row);
         let found = trees.share_out(&row, 0, &columns);

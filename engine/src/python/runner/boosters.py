@@ -233,7 +233,9 @@ def xgboost_features(booster: Any, release: tuple[int, int] | None = None) -> li
             if is_text:
                 categories = xgboost_texts(name, stored[place], release or installed_xgboost(), categories)
             else:
-                categories = numpy.array(stored[place]["values"], XGBOOST_TYPES.get(stored[place].get("type")))
+                # XGBoost 3.4 stores an unsigned integer as the signed one with the same bits.
+                values = numpy.array(stored[place]["values"])
+                categories = values.astype(XGBOOST_TYPES.get(stored[place].get("type"), values.dtype))
             if stated.get(place, list(categories)) != list(categories):
                 raise unfit_categories(f"the file has other categories for '{name}', or another order")
         elif categories:

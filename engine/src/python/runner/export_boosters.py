@@ -29,9 +29,14 @@ SINGLE_INTEGER_MAX = 2**24
 SORTS_QUANTILES = "it has several quantiles, which XGBoost sorts since 3.4"
 
 
-def export_xgboost_booster(booster: Any, rows: Rows, rounds: int | None = None) -> Exported:
+def export_xgboost_booster(booster: Any, rows: Rows, rounds: int | None = None, missing: Any = None) -> Exported:
     """`Booster.predict` takes a DMatrix, which refuses infinity."""
-    return xgboost_trees(booster, rows, rounds, "to_single", "refuse_infinite")
+    return xgboost_trees(booster, rows, rounds, "to_single", *gaps_for(missing), "refuse_infinite")
+
+
+def gaps_for(missing: Any) -> list[Step]:
+    """XGBoost compares the number that stands for a missing value in float32."""
+    return [] if missing is None or math.isnan(missing) else [{"gap_if": float(numpy.float32(missing))}]
 
 
 def export_xgboost_file(booster: Any, rows: Rows) -> Exported:
@@ -39,9 +44,8 @@ def export_xgboost_file(booster: Any, rows: Rows) -> Exported:
     fields = json.loads(booster.attr("scikit_learn") or "{}")
     if booster.attr("sorts_quantiles"):
         raise Prevented(SORTS_QUANTILES)
-    if fields.get("missing") is not None and not math.isnan(fields["missing"]):
-        raise Prevented("it takes a number for a missing value (`missing`)")
-    exported = export_xgboost_booster(booster, rows, best_rounds(booster) if fields.get("_estimator_type") else None)
+    rounds = best_rounds(booster) if fields.get("_estimator_type") else None
+    exported = export_xgboost_booster(booster, rows, rounds, fields.get("missing"))
     output = exported.outputs["predict"]
     label, probabilities = xgboost_classes(booster, output)
     classes = fields.get("classes_", [])
@@ -56,12 +60,9 @@ def export_xgboost_estimator(model: Any, rows: Rows) -> Exported:
     booster = model.get_booster()
     with part("its booster"):
         exact_class(booster)
-    # The file does not have `missing`. XGBoost compares it in float32.
-    missing = float(numpy.float32(model.missing))
-    gaps: list[Step] = [] if math.isnan(missing) else [{"gap_if": missing}]
     # A sparse matrix does not store zeros, and XGBoost takes what is not stored for missing.
     zeros: list[Step] = [{"gap_if": 0.0}] if rows.is_sparse else []
-    exported = xgboost_trees(booster, rows, best_rounds(booster), *zeros, "to_single", *gaps)
+    exported = xgboost_trees(booster, rows, best_rounds(booster), *zeros, "to_single", *gaps_for(model.missing))
     if not hasattr(model, "predict_proba"):
         return exported
     output = exported.outputs["predict"]

@@ -81,6 +81,7 @@ fn compile(onnx: &mut OnnxSession, path: &Path, threads: usize) -> Result<TreeSe
             outputs: outputs.ok_or_else(differs)?,
             categories: Vec::new(),
             refuses_unknown_categories: false,
+            missing: None,
             warnings: Vec::new(),
         }),
         output_kinds: onnx.output_kinds().to_vec(),
