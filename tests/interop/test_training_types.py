@@ -4,6 +4,7 @@ import json
 import unittest
 
 import numpy as np
+import pandas as pd
 import xgboost
 from sklearn.compose import make_column_transformer
 from sklearn.decomposition import PCA
@@ -11,7 +12,7 @@ from sklearn.impute import SimpleImputer
 from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import MaxAbsScaler, MinMaxScaler, OneHotEncoder, RobustScaler, StandardScaler
-from training_cases import HAS_GAP, SINGLE, TARGET, TrainingTest
+from training_cases import HAS_GAP, SINGLE, TARGET, WIDE, TrainingTest
 
 from node import Node
 
@@ -58,6 +59,46 @@ class TrainingTypes(TrainingTest):
         found = np.array(self.predicted(folder.name, SINGLE)["output"])
         np.testing.assert_array_equal(found, found.astype("float32"))
         np.testing.assert_allclose(found, model.transform(SINGLE), atol=1e-6)
+
+    def test_a_null_is_the_missing_value_of_the_training_table(self):
+        def objects(values, missing):
+            return pd.Series([missing if gap else value for value, gap in zip(values, HAS_GAP, strict=True)], dtype=object)
+
+        words, flags = np.where(WIDE.age > 35, "old", "young").tolist(), (WIDE.stars > 2).tolist()
+        table = pd.DataFrame(
+            {
+                "passes": objects(words, None),
+                "filled": objects(words, None),
+                "plain": objects(words, None),
+                "flag": objects(flags, None),
+                "code": objects(WIDE.visits.astype(int).tolist(), None),
+                "string": objects(words, None).astype("string"),
+            }
+        )
+
+        def encoded(marker):
+            imputer = SimpleImputer(missing_values=marker, strategy="constant", fill_value="old")
+            return make_pipeline(imputer, OneHotEncoder(handle_unknown="ignore"))
+
+        columns = make_column_transformer(
+            (encoded(np.nan), ["passes"]),
+            (encoded(None), ["filled"]),
+            (encoded(pd.NA), ["string"]),
+            remainder=OneHotEncoder(handle_unknown="ignore"),
+        )
+        self.assert_exact(make_pipeline(columns, Ridge()).fit(table, TARGET + 5 * HAS_GAP), table)
+
+    def test_a_model_py_keeps_the_none_of_its_sample_and_warns_if_that_matters(self):
+        folder = self.saved(None)
+        (folder / "model.py").write_text(
+            "import pandas\n"
+            "sample = pandas.DataFrame({'plan': ['pro', None], 'note': ['a', None]}, dtype=object)\n"
+            "def predict(rows):\n"
+            "    return [repr(plan) for plan in rows['plan']]\n"
+        )
+        self.assertIn("the sample has None in 'plan', so", self.pushed(folder))
+        rows = pd.DataFrame({"plan": ["pro", None], "note": "a"})
+        self.assertEqual(self.predicted(folder.name, rows), {"output": ["'pro'", "None"]})
 
     def test_a_push_is_refused_if_nodes_would_serve_it_with_a_doubt(self):
         booster = xgboost.train({"nthread": 1}, xgboost.DMatrix(SINGLE, TARGET), 3)

@@ -45,7 +45,7 @@ class Column:
     @property
     def keeps_none(self) -> bool:
         """Whether texts stay objects. pandas 3 would give them the type `str`, which turns None into NaN."""
-        return self.kind == "text" and isinstance(self.dtype, numpy.dtype)
+        return self.kind == "text" and (self.missing is None or self.missing is pandas.NA)
 
     @classmethod
     def of(cls, label: Hashable, values: Any) -> "Column":

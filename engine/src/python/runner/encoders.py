@@ -155,7 +155,8 @@ def follow_branches(transformer: Any, sources: Sources, features: list[Feature])
 
 def follow_imputer(imputer: Any, read: Feature, sources: Sources, features: list[Feature]) -> Sources:
     is_numeric = getattr(imputer, "_fit_dtype", numpy.dtype(object)).kind in "biuf"
-    note_all(sources, replace(read, is_text=False if is_numeric else None), features)
+    missing = None if imputer.missing_values is None and not is_numeric else numpy.nan
+    note_all(sources, replace(read, is_text=False if is_numeric else None, missing=missing), features)
     marked = [source and replace(source, markers=source.markers or (imputer.missing_values,)) for source in sources]
     # It leaves out the columns that had no value in training.
     keeps_all = getattr(imputer, "keep_empty_features", False)
@@ -174,7 +175,7 @@ def follow_category_encoder(encoder: Any, sources: Sources, features: list[Featu
     for name, source in zip(names, sources, strict=True):
         if name in known:
             # These encoders take None and NaN alike.
-            note_all([source], replace(of_categories(known[name]), missing=numpy.nan), features)
+            note_all([source], of_categories([numpy.nan if one is None else one for one in known[name]]), features)
         elif name in encoded or name not in given:
             note_all([source], Feature(None), features)
     passed = {name: source for name, source in zip(names, sources, strict=True) if name not in encoded}
@@ -210,8 +211,7 @@ def described_by(step: Any) -> list[Feature]:
 
 
 def of_categories(known: list[Any]) -> Feature:
-    is_text = any(isinstance(category, str) for category in known)
-    return Feature(None, is_text, known, missing=None if any(one is None for one in known) else numpy.nan)
+    return Feature(None, any(isinstance(category, str) for category in known), known)
 
 
 def takes_numbers(step: Any) -> bool:
@@ -243,7 +243,15 @@ def note_all(sources: Sources, read: Feature, features: list[Feature]) -> None:
         if known.categories is not None and found.categories is not None and not known.is_categorical:
             # The members of an ensemble may have seen different rows.
             found = replace(found, categories=list(dict.fromkeys([*known.categories, *found.categories])))
-        features[source.place] = max(found, known, key=precedence)
+        features[source.place] = with_missing_value(max(found, known, key=precedence), known)
+
+
+def with_missing_value(feature: Feature, known: Feature) -> Feature:
+    """A missing value that an encoder has learned goes before the one that an imputer looks for."""
+    learned = [one for one in (() if feature.categories is None else feature.categories) if is_missing(one)]
+    if not learned:
+        return replace(feature, missing=None) if known.missing is None else feature
+    return replace(feature, missing=None if any(one is None for one in learned) else numpy.nan)
 
 
 def note_readings(sources: Sources, readings: Sequence[Reading], features: list[Feature]) -> None:

@@ -77,7 +77,8 @@ def imputed(imputer: Any, rows: Rows) -> Sequence[Value]:
     ops: list[Step] = [] if takes_objects else ["refuse_infinite"]
     marker = imputer.missing_values
     is_single = dtype_of(imputer.transform(rows.example)) == "float32"
-    if marker is None or not is_missing(marker):
+    # Among objects, a gap has the form that the imputer looks for.
+    if not is_missing(marker) or marker is None and not takes_objects:
         ops.append("refuse_gap")
     if isinstance(marker, numbers.Real) and not math.isnan(marker):
         # numpy rounds a float of Python before it compares it with float32, but not a float64 of its own.

@@ -39,7 +39,7 @@ class Feature:
     # Whether the model takes the column as a categorical one of pandas, and whether it refuses other values then.
     is_categorical: bool = False
     refuses_unknown: bool = False
-    # The value that the model gets for a missing text.
+    # The value that the model gets for a missing text. None also stands for a missing number.
     missing: Any = numpy.nan
     # A text that an imputer takes for a missing value, such as "?".
     missing_word: str | None = None
@@ -137,6 +137,7 @@ def preparation(features: dict[Any, Feature], flags: list[Any]) -> Callable[[Any
     plain = [label for label, feature in features.items() if feature.is_text is False and feature.categories is None]
     flags = [label for label in flags if label in plain and not features[label].keeps_objects]
     narrow = {label: feature.dtype for label, feature in features.items() if feature.is_narrow}
+    with_none = [label for label, feature in features.items() if feature.missing is None]
 
     def prepare(rows: Any) -> Any:
         for label in flags:
@@ -144,6 +145,8 @@ def preparation(features: dict[Any, Feature], flags: list[Any]) -> Callable[[Any
                 rows[label] = rows[label].astype(float)
         if narrow:
             rows = narrowed(rows, narrow)
+        for label in filter(rows.__contains__, with_none):
+            rows[label] = rows[label].astype(object).where(rows[label].notna(), None)
         for label, (dtype, refuses_unknown) in encoded.items():
             rows[label] = categorical(str(label), rows[label], dtype, refuses_unknown)
         return rows

@@ -56,7 +56,8 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     else:
         match = match_columns(base.predict, estimator, version, sample)
     sample = sample[match.inputs]
-    by_label = dict(zip(match.features, trained_as(list(match.features.values())), strict=True))
+    described = [with_hinted_none(feature, estimator) for feature in match.features.values()]
+    by_label = dict(zip(match.features, trained_as(described), strict=True))
     order = [label for label in match.order if label in sample]
     unread = [label for label in sample if label not in order or label in by_label and by_label[label].is_dropped]
     # A request needs one input at least, which gives the number of rows.
@@ -79,7 +80,8 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         trial.run(unknown)
         sample, notes, optional = trial.sample, notes + trial.warnings, optional | set(trial.optional)
     if any(feature.is_narrow for feature in by_label.values()):
-        base = with_output_types_of(calling(unprepared, arranged(match.features)), base, sample)
+        wide = {label: replace(feature, dtype=None) for label, feature in by_label.items()}
+        base = with_output_types_of(calling(unprepared, arranged(wide)), base, sample)
     if version.registered is not None:
         names = {spec["name"] for spec in version.registered["inputs"] if spec["optional"]}
         optional = {label for label in sample if str(label) in names}
@@ -96,6 +98,8 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     ]
     is_table = estimator.takes == "table"
     correction = "its features now have the order of the model" if is_table and order != match.inputs else None
+    if any(feature.missing is None for feature in by_label.values()):
+        correction = correction or "a missing value now has the form that it had in training"
     return replace(
         base,
         samples=[sample],
@@ -135,6 +139,12 @@ def with_output_types_of(wide: Loaded, narrow: Loaded, sample: Any) -> Loaded:
         fields = answers.fields_of(wide.predict(sample[:2].copy()))
         doubles = [name for name, values in fields.items() if arrays.tensor(values).dtype == "float64"]
     return replace(narrow, double_outputs=doubles, correction=narrow.correction or NARROWED)
+
+
+def with_hinted_none(feature: Feature, estimator: Estimator) -> Feature:
+    """An encoder behind the user's own code has learned None only if that code has handed it on."""
+    hinted = estimator.hints().get(str(feature.name), ()) if is_unknown(feature) and not feature.is_dropped else ()
+    return replace(feature, missing=None) if any(one is None for one in hinted) else feature
 
 
 def is_unknown(feature: Feature) -> bool:

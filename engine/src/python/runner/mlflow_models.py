@@ -165,7 +165,7 @@ def column_of(label: Any, declared: Any, optional: bool) -> Column:
         return Column(label, "json", missing=None, optional=optional)
     if kind == "text" and not depth:
         # MLflow's own server gives None for null, in a column of objects.
-        return Column(label, kind, dtype=numpy.dtype(object), missing=None, optional=optional)
+        return Column(label, kind, missing=None, optional=optional)
     stored = declared.to_numpy() if kind == "number" else None
     dtype = numpy.dtype("datetime64[ns]") if kind == "datetime" else None
     return Column(label, kind, stored, dtype, optional=optional, depth=depth, has_open_lengths=depth > 0)
@@ -173,7 +173,7 @@ def column_of(label: Any, declared: Any, optional: bool) -> Column:
 
 def for_feature(column: Column, feature: Feature) -> Column:
     """The estimator of a known library gets a missing text in the form that its imputer or encoder expects."""
-    return replace(column, missing=feature.missing, dtype=None if column.keeps_none else column.dtype)
+    return replace(column, missing=feature.missing)
 
 
 def for_columns(base: Loaded, model: Any, columns: list[Column], example: Any) -> Iterator[Callable[[], Loaded]]:

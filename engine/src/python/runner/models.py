@@ -2,6 +2,7 @@
 
 import importlib
 
+from . import sample_gaps
 from .errors import NotServable
 from .loaded import Loaded
 from .parameters import with_parameters
@@ -37,4 +38,4 @@ def load_code():
         raise NotServable("model.py has no `sample`, which shows what `predict` takes")
     is_declared = getattr(model, "independent_rows", None) is True
     loaded = Loaded(samples, model.predict, None if is_declared else "model.py does not set `independent_rows = True`")
-    return with_parameters(loaded, getattr(model, "params", None))
+    return sample_gaps.with_warning(with_parameters(loaded, getattr(model, "params", None)))

@@ -4,18 +4,16 @@ A code such as 43 may be either, and an encoder that knows "43" silently takes 4
 column is predicted in both forms, and gets the form whose values move the prediction.
 """
 
-import contextlib
 import re
 import time
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy
 import pandas
 
-from . import arrays
 from .features import listed
+from .trials import Answer, answer_of, are_equal
 
 # Rows in each call, and thus most values that are tried at once.
 ROWS = 16
@@ -26,9 +24,6 @@ REPAIRS_MAX = 16
 USUAL_VALUES = ["0", "1", "2", "3", "5", "10", "40", "100", "2000", "50000"]
 WORDS = ["a", "two words", "A-1"]
 DIGITS = re.compile(r"-?\d+")
-
-# The outputs of a call, or None if it failed.
-Answer = list[Any] | None
 
 
 class Trial:
@@ -159,13 +154,7 @@ class Trial:
         return self.answer(rows)
 
     def answer(self, rows: Any) -> Answer:
-        outputs: list[Any] = []
-        with warnings.catch_warnings(), contextlib.suppress(Exception):
-            warnings.simplefilter("ignore")
-            for method in self.methods:
-                given = method(rows.copy())
-                outputs += [arrays.tensor(one) for one in (given.values() if isinstance(given, dict) else [given])]
-        return outputs or None
+        return answer_of(self.methods, rows)
 
 
 def texts_of(values: Sequence[Any]) -> list[str]:
@@ -179,14 +168,3 @@ def texts_of(values: Sequence[Any]) -> list[str]:
 def numbers_of(texts: Sequence[str], dtype: Any = float) -> Any:
     numbers = pandas.to_numeric(pandas.Series(texts, dtype=object), errors="coerce").dropna().to_numpy(float)
     return numbers.astype(dtype) if (abs(numbers) < 2**53).all() and (numbers % 1 == 0).all() else numbers
-
-
-def are_equal(first: Answer, second: Answer) -> bool:
-    """Threads add up the trees of a forest in any order, so the last bits may differ."""
-
-    def is_same(one: Any, other: Any) -> bool:
-        if one.shape == other.shape and one.dtype.kind == other.dtype.kind == "f":
-            return bool(numpy.allclose(one, other, rtol=1e-9, atol=0, equal_nan=True))
-        return bool(numpy.array_equal(one.astype(str), other.astype(str)))
-
-    return first is not None and second is not None and len(first) == len(second) and all(map(is_same, first, second))
