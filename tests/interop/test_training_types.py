@@ -60,6 +60,23 @@ class TrainingTypes(TrainingTest):
         np.testing.assert_array_equal(found, found.astype("float32"))
         np.testing.assert_allclose(found, model.transform(SINGLE), atol=1e-6)
 
+    def test_a_parquet_sample_gives_the_types_that_the_model_has_not_stored(self):
+        table = SINGLE.assign(
+            visits=WIDE.visits.astype("int8"),
+            beside=SINGLE.stars[::-1].to_numpy(),
+            count=WIDE.age.astype("int64"),
+            nullable=SINGLE.stars.astype("Float32").sample(frac=1, random_state=1, ignore_index=True).mask(HAS_GAP),
+            wide=WIDE.stars.sample(frac=1, random_state=2, ignore_index=True),
+        )
+        groups = [["age", "stars", "visits"], ["beside", "count"], ["nullable"], ["wide"]]
+        columns = make_column_transformer(*((StandardScaler(), group) for group in groups))
+        target = TARGET + 2 * (table.beside + table.nullable.fillna(0).astype(float) + table.wide)
+        self.assert_exact(boosted(columns).fit(table, target), table, sample=table.head())
+
+    def test_the_push_warns_if_only_the_precision_is_unknown(self):
+        said = self.pushed(self.saved(boosted(StandardScaler()).fit(SINGLE[["age", "visits"]], TARGET)))
+        self.assertRegex(said, "whether 'age', 'visits' had float32 or float64 in training.* a sample in Parquet")
+
     def test_a_null_is_the_missing_value_of_the_training_table(self):
         def objects(values, missing):
             return pd.Series([missing if gap else value for value, gap in zip(values, HAS_GAP, strict=True)], dtype=object)

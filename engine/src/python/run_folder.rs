@@ -64,6 +64,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "pickled_code.py",
     "pins.py",
     "plan_file.py",
+    "precision_trial.py",
     "probabilities.py",
     "process.py",
     "runs.py",

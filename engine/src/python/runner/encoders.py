@@ -29,6 +29,8 @@ WRAPPERS = {
     "regressor_": "TransformedTargetRegressor",
 }
 MEMBERS = {kind: attribute for attribute, kinds in WRAPPERS.items() for kind in kinds.split()}
+# The fields of a feature that do not come from the step that says most about it.
+OF_ALL_STEPS = ("name", "readings", "training_values", "spread")
 # Most objects that are searched for encoders behind other code.
 SEARCHED_MAX = 20_000
 
@@ -235,7 +237,7 @@ def note_all(sources: Sources, read: Feature, features: list[Feature]) -> None:
         if source.is_scaled:
             continue
         known = features[source.place]
-        found = replace(read, name=known.name, readings=known.readings, training_values=known.training_values)
+        found = replace(read, **{field: getattr(known, field) for field in OF_ALL_STEPS})
         if source.markers and found.categories is not None:
             [marker] = source.markers
             word = marker if isinstance(marker, str) else None
@@ -265,6 +267,9 @@ def note_training_values(step: Any, sources: Sources, features: list[Feature]) -
         if source and not source.is_scaled:
             known = features[source.place]
             features[source.place] = replace(known, training_values=(*known.training_values, *values))
+    for source, spread in zip(sources, training_types.spreads(step), strict=False):
+        if source and not source.is_scaled:
+            features[source.place] = replace(features[source.place], spread=spread)
 
 
 def precedence(feature: Feature) -> tuple[bool, ...]:

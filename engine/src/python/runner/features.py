@@ -12,8 +12,8 @@ from .loaded import Loaded, Version
 
 # Most columns that a warning names.
 LISTED_MAX = 20
-# The floats that have fewer digits than those of a request, the narrowest first.
-NARROW_TYPES = ("float16", "float32")
+# The floats that have fewer digits than those of a request, the narrowest first. The last is a nullable type.
+NARROW_TYPES = ("float16", "float32", "Float32")
 
 
 @dataclass(frozen=True, eq=False)
@@ -53,6 +53,8 @@ class Feature:
     readings: tuple[Reading, ...] = ()
     # Values of the training data that those steps have stored, such as the smallest.
     training_values: tuple[Any, ...] = ()
+    # The mean and the standard deviation of the training data, if a scaler has stored them.
+    spread: tuple[float, float] | None = None
     # The precision in which the model gets numbers; None if it is unknown. training_types.py decides it.
     dtype: str | None = None
 

@@ -8,10 +8,11 @@ from typing import Any
 
 import numpy
 
-from . import answers, arrays, samples
+from . import answers, arrays, precision_trial, samples
 from .errors import NotServable
 from .features import Estimator, Feature, feature_order, listed, narrowed_matrix, preparation, same_name
 from .forms import Alone
+from .independence import package_of
 from .loaded import Call, Loaded, Version
 from .training_types import trained_as
 
@@ -56,8 +57,7 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     else:
         match = match_columns(base.predict, estimator, version, sample)
     sample = sample[match.inputs]
-    described = [with_hinted_none(feature, estimator) for feature in match.features.values()]
-    by_label = dict(zip(match.features, trained_as(described), strict=True))
+    by_label = features_as_trained(estimator, match)
     order = [label for label in match.order if label in sample]
     unread = [label for label in sample if label not in order or label in by_label and by_label[label].is_dropped]
     # A request needs one input at least, which gives the number of rows.
@@ -79,6 +79,7 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         trial = Trial([base.predict, *base.scores.values()], sample, samples.read(lambda *_: True), estimator.hints())
         trial.run(unknown)
         sample, notes, optional = trial.sample, notes + trial.warnings, optional | set(trial.optional)
+    notes += precision_trial.warnings_about(base.predict, sample, by_label)
     if any(feature.is_narrow for feature in by_label.values()):
         wide = {label: replace(feature, dtype=None) for label, feature in by_label.items()}
         base = with_output_types_of(calling(unprepared, arranged(wide)), base, sample)
@@ -91,7 +92,7 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     columns = [
         replace(
             one,
-            missing=by_label[one.label].missing if one.label in by_label else one.missing,
+            missing=by_label[one.label].missing if one.label in match.features else one.missing,
             optional=one.label in optional,
         )
         for one in Table.of(sample).columns
@@ -122,6 +123,7 @@ def for_matrix(base: Loaded, estimator: Estimator, version: Version, sample: Any
     base = replace(base, correction=base.correction or in_place(estimator, version, sample))
     if by_place:
         base = with_output_types_of(base, calling(base, lambda rows: narrowed_matrix(rows, by_place)), sample)
+    base = replace(base, warnings=[*base.warnings, *precision_trial.warnings_about_matrix(base.predict, sample, features)])
     return replace(
         base,
         samples=[sample],
@@ -139,6 +141,14 @@ def with_output_types_of(wide: Loaded, narrow: Loaded, sample: Any) -> Loaded:
         fields = answers.fields_of(wide.predict(sample[:2].copy()))
         doubles = [name for name, values in fields.items() if arrays.tensor(values).dtype == "float64"]
     return replace(narrow, double_outputs=doubles, correction=narrow.correction or NARROWED)
+
+
+def features_as_trained(estimator: Estimator, match: Match) -> dict[Any, Feature]:
+    """Has a feature for each column that the model gets."""
+    features = [with_hinted_none(match.features.get(label, Feature(None)), estimator) for label in match.order]
+    # statsmodels has only linear models.
+    declared = {} if package_of(type(estimator.model)) == "statsmodels" else samples.declared_types()
+    return dict(zip(match.order, trained_as(features, [declared.get(str(one)) for one in match.order]), strict=True))
 
 
 def with_hinted_none(feature: Feature, estimator: Estimator) -> Feature:

@@ -43,6 +43,20 @@ def read(is_text: IsText) -> Any:
     return pandas.DataFrame({label: values_of(column, is_text(label, place)) for place, (label, column) in named})
 
 
+def declared_types() -> dict[str, str]:
+    """The type of each column in pandas, by its name. Empty unless the sample is a Parquet file."""
+    if not os.path.exists(CONVERTED_FILE) or os.path.exists("sample.json"):
+        return {}
+    with open(CONVERTED_FILE, "rb") as file:
+        columns = json.load(file).get("columns", ())
+    # pandas reads plain integers with gaps as floats.
+    return {
+        column["name"]: "float64" if column["has_gaps"] and "int" in column["dtype"] else column["dtype"]
+        for column in columns
+        if column.get("dtype")
+    }
+
+
 def names_of_pandas(labels: list[str]) -> list[str]:
     """A model that was trained on `read_csv` knows the names as pandas has them: untrimmed, or as `Unnamed: 0`."""
     import pandas

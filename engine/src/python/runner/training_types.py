@@ -4,6 +4,8 @@ A scaler rounds float32 otherwise than float64. The thresholds of a booster are 
 takes the other branch if its last bit differs.
 """
 
+import itertools
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -15,6 +17,8 @@ from .independence import package_of
 
 # The attributes that a step of scikit-learn stores in the type of its training data.
 TYPED_ATTRIBUTES = ("data_min_", "max_abs_", "center_", "lambdas_", "components_", "cluster_centers_", "_fit_X")
+# The types of numpy whose values are all float32 too.
+SMALL_TYPES = {"bool", "int8", "uint8", "int16", "uint16", "float16", "float32"}
 SCALERS = {"StandardScaler", "MinMaxScaler", "MaxAbsScaler", "RobustScaler"}
 LINEAR = {*SCALERS, "SimpleImputer", "LinearSVC", "LinearSVR"}
 
@@ -43,12 +47,35 @@ def training_values(step: Any) -> list[tuple[Any, ...]]:
     return list(zip(*(fitted[name].tolist() for name in names if fitted.get(name) is not None), strict=True))
 
 
-def trained_as(features: Sequence[Feature]) -> list[Feature]:
-    """Sets the `dtype` of each feature of a model."""
-    return [replace(feature, dtype=precision(feature)) for feature in features]
+def spreads(step: Any) -> list[tuple[float, float]]:
+    """The mean and the standard deviation of each column; empty for any other step than a StandardScaler."""
+    if type(step).__name__ != "StandardScaler" or getattr(step, "mean_", None) is None:
+        return []
+    scales = numpy.ones_like(step.mean_) if step.scale_ is None else step.scale_
+    return list(zip(step.mean_.tolist(), scales.tolist(), strict=True))
 
 
-def precision(feature: Feature) -> str | None:
+def trained_as(features: Sequence[Feature], declared: Sequence[str | None] = ()) -> list[Feature]:
+    """Sets the `dtype` of each feature of a model. `declared` has their types in the sample, if it declares any."""
+    pairs = list(itertools.zip_longest(features, declared))
+    matrices: dict[Reading, set[str | None]] = defaultdict(set)
+    for feature, dtype in pairs:
+        for reading in feature.readings:
+            matrices[reading].add(dtype)
+    common = {reading: common_type(types) if reading.is_whole else None for reading, types in matrices.items()}
+    return [replace(feature, dtype=precision(feature, dtype, common)) for feature, dtype in pairs]
+
+
+def common_type(types: set[str | None]) -> str | None:
+    """The type of the matrix that scikit-learn makes of such columns; None unless it is a narrow float."""
+    if not types <= SMALL_TYPES:
+        return None
+    common = numpy.result_type(*map(str, types)).name
+    return common if common in NARROW_TYPES else None
+
+
+def precision(feature: Feature, declared: str | None, common: dict[Reading, str | None]) -> str | None:
+    """`common` has the type that the sample's columns would give the matrix of each reading."""
     if feature.is_text or feature.is_dropped or feature.takes_digits:
         return "float64"
     if feature.categories is None and feature.readings and all(reading.is_linear for reading in feature.readings):
@@ -57,9 +84,19 @@ def precision(feature: Feature) -> str | None:
     stored = {reading.stored for reading in feature.readings}
     if narrow := next((name for name in NARROW_TYPES if name in stored), None):
         return narrow
+    if shown := shown_by(feature.training_values if feature.categories is None else feature.categories):
+        return shown
     if feature.categories is not None:
-        return shown_by(feature.categories) or "float64"
-    return shown_by(feature.training_values)
+        return "float64"
+    narrow_matrices = [reading for reading in feature.readings if common[reading]]
+    if declared is None or any(reading.stored for reading in narrow_matrices):
+        # In the second case a step has stored a wider type, so the sample does not have the types of the training.
+        return None
+    if declared in NARROW_TYPES:
+        return declared
+    # Small integers leave a matrix of float32 as it is, and those of a request would widen it.
+    is_widening = narrow_matrices and feature.is_text is False
+    return common[narrow_matrices[0]] if is_widening else "float64"
 
 
 def shown_by(values: Iterable[Any]) -> str | None:

@@ -1,0 +1,87 @@
+"""Warns if neither a model nor its sample shows whether it was trained on float32, and its answers depend on that."""
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy
+
+from .features import Feature, listed
+from .training_types import fits_single
+from .trials import answer_of, are_equal
+
+SAMPLE_ROWS_MAX = 64
+DRAWN_ROWS = 256
+# The mean and the standard deviation of the numbers that are tried if no scaler has stored any.
+USUAL_SPREAD = (40.0, 12.0)
+# Smaller differences come from rounding alone.
+TOLERANCE = 1e-4
+
+
+def warnings_about(predict: Callable[[Any], Any], sample: Any, features: dict[Any, Feature]) -> list[str]:
+    """`sample` is a table, and `features` are those of its columns."""
+    undecided = {
+        label: feature
+        for label, feature in features.items()
+        if feature.dtype is None and label in sample and may_be_single(sample[label])
+    }
+    if not undecided or not depends_on_precision(predict, sample, undecided):
+        return []
+    return [
+        f"nothing shows whether {listed([f'{str(label)!r}' for label in undecided])} had float32 or float64 in "
+        "training, and the predictions depend on that; the model gets float64, so give a sample in Parquet that has "
+        "the types of the training data"
+    ]
+
+
+def warnings_about_matrix(predict: Callable[[Any], Any], sample: Any, features: list[Feature]) -> list[str]:
+    """A matrix has one type, so a single column that shows it decides."""
+    if not features or any(one.dtype or has_stored_type(one) for one in features) or not may_be_single(sample):
+        return []
+    tables = [sample[:SAMPLE_ROWS_MAX], numpy.column_stack(drawn_numbers(features))]
+    if all(is_same(predict, rows.astype("f8"), rows.astype("f4")) for rows in tables):
+        return []
+    return [
+        "nothing shows whether the model was trained on float32 or float64, and the predictions depend on that; it "
+        "gets float64, so give a sample in Parquet that has the types of the training data"
+    ]
+
+
+def may_be_single(values: Any) -> bool:
+    if values.dtype.kind not in "iuf":
+        return False
+    numbers = numpy.asarray(values, float)
+    is_exact, is_short = fits_single(numbers[~numpy.isnan(numbers)])
+    return bool((is_exact | is_short).all())
+
+
+def has_stored_type(feature: Feature) -> bool:
+    return any(reading.stored for reading in feature.readings)
+
+
+def depends_on_precision(predict: Callable[[Any], Any], sample: Any, undecided: dict[Any, Feature]) -> bool:
+    wide = dict.fromkeys(undecided, "f8")
+    # A step that has stored float64 may still have got a column of float32 beside a wider one.
+    widened = {label: "f8" for label, feature in undecided.items() if has_stored_type(feature)}
+    tables = [sample.head(SAMPLE_ROWS_MAX)]
+    if free := [label for label in undecided if label not in widened]:
+        drawn = sample.iloc[numpy.arange(DRAWN_ROWS) % len(sample)].reset_index(drop=True)
+        for label, numbers in zip(free, drawn_numbers([undecided[label] for label in free]), strict=True):
+            drawn[label] = numbers
+        tables.append(drawn)
+    narrow = dict.fromkeys(undecided, "f4")
+    return not all(is_same(predict, rows.astype(wide), rows.astype(narrow).astype(widened)) for rows in tables)
+
+
+def drawn_numbers(features: list[Feature]) -> list[Any]:
+    """Whole numbers around the mean of each feature. Those are the values that a table has many times."""
+    random = numpy.random.default_rng(0)
+    drawn = (random.normal(*(feature.spread or USUAL_SPREAD), DRAWN_ROWS) for feature in features)
+    return [numbers.round().astype("f4").astype("f8") for numbers in drawn]
+
+
+def is_same(predict: Callable[[Any], Any], wide: Any, narrow: Any) -> bool:
+    """Rows that the model refuses show nothing, and neither does a model whose answers change by themselves."""
+    first, other = answer_of([predict], wide), answer_of([predict], narrow)
+    if first is None or other is None or are_equal(first, other, TOLERANCE, TOLERANCE):
+        return True
+    return not are_equal(first, answer_of([predict], wide), TOLERANCE, TOLERANCE)
