@@ -1,5 +1,7 @@
 """A saved model gets each column in the type of its training, and answers as its library does for the original table."""
 
+import datetime
+import decimal
 import json
 import unittest
 
@@ -104,6 +106,30 @@ class TrainingTypes(TrainingTest):
             remainder=OneHotEncoder(handle_unknown="ignore"),
         )
         self.assert_exact(make_pipeline(columns, Ridge()).fit(table, TARGET + 5 * HAS_GAP), table)
+
+    def test_a_request_reaches_categories_that_are_neither_text_nor_numbers(self):
+        turn = (WIDE.visits % 3).astype(int)
+        table = pd.DataFrame(
+            {
+                "day": [datetime.date(2026, 1, 1 + one) for one in turn],
+                "raw": [b"abc"[one:] for one in turn[::-1]],
+                "fee": [decimal.Decimal(str(rate)) for rate in WIDE.rate],
+            }
+        )
+        model = make_pipeline(OneHotEncoder(handle_unknown="ignore"), Ridge())
+        self.assert_exact(model.fit(table, TARGET), table)
+        table = pd.DataFrame({"day": pd.to_datetime(table.day).mask(HAS_GAP), "rate": WIDE.rate})
+        self.assert_exact(model.fit(table, TARGET), table, is_native=False)
+
+    def test_the_push_names_the_columns_whose_categories_requests_miss(self):
+        table = pd.DataFrame({"both": ["a", None, np.nan, "b"] * 5, "fine": list("xy") * 10, "code": [1, 2, 3, 3] * 5})
+        model = make_pipeline(OneHotEncoder(handle_unknown="ignore"), Ridge()).fit(table, range(20))
+        self.assertIn("learned categories in 'both' that no request can hold", self.pushed(self.saved(model)))
+        # The word makes a text input of a column that was trained on integers.
+        table = table.astype({"code": object})[["fine", "code"]]
+        said = self.pushed(self.saved(model.fit(table, range(20)), table.head(2).assign(code=["1", "none"])))
+        self.assertIn("the categories that it has learned in 'code' than", said)
+        self.assertNotIn("equal to", said)
 
     def test_a_model_py_keeps_the_none_of_its_sample_and_warns_if_that_matters(self):
         folder = self.saved(None)

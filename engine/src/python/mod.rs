@@ -20,7 +20,7 @@ mod wire;
 pub(super) use description::Description;
 pub(super) use model_process::ModelProcess;
 pub(super) use python_session::PythonSession;
-pub(super) use starting::{OpenError, PLAN_BYTES_MAX, Starting};
+pub(super) use starting::{Export, OpenError, PLAN_BYTES_MAX, Starting};
 
 #[cfg(test)]
 mod tests;

@@ -26,6 +26,7 @@ use crate::session_options::SessionOptions;
 const LOAD_TIME_MAX: Duration = Duration::from_secs(540);
 /// In the folder of the process.
 const PLAN_FILE: &str = "model.plan";
+const REFERENCE_FILE: &str = "reference-rows.json";
 pub(crate) const PLAN_BYTES_MAX: u64 = 1 << 30;
 
 pub(crate) enum OpenError {
@@ -47,8 +48,14 @@ impl<T: Into<Reason>> From<T> for OpenError {
     }
 }
 
-/// The exported plan, or the reason why there is none.
-pub(crate) type Exported = Result<Bytes, String>;
+/// The export of a model, or the reason why there is none.
+pub(crate) type Exported = Result<Export, String>;
+
+pub(crate) struct Export {
+    pub plan: Bytes,
+    /// JSON with the rows on which the runner has compared itself with the library.
+    pub reference_rows: Bytes,
+}
 
 /// A process that has not loaded its model yet. Dropping it ends the process.
 pub(crate) struct Starting {
@@ -56,7 +63,8 @@ pub(crate) struct Starting {
     pub(super) socket: BufReader<UnixStream>,
     pub(super) memory: SharedMemory,
     pub(super) exceptions: ExceptionLog,
-    plan_file: PathBuf,
+    /// The folder into which the runner exports.
+    folder: PathBuf,
     /// Set if the model is to be exported: a hash of its files and of the installed packages. The process has then
     /// imported no library, and waits for [`Self::load`].
     pub fingerprint: Option<Vec<u8>>,
@@ -82,7 +90,7 @@ impl Starting {
             sample_file::convert(&folder)?;
         }
         let command = command(settings, &form, &folder, options, exports_plan);
-        let plan_file = folder.path().join(PLAN_FILE);
+        let folder_path = folder.path().to_owned();
         let memory = SharedMemory::new().map_err(|error| format!("no memory can be shared: {error}"))?;
         let started = ModelProcess::start(command, memory.as_fd(), folder, runtime.log.version().cloned());
         let (process, socket) = started.map_err(|error| {
@@ -90,7 +98,7 @@ impl Starting {
         })?;
         let (socket, exceptions) =
             (BufReader::new(socket), ExceptionLog::new(runtime.log.version().cloned()));
-        let mut starting = Self { process, socket, memory, exceptions, plan_file, fingerprint: None };
+        let mut starting = Self { process, socket, memory, exceptions, folder: folder_path, fingerprint: None };
         starting.limit_reads(Some(LOAD_TIME_MAX))?;
         if exports_plan {
             starting.fingerprint = Some(starting.read()?);
@@ -107,7 +115,10 @@ impl Starting {
         }
         let mut description = Description::read(self.read()?.into())?;
         let exported = description.plan.take().map(|plan| match plan {
-            DescribedPlan::File(_) => read_plan(&self.plan_file),
+            DescribedPlan::File(_) => {
+                let take = |name| take_file(&self.folder.join(name));
+                Ok(Export { plan: take(PLAN_FILE)?, reference_rows: take(REFERENCE_FILE)? })
+            }
             DescribedPlan::Prevented(reason) => Err(crate::error::bounded(reason)),
         });
         let sample = self.read()?;
@@ -138,7 +149,7 @@ impl Starting {
     }
 }
 
-fn read_plan(file: &Path) -> Exported {
+fn take_file(file: &Path) -> Result<Bytes, String> {
     if file.metadata().is_ok_and(|metadata| metadata.len() > PLAN_BYTES_MAX) {
         return Err(format!("its compiled form is larger than {} MiB", PLAN_BYTES_MAX >> 20));
     }

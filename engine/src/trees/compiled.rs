@@ -15,7 +15,7 @@ use super::test_rows::{self, TestRows};
 use super::{TreeSession, agree, check_is_wanted, plan_scoring};
 use crate::OnnxRuntime;
 use crate::bundle::PythonForm;
-use crate::python::{OpenError, PythonSession, Starting};
+use crate::python::{Export, OpenError, PythonSession, Starting};
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
 use crate::session_options::SessionOptions;
@@ -67,8 +67,8 @@ pub(crate) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions)
     };
     let mut python = Box::new(python);
     let Some(exported) = exported else { return Ok(Opened::Python(python, None)) };
-    let compiled = exported.and_then(|plan| {
-        let checked = with_time_limit(CHECK_TIME_MAX, |stop| compile(&mut python, &plan, stop));
+    let compiled = exported.and_then(|export| {
+        let checked = with_time_limit(CHECK_TIME_MAX, |stop| compile(&mut python, &export, stop));
         checked.unwrap_or_else(|| Err("the engines could not be compared".to_owned()))
     });
     match compiled {
@@ -86,7 +86,8 @@ pub(crate) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions)
 }
 
 /// The error is the reason why the model stays in Python.
-fn compile(python: &mut PythonSession, plan: &[u8], stop: &RunStop) -> Result<TreeSession, String> {
+fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Result<TreeSession, String> {
+    let Export { plan, reference_rows } = export;
     let read = PlanFile::read(plan).map_err(|error| error.to_string())?;
     let (declared, is_table) = (python.description.declared.clone(), python.description.input_rules.is_table);
     let raw = |input: CheckedInput| if let InputData::Raw(raw) = input.data { Some(raw) } else { None };
@@ -97,6 +98,8 @@ fn compile(python: &mut PythonSession, plan: &[u8], stop: &RunStop) -> Result<Tr
     let TestRows { mut accepted, mut refused } = drawn.ok_or("no test rows can be made for it")?;
     let test_rows = accepted.iter().map(|request| request.rows).sum::<usize>().try_into().unwrap_or(u16::MAX);
     accepted.push(python.whole_sample());
+    let reference = test_rows::of_reference(&declared.inputs, reference_rows);
+    accepted.extend(reference.ok_or("its reference rows are damaged")?);
     for index in
         (0..declared.inputs.len()).filter(|index| declared.inputs[*index].optional).take(ABSENT_INPUTS_MAX)
     {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
+use serde::Deserialize;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::missing::MISSING_TEXT;
 use starling_tensors::{bytes_elements, cast};
@@ -68,6 +69,30 @@ pub(super) fn draw(inputs: &[TensorSpec], probes: &[Probes<'_>], is_table: bool)
         }
     }
     Some(drawn)
+}
+
+/// A cell of the reference rows, as `write_reference_rows` in `runner/export.py` writes it.
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Cell {
+    Number(String),
+    Text(Option<String>),
+}
+
+/// Makes requests of the rows that come from the fitted model, and not from its plan. `None` if they are damaged.
+pub(super) fn of_reference(inputs: &[TensorSpec], json: &[u8]) -> Option<Vec<CheckedRequest>> {
+    fn value<'a>((cell, spec): (&'a Cell, &TensorSpec)) -> Option<Value<'a>> {
+        match (cell, spec.data_type == DataType::Bytes) {
+            (Cell::Text(text), true) => Some(Value::Text(text.as_deref())),
+            (Cell::Number(number), false) => number.parse().ok().map(Value::Number),
+            _ => None,
+        }
+    }
+    let rows: Vec<Vec<Cell>> = serde_json::from_slice(json).ok()?;
+    let is_whole = |row: &Vec<Cell>| row.len() == inputs.len() && inputs.iter().all(|spec| width(spec) == 1);
+    let table = rows.iter().map(|row| is_whole(row).then(|| row.iter().zip(inputs).map(value).collect())?);
+    let table: Vec<Vec<Value<'_>>> = table.collect::<Option<_>>()?;
+    Some(table.chunks(REQUEST_ROWS).map(|rows| request(inputs, rows)).collect())
 }
 
 impl<'a> Choices<'a> {

@@ -12,6 +12,7 @@ from typing import Any
 import numpy
 
 from . import boosters, training_types
+from .categories import all_request_values
 from .errors import NotServable
 from .features import Feature, Reading
 from .independence import LIBRARIES, package_of
@@ -200,8 +201,8 @@ def described_by(step: Any) -> list[Feature]:
     kind = type(step).__name__
     if kind in ENCODERS and hasattr(step, "categories_"):
         return [
-            replace(of_categories(categories.tolist()), readings=(Reading(categories.dtype.name),))
-            for categories in step.categories_
+            replace(of_categories(objects_of(known)), category_type=known.dtype, readings=(Reading(known.dtype.name),))
+            for known in step.categories_
         ]
     if kind.startswith("HistGradientBoosting") and getattr(step, "_preprocessor", None) is not None:
         found = encoded_features(step._preprocessor, [None] * step.n_features_in_)
@@ -212,8 +213,17 @@ def described_by(step: Any) -> list[Feature]:
         return [Feature(None)] * len(boosters.names_of(step))
 
 
+def objects_of(categories: Any) -> list[Any]:
+    if categories.dtype.kind not in "Mm":
+        return list(categories.tolist())
+    import pandas
+
+    # numpy would give nanoseconds as integers.
+    return list(pandas.Index(categories))
+
+
 def of_categories(known: list[Any]) -> Feature:
-    return Feature(None, any(isinstance(category, str) for category in known), known)
+    return Feature(None, any(isinstance(value, str) for value in all_request_values(known)), known)
 
 
 def takes_numbers(step: Any) -> bool:

@@ -5,8 +5,10 @@ that predicts otherwise than it is assumed here stays in Python.
 """
 
 import io
+import json
 import os
 import warnings
+from collections.abc import Sequence
 from contextlib import redirect_stderr, redirect_stdout
 from typing import Any
 
@@ -18,9 +20,11 @@ from .export_columns import through_steps
 from .export_inputs import Exporter, Inputs, Rows
 from .export_mlflow import add_signature
 from .plan_file import Exported, Output, Prevented, exact_class, other_class, part
+from .wire import MISSING_TEXT
 
-# The node looks for it beside the model's folder.
+# The node looks for these beside the model's folder.
 PLAN_FILE = "model.plan"
+REFERENCE_FILE = "reference-rows.json"
 SEARCHES = {f"sklearn.{name}SearchCV" for name in ("Grid", "Randomized", "HalvingGrid", "HalvingRandom")}
 
 # By the class of a pickled object.
@@ -52,6 +56,7 @@ def export(runs: Any, kind: str) -> dict[str, str]:
         ):
             warnings.simplefilter("ignore")
             plan_file.write(os.path.join(os.pardir, PLAN_FILE), plan_of(runs, kind))
+            write_reference_rows(runs.loaded.reference_rows)
     except Prevented as prevented:
         return {"prevented": str(prevented)}
     except Exception as error:  # noqa: BLE001 - the model still runs in Python
@@ -60,12 +65,26 @@ def export(runs: Any, kind: str) -> dict[str, str]:
     return {"file": PLAN_FILE}
 
 
+def write_reference_rows(tensors: Sequence[Any]) -> None:
+    """Writes a list for each row. A number is written as text, because JSON has neither NaN nor infinities."""
+
+    def cell(value: Any) -> dict[str, str | None]:
+        if isinstance(value, bytes):
+            return {"text": None if value == MISSING_TEXT else value.decode()}
+        return {"number": repr(float(value))}
+
+    with open(os.path.join(os.pardir, REFERENCE_FILE), "w") as file:
+        json.dump([[cell(value) for value in row] for row in zip(*tensors, strict=True)], file)
+
+
 def plan_of(runs: Any, kind: str) -> dict[str, Any]:
     call = runs.loaded.call
     if call is None:
         if kind == "mlflow":
             raise Prevented("it is an MLflow model with params, or with more than an estimator on a table or matrix")
         raise Prevented("it takes no plain table or matrix")
+    for label in runs.loaded.misread:
+        raise Prevented(f"its input '{label}' does not reach the categories that it has learned")
     inputs = Inputs(runs, call)
     exported = FILE_EXPORTERS.get(kind, export_estimator)(call.model, inputs.rows())
     if kind == "mlflow":

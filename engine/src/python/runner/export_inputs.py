@@ -6,7 +6,6 @@ that converts them on each category, an unknown value and a gap.
 
 import itertools
 import math
-import numbers
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -15,6 +14,7 @@ from typing import Any
 import numpy
 
 from . import arrays, errors
+from .categories import all_request_values
 from .features import Feature, narrowed_matrix, preparation
 from .independence import package_of
 from .loaded import Call
@@ -188,13 +188,14 @@ class Inputs:
 
     def keys(self, column: int, categories: Any) -> tuple[list[Any], Any]:
         """The categories that a request can hold, apart from "", and a value that is none of them, if there is one."""
+        if self.feature(column).has_times:
+            raise Prevented(f"its {self.name(column)} holds dates or durations")
+        values = all_request_values(categories)
         if self.is_text(column):
-            texts = list(
-                dict.fromkeys(str(category) for category in categories if isinstance(category, str) and category)
-            )
+            texts = list(dict.fromkeys(str(value) for value in values if isinstance(value, str) and value))
             return texts, max(texts, key=len, default="") + "?"
         dtype = self.dtype(column)
-        keys = [float(category) for category in categories if isinstance(category, (numbers.Real, numpy.bool_))]
+        keys = [float(value) for value in values if not isinstance(value, str)]
         if any(abs(key) >= KEY_MAX for key in keys):
             raise Prevented(f"its {self.name(column)} has categories beyond 2^53")
         keys = [key for key in dict.fromkeys(keys) if not math.isnan(key) and (dtype.kind in "iu" or fits(key, dtype))]

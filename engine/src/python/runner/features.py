@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy
 
+from .categories import all_request_values, translated, translation
 from .errors import NotServable
 from .loaded import Loaded, Version
 
@@ -36,6 +37,8 @@ class Feature:
     is_text: bool | None = None
     # Values that the model has seen in training.
     categories: Any = None
+    # The numpy type in which an encoder has stored them.
+    category_type: Any = None
     # Whether the model takes the column as a categorical one of pandas, and whether it refuses other values then.
     is_categorical: bool = False
     refuses_unknown: bool = False
@@ -65,7 +68,14 @@ class Feature:
 
     def known_texts(self) -> list[Any]:
         """The values that a text feature knows; empty if it takes any."""
-        return [*self.categories, self.missing_word] if self.is_text and self.categories is not None else []
+        if not self.is_text or self.categories is None:
+            return []
+        return [*all_request_values(self.categories), self.missing_word]
+
+    @property
+    def has_times(self) -> bool:
+        """Whether the encoder compares a column as dates or durations of numpy, and not as objects."""
+        return self.category_type is not None and self.category_type.kind in "Mm"
 
 
 @dataclass(frozen=True)
@@ -140,6 +150,8 @@ def preparation(features: dict[Any, Feature], flags: list[Any]) -> Callable[[Any
     flags = [label for label in flags if label in plain and not features[label].keeps_objects]
     narrow = {label: feature.dtype for label, feature in features.items() if feature.is_narrow}
     with_none = [label for label, feature in features.items() if feature.missing is None]
+    learned = {label: translation(one.categories) for label, one in features.items() if one.categories is not None}
+    learned = {label: by_value for label, by_value in learned.items() if by_value}
 
     def prepare(rows: Any) -> Any:
         for label in flags:
@@ -147,6 +159,9 @@ def preparation(features: dict[Any, Feature], flags: list[Any]) -> Callable[[Any
                 rows[label] = rows[label].astype(float)
         if narrow:
             rows = narrowed(rows, narrow)
+        for label in filter(rows.__contains__, learned):
+            cells = pandas.Series(translated(rows[label].tolist(), learned[label]), rows.index, dtype=object)
+            rows[label] = cells.astype(features[label].category_type) if features[label].has_times else cells
         for label in filter(rows.__contains__, with_none):
             rows[label] = rows[label].astype(object).where(rows[label].notna(), None)
         for label, (dtype, refuses_unknown) in encoded.items():
@@ -180,7 +195,7 @@ def made_up_rows(features: Sequence[Feature]) -> Any:
     import pandas
 
     def values(feature: Feature, numbers: Any) -> Any:
-        known = [] if feature.categories is None else [one for one in feature.categories if not pandas.isna(one)]
+        known = [] if feature.categories is None else all_request_values(feature.categories)
         if not known:
             return ["a", "b"] if feature.is_text or feature.is_dropped and feature.is_text is None else numbers
         is_plain_number = not feature.is_categorical and not isinstance(known[0], str)

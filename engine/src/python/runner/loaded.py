@@ -96,6 +96,10 @@ class Loaded:
     ignored: Sequence[str] = ()
     # None if the model is called in a way that cannot be exported.
     call: Call | None = None
+    # A tensor for each input, with rows for which `predict` is known to answer as the library does.
+    reference_rows: Sequence[Any] = ()
+    # Labels of the columns whose categories do not reach the model as it has learned them.
+    misread: Sequence[Any] = ()
     # Sentences for the user who pushes the model. They name versions and columns, never values.
     warnings: Sequence[str] = ()
     # Whether one call keeps all the threads of its process busy.

@@ -9,6 +9,7 @@ from typing import Any
 import numpy
 
 from . import answers, arrays, precision_trial, samples
+from .categories import translation
 from .errors import NotServable
 from .features import Estimator, Feature, feature_order, listed, narrowed_matrix, preparation, same_name
 from .forms import Alone
@@ -48,6 +49,7 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     """With `tries`, the types that the file does not give are found by trial."""
     if not hasattr(sample, "columns"):
         return for_matrix(base, estimator, version, sample)
+    from . import reference_rows
     from .columns import Table
 
     sample = two_rows_at_least(sample)
@@ -101,7 +103,9 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     correction = "its features now have the order of the model" if is_table and order != match.inputs else None
     if any(feature.missing is None for feature in by_label.values()):
         correction = correction or "a missing value now has the form that it had in training"
-    return replace(
+    if any(translation(one.categories) for one in by_label.values() if one.categories is not None):
+        correction = correction or "its categories now reach it as the objects that it has learned"
+    loaded = replace(
         base,
         samples=[sample],
         form=Table(columns),
@@ -112,6 +116,8 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         warnings=notes,
         correction=base.correction or correction or in_place(estimator, version, sample, prepare),
     )
+    read = {label: by_label[label] for label in order if label not in unread}
+    return reference_rows.checked(loaded, unprepared.predict, prepare, read) if is_table else loaded
 
 
 def for_matrix(base: Loaded, estimator: Estimator, version: Version, sample: Any) -> Loaded:
