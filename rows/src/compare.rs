@@ -75,6 +75,7 @@ impl ModelPair {
             let column_names = if ours.column_names.is_empty() { theirs } else { ours }.column_names.clone();
             ColumnSpec {
                 takes_gaps: ours.takes_gaps || theirs.takes_gaps,
+                is_ignored: ours.is_ignored && theirs.is_ignored,
                 categories,
                 column_names,
                 ..ours.clone()

@@ -17,6 +17,8 @@ pub struct ColumnSpec {
     pub shape: Vec<i64>,
     /// The model has a default for this input.
     pub optional: bool,
+    /// The model never reads this optional input, so no column is converted for it.
+    pub is_ignored: bool,
     /// The input takes missing values whatever its type. A missing text is then `MISSING_TEXT`, and integers or
     /// booleans are sent as FP64 if they have gaps or fractions.
     pub takes_gaps: bool,
@@ -35,6 +37,7 @@ impl ColumnSpec {
             element,
             shape,
             optional: false,
+            is_ignored: false,
             takes_gaps: false,
             column_names: Vec::new(),
             categories: None,

@@ -19,6 +19,11 @@ pub const NULL_PARAMETER: &str = "starling_null";
 /// Parameter of an integer input that is sent as FP64 because a row of plain JSON had a fraction, with the number of
 /// that row. Only a model that takes a table accepts the input.
 pub const FRACTION_PARAMETER: &str = "starling_fraction";
+/// Parameter of an optional input whose values do not convert to its type, with the error. The version that answers
+/// raises it, unless it ignores the input. Such an input has no contents, and the type [`UNREAD_TYPE`].
+pub const UNREAD_PARAMETER: &str = "starling_unread";
+/// No type of the protocol, so that a node of an earlier release refuses the input too.
+pub const UNREAD_TYPE: &str = "UNREAD";
 /// Parameter of a BYTES input whose elements came as strings from a client of MLflow. If the model declares the input
 /// as binary, they are base64.
 pub const STRINGS_PARAMETER: &str = "starling_mlflow_strings";

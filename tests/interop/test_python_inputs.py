@@ -51,9 +51,15 @@ class Inputs(python_wrappers.WrapperTest):
         for name, options in [("bare", []), ("dated", ["--sample", self.folder / "dated.parquet"])]:
             with self.subTest(name):
                 self.push(name, folder, *options)
-                for rows in (NUMBERS, ROWS, ROWS.assign(name=7), ROWS.assign(name=None)):
+                odd = [7, None, 59.91, False, [[1, {"a": "b"}]] * len(ROWS)]
+                for rows in (NUMBERS, ROWS, *(ROWS.assign(name=values) for values in odd)):
                     assert_same(self.predicted(name, rows), {"output": model.predict(ROWS)})
                 self.assertIn("native engine (equal to", " ".join(self.node.run("describe", "model", name).split()))
+
+    def test_a_table_may_have_words_in_a_dropped_column_of_numbers(self):
+        model = encoded().fit(ROWS.assign(name=1.5), MINUTES)
+        folder = save(model, self.folder / "words", ROWS.assign(name=1.5).head())
+        assert_same(self.scored(folder, ROWS), {"output": model.predict(ROWS)})
 
     def test_a_sample_may_lack_a_dropped_column_although_the_others_are_picked_by_position(self):
         columns = compose.make_column_transformer(("passthrough", [1]))

@@ -15,7 +15,7 @@ use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_tensors::categories::{CELLS_PARAMETER, KnownCategories};
 use starling_tensors::elements::number;
-use starling_tensors::missing::{self, MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER};
+use starling_tensors::missing::{self, MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER, UNREAD_PARAMETER};
 use starling_tensors::{bytes_elements, cast};
 
 use super::check::{CheckedInput, CheckedRequest, InputData, check};
@@ -76,6 +76,9 @@ impl InputRules {
         let cells: Vec<_> = self.categories.iter().filter(|(place, _)| has_cells(place)).collect();
         let is_raw = request.inputs.iter().all(|input| input.contents.is_none());
         self.remove_ignored(signature, &mut request);
+        if let Some(error) = request.inputs.iter().find_map(|it| it.parameters.get(UNREAD_PARAMETER)?.as_text()) {
+            return Err(InferError::InvalidArgument(crate::error::bounded(error.to_owned())));
+        }
         named_columns::to_form_of(&mut request, signature)?;
         let with_scores = scores::take(self, signature, &mut request)?;
         let mut checked = self.convert_and_check(model, signature, request)?;
@@ -409,6 +412,18 @@ mod tests {
         assert!(table().check("m", &signature(DataType::Bool), doubles(&[2.0])).is_err());
         assert!(table().check("m", &signature(DataType::Bytes), doubles(&[2.0])).is_err());
         assert!(InputRules::default().check("m", &integers, doubles(&[7.0])).is_err());
+    }
+
+    #[test]
+    fn an_input_that_could_not_be_read_fails_only_a_version_that_reads_it() {
+        let mut signature = signature(DataType::Fp64);
+        signature.inputs.push(TensorSpec { name: "note".to_owned(), optional: true, ..signature.inputs[0].clone() });
+        let mut request = doubles(&[7.0]);
+        request.push_raw("note", missing::UNREAD_TYPE, vec![1], Vec::new());
+        request.inputs[1].parameters.insert(UNREAD_PARAMETER.to_owned(), InferParameter::text("row 1 is wrong"));
+        assert!(table().check("m", &signature, request.clone()).unwrap_err().to_string().contains("row 1 is wrong"));
+        let ignoring = InputRules { ignored: [1].into(), ..table() };
+        assert!(ignoring.check("m", &signature, request).unwrap().inputs[1].is_absent());
     }
 
     #[test]

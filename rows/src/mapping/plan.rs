@@ -58,7 +58,8 @@ impl Mapping {
             InputColumns::Column(column) => *column == input.name,
             InputColumns::Columns(_) | InputColumns::Default => false,
         };
-        let (same, others): (Vec<_>, Vec<_>) = inputs.iter().zip(&self.feeds).partition(has_own_column);
+        let read = inputs.iter().zip(&self.feeds).filter(|(input, _)| !input.is_ignored);
+        let (same, others): (Vec<_>, Vec<_>) = read.partition(has_own_column);
         let same = match same.as_slice() {
             [] => None,
             [(input, _)] => Some(format!("the column {}", input.name)),
@@ -215,8 +216,8 @@ pub fn plan(
             ));
         }
     }
-    let feeds: Vec<InputColumns> =
-        feeds.into_iter().map(|feed| feed.unwrap_or(InputColumns::Default)).collect();
+    let read = feeds.into_iter().zip(inputs).map(|(feed, input)| feed.filter(|_| !input.is_ignored));
+    let feeds: Vec<InputColumns> = read.map(|feed| feed.unwrap_or(InputColumns::Default)).collect();
     for (feed, input) in feeds.iter().zip(inputs) {
         require_readable(feed.columns().iter().filter_map(|name| columns.get(names.find(name)?)), input)?;
     }

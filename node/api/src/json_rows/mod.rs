@@ -6,6 +6,7 @@
 //! body → json_text → envelope → table → json_column → tensors
 //! ```
 
+mod sent_field;
 mod table;
 #[cfg(test)]
 mod tests;

@@ -2,22 +2,18 @@
 //! the row, counted from 1, and the field.
 
 use std::borrow::Cow;
-use std::fmt::Display;
 
 use starling_control::suggestions::did_you_mean_if_alike;
 use starling_domain::models::DataType;
-use starling_engine::tensor::input_rules::missing_parameter;
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
-use starling_tensors::Contents;
-use starling_tensors::json_column::{self, ColumnError, JsonColumn};
+use starling_tensors::json_column::JsonColumn;
 use starling_tensors::json_text::{Json, JsonKind};
-use starling_tensors::missing::{FRACTION_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER};
-use starling_tensors::packed::PACKED_PARAMETER;
+use starling_tensors::missing::{UNREAD_PARAMETER, UNREAD_TYPE};
 
-use super::{Dialect, KeptField, shortened, untyped};
+use super::sent_field::{SentField, located};
+use super::{Dialect, KeptField, shortened};
 
 /// Most names of fields that an error lists.
 const LISTED_MAX: usize = 20;
@@ -38,19 +34,6 @@ pub(super) struct JsonTable<'s, 'j> {
     pub(super) has_joined_columns: bool,
     /// Number of values that rows have left out.
     gaps: usize,
-}
-
-struct SentField<'s, 'j> {
-    name: &'s str,
-    /// `None` for a matrix.
-    described: Option<&'s RequestField>,
-    /// `None` if no version takes the field.
-    column: Option<JsonColumn<'s>>,
-    /// The value of each row, if the field is kept or has no column.
-    values: Vec<Json<'j>>,
-    rows: usize,
-    /// Set if the field came as a whole tensor.
-    shape: Option<Vec<i64>>,
 }
 
 impl<'s, 'j> JsonTable<'s, 'j> {
@@ -222,38 +205,22 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         request.inputs.reserve_exact(self.width);
         request.raw_input_contents.reserve_exact(self.width);
         let mut kept = Vec::new();
-        for SentField { name, described, column, values, shape, .. } in self.fields.into_iter().flatten() {
-            let mut tensor = InferInputTensor { name: name.to_owned(), ..InferInputTensor::default() };
-            let contents = match column {
-                None => {
-                    tensor.shape = vec![values.len() as i64];
-                    json_column::untyped(&values, described.is_some_and(|field| field.is_lookup_key))
-                }
-                Some(mut column) => {
-                    column.end();
-                    let is_binary = described.is_some_and(|field| field.data_type == Some(DataType::Bytes));
-                    if self.dialect == Dialect::Mlflow && is_binary && !column.has_bytes {
-                        tensor.parameters.insert(STRINGS_PARAMETER.to_owned(), InferParameter::TRUE);
-                    }
-                    let no_rows =
-                        || located(None, name, "has no axis for rows, so a request can have only one row");
-                    tensor.shape = shape.or_else(|| column.shape_of_rows()).ok_or_else(no_rows)?;
-                    tensor.parameters.extend(first_unusual_rows(&column));
-                    column.finish().map(Some)
-                }
-            };
-            if let Some(Contents { data_type, raw, missing, packing }) =
-                contents.map_err(|problem| located(None, name, problem))?
-            {
-                data_type.name().clone_into(&mut tensor.datatype);
-                tensor.parameters.extend((!missing.is_empty()).then(|| missing_parameter(&missing)));
-                let packing = packing.map(|packing| InferParameter::text(packing.to_parameter()));
-                tensor.parameters.extend(packing.map(|packing| (PACKED_PARAMETER.to_owned(), packing)));
-                request.inputs.push(tensor);
-                request.raw_input_contents.push(raw.into());
+        for mut field in self.fields.into_iter().flatten() {
+            if let Err(error) = field.add_to(request, self.dialect) {
+                field.fail(error)?;
             }
-            if described.is_some_and(|field| field.is_kept) {
-                kept.extend(KeptField::new(name, &values));
+            if let Some(error) = field.unread {
+                request.inputs.push(InferInputTensor {
+                    name: field.name.to_owned(),
+                    datatype: UNREAD_TYPE.to_owned(),
+                    shape: vec![self.rows as i64],
+                    parameters: [(UNREAD_PARAMETER.to_owned(), InferParameter::text(error))].into(),
+                    contents: None,
+                });
+                request.raw_input_contents.push(Default::default());
+            }
+            if field.described.is_some_and(|field| field.is_kept) {
+                kept.extend(KeptField::new(field.name, &field.values));
             }
         }
         Ok((self.rows, kept))
@@ -267,12 +234,14 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let (row, name) = (self.rows + 1, self.name_at(index));
         self.fill_gaps(index)?;
         let field = self.field_at(index);
-        let added = match field.rows < row {
-            true => field.push(value, JsonColumn::push_row).map_err(|error| error.to_string()),
-            false => Err("is in the row twice".to_owned()),
-        };
+        if field.rows >= row {
+            return Err(located(Some(row), name, "is in the row twice"));
+        }
+        if let Err(problem) = field.push(value, JsonColumn::push_row) {
+            field.fail(located(Some(row), name, problem))?;
+        }
         self.values_in_row += 1;
-        added.map_err(|problem| located(Some(row), name, problem))
+        Ok(())
     }
 
     fn end_row(&mut self) -> Result<(), String> {
@@ -301,7 +270,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 field.described.is_some_and(|it| it.presence == Presence::Optional && it.looked_up.is_none());
             if field.column.as_mut().is_some_and(|column| !column.push_gap(has_default)) {
                 let problem = "is missing; a field with several values must be in all rows or in none";
-                return Err(located(Some(field.rows), field.name, problem));
+                field.fail(located(Some(field.rows), field.name, problem))?;
             }
             if field.described.is_some_and(|field| field.is_kept || !field.is_input()) {
                 field.values.push(Json::NULL);
@@ -365,11 +334,15 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         for element in tensor.elements().chain((!is_list).then_some(tensor)) {
             let row =
                 field.column.as_ref().is_none_or(|column| column.is_row(element)).then_some(field.rows + 1);
-            field.push(element, JsonColumn::push_slice).map_err(|problem| located(row, name, problem))?;
+            if let Err(problem) = field.push(element, JsonColumn::push_slice) {
+                field.fail(located(row, name, problem))?;
+            }
         }
-        let shape = match &field.column {
-            Some(column) => {
-                column.shape_of_tensor(is_list).map_err(|problem| located(None, name, problem))?
+        let shape = match field.column.as_ref().map(|column| column.shape_of_tensor(is_list)) {
+            Some(Ok(shape)) => shape,
+            Some(Err(problem)) => {
+                field.fail(located(None, name, problem))?;
+                vec![field.rows as i64]
             }
             None => vec![field.rows as i64],
         };
@@ -419,7 +392,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                     Some(JsonColumn::new(matrix.data_type, shape, is_lenient))
                 }
             };
-            SentField { name, described, column, values: Vec::new(), rows: 0, shape: None }
+            SentField { name, described, column, values: Vec::new(), rows: 0, shape: None, unread: None }
         })
     }
 
@@ -486,36 +459,6 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 }
 
-impl<'s, 'j> SentField<'s, 'j> {
-    fn push(
-        &mut self,
-        value: Json<'j>,
-        push: impl FnOnce(&mut JsonColumn<'s>, Json<'j>) -> Result<(), ColumnError>,
-    ) -> Result<(), ColumnError> {
-        self.rows += 1;
-        match &mut self.column {
-            Some(column) => push(column, value)?,
-            None => untyped::check(value, self.described.is_some_and(|field| field.is_lookup_key))?,
-        }
-        if self.described.is_some_and(|field| field.is_kept || !field.is_input()) {
-            self.values.push(value);
-        }
-        Ok(())
-    }
-}
-
-/// Only the version that answers knows whether its input takes missing values or fractions.
-fn first_unusual_rows(column: &JsonColumn<'_>) -> impl Iterator<Item = (String, InferParameter)> + use<> {
-    let rows = [(NULL_PARAMETER, column.first_null_row), (FRACTION_PARAMETER, column.first_fraction_row)];
-    let parameter = |row: usize| InferParameter::from(ParameterChoice::Uint64Param(row as u64));
-    rows.into_iter().filter(|(_, row)| *row > 0).map(move |(name, row)| (name.to_owned(), parameter(row)))
-}
-
 fn only(mut indexes: impl Iterator<Item = usize>) -> Option<usize> {
     indexes.next().filter(|_| indexes.next().is_none())
-}
-
-fn located(row: Option<usize>, field: &str, problem: impl Display) -> String {
-    let row = row.map(|row| format!("row {row}, ")).unwrap_or_default();
-    format!("{row}field '{}': {problem}", shortened(field))
 }

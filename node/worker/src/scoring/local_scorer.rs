@@ -285,11 +285,11 @@ fn open(file: ModelFile, runtime_options: OrtOptions, threads: usize) -> Result<
     let signature = model.signature();
     let native = signature.native();
     let input = |declared: ColumnSpec| {
-        let mut known = model.input_rules().categories.iter();
-        let known =
-            known.find(|(place, _)| native.inputs.get(**place).is_some_and(|it| it.name == declared.name));
+        let is_it = |place: &usize| native.inputs.get(*place).is_some_and(|it| it.name == declared.name);
+        let known = model.input_rules().categories.iter().find(|(place, _)| is_it(place));
         ColumnSpec {
             takes_gaps: model.takes_gaps(),
+            is_ignored: model.input_rules().ignored.iter().any(is_it),
             categories: known.map(|(_, it)| Arc::clone(it)),
             ..declared
         }

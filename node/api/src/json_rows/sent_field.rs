@@ -1,0 +1,109 @@
+//! The values that a request has for one field, and the tensor that they become.
+
+use std::fmt::Display;
+
+use starling_domain::models::DataType;
+use starling_engine::tensor::input_rules::missing_parameter;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_infer_request::InferInputTensor;
+use starling_proto::inference::{InferParameter, ModelInferRequest};
+use starling_serving::request_schema::{Presence, RequestField};
+use starling_tensors::Contents;
+use starling_tensors::json_column::{self, ColumnError, JsonColumn};
+use starling_tensors::json_text::Json;
+use starling_tensors::missing::{FRACTION_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER};
+use starling_tensors::packed::PACKED_PARAMETER;
+
+use super::{Dialect, shortened, untyped};
+
+pub(super) struct SentField<'s, 'j> {
+    pub name: &'s str,
+    /// `None` for a matrix.
+    pub described: Option<&'s RequestField>,
+    /// `None` if no version takes the field.
+    pub column: Option<JsonColumn<'s>>,
+    /// The value of each row, if the field is kept or has no column.
+    pub values: Vec<Json<'j>>,
+    pub rows: usize,
+    /// Set if the field came as a whole tensor.
+    pub shape: Option<Vec<i64>>,
+    /// The first error of a field that the version which answers may ignore. Its further values are skipped.
+    pub unread: Option<String>,
+}
+
+impl<'s, 'j> SentField<'s, 'j> {
+    pub(super) fn push(
+        &mut self,
+        value: Json<'j>,
+        push: impl FnOnce(&mut JsonColumn<'s>, Json<'j>) -> Result<(), ColumnError>,
+    ) -> Result<(), ColumnError> {
+        self.rows += 1;
+        match &mut self.column {
+            None if self.unread.is_some() => {}
+            Some(column) => push(column, value)?,
+            None => untyped::check(value, self.described.is_some_and(|field| field.is_lookup_key))?,
+        }
+        if self.described.is_some_and(|field| field.is_kept || !field.is_input()) {
+            self.values.push(value);
+        }
+        Ok(())
+    }
+
+    /// Returns the error, unless it is left to the version that answers. Only that one knows whether it ignores an
+    /// optional input. Pass-through fields and lookups do not depend on the version.
+    pub(super) fn fail(&mut self, error: String) -> Result<(), String> {
+        let is_plain = |it: &RequestField| !it.is_kept && !it.is_lookup_key && it.looked_up.is_none();
+        if !self.described.is_some_and(|it| it.presence == Presence::Optional && it.is_input() && is_plain(it)) {
+            return Err(error);
+        }
+        (self.column, self.unread) = (None, Some(error));
+        Ok(())
+    }
+
+    /// Adds the field's tensor to a request, if it has one.
+    pub(super) fn add_to(&mut self, request: &mut ModelInferRequest, dialect: Dialect) -> Result<(), String> {
+        let Self { name, described, .. } = *self;
+        let mut tensor = InferInputTensor { name: name.to_owned(), ..InferInputTensor::default() };
+        let contents = match self.column.take() {
+            None if self.unread.is_some() => Ok(None),
+            None => {
+                tensor.shape = vec![self.values.len() as i64];
+                json_column::untyped(&self.values, described.is_some_and(|field| field.is_lookup_key))
+            }
+            Some(mut column) => {
+                column.end();
+                let is_binary = described.is_some_and(|field| field.data_type == Some(DataType::Bytes));
+                if dialect == Dialect::Mlflow && is_binary && !column.has_bytes {
+                    tensor.parameters.insert(STRINGS_PARAMETER.to_owned(), InferParameter::TRUE);
+                }
+                let no_rows = || located(None, name, "has no axis for rows, so a request can have only one row");
+                tensor.shape = self.shape.take().or_else(|| column.shape_of_rows()).ok_or_else(no_rows)?;
+                tensor.parameters.extend(first_unusual_rows(&column));
+                column.finish().map(Some)
+            }
+        };
+        if let Some(Contents { data_type, raw, missing, packing }) =
+            contents.map_err(|problem| located(None, name, problem))?
+        {
+            data_type.name().clone_into(&mut tensor.datatype);
+            tensor.parameters.extend((!missing.is_empty()).then(|| missing_parameter(&missing)));
+            let packing = packing.map(|packing| InferParameter::text(packing.to_parameter()));
+            tensor.parameters.extend(packing.map(|packing| (PACKED_PARAMETER.to_owned(), packing)));
+            request.inputs.push(tensor);
+            request.raw_input_contents.push(raw.into());
+        }
+        Ok(())
+    }
+}
+
+/// Only the version that answers knows whether its input takes missing values or fractions.
+fn first_unusual_rows(column: &JsonColumn<'_>) -> impl Iterator<Item = (String, InferParameter)> + use<> {
+    let rows = [(NULL_PARAMETER, column.first_null_row), (FRACTION_PARAMETER, column.first_fraction_row)];
+    let parameter = |row: usize| InferParameter::from(ParameterChoice::Uint64Param(row as u64));
+    rows.into_iter().filter(|(_, row)| *row > 0).map(move |(name, row)| (name.to_owned(), parameter(row)))
+}
+
+pub(super) fn located(row: Option<usize>, field: &str, problem: impl Display) -> String {
+    let row = row.map(|row| format!("row {row}, ")).unwrap_or_default();
+    format!("{row}field '{}': {problem}", shortened(field))
+}
