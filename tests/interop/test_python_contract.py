@@ -37,6 +37,14 @@ TEXTS = """
 
         return [record(text) for text in rows["text"]]
 """
+FORECAST = """
+    sample = {"level": [10.0]}
+    params = {"horizon": 7, "ruleset": "2.0"}
+
+    def predict(rows, params):
+        days = [[level + day for day in range(params["horizon"])] for level in rows["level"]]
+        return {"forecast": days, "rules": [params["ruleset"]] * len(days)}
+"""
 CALLS = """
     import subprocess
     sample = [1.0]
@@ -58,13 +66,15 @@ def setUpModule():
     unittest.addModuleCleanup(first.stop)
     first.run("model", "push", "loans", model("loans", LOANS))
     first.run("model", "push", "texts", model("texts", TEXTS), "--max-batch", "2")
+    first.run("model", "push", "forecast", model("forecast", FORECAST))
+    first.apply("Capture", "forecast", {})
     first.run("model", "push", "calls", model("calls", CALLS))
     first.run("model", "push", "rule", model("lenient", LOANS.replace("< 18", "< 0")))
     first.run("model", "push", "rule", folder / "loans")
     # It cannot load the models, so it forwards their requests.
     second = Node("--join", first.peer, "--python", "/bin/false")
     unittest.addModuleCleanup(second.stop)
-    for name, row in [("loans", {"age": 30}), ("texts", {"text": "a"})]:
+    for name, row in [("loans", {"age": 30}), ("texts", {"text": "a"}), ("forecast", {"level": 1})]:
         eventually("the second node answers", lambda name=name, row=row: predict(name, row, second)[0] == 200)
 
 
@@ -115,6 +125,31 @@ class Parameters(unittest.TestCase):
         first.run("run", "loans", *places, "--on-cluster", "--param", "threshold=0.3")
         (written,) = (folder / "job").glob("*.ndjson")
         self.assertTrue(json.loads(written.read_text())["approve"])
+
+    def test_a_text_parameter_may_look_like_a_number_and_a_parameter_may_change_a_length(self):
+        asked = [(first, "2.10", 3), (second, "12e3", 9), (second, "2.1", 1), (first, "true", 2), (first, "-0", 7)]
+        for node, text, days in asked:
+            expected = {"forecast": list(range(5, 5 + days)), "rules": text}
+            status, answer = predict("forecast", {"level": 5}, node, f"?ruleset={text}&horizon={days}")
+            self.assertEqual((status, answer), (200, expected))
+        options = "--param", "ruleset=2.10", "--param", "horizon=2"
+        expected = {"level": 5, "forecast": [5, 6], "rules": "2.10"}
+        self.assertEqual(scored("forecast", "level\n5\n", *options)[0], [expected])
+        shown = first.attempt("predict", "forecast", "--input", "-", *options, text='{"level": 5}')
+        self.assertEqual(json.loads(shown.stdout)["outputs"], {"forecast": [[5, 6]], "rules": ["2.10"]})
+        # JSON has lost the last digit of such a number.
+        self.assertEqual(predict("forecast", {"instances": [{"level": 5}], "params": {"ruleset": 2.1}})[0], 400)
+
+        def logged():
+            query = (
+                "select outputs.rules, cardinality(outputs.forecast) as days, parameters.starling_written_ruleset as "
+                "written from forecast where parameters.horizon in (1, 3, 9) order by days"
+            )
+            rows = json.loads(first.attempt("query", query, "-o", "json").stdout or "[]")
+            return [(row["rules"], row["days"], row.get("written")) for row in rows]
+
+        expected = [("2.1", 1, None), ("2.10", 3, "2.10"), ("12e3", 9, "12e3")]
+        eventually("the requests are logged", lambda: logged() == expected)
 
 
 class Outputs(unittest.TestCase):

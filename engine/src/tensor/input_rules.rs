@@ -20,7 +20,7 @@ use starling_tensors::{bytes_elements, cast};
 
 use super::check::{CheckedInput, CheckedRequest, InputData, check};
 use super::feast_times::{self, FEAST_PARAMETER};
-use super::{packed_inputs, scores};
+use super::{packed_inputs, scores, written_parameters};
 use crate::{InferError, message_tensors, named_columns};
 
 /// The default accepts only what the signature says.
@@ -31,6 +31,9 @@ pub struct InputRules {
     pub is_table: bool,
     /// Names of the request parameters that the model gets.
     pub parameters: Vec<String>,
+    /// Those of them that it declares as text.
+    #[serde(default)]
+    pub text_parameters: Vec<String>,
     /// Whether it also gets all others, apart from those for the server.
     #[serde(default)]
     pub takes_any_parameter: bool,
@@ -256,6 +259,10 @@ impl InputRules {
         let taken: BTreeMap<_, _> =
             request.parameters.iter().filter(|(name, _)| self.takes_parameter(name)).collect();
         let value = |(name, parameter): (&String, &InferParameter)| {
+            let is_text = self.text_parameters.contains(name);
+            if let Some(text) = is_text.then(|| written_parameters::text_of(&request.parameters, name)).flatten() {
+                return Some((name.clone(), Value::from(text)));
+            }
             let value = match parameter.parameter_choice.as_ref()? {
                 ParameterChoice::BoolParam(flag) => Value::from(*flag),
                 ParameterChoice::Int64Param(number) => Value::from(*number),

@@ -17,5 +17,6 @@ mod packed_inputs;
 pub mod respond;
 pub mod scores;
 pub(crate) mod string_tensor;
+pub mod written_parameters;
 
 pub use respond::KEEP_LIST_PARAMETER;

@@ -10,6 +10,7 @@ use starling_api::client::connection::{admin, inference};
 use starling_api::image_request;
 use starling_bench::payload::parameter_json;
 use starling_engine::tensor::input_rules::{missing_positions, parameter_of};
+use starling_engine::tensor::written_parameters;
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::{
     InferParameter, ModelInferRequest, ModelInferResponse, ModelMetadataRequest,
@@ -20,7 +21,7 @@ use starling_tensors::nested_json;
 use tonic::metadata::MetadataValue;
 
 use super::output::{self, OutputFormat};
-use super::parameter_arg::name_and_value;
+use super::parameter_arg::{ParameterArg, name_and_value};
 use super::request_file::RequestFile;
 use super::{CliError, table_request};
 
@@ -63,7 +64,7 @@ pub struct PredictArgs {
     key: Option<String>,
     /// A request parameter, for a Python or MLflow model or for a routing rule. May be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
-    param: Vec<(String, Value)>,
+    param: Vec<ParameterArg>,
     /// Output format
     #[arg(short, long, value_enum, default_value = "json")]
     output: OutputFormat,
@@ -105,7 +106,9 @@ pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
         image_request::add_images(&mut request, &metadata.inputs, &images)
             .map_err(|reason| CliError::Local(format!("--image: {reason}")))?;
     }
-    request.parameters.extend(args.param.into_iter().map(|(name, value)| (name, parameter_of(value))));
+    for ParameterArg { name, value, written } in args.param {
+        written_parameters::insert_guessed(&mut request.parameters, &name, parameter_of(value), &written);
+    }
     let mut request = tonic::Request::new(request);
     if let Some(key) = &args.key {
         let value = MetadataValue::try_from(key.as_str())

@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, HashMap};
 use serde_json::Value;
 use starling_engine::tensor::input_rules::{is_for_server, parameter_of};
 use starling_engine::tensor::scores::{SCORES, SCORES_PARAMETER};
+use starling_engine::tensor::written_parameters;
 use starling_proto::inference::InferParameter;
 
 #[derive(Debug, Clone, Default)]
 pub struct CallOptions {
     pub params: BTreeMap<String, Value>,
+    /// The texts of the parameters that came from a command line.
+    pub written: BTreeMap<String, String>,
     pub scores: Vec<String>,
 }
 
@@ -38,10 +41,14 @@ impl CallOptions {
     pub fn request_parameters(&self) -> HashMap<String, InferParameter> {
         let scores = Some(self.scores.join(",")).filter(|scores| !scores.is_empty());
         let scores = scores.map(|scores| (SCORES_PARAMETER.to_owned(), InferParameter::text(scores)));
-        self.params
-            .iter()
-            .map(|(name, value)| (name.clone(), parameter_of(value.clone())))
-            .chain(scores)
-            .collect()
+        let mut parameters: HashMap<_, _> = scores.into_iter().collect();
+        for (name, value) in &self.params {
+            let value = parameter_of(value.clone());
+            match self.written.get(name) {
+                Some(written) => written_parameters::insert_guessed(&mut parameters, name, value, written),
+                None => drop(parameters.insert(name.clone(), value)),
+            }
+        }
+        parameters
     }
 }

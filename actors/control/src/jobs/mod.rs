@@ -259,6 +259,7 @@ impl Job {
         CallOptions {
             params: self.params.clone().unwrap_or_default(),
             scores: self.scores.clone().unwrap_or_default(),
+            ..CallOptions::default()
         }
     }
 

@@ -8,6 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
+use starling_engine::tensor::written_parameters;
 use starling_domain::models::DataType;
 use starling_engine::error::bounded;
 use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
@@ -129,7 +130,9 @@ fn prediction(captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -> Pr
     let is_extra = |name: &str| schema.field(name).is_some_and(|field| field.is_kept || field.is_lookup_key);
     let extra = if schema.has_extra_fields() { inputs(request) } else { Vec::new() };
     let extra = extra.into_iter().zip(&request.inputs).filter(|((name, _), _)| is_extra(name));
-    let parameters = request.parameters.iter().filter(|(name, _)| !OF_THE_PROTOCOL.contains(&name.as_str()));
+    let parameters = request.parameters.iter().filter(|(name, _)| {
+        !OF_THE_PROTOCOL.contains(&name.as_str()) && !written_parameters::is_redundant(&request.parameters, name)
+    });
     let (rollout, arm) = rollout.clone().unwrap_or_default();
     Prediction {
         model: version.key.model.to_string(),
@@ -231,11 +234,12 @@ impl Redactor<'_> {
     }
 
     pub(super) fn parameter(&self, name: &str, value: &InferParameter) -> Option<(String, InferParameter)> {
-        if self.rules.dropped.has(name) {
+        let subject = written_parameters::subject(name);
+        if self.rules.dropped.has(subject) {
             return None;
         }
         let mut value = value.clone();
-        if self.rules.hashed.has(name) {
+        if self.rules.hashed.has(subject) {
             let text = value.parameter_choice?.to_text().into_owned();
             value.parameter_choice = Some(ParameterChoice::StringParam(self.hasher.hash(text.as_bytes())));
         }
@@ -336,6 +340,7 @@ mod tests {
         let number = ParameterChoice::StringParam("078-05-1120".to_owned());
         let number = InferParameter { parameter_choice: Some(number) };
         assert_eq!(kept.parameter("Ssn", &number), None);
+        assert_eq!(kept.parameter("starling_written_Ssn", &number), None);
         assert_ne!(kept.parameter("customerId", &number).unwrap().1, number);
         assert_eq!(kept.parameter("age", &number), Some(("age".to_owned(), number)));
     }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use starling_engine::tensor::written_parameters;
 use starling_domain::decision::Decision;
 use starling_domain::{NodeId, Principal};
 use starling_engine::InferError;
@@ -163,7 +164,9 @@ fn within_bounds(parameters: &ParameterMap, limits: &RecordLimits) -> (Vec<(Stri
     }
     let choice_of = |(name, parameter): (&'_ String, &'_ starling_proto::inference::InferParameter)| {
         let choice = parameter.parameter_choice.as_ref()?;
-        (!WORDS_OF_THE_PROTOCOL.contains(&name.as_str())).then(|| (name.clone(), choice.clone()))
+        let is_of_protocol =
+            WORDS_OF_THE_PROTOCOL.contains(&name.as_str()) || written_parameters::subject(name) != name;
+        (!is_of_protocol).then(|| (name.clone(), choice.clone()))
     };
     // The selection must not depend on the order of a hash map.
     let mut names: Vec<&String> = parameters.keys().collect();

@@ -76,6 +76,8 @@ class Loaded:
     classes: dict[str, list[Any]] = field(default_factory=dict)
     # Names of the request parameters that `predict` takes.
     parameters: Sequence[str] = ()
+    # Those of them that it declares as text.
+    text_parameters: Sequence[str] = ()
     # Whether it takes all that are not meant for the server.
     takes_any_parameter: bool = False
     # Outputs that the model declares as floating-point, whatever its answers to the sample are.

@@ -109,7 +109,9 @@ def plain_call(model: Any) -> Loaded:
     outputs = model.metadata.get_output_schema()
     floats = [spec.name or "output" for spec in (outputs.inputs if outputs else ()) if is_float(spec.type)]
     doubt = independence.doubt_about_mlflow(model)
-    return Loaded((), predict, doubt, parameters=list(specs), float_outputs=floats, mlflow_form=lambda: form)
+    texts = [name for name, spec in specs.items() if getattr(spec.dtype, "name", "") == "string" and spec.shape is None]
+    loaded = Loaded((), predict, doubt, parameters=list(specs), text_parameters=texts)
+    return replace(loaded, float_outputs=floats, mlflow_form=lambda: form)
 
 
 def answer_form(answer: Any) -> str:

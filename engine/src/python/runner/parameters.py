@@ -41,7 +41,8 @@ def with_parameters(loaded: Loaded, declared: Any) -> Loaded:
             params[name] = value if declared is None else converted(name, value, declared[name])
         return loaded.predict(rows, params=params)
 
-    return replace(loaded, predict=predict, parameters=names, takes_any_parameter=declared is None)
+    texts = [name for name, default in defaults.items() if isinstance(name, str) and isinstance(default, str)]
+    return replace(loaded, predict=predict, parameters=names, text_parameters=texts, takes_any_parameter=declared is None)
 
 
 def params_argument(predict: Callable[..., Any]) -> inspect.Parameter | None:
@@ -75,4 +76,5 @@ def converted(name: str, value: Any, default: Any) -> Any:
             return kind(read)
     except (ValueError, OverflowError, RecursionError):
         pass
-    raise WrongInput(f"parameter '{name}' must be {KINDS[kind]}, like its default in model.py")
+    advice = "; put it in quotes" if kind is str else ""
+    raise WrongInput(f"parameter '{name}' must be {KINDS[kind]}, like its default in model.py{advice}")

@@ -115,6 +115,7 @@ class Runs:
     def describe(self, plan):
         """Sends names, types and shapes, and then the rows of the sample."""
         rules = {"accepts_null": True, "is_table": self.form.is_table, "parameters": list(self.loaded.parameters)}
+        rules["text_parameters"] = list(self.loaded.text_parameters)
         rules["takes_any_parameter"] = self.loaded.takes_any_parameter
         rules["scores"] = {name: spec["shape"] for name, spec in self.scores.items()}
         binary = (one.label for one in getattr(self.form, "columns", ()) if one.kind == "bytes")
@@ -171,22 +172,23 @@ class Runs:
             self.wire.send(TRACEBACK, traceback.encode(errors="backslashreplace"))
             return REFUSED if isinstance(error, errors.OF_THE_REQUEST) else FAILED, errors.reply(error)
         try:
-            return ANSWER, self.place_answer(answers.fields_of(answer, self.sparse), scores, rows)
+            return ANSWER, self.place_answer(answers.fields_of(answer, self.sparse), scores, rows, bool(parameters))
         except NotServable as error:
             return FAILED, errors.reply(error)
         except Exception as error:
             return FAILED, errors.reply(error, "what predict gave cannot be sent: ")
 
-    def place_answer(self, fields, scores, rows):
+    def place_answer(self, fields, scores, rows, has_parameters):
         """Writes the outputs, then the scores, and then the fields that the sample did not produce."""
-        names = [spec["name"] for spec in self.outputs]
+        outputs = list(map(with_open_lengths, self.outputs)) if has_parameters else self.outputs
+        names = [spec["name"] for spec in outputs]
         self.require(names, fields)
         declared = {name: fields.pop(name) for name in names}
         if not scores and not fields:
-            return self.place(self.outputs, self.named(declared), rows)
+            return self.place(outputs, self.named(declared), rows)
         extra = {name: values for name, values in fields.items() if name not in self.unregistered}
         texts = answers.extra_texts(extra, rows)
-        specs = [*self.outputs, *(self.scores[name] for name in scores)]
+        specs = [*outputs, *(self.scores[name] for name in scores)]
         specs += [{"name": name, "datatype": "BYTES", "shape": [-1]} for name in texts]
         tensors = self.named(declared | scores) | {name: self.tensors.of_objects(one) for name, one in texts.items()}
         placed = self.place(specs, tensors, rows)
@@ -271,6 +273,11 @@ class Runs:
             except TypeError as error:
                 raise NotServable(f"'{name}' cannot be sent: {error}") from error
         return self.wire.place(placed)
+
+
+def with_open_lengths(spec):
+    """A parameter such as a horizon may change the length of an output, unless its columns stand for classes."""
+    return spec if "classes" in spec else {**spec, "shape": [-1] * len(spec["shape"])}
 
 
 def registered_inputs(found, registered):

@@ -51,7 +51,7 @@ use self::stream_progress::StreamProgress;
 use super::artefact::LocalArtefact;
 use super::enum_arg::enum_parser;
 use super::interruption::unless_interrupted;
-use super::parameter_arg::name_and_value;
+use super::parameter_arg::{ParameterArg, name_and_value};
 use super::{CliError, output};
 use crate::run::open_model::ClusterModelOptions;
 
@@ -92,7 +92,7 @@ pub struct RunArgs {
     map: Vec<(Vec<String>, String)>,
     /// A request parameter for a Python or MLflow model, the same for all rows. May be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
-    param: Vec<(String, serde_json::Value)>,
+    param: Vec<ParameterArg>,
     /// Further scores of a scikit-learn model to add to its outputs: decision_function, score_samples
     #[arg(long, value_name = "SCORE,…", value_delimiter = ',')]
     scores: Vec<String>,
@@ -464,7 +464,11 @@ impl RunArgs {
     }
 
     fn call_options(&self) -> CallOptions {
-        CallOptions { params: self.param.iter().cloned().collect(), scores: self.scores.clone() }
+        CallOptions {
+            params: self.param.iter().map(|it| (it.name.clone(), it.value.clone())).collect(),
+            written: self.param.iter().map(|it| (it.name.clone(), it.written.clone())).collect(),
+            scores: self.scores.clone(),
+        }
     }
 
     fn model_to_open(&self) -> &str {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use starling_engine::tensor::written_parameters;
 use starling_control::jobs::CallOptions;
 use starling_control::record::names::NameSet;
 use starling_domain::models::NamedMatrix;
@@ -114,9 +115,11 @@ impl LocalScorer {
         }
         let (scorer, declared) = (Arc::clone(&self), self.model.input_rules().parameters.clone());
         let run = move |inputs: Vec<Tensor>, logged: serde_json::Map<String, serde_json::Value>| {
-            let taken =
-                logged.into_iter().filter(|(name, _)| scorer.model.input_rules().takes_parameter(name));
-            scorer.run_request(inputs, taken.map(|(name, value)| (name, parameter_of(value))).collect())
+            let rules = scorer.model.input_rules();
+            let taken = logged.into_iter().filter(|(name, _)| rules.takes_parameter(written_parameters::subject(name)));
+            let mut parameters = taken.map(|(name, value)| (name, parameter_of(value))).collect();
+            written_parameters::restore(&mut parameters);
+            scorer.run_request(inputs, parameters)
         };
         Arc::new(WithParameters::new(self, declared, Box::new(run)))
     }

@@ -18,6 +18,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
 use hyper::body::Body as HttpBody;
 use starling_api::json_rows::{self, Dialect, PARAMETERS_MAX, RowsRequest};
 use starling_engine::InferError;
+use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::explaining::WANTED;
@@ -120,10 +121,10 @@ fn add_query(uri: &Uri, request: &mut ModelInferRequest) -> Result<(), RestError
                 request.id = value;
                 continue;
             }
-            "routing_key" => ParameterChoice::StringParam(value),
+            "routing_key" => ParameterChoice::StringParam(value.clone()),
             _ => json_rows::parameter(&value),
         };
-        request.parameters.insert(name, InferParameter { parameter_choice: Some(choice) });
+        written_parameters::insert_guessed(&mut request.parameters, &name, choice.into(), &value);
     }
     Ok(())
 }
