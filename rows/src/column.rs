@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
+use starling_tensors::categories::{Cells, OF_WORKBOOK};
 
 use crate::typing::ColumnType;
 
@@ -68,13 +69,14 @@ pub(crate) fn written(name: &str, kind: ColumnType) -> Field {
 }
 
 /// Marks the texts of a column as cells of a CSV file or a workbook.
-pub(crate) fn as_cells(mut field: Field) -> Field {
-    field.metadata_mut().insert(CELLS.to_owned(), String::new());
+pub(crate) fn as_cells(mut field: Field, cells: Cells) -> Field {
+    let origin = if cells == Cells::OfWorkbook { OF_WORKBOOK } else { "" };
+    field.metadata_mut().insert(CELLS.to_owned(), origin.to_owned());
     field
 }
 
-pub(crate) fn holds_cells(field: &Field) -> bool {
-    field.metadata().contains_key(CELLS)
+pub(crate) fn cells_of(field: &Field) -> Option<Cells> {
+    Some(if field.metadata().get(CELLS)? == OF_WORKBOOK { Cells::OfWorkbook } else { Cells::OfText })
 }
 
 /// A column with the bytes of image files.

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::concat_batches;
 
+use starling_tensors::categories::Cells;
+
 use crate::RowsError;
-use crate::column::holds_cells;
+use crate::column::cells_of;
 use crate::mapping::{self, MapOptions, plan, to_tensors};
 use crate::model::{ColumnSpec, Tensor};
 use crate::quarantine::Quarantine;
@@ -15,8 +17,8 @@ use crate::source::{Selection, Source};
 
 pub struct TableRequest {
     pub tensors: Vec<Tensor>,
-    /// Whether the texts are cells of a CSV file or a workbook.
-    pub has_cells: bool,
+    /// Set if the texts are cells of a CSV file or a workbook.
+    pub cells: Option<Cells>,
 }
 
 /// Whether a file is Parquet, Arrow, Avro or CSV, which only this crate reads.
@@ -95,6 +97,6 @@ pub async fn read(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Result
     let tensors = values.iter().map(|values| values.tensor(0..batch.num_rows())).collect();
     Ok(TableRequest {
         tensors,
-        has_cells: batch.schema_ref().fields().iter().any(|field| holds_cells(field)),
+        cells: batch.schema_ref().fields().iter().find_map(|field| cells_of(field)),
     })
 }

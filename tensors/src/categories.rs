@@ -7,8 +7,45 @@ use serde::Deserialize;
 use crate::missing::{MISSING_TEXT, is_word_for_missing};
 
 /// Parameter of a BYTES input whose elements are cells of a CSV file or a workbook. The version that answers matches
-/// them with its categories.
+/// them with its categories. Its value is true, or [`OF_WORKBOOK`].
 pub const CELLS_PARAMETER: &str = "starling_cells";
+pub const OF_WORKBOOK: &str = "workbook";
+
+/// Where the cells of a column come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cells {
+    OfText,
+    /// A workbook has the value of a boolean or a number, and has lost its spelling.
+    OfWorkbook,
+}
+
+/// The value that a spreadsheet makes of a text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum CellValue {
+    Boolean(bool),
+    /// The bits of a finite number.
+    Number(u64),
+}
+
+impl CellValue {
+    fn of(text: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(text).ok()?.trim();
+        let number = || text.parse::<f64>().ok().filter(|number| number.is_finite());
+        let boolean = text.to_ascii_lowercase().parse().ok().map(Self::Boolean);
+        boolean.or_else(|| Some(Self::Number((number()? + 0.0).to_bits())))
+    }
+
+    /// Whether the reader of workbooks writes this text for the value. Any other text was a text in the workbook too.
+    fn is_written_as(self, cell: &[u8]) -> bool {
+        match self {
+            Self::Boolean(flag) => flag.to_string().as_bytes() == cell,
+            Self::Number(bits) => {
+                let number = f64::from_bits(bits);
+                [number.to_string(), format!("{number:e}")].iter().any(|text| text.as_bytes() == cell)
+            }
+        }
+    }
+}
 
 /// The categories of one text input.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -17,6 +54,8 @@ pub struct KnownCategories {
     exact: HashSet<Box<[u8]>>,
     /// By the category without its surrounding spaces. `None` if several categories differ only in those.
     by_trimmed: HashMap<Box<[u8]>, Option<Box<[u8]>>>,
+    /// The categories that spell a boolean or a number. `None` if several spell the same one.
+    by_value: HashMap<CellValue, Option<Box<[u8]>>>,
 }
 
 impl From<Vec<String>> for KnownCategories {
@@ -28,12 +67,15 @@ impl From<Vec<String>> for KnownCategories {
 impl<'a> FromIterator<&'a [u8]> for KnownCategories {
     fn from_iter<T: IntoIterator<Item = &'a [u8]>>(categories: T) -> Self {
         let exact: HashSet<Box<[u8]>> = categories.into_iter().map(Box::from).collect();
-        let mut by_trimmed = HashMap::new();
+        let (mut by_trimmed, mut by_value) = (HashMap::new(), HashMap::new());
         for category in &exact {
             let entry = by_trimmed.entry(category.trim_ascii().into());
             entry.and_modify(|only| *only = None).or_insert_with(|| Some(category.clone()));
+            if let Some(value) = CellValue::of(category) {
+                by_value.entry(value).and_modify(|only| *only = None).or_insert_with(|| Some(category.clone()));
+            }
         }
-        Self { exact, by_trimmed }
+        Self { exact, by_trimmed, by_value }
     }
 }
 
@@ -45,11 +87,15 @@ impl KnownCategories {
 
     /// Returns the element that a cell stands for. Readers of text files disagree about the spaces around a cell, and
     /// about words such as `NA`, so only the categories show how the training data was read.
-    pub fn resolve<'a>(&'a self, cell: &'a [u8], takes_gaps: bool) -> &'a [u8] {
+    pub fn resolve<'a>(&'a self, cell: &'a [u8], cells: Cells, takes_gaps: bool) -> &'a [u8] {
         if !self.is_unknown(cell) {
             return cell;
         }
-        match self.by_trimmed.get(cell.trim_ascii()) {
+        let by_value = || {
+            let value = CellValue::of(cell).filter(|value| cells == Cells::OfWorkbook && value.is_written_as(cell));
+            self.by_value.get(&value?)
+        };
+        match self.by_trimmed.get(cell.trim_ascii()).or_else(by_value) {
             Some(Some(category)) => category,
             None if takes_gaps && str::from_utf8(cell).is_ok_and(is_word_for_missing) => MISSING_TEXT,
             _ => cell,
@@ -77,9 +123,21 @@ mod tests {
             ("Own", "Own"),
             ("", ""),
         ] {
-            assert_eq!(known.resolve(cell.as_bytes(), true), expected.as_bytes(), "{cell}");
+            assert_eq!(known.resolve(cell.as_bytes(), Cells::OfText, true), expected.as_bytes(), "{cell}");
         }
-        assert_eq!((known.resolve(b"NA", true), known.resolve(b"NA", false)), (MISSING_TEXT, &b"NA"[..]));
+        let of_word = [true, false].map(|takes_gaps| known.resolve(b"NA", Cells::OfText, takes_gaps));
+        assert_eq!(of_word, [MISSING_TEXT, b"NA"]);
         assert!(known.is_unknown(b"private") && !known.is_unknown(MISSING_TEXT));
+    }
+
+    #[test]
+    fn a_boolean_or_number_of_a_workbook_is_the_only_category_that_spells_it() {
+        let known = KnownCategories::from(["True", "2.0", "01067", "1.5", "1.50", "3.0", "3.00"].map(String::from).to_vec());
+        for (cell, expected) in
+            [("true", "True"), ("2", "2.0"), ("1067", "01067"), ("1.5", "1.5"), ("3", "3"), ("02", "02"), ("TRUE", "TRUE")]
+        {
+            assert_eq!(known.resolve(cell.as_bytes(), Cells::OfWorkbook, true), expected.as_bytes(), "{cell}");
+            assert_eq!(known.resolve(cell.as_bytes(), Cells::OfText, true), cell.as_bytes());
+        }
     }
 }

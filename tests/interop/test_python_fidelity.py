@@ -258,6 +258,19 @@ class Fidelity(python_matrix.WarmNode):
         answers = self.predicted("cells", json.loads(rows.to_json(orient="records")))
         np.testing.assert_allclose([answer["output"] for answer in answers], expected)
 
+    def test_booleans_and_numbers_of_workbooks_are_the_categories_that_spell_them(self):
+        rows = pd.DataFrame({"answer": ["True", "False", "unknown", "True"], "engine": ["1.6", "2.0", "gas", "01067"]})
+        pipeline = make_pipeline(OneHotEncoder(handle_unknown="ignore"), Ridge()).fit(rows, [10, 50, 90, 70])
+        file, workbook = self.folder / "spelled.joblib", self.folder / "spelled.xlsx"
+        joblib.dump(pipeline, file)
+        self.push("spelled", file)
+        book = openpyxl.Workbook()
+        for line in [list(rows), [True, 1.6], [False, 2], ["unknown", "gas"], [True, 1067]]:
+            book.active.append(line)
+        book.save(workbook)
+        np.testing.assert_allclose(self.scored(file, workbook)["output"], pipeline.predict(rows))
+        np.testing.assert_allclose(self.scored_by_job("spelled", workbook)["output"], pipeline.predict(rows))
+
     def test_cells_of_csv_files_and_workbooks_are_the_categories_of_a_booster(self):
         rows, file = TRAINED.astype("category"), self.folder / "cells.ubj"
         booster = xgboost.XGBRegressor(n_estimators=40, enable_categorical=True, n_jobs=1).fit(rows, PRICES)

@@ -13,7 +13,7 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_tensors::categories::{CELLS_PARAMETER, KnownCategories};
+use starling_tensors::categories::{CELLS_PARAMETER, Cells, KnownCategories, OF_WORKBOOK};
 use starling_tensors::elements::number;
 use starling_tensors::missing::{self, MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER, UNREAD_PARAMETER};
 use starling_tensors::{bytes_elements, cast};
@@ -71,12 +71,15 @@ impl InputRules {
         signature: &Signature,
         mut request: ModelInferRequest,
     ) -> Result<CheckedRequest, InferError> {
-        let with_cells = request.inputs.iter().filter(|input| input.parameters.contains_key(CELLS_PARAMETER));
-        let with_cells: BTreeSet<&str> = with_cells.map(|input| input.name.as_str()).collect();
-        let has_cells = |place: &usize| {
-            signature.inputs.get(*place).is_some_and(|spec| with_cells.contains(spec.name.as_str()))
-        };
-        let cells: Vec<_> = self.categories.iter().filter(|(place, _)| has_cells(place)).collect();
+        let with_cells = request.inputs.iter().filter_map(|input| {
+            let is_of_workbook = input.parameters.get(CELLS_PARAMETER)?.as_text() == Some(OF_WORKBOOK);
+            Some((input.name.as_str(), if is_of_workbook { Cells::OfWorkbook } else { Cells::OfText }))
+        });
+        let with_cells: BTreeMap<&str, Cells> = with_cells.collect();
+        let cells = self.categories.iter().filter_map(|(place, known)| {
+            Some((place, known, *with_cells.get(signature.inputs.get(*place)?.name.as_str())?))
+        });
+        let cells: Vec<_> = cells.collect();
         let is_raw = request.inputs.iter().all(|input| input.contents.is_none());
         self.remove_ignored(signature, &mut request);
         if let Some(error) = request.inputs.iter().find_map(|it| it.parameters.get(UNREAD_PARAMETER)?.as_text()) {
@@ -89,9 +92,9 @@ impl InputRules {
         if with_scores.is_some() {
             checked.wanted = with_scores;
         }
-        for (place, known) in cells {
+        for (place, known, cells) in cells {
             if let InputData::Raw(raw) = &mut checked.inputs[*place].data {
-                let resolved = bytes_elements::slices(raw).map(|cell| known.resolve(cell, self.is_table));
+                let resolved = bytes_elements::slices(raw).map(|cell| known.resolve(cell, cells, self.is_table));
                 *raw = bytes_elements::join(resolved).0;
             }
         }

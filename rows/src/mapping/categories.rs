@@ -5,7 +5,7 @@ use std::sync::Arc;
 use datafusion::arrow::array::{ArrayRef, AsArray, BinaryArray};
 use datafusion::arrow::datatypes::Field;
 
-use crate::column::holds_cells;
+use crate::column::cells_of;
 use crate::model::ColumnSpec;
 
 /// Replaces the cells of a CSV file or a workbook by what they stand for. Returns the number of texts that the model
@@ -14,13 +14,13 @@ pub(super) fn resolve(texts: &mut ArrayRef, field: &Field, input: &ColumnSpec) -
     let (Some(known), Some(given)) = (&input.categories, texts.as_binary_opt::<i32>()) else { return 0 };
     let count =
         |texts: &BinaryArray| texts.iter().flatten().filter(|text| known.is_unknown(text)).count() as u64;
-    match count(given) {
-        1.. if holds_cells(field) => {
+    match (count(given), cells_of(field)) {
+        (1.., Some(cells)) => {
             let resolved: Vec<&[u8]> =
-                given.iter().flatten().map(|cell| known.resolve(cell, input.takes_gaps)).collect();
+                given.iter().flatten().map(|cell| known.resolve(cell, cells, input.takes_gaps)).collect();
             *texts = Arc::new(BinaryArray::from_vec(resolved));
             count(texts.as_binary())
         }
-        unknown => unknown,
+        (unknown, _) => unknown,
     }
 }

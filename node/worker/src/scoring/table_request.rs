@@ -18,7 +18,7 @@ use starling_rows::single_request;
 pub use starling_rows::single_request::is_table;
 use starling_serving::request::pass_through::KEPT_PARAMETER;
 use starling_serving::request_schema::{Presence, RequestSchema};
-use starling_tensors::categories::CELLS_PARAMETER;
+use starling_tensors::categories::{CELLS_PARAMETER, Cells, OF_WORKBOOK};
 use starling_tensors::elements::{Elements, float};
 use starling_tensors::missing::{FRACTION_PARAMETER, NULL_PARAMETER, without_missing_texts};
 
@@ -36,10 +36,12 @@ pub async fn read(
     let specs = columns(inputs, schema).map_err(ScoringError::Setup)?;
     let table = single_request::read(path, &specs, ROWS_MAX).await?;
     let mut request = request(table.tensors);
-    for input in
-        request.inputs.iter_mut().filter(|input| table.has_cells && input.datatype == Element::Bytes.name())
-    {
-        input.parameters.insert(CELLS_PARAMETER.to_owned(), InferParameter::TRUE);
+    let origin = table.cells.map(|cells| match cells {
+        Cells::OfText => InferParameter::TRUE,
+        Cells::OfWorkbook => InferParameter::text(OF_WORKBOOK),
+    });
+    for input in request.inputs.iter_mut().filter(|input| input.datatype == Element::Bytes.name()) {
+        input.parameters.extend(origin.clone().map(|origin| (CELLS_PARAMETER.to_owned(), origin)));
     }
     mark_unusual_values(&mut request, |name| specs.iter().find(|spec| spec.name == name));
     Ok(request)

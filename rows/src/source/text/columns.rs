@@ -19,6 +19,8 @@ const POINT: &str = "point";
 const HAS_TEXTS: &str = "has_texts";
 /// Metadata key for JSON files of which every key has a column.
 const HAS_ALL_KEYS: &str = "has_all_keys";
+/// Metadata key for files of which one is a workbook.
+const HAS_WORKBOOK: &str = "has_workbook";
 
 #[derive(Debug, Clone, PartialEq)]
 pub(in crate::source) struct TextColumn {
@@ -40,6 +42,7 @@ pub(in crate::source) struct TextColumns {
     pub has_all_keys: bool,
     /// The table offers the values as text, too.
     pub has_texts: bool,
+    pub has_workbook: bool,
 }
 
 impl TextColumn {
@@ -82,6 +85,7 @@ impl TextColumns {
         let marks: BTreeSet<DecimalMark> =
             files.iter().flat_map(|(_, found)| &found.marks).copied().collect();
         let has_all_keys = files.iter().all(|(_, found)| found.has_all_keys);
+        let has_workbook = files.iter().any(|(_, found)| found.has_workbook);
         let names = files.iter().map(|(file, _)| file.clone()).collect::<Vec<_>>();
         let mut columns: Vec<TextColumn> = Vec::new();
         for (number, (file, found)) in files.into_iter().enumerate() {
@@ -104,7 +108,7 @@ impl TextColumns {
                 columns[place].traits.absent_in.get_or_insert_with(|| file.clone());
             }
         }
-        Self { columns, marks, has_all_keys, has_texts: true }
+        Self { columns, marks, has_all_keys, has_texts: true, has_workbook }
     }
 
     /// Schema for a plan. Columns named in `texts`, in lower case, become text.
@@ -123,6 +127,7 @@ impl TextColumns {
         let metadata = mark.map(|mark| (MARK.to_owned(), mark.to_owned()));
         let metadata = metadata.into_iter().chain([(HAS_TEXTS.to_owned(), String::new())]);
         let metadata = metadata.chain(self.has_all_keys.then(|| (HAS_ALL_KEYS.to_owned(), String::new())));
+        let metadata = metadata.chain(self.has_workbook.then(|| (HAS_WORKBOOK.to_owned(), String::new())));
         let fields: Vec<Field> = self.columns.into_iter().map(field).collect();
         Arc::new(Schema::new_with_metadata(fields, metadata.collect()))
     }
@@ -135,7 +140,8 @@ impl TextColumns {
         };
         let has_texts = schema.metadata().contains_key(HAS_TEXTS);
         let has_all_keys = schema.metadata().contains_key(HAS_ALL_KEYS);
+        let has_workbook = schema.metadata().contains_key(HAS_WORKBOOK);
         let columns = schema.fields().iter().map(TextColumn::of).collect();
-        Self { columns, marks: mark.into_iter().collect(), has_all_keys, has_texts }
+        Self { columns, marks: mark.into_iter().collect(), has_all_keys, has_texts, has_workbook }
     }
 }

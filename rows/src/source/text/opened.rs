@@ -30,6 +30,8 @@ pub(in crate::source) struct OpenedText {
     pub sample: Vec<u8>,
     /// The sample is the whole text.
     pub whole: bool,
+    /// The text was made from a sheet of a workbook.
+    pub is_workbook: bool,
     /// Hint for the user about how the file is read.
     pub note: Option<String>,
     rest: ByteSource,
@@ -46,18 +48,20 @@ impl OpenedText {
     }
 
     pub(in crate::source) fn of(source: ByteSource, form: &CsvForm) -> io::Result<Self> {
-        let (source, note) = match peek(decompressed(source)?, MARK_BYTES)? {
-            (head, source) if workbook::is_workbook(&head) => sheet(source, form.sheet.as_deref())?,
+        let (head, source) = peek(decompressed(source)?, MARK_BYTES)?;
+        let is_workbook = workbook::is_workbook(&head);
+        let (source, note) = match source {
+            source if is_workbook => sheet(source, form.sheet.as_deref())?,
             _ if form.sheet.is_some() => {
                 let reason = "--csv sheet names a sheet, but this file is not a workbook";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
             }
-            (_, source) => decoded(source, form.encoding)?,
+            source => decoded(source, form.encoding)?,
         };
         let mut rest = objects_on_lines::on_lines(with_line_feeds(source)?)?;
         let mut sample = Vec::new();
         rest.by_ref().take(SAMPLE_BYTES).read_to_end(&mut sample)?;
-        Ok(Self { whole: (sample.len() as u64) < SAMPLE_BYTES, sample, note, rest })
+        Ok(Self { whole: (sample.len() as u64) < SAMPLE_BYTES, sample, is_workbook, note, rest })
     }
 
     /// The whole text from its beginning, including the sample.

@@ -22,6 +22,7 @@ use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
 use datafusion::scalar::ScalarValue;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
+use starling_tensors::categories::Cells;
 use starling_reason::Reason;
 
 use crate::column::{self, Traits};
@@ -184,7 +185,8 @@ impl TextTable {
             None => files.iter().map(|file| file.name.clone()).collect(),
         };
         let origins = RowOrigins { files: Arc::new(names), are_lines: true };
-        let TextColumns { columns: found, marks, has_all_keys, has_texts } = TextColumns::of(columns);
+        let TextColumns { columns: found, marks, has_all_keys, has_texts, has_workbook } = TextColumns::of(columns);
+        let cells = if has_workbook { Cells::OfWorkbook } else { Cells::OfText };
         let all = || columns.fields().iter().enumerate();
         let mut sources: Vec<(FieldRef, ColumnSource)> =
             all().map(|(place, field)| (Arc::clone(field), ColumnSource::Typed(place))).collect();
@@ -199,7 +201,7 @@ impl TextTable {
             sources.push((field(hidden_columns::written(&column.name)), ColumnSource::Written(place)));
             sources.push((field(hidden_columns::fed(&column.name, false)), ColumnSource::Fed(place)));
             let texts = column::written(&hidden_columns::fed(&column.name, true), column.kind);
-            let texts = if format == TextFormat::Csv { column::as_cells(texts) } else { texts };
+            let texts = if format == TextFormat::Csv { column::as_cells(texts, cells) } else { texts };
             sources.push((Arc::new(texts), ColumnSource::FedText(place)));
         }
         let (fields, sources): (Vec<FieldRef>, Vec<ColumnSource>) = sources.into_iter().unzip();
@@ -249,7 +251,7 @@ fn look_at(
                     "{name} is one JSON object, and so one row; if its table is the list '{inner}', write that alone: jq '.{inner}'"
                 ));
             }
-            Ok(TextColumns { columns, marks: BTreeSet::new(), has_all_keys, has_texts: true })
+            Ok(TextColumns { columns, marks: BTreeSet::new(), has_all_keys, has_texts: true, has_workbook: false })
         }
         TextFormat::Csv => {
             let dialect = dialect(text, further, &said.form, name)?;
@@ -266,6 +268,7 @@ fn look_at(
                 marks: dialect.marks,
                 has_all_keys: false,
                 has_texts: true,
+                has_workbook: text.is_workbook,
             })
         }
     }
