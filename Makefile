@@ -268,10 +268,10 @@ interop: ## Run only the Python suites: official clients, browsers, brokers, bad
 
 # Not part of `make test`: what it needs takes long to build or to fetch, and stays in the cache.
 .PHONY: test-outside
-test-outside: build test-deploy packages-interop packages-outside packages-feast packages-openapi packages-gpu-wheel $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres ## Test beside real programs of others: a Collector, a schema registry, MLflow, Cohere's client, PyTorch
+test-outside: build test-deploy packages-interop packages-outside packages-feast packages-openapi packages-gpu-wheel packages-pandas3 $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres ## Test beside real programs of others: a Collector, a schema registry, MLflow, Cohere's client, PyTorch
 	PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling OTELCOL=$(OTELCOL) \
 	    ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) OPENAPI_PACKAGES=$(CACHE)/openapi GPU_WHEEL=$(CACHE)/gpu-wheel REDIS=$(REDIS) \
-	    python3 -m unittest discover --start-directory tests/outside
+	    PANDAS_3=$(CACHE)/pandas3 python3 -m unittest discover --start-directory tests/outside
 
 .PHONY: test-gpu
 test-gpu: ## Test on this machine's first NVIDIA GPU; fails if there is none. TENSORRT=1 tests TensorRT, which must be installed
@@ -341,6 +341,8 @@ PACKAGES_linters := --requirement tools/requirements.txt
 PACKAGES_models := --requirement models/digits/requirements.txt
 PACKAGES_datafusion := datafusion==55.0.0
 PACKAGES_duckdb := duckdb==2.0.1
+# The tests have pandas 2, and all that pandas 3 needs.
+PACKAGES_pandas3 := --no-deps pandas==3.1.2
 PACKAGES_polars := polars==2.2.0
 PACKAGES_trees := catboost==1.2.10 lightgbm==4.7.0 onnxmltools==1.16.0 scikit-learn-intelex==2026.2.0 tl2cgen==1.0.0 treelite==4.8.1
 PACKAGES_maturin := 'maturin>=1.16,<2' ziglang

@@ -95,8 +95,5 @@ pub async fn read(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Result
         return Err(RowsError::file(name, reason));
     }
     let tensors = values.iter().map(|values| values.tensor(0..batch.num_rows())).collect();
-    Ok(TableRequest {
-        tensors,
-        cells: batch.schema_ref().fields().iter().find_map(|field| cells_of(field)),
-    })
+    Ok(TableRequest { tensors, cells: batch.schema_ref().fields().iter().find_map(|field| cells_of(field)) })
 }

@@ -72,7 +72,10 @@ impl<'a> FromIterator<&'a [u8]> for KnownCategories {
             let entry = by_trimmed.entry(category.trim_ascii().into());
             entry.and_modify(|only| *only = None).or_insert_with(|| Some(category.clone()));
             if let Some(value) = CellValue::of(category) {
-                by_value.entry(value).and_modify(|only| *only = None).or_insert_with(|| Some(category.clone()));
+                by_value
+                    .entry(value)
+                    .and_modify(|only| *only = None)
+                    .or_insert_with(|| Some(category.clone()));
             }
         }
         Self { exact, by_trimmed, by_value }
@@ -92,7 +95,8 @@ impl KnownCategories {
             return cell;
         }
         let by_value = || {
-            let value = CellValue::of(cell).filter(|value| cells == Cells::OfWorkbook && value.is_written_as(cell));
+            let value =
+                CellValue::of(cell).filter(|value| cells == Cells::OfWorkbook && value.is_written_as(cell));
             self.by_value.get(&value?)
         };
         match self.by_trimmed.get(cell.trim_ascii()).or_else(by_value) {
@@ -132,11 +136,23 @@ mod tests {
 
     #[test]
     fn a_boolean_or_number_of_a_workbook_is_the_only_category_that_spells_it() {
-        let known = KnownCategories::from(["True", "2.0", "01067", "1.5", "1.50", "3.0", "3.00"].map(String::from).to_vec());
-        for (cell, expected) in
-            [("true", "True"), ("2", "2.0"), ("1067", "01067"), ("1.5", "1.5"), ("3", "3"), ("02", "02"), ("TRUE", "TRUE")]
-        {
-            assert_eq!(known.resolve(cell.as_bytes(), Cells::OfWorkbook, true), expected.as_bytes(), "{cell}");
+        let known = KnownCategories::from(
+            ["True", "2.0", "01067", "1.5", "1.50", "3.0", "3.00"].map(String::from).to_vec(),
+        );
+        for (cell, expected) in [
+            ("true", "True"),
+            ("2", "2.0"),
+            ("1067", "01067"),
+            ("1.5", "1.5"),
+            ("3", "3"),
+            ("02", "02"),
+            ("TRUE", "TRUE"),
+        ] {
+            assert_eq!(
+                known.resolve(cell.as_bytes(), Cells::OfWorkbook, true),
+                expected.as_bytes(),
+                "{cell}"
+            );
             assert_eq!(known.resolve(cell.as_bytes(), Cells::OfText, true), cell.as_bytes());
         }
     }

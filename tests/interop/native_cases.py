@@ -51,6 +51,29 @@ def outputs_of(model, rows):
     return {"label": model.predict(rows), "probabilities": model.predict_proba(rows)}
 
 
+def odd_rows(table):
+    """Yields the first row with each unusual value that a column of its type can hold, and the name of that column."""
+    for name, column in table.items():
+        values = column[column.isna()].head(1).tolist()
+        if column.dtype.kind == "f":
+            values = [np.nan, 0, -999, -np.inf]
+        elif column.dtype.kind in "iu":
+            values += [0, 77]
+        elif column.dtype != "category" and isinstance(column.dropna().iloc[0], str):
+            values += ["", "unknown"]
+        for value in values:
+            yield table[:1].assign(**{name: pd.Series([value], dtype=column.dtype)}), name
+
+
+def as_written(table):
+    """The cells as a client writes them, which is 0.1 for the float32 0.1."""
+
+    def written(column):
+        return [float(str(cell)) if isinstance(cell, np.floating) else cell for cell in column.array]
+
+    return pd.DataFrame({name: pd.Series(written(column), dtype=object) for name, column in table.items()})
+
+
 class NativeTest(python_matrix.WarmNode):
     numbers = itertools.count()
 
@@ -117,6 +140,33 @@ class NativeTest(python_matrix.WarmNode):
         self.assertTrue(is_accepted(scattered))
         for name in (native, python):
             self.node.run("model", "delete", name)
+
+    def assert_equals_library(self, model, table, must_compile=True):
+        """Both engines must answer and refuse as the library does for the original table, also with odd values. The
+        sample has the table's types. Returns whether the model was compiled."""
+        folder = self.saved(model)
+        table.head().to_parquet(folder / "sample.parquet")
+        said = self.node.attempt("model", "push", folder.name, folder)
+        said = " ".join((said.stdout + said.stderr).split())
+        is_compiled = "is ready: native engine (equal to" in said
+        self.assertTrue(is_compiled or not must_compile and "is ready" in said, said)
+        self.assertNotIn("warning", said)
+        names = [folder.name]
+        if is_compiled:
+            names.append(f"{folder.name}-python")
+            self.push(names[1], folder, "--engine", "python")
+        for rows, changed in [(table, None), *odd_rows(table)]:
+            try:
+                expected = outputs_of(model, rows)
+            except (TypeError, ValueError):
+                expected = None
+            for name in names:
+                with self.subTest(name, row=changed and repr(rows[changed].iloc[0]), column=changed):
+                    found = self.answer(name, as_written(rows))
+                    self.assertEqual(found, 400) if expected is None else self.assert_close(found, expected)
+        for name in names:
+            self.node.run("model", "delete", name)
+        return is_compiled
 
     def metadata(self, name, node=None):
         return json.loads((node or self.node).ask("GET", f"/v2/models/{name}")[2])

@@ -1,7 +1,14 @@
-"""Generates pipelines of the steps that the native engine supports."""
+"""Generates pipelines of the steps that the native engine supports, and tables with drawn column types."""
 
 import random
 
+import lightgbm
+import numpy as np
+import pandas as pd
+import xgboost
+from native_cases import BINARY, CLASSES, MIXED
+from sklearn import ensemble
+from sklearn.base import clone
 from sklearn.compose import ColumnTransformer
 from sklearn.impute import SimpleImputer
 from sklearn.pipeline import Pipeline
@@ -14,6 +21,45 @@ from sklearn.preprocessing import (
     StandardScaler,
     TargetEncoder,
 )
+
+# Each value occurs many times, so it is a threshold of a booster.
+ROUNDED = MIXED.round(1)
+HAS_GAP = ROUNDED.plan.isna()
+FLOATS = ["float32", "float32", "float64", "Float32", "Float64"]
+# The forms that each column may have.
+COLUMNS = {
+    "age": [ROUNDED.age.astype(dtype) for dtype in FLOATS],
+    "net income": [ROUNDED["net income"].astype(dtype) for dtype in FLOATS],
+    "visits": [ROUNDED.visits.astype(dtype) for dtype in ("int64", "int8", "Int16", "float32")],
+    "member": [ROUNDED.member, ROUNDED.member.astype("boolean"), ROUNDED.member.astype(object).mask(HAS_GAP, None)],
+    "plan": [
+        ROUNDED.plan,
+        ROUNDED.plan.astype("category"),
+        *(ROUNDED.plan.astype(object).mask(HAS_GAP, missing) for missing in (None, np.nan)),
+    ],
+    "branch": [ROUNDED.branch, ROUNDED.branch.astype("category"), (ROUNDED.branch / 100).astype("float32")],
+}
+# Each says whether it takes gaps in a sparse matrix, and such a matrix at all.
+ESTIMATORS = [
+    (xgboost.XGBClassifier(n_estimators=8, max_depth=4, n_jobs=1, enable_categorical=True), True, True),
+    (ensemble.HistGradientBoostingRegressor(max_iter=6), True, False),
+    (ensemble.RandomForestClassifier(n_estimators=6, random_state=1), False, True),
+    (lightgbm.LGBMClassifier(n_estimators=8, n_jobs=1, verbose=-1, min_child_samples=5), True, True),
+    (ensemble.GradientBoostingRegressor(n_estimators=6, random_state=1), False, True),
+]
+DRAWS_MAX = 20
+
+
+def fitted(seed):
+    """A fitted `pipeline` and its table. Types are drawn again if the libraries cannot train on them."""
+    chance, (estimator, *takes) = random.Random(seed), ESTIMATORS[seed // 2 % len(ESTIMATORS)]
+    for _ in range(DRAWS_MAX):
+        table = pd.DataFrame({name: chance.choice(forms) for name, forms in COLUMNS.items()})
+        try:
+            return pipeline(seed, clone(estimator), *takes).fit(table, CLASSES if seed % 3 else BINARY), table
+        except (TypeError, ValueError):
+            continue
+    raise AssertionError(f"no table fits the pipeline of seed {seed}")
 
 
 def pipeline(seed, estimator, takes_gaps, takes_sparse):

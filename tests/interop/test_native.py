@@ -26,7 +26,6 @@ from native_cases import (
     outputs_of,
 )
 from sklearn import (
-    base,
     calibration,
     compose,
     ensemble,
@@ -140,19 +139,10 @@ class Native(NativeTest):
         self.assert_compiles("scikit-learn", search.fit(NUMBERS, NUMBER), NUMBERS)
 
     def test_random_pipelines(self):
-        # Each has its library, and whether it takes gaps in a sparse matrix, and such a matrix at all.
-        estimators = [
-            ("XGBoost", xgboost.XGBClassifier(**XGBOOST), True, True),
-            ("scikit-learn", ensemble.HistGradientBoostingRegressor(max_iter=6), True, False),
-            ("scikit-learn", ensemble.RandomForestClassifier(**FOREST), False, True),
-            ("LightGBM", lightgbm.LGBMClassifier(**LIGHTGBM), True, True),
-            ("scikit-learn", ensemble.GradientBoostingRegressor(**FOREST), False, True),
-        ]
         for seed in range(10):
-            library, estimator, *takes = estimators[seed // 2]
-            model = random_pipelines.pipeline(seed, base.clone(estimator), *takes)
-            with self.subTest(seed=seed, model=model):
-                self.assert_compiles(library, model.fit(MIXED, CLASSES if seed % 3 else BINARY), MIXED, SAMPLE)
+            model, table = random_pipelines.fitted(seed)
+            with self.subTest(seed=seed, model=model, types=dict(table.dtypes)):
+                self.assert_equals_library(model, table)
 
     def test_categories_reach_the_last_step_of_a_pipeline(self):
         encoder = preprocessing.OrdinalEncoder(handle_unknown="use_encoded_value", unknown_value=np.nan)

@@ -98,7 +98,8 @@ impl Starting {
         })?;
         let (socket, exceptions) =
             (BufReader::new(socket), ExceptionLog::new(runtime.log.version().cloned()));
-        let mut starting = Self { process, socket, memory, exceptions, folder: folder_path, fingerprint: None };
+        let mut starting =
+            Self { process, socket, memory, exceptions, folder: folder_path, fingerprint: None };
         starting.limit_reads(Some(LOAD_TIME_MAX))?;
         if exports_plan {
             starting.fingerprint = Some(starting.read()?);

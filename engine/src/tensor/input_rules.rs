@@ -15,7 +15,9 @@ use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_tensors::categories::{CELLS_PARAMETER, Cells, KnownCategories, OF_WORKBOOK};
 use starling_tensors::elements::number;
-use starling_tensors::missing::{self, MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER, UNREAD_PARAMETER};
+use starling_tensors::missing::{
+    self, MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER, UNREAD_PARAMETER,
+};
 use starling_tensors::{bytes_elements, cast};
 
 use super::check::{CheckedInput, CheckedRequest, InputData, check};
@@ -82,7 +84,9 @@ impl InputRules {
         let cells: Vec<_> = cells.collect();
         let is_raw = request.inputs.iter().all(|input| input.contents.is_none());
         self.remove_ignored(signature, &mut request);
-        if let Some(error) = request.inputs.iter().find_map(|it| it.parameters.get(UNREAD_PARAMETER)?.as_text()) {
+        if let Some(error) =
+            request.inputs.iter().find_map(|it| it.parameters.get(UNREAD_PARAMETER)?.as_text())
+        {
             return Err(InferError::InvalidArgument(crate::error::bounded(error.to_owned())));
         }
         named_columns::to_form_of(&mut request, signature)?;
@@ -94,7 +98,8 @@ impl InputRules {
         }
         for (place, known, cells) in cells {
             if let InputData::Raw(raw) = &mut checked.inputs[*place].data {
-                let resolved = bytes_elements::slices(raw).map(|cell| known.resolve(cell, cells, self.is_table));
+                let resolved =
+                    bytes_elements::slices(raw).map(|cell| known.resolve(cell, cells, self.is_table));
                 *raw = bytes_elements::join(resolved).0;
             }
         }
@@ -263,7 +268,9 @@ impl InputRules {
             request.parameters.iter().filter(|(name, _)| self.takes_parameter(name)).collect();
         let value = |(name, parameter): (&String, &InferParameter)| {
             let is_text = self.text_parameters.contains(name);
-            if let Some(text) = is_text.then(|| written_parameters::text_of(&request.parameters, name)).flatten() {
+            if let Some(text) =
+                is_text.then(|| written_parameters::text_of(&request.parameters, name)).flatten()
+            {
                 return Some((name.clone(), Value::from(text)));
             }
             let value = match parameter.parameter_choice.as_ref()? {
@@ -427,11 +434,23 @@ mod tests {
     #[test]
     fn an_input_that_could_not_be_read_fails_only_a_version_that_reads_it() {
         let mut signature = signature(DataType::Fp64);
-        signature.inputs.push(TensorSpec { name: "note".to_owned(), optional: true, ..signature.inputs[0].clone() });
+        signature.inputs.push(TensorSpec {
+            name: "note".to_owned(),
+            optional: true,
+            ..signature.inputs[0].clone()
+        });
         let mut request = doubles(&[7.0]);
         request.push_raw("note", missing::UNREAD_TYPE, vec![1], Vec::new());
-        request.inputs[1].parameters.insert(UNREAD_PARAMETER.to_owned(), InferParameter::text("row 1 is wrong"));
-        assert!(table().check("m", &signature, request.clone()).unwrap_err().to_string().contains("row 1 is wrong"));
+        request.inputs[1]
+            .parameters
+            .insert(UNREAD_PARAMETER.to_owned(), InferParameter::text("row 1 is wrong"));
+        assert!(
+            table()
+                .check("m", &signature, request.clone())
+                .unwrap_err()
+                .to_string()
+                .contains("row 1 is wrong")
+        );
         let ignoring = InputRules { ignored: [1].into(), ..table() };
         assert!(ignoring.check("m", &signature, request).unwrap().inputs[1].is_absent());
     }

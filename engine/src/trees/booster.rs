@@ -13,9 +13,9 @@ use starling_tensors::categories::KnownCategories;
 use starling_trees::formats::{Booster, CategoryValues, read_lightgbm, read_xgboost};
 use starling_trees::{Link, Scorer, TreeError, unsupported};
 
-use super::{CategoryCodes, TREE_ENGINE_SINCE};
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
+use super::{CategoryCodes, TREE_ENGINE_SINCE};
 use crate::bundle::{GOLDEN_FOLDER, IgnoreRules, Library, OPTIONS_FILE, PythonForm};
 use crate::output_kind::OutputKind;
 use crate::tensor::input_rules::InputRules;

@@ -148,7 +148,9 @@ impl TreeModel {
     /// Refuses a push that nodes of the level `lowest` would fail to load, or answer wrongly.
     pub(crate) fn check_level(&self, lowest: FeatureLevel) -> Result<(), String> {
         if lowest < self.since {
-            return Err("some nodes run a release that cannot serve this model; upgrade all nodes first".to_owned());
+            return Err(
+                "some nodes run a release that cannot serve this model; upgrade all nodes first".to_owned()
+            );
         }
         Ok(())
     }
@@ -190,7 +192,12 @@ impl Crew<'_> {
 }
 
 impl TreeScoring {
-    fn scores(&self, columns: &[FeatureBytes<'_>], rows: usize, crew: Crew<'_>) -> Result<Vec<f64>, RunError> {
+    fn scores(
+        &self,
+        columns: &[FeatureBytes<'_>],
+        rows: usize,
+        crew: Crew<'_>,
+    ) -> Result<Vec<f64>, RunError> {
         let score = |columns: &[FeatureBytes<'_>]| {
             crew.scores(rows, |part, scores| {
                 self.scorer.score(columns, part, scores);

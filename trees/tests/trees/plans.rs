@@ -74,8 +74,7 @@ fn rows_pass_through_features_trees_and_steps_in_batches_of_any_size() {
 fn a_lookup_of_format_2_rounds_to_float32_and_later_formats_are_refused() {
     let (mut header, data) = header_and_data();
     let keys = json!({ "numbers": ["7.0", f64::from(0.1_f32).to_string()] });
-    header["lookups"][0] =
-        json!({ "column": 1, "keys": keys, "gap": null, "unknown": null, "refuses_infinite": true, "is_single": true });
+    header["lookups"][0] = json!({ "column": 1, "keys": keys, "gap": null, "unknown": null, "refuses_infinite": true, "is_single": true });
     let file = |format| Container { magic: b"STARPLAN", format }.join(header.to_string().as_bytes(), &data);
     let read = PlanFile::read(&file(2)).unwrap();
     assert_eq!(read.plan.features_of(&[Value::Number(0.0), Value::Number(0.1)])[1], 1.0);

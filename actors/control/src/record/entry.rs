@@ -8,12 +8,12 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
-use starling_engine::tensor::written_parameters;
 use starling_domain::models::DataType;
 use starling_engine::error::bounded;
 use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
 use starling_engine::named_columns::to_listed_form;
 use starling_engine::tensor::input_rules::missing_positions;
+use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferResponse};
@@ -131,7 +131,8 @@ fn prediction(captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -> Pr
     let extra = if schema.has_extra_fields() { inputs(request) } else { Vec::new() };
     let extra = extra.into_iter().zip(&request.inputs).filter(|((name, _), _)| is_extra(name));
     let parameters = request.parameters.iter().filter(|(name, _)| {
-        !OF_THE_PROTOCOL.contains(&name.as_str()) && !written_parameters::is_redundant(&request.parameters, name)
+        !OF_THE_PROTOCOL.contains(&name.as_str())
+            && !written_parameters::is_redundant(&request.parameters, name)
     });
     let (rollout, arm) = rollout.clone().unwrap_or_default();
     Prediction {

@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use starling_engine::tensor::written_parameters;
 use starling_domain::decision::Decision;
 use starling_domain::{NodeId, Principal};
 use starling_engine::InferError;
+use starling_engine::tensor::written_parameters;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 

@@ -217,7 +217,13 @@ fn of_booster(
         return None;
     }
     let Booster {
-        ensemble: mut trees, feature_count, feature_names, categories, predicts_best_class, missing, ..
+        ensemble: mut trees,
+        feature_count,
+        feature_names,
+        categories,
+        predicts_best_class,
+        missing,
+        ..
     } = booster;
     if predicts_best_class {
         // The trees can explain only the probabilities that `XGBClassifier` adds to such a model.
@@ -262,7 +268,10 @@ fn numbers(
                 numbers[*column] =
                     element.and_then(|(data_type, it)| codes.code(data_type, it)).unwrap_or(f64::NAN);
             }
-            numbers.iter_mut().filter(|number| Some(**number as f32) == *missing).for_each(|gap| *gap = f64::NAN);
+            numbers
+                .iter_mut()
+                .filter(|number| Some(**number as f32) == *missing)
+                .for_each(|gap| *gap = f64::NAN);
             numbers
         }
     };

@@ -53,7 +53,10 @@ impl<'s, 'j> SentField<'s, 'j> {
     /// optional input. Pass-through fields and lookups do not depend on the version.
     pub(super) fn fail(&mut self, error: String) -> Result<(), String> {
         let is_plain = |it: &RequestField| !it.is_kept && !it.is_lookup_key && it.looked_up.is_none();
-        if !self.described.is_some_and(|it| it.presence == Presence::Optional && it.is_input() && is_plain(it)) {
+        if !self
+            .described
+            .is_some_and(|it| it.presence == Presence::Optional && it.is_input() && is_plain(it))
+        {
             return Err(error);
         }
         (self.column, self.unread) = (None, Some(error));
@@ -76,7 +79,8 @@ impl<'s, 'j> SentField<'s, 'j> {
                 if dialect == Dialect::Mlflow && is_binary && !column.has_bytes {
                     tensor.parameters.insert(STRINGS_PARAMETER.to_owned(), InferParameter::TRUE);
                 }
-                let no_rows = || located(None, name, "has no axis for rows, so a request can have only one row");
+                let no_rows =
+                    || located(None, name, "has no axis for rows, so a request can have only one row");
                 tensor.shape = self.shape.take().or_else(|| column.shape_of_rows()).ok_or_else(no_rows)?;
                 tensor.parameters.extend(first_unusual_rows(&column));
                 column.finish().map(Some)

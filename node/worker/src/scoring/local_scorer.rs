@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use starling_engine::tensor::written_parameters;
 use starling_control::jobs::CallOptions;
 use starling_control::record::names::NameSet;
 use starling_domain::models::NamedMatrix;
@@ -16,6 +15,7 @@ use starling_engine::devices::Device;
 use starling_engine::factors::{Background, Explainer, FactorOptions};
 use starling_engine::local_model::{LocalModel, OutputColumn, TableInput};
 use starling_engine::tensor::input_rules::parameter_of;
+use starling_engine::tensor::written_parameters;
 use starling_engine::{InferError, OnnxRuntime, OrtOptions, named_columns};
 use starling_proto::admin::AnswerFactors;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
@@ -116,7 +116,9 @@ impl LocalScorer {
         let (scorer, declared) = (Arc::clone(&self), self.model.input_rules().parameters.clone());
         let run = move |inputs: Vec<Tensor>, logged: serde_json::Map<String, serde_json::Value>| {
             let rules = scorer.model.input_rules();
-            let taken = logged.into_iter().filter(|(name, _)| rules.takes_parameter(written_parameters::subject(name)));
+            let taken = logged
+                .into_iter()
+                .filter(|(name, _)| rules.takes_parameter(written_parameters::subject(name)));
             let mut parameters = taken.map(|(name, value)| (name, parameter_of(value))).collect();
             written_parameters::restore(&mut parameters);
             scorer.run_request(inputs, parameters)

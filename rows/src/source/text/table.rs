@@ -22,8 +22,8 @@ use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
 use datafusion::scalar::ScalarValue;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
-use starling_tensors::categories::Cells;
 use starling_reason::Reason;
+use starling_tensors::categories::Cells;
 
 use crate::column::{self, Traits};
 use crate::number_format::{DecimalMark, NumberFormat};
@@ -185,7 +185,8 @@ impl TextTable {
             None => files.iter().map(|file| file.name.clone()).collect(),
         };
         let origins = RowOrigins { files: Arc::new(names), are_lines: true };
-        let TextColumns { columns: found, marks, has_all_keys, has_texts, has_workbook } = TextColumns::of(columns);
+        let TextColumns { columns: found, marks, has_all_keys, has_texts, has_workbook } =
+            TextColumns::of(columns);
         let cells = if has_workbook { Cells::OfWorkbook } else { Cells::OfText };
         let all = || columns.fields().iter().enumerate();
         let mut sources: Vec<(FieldRef, ColumnSource)> =
@@ -251,7 +252,13 @@ fn look_at(
                     "{name} is one JSON object, and so one row; if its table is the list '{inner}', write that alone: jq '.{inner}'"
                 ));
             }
-            Ok(TextColumns { columns, marks: BTreeSet::new(), has_all_keys, has_texts: true, has_workbook: false })
+            Ok(TextColumns {
+                columns,
+                marks: BTreeSet::new(),
+                has_all_keys,
+                has_texts: true,
+                has_workbook: false,
+            })
         }
         TextFormat::Csv => {
             let dialect = dialect(text, further, &said.form, name)?;
