@@ -45,12 +45,34 @@ FORECAST = """
         days = [[level + day for day in range(params["horizon"])] for level in rows["level"]]
         return {"forecast": days, "rules": [params["ruleset"]] * len(days)}
 """
+VALUES = """
+    import dataclasses, datetime, decimal
+    import numpy as np
+    sample = [1.0, 2.0]
+
+    @dataclasses.dataclass
+    class Span:
+        start: float
+
+    def predict(rows):
+        value = {"kept": 1} if rows[0] < 5 else {"kept": object()} if rows[0] > 5 else {
+            "gaps": [np.nan, -np.inf, np.float32("inf"), decimal.Decimal("NaN"), np.datetime64("NaT", "ns")],
+            "numpy": [np.int8(3), np.bool_(True), np.longdouble(0.5), np.array([[1.5, np.nan]])],
+            "times": [datetime.date(2026, 1, 31), np.array(["2026-01-31T08:00"], "M8[ns]"), np.timedelta64(90, "s")],
+            "others": [b"\\xff", {"b", "c", "a"}, frozenset([10, 9]), Span(np.nan)],
+            "keys": {np.int64(7): 0, True: 0, None: 0, 0.5: 0, datetime.date(2026, 1, 31): 0},
+        }
+        extra = {"extra": [value] * len(rows)} if rows[0] == 5 else {}
+        return {"dict": [value] * len(rows), "list": [[value]] * len(rows), **extra}
+"""
 CALLS = """
     import subprocess
     sample = [1.0]
 
     def predict(rows):
-        error = subprocess.SubprocessError()
+        # A compiled library may give its classes a module that does not exist.
+        compiled = type("StatusError", (Exception,), {"__module__": "_client"})
+        error = subprocess.SubprocessError() if rows[0] < 3 else compiled()
         error.status_code = 400
         if rows[0] > 1:
             raise error
@@ -163,6 +185,21 @@ class Outputs(unittest.TestCase):
             self.assertEqual([row["digits"] for row in rows], [None, None, None, None, "[1]"])
         self.assertEqual(list(predict("texts", {"text": "calm"})[1]), ["names", "params", "city"])
 
+    def test_every_nested_output_is_valid_json(self):
+        first.run("model", "push", "values", model("values", VALUES))
+        expected = {
+            "gaps": [None] * 5,
+            "numpy": [3, True, 0.5, [[1.5, None]]],
+            "times": ["2026-01-31", ["2026-01-31T08:00:00"], "P0DT0H1M30S"],
+            "others": ["/w==", ["a", "b", "c"], [9, 10], {"start": None}],
+            "keys": {"7": 0, "true": 0, "null": 0, "0.5": 0, "2026-01-31": 0},
+        }
+        row = predict("values", {"input": 5.0})[1]
+        found = {name: json.loads(text, parse_constant=self.fail) for name, text in row.items()}
+        self.assertEqual(found, {"dict": expected, "list": [expected], "extra": expected})
+        status, answer = predict("values", {"input": 6.0})
+        self.assertEqual((status, "'dict' cannot be sent: object" in answer["error"]), (500, True), answer)
+
     def test_a_table_names_the_fields_that_it_has_no_column_for(self):
         rows, said = scored("texts", "text\nHELP\nin Rome\n")
         self.assertEqual([row.get("city") for row in rows], [None, "Rome"])
@@ -179,7 +216,7 @@ class Failures(unittest.TestCase):
         eventually("they are counted", lambda: "v1: 2 of " in first.run("describe", "model", "loans"))
 
     def test_the_status_of_another_library_is_no_refusal(self):
-        self.assertEqual(predict("calls", [2.0])[0], 500)
+        self.assertEqual([predict("calls", [value])[0] for value in (2.0, 3.0)], [500, 500])
 
     def test_an_exception_is_one_record_for_the_deployers_of_the_model(self):
         self.assertEqual(predict("loans", {"age": 99}, second, "?id=order-7")[0], 500)

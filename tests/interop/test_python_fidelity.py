@@ -13,7 +13,9 @@ import python_examples as examples
 import python_matrix
 import stored_python
 import xgboost
+from mlflow.exceptions import MlflowException
 from mlflow.models import ModelSignature
+from mlflow.protos.databricks_pb2 import INVALID_PARAMETER_VALUE
 from mlflow.types import ColSpec, Schema
 from python_matrix import tensor
 from sklearn.compose import make_column_transformer
@@ -356,6 +358,29 @@ class Fidelity(python_matrix.WarmNode):
         recorded.write_text("")
         rows = pd.DataFrame({"fee": [1.5], "plan": [None]})
         self.assertEqual(self.scored("was-nan", rows, "--trust-code"), {"output": ["None"]})
+
+    def test_an_mlflow_model_declines_with_a_class_from_its_pickle(self):
+        def refusal(module, base=ValueError):
+            return type("Refusal", (base,), {"status_code": 422, "__module__": module})
+
+        classes = [refusal("__main__"), refusal("training.rules"), refusal("__main__", MlflowException)]
+
+        def predict(model_input):
+            case = model_input.case[0]
+            if case == 2:
+                raise classes[case]("too young", INVALID_PARAMETER_VALUE)
+            if case < 2:
+                raise classes[case]("too young")
+            return model_input.case
+
+        signature = ModelSignature(Schema([ColSpec("long", "case")]))
+        folder = self.folder / "declines"
+        mlflow.pyfunc.save_model(folder, python_model=predict, signature=signature, pip_requirements=[])
+        (folder / "sample.csv").write_text("case\n3\n4\n")
+        self.push("declines", folder)
+        for case in range(len(classes)):
+            status, _, text = self.node.post("/v1/models/declines:predict", {"case": case})
+            self.assertEqual((status, json.loads(text)), (422, {"error": "too young"}), case)
 
     def test_the_imputer_of_an_mlflow_classifier_fills_a_null_string(self):
         rows = pd.DataFrame({"fee": [1.5, 2.5, 3.5], "plan": ["pro", np.nan, "max"]})

@@ -53,6 +53,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "forms.py",
     "independence.py",
     "installers.py",
+    "json_values.py",
     "labels.py",
     "lists.py",
     "loaded.py",

@@ -1,11 +1,14 @@
 """Splits what `predict` returns into named outputs, and writes values that fit no tensor as JSON."""
 
 import json
+import sys
 from collections.abc import Iterable
 from typing import Any
 
 from .errors import NotServable
 from .forms import is_of_pandas
+from .json_values import is_object, plain, was_writable
+from .loaded import TRAINING_TYPES_SINCE, Version
 from .wire import is_missing
 
 # Most fields of one call that the sample did not produce.
@@ -47,11 +50,14 @@ def is_list(value: Any) -> bool:
     return isinstance(value, list | tuple | set) or getattr(value, "ndim", 0) > 0
 
 
+def may_hold_objects(values: Any) -> bool:
+    has_objects = getattr(getattr(values, "dtype", None), "kind", "") == "O"
+    return isinstance(values, list | tuple) or has_objects and is_list(values)
+
+
 def row_lists(values: Any) -> list[Any]:
     """The list of each row that has one. Empty for a tensor, and if some row has another kind of value."""
-    if not isinstance(values, list | tuple) and getattr(getattr(values, "dtype", None), "kind", "") != "O":
-        return []
-    rows = [row for row in values if not is_missing(row)] if is_list(values) else []
+    rows = [row for row in values if not is_missing(row)] if may_hold_objects(values) else []
     return rows if all(map(is_list, rows)) else []
 
 
@@ -62,7 +68,7 @@ def is_nested(values: Any) -> bool:
         return True
     while level:
         elements = [element for row in level for element in row]
-        if not elements or len({len(row) for row in level}) > 1 or any(map(is_record, elements)):
+        if not elements or len({len(row) for row in level}) > 1 or any(map(is_object, elements)):
             return True
         level = [element for element in elements if is_list(element)]
         if level and len(level) < len(elements):
@@ -81,20 +87,25 @@ def as_json_texts(name: str, values: Any, keeps_strings: bool = False) -> list[s
     return [row if row is None or keeps_strings and isinstance(row, str) else json.dumps(row) for row in rows]
 
 
-def plain(value: Any) -> Any:
-    """A value in the types of JSON, which has no NaN and no infinity."""
-    if is_missing(value) or isinstance(value, float) and value in (float("inf"), float("-inf")):
-        return None
-    if isinstance(value, str | int | float):
-        return value
-    if isinstance(value, dict):
-        return {str(key): plain(inner) for key, inner in value.items()}
-    if isinstance(value, list | tuple | set):
-        return [plain(inner) for inner in value]
-    for method in ("isoformat", "tolist", "model_dump", "__float__"):
-        if hasattr(value, method):
-            return plain(getattr(value, method)())
-    raise TypeError(f"{type(value).__name__} cannot be written as JSON")
+def json_correction(fields: dict[str, Any]) -> str | None:
+    """The correction for an answer to the sample that has JSON. Refuses a push if older nodes cannot write it."""
+    correction = None
+    for name, values in fields.items():
+        cells, nested = list(values) if may_hold_objects(values) else [], is_nested(values)
+        if not nested and not any(map(is_object, cells)):
+            continue
+        correction = f"its output '{name}' is now always valid JSON"
+        if not was_written(cells, nested):
+            Version.read().require_level(TRAINING_TYPES_SINCE, f"the types of values in its output '{name}'")
+    return correction
+
+
+def was_written(cells: list[Any], nested: bool) -> bool:
+    """Whether releases below feature level 17 can write the rows of an output. Only lists were written without numpy."""
+    if nested:
+        return was_writable(cells, nested)
+    others = [cell for cell in cells if not is_missing(cell) and not isinstance(cell, bytes)]
+    return "numpy" in sys.modules and not any(map(is_list, others)) and was_writable(others, nested)
 
 
 def extra_texts(fields: dict[str, Any], rows: int) -> dict[str, list[str | None]]:

@@ -1,10 +1,10 @@
 """Tensors as arrays of numpy."""
 
-import json
 import numbers
 
 import numpy
 
+from .json_values import as_text
 from .wire import is_missing, join_texts, split_texts
 
 TYPES = {
@@ -70,15 +70,8 @@ def from_objects(array):
     return of_objects([as_text(cell) for cell in cells]).reshape(array.shape)
 
 
-def as_text(cell):
-    if is_missing(cell):
-        return None
-    if isinstance(cell, dict) or hasattr(cell, "model_dump"):
-        return json.dumps(cell, default=as_json)
-    return cell.isoformat() if hasattr(cell, "isoformat") else cell
-
-
 def as_json(value):
+    """Converts a value in the sample of a JSON input."""
     for method in ("tolist", "isoformat", "model_dump"):
         if hasattr(value, method):
             return getattr(value, method)()

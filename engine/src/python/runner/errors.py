@@ -56,10 +56,21 @@ def declined_status(error):
     those are about the model's own calls."""
     try:
         status = getattr(error, "status_code", None)
-        file = getattr(sys.modules.get(type(error).__module__), "__file__", None) or ""
-        return int(status) if status in (400, 422) and os.path.abspath(file).startswith(MODEL) else None
+        return int(status) if status in (400, 422) and is_own_class(type(error)) else None
     except Exception:
         return None
+
+
+def is_own_class(kind: type) -> bool:
+    """Whether a class is defined in a file of the model, or in its pickle. Such a class names the script or the module
+    that it was saved from, which was never imported here."""
+    if kind.__module__ == "__main__":
+        return True
+    if kind.__module__.partition(".")[0] not in sys.modules:
+        # A compiled library may name such a module too, so cloudpickle must have rebuilt the class.
+        return kind in getattr(sys.modules.get("cloudpickle.cloudpickle"), "_DYNAMIC_CLASS_TRACKER_BY_CLASS", ())
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    return bool(file) and os.path.abspath(file).startswith(MODEL)
 
 
 def declined_reply(error):

@@ -3,6 +3,7 @@
 import math
 import struct
 
+from .json_values import as_text, is_object
 from .wire import join_texts, split_texts
 
 TYPES = {"BOOL": "?", "INT64": "q", "FP64": "d"}
@@ -10,6 +11,8 @@ NAMES = {bool: "BOOL", int: "INT64", float: "FP64", str: "BYTES", bytes: "BYTES"
 
 
 def tensor(values):
+    if isinstance(values, (list, tuple)) and any(map(is_object, values)):
+        return [as_text(cell) for cell in values]
     return values
 
 

@@ -13,7 +13,7 @@ import pandas
 from . import independence, samples
 from .answers import is_record
 from .columns import Column, Table
-from .errors import NotServable, WrongInput
+from .errors import NotServable, WrongInput, declined_status
 from .estimators import best_of_search, feature_names, named_features, probability_outputs
 from .features import Feature, feature_order, same_name
 from .loaded import SAMPLE_NEEDED, Call, Loaded, Version, class_names
@@ -99,7 +99,7 @@ def plain_call(model: Any) -> Loaded:
         try:
             answer = model.predict(rows, params=params) if params else model.predict(rows)
         except MlflowException as error:
-            if error.error_code not in INPUT_ERRORS:
+            if error.error_code not in INPUT_ERRORS or declined_status(error):
                 raise
             # The message begins with all rows.
             raise ValueError(str(error).rpartition("'. Error: ")[2]) from error

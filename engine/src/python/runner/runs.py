@@ -73,6 +73,8 @@ class Runs:
                 self.correction = self.correction or "a list of texts or bytes now keeps its zero bytes and its gaps"
             self.sparse |= answers.sparse_fields(answer)
             fields = answers.fields_of(answer, self.sparse)
+            of_json = answers.json_correction(fields)
+            self.correction = self.correction or of_json
             self.nested |= {name for name, values in fields.items() if is_json(name, values, registered)}
             # A model may return the same objects each time, with other values.
             answered.append((rows, {name: copy.copy(values) for name, values in fields.items()}))
@@ -253,6 +255,8 @@ class Runs:
                 self.tensors.shape(named[name])
             except ValueError as error:
                 raise NotServable(f"'{name}' cannot be sent, and {RAGGED}: {error}") from error
+            except (TypeError, RecursionError) as error:
+                raise NotServable(f"'{name}' cannot be sent: {error}") from error
         return named
 
     def place(self, specs, parts, rows=None):
