@@ -1,10 +1,11 @@
 """A saved model gets each column in the type and at the place that it was trained with, or the push says why not."""
 
+import json
 import unittest
 import warnings
 
 import lightgbm
-import numpy as np  # noqa: F401 (a formula uses it)
+import numpy as np
 import own_estimators
 import pandas as pd
 import python_wrappers
@@ -15,10 +16,13 @@ from python_matrix import assert_same
 from python_wrappers import rides, save
 from sklearn import compose, decomposition, ensemble, linear_model, preprocessing
 from sklearn.pipeline import make_pipeline
+from statsmodels.tsa import api as tsa
+from statsmodels.tsa.forecasting.theta import ThetaModel
 
 ROWS, MINUTES = rides("integers")
 NUMBERS = ROWS[["zone", "km"]]
 TABLE = ROWS.assign(minutes=MINUTES)
+MONTHS = TABLE[["minutes", "km"]].set_axis(pd.date_range("2020-01-01", periods=len(TABLE), freq="MS"))
 
 
 def encoded(*steps, last=None):
@@ -110,6 +114,42 @@ class Inputs(python_wrappers.WrapperTest):
             with self.subTest(name):
                 folder = save(results, self.folder / name, None if sample is None else sample.head())
                 assert_same(self.scored(folder, table), {"output": results.predict(given)})
+
+    def test_statsmodels_forecasts_as_many_periods_as_a_request_names(self):
+        smoothing = tsa.ExponentialSmoothing(MONTHS.minutes, trend="add", seasonal="add", seasonal_periods=3).fit()
+        theta, var, vecm = ThetaModel(MONTHS.minutes).fit(), tsa.VAR(MONTHS).fit(2, trend="ct"), tsa.VECM(MONTHS).fit()
+        starts = pd.DataFrame({"start": [4, 0]})
+        for name, results, periods in [
+            ("smoothing", smoothing, smoothing.forecast(7).to_numpy()),
+            ("theta", theta, theta.forecast(7).to_numpy()),
+            ("var", var, var.forecast(MONTHS.to_numpy()[-2:], 7)),
+            ("vecm", vecm, vecm.predict(7)),
+        ]:
+            with self.subTest(name):
+                found = self.scored(save(results, self.folder / name), starts, "--param", "horizon=3")
+                np.testing.assert_allclose(found["forecast"], [periods[4:], periods[:3]], rtol=1e-12)
+
+        arima = tsa.ARIMA(MONTHS.minutes, order=(1, 1, 0), trend="t").fit()
+        (output,) = self.push("arima", save(arima, self.folder / "arima"))["outputs"]
+        self.assertEqual((output["name"], output["shape"]), ("forecast", [-1, -1]))
+        for query, steps in [("", 1), ("?horizon=12", 12)]:
+            text = self.node.post(f"/v1/models/arima:predict{query}", {"start": 0})[2]
+            np.testing.assert_allclose(json.loads(text)["forecast"], arima.forecast(steps), rtol=1e-12)
+        for start, horizon, reason in [
+            (-1, 1, "'start' must be"),
+            (0.5, 1, "'start'"),
+            (None, 1, "'start'"),
+            (0, 0, "'horizon' must be an integer"),
+            (0, 1.5, "'horizon' must be an integer"),
+            (2**63 - 1, 2, "at most 10000"),
+        ]:
+            status, _, text = self.node.post(f"/v1/models/arima:predict?horizon={horizon}", {"start": start})
+            self.assertEqual((status, reason in json.loads(text)["error"]), (400, True), text)
+
+    def test_statsmodels_needs_a_model_py_for_a_forecast_with_exogenous_variables(self):
+        results = tsa.ARIMA(MONTHS.minutes, MONTHS.km, order=(1, 0, 0)).fit()
+        self.assertRegex(self.pushed("exogenous", results, MONTHS[["km"]]), "exogenous variables; .* model.py")
+        self.assertIn("is not fitted", self.pushed("unfitted", results.model))
 
     def test_a_transformer_gives_its_columns(self):
         model = encoded(last=decomposition.PCA(2)).fit(ROWS)

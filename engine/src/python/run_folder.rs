@@ -50,6 +50,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "export_trees.py",
     "features.py",
     "fingerprint.py",
+    "forecasters.py",
     "forms.py",
     "independence.py",
     "installers.py",

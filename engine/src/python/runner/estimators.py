@@ -11,8 +11,8 @@ import numpy
 from . import boosters, encoders, labels
 from .errors import NotServable
 from .features import Estimator, Feature, same_name
-from .independence import package_of
-from .loaded import Version, class_names
+from .independence import is_within, package_of
+from .loaded import class_names
 
 # Methods that give further outputs on request.
 SCORES = ("decision_function", "score_samples")
@@ -20,8 +20,15 @@ SCORES = ("decision_function", "score_samples")
 METHODS = ("predict", "transform", *SCORES)
 
 
-def load_pickle(file: str, version: Version) -> Estimator:
-    model = read_object(file)
+def is_time_series(model: Any) -> bool:
+    """Whether it is a time series model of statsmodels, or the results of one."""
+    if package_of(type(model)) != "statsmodels":
+        return False
+    classes = (*type(model).__mro__, *type(getattr(model, "model", None)).__mro__)
+    return any(is_within(kind.__module__, "statsmodels.tsa") for kind in classes)
+
+
+def described(model: Any) -> Estimator:
     method = next((name for name in METHODS if hasattr(model, name)), None)
     if method is None:
         raise NotServable(

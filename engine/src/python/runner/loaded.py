@@ -84,6 +84,8 @@ class Loaded:
     float_outputs: Sequence[str] = ()
     # Outputs that are FP64, although the model gives narrower floats.
     double_outputs: Sequence[str] = ()
+    # Outputs whose second axis has a length that depends on the parameters.
+    open_outputs: Sequence[str] = ()
     # Reason why answers may differ from those of an earlier release.
     correction: str | None = None
     # Goes before the error if the model fails on a sample that was made up.

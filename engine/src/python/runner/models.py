@@ -18,8 +18,14 @@ def ways_to_call(kind, file, version):
         return mlflow_models.ways_to_call(version)
     from . import boosters, estimators, features
 
+    if kind == "joblib":
+        model = estimators.read_object(file)
+        if estimators.is_time_series(model):
+            from . import forecasters
+
+            return forecasters.ways_to_call(model, version)
+        return features.ways_to_call(estimators.described(model), version)
     load = {
-        "joblib": estimators.load_pickle,
         "xgboost": boosters.load_xgboost,
         "lightgbm": boosters.load_lightgbm,
         "catboost": boosters.load_catboost,

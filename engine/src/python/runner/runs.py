@@ -90,6 +90,8 @@ class Runs:
                 spec["datatype"] = "FP64"
             if spec["name"] in self.loaded.double_outputs:
                 spec["datatype"] = "FP64"
+            if spec["name"] in self.loaded.open_outputs:
+                spec["shape"][1] = -1
             classes = self.loaded.classes.get(spec["name"])
             if classes and spec["shape"] == [-1, len(classes)]:
                 spec["classes"] = classes
