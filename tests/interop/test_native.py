@@ -1,5 +1,6 @@
 """Pickled models run on the native engine, with the answers and the refusals that they have in Python."""
 
+import json
 import pickle
 import subprocess
 import unittest
@@ -22,6 +23,7 @@ from native_cases import (
     NUMBERS,
     POSITIVE,
     SAMPLE,
+    TABLE,
     NativeTest,
     outputs_of,
 )
@@ -196,7 +198,8 @@ class Native(NativeTest):
 
         folder = self.folder / f"m{next(self.numbers)}"
         options |= {"serialization_format": "cloudpickle"} if flavor == "sklearn" else {}
-        options.setdefault("signature", mlflow.models.infer_signature(example))
+        if "signature" not in options:
+            options["signature"] = mlflow.models.infer_signature(example)
         getattr(mlflow, flavor).save_model(model, folder, input_example=example, pip_requirements=[], **options)
         return folder
 
@@ -211,6 +214,30 @@ class Native(NativeTest):
         model = xgboost.XGBRegressor(**XGBOOST).fit(MATRIX, NUMBER)
         folder = self.logged("xgboost", model, MATRIX[:5])
         self.assert_folder_compiles("XGBoost", folder, MATRIX, outputs_of(model, MATRIX))
+
+    def test_mlflow_models_without_a_signature_are_read_like_their_pickles(self):
+        rows = TABLE[["age", "visits", "branch"]].astype({"branch": str})
+        encoder = preprocessing.OneHotEncoder(handle_unknown="ignore")
+        columns = compose.make_column_transformer((encoder, ["branch"]), ("passthrough", ["age"]))
+        forest = pipeline.make_pipeline(columns, ensemble.RandomForestClassifier(**FOREST)).fit(rows, NAMES)
+        folder = self.logged("sklearn", forest, None, signature=False)
+        self.assert_pushed(folder, "native engine (equal to scikit-learn on ")
+        expected = {"output": forest.predict(rows), "probabilities": forest.predict_proba(rows)}
+        self.assert_close(self.answer(folder.name, rows), expected)
+        body = {"dataframe_records": rows[["age", "branch"]].to_dict("records")}
+        text = self.node.post(f"/v1/models/{folder.name}/invocations", body)[2]
+        self.assertEqual(json.loads(text), {"predictions": expected["output"].tolist()})
+        self.node.run("model", "delete", folder.name)
+
+        # The example has the codes as numbers, and another order than the features.
+        example = TABLE[["branch", "visits", "age"]].head()
+        folder = self.logged("sklearn", forest, example, signature=False, pyfunc_predict_fn="predict_proba")
+        self.assert_close(self.scored(folder, rows), {"output": expected["probabilities"]})
+
+        model = lightgbm.LGBMRegressor(**LIGHTGBM).fit(CATEGORIES, NUMBER)
+        folder = self.logged("lightgbm", model.booster_, None, signature=False)
+        SAMPLE.to_csv(folder / "sample.csv", index=False)
+        self.assert_close(self.scored(folder, MIXED), outputs_of(model, CATEGORIES))
 
     def test_mlflow_refuses_gaps_and_fractions_in_integer_columns(self):
         model = xgboost.XGBRegressor(**XGBOOST).fit(NUMBERS, NUMBER)

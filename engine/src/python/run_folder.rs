@@ -59,6 +59,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "lists.py",
     "loaded.py",
     "matching.py",
+    "mlflow_estimators.py",
     "mlflow_models.py",
     "models.py",
     "packages.py",

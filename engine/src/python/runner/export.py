@@ -87,7 +87,7 @@ def plan_of(runs: Any, kind: str) -> dict[str, Any]:
         raise Prevented(f"its input '{label}' does not reach the categories that it has learned")
     inputs = Inputs(runs, call)
     exported = FILE_EXPORTERS.get(kind, export_estimator)(call.model, inputs.rows())
-    if kind == "mlflow":
+    if call.is_through_mlflow:
         add_signature(runs, inputs)
     methods = {} if kind in FILE_EXPORTERS else METHODS | {"output": call.method}
     ignored = [place for place, spec in enumerate(runs.inputs) if spec["name"] in runs.loaded.ignored]

@@ -59,6 +59,8 @@ class Call:
     method: str = "predict"
     # Labels of the columns whose types MLflow enforces.
     enforced: Sequence[Any] = ()
+    # Whether MLflow checks the rows before the estimator gets them.
+    is_through_mlflow: bool = False
 
 
 @dataclass(frozen=True)

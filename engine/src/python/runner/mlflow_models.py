@@ -1,5 +1,6 @@
 """Loads an MLflow model. Its signature decides the inputs, their types and the params. Its example decides whether it
-gets a DataFrame, a list or a dict, and supplies the rows that are tried."""
+gets a DataFrame, a list or a dict, and supplies the rows that are tried. Without a signature, an estimator of a known
+library describes its inputs itself."""
 
 import json
 from collections.abc import Callable, Iterator, Sequence
@@ -17,6 +18,7 @@ from .errors import NotServable, WrongInput, declined_status
 from .estimators import best_of_search, feature_names, named_features, probability_outputs
 from .features import Feature, feature_order, same_name
 from .loaded import SAMPLE_NEEDED, Call, Loaded, Version, class_names
+from .mlflow_estimators import Unsigned, is_like_sample
 from .wire import is_missing
 
 # Kinds of columns by MLflow's names. The others are numbers.
@@ -31,6 +33,18 @@ def ways_to_call(version: Version) -> Iterator[Callable[[], Loaded]]:
     import mlflow.pyfunc
 
     model = mlflow.pyfunc.load_model(".")
+    metadata, through_mlflow = model.metadata, ways_through_mlflow(model, version)
+    method = metadata.flavors.get("python_function", {}).get("predict_fn", "predict")
+    if metadata.get_input_schema() is not None or metadata.get_params_schema():
+        return through_mlflow
+    estimator, example = estimator_in(model), model.input_example
+    if method not in independence.MLFLOW_METHODS or not hasattr(estimator, method) or not is_like_sample(example):
+        return through_mlflow
+    unsigned = Unsigned(estimator, method, example, plain_call(model).float_outputs, answer_form)
+    return unsigned.ways_to_call(version, through_mlflow)
+
+
+def ways_through_mlflow(model: Any, version: Version) -> Iterator[Callable[[], Loaded]]:
     schema = model.metadata.get_input_schema()
     try:
         features = named_features(estimator_in(model))
@@ -344,7 +358,7 @@ def call_of(model: Any, names: Sequence[Any] = ()) -> Call | None:
     method = model.metadata.flavors.get("python_function", {}).get("predict_fn", "predict")
     if estimator is None or method not in ("predict", "predict_proba") or model.metadata.get_params_schema():
         return None
-    return Call(estimator, names, method=method, enforced=names)
+    return Call(estimator, names, method=method, enforced=names, is_through_mlflow=True)
 
 
 def with_probabilities(way: Callable[[], Loaded], model: Any, version: Version) -> Loaded:

@@ -17,17 +17,24 @@ KEYS_MAX = 1000
 
 
 def ways_to_call(estimator: Estimator, version: Version) -> Iterator[Callable[[], Loaded]]:
-    doubt = independence.doubt_about(estimator.model)
-
-    def base_of(one: Estimator) -> Loaded:
-        base = Loaded((), one.predict, doubt, classes=one.classes, correction=one.correction, scores=one.scores)
-        return replace(base, warnings=one.warnings, has_own_threads=has_own_threads(one.model))
-
-    ways = list(new_ways(base_of(estimator), estimator, version))
+    yield from ways_of_push(estimator, version)
     if version.registered is not None:
-        for one in filter(None, (estimator, estimator.earlier)):
-            ways += stored_ways(base_of(one), one, version)
-    return (partial(with_working_scores, way) for way in ways)
+        yield from ways_of_stored(estimator, version)
+
+
+def ways_of_push(estimator: Estimator, version: Version) -> Iterator[Callable[[], Loaded]]:
+    return (partial(with_working_scores, way) for way in new_ways(base_of(estimator), estimator, version))
+
+
+def ways_of_stored(estimator: Estimator, version: Version) -> Iterator[Callable[[], Loaded]]:
+    for one in filter(None, (estimator, estimator.earlier)):
+        yield from (partial(with_working_scores, way) for way in stored_ways(base_of(one), one, version))
+
+
+def base_of(one: Estimator) -> Loaded:
+    doubt = independence.doubt_about(one.model)
+    base = Loaded((), one.predict, doubt, classes=one.classes, correction=one.correction, scores=one.scores)
+    return replace(base, warnings=one.warnings, has_own_threads=has_own_threads(one.model))
 
 
 def has_own_threads(model: Any) -> bool:
@@ -67,6 +74,20 @@ def new_ways(
 
 def stored_ways(base: Loaded, estimator: Estimator, version: Version) -> Iterator[Callable[[], Loaded]]:
     """For a stored version to which a new push would give other inputs."""
+    type_of = registered_types(estimator, version)
+
+    def features(texts: Sequence[int]) -> list[Feature] | None:
+        found = estimator.features(texts)
+        return [with_type(one, type_of(place, one), estimator) for place, one in enumerate(found)] if found else None
+
+    base = replace(base, warnings=[*base.warnings, stored_warning(estimator, version)])
+    yield from new_ways(base, replace(estimator, features=features), version, tries=False)
+    yield lambda: for_rows(base, estimator, version, required(samples.read_with_pandas()), tries=False)
+    yield lambda: as_registered(base, estimator)
+
+
+def registered_types(estimator: Estimator, version: Version) -> Callable[[int, Feature], str | None]:
+    """Returns the function that gives the registered type of a feature at a place."""
     inputs = (version.registered or {})["inputs"]
     types = {same_name(spec["name"]): spec["data_type"] for spec in inputs}
 
@@ -74,28 +95,23 @@ def stored_ways(base: Loaded, estimator: Estimator, version: Version) -> Iterato
         is_in_place = same_name(feature.name) not in types and len(inputs) == len(estimator.names)
         return inputs[place]["data_type"] if is_in_place else types.get(same_name(feature.name))
 
-    def features(texts: Sequence[int]) -> list[Feature] | None:
-        found = estimator.features(texts)
-        return [with_type(one, type_of(place, one), estimator) for place, one in enumerate(found)] if found else None
+    return type_of
 
+
+def stored_warning(estimator: Estimator, version: Version) -> str:
+    type_of = registered_types(estimator, version)
     described = enumerate(estimator.described())
     codes = [
         f"'{one.name or place + 1}'"
         for place, one in described
         if one.is_text and type_of(place, one) not in (None, "BYTES")
     ]
-    warning = (
-        "this version keeps the inputs that it was registered with; push the file again for those that it describes"
-    )
     if codes:
-        warning = (
+        return (
             f"the model was trained with text in {listed(codes)}, but this version was registered with numbers there, "
             "so its predictions may be wrong; push the file again"
         )
-    base = replace(base, warnings=[*base.warnings, warning])
-    yield from new_ways(base, replace(estimator, features=features), version, tries=False)
-    yield lambda: for_rows(base, estimator, version, required(samples.read_with_pandas()), tries=False)
-    yield lambda: as_registered(base, estimator)
+    return "this version keeps the inputs that it was registered with; push the file again for those that it describes"
 
 
 def with_type(feature: Feature, datatype: str | None, estimator: Estimator) -> Feature:
