@@ -69,7 +69,8 @@ def as_written(table):
     """The cells as a client writes them, which is 0.1 for the float32 0.1."""
 
     def written(column):
-        return [float(str(cell)) if isinstance(cell, np.floating) else cell for cell in column.array]
+        cells = (float(str(cell)) if isinstance(cell, np.floating) else cell for cell in column.array)
+        return [cell.item() if isinstance(cell, np.generic) else cell for cell in cells]
 
     return pd.DataFrame({name: pd.Series(written(column), dtype=object) for name, column in table.items()})
 

@@ -81,7 +81,9 @@ class TrainingTypes(TrainingTest):
 
     def test_a_null_is_the_missing_value_of_the_training_table(self):
         def objects(values, missing):
-            return pd.Series([missing if gap else value for value, gap in zip(values, HAS_GAP, strict=True)], dtype=object)
+            return pd.Series(
+                [missing if gap else value for value, gap in zip(values, HAS_GAP, strict=True)], dtype=object
+            )
 
         words, flags = np.where(WIDE.age > 35, "old", "young").tolist(), (WIDE.stars > 2).tolist()
         table = pd.DataFrame(

@@ -182,7 +182,9 @@ class FilesOfOtherReleases(TreeEngineTest):
     def test_unsigned_categories_are_stored_with_a_sign(self):
         # By XGBoost's number for the type.
         bits = {10: 8, 12: 16, 14: 32}
-        rows = pd.DataFrame({f"u{n}": pd.Categorical(np.where(NUMBERS.age > n / 32, 2**n - 3, 7)) for n in bits.values()})
+        rows = pd.DataFrame(
+            {f"u{n}": pd.Categorical(np.where(NUMBERS.age > n / 32, 2**n - 3, 7)) for n in bits.values()}
+        )
         booster = train({}, rows, "number")
 
         def with_signs(saved):

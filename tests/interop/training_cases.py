@@ -58,7 +58,9 @@ class TrainingTest(NativeTest):
         status, _, text = self.node.post(f"/v1/models/{name}:predict", {"instances": records(table)})
         self.assertEqual(status, 200, text)
         rows = json.loads(text)["predictions"]
-        return {name: [row[name] for row in rows] for name in rows[0]} if isinstance(rows[0], dict) else {"output": rows}
+        return (
+            {name: [row[name] for row in rows] for name in rows[0]} if isinstance(rows[0], dict) else {"output": rows}
+        )
 
     def assert_exact(self, model, table, sample=None, is_native=True):
         """A node, and `starling run` in Python on a text file, must answer as the library does for `table`."""

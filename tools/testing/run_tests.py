@@ -14,7 +14,18 @@ from pathlib import Path
 
 import scheduler
 from scheduler import CpuTime, Result
-from suites import CLUSTER_TESTS, INTEROP, ROOT, Counts, Executable, Suite, build, demo_suites, python_suite, rust_suites
+from suites import (
+    CLUSTER_TESTS,
+    INTEROP,
+    ROOT,
+    Counts,
+    Executable,
+    Suite,
+    build,
+    demo_suites,
+    python_suite,
+    rust_suites,
+)
 
 HERE = Path(__file__).resolve().parent
 DURATIONS = HERE / "durations.json"

@@ -35,7 +35,9 @@ def request_values(category: Any) -> list[Any]:
     if isinstance(category, datetime.datetime):
         is_day = category.tzinfo is None and category.time() == datetime.time()
         return [category.isoformat(), str(category), *([category.date().isoformat()] if is_day else [])]
-    return list(dict.fromkeys([category.isoformat() if hasattr(category, "isoformat") else str(category), str(category)]))
+    return list(
+        dict.fromkeys([category.isoformat() if hasattr(category, "isoformat") else str(category), str(category)])
+    )
 
 
 def all_request_values(categories: Iterable[Any]) -> list[Any]:

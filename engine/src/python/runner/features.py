@@ -13,7 +13,8 @@ from .loaded import Loaded, Version
 
 # Most columns that a warning names.
 LISTED_MAX = 20
-# The floats that have fewer digits than those of a request, the narrowest first. The last is a nullable type.
+# The floats that have fewer digits than those of a request, the narrowest first. The last is a nullable type of
+# pandas, which the libraries widen before they compute.
 NARROW_TYPES = ("float16", "float32", "Float32")
 
 
@@ -174,10 +175,13 @@ def preparation(features: dict[Any, Feature], flags: list[Any]) -> Callable[[Any
 def narrowed(rows: Any, types: dict[Any, Any]) -> Any:
     """A number that is too large becomes infinite, which the model then treats as its library does."""
     wanted = {label: types[label] for label, dtype in rows.dtypes.items() if label in types and dtype.kind in "biuf"}
-    distinct = set(wanted.values())
+    distinct = {dtype.lower() for dtype in wanted.values()}
     with numpy.errstate(over="ignore"):
         # One conversion for all columns takes a fraction of the time.
-        return rows.astype(distinct.pop() if len(distinct) == 1 and len(wanted) == rows.shape[1] else wanted)
+        is_uniform = len(distinct) == 1 and len(wanted) == rows.shape[1]
+        rows = rows.astype(distinct.pop() if is_uniform else {label: one.lower() for label, one in wanted.items()})
+    nullable = {label: "float64" for label, dtype in wanted.items() if dtype == "Float32"}
+    return rows.astype(nullable) if nullable else rows
 
 
 def narrowed_matrix(matrix: Any, features: dict[Any, Feature]) -> Any:

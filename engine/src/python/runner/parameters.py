@@ -42,7 +42,9 @@ def with_parameters(loaded: Loaded, declared: Any) -> Loaded:
         return loaded.predict(rows, params=params)
 
     texts = [name for name, default in defaults.items() if isinstance(name, str) and isinstance(default, str)]
-    return replace(loaded, predict=predict, parameters=names, text_parameters=texts, takes_any_parameter=declared is None)
+    return replace(
+        loaded, predict=predict, parameters=names, text_parameters=texts, takes_any_parameter=declared is None
+    )
 
 
 def params_argument(predict: Callable[..., Any]) -> inspect.Parameter | None:

@@ -15,6 +15,10 @@ DRAWN_ROWS = 256
 USUAL_SPREAD = (40.0, 12.0)
 # Smaller differences come from rounding alone.
 TOLERANCE = 1e-4
+WARNING = (
+    "nothing shows whether {} had float32 or float64 in training, and the predictions depend on that; the model gets "
+    "float64, so give a sample in Parquet that has the types of the training data"
+)
 
 
 def warnings_about(predict: Callable[[Any], Any], sample: Any, features: dict[Any, Feature]) -> list[str]:
@@ -26,11 +30,7 @@ def warnings_about(predict: Callable[[Any], Any], sample: Any, features: dict[An
     }
     if not undecided or not depends_on_precision(predict, sample, undecided):
         return []
-    return [
-        f"nothing shows whether {listed([f'{str(label)!r}' for label in undecided])} had float32 or float64 in "
-        "training, and the predictions depend on that; the model gets float64, so give a sample in Parquet that has "
-        "the types of the training data"
-    ]
+    return [WARNING.format(listed([f"'{label}'" for label in undecided]))]
 
 
 def warnings_about_matrix(predict: Callable[[Any], Any], sample: Any, features: list[Feature]) -> list[str]:
@@ -40,10 +40,7 @@ def warnings_about_matrix(predict: Callable[[Any], Any], sample: Any, features: 
     tables = [sample[:SAMPLE_ROWS_MAX], numpy.column_stack(drawn_numbers(features))]
     if all(is_same(predict, rows.astype("f8"), rows.astype("f4")) for rows in tables):
         return []
-    return [
-        "nothing shows whether the model was trained on float32 or float64, and the predictions depend on that; it "
-        "gets float64, so give a sample in Parquet that has the types of the training data"
-    ]
+    return [WARNING.format("its matrix")]
 
 
 def may_be_single(values: Any) -> bool:

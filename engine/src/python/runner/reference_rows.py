@@ -56,7 +56,9 @@ class Comparison:
         for label, pairs in varied.items():
             table[label] = as_learned(self.features[label], [learned for learned, _ in cycled(pairs, rows)])
         expected = answer_of([self.library], table)
-        found = answer_of([lambda parts: self.loaded.predict(self.loaded.form.build(parts))], self.tensors(varied, rows))
+        found = answer_of(
+            [lambda parts: self.loaded.predict(self.loaded.form.build(parts))], self.tensors(varied, rows)
+        )
         return expected is None or are_equal(found, expected, TOLERANCE, TOLERANCE)
 
 
