@@ -46,18 +46,23 @@ fn strictest_group(membership: &str, root: &Path) -> Option<GroupMemory> {
     for line in membership.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
-        let (root, limit, usage, files) = if controllers.is_empty() {
-            (root.to_owned(), "memory.max", "memory.current", "inactive_file")
+        let (root, limits, usage, files): (_, &[&str], _, _) = if controllers.is_empty() {
+            // Above `memory.high` the kernel slows the whole group down.
+            (root.to_owned(), &["memory.max", "memory.high"], "memory.current", "inactive_file")
         } else if controllers.split(',').any(|controller| controller == "memory") {
-            (root.join("memory"), "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
+            (root.join("memory"), &["memory.limit_in_bytes"], "memory.usage_in_bytes", "total_inactive_file")
         } else {
             continue;
         };
         groups.extend(Path::new(path.trim_start_matches('/')).ancestors().filter_map(|group| {
             let text = |file: &str| read(&root.join(group).join(file));
             let bytes = |file: &str| text(file).trim().parse::<u64>().ok();
-            let limit = bytes(limit).filter(|limit| (1..NO_LIMIT_FROM).contains(limit))?;
-            let files = field(&text("memory.stat"), files).unwrap_or_default() as u64;
+            let statistics = text("memory.stat");
+            // Version 1 shows here the limit of a parent that a container cannot see.
+            let of_parents = field(&statistics, "hierarchical_memory_limit").map(|limit| limit as u64);
+            let limits = limits.iter().filter_map(|file| bytes(file)).chain(of_parents);
+            let limit = limits.filter(|limit| (1..NO_LIMIT_FROM).contains(limit)).min()?;
+            let files = field(&statistics, files).unwrap_or_default() as u64;
             Some(GroupMemory { limit, used: bytes(usage).map(|used| used.saturating_sub(files)) })
         }));
     }
@@ -94,6 +99,13 @@ mod tests {
             ("pod/memory.stat", "anon 400\ninactive_file 200\n"),
             ("pod/node/memory.max", "2000\n"),
             ("free/memory.max", "max\n"),
+            ("free/memory.high", "max\n"),
+            ("slowed/memory.max", "900\n"),
+            ("slowed/memory.high", "800\n"),
+            ("slowed/memory.current", "100\n"),
+            ("memory/task/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("memory/task/memory.usage_in_bytes", "50\n"),
+            ("memory/task/memory.stat", "hierarchical_memory_limit 700\n"),
             ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
             ("memory/pod/memory.limit_in_bytes", "3000\n"),
             ("memory/pod/memory.usage_in_bytes", "900\n"),
@@ -106,6 +118,8 @@ mod tests {
         for (membership, expected) in [
             ("0::/pod/node\n", Some((1000, 500))),
             ("0::/free\n", None),
+            ("0::/slowed\n", Some((800, 100))),
+            ("4:memory:/task\n", Some((700, 50))),
             ("5:cpu:/other\n4:memory:/pod/on-the-host\n0::/\n", Some((3000, 600))),
             ("4:memory:/\n", None),
             ("", None),
