@@ -83,6 +83,7 @@ impl Command {
             Self::Model(ModelCommand::Recall { .. }) => FeatureLevel::new(5),
             Self::Model(ModelCommand::SetOrigin { .. }) => models::ORIGINS_SINCE,
             Self::Model(ModelCommand::SetSize { .. }) => placement::CAPACITIES_SINCE,
+            Self::Model(ModelCommand::SetMemory { .. }) => placement::MEMORY_RANKS_SINCE,
             Self::Model(ModelCommand::SetPlacement { idle_millis: Some(_), .. }) => placement::IDLE_SINCE,
             Self::Cluster(_) | Self::Member(_) | Self::Model(_) | Self::Route(_) => FeatureLevel::new(1),
         }

@@ -371,6 +371,11 @@ impl ModelSession {
         }
     }
 
+    /// Memory that all sessions of the model share; `None` unless the native engine runs it.
+    pub fn native_bytes(&self) -> Option<u64> {
+        self.trees().map(|trees| trees.heap_bytes() as u64)
+    }
+
     /// Has `act` called with the reason if the session is lost before it is dropped.
     pub fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
         match &self.engine {

@@ -34,6 +34,8 @@ pub struct Inspection {
     pub notice: Option<String>,
     /// The memory of the model's process; `None` if it runs in the node.
     pub process_bytes: Option<u64>,
+    /// The memory of the model in the native engine; `None` if another engine runs it.
+    pub native_bytes: Option<u64>,
 }
 
 /// Loads the model from its file or folder, reads the declaration, completes it by trials, and runs its
@@ -51,7 +53,7 @@ pub(crate) fn read(
         let signature = session.declared().clone();
         golden::try_on(runtime, &mut session, &signature, path)?;
         let notice = unused_settings::notice(settings, signature.batchable);
-        return Ok((Inspection { notice, signature, process_bytes: None }, session));
+        return Ok((Inspection { notice, signature, process_bytes: None, native_bytes: session.native_bytes() }, session));
     }
     let ColumnNaming { matrix, notice: unused_names } = match runtime.registered() {
         Some(registered) => ColumnNaming { matrix: registered.matrix.clone(), notice: None },
@@ -111,8 +113,8 @@ pub(crate) fn read(
     }
     let notices: Vec<String> = notices.into_iter().flatten().collect();
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
-    let process_bytes = session.process_bytes();
-    Ok((Inspection { signature: signature.listed().into_owned(), notice, process_bytes }, session))
+    let (process_bytes, native_bytes) = (session.process_bytes(), session.native_bytes());
+    Ok((Inspection { signature: signature.listed().into_owned(), notice, process_bytes, native_bytes }, session))
 }
 
 fn check_gpu_options(

@@ -6,6 +6,7 @@
 
 mod ensemble;
 pub mod formats;
+mod heap;
 mod kernels;
 mod link;
 pub mod plan;

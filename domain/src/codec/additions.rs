@@ -19,7 +19,7 @@ use crate::{
 /// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
 /// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(17);
-pub(super) const STATE_NEWEST: u16 = 16;
+pub(super) const STATE_NEWEST: u16 = 17;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
@@ -203,6 +203,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let sizes: Vec<_> = state.models.iter().flat_map(|model| sizes(model)).collect();
     let verdicts = rollouts.iter().map(|rollout| (&rollout.name, &rollout.verdicts));
     let verdicts: Vec<_> = verdicts.filter(|(_, verdicts)| !verdicts.is_empty()).collect();
+    let shared_sizes: Vec<_> = state.models.iter().flat_map(|model| shared_sizes(model)).collect();
 
     vec![
         (3, !beside_weights.is_empty(), freeze(&beside_weights)),
@@ -223,6 +224,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (14, !new_inputs.is_empty(), freeze(&new_inputs)),
         (15, !sizes.is_empty(), freeze(&sizes)),
         (16, !verdicts.is_empty(), freeze(&verdicts)),
+        (17, !shared_sizes.is_empty(), freeze(&shared_sizes)),
     ]
 }
 
@@ -313,6 +315,11 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
             change_rollout(state, &name, |rollout| rollout.verdicts = verdicts)?;
         }
     }
+    if found.version >= 17 {
+        for (model, ordinal, shared_bytes) in found.next_of_state::<Vec<(ModelName, Ordinal, u64)>>()? {
+            state.models.set_shared_size(&model, ordinal, shared_bytes);
+        }
+    }
     Ok(())
 }
 
@@ -339,6 +346,10 @@ fn origins(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &Origin)
 fn sizes(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, u64)> {
     let measured = model.versions.values().filter(|version| version.process_bytes > 0);
     measured.map(|version| (&model.name, version.ordinal, version.process_bytes))
+}
+
+fn shared_sizes(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, u64)> {
+    model.versions.values().filter_map(|version| Some((&model.name, version.ordinal, version.shared_bytes?)))
 }
 
 fn matrices(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &NamedMatrix)> {

@@ -67,6 +67,13 @@ pub enum ModelCommand {
         ordinal: Ordinal,
         process_bytes: u64,
     },
+    /// Like `SetSize`, and also records the memory that the version takes within the node.
+    SetMemory {
+        model: ModelName,
+        ordinal: Ordinal,
+        process_bytes: u64,
+        shared_bytes: u64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -134,6 +141,11 @@ pub enum ModelEvent {
         ordinal: Ordinal,
         process_bytes: u64,
     },
+    MemorySet {
+        model: ModelName,
+        ordinal: Ordinal,
+        shared_bytes: u64,
+    },
 }
 
 impl ModelEvent {
@@ -151,6 +163,7 @@ impl ModelEvent {
             Self::IdleTimeSet { .. } => "IdleTimeSet",
             Self::OriginSet { .. } => "OriginSet",
             Self::SizeSet { .. } => "SizeSet",
+            Self::MemorySet { .. } => "MemorySet",
         }
     }
 }

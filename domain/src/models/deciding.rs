@@ -68,14 +68,28 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
             Ok(vec![Event::Model(ModelEvent::OriginSet { model, ordinal, origin })])
         }
         ModelCommand::SetSize { model, ordinal, process_bytes } => {
-            // Each push measures a slightly different size, and repeating one must change nothing.
-            if find(state, model, &VersionRef::Ordinal(*ordinal))?.process_bytes > 0 || *process_bytes == 0 {
-                return Ok(vec![]);
-            }
-            let (model, ordinal, process_bytes) = (model.clone(), *ordinal, *process_bytes);
-            Ok(vec![Event::Model(ModelEvent::SizeSet { model, ordinal, process_bytes })])
+            decide_sizes(state, model, *ordinal, *process_bytes, None)
+        }
+        ModelCommand::SetMemory { model, ordinal, process_bytes, shared_bytes } => {
+            decide_sizes(state, model, *ordinal, *process_bytes, Some(*shared_bytes))
         }
     }
+}
+
+/// Each push measures a slightly different size, and repeating one must change nothing.
+fn decide_sizes(
+    state: &State,
+    model: &ModelName,
+    ordinal: Ordinal,
+    process_bytes: u64,
+    shared_bytes: Option<u64>,
+) -> Result<Vec<Event>, Rejection> {
+    let version = find(state, model, &VersionRef::Ordinal(ordinal))?;
+    let of_process = (version.process_bytes == 0 && process_bytes > 0)
+        .then(|| ModelEvent::SizeSet { model: model.clone(), ordinal, process_bytes });
+    let shared = shared_bytes.filter(|_| version.shared_bytes.is_none());
+    let shared = shared.map(|shared_bytes| ModelEvent::MemorySet { model: model.clone(), ordinal, shared_bytes });
+    Ok(of_process.into_iter().chain(shared).map(Event::Model).collect())
 }
 
 fn decide_placement(

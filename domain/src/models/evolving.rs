@@ -31,6 +31,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 phase: Phase::Registered,
                 origin: None,
                 process_bytes: 0,
+shared_bytes: None,
             };
             state.models.retired.remove(model);
             state.models.update(model, |model| {
@@ -73,6 +74,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         }
         ModelEvent::SizeSet { model, ordinal, process_bytes } => {
             state.models.set_size(model, *ordinal, *process_bytes)
+        }
+        ModelEvent::MemorySet { model, ordinal, shared_bytes } => {
+            state.models.set_shared_size(model, *ordinal, *shared_bytes)
         }
     }
 }

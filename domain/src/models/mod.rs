@@ -64,6 +64,19 @@ pub struct Version {
     pub origin: Option<Arc<Origin>>,
     /// The memory that the process of a Python model took at its push; 0 for other models, and if it is not known.
     pub process_bytes: u64,
+    /// The memory that the model took within the node at its push, which all its instances share. `None` if ONNX
+    /// Runtime runs it, or if it was pushed below feature level 17.
+    pub shared_bytes: Option<u64>,
+}
+
+impl Version {
+    /// The memory of all its instances, as measured at its push; `None` if only the size of its files is known.
+    pub fn memory_bytes(&self) -> Option<u64> {
+        match self.process_bytes {
+            0 => self.shared_bytes.filter(|bytes| *bytes > 0),
+            bytes => Some(bytes.max(self.size_bytes).saturating_mul(self.settings.instances.max(1).into())),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -163,6 +176,10 @@ impl Models {
 
     pub(crate) fn set_size(&mut self, name: &ModelName, ordinal: Ordinal, process_bytes: u64) {
         self.update_version(name, ordinal, |version| version.process_bytes = process_bytes);
+    }
+
+    pub(crate) fn set_shared_size(&mut self, name: &ModelName, ordinal: Ordinal, shared_bytes: u64) {
+        self.update_version(name, ordinal, |version| version.shared_bytes = Some(shared_bytes));
     }
 
     /// Sets the idle time of a model, for snapshots and folding.

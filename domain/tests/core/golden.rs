@@ -564,6 +564,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v14", new_inputs::full_state()),
         ("state-0601-v15", sizes::full_state()),
         ("state-0601-v16", crate::rollouts::quality::full_state()),
+        ("state-0601-v17", sizes::state_with_shared_size()),
     ]
 }
 

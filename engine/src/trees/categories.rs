@@ -14,6 +14,12 @@ pub(crate) struct CategoryCodes {
 }
 
 impl CategoryCodes {
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.strings.capacity() * size_of::<(Vec<u8>, f64)>()
+            + self.strings.keys().map(Vec::capacity).sum::<usize>()
+            + self.integers.capacity() * size_of::<(i128, f64)>()
+    }
+
     pub(crate) fn new(values: &CategoryValues) -> Self {
         let (mut table, codes) = (Self::default(), (0_u32..).map(f64::from));
         match values {

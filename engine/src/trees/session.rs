@@ -8,6 +8,7 @@ use starling_domain::Signature;
 use starling_domain::models::DataType;
 use starling_trees::InstructionSet;
 
+use super::CategoryCodes;
 use super::model::{Crew, Input, Scoring, TreeModel, float_column, width};
 use super::plan_scoring::PlanScoring;
 use crate::input_lengths::uneven_columns;
@@ -56,6 +57,16 @@ impl TreeSession {
     /// The contents of the file for `starling model compile`; `None` for other models.
     pub(crate) fn compiled_file(&self) -> Option<&[u8]> {
         Some(&self.plan()?.file)
+    }
+
+    /// The memory that all sessions of the model share.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        match &self.model.scoring {
+            Scoring::Trees(trees) => {
+                trees.scorer.heap_bytes() + trees.categories.iter().flatten().map(CategoryCodes::heap_bytes).sum::<usize>()
+            }
+            Scoring::Plan(plan) => plan.plan.heap_bytes() + plan.file.len(),
+        }
     }
 
     pub(crate) fn warnings(&self) -> &[String] {

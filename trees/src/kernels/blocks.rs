@@ -10,6 +10,7 @@ use super::flatten::{BLOCK_LEAVES_MAX, FlatSplit, FlatTree, Leaves};
 use super::keys::{FeatureBytes, Float, KeySource};
 use super::set_tables::SetTables;
 use super::sets::KeySet;
+use crate::heap::{bytes_of, bytes_with};
 use crate::Branch;
 
 pub(super) const BLOCK_ROWS: usize = 128;
@@ -69,6 +70,15 @@ pub(super) struct Blocks<F: Float> {
 }
 
 impl<F: Float> Blocks<F> {
+    pub(super) fn heap_bytes(&self) -> usize {
+        let of_tree = |tree: &ByteTree| {
+            bytes_of(&tree.level_splits) + bytes_of(&tree.upper_splits) + bytes_of(&tree.last_splits)
+        };
+        bytes_with(&self.tables, |tables| bytes_with(tables, |table| size_of_val(&*table.limits)))
+            + self.sets.heap_bytes()
+            + bytes_with(&self.trees, of_tree)
+    }
+
     /// Returns `None` if a tree has more leaves than a byte can number, or if the sets are too large.
     pub(super) fn new(trees: &[FlatTree<F::Key>], sets: &[KeySet<'_>], sources: usize) -> Option<Self> {
         if trees.iter().any(|tree| tree.splits.len() >= BLOCK_LEAVES_MAX) {

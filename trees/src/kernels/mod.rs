@@ -16,6 +16,7 @@ pub use keys::FeatureBytes;
 use keys::{Float, KeySource};
 use walk::WalkKernel;
 
+use crate::heap::{bytes_of, bytes_with};
 use crate::{Ensemble, Precision, Score, TreeError};
 
 const _: () = assert!(BLOCK_ROWS <= walk::ROWS_MAX);
@@ -88,6 +89,14 @@ impl Scorer {
         Ok(Self { kernels, instruction_set: fastest })
     }
 
+    /// The memory of its tables.
+    pub fn heap_bytes(&self) -> usize {
+        match &self.kernels {
+            ByPrecision::Single(kernels) => kernels.heap_bytes(),
+            ByPrecision::Double(kernels) => kernels.heap_bytes(),
+        }
+    }
+
     pub(crate) fn leaf_values(&self) -> usize {
         match &self.kernels {
             ByPrecision::Single(kernels) => kernels.leaves.values.len(),
@@ -108,6 +117,16 @@ impl Scorer {
 }
 
 impl<F: Float> Kernels<F> {
+    fn heap_bytes(&self) -> usize {
+        bytes_of(&self.sources)
+            + bytes_of(&self.leaves.values)
+            + bytes_with(&self.leaves.tables, |table| size_of_val(&**table))
+            + self.walk.heap_bytes()
+            + self.blocks.as_ref().map_or(0, Blocks::heap_bytes)
+            + bytes_of(&self.initial_sums)
+            + bytes_of(&self.scores)
+    }
+
     fn new(ensemble: &Ensemble) -> Result<Self, TreeError> {
         let Flat { sets, sources, trees, leaves } = flatten::<F>(ensemble)?;
         let splits: usize = trees.iter().map(|tree| tree.levels().unwrap_or(&tree.splits).len()).sum();

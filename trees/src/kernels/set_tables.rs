@@ -3,6 +3,7 @@
 
 use super::blocks::{BLOCK_ROWS, Bytes};
 use super::sets::KeySet;
+use crate::heap::{bytes_of, bytes_with};
 
 /// The eighth bit is the sign, which a comparison of bytes would misread.
 const TABLE_SETS_MAX: usize = 7;
@@ -21,6 +22,10 @@ pub(super) struct SetTables {
 }
 
 impl SetTables {
+    pub(super) fn heap_bytes(&self) -> usize {
+        bytes_with(&self.tables, |tables| bytes_with(tables, |table| table.len())) + bytes_of(&self.places)
+    }
+
     /// Returns `None` if the tables would be too large.
     pub(super) fn new(sets: &[KeySet<'_>], sources: usize) -> Option<Self> {
         let mut by_source = vec![Vec::new(); sources];

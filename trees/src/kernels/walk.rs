@@ -6,6 +6,7 @@ use std::ops::Range;
 use super::flatten::{FlatTree, Leaves};
 use super::keys::{FeatureBytes, Float, KeySource};
 use super::sets::KeySet;
+use crate::heap::bytes_of;
 use crate::Branch;
 
 /// Paths that are walked in step, so that their memory accesses overlap.
@@ -45,6 +46,11 @@ pub(super) struct WalkKernel<F: Float> {
 }
 
 impl<F: Float> WalkKernel<F> {
+    pub(super) fn heap_bytes(&self) -> usize {
+        let Self { nodes, leaf_numbers, sets, bits, roots } = self;
+        bytes_of(nodes) + bytes_of(leaf_numbers) + bytes_of(sets) + bytes_of(bits) + bytes_of(roots)
+    }
+
     pub(super) fn new(trees: &[FlatTree<F::Key>], key_sets: &[KeySet<'_>]) -> Self {
         let (places, bits) = packed(key_sets);
         let mut sets = Vec::new();

@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use serde::Deserialize;
 
 use super::file::Number;
+use crate::heap::bytes_of;
 use crate::FeatureBytes;
 
 /// The values of one input column for all rows.
@@ -118,6 +119,15 @@ pub(super) fn number_key(number: f64) -> u64 {
 }
 
 impl Lookup {
+    pub(super) fn heap_bytes(&self) -> usize {
+        match &self.keys {
+            Keys::Strings(keys) => {
+                keys.capacity() * size_of::<(String, u32)>() + keys.keys().map(String::capacity).sum::<usize>()
+            }
+            Keys::Numbers(keys) => keys.capacity() * size_of::<(u64, u32)>(),
+        }
+    }
+
     pub(super) fn has_text_keys(&self) -> bool {
         matches!(self.keys, Keys::Strings(_))
     }
@@ -169,6 +179,10 @@ impl Table {
 }
 
 impl Feature {
+    pub(super) fn heap_bytes(&self) -> usize {
+        bytes_of(&self.ops) + self.table.as_ref().map_or(0, |table| bytes_of(&table.others))
+    }
+
     pub(super) fn number_column(&self) -> Option<usize> {
         self.table.is_none().then_some(self.column)
     }

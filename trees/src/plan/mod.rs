@@ -21,6 +21,7 @@ pub use file::PlanFile;
 pub use probes::Probes;
 use steps::Step;
 
+use crate::heap::{bytes_of, bytes_with};
 use crate::{Ensemble, FeatureBytes, Link, Scorer};
 
 /// The features of this many rows stay in the cache of a core.
@@ -68,6 +69,18 @@ pub struct Output {
 }
 
 impl Plan {
+    /// The memory of its lookups, features and predictors.
+    pub fn heap_bytes(&self) -> usize {
+        let of_member = |member: &Member| {
+            let of_predictor = match &member.predictor {
+                Predictor::Trees { scorer, is_tested } => scorer.heap_bytes() + bytes_of(is_tested),
+                Predictor::Linear { weights, bases } => bytes_of(weights) + bytes_of(bases),
+            };
+            bytes_with(&member.features, Feature::heap_bytes) + of_predictor
+        };
+        bytes_with(&self.lookups, Lookup::heap_bytes) + bytes_with(&self.members, of_member)
+    }
+
     /// Whether the plan reads each column in its own kind. `is_text` has an entry for each.
     pub fn takes(&self, is_text: &[bool]) -> bool {
         let mut features = self.members.iter().flat_map(|member| &member.features);

@@ -279,7 +279,7 @@ impl LoadedVersion {
     /// Estimates the memory of all its sessions, if its files have this size.
     pub(crate) fn memory_bytes(&self, file_bytes: u64) -> u64 {
         let plan = &self.version.plan;
-        file_bytes.max(plan.process_bytes) * plan.copies as u64
+        plan.native_bytes.unwrap_or_else(|| file_bytes.max(plan.process_bytes) * plan.copies as u64)
     }
 
     /// Whether ONNX Runtime runs it on a GPU. A Python model has a process of its own.

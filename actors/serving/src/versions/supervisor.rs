@@ -197,6 +197,7 @@ impl SupervisorState {
             mlflow_form: None,
             input_rules: InputRules::default(),
             process_bytes: 0,
+            native_bytes: None,
             copies: 1,
             queue_defaults: self.queue_defaults,
             cores: self.cores,

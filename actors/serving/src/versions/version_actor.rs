@@ -441,7 +441,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         on_gpu: device.is_gpu(),
     };
     let mode = choose(&plan.settings, facts);
-    plan.process_bytes = session.process_bytes().unwrap_or(0);
+    (plan.process_bytes, plan.native_bytes) = (session.process_bytes().unwrap_or(0), session.native_bytes());
     if on_a_core.is_none() && (!device.is_gpu() || plan.kind == ModelKind::Python) {
         plan.copies = plan.instances_in_all() + if matches!(mode, Mode::Local) { plan.cores } else { 0 };
     }

@@ -50,7 +50,7 @@ pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
 /// The model whose versions the event names.
 pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str> {
     use ModelEvent::{
-        IdleTimeSet, ModelDeleted, OriginSet, PlacementSet, SizeSet, VersionDeleted, VersionFailed,
+        IdleTimeSet, MemorySet, ModelDeleted, OriginSet, PlacementSet, SizeSet, VersionDeleted, VersionFailed,
         VersionReady, VersionRegistered, VersionRetired, VersionRetried,
     };
     let model = match event {
@@ -65,6 +65,7 @@ pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str
             | PlacementSet { model, .. }
             | IdleTimeSet { model, .. }
             | OriginSet { model, .. }
+            | MemorySet { model, .. }
             | SizeSet { model, .. },
         )
         | Event::Route(
@@ -165,6 +166,12 @@ fn of_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> String {
         ModelEvent::OriginSet { model, ordinal, origin } => {
             let run = origin.run.as_ref().map(|run| format!(", run {run}")).unwrap_or_default();
             format!("{model}: {} came from {}{run}", label(*ordinal), origin.address())
+        }
+        ModelEvent::MemorySet { model, ordinal, shared_bytes: 0 } => {
+            format!("{model}: {} runs in processes of its own", label(*ordinal))
+        }
+        ModelEvent::MemorySet { model, ordinal, shared_bytes } => {
+            format!("{model}: {} takes {} MiB in the native engine", label(*ordinal), shared_bytes.div_ceil(1 << 20))
         }
         ModelEvent::SizeSet { model, ordinal, process_bytes } => {
             format!(

@@ -256,6 +256,7 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         label: version.label.to_string(),
         sha256: version.digest.to_string(),
         size_bytes: version.size_bytes,
+        memory_bytes: version.memory_bytes().unwrap_or(0),
         phase: phase.into(),
         reason,
         settings: Some(version_settings::from_stored(&version.settings)),

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
+use starling_domain::placement::MEMORY_RANKS_SINCE;
 use starling_api::version_settings;
 use starling_domain::models::{
     FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, TENSORS_MAX, VersionSettings, WIDE_MODELS_SINCE,
@@ -61,7 +62,7 @@ pub(super) async fn push(
         running.artefacts.upload(announced.size_bytes).await.map_err(|error| artefact_status(&error))?;
     receive(&mut upload, parts, announced.size_bytes).await?;
     let settings = announced.settings;
-    let Inspection { signature, notice, process_bytes } =
+    let Inspection { signature, notice, process_bytes, native_bytes } =
         inspect(&node, running, &caller, &mut upload, settings).await?;
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
@@ -82,10 +83,7 @@ pub(super) async fn push(
         Some(origin) => keep_origin(running, &caller, &pushed, origin).await,
         None => None,
     };
-    let unmeasured = match process_bytes {
-        Some(process_bytes) => keep_size(running, &caller, &pushed, process_bytes).await,
-        None => None,
-    };
+    let unmeasured = keep_size(running, &caller, &pushed, process_bytes, native_bytes).await;
     let notice = Some(notice).filter(|notice| !notice.is_empty());
     let notices = [replaced, notice, forgotten, unmeasured, lack_of_memory(running, &pushed)];
     Ok(PushVersionResponse { notice: notices.into_iter().flatten().collect::<Vec<_>>().join("; "), ..pushed })
@@ -109,15 +107,26 @@ async fn keep_origin(
     Some(format!("where it came from is not kept: {refused}"))
 }
 
-/// Records the size of a version's process for placement. Returns a notice if that fails.
+/// Records the measured memory of a version for placement. Returns a notice if that fails.
 async fn keep_size(
     running: &RunningNode,
     caller: &Caller,
     pushed: &PushVersionResponse,
-    process_bytes: u64,
+    process_bytes: Option<u64>,
+    native_bytes: Option<u64>,
 ) -> Option<String> {
+    // A model of ONNX Runtime counts with the size of its files.
+    process_bytes.or(native_bytes)?;
     let (model, ordinal) = (pushed.model.parse().ok()?, Ordinal::new(pushed.ordinal));
-    let command = Command::Model(ModelCommand::SetSize { model, ordinal, process_bytes });
+    // With `SetMemory`, nodes may refuse a version for its size. That must not begin because a push was repeated.
+    let is_binding = pushed.changed && running.consensus.applied().state.feature_level >= MEMORY_RANKS_SINCE;
+    let command = Command::Model(match is_binding {
+        true => {
+            let (process_bytes, shared_bytes) = (process_bytes.unwrap_or(0), native_bytes.unwrap_or(0));
+            ModelCommand::SetMemory { model, ordinal, process_bytes, shared_bytes }
+        }
+        false => ModelCommand::SetSize { model, ordinal, process_bytes: process_bytes? },
+    });
     let request_id = RequestId::new(Uuid::now_v7());
     match running.consensus.propose(&caller.principal, request_id, command, caller.timeout).await.err()? {
         // Older members do not place by size.

@@ -91,7 +91,7 @@ pub(super) async fn submit(node: &Node, caller: &Caller, write: AdminWrite) -> R
 fn model_of<'a>(command: &'a Command, state: &'a State) -> Result<&'a str, Status> {
     use ModelCommand::{
         DeleteModel, DeleteVersion, MarkFailed, MarkReady, Recall, RegisterVersion, SetOrigin, SetPlacement,
-        SetSize,
+        SetMemory, SetSize,
     };
     Ok(match command {
         Command::Model(
@@ -103,6 +103,7 @@ fn model_of<'a>(command: &'a Command, state: &'a State) -> Result<&'a str, Statu
             | DeleteModel { model }
             | SetPlacement { model, .. }
             | SetOrigin { model, .. }
+            | SetMemory { model, .. }
             | SetSize { model, .. },
         )
         | Command::Route(RouteCommand::Set { model, .. } | RouteCommand::Configure { model, .. }) => {
