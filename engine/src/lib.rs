@@ -20,6 +20,7 @@ pub mod input_lengths;
 mod library_search;
 pub mod local_model;
 pub mod memory;
+pub mod process_groups;
 pub mod message_tensors;
 mod named_axes;
 pub mod named_classes;

@@ -439,7 +439,7 @@ impl LocalModel {
         };
         session.fill(requests);
         let ran = session.run(&self.stop);
-        let has_raised = ran.is_err() && session.process_bytes().is_some() && session.loss().is_none();
+        let has_raised = ran.is_err() && session.has_process() && session.loss().is_none();
         let is_replaced = self.sessions.give_back(session);
         Some(match ran {
             // Rows that raise any exception or end the process are found like those that the model refuses.

@@ -1,8 +1,6 @@
-//! Reads from the files of Linux how much memory a process takes, and how much it may take.
+//! Reads from the files of Linux how much memory this process may take, and how much its control group uses.
 
 use std::path::{Path, PathBuf};
-
-use rustix::process::Pid;
 
 pub const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
@@ -31,12 +29,6 @@ pub fn group_memory() -> Option<GroupMemory> {
 
 fn machine_bytes() -> Option<u64> {
     field(&read(Path::new("/proc/meminfo")), "MemTotal:").map(|kibibytes| kibibytes as u64 * 1024)
-}
-
-/// Memory that a process takes; `None` if there is none of this number.
-pub fn resident_bytes(process: Pid) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", process.as_raw_pid())).ok()?;
-    field(&status, "VmRSS:").map(|kibibytes| kibibytes as u64 * 1024)
 }
 
 /// Reads both versions of control groups. A container may see its own group as `root` although `membership` has the

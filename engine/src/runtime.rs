@@ -26,6 +26,7 @@ use super::session_options;
 use super::signature::{self, Inspection};
 use super::trees::TREE_ENGINE_SINCE;
 use crate::gpu_options::GpuOptions;
+use crate::process_groups::ProcessGroups;
 use crate::tensorrt::{EnginePlan, RunRows};
 use crate::{LoadError, VersionKey};
 
@@ -40,6 +41,8 @@ pub struct OnnxRuntime {
     pub(super) log: Arc<RuntimeLog>,
     /// Counts the texts that were cut for the sessions of one version; `None` outside a node.
     pub(super) texts_cut: Option<IntCounter>,
+    /// The processes of the sessions of one version.
+    pub processes: ProcessGroups,
     /// Set once the first session of a Python model is open.
     pub(super) compilation: Option<Arc<Compilation>>,
     /// For a push, the lowest feature level in the cluster; else that of this release.
@@ -149,7 +152,7 @@ impl OnnxRuntime {
     /// carry the name of the version.
     pub fn for_version(&self, version: VersionKey, texts_cut: IntCounter) -> Self {
         let log = Arc::new(RuntimeLog::about(version));
-        Self { log, texts_cut: Some(texts_cut), ..self.clone() }
+        Self { log, texts_cut: Some(texts_cut), processes: ProcessGroups::default(), ..self.clone() }
     }
 
     /// Returns the same library for opening a version that was registered with this signature, perhaps by an
@@ -316,6 +319,7 @@ fn load(path: &Path) -> Result<OnnxRuntime, String> {
         runtime_options: Arc::default(),
         log: Arc::default(),
         texts_cut: None,
+        processes: ProcessGroups::default(),
         compilation: None,
         lowest_level: FEATURE_LEVEL_SUPPORTED,
         has_tree_engine: true,

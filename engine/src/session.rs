@@ -363,7 +363,11 @@ impl ModelSession {
         }
     }
 
-    /// Memory that the session's own process takes; `None` if it runs in this process.
+    pub fn has_process(&self) -> bool {
+        matches!(self.engine, Engine::Python(_))
+    }
+
+    /// Memory that the session's own processes take; `None` if it runs in this process.
     pub fn process_bytes(&self) -> Option<u64> {
         match &self.engine {
             Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => None,

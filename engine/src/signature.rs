@@ -83,7 +83,7 @@ pub(crate) fn read(
     let unused_code = bundle::unused_code(path).map(str::to_owned);
     let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_code, unused_names];
     notices.extend(session.warnings().iter().cloned().map(Some));
-    if settings.max_memory_bytes.is_some() && session.process_bytes().is_none() {
+    if settings.max_memory_bytes.is_some() && !session.has_process() {
         let is_loaded_by_python =
             session.is_compiled() && matches!(ModelKind::of(path), Ok(ModelKind::Python));
         notices.push(Some(match is_loaded_by_python {
@@ -103,7 +103,7 @@ pub(crate) fn read(
     }
     golden::try_on(runtime, &mut session, &signature, path)?;
     if runtime.registered().is_none() {
-        if session.is_compiled() || session.process_bytes().is_some() {
+        if session.is_compiled() || session.has_process() {
             trees::check_load_is_sound(path, &signature)?;
         }
         let gpu_options = GpuOptions::read(path)?;

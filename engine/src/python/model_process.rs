@@ -20,6 +20,7 @@ use starling_reason::Reason;
 use super::model_log::ModelLog;
 use super::run_folder::RunFolder;
 use crate::VersionKey;
+use crate::process_groups::{Membership, ProcessGroups, group_bytes};
 
 /// Longest time that a killed process takes to end, unless the system itself hangs.
 const ENDING_TIME_MAX: Duration = Duration::from_secs(5);
@@ -30,6 +31,7 @@ pub(crate) struct ModelProcess {
     fate: Arc<Fate>,
     /// The kernel kills the group when no process holds this end of the pipe any more.
     _lifeline: PipeWriter,
+    _membership: Membership,
 }
 
 struct Fate {
@@ -57,6 +59,7 @@ impl ModelProcess {
         memory: BorrowedFd<'_>,
         folder: RunFolder,
         about: Option<VersionKey>,
+        groups: &ProcessGroups,
     ) -> io::Result<(Arc<Self>, UnixStream)> {
         let (socket, its_socket) = UnixStream::pair()?;
         let (its_lifeline, lifeline) = io::pipe()?;
@@ -66,7 +69,8 @@ impl ModelProcess {
         let child = spawn(command, its_socket, its_output)?;
         let group = Pid::from_child(&child);
         let fate = Arc::new(Fate { state: Mutex::default(), ended: Condvar::new() });
-        let process = Self { group, fate: Arc::clone(&fate), _lifeline: lifeline };
+        let membership = groups.add(group.as_raw_pid());
+        let process = Self { group, fate: Arc::clone(&fate), _lifeline: lifeline, _membership: membership };
         let watched = socket.try_clone()?;
         thread::Builder::new().name("python watch".to_owned()).spawn(move || {
             fate.watch(child, &log, folder);
@@ -109,9 +113,9 @@ impl ModelProcess {
         self.fate.state.lock().ending.clone()
     }
 
-    /// Memory of the process without that of its children; 0 if it has ended.
+    /// Memory of the process and its children; 0 if it has ended. Reads a file of every process of the machine.
     pub(super) fn memory_bytes(&self) -> u64 {
-        crate::memory::resident_bytes(self.group).unwrap_or_default()
+        group_bytes(self.group.as_raw_pid())
     }
 
     /// Has `act` called with the reason if the process ends before this is dropped.

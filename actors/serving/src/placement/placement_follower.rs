@@ -5,6 +5,7 @@
 //! [`placement_plan`]: super::placement_plan
 
 mod making_room;
+mod measuring;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use tokio::task::{Id as TaskId, JoinError, JoinSet};
 use tokio::time::Instant;
 
 use self::making_room::{Admission, is_needed_now, loading_bytes};
+use self::measuring::Measuring;
 use super::load::{load, with_node_defaults};
 use super::memory_budget::MemoryUse;
 use super::model_changes::ModelChanges;
@@ -134,8 +136,8 @@ struct Entry {
     backoff: Backoff,
     refusals: u32,
     file_bytes: u64,
-    /// The memory that it took when it was last loaded; 0 before that.
-    loaded_bytes: u64,
+    /// The memory that it took when it was last measured; `None` before its first load.
+    measured_bytes: Option<u64>,
 }
 
 /// What this node has and wants under the name of one model.
@@ -166,8 +168,9 @@ struct Work {
     tickets_given: u64,
     loads_running: usize,
     memory: MemoryUse,
-    /// Whether a load has ended since the budget was last checked.
-    has_loaded: bool,
+    measuring: Measuring,
+    /// Whether a version has been measured since the budget was last checked.
+    has_grown: bool,
     /// Versions that became [`Recent::Since`], the oldest first.
     recent: VecDeque<(ModelName, VersionId)>,
     tasks: JoinSet<Done>,
@@ -295,7 +298,7 @@ impl PlacementFollower {
                 self.replan(&mut work, &input, &model, now);
                 work.supersede_recent_versions();
             }
-            if std::mem::take(&mut work.has_loaded) {
+            if std::mem::take(&mut work.has_grown) {
                 self.return_to_budget(&mut work, &input);
             }
             self.begin_loads(&mut work, &input);
@@ -318,6 +321,7 @@ impl PlacementFollower {
                     Err(_) => return,
                 },
                 Some(finished) = work.tasks.join_next_with_id() => self.note(&mut work, finished),
+                sizes = work.measuring.next() => work.note_sizes(sizes),
                 () = self.usage.added() => {}
                 () = sleep_until(next_due) => {}
             }
@@ -433,7 +437,7 @@ impl PlacementFollower {
             backoff: Backoff::new(RETRY_WAIT_MIN, RETRY_WAIT_MAX),
             refusals: 0,
             file_bytes: order.version.size_bytes,
-            loaded_bytes: 0,
+            measured_bytes: None,
         });
         let number = if let Phase::Queued(ticket) = entry.phase {
             work.queue.remove(&ticket);
@@ -528,9 +532,11 @@ impl PlacementFollower {
         work.memory.set(id, 0);
         match done {
             Done::Load(Ok(version)) => {
-                entry.loaded_bytes = version.memory_bytes(entry.file_bytes);
-                work.memory.set(id, entry.loaded_bytes);
-                work.has_loaded = true;
+                let bytes = version.memory_bytes(entry.file_bytes);
+                entry.measured_bytes = Some(bytes);
+                work.memory.set(id, bytes);
+                work.measuring.add(name.clone(), id, version.processes());
+                work.has_grown = true;
                 tracing::info!(model = %entry.key.model, ordinal = %entry.key.ordinal, "version is loaded");
                 self.local.insert(id, &version);
                 entry.phase = Phase::Loaded {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
+use starling_engine::process_groups::ProcessGroups;
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
 use starling_engine::bundle::ModelKind;
@@ -280,6 +281,11 @@ impl LoadedVersion {
     pub(crate) fn memory_bytes(&self, file_bytes: u64) -> u64 {
         let plan = &self.version.plan;
         plan.native_bytes.unwrap_or_else(|| file_bytes.max(plan.process_bytes) * plan.copies as u64)
+    }
+
+    /// Empty unless Python runs it.
+    pub(crate) fn processes(&self) -> &ProcessGroups {
+        &self.version.plan.runtime.processes
     }
 
     /// Whether ONNX Runtime runs it on a GPU. A Python model has a process of its own.

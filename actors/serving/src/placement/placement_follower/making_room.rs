@@ -20,7 +20,7 @@ pub(super) enum Admission {
 
 /// While a model is loaded, its file and its session are both in memory.
 pub(super) fn loading_bytes(entry: &Entry) -> u64 {
-    entry.file_bytes + entry.file_bytes.max(entry.loaded_bytes)
+    entry.file_bytes + entry.file_bytes.max(entry.measured_bytes.unwrap_or(0))
 }
 
 fn is_on_demand(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) -> bool {
@@ -56,7 +56,7 @@ impl PlacementFollower {
         }
         // A version that has run here is not refused now that its true size is known.
         budget.is_strict &=
-            work.entry(&order.key.model, order.id).is_none_or(|entry| entry.loaded_bytes == 0);
+            work.entry(&order.key.model, order.id).is_none_or(|entry| entry.measured_bytes.is_none());
         let held = self.held(work, input);
         let Room::After(unloads) = make_room(budget, needed, &held) else {
             let fixed: u64 =

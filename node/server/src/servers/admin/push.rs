@@ -119,7 +119,7 @@ async fn keep_size(
     process_bytes.or(native_bytes)?;
     let (model, ordinal) = (pushed.model.parse().ok()?, Ordinal::new(pushed.ordinal));
     // With `SetMemory`, nodes may refuse a version for its size. That must not begin because a push was repeated.
-    let is_binding = pushed.changed && running.consensus.applied().state.feature_level >= MEMORY_RANKS_SINCE;
+    let is_binding = pushed.changed && running.consensus.applied().state.cluster.feature_level >= MEMORY_RANKS_SINCE;
     let command = Command::Model(match is_binding {
         true => {
             let (process_bytes, shared_bytes) = (process_bytes.unwrap_or(0), native_bytes.unwrap_or(0));
