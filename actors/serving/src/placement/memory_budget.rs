@@ -1,10 +1,12 @@
-//! Decides whether a load fits into this node's memory for models, and which idle versions make room for it. Pure.
+//! Decides whether a load fits into this node's memory for models, and which versions make room for it. Pure.
 
 use std::collections::HashMap;
 
-use starling_domain::FeatureLevel;
+use starling_domain::{FeatureLevel, Ordinal};
 use tokio::time::Instant;
 
+use super::footprint::{Footprint, Residents};
+use super::rank::Turn;
 use crate::routing::routing_table::VersionId;
 
 /// Feature level from which nodes tell each other which versions their requests wait for. Without that, a version
@@ -56,88 +58,64 @@ impl MemoryUse {
     }
 }
 
-/// When a version gives its memory back.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Decides whether a version may have memory at all. `residents` are loaded or being loaded, and are never unloaded.
+/// `waiting` are queued to join them, and those with an earlier turn go first. So the result does not depend on the
+/// order of the loads. The error has the bytes that leave no room.
+pub(super) fn claim(
+    budget: u64,
+    mut residents: Residents,
+    mut waiting: Vec<(Turn, Footprint)>,
+    (turn, footprint): (Turn, Footprint),
+) -> Result<(), u64> {
+    waiting.retain(|(other, _)| *other < turn);
+    waiting.sort_unstable_by_key(|(turn, _)| *turn);
+    for (_, earlier) in waiting {
+        if residents.fit_with(earlier, budget) {
+            residents.add(earlier);
+        }
+    }
+    if residents.fit_with(footprint, budget) { Ok(()) } else { Err(residents.bytes()) }
+}
+
+/// When a version gives its memory back. Of those that may be unloaded, the least goes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Hold {
-    /// It has no idle time, or is in a rollout.
-    Fixed,
+    /// It has no traffic. A newer version is more likely to be needed for a rollback.
+    Spare(Ordinal),
+    /// It has an idle time, and was last used at this time.
+    Idle(Instant),
+    Unloading,
     /// It is being loaded, or a push or a request waits for it.
     Busy,
-    Unloading,
-    /// It may be unloaded, and was last used at this time.
-    Idle(Instant),
+    Fixed,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Room {
     /// Unload these versions, which may be none, and ask again after the next change.
     After(Vec<VersionId>),
-    /// Everything that can go has gone.
-    Lacking,
+    /// Everything that can go has gone, and no other load runs.
+    Exhausted,
 }
 
 /// Makes room for `needed` bytes that do not fit beside the `held` versions.
-pub(super) fn make_room(budget: MemoryBudget, needed: u64, held: &[(VersionId, u64, Hold)]) -> Room {
-    let sum = |counts: fn(Hold) -> bool| held.iter().filter(|it| counts(it.2)).map(|it| it.1).sum::<u64>();
-    if budget.is_strict && sum(|hold| hold == Hold::Fixed) + needed > budget.bytes {
-        return Room::Lacking;
-    }
+pub(super) fn make_room(budget: u64, needed: u64, held: &[(VersionId, u64, Hold)]) -> Room {
     if held.iter().all(|(_, _, hold)| *hold == Hold::Fixed) {
-        return Room::Lacking;
+        return Room::Exhausted;
     }
-    let mut idle: Vec<(Instant, VersionId, u64)> = held
-        .iter()
-        .filter_map(
-            |&(id, bytes, hold)| if let Hold::Idle(used) = hold { Some((used, id, bytes)) } else { None },
-        )
-        .collect();
-    idle.sort_unstable();
-    let mut excess = (sum(|hold| hold != Hold::Unloading) + needed).saturating_sub(budget.bytes);
+    let mut may_go: Vec<_> = held.iter().filter(|(_, _, hold)| *hold < Hold::Unloading).collect();
+    may_go.sort_unstable_by_key(|(id, _, hold)| (*hold, *id));
+    let staying = held.iter().filter(|(_, _, hold)| *hold != Hold::Unloading).map(|(_, bytes, _)| *bytes);
+    let mut excess = staying.fold(needed, u64::saturating_add).saturating_sub(budget);
     let mut unloads = Vec::new();
-    for (_, id, bytes) in idle {
+    for (id, bytes, _) in may_go {
         if excess > 0 {
-            unloads.push(id);
-            excess = excess.saturating_sub(bytes);
+            unloads.push(*id);
+            excess = excess.saturating_sub(*bytes);
         }
     }
     Room::After(unloads)
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use starling_domain::Ordinal;
-
-    use super::*;
-
-    #[test]
-    fn the_default_leaves_room_for_the_node_itself() {
-        for (limit, bytes) in [(300_u64, 150), (700, 444), (10_240, 8_192)] {
-            assert_eq!(
-                MemoryBudget::new(0, Some(limit << 20)),
-                MemoryBudget { bytes: bytes << 20, is_strict: false }
-            );
-        }
-        assert_eq!(MemoryBudget::new(7, Some(1)), MemoryBudget { bytes: 7, is_strict: true });
-    }
-
-    #[test]
-    fn the_least_recently_used_versions_go_and_no_more_than_needed() {
-        let id = |model_id| VersionId { model_id, ordinal: Ordinal::new(1) };
-        let began = Instant::now();
-        let idle = |seconds| Hold::Idle(began + Duration::from_secs(seconds));
-        let room = |is_strict, needed, holds: &[Hold]| {
-            let held: Vec<_> = (0..).zip(holds).map(|(number, hold)| (id(number), 25, *hold)).collect();
-            make_room(MemoryBudget { bytes: 100, is_strict }, needed, &held)
-        };
-        let after = |numbers: &[u64]| Room::After(numbers.iter().copied().map(id).collect());
-        let mixed = [Hold::Fixed, idle(3), idle(1), idle(2)];
-        assert_eq!(room(true, 26, &mixed), after(&[2, 3]));
-        assert_eq!(room(true, 26, &[Hold::Busy, idle(3), Hold::Unloading, idle(2)]), after(&[3]));
-        assert_eq!(room(true, 26, &[Hold::Busy; 3]), after(&[]));
-        assert_eq!(room(true, 76, &mixed), Room::Lacking, "nothing is unloaded in vain");
-        assert_eq!(room(false, 76, &mixed), after(&[2, 3, 1]), "the load will go ahead");
-        assert_eq!(room(false, 76, &[Hold::Fixed]), Room::Lacking);
-    }
-}
+mod tests;

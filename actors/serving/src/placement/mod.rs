@@ -2,6 +2,7 @@
 
 pub mod absence;
 pub mod assignment;
+mod footprint;
 pub(super) mod hand_over;
 mod load;
 pub(super) mod memory_budget;
@@ -11,6 +12,7 @@ pub mod nodes;
 mod packing;
 pub mod placement_follower;
 pub mod placement_plan;
+mod rank;
 pub mod readiness;
 pub mod readiness_view;
 mod readiness_wire;

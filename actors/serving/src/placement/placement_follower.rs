@@ -7,6 +7,7 @@
 mod making_room;
 mod measuring;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use starling_timing::Backoff;
 use tokio::task::{Id as TaskId, JoinError, JoinSet};
 use tokio::time::Instant;
 
-use self::making_room::{Admission, is_needed_now, loading_bytes};
+use self::making_room::{Admission, is_needed_now};
 use self::measuring::Measuring;
 use super::load::{load, with_node_defaults};
 use super::memory_budget::MemoryUse;
@@ -30,6 +31,7 @@ use super::nodes::{NodeWatch, PlacementNodes};
 use super::placement_plan::{
     LoadOrder, LocalPhase, LocalState, PlacementInput, PlacementPlan, Urgency, plan,
 };
+use super::rank::{Rank, Turn};
 use super::readiness::ReadinessBoard;
 use super::readiness_view::{LoadFailure, NodeReadiness};
 use super::timers::{Timers, sleep_until};
@@ -99,7 +101,27 @@ pub(crate) struct PlacementFollower {
 }
 
 /// Position in the queue of loads.
-type Ticket = (Urgency, u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Ticket {
+    is_unrequested: bool,
+    is_without_traffic: bool,
+    urgency: Urgency,
+    /// The largest files load first, while most memory is free.
+    file_bytes: Reverse<u64>,
+    number: u64,
+}
+
+impl Ticket {
+    fn of(order: &LoadOrder, number: u64) -> Self {
+        Self {
+            is_unrequested: order.urgency != Urgency::Requested,
+            is_without_traffic: !matches!(order.turn.rank, Rank::Fixed | Rank::Idle),
+            urgency: order.urgency,
+            file_bytes: Reverse(order.version.size_bytes),
+            number,
+        }
+    }
+}
 
 enum Phase {
     Queued(Ticket),
@@ -138,6 +160,10 @@ struct Entry {
     file_bytes: u64,
     /// The memory that it took when it was last measured; `None` before its first load.
     measured_bytes: Option<u64>,
+    /// As it was when the version was last queued.
+    turn: Turn,
+    /// Whether memory was short for it, and it has not been loaded since.
+    has_given_way: bool,
 }
 
 /// What this node has and wants under the name of one model.
@@ -169,6 +195,8 @@ struct Work {
     loads_running: usize,
     memory: MemoryUse,
     measuring: Measuring,
+    /// Versions whose load has ended since the last round.
+    just_loaded: Vec<(ModelName, VersionId)>,
     /// Whether a version has been measured since the budget was last checked.
     has_grown: bool,
     /// Versions that became [`Recent::Since`], the oldest first.
@@ -294,6 +322,7 @@ impl PlacementFollower {
                 nodes: &known_nodes,
                 view: &known,
             };
+            self.refuse_oversized_pushes(&mut work, &input);
             while let Some(model) = work.changed.pop_first() {
                 self.replan(&mut work, &input, &model, now);
                 work.supersede_recent_versions();
@@ -386,6 +415,10 @@ impl PlacementFollower {
         self.carry_out(work, &mut model, plan(input, name, &local), now);
         for (id, entry) in &model.entries {
             entry.add_to(&mut work.report, *id);
+            // Without an idle time, only this tells requests that the version is worth waiting for.
+            if entry.has_given_way && idle.is_zero() && !matches!(entry.phase, Phase::Failed { .. }) {
+                work.report.displaced.insert(*id);
+            }
             due.extend(entry.next_due(idle, now));
         }
         work.report.in_use.extend(model.in_use.iter().copied());
@@ -413,7 +446,7 @@ impl PlacementFollower {
             let Phase::Loaded { release_at, .. } = &mut entry.phase else { continue };
             *release_at = plan.release.contains(id).then(|| release_at.unwrap_or(now + RELEASE_GRACE));
             if plan.withdraw.contains(id) || release_at.is_some_and(|at| at <= now) {
-                self.begin_unload(work, *id, entry, Done::Unload);
+                self.begin_unload(work, *id, entry, Done::Unload, None);
             }
         }
     }
@@ -438,10 +471,12 @@ impl PlacementFollower {
             refusals: 0,
             file_bytes: order.version.size_bytes,
             measured_bytes: None,
+            turn: order.turn,
+            has_given_way: false,
         });
         let number = if let Phase::Queued(ticket) = entry.phase {
             work.queue.remove(&ticket);
-            ticket.1
+            ticket.number
         } else if let Some(rest) = self.crashes.cooldown(&order.key, std::time::Instant::now()) {
             tracing::warn!(model = %order.key.model, version = %order.version.label, reason = rest.reason, "version is not loaded");
             let failure = LoadFailure { reason: rest.reason.clone(), refused: false };
@@ -451,8 +486,9 @@ impl PlacementFollower {
             work.tickets_given += 1;
             work.tickets_given
         };
-        entry.phase = Phase::Queued((order.urgency, number));
-        work.queue.insert((order.urgency, number), order);
+        let ticket = Ticket::of(&order, number);
+        (entry.phase, entry.turn) = (Phase::Queued(ticket), order.turn);
+        work.queue.insert(ticket, order);
     }
 
     fn begin_loads(&self, work: &mut Work, input: &PlacementInput<'_>) {
@@ -462,15 +498,14 @@ impl PlacementFollower {
                 return;
             }
             let (ticket, order) = (*ticket, order.clone());
-            let needed = work.entry(&order.key.model, order.id).map_or(0, |entry| loading_bytes(entry));
-            let admission = self.admit(work, input, &order, needed);
+            let admission = self.admit(work, input, &order);
             if admission == Admission::Wait {
                 return;
             }
             work.queue.remove(&ticket);
             let Some(entry) = work.entry(&order.key.model, order.id) else { continue };
             if admission == Admission::LeaveOut {
-                entry.phase = Phase::Displaced;
+                (entry.phase, entry.has_given_way) = (Phase::Displaced, true);
                 work.changed.insert(order.key.model);
                 continue;
             }
@@ -480,7 +515,7 @@ impl PlacementFollower {
                 work.spawn(order.key.model, order.id, async { Done::Load(Err(failure)) });
                 continue;
             }
-            work.memory.set(order.id, needed);
+            work.memory.set(order.id, work.footprint_of(&order).while_loading());
             tracing::info!(model = %order.key.model, version = %order.version.label, "loading version");
             let (artefacts, host, timeout) =
                 (self.artefacts.clone(), self.host.clone(), self.config.load_timeout);
@@ -495,16 +530,15 @@ impl PlacementFollower {
         }
     }
 
-    fn begin_unload(&self, work: &mut Work, id: VersionId, entry: &mut Entry, done: Done) {
+    /// `last_request` is the time since which no request was given to the version, if that is known.
+    fn begin_unload(&self, work: &mut Work, id: VersionId, entry: &mut Entry, done: Done, last_request: Option<Instant>) {
         entry.phase = Phase::Unloading;
         tracing::info!(model = %entry.key.model, ordinal = %entry.key.ordinal, "unloading version");
         self.local.remove(id);
         self.explaining.release(id);
         let host = self.host.clone();
         let key = entry.key.clone();
-        let makes_room = matches!(done, Done::Displacement);
-        // A request notes its use before it looks for the version, and only those for idle models do.
-        let last_request = self.usage.last_used(id).filter(|_| makes_room).unwrap_or_else(Instant::now);
+        let (makes_room, last_request) = (!matches!(done, Done::Unload), last_request.unwrap_or_else(Instant::now));
         work.spawn(key.model.clone(), id, async move {
             tokio::time::sleep_until(last_request + QUIESCE).await;
             if tokio::time::timeout(UNLOAD_TIMEOUT, host.unload(&key)).await.is_err() {
@@ -536,7 +570,8 @@ impl PlacementFollower {
                 entry.measured_bytes = Some(bytes);
                 work.memory.set(id, bytes);
                 work.measuring.add(name.clone(), id, version.processes());
-                work.has_grown = true;
+                work.just_loaded.push((name.clone(), id));
+                (work.has_grown, entry.has_given_way) = (true, false);
                 tracing::info!(model = %entry.key.model, ordinal = %entry.key.ordinal, "version is loaded");
                 self.local.insert(id, &version);
                 entry.phase = Phase::Loaded {
@@ -548,6 +583,7 @@ impl PlacementFollower {
                 entry.refusals = 0;
             }
             Done::Load(Err(mut failure)) => {
+                entry.has_given_way = false;
                 entry.refusals += u32::from(failure.refused);
                 failure.refused &= entry.refusals >= REFUSALS_BELIEVED;
                 let wait = entry.backoff.next_wait();

@@ -18,6 +18,7 @@ use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
 use starling_engine::VersionKey;
 
 use super::nodes::PlacementNodes;
+use super::rank::{Turn, has_traffic, rank, turns};
 use super::readiness_view::ReadinessView;
 use crate::routing::routing_table::VersionId;
 
@@ -72,6 +73,7 @@ pub struct LoadOrder {
     /// The version as it stands in the log.
     pub version: Arc<Version>,
     pub urgency: Urgency,
+    pub turn: Turn,
 }
 
 /// Changes that are due now.
@@ -129,18 +131,13 @@ pub fn loads_on_demand(state: &State, model: &Model, ordinal: Ordinal) -> bool {
 }
 
 pub(super) fn routed_and_newest(state: &State, model: &Model) -> Vec<Ordinal> {
-    let route = state.routes.get(model.name.as_str());
-    let rolled_out = state.rollouts.owner_of(&model.name).map(|rollout| rollout.versions());
-    let in_route = |ordinal: Ordinal| {
-        route.is_some_and(|route| route.names(ordinal))
-            || rolled_out.as_ref().is_some_and(|versions| versions.contains(&ordinal))
-    };
+    let in_route = |ordinal: Ordinal| has_traffic(state, model, ordinal);
     let may_be_loaded = |version: &&Arc<Version>| !matches!(version.phase, Phase::Failed(_) | Phase::Retired);
     let versions = || model.versions.values().filter(may_be_loaded);
     let routed = versions().map(|version| version.ordinal).filter(|ordinal| in_route(*ordinal));
     // A recalled version comes first, because the user who recalled it waits for it.
-    let rank = |version: &Arc<Version>| (version.phase == Phase::Registered, version.ordinal);
-    let mut others: Vec<_> = versions().filter(|version| !in_route(version.ordinal)).map(rank).collect();
+    let recency = |version: &Arc<Version>| (version.phase == Phase::Registered, version.ordinal);
+    let mut others: Vec<_> = versions().filter(|version| !in_route(version.ordinal)).map(recency).collect();
     others.sort_unstable_by(|left, right| right.cmp(left));
     let newest = others.into_iter().take(VERSIONS_KEPT_WARM_MAX).map(|(_, ordinal)| ordinal);
     routed.chain(newest).collect()
@@ -184,8 +181,12 @@ fn plan_wanted(
     plan: &mut PlacementPlan,
 ) -> BTreeSet<VersionId> {
     let mut wanted = BTreeSet::new();
-    for ordinal in wanted_versions(input.state, model, input.view) {
-        let Some(version) = model.versions.get(&ordinal) else { continue };
+    let ordinals = wanted_versions(input.state, model, input.view);
+    let by_age = ordinals.iter().collect::<BTreeSet<_>>().into_iter().filter_map(|it| model.versions.get(it));
+    let turns = turns(model, by_age.map(|version| (rank(input.state, model, version), &**version)));
+    let turns: BTreeMap<Ordinal, Turn> = turns.map(|(turn, version)| (version.ordinal, turn)).collect();
+    for &ordinal in &ordinals {
+        let Some((version, &turn)) = model.versions.get(&ordinal).zip(turns.get(&ordinal)) else { continue };
         let id = VersionId { model_id: model.id, ordinal };
         let phase = local.versions.get(&id);
         let placed = input.nodes.of(model, ordinal);
@@ -208,7 +209,7 @@ fn plan_wanted(
         let skips_turn = phase == Some(&LocalPhase::Queued) || urgency == Urgency::Requested;
         if skips_turn || is_our_turn(input, local, &placed, id) {
             let key = VersionKey { model: model.name.clone(), ordinal };
-            plan.load.push(LoadOrder { id, key, version: Arc::clone(version), urgency });
+            plan.load.push(LoadOrder { id, key, version: Arc::clone(version), urgency, turn });
         } else {
             plan.waits_for_turn = true;
         }

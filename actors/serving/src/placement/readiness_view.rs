@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
-use starling_domain::NodeId;
 use starling_domain::changes::differences;
+use starling_domain::{NodeId, Phase};
 use starling_engine::named_classes::NamedClasses;
 use tokio_util::sync::CancellationToken;
 
@@ -47,7 +47,8 @@ pub struct NodeReadiness {
     pub in_use: OrdSet<VersionId>,
     /// Versions that requests at this node are waiting for.
     pub awaited: OrdSet<VersionId>,
-    /// Versions that are in use, but that this node has no memory for until a request waits for them.
+    /// Versions that this node has no memory for until a request waits for them. Without an idle time, a version stays
+    /// among them while it is loaded again.
     pub displaced: OrdSet<VersionId>,
 }
 
@@ -245,7 +246,12 @@ impl ReadinessView {
     pub fn is_available_on_demand(&self, version: &RoutedVersion) -> bool {
         let id = version.id;
         let is_loading = || self.nodes().any(|node_id| self.is_loading(node_id, id));
-        version.loads_on_demand && self.holders(id).is_empty() && (self.failure(id).is_none() || is_loading())
+        let has_given_way = || self.nodes().any(|node_id| self.is_displaced(node_id, id));
+        self.holders(id).is_empty()
+            && match version.loads_on_demand {
+                true => self.failure(id).is_none() || is_loading(),
+                false => version.version.phase == Phase::Ready && has_given_way(),
+            }
     }
 
     /// Whether a request for the version can be answered, at once or after it has been loaded on demand.

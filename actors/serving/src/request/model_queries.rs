@@ -227,7 +227,7 @@ impl Inference {
         self.inner.board.view().holders(version.id).iter().map(|holder| holder.node_id).collect()
     }
 
-    /// Whether the version is unloaded because it has had no requests.
+    /// Whether the version is unloaded because it has had no requests, or has given way to others.
     pub fn is_idle(&self, model: &str, ordinal: u64) -> bool {
         let (table, view) = (self.inner.routing.table(), self.inner.board.view());
         let version = table.model(model).and_then(|model| model.version(Ordinal::new(ordinal)));

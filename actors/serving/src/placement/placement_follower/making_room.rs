@@ -1,10 +1,12 @@
 //! Keeps the loads of the follower within the node's memory budget.
 
-use starling_domain::{ModelName, Phase as VersionPhase};
+use starling_domain::{ModelName, Version};
 
 use super::{Done, Entry, Phase, PlacementFollower, Work};
-use crate::placement::memory_budget::{BUDGET_SINCE, Hold, Room, make_room};
-use crate::placement::placement_plan::{LoadOrder, PlacementInput, loads_on_demand};
+use crate::placement::footprint::{Footprint, Residents, binding_footprint, footprint};
+use crate::placement::memory_budget::{BUDGET_SINCE, Hold, Room, claim, make_room};
+use crate::placement::placement_plan::{LoadOrder, PlacementInput};
+use crate::placement::rank::{Rank, Turn, rank};
 use crate::placement::readiness_view::LoadFailure;
 use crate::routing::routing_table::VersionId;
 
@@ -18,13 +20,11 @@ pub(super) enum Admission {
     Refuse(LoadFailure),
 }
 
-/// While a model is loaded, its file and its session are both in memory.
-pub(super) fn loading_bytes(entry: &Entry) -> u64 {
-    entry.file_bytes + entry.file_bytes.max(entry.measured_bytes.unwrap_or(0))
-}
-
-fn is_on_demand(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) -> bool {
-    input.state.models.get(name.as_str()).is_some_and(|model| loads_on_demand(input.state, model, id.ordinal))
+/// `None` if the version was deleted.
+fn ranked<'a>(input: &PlacementInput<'a>, name: &ModelName, id: VersionId) -> Option<(Rank, &'a Version)> {
+    let model = input.state.models.get(name.as_str()).filter(|model| model.id == id.model_id)?;
+    let version = model.versions.get(&id.ordinal)?;
+    Some((rank(input.state, model, version), version))
 }
 
 fn is_leaving(input: &PlacementInput<'_>, (id, entry): (&VersionId, &Entry)) -> bool {
@@ -33,107 +33,161 @@ fn is_leaving(input: &PlacementInput<'_>, (id, entry): (&VersionId, &Entry)) -> 
         && model.is_some_and(|model| !input.nodes.of(model, id.ordinal).contains(&input.this_node))
 }
 
-/// Whether a version may take the place of idle ones. Otherwise versions in use would displace each other for ever.
+/// Whether a version may take the place of others. Otherwise versions in use would displace each other for ever.
 pub(super) fn is_needed_now(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) -> bool {
-    !is_on_demand(input, name, id) || input.view.is_awaited(id) && input.view.holders(id).is_empty()
+    ranked(input, name, id).is_none_or(|(rank, _)| !rank.gives_way())
+        || input.view.is_awaited(id) && input.view.holders(id).is_empty()
+}
+
+fn has_budget(input: &PlacementInput<'_>) -> bool {
+    input.state.members.iter().all(|member| member.max_feature_level >= BUDGET_SINCE)
+}
+
+impl Work {
+    fn entries(&self) -> impl Iterator<Item = (&VersionId, &Entry)> {
+        self.models.values().flat_map(|model| &model.entries)
+    }
+
+    fn measured_bytes(&self, name: &ModelName, id: VersionId) -> Option<u64> {
+        self.models.get(name)?.entries.get(&id)?.measured_bytes
+    }
+
+    /// Whether a load that takes `needed` bytes leaves room for all that are queued, in any order.
+    fn has_room_for_queue(&self, budget: u64, needed: u64) -> bool {
+        let queued = self.queue.values().map(|order| footprint(&order.version, None).while_loading());
+        queued.fold(self.memory.total().saturating_add(needed), u64::saturating_add) <= budget
+    }
+
+    /// What this node expects a version to take.
+    pub(super) fn footprint_of(&self, order: &LoadOrder) -> Footprint {
+        footprint(&order.version, self.measured_bytes(&order.key.model, order.id))
+    }
 }
 
 impl PlacementFollower {
-    /// Decides about a load that takes `needed` bytes, and begins the unloads that make room for it.
-    pub(super) fn admit(
-        &self,
-        work: &mut Work,
-        input: &PlacementInput<'_>,
-        order: &LoadOrder,
-        needed: u64,
-    ) -> Admission {
-        let mut budget = self.config.model_memory;
-        if self.fits(work, input, needed) {
+    /// Decides about a load, and begins the unloads that make room for it.
+    pub(super) fn admit(&self, work: &mut Work, input: &PlacementInput<'_>, order: &LoadOrder) -> Admission {
+        let (budget, needed) = (self.config.model_memory, work.footprint_of(order).while_loading());
+        if !has_budget(input) {
             return Admission::Start;
         }
-        if !is_needed_now(input, &order.key.model, order.id) {
-            return Admission::LeaveOut;
+        let fits_now = work.memory.total().saturating_add(needed) <= budget.bytes;
+        if !fits_now && !is_needed_now(input, &order.key.model, order.id) {
+            // The files of the running loads are about to be freed.
+            return if work.loads_running > 0 { Admission::Wait } else { Admission::LeaveOut };
         }
-        // A version that has run here is not refused now that its true size is known.
-        budget.is_strict &=
-            work.entry(&order.key.model, order.id).is_none_or(|entry| entry.measured_bytes.is_none());
-        let held = self.held(work, input);
-        let Room::After(unloads) = make_room(budget, needed, &held) else {
-            let fixed: u64 =
-                held.iter().filter(|(_, _, hold)| *hold == Hold::Fixed).map(|(_, bytes, _)| bytes).sum();
-            let [needed, fixed, all] = [needed, fixed, budget.bytes].map(|bytes| bytes.div_ceil(1 << 20));
-            let reason = format!(
-                "loading it takes about {needed} MiB, and versions that cannot be unloaded take {fixed} of the {all} MiB for models on node {} (config key `model_memory`); give models an idle time or fewer replicas, or add memory",
-                self.this_node
-            );
-            if budget.is_strict {
-                // A version that moves to another node frees its memory when that node has loaded it.
-                let refused =
-                    !work.models.values().flat_map(|model| &model.entries).any(|it| is_leaving(input, it));
-                return Admission::Refuse(LoadFailure { reason, refused });
-            }
+        // A version that fits now may still take the room of one that is queued, and has an earlier turn.
+        let lack = (budget.is_strict && !work.has_room_for_queue(budget.bytes, needed) || !fits_now)
+            .then(|| self.lack_of_room(work, input, &order.key.model, order.id, order.turn))
+            .flatten();
+        if let Some(failure) = lack.clone().filter(|_| budget.is_strict) {
+            return Admission::Refuse(failure);
+        }
+        if !fits_now && let Room::After(unloads) = make_room(budget.bytes, needed, &self.held(work, input)) {
+            unloads.into_iter().for_each(|id| self.displace(work, input, id));
+            return Admission::Wait;
+        }
+        if let Some(LoadFailure { reason, .. }) = lack {
             tracing::warn!(model = %order.key.model, version = %order.version.label, reason, "a version is loaded although memory is short");
-            return Admission::Start;
+        }
+        Admission::Start
+    }
+
+    /// Says why a version does not fit beside those that cannot be unloaded. A version that is ready is judged by the
+    /// Raft log, and only a new one also by what this node has measured.
+    fn lack_of_room(
+        &self,
+        work: &Work,
+        input: &PlacementInput<'_>,
+        name: &ModelName,
+        id: VersionId,
+        turn: Turn,
+    ) -> Option<LoadFailure> {
+        let (own_rank, own) = ranked(input, name, id)?;
+        let size = |version: &Version, measured: Option<u64>| match own_rank {
+            Rank::Pushed => footprint(version, measured),
+            _ => binding_footprint(version),
         };
-        for id in unloads {
-            self.displace(work, id);
+        let (mut residents, mut waiting) = (Residents::default(), Vec::new());
+        for (other, entry) in work.entries().filter(|(other, _)| **other != id) {
+            let resident = ranked(input, &entry.key.model, *other).filter(|(rank, _)| rank.is_resident());
+            let Some(footprint) = resident.map(|(_, version)| size(version, entry.measured_bytes)) else { continue };
+            match &entry.phase {
+                Phase::Loading | Phase::Loaded { release_at: None, .. } => residents.add(footprint),
+                Phase::Queued(ticket) => waiting.extend(work.queue.get(ticket).map(|it| (it.turn, footprint))),
+                _ => {}
+            }
         }
-        Admission::Wait
+        let (budget, own) = (self.config.model_memory.bytes, size(own, work.measured_bytes(name, id)));
+        let fixed = claim(budget, residents, waiting, (turn, own)).err()?;
+        let [needed, fixed, all] = [own.while_loading(), fixed, budget].map(|bytes| bytes.div_ceil(1 << 20));
+        let reason = format!(
+            "loading it takes about {needed} MiB, and versions that cannot be unloaded take {fixed} of the {all} MiB for models on node {} (config key `model_memory`); give models an idle time or fewer replicas, or add memory",
+            self.this_node
+        );
+        // A version that moves to another node frees its memory when that node has loaded it.
+        Some(LoadFailure { reason, refused: !work.entries().any(|it| is_leaving(input, it)) })
     }
 
-    /// Unloads idle versions if one has turned out larger than its files, as the process of a Python model does.
+    /// A load may begin before the push has recorded the version's size. So a new version is judged again when it has
+    /// been measured, before any node learns that it is loaded.
+    pub(super) fn refuse_oversized_pushes(&self, work: &mut Work, input: &PlacementInput<'_>) {
+        for (name, id) in std::mem::take(&mut work.just_loaded) {
+            let turn = work.entry(&name, id).map(|entry| entry.turn).filter(|turn| turn.rank == Rank::Pushed);
+            let turn = turn.filter(|_| self.config.model_memory.is_strict && has_budget(input));
+            if let Some(failure) = turn.and_then(|turn| self.lack_of_room(work, input, &name, id, turn)) {
+                self.unload_for_room(work, input, &name, id, Done::Load(Err(failure)));
+            }
+        }
+    }
+
+    /// Unloads the versions that may give way if others have turned out larger than expected, or have grown.
     pub(super) fn return_to_budget(&self, work: &mut Work, input: &PlacementInput<'_>) {
-        if !self.fits(work, input, 0)
-            && let Room::After(unloads) = make_room(self.config.model_memory, 0, &self.held(work, input))
+        let budget = self.config.model_memory.bytes;
+        if work.memory.total() > budget
+            && has_budget(input)
+            && let Room::After(unloads) = make_room(budget, 0, &self.held(work, input))
         {
-            unloads.into_iter().for_each(|id| self.displace(work, id));
+            unloads.into_iter().for_each(|id| self.displace(work, input, id));
         }
-    }
-
-    fn fits(&self, work: &Work, input: &PlacementInput<'_>, needed: u64) -> bool {
-        work.memory.total() + needed <= self.config.model_memory.bytes
-            || input.state.members.iter().any(|member| member.max_feature_level < BUDGET_SINCE)
     }
 
     fn held(&self, work: &Work, input: &PlacementInput<'_>) -> Vec<(VersionId, u64, Hold)> {
-        let entries = work.models.values().flat_map(|model| &model.entries);
-        entries
-            .filter_map(|(id, entry)| Some((*id, work.memory.of(*id), self.hold(input, *id, entry)?)))
-            .collect()
+        work.entries().filter_map(|(id, entry)| Some((*id, work.memory.of(*id), self.hold(input, *id, entry)?))).collect()
     }
 
     /// `None` if the version has no memory.
     fn hold(&self, input: &PlacementInput<'_>, id: VersionId, entry: &Entry) -> Option<Hold> {
-        let is_awaited = || input.view.is_awaited(id) || self.usage.is_awaited(id);
-        let is_being_pushed = || {
-            let model =
-                input.state.models.get(entry.key.model.as_str()).filter(|model| model.idle_millis > 0);
-            model
-                .and_then(|model| model.versions.get(&id.ordinal))
-                .is_some_and(|it| it.phase == VersionPhase::Registered)
-        };
-        Some(match &entry.phase {
+        let loaded_at = match &entry.phase {
             Phase::Queued(_) | Phase::Failed { .. } | Phase::Displaced => return None,
-            Phase::Unloading => Hold::Unloading,
-            Phase::Loading | Phase::Loaded { release_at: Some(_), .. } => Hold::Busy,
-            Phase::Loaded { .. } if is_being_pushed() => Hold::Busy,
-            Phase::Loaded { .. } if !is_on_demand(input, &entry.key.model, id) => Hold::Fixed,
-            Phase::Loaded { .. } if is_awaited() => Hold::Busy,
-            Phase::Loaded { loaded_at, .. } => {
-                Hold::Idle(self.usage.last_used(id).map_or(*loaded_at, |used| used.max(*loaded_at)))
-            }
+            Phase::Unloading => return Some(Hold::Unloading),
+            Phase::Loading | Phase::Loaded { release_at: Some(_), .. } => return Some(Hold::Busy),
+            Phase::Loaded { loaded_at, .. } => *loaded_at,
+        };
+        Some(match ranked(input, &entry.key.model, id).map(|(rank, _)| rank) {
+            Some(Rank::Fixed | Rank::Kept) => Hold::Fixed,
+            None | Some(Rank::Pushed) => Hold::Busy,
+            Some(_) if input.view.is_awaited(id) || self.usage.is_awaited(id) => Hold::Busy,
+            Some(Rank::Idle) => Hold::Idle(self.usage.last_used(id).map_or(loaded_at, |used| used.max(loaded_at))),
+            Some(Rank::Spare) => Hold::Spare(id.ordinal),
         })
     }
 
-    fn displace(&self, work: &mut Work, id: VersionId) {
-        let name = work
-            .models
-            .iter()
-            .find(|(_, model)| model.entries.contains_key(&id))
-            .map(|(name, _)| name.clone());
-        let Some((name, mut model)) = name.and_then(|name| work.models.remove_entry(&name)) else { return };
+    fn displace(&self, work: &mut Work, input: &PlacementInput<'_>, id: VersionId) {
+        let name = work.entries().find(|(other, _)| **other == id).map(|(_, entry)| entry.key.model.clone());
+        if let Some(name) = name {
+            self.unload_for_room(work, input, &name, id, Done::Displacement);
+        }
+    }
+
+    fn unload_for_room(&self, work: &mut Work, input: &PlacementInput<'_>, name: &ModelName, id: VersionId, done: Done) {
+        let Some((name, mut model)) = work.models.remove_entry(name) else { return };
         if let Some(entry) = model.entries.get_mut(&id) {
-            self.begin_unload(work, id, entry, Done::Displacement);
+            // A request notes its use before it looks for the version, but only if the model has an idle time.
+            let has_idle_time = input.state.models.get(name.as_str()).is_some_and(|model| model.idle_millis > 0);
+            let last_request = self.usage.last_used(id).filter(|_| has_idle_time);
+            entry.has_given_way = matches!(done, Done::Displacement);
+            self.begin_unload(work, id, entry, done, last_request);
         }
         work.models.insert(name.clone(), model);
         work.changed.insert(name);

@@ -1,0 +1,81 @@
+//! Orders versions by their claim to memory, from the replicated state alone. Pure.
+
+use starling_domain::placement::MEMORY_RANKS_SINCE;
+use starling_domain::{Model, Ordinal, Phase, State, Version};
+
+use super::placement_plan::loads_on_demand;
+
+/// The strongest claim comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    /// It has traffic, and no idle time or a rollout. It is never unloaded for lack of memory.
+    Fixed,
+    /// It has no traffic and no idle time, but some nodes would not load it again on request.
+    Kept,
+    /// It is being pushed.
+    Pushed,
+    /// It has traffic and an idle time. The least recently used one gives way.
+    Idle,
+    /// It is ready and has no traffic. It gives way first, and is loaded again on request.
+    Spare,
+}
+
+/// The order in which versions get memory. The oldest version of each model comes before the second of any, so that a
+/// retrained model does not drive others away.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Turn {
+    pub(super) rank: Rank,
+    /// A model that every node loads has no choice, and so comes first.
+    has_choice: bool,
+    /// The number of older versions of the model with this rank.
+    age: usize,
+    model_id: u64,
+}
+
+impl Rank {
+    /// Whether such a version is never unloaded to make room.
+    pub(super) fn is_resident(self) -> bool {
+        matches!(self, Self::Fixed | Self::Kept)
+    }
+
+    /// Whether such a version takes the place of others only while a request waits for it.
+    pub(super) fn gives_way(self) -> bool {
+        matches!(self, Self::Idle | Self::Spare)
+    }
+}
+
+/// Whether all members let versions without traffic give way.
+pub(super) fn has_ranks(state: &State) -> bool {
+    state.members.iter().all(|member| member.max_feature_level >= MEMORY_RANKS_SINCE)
+}
+
+/// Whether the model's route or its rollout names the version.
+pub(super) fn has_traffic(state: &State, model: &Model, ordinal: Ordinal) -> bool {
+    state.routes.get(model.name.as_str()).is_some_and(|route| route.names(ordinal))
+        || state.rollouts.owner_of(&model.name).is_some_and(|rollout| rollout.versions().contains(&ordinal))
+}
+
+pub(super) fn rank(state: &State, model: &Model, version: &Version) -> Rank {
+    if version.phase == Phase::Registered {
+        return Rank::Pushed;
+    }
+    match (has_traffic(state, model, version.ordinal), loads_on_demand(state, model, version.ordinal)) {
+        (false, _) if has_ranks(state) => Rank::Spare,
+        (_, true) => Rank::Idle,
+        (true, false) => Rank::Fixed,
+        (false, false) => Rank::Kept,
+    }
+}
+
+/// The turns of some versions of one model, which must be given from the oldest to the newest.
+pub(super) fn turns<'a>(
+    model: &Model,
+    ranked: impl Iterator<Item = (Rank, &'a Version)>,
+) -> impl Iterator<Item = (Turn, &'a Version)> {
+    let mut older = [0; Rank::Spare as usize + 1];
+    ranked.map(move |(rank, version)| {
+        let age = older[rank as usize];
+        older[rank as usize] += 1;
+        (Turn { rank, has_choice: model.replicas > 0, age, model_id: model.id }, version)
+    })
+}
