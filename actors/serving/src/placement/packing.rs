@@ -5,7 +5,9 @@ use std::fmt;
 
 use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
 
+use super::footprint::{Footprint, Residents, footprint};
 use super::placement_plan::routed_and_newest;
+use super::rank::{Rank, Turn, has_ranks, rank, turns};
 use crate::routing::routing_table::VersionId;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,92 +43,128 @@ impl fmt::Display for Shortage {
     }
 }
 
-fn loaded_bytes(version: &Version) -> u64 {
-    match version.process_bytes {
-        0 => version.size_bytes,
-        bytes => bytes.max(version.size_bytes).saturating_mul(version.settings.instances.max(1).into()),
-    }
-}
-
-/// While a model is loaded, its file is in memory too.
-fn loading_bytes(version: &Version) -> u64 {
-    loaded_bytes(version).saturating_add(version.size_bytes)
-}
-
 fn may_be_loaded(model: &Model) -> impl Iterator<Item = &Version> {
     let versions = model.versions.values().map(|version| &**version);
     versions.filter(|version| !matches!(version.phase, Phase::Failed(_) | Phase::Retired))
 }
 
-/// The memory that one node would need for everything. This is quick, and may be too high.
-fn bytes_for_all(state: &State) -> u64 {
+/// Whether one node has room for everything. This is quick, and may say no although it has.
+fn surely_fits(state: &State, budget: u64) -> bool {
     let (mut fixed, mut extra) = (0_u64, 0);
     for model in state.models.iter() {
-        for version in may_be_loaded(model) {
-            let stays = if model.idle_millis == 0 { loaded_bytes(version) } else { 0 };
-            (fixed, extra) = (fixed.saturating_add(stays), extra.max(loading_bytes(version) - stays));
+        let may_stay = model.idle_millis == 0 || state.rollouts.owner_of(&model.name).is_some();
+        for footprint in may_be_loaded(model).map(|version| footprint(version, None)) {
+            let stays = if may_stay { footprint.stays } else { 0 };
+            (fixed, extra) = (fixed.saturating_add(stays), extra.max(footprint.while_loading() - stays));
         }
     }
-    fixed.saturating_add(extra)
+    fixed.saturating_add(extra) <= budget
 }
 
-/// Versions in the order in which they choose. Those that every node loads have no choice, and come first. The oldest
-/// version of each model comes before the second of any, so that a retrained model does not drive others away.
-/// Versions with an idle time come last.
-fn in_turn(state: &State) -> Vec<(&Model, &Version)> {
-    let mut all = Vec::new();
+/// A version that is to be placed.
+struct Claim<'a> {
+    turn: Turn,
+    model: &'a Model,
+    version: &'a Version,
+    footprint: Footprint,
+}
+
+impl Claim<'_> {
+    /// Whether it keeps its memory from later versions. Any other only has to fit beside such versions.
+    fn stays(&self) -> bool {
+        self.turn.rank.is_resident() || self.turn.rank == Rank::Pushed && self.model.idle_millis == 0
+    }
+}
+
+/// Versions in the order in which they choose. All nodes must agree, so traffic counts only once all know ranks.
+fn in_turn(state: &State) -> Vec<Claim<'_>> {
+    let (mut all, has_ranks) = (Vec::new(), has_ranks(state));
     for model in state.models.iter() {
         let (model, kept): (&Model, _) = (model, routed_and_newest(state, model));
         let is_idle = model.idle_millis > 0;
         let versions = may_be_loaded(model).filter(|version| is_idle || kept.contains(&version.ordinal));
-        let turn = |age: usize| (is_idle, model.replicas > 0, age, model.id);
-        all.extend(versions.enumerate().map(|(age, version)| (turn(age), model, version)));
+        let ranked = versions.map(|version| match (has_ranks, is_idle) {
+            (true, _) => (rank(state, model, version), version),
+            (false, true) => (Rank::Idle, version),
+            (false, false) => (Rank::Fixed, version),
+        });
+        let claim = |(turn, version)| Claim { turn, model, version, footprint: footprint(version, None) };
+        all.extend(turns(model, ranked).map(claim));
     }
-    all.sort_unstable_by_key(|(turn, ..)| *turn);
-    all.into_iter().map(|(_, model, version)| (model, version)).collect()
+    all.sort_unstable_by_key(|claim| claim.turn);
+    all
 }
 
-/// `order` gives the nodes that can run a version, the most preferred first. A version with an idle time only has to
-/// fit beside those without one.
+/// The memory of one node.
+#[derive(Clone, Default)]
+struct Room {
+    budget: u64,
+    residents: Residents,
+    /// Below the feature level for ranks, a version must fit even if it is loaded last.
+    has_best_order: bool,
+}
+
+impl Room {
+    fn new(state: &State, budget: u64) -> Self {
+        Self { budget, residents: Residents::default(), has_best_order: has_ranks(state) }
+    }
+
+    fn left(&self) -> u64 {
+        self.budget.saturating_sub(self.residents.bytes())
+    }
+
+    fn takes(&self, footprint: Footprint) -> bool {
+        match self.has_best_order {
+            true => self.residents.fit_with(footprint, self.budget),
+            false => footprint.while_loading() <= self.left(),
+        }
+    }
+}
+
+/// `order` gives the nodes that can run a version, the most preferred first.
 pub(super) fn pack(
     state: &State,
     budgets: &BTreeMap<NodeId, u64>,
     order: impl Fn(&Model, Ordinal) -> Vec<NodeId>,
 ) -> Packing {
     let mut packing = Packing::default();
-    if budgets.values().min().is_none_or(|least| bytes_for_all(state) <= *least) {
+    if budgets.values().min().is_none_or(|least| surely_fits(state, *least)) {
         return packing;
     }
-    let (mut left, mut room_of_new_node) = (budgets.clone(), budgets.values().copied().max().unwrap_or(0));
-    for (model, version) in in_turn(state) {
-        let (ordinal, preferred, needed) =
-            (version.ordinal, order(model, version.ordinal), loading_bytes(version));
+    let mut rooms: BTreeMap<NodeId, Room> =
+        budgets.iter().map(|(node, budget)| (*node, Room::new(state, *budget))).collect();
+    let mut new_node = Room::new(state, budgets.values().copied().max().unwrap_or(0));
+    for claim in in_turn(state) {
+        let Claim { turn, model, version, footprint } = claim;
+        let (ordinal, preferred) = (version.ordinal, order(model, version.ordinal));
         let count =
             if model.replicas == 0 { preferred.len() } else { preferred.len().min(model.replicas as usize) };
-        let left_on = |node: &NodeId| left.get(node).copied().unwrap_or(0);
+        let is_full = |node: &NodeId| rooms.get(node).is_none_or(|room| !room.takes(footprint));
         let mut nodes = preferred.clone();
         if count < nodes.len() {
-            nodes.sort_by_key(|node| left_on(node) < needed);
+            nodes.sort_by_cached_key(is_full);
             nodes.truncate(count);
         }
-        if let Some(node) = nodes.iter().copied().find(|node| left_on(node) < needed) {
+        let (full, free): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| is_full(node));
+        if let Some(&node) = full.first().filter(|_| turn.rank != Rank::Spare) {
             packing.shortages.push(Shortage {
                 model: model.name.clone(),
                 ordinal,
-                needs_a_node: model.replicas > 0 && needed <= room_of_new_node,
+                needs_a_node: model.replicas > 0 && new_node.takes(footprint),
                 label: version.label.to_string(),
-                loading_bytes: needed,
+                loading_bytes: footprint.while_loading(),
                 node,
-                left_bytes: left_on(&node),
+                left_bytes: rooms.get(&node).map_or(0, Room::left),
             });
         }
-        let stays = if model.idle_millis == 0 { loaded_bytes(version) } else { 0 };
-        for node in &nodes {
+        if claim.stays() {
             // A version that does not fit must not keep the smaller ones after it away.
-            left.entry(*node).and_modify(|left| *left -= if *left < needed { 0 } else { stays });
-        }
-        if model.replicas == 0 {
-            room_of_new_node = room_of_new_node.saturating_sub(stays);
+            for node in free {
+                rooms.entry(node).and_modify(|room| room.residents.add(footprint));
+            }
+            if model.replicas == 0 {
+                new_node.residents.add(footprint);
+            }
         }
         if nodes != preferred[..count] {
             packing.moved.insert(VersionId { model_id: model.id, ordinal }, nodes);
@@ -138,20 +176,20 @@ pub(super) fn pack(
 /// A number of nodes with which [`pack`] finds room for all replicas, whatever their order; 0 if one node is enough.
 /// New nodes are taken to be like the largest, and much smaller ones are not counted on.
 pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u32 {
-    let Some(largest) = budgets.values().copied().max().filter(|largest| bytes_for_all(state) > *largest)
-    else {
+    let Some((&node, &largest)) = budgets.iter().max_by_key(|(_, budget)| **budget) else { return 0 };
+    if pack(state, &[(node, largest)].into(), |_, _| vec![node]).shortages.is_empty() {
         return 0;
-    };
+    }
     let (mut room, mut before, mut copies_before, mut enough) = (largest, 0_u64, 0_u64, 0);
-    for (model, version) in in_turn(state) {
-        let (replicas, is_fixed) = (u64::from(model.replicas), u64::from(model.idle_millis == 0));
+    for claim in in_turn(state).into_iter().filter(|claim| claim.turn.rank != Rank::Spare) {
+        let (replicas, is_fixed) = (u64::from(claim.model.replicas), u64::from(claim.stays()));
         if replicas == 0 {
-            room = room.saturating_sub(loaded_bytes(version) * is_fixed);
-        } else if let Some(spare) = room.checked_sub(loading_bytes(version)) {
+            room = room.saturating_sub(claim.footprint.stays * is_fixed);
+        } else if let Some(spare) = room.checked_sub(claim.footprint.while_loading()) {
             // A node is too full for this version only if it holds more than `spare`.
             let full = (before / spare.saturating_add(1)).min(copies_before);
             enough = enough.max(if full > 0 { full + replicas } else { 0 });
-            before = before.saturating_add(loaded_bytes(version).saturating_mul(replicas * is_fixed));
+            before = before.saturating_add(claim.footprint.stays.saturating_mul(replicas * is_fixed));
             copies_before += replicas * is_fixed;
         }
     }
@@ -194,7 +232,7 @@ mod tests {
             let (packing, nodes) = (packed(state, &budgets), Vec::from_iter(budgets.keys().copied()));
             assert_eq!(packing.shortages, []);
             let mut used = BTreeMap::new();
-            for (model, version) in in_turn(state) {
+            for Claim { model, version, .. } in in_turn(state) {
                 let id = VersionId { model_id: model.id, ordinal: version.ordinal };
                 let placed = packing.moved.get(&id).cloned().unwrap_or_else(|| ranked(model, &nodes));
                 for node in &placed[..model.replicas as usize] {
@@ -220,5 +258,20 @@ mod tests {
         assert_eq!(after.moved, before.moved);
         let short = after.shortages.iter().map(|it| (it.model.as_str(), it.ordinal.get(), it.needs_a_node));
         assert_eq!(Vec::from_iter(short), [("huge", 1, false), ("a", 2, true)]);
+    }
+
+    #[test]
+    fn versions_without_traffic_cause_no_shortage_and_the_order_of_pushes_does_not_count() {
+        let mut cluster = TestState::default();
+        for (name, size) in [("ads", 200), ("ads", 200), ("ads", 200), ("churn", 150), ("search", 450)] {
+            let ordinal = cluster.register_sized(name, size);
+            cluster.ready(name, ordinal);
+            cluster.route(name, &[(&format!("v{ordinal}"), 1_000_000)]);
+        }
+        assert_eq!(packed(&cluster.state, &equal_nodes(1)).shortages, []);
+        assert_eq!(nodes_enough(&cluster.state, &equal_nodes(1)), 0);
+        cluster.route("ads", &[("v2", 500_000), ("v3", 500_000)]);
+        let short = packed(&cluster.state, &equal_nodes(1)).shortages;
+        assert_eq!(Vec::from_iter(short.iter().map(|it| (it.model.as_str(), it.ordinal.get()))), [("ads", 3)]);
     }
 }
