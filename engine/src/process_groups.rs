@@ -77,7 +77,10 @@ fn sizes(root: &Path, leaders: &BTreeSet<i32>) -> HashMap<i32, u64> {
     let of_group = |numbers: &[i32]| {
         // Forked workers share most of their pages. The kernel takes longer to divide these among them.
         let shared_out = |number| (numbers.len() > 1).then(|| bytes(number, "smaps_rollup", "Pss:"))?;
-        numbers.iter().filter_map(|number| shared_out(*number).or_else(|| bytes(*number, "status", "VmRSS:"))).sum()
+        numbers
+            .iter()
+            .filter_map(|number| shared_out(*number).or_else(|| bytes(*number, "status", "VmRSS:")))
+            .sum()
     };
     members.into_iter().map(|(leader, numbers)| (leader, of_group(&numbers))).collect()
 }
@@ -85,7 +88,8 @@ fn sizes(root: &Path, leaders: &BTreeSet<i32>) -> HashMap<i32, u64> {
 /// The name of a process stands in parentheses, and may have any characters.
 fn parse(stat: &[u8]) -> Option<Process> {
     let after_name = stat.rsplit(|byte| *byte == b')').next()?;
-    let mut fields = str::from_utf8(after_name).ok()?.split_whitespace().skip(1).map(|field| field.parse().ok());
+    let mut fields =
+        str::from_utf8(after_name).ok()?.split_whitespace().skip(1).map(|field| field.parse().ok());
     Some(Process { parent: fields.next()??, group: fields.next()?? })
 }
 
@@ -109,7 +113,8 @@ mod tests {
             std::fs::write(folder.join("stat"), format!("{number} (a) 7 b) S {parent} {group} 1 0")).unwrap();
             std::fs::write(folder.join("status"), format!("Name: a\nVmRSS:\t {resident} kB\n")).unwrap();
             if let Some(proportional) = proportional {
-                std::fs::write(folder.join("smaps_rollup"), format!("Rss: 1 kB\nPss: {proportional} kB\n")).unwrap();
+                std::fs::write(folder.join("smaps_rollup"), format!("Rss: 1 kB\nPss: {proportional} kB\n"))
+                    .unwrap();
             }
         }
         let expected = [(10, 100 << 10), (20, (150 + 160 + 40 + 3) << 10)];

@@ -53,7 +53,10 @@ pub(crate) fn read(
         let signature = session.declared().clone();
         golden::try_on(runtime, &mut session, &signature, path)?;
         let notice = unused_settings::notice(settings, signature.batchable);
-        return Ok((Inspection { notice, signature, process_bytes: None, native_bytes: session.native_bytes() }, session));
+        return Ok((
+            Inspection { notice, signature, process_bytes: None, native_bytes: session.native_bytes() },
+            session,
+        ));
     }
     let ColumnNaming { matrix, notice: unused_names } = match runtime.registered() {
         Some(registered) => ColumnNaming { matrix: registered.matrix.clone(), notice: None },
@@ -114,7 +117,10 @@ pub(crate) fn read(
     let notices: Vec<String> = notices.into_iter().flatten().collect();
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
     let (process_bytes, native_bytes) = (session.process_bytes(), session.native_bytes());
-    Ok((Inspection { signature: signature.listed().into_owned(), notice, process_bytes, native_bytes }, session))
+    Ok((
+        Inspection { signature: signature.listed().into_owned(), notice, process_bytes, native_bytes },
+        session,
+    ))
 }
 
 fn check_gpu_options(

@@ -7,6 +7,7 @@ mod processes;
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -14,6 +15,8 @@ use rustix::process::{Resource, getrlimit};
 use starling_engine::memory::{CONTROL_GROUPS, GroupMemory, control_group, field, group_memory};
 use starling_proto::peer::NodeReport;
 use starling_timing::unix_micros;
+
+use crate::placement::memory_pressure::MemoryPressure;
 
 /// Time over which the use of the processors is measured.
 const CPU_WINDOW: Duration = Duration::from_mins(1);
@@ -62,13 +65,17 @@ impl Machine {
 
 /// Returns the function that adds this machine to the node's report. Of disks, the report covers that of
 /// `data_dir`.
-pub(crate) fn section(data_dir: PathBuf) -> impl Fn(&mut NodeReport) + Send + Sync + 'static {
+pub(crate) fn section(
+    data_dir: PathBuf,
+    pressure: Arc<MemoryPressure>,
+) -> impl Fn(&mut NodeReport) + Send + Sync + 'static {
     let machine = Mutex::new(Machine::default());
     move |report: &mut NodeReport| {
         let section = report.machine.get_or_insert_default();
         (section.cpu, section.memory) = machine.lock().look(Instant::now());
         section.disk_free = disk_free(&data_dir);
         section.open_files = open_files();
+        pressure.report(section, Instant::now().into());
         section.unix_us = unix_micros();
     }
 }

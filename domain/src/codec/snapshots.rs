@@ -103,5 +103,16 @@ fn version_v1(live: &Arc<Version>) -> VersionV1 {
 fn from_version_v1(frozen: VersionV1) -> Version {
     let (ordinal, label, digest, size_bytes, signature, settings, phase) = frozen;
     let settings = settings.into();
-    Version { ordinal, label, digest, size_bytes, signature, settings, phase, origin: None, process_bytes: 0, shared_bytes: None }
+    Version {
+        ordinal,
+        label,
+        digest,
+        size_bytes,
+        signature,
+        settings,
+        phase,
+        origin: None,
+        process_bytes: 0,
+        shared_bytes: None,
+    }
 }

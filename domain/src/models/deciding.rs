@@ -85,10 +85,14 @@ fn decide_sizes(
     shared_bytes: Option<u64>,
 ) -> Result<Vec<Event>, Rejection> {
     let version = find(state, model, &VersionRef::Ordinal(ordinal))?;
-    let of_process = (version.process_bytes == 0 && process_bytes > 0)
-        .then(|| ModelEvent::SizeSet { model: model.clone(), ordinal, process_bytes });
+    let of_process = (version.process_bytes == 0 && process_bytes > 0).then(|| ModelEvent::SizeSet {
+        model: model.clone(),
+        ordinal,
+        process_bytes,
+    });
     let shared = shared_bytes.filter(|_| version.shared_bytes.is_none());
-    let shared = shared.map(|shared_bytes| ModelEvent::MemorySet { model: model.clone(), ordinal, shared_bytes });
+    let shared =
+        shared.map(|shared_bytes| ModelEvent::MemorySet { model: model.clone(), ordinal, shared_bytes });
     Ok(of_process.into_iter().chain(shared).map(Event::Model).collect())
 }
 

@@ -31,7 +31,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 phase: Phase::Registered,
                 origin: None,
                 process_bytes: 0,
-shared_bytes: None,
+                shared_bytes: None,
             };
             state.models.retired.remove(model);
             state.models.update(model, |model| {

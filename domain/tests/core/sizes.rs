@@ -25,7 +25,10 @@ pub fn commands() -> Vec<(String, Command)> {
 pub fn events() -> Vec<(String, Event)> {
     let event = ModelEvent::SizeSet { model: model("digits"), ordinal: Ordinal::new(1), process_bytes: 300 };
     let shared = ModelEvent::MemorySet { model: model("digits"), ordinal: Ordinal::new(1), shared_bytes: 7 };
-    vec![("event-830b-v1".to_owned(), Event::Model(event)), ("event-830c-v1".to_owned(), Event::Model(shared))]
+    vec![
+        ("event-830b-v1".to_owned(), Event::Model(event)),
+        ("event-830c-v1".to_owned(), Event::Model(shared)),
+    ]
 }
 
 fn log_at(level: u32) -> Log {

@@ -92,7 +92,13 @@ impl Starting {
         let command = command(settings, &form, &folder, options, exports_plan);
         let folder_path = folder.path().to_owned();
         let memory = SharedMemory::new().map_err(|error| format!("no memory can be shared: {error}"))?;
-        let started = ModelProcess::start(command, memory.as_fd(), folder, runtime.log.version().cloned(), &runtime.processes);
+        let started = ModelProcess::start(
+            command,
+            memory.as_fd(),
+            folder,
+            runtime.log.version().cloned(),
+            &runtime.processes,
+        );
         let (process, socket) = started.map_err(|error| {
             format!("{} cannot be started (config key `python`): {error}", settings.interpreter.display())
         })?;

@@ -63,7 +63,8 @@ impl TreeSession {
     pub(crate) fn heap_bytes(&self) -> usize {
         match &self.model.scoring {
             Scoring::Trees(trees) => {
-                trees.scorer.heap_bytes() + trees.categories.iter().flatten().map(CategoryCodes::heap_bytes).sum::<usize>()
+                trees.scorer.heap_bytes()
+                    + trees.categories.iter().flatten().map(CategoryCodes::heap_bytes).sum::<usize>()
             }
             Scoring::Plan(plan) => plan.plan.heap_bytes() + plan.file.len(),
         }

@@ -83,7 +83,7 @@ mod tests {
             phase: Phase::Registered,
             origin: None,
             process_bytes: 0,
-shared_bytes: None,
+            shared_bytes: None,
         };
         let mut models = Models::default();
         models.insert(Model {

@@ -10,8 +10,8 @@ use super::flatten::{BLOCK_LEAVES_MAX, FlatSplit, FlatTree, Leaves};
 use super::keys::{FeatureBytes, Float, KeySource};
 use super::set_tables::SetTables;
 use super::sets::KeySet;
-use crate::heap::{bytes_of, bytes_with};
 use crate::Branch;
+use crate::heap::{bytes_of, bytes_with};
 
 pub(super) const BLOCK_ROWS: usize = 128;
 /// Steps that read tables take this many rows at a time, and skip the unused end of a block.

@@ -6,8 +6,8 @@ use std::ops::Range;
 use super::flatten::{FlatTree, Leaves};
 use super::keys::{FeatureBytes, Float, KeySource};
 use super::sets::KeySet;
-use crate::heap::bytes_of;
 use crate::Branch;
+use crate::heap::bytes_of;
 
 /// Paths that are walked in step, so that their memory accesses overlap.
 const LANES: usize = 8;

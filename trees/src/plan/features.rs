@@ -7,8 +7,8 @@ use std::ops::RangeInclusive;
 use serde::Deserialize;
 
 use super::file::Number;
-use crate::heap::bytes_of;
 use crate::FeatureBytes;
+use crate::heap::bytes_of;
 
 /// The values of one input column for all rows.
 #[derive(Debug, Clone)]
@@ -122,7 +122,8 @@ impl Lookup {
     pub(super) fn heap_bytes(&self) -> usize {
         match &self.keys {
             Keys::Strings(keys) => {
-                keys.capacity() * size_of::<(String, u32)>() + keys.keys().map(String::capacity).sum::<usize>()
+                keys.capacity() * size_of::<(String, u32)>()
+                    + keys.keys().map(String::capacity).sum::<usize>()
             }
             Keys::Numbers(keys) => keys.capacity() * size_of::<(u64, u32)>(),
         }

@@ -1,15 +1,11 @@
 //! Conditions that are checked without any declared alert. `starling status` shows them at once, and no
 //! contact is told.
 
-use std::collections::BTreeMap;
-
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use starling_domain::State;
 use starling_domain::rollouts::RolloutPhase;
-use starling_domain::{ModelName, State};
 use starling_proto::admin::Finding;
-use starling_serving::placement::assignment::{Assignments, Shortage};
-use starling_serving::placement::nodes::candidates;
 
 use super::condition::{AlertCondition, When};
 use super::current::CurrentValues;
@@ -17,7 +13,7 @@ use super::episode::{AlertState, Episode};
 use super::evaluator::{ConditionReadings, short_list};
 use super::readings::EvaluationContext;
 use super::status::AlertStatus;
-use super::{Alert, Signal, unreachable};
+use super::{Alert, Signal, memory, unreachable};
 use crate::contacts::message::Severity;
 use crate::resources::all_of;
 use crate::scaling::advice::Advisor;
@@ -77,23 +73,8 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
             findings.push(Finding { since_unix_us: since.and_then(unix_micros), ..finding });
         }
     }
-    findings.extend(memory_shortages(context));
+    findings.extend(memory::findings(context));
     findings
-}
-
-/// One finding for each model with versions that do not fit on their nodes.
-fn memory_shortages(context: &EvaluationContext<'_>) -> Vec<Finding> {
-    let assignments = Assignments::new(context.state, &candidates(context.state, context.cluster().live));
-    let by_model: BTreeMap<_, _> = assignments.shortages().iter().map(|it| (&it.model, it)).collect();
-    let finding = |(model, shortage): (&ModelName, &Shortage)| {
-        found(
-            "memoryShort",
-            format!("model {model}"),
-            shortage.to_string(),
-            format!("starling describe model {model}"),
-        )
-    };
-    by_model.into_iter().map(finding).filter(|finding| (context.is_wanted)(&finding.about)).collect()
 }
 
 /// Adds to the findings about rejected requests how many more nodes or replicas their models need.

@@ -22,7 +22,10 @@ impl Footprint {
 /// A node passes its latest measurement. Placement passes none, so that all nodes agree.
 pub(super) fn footprint(version: &Version, measured: Option<u64>) -> Footprint {
     let recorded = version.memory_bytes().unwrap_or(version.size_bytes);
-    Footprint { stays: measured.map_or(recorded, |measured| measured.max(recorded)), extra: version.size_bytes }
+    Footprint {
+        stays: measured.map_or(recorded, |measured| measured.max(recorded)),
+        extra: version.size_bytes,
+    }
 }
 
 /// The size by which a node may refuse a version that is ready. It comes from the Raft log alone, so a restart does

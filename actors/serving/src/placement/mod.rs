@@ -6,6 +6,7 @@ mod footprint;
 pub(super) mod hand_over;
 mod load;
 pub(super) mod memory_budget;
+pub(super) mod memory_pressure;
 mod model_changes;
 pub(super) mod node_ready;
 pub mod nodes;

@@ -272,6 +272,9 @@ mod tests {
         assert_eq!(nodes_enough(&cluster.state, &equal_nodes(1)), 0);
         cluster.route("ads", &[("v2", 500_000), ("v3", 500_000)]);
         let short = packed(&cluster.state, &equal_nodes(1)).shortages;
-        assert_eq!(Vec::from_iter(short.iter().map(|it| (it.model.as_str(), it.ordinal.get()))), [("ads", 3)]);
+        assert_eq!(
+            Vec::from_iter(short.iter().map(|it| (it.model.as_str(), it.ordinal.get()))),
+            [("ads", 3)]
+        );
     }
 }

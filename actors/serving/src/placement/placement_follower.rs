@@ -26,6 +26,7 @@ use self::making_room::{Admission, is_needed_now};
 use self::measuring::Measuring;
 use super::load::{load, with_node_defaults};
 use super::memory_budget::MemoryUse;
+use super::memory_pressure::MemoryPressure;
 use super::model_changes::ModelChanges;
 use super::nodes::{NodeWatch, PlacementNodes};
 use super::placement_plan::{
@@ -96,6 +97,8 @@ pub(crate) struct PlacementFollower {
     pub explaining: Arc<Explaining>,
     /// Knows which versions must not be loaded again at once.
     pub crashes: Arc<CrashHistory>,
+    /// Is told how well the versions fit into their budget.
+    pub pressure: Arc<MemoryPressure>,
     /// Supplies defaults and limits.
     pub config: InferenceConfig,
 }
@@ -164,6 +167,8 @@ struct Entry {
     turn: Turn,
     /// Whether memory was short for it, and it has not been loaded since.
     has_given_way: bool,
+    /// The end of its last unload, if that has made room.
+    displaced_at: Option<Instant>,
 }
 
 /// What this node has and wants under the name of one model.
@@ -330,6 +335,10 @@ impl PlacementFollower {
             if std::mem::take(&mut work.has_grown) {
                 self.return_to_budget(&mut work, &input);
             }
+            // The files of a running load are freed when it ends.
+            if work.loads_running == 0 {
+                self.pressure.note_use(work.memory.total(), self.config.model_memory.bytes, now);
+            }
             self.begin_loads(&mut work, &input);
             // The report must show the versions that have made room, or were left out.
             while let Some(model) = work.changed.pop_first() {
@@ -473,6 +482,7 @@ impl PlacementFollower {
             measured_bytes: None,
             turn: order.turn,
             has_given_way: false,
+            displaced_at: None,
         });
         let number = if let Phase::Queued(ticket) = entry.phase {
             work.queue.remove(&ticket);
@@ -510,10 +520,14 @@ impl PlacementFollower {
                 continue;
             }
             entry.phase = Phase::Loading;
+            let displaced_at = entry.displaced_at.take();
             work.loads_running += 1;
             if let Admission::Refuse(failure) = admission {
                 work.spawn(order.key.model, order.id, async { Done::Load(Err(failure)) });
                 continue;
+            }
+            if let Some(displaced_at) = displaced_at {
+                self.pressure.note_load(displaced_at, Instant::now());
             }
             work.memory.set(order.id, work.footprint_of(&order).while_loading());
             tracing::info!(model = %order.key.model, version = %order.version.label, "loading version");
@@ -531,14 +545,22 @@ impl PlacementFollower {
     }
 
     /// `last_request` is the time since which no request was given to the version, if that is known.
-    fn begin_unload(&self, work: &mut Work, id: VersionId, entry: &mut Entry, done: Done, last_request: Option<Instant>) {
+    fn begin_unload(
+        &self,
+        work: &mut Work,
+        id: VersionId,
+        entry: &mut Entry,
+        done: Done,
+        last_request: Option<Instant>,
+    ) {
         entry.phase = Phase::Unloading;
         tracing::info!(model = %entry.key.model, ordinal = %entry.key.ordinal, "unloading version");
         self.local.remove(id);
         self.explaining.release(id);
         let host = self.host.clone();
         let key = entry.key.clone();
-        let (makes_room, last_request) = (!matches!(done, Done::Unload), last_request.unwrap_or_else(Instant::now));
+        let (makes_room, last_request) =
+            (!matches!(done, Done::Unload), last_request.unwrap_or_else(Instant::now));
         work.spawn(key.model.clone(), id, async move {
             tokio::time::sleep_until(last_request + QUIESCE).await;
             if tokio::time::timeout(UNLOAD_TIMEOUT, host.unload(&key)).await.is_err() {
@@ -593,7 +615,9 @@ impl PlacementFollower {
                 );
                 entry.phase = Phase::Failed { failure, retry_at: Instant::now() + wait };
             }
-            Done::Displacement => entry.phase = Phase::Displaced,
+            Done::Displacement => {
+                (entry.phase, entry.displaced_at) = (Phase::Displaced, Some(Instant::now()))
+            }
             Done::Unload => {
                 model.entries.remove(&id);
             }

@@ -35,6 +35,7 @@ use crate::peers::forward::Forwarder;
 use crate::peers::overflow::Overflow;
 use crate::peers::peer_service::Backend;
 pub use crate::peers::peer_service::PeerInferenceService;
+use crate::placement::memory_pressure::MemoryPressure;
 use crate::placement::node_ready::{NodeReady, ReadinessInput};
 use crate::placement::placement_follower::PlacementFollower;
 use crate::placement::readiness::{ReadinessBoard, follow_peers};
@@ -155,6 +156,7 @@ pub(crate) struct InferenceInner {
     pub(crate) explaining: Arc<Explaining>,
     pub(crate) feature_stores: Arc<FeatureStores>,
     pub(crate) error_texts: ErrorTexts,
+    memory_pressure: Arc<MemoryPressure>,
     pub(crate) waiters: Semaphore,
     pub(crate) catching_up: Arc<CatchingUp>,
     pub(super) node_ready: Mutex<NodeReady>,
@@ -196,7 +198,8 @@ impl Inference {
         let history = TrafficStore::open(cluster.data_dir().join(SERIES_FILE));
         let traffic = TrafficSection::new(consensus.clone(), queue_times(&local), history);
         let reports = Arc::new(NodeReports::new(cluster, traffic, config.traffic_report_interval));
-        reports.add_section(machine::section(cluster.data_dir().to_path_buf()));
+        let memory_pressure = Arc::new(MemoryPressure::default());
+        reports.add_section(machine::section(cluster.data_dir().to_path_buf(), Arc::clone(&memory_pressure)));
         reports.add_section(machine::load::section(this_node, Arc::clone(&local), Arc::clone(&board)));
         let capturing = Arc::new(CaptureRecorder::default());
         let site = ShadowDeps {
@@ -239,6 +242,7 @@ impl Inference {
             routing,
             board,
             usage: Arc::default(),
+            memory_pressure,
             metrics,
             config,
             waiters: Semaphore::new(WAITERS_MAX),
@@ -563,6 +567,7 @@ impl InferenceInner {
             local: Arc::clone(&self.local),
             board: Arc::clone(&self.board),
             crashes: Arc::new(crashes::watch(&cluster.data_dir().join(CRASHES_FILE))),
+            pressure: Arc::clone(&self.memory_pressure),
             config: self.config.clone(),
         };
         self.tasks.supervise("placement", move || follower.clone().run());

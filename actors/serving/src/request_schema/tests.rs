@@ -28,7 +28,7 @@ fn version(inputs: &[&str]) -> Version {
         phase: Phase::Ready,
         origin: None,
         process_bytes: 0,
-shared_bytes: None,
+        shared_bytes: None,
     }
 }
 

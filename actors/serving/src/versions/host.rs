@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
-use starling_engine::process_groups::ProcessGroups;
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
 use starling_engine::bundle::ModelKind;
 use starling_engine::named_classes::NamedClasses;
+use starling_engine::process_groups::ProcessGroups;
 use starling_engine::version_key::VersionKey;
 use starling_engine::{InferError, OnnxRuntime};
 use starling_proto::admin::ModelSampleResponse;

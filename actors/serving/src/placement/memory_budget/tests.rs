@@ -11,16 +11,16 @@ use crate::placement::footprint::{binding_footprint, peak_bytes};
 use crate::placement::rank::{Rank, rank, turns};
 use crate::test_states::TestState;
 
-    #[test]
-    fn the_default_leaves_room_for_the_node_itself() {
-        for (limit, bytes) in [(300_u64, 150), (700, 444), (10_240, 8_192)] {
-            assert_eq!(
-                MemoryBudget::new(0, Some(limit << 20)),
-                MemoryBudget { bytes: bytes << 20, is_strict: false }
-            );
-        }
-        assert_eq!(MemoryBudget::new(7, Some(1)), MemoryBudget { bytes: 7, is_strict: true });
+#[test]
+fn the_default_leaves_room_for_the_node_itself() {
+    for (limit, bytes) in [(300_u64, 150), (700, 444), (10_240, 8_192)] {
+        assert_eq!(
+            MemoryBudget::new(0, Some(limit << 20)),
+            MemoryBudget { bytes: bytes << 20, is_strict: false }
+        );
     }
+    assert_eq!(MemoryBudget::new(7, Some(1)), MemoryBudget { bytes: 7, is_strict: true });
+}
 
 #[test]
 fn versions_without_traffic_go_first_then_the_least_recently_used_and_no_more_than_needed() {
@@ -48,12 +48,19 @@ fn drawn_cluster(random: &mut StdRng, has_records: bool) -> TestState {
     for number in 0..random.random_range(2..7) {
         let (name, count) = (format!("m{number}"), random.random_range(1..5));
         for _ in 0..count {
-            let (model, ordinal) = (name.parse().unwrap(), cluster.register_sized(&name, random.random_range(1..150)));
+            let (model, ordinal) =
+                (name.parse().unwrap(), cluster.register_sized(&name, random.random_range(1..150)));
             let bytes = random.random_range(1..300);
             let command = match (random.random_range(0..3), has_records) {
-                (0, true) => ModelCommand::SetMemory { model, ordinal, process_bytes: bytes, shared_bytes: 0 },
-                (1, true) => ModelCommand::SetMemory { model, ordinal, process_bytes: 0, shared_bytes: bytes },
-                (kind, _) => ModelCommand::SetSize { model, ordinal, process_bytes: bytes * u64::from(kind == 0) },
+                (0, true) => {
+                    ModelCommand::SetMemory { model, ordinal, process_bytes: bytes, shared_bytes: 0 }
+                }
+                (1, true) => {
+                    ModelCommand::SetMemory { model, ordinal, process_bytes: 0, shared_bytes: bytes }
+                }
+                (kind, _) => {
+                    ModelCommand::SetSize { model, ordinal, process_bytes: bytes * u64::from(kind == 0) }
+                }
             };
             cluster.apply(Command::Model(command));
             cluster.ready(&name, ordinal);
@@ -80,7 +87,8 @@ fn admitted(budget: u64, order: &[(Turn, &Version)]) -> BTreeSet<Turn> {
     let claims: Vec<_> = order.iter().map(|(turn, version)| (*turn, binding_footprint(version))).collect();
     let (mut residents, mut loaded) = (Residents::default(), BTreeSet::new());
     for (place, &(turn, footprint)) in claims.iter().enumerate() {
-        let waiting = claims[place + 1..].iter().copied().filter(|(turn, _)| turn.rank.is_resident()).collect();
+        let waiting =
+            claims[place + 1..].iter().copied().filter(|(turn, _)| turn.rank.is_resident()).collect();
         if claim(budget, residents.clone(), waiting, (turn, footprint)).is_ok() && turn.rank.is_resident() {
             residents.add(footprint);
             loaded.insert(turn);

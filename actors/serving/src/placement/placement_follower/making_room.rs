@@ -111,10 +111,14 @@ impl PlacementFollower {
         let (mut residents, mut waiting) = (Residents::default(), Vec::new());
         for (other, entry) in work.entries().filter(|(other, _)| **other != id) {
             let resident = ranked(input, &entry.key.model, *other).filter(|(rank, _)| rank.is_resident());
-            let Some(footprint) = resident.map(|(_, version)| size(version, entry.measured_bytes)) else { continue };
+            let Some(footprint) = resident.map(|(_, version)| size(version, entry.measured_bytes)) else {
+                continue;
+            };
             match &entry.phase {
                 Phase::Loading | Phase::Loaded { release_at: None, .. } => residents.add(footprint),
-                Phase::Queued(ticket) => waiting.extend(work.queue.get(ticket).map(|it| (it.turn, footprint))),
+                Phase::Queued(ticket) => {
+                    waiting.extend(work.queue.get(ticket).map(|it| (it.turn, footprint)))
+                }
                 _ => {}
             }
         }
@@ -153,7 +157,9 @@ impl PlacementFollower {
     }
 
     fn held(&self, work: &Work, input: &PlacementInput<'_>) -> Vec<(VersionId, u64, Hold)> {
-        work.entries().filter_map(|(id, entry)| Some((*id, work.memory.of(*id), self.hold(input, *id, entry)?))).collect()
+        work.entries()
+            .filter_map(|(id, entry)| Some((*id, work.memory.of(*id), self.hold(input, *id, entry)?)))
+            .collect()
     }
 
     /// `None` if the version has no memory.
@@ -168,7 +174,9 @@ impl PlacementFollower {
             Some(Rank::Fixed | Rank::Kept) => Hold::Fixed,
             None | Some(Rank::Pushed) => Hold::Busy,
             Some(_) if input.view.is_awaited(id) || self.usage.is_awaited(id) => Hold::Busy,
-            Some(Rank::Idle) => Hold::Idle(self.usage.last_used(id).map_or(loaded_at, |used| used.max(loaded_at))),
+            Some(Rank::Idle) => {
+                Hold::Idle(self.usage.last_used(id).map_or(loaded_at, |used| used.max(loaded_at)))
+            }
             Some(Rank::Spare) => Hold::Spare(id.ordinal),
         })
     }
@@ -180,11 +188,19 @@ impl PlacementFollower {
         }
     }
 
-    fn unload_for_room(&self, work: &mut Work, input: &PlacementInput<'_>, name: &ModelName, id: VersionId, done: Done) {
+    fn unload_for_room(
+        &self,
+        work: &mut Work,
+        input: &PlacementInput<'_>,
+        name: &ModelName,
+        id: VersionId,
+        done: Done,
+    ) {
         let Some((name, mut model)) = work.models.remove_entry(name) else { return };
         if let Some(entry) = model.entries.get_mut(&id) {
             // A request notes its use before it looks for the version, but only if the model has an idle time.
-            let has_idle_time = input.state.models.get(name.as_str()).is_some_and(|model| model.idle_millis > 0);
+            let has_idle_time =
+                input.state.models.get(name.as_str()).is_some_and(|model| model.idle_millis > 0);
             let last_request = self.usage.last_used(id).filter(|_| has_idle_time);
             entry.has_given_way = matches!(done, Done::Displacement);
             self.begin_unload(work, id, entry, done, last_request);

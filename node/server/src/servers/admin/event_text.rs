@@ -50,8 +50,8 @@ pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
 /// The model whose versions the event names.
 pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str> {
     use ModelEvent::{
-        IdleTimeSet, MemorySet, ModelDeleted, OriginSet, PlacementSet, SizeSet, VersionDeleted, VersionFailed,
-        VersionReady, VersionRegistered, VersionRetired, VersionRetried,
+        IdleTimeSet, MemorySet, ModelDeleted, OriginSet, PlacementSet, SizeSet, VersionDeleted,
+        VersionFailed, VersionReady, VersionRegistered, VersionRetired, VersionRetried,
     };
     let model = match event {
         Event::Model(
@@ -171,7 +171,11 @@ fn of_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> String {
             format!("{model}: {} runs in processes of its own", label(*ordinal))
         }
         ModelEvent::MemorySet { model, ordinal, shared_bytes } => {
-            format!("{model}: {} takes {} MiB in the native engine", label(*ordinal), shared_bytes.div_ceil(1 << 20))
+            format!(
+                "{model}: {} takes {} MiB in the native engine",
+                label(*ordinal),
+                shared_bytes.div_ceil(1 << 20)
+            )
         }
         ModelEvent::SizeSet { model, ordinal, process_bytes } => {
             format!(

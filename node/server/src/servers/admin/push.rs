@@ -9,11 +9,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
-use starling_domain::placement::MEMORY_RANKS_SINCE;
 use starling_api::version_settings;
 use starling_domain::models::{
     FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, TENSORS_MAX, VersionSettings, WIDE_MODELS_SINCE,
 };
+use starling_domain::placement::MEMORY_RANKS_SINCE;
 use starling_domain::{
     ArtefactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, Rejection, RequestId,
     Signature, State, VersionLabel, VersionRef,
@@ -119,7 +119,8 @@ async fn keep_size(
     process_bytes.or(native_bytes)?;
     let (model, ordinal) = (pushed.model.parse().ok()?, Ordinal::new(pushed.ordinal));
     // With `SetMemory`, nodes may refuse a version for its size. That must not begin because a push was repeated.
-    let is_binding = pushed.changed && running.consensus.applied().state.cluster.feature_level >= MEMORY_RANKS_SINCE;
+    let is_binding =
+        pushed.changed && running.consensus.applied().state.cluster.feature_level >= MEMORY_RANKS_SINCE;
     let command = Command::Model(match is_binding {
         true => {
             let (process_bytes, shared_bytes) = (process_bytes.unwrap_or(0), native_bytes.unwrap_or(0));

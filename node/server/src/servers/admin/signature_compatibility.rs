@@ -261,7 +261,7 @@ mod tests {
             phase: Phase::Ready,
             origin: None,
             process_bytes: 0,
-shared_bytes: None,
+            shared_bytes: None,
         }
     }
 

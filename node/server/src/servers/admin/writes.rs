@@ -90,8 +90,8 @@ pub(super) async fn submit(node: &Node, caller: &Caller, write: AdminWrite) -> R
 /// Returns the only model that a command changes; empty if it concerns no single model.
 fn model_of<'a>(command: &'a Command, state: &'a State) -> Result<&'a str, Status> {
     use ModelCommand::{
-        DeleteModel, DeleteVersion, MarkFailed, MarkReady, Recall, RegisterVersion, SetOrigin, SetPlacement,
-        SetMemory, SetSize,
+        DeleteModel, DeleteVersion, MarkFailed, MarkReady, Recall, RegisterVersion, SetMemory, SetOrigin,
+        SetPlacement, SetSize,
     };
     Ok(match command {
         Command::Model(
