@@ -62,7 +62,9 @@ def odd_rows(table):
         elif column.dtype != "category" and isinstance(column.dropna().iloc[0], str):
             values += ["", "unknown"]
         for value in values:
-            yield table[:1].assign(**{name: pd.Series([value], dtype=column.dtype)}), name
+            # A ColumnTransformer cannot pass `pd.NA` on, so the library gets that gap as NaN.
+            dtype = float if column.dtype in ("Float32", "Float64") and np.isnan(value) else column.dtype
+            yield table[:1].assign(**{name: pd.Series([value], dtype=dtype)}), name
 
 
 def as_written(table):
