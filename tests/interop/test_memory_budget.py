@@ -1,11 +1,14 @@
 """Nodes whose models together need more memory than `model_memory` allows."""
 
 import json
+import os
 import random
 import tempfile
+import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 from onnx_file import message, model, number, text, value
 
@@ -50,8 +53,18 @@ class MemoryBudget(unittest.TestCase):
         status, _, answer = node.post(f"/v1/models/{name}:predict", {"x": 7})
         self.assertEqual((status, answer), (200, '{"y":7}'), name)
 
+    def code(self, name, *lines):
+        """A Python model that returns its input, unless the lines define another `predict`."""
+        (self.folder / name).mkdir()
+        usual = ['sample = {"x": [1]}', 'predict = lambda rows: {"y": rows["x"]}']
+        (self.folder / name / "model.py").write_text("\n".join([*usual, *lines]))
+        return self.folder / name
+
+    def versions(self, node, name):
+        return listed(json.loads(node.run("get", "versions", name, "-o", "json")))
+
     def holders(self, node, name):
-        [version] = listed(json.loads(node.run("get", "versions", name, "-o", "json")))
+        [version] = self.versions(node, name)
         return len(version.get("loaded_on", ()))
 
     def test_200_idle_models_share_a_fifth_of_the_memory_that_they_need(self):
@@ -109,19 +122,118 @@ class MemoryBudget(unittest.TestCase):
         reason = "loading v1 takes about 5 MiB, and node 1000 has 2 MiB left for models; add a node"
         eventually("the status says so", lambda: reason in node.attempt("status").stdout)
         eventually("a node is wanted", lambda: b"nodes_wanted 2" in node.ask("GET", "/metrics", port="metrics")[2])
+        self.assertRegex(node.attempt("status").stdout, "node 1000.*versions that cannot be unloaded take 5 of the 7")
         self.assertIn("has 2 MiB left", node.attempt("model", "push", "c", self.file, "--label", "v2").stderr)
 
     def test_the_process_of_a_python_model_counts(self):
-        code = self.folder / "code"
-        code.mkdir()
-        lines = ['weights = b"w" * (100 << 20)', 'sample = {"x": [1]}', 'predict = lambda rows: {"y": rows["x"]}']
-        (code / "model.py").write_text("\n".join(lines))
+        code = self.code("code", 'weights = b"w" * (100 << 20)')
         node = self.node("--model-memory", "180MiB")
         for name in ("a", "b"):
             self.add(node, [name], code, idle="1h")
         self.assert_answers(node, "a")
         eventually("b has made room", lambda: (self.holders(node, "a"), self.holders(node, "b")) == (1, 0))
         self.assertRegex(node.run("events"), r'SizeSet .*"process_bytes":1\d{8}\b')
+        self.assertRegex(node.run("describe", "version", "a", "v1"), r"memory +1\d\d\.\d+ MiB")
+
+        large = self.code("large", 'weights = b"w" * (200 << 20)')
+        done = node.attempt("model", "push", "large", large)
+        self.assertRegex(
+            done.stderr, r"loading it takes about 2\d\d MiB, and versions that cannot be unloaded take 0 of"
+        )
+        self.assertEqual((done.returncode, self.holders(node, "large")), (1, 0))
+        self.add(node, ["tiny"])
+
+        def is_reloading():
+            for name in ("b", "a"):
+                self.assert_answers(node, name)
+            return "does not hold those in use, so it reloaded them" in " ".join(node.attempt("status").stdout.split())
+
+        eventually("the status names the reloads", is_reloading, 60)
+
+    def test_growth_and_workers_count_and_a_node_beyond_its_budget_is_reported(self):
+        grows = self.code(
+            "grows",
+            "import concurrent.futures, functools",
+            'table = functools.cache(lambda x: b"w" * (150 << 20 if x > 1 else 1))',
+            "def size(x): return len(table(x))",
+            "pool = concurrent.futures.ProcessPoolExecutor(1)",
+            'def predict(rows): return {"y": [x for x in rows["x"] if pool.submit(size, x).result()]}',
+        )
+        node = self.node("--model-memory", "150MiB")
+        self.add(node, ["idle"], idle="1h")
+        self.add(node, ["grows"], grows)
+        self.assert_answers(node, "idle")
+        self.assert_answers(node, "grows")
+        eventually("the idle model has made room", lambda: self.holders(node, "idle") == 0)
+        eventually("the status says so", lambda: "MiB more than its memory" in node.attempt("status").stdout, 30)
+        self.assertEqual(self.holders(node, "grows"), 1)
+
+    def test_versions_without_traffic_give_way_and_come_back_for_a_request_or_a_rollback(self):
+        def loaded():
+            return [one["label"] for one in self.versions(node, "ads") if one.get("loaded_on")]
+
+        node = self.node("--model-memory", "9MiB")
+        self.add(node, ["search"])
+        for label in ("v1", "v2", "v3", "v4"):
+            node.run("model", "push", "ads", self.file, "--label", label, "--max-queue", 100 + int(label[1]))
+            node.run("route", "set", "ads", f"{label}=100")
+        self.assertEqual(loaded(), ["v3", "v4"])
+        node.end()
+        node = Node("--model-memory", "9MiB", data=node.data)
+        self.addCleanup(node.stop)
+        for name in ("search", "ads"):
+            node.wait_until_ready(name, "v1" if name == "search" else "v4")
+            self.assert_answers(node, name)
+        eventually("v1 is left out", lambda: self.versions(node, "ads")[0].get("idle"))
+        self.assert_answers(node, "ads/versions/v1")
+        node.run("route", "set", "ads", "v2=100")
+        self.assert_answers(node, "ads")
+        self.assertEqual(node.attempt("status").returncode, 0)
+
+    def test_a_rolling_restart_at_80_percent_of_the_budget_fails_no_request(self):
+        import joblib
+        import pandas as pd
+        from sklearn.tree import DecisionTreeRegressor
+
+        tree = DecisionTreeRegressor().fit(pd.DataFrame({"x": range(5_000)}), range(5_000))
+        joblib.dump(tree, self.folder / "tree.joblib")
+        code = self.code("code", 'weights = b"w" * (8 << 20)')
+        self.file.write_bytes(lookup_table(16))
+        large = self.folder / "large.onnx"
+        large.write_bytes(lookup_table(48))
+        self.enterContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
+        # The largest comes last here, and first after a restart.
+        models = {"small": self.file, "tree": self.folder / "tree.starling", "code": code, "large": large}
+        nodes = [self.node()]
+        nodes[0].run("model", "compile", self.folder / "tree.joblib", "-o", models["tree"])
+        for name, artifact in models.items():
+            self.add(nodes[0], [name], artifact)
+        versions = [self.versions(nodes[0], name)[0] for name in models]
+        total = sum(int(one.get("memory_bytes") or one["size_bytes"]) for one in versions)
+        flags = "--model-memory", str(total * 5 // 4)
+        nodes += [self.node("--join", nodes[0].peer, *flags) for _ in range(2)]
+        eventually("all have all", lambda: all(self.holders(nodes[0], name) == 3 for name in models), 60)
+
+        for place in range(3):
+            other, stopping = nodes[place - 1], threading.Event()
+
+            def ask(other=other, stopping=stopping):
+                while not stopping.is_set():
+                    for name in models:
+                        status, _, answer = other.post(f"/v1/models/{name}:predict", {"x": 7})
+                        self.assertEqual((status, list(json.loads(answer).values())), (200, [7]), name)
+
+            with ThreadPoolExecutor(1) as pool:
+                asking = pool.submit(ask)
+                try:
+                    nodes[place].end()
+                    nodes[place] = Node("--join", other.peer, *flags, data=nodes[place].data)
+                    self.addCleanup(nodes[place].stop)
+                    eventually("it has all", lambda: all(self.holders(nodes[0], name) == 3 for name in models), 60)
+                finally:
+                    stopping.set()
+                asking.result()
+        self.assertNotIn("MiB", nodes[0].attempt("status").stdout)
 
 
 if __name__ == "__main__":
