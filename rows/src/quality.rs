@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::DataType;
+use starling_statistics::quality::Metric;
 
 use self::scores::Scores;
 use crate::RowsError;
@@ -38,13 +39,24 @@ pub enum QualityMetric {
 }
 
 impl QualityMetric {
-    /// All measures with their names.
-    pub const NAMES: [(&'static str, Self); 4] =
-        [("auc", Self::Auc), ("accuracy", Self::Accuracy), ("rmse", Self::Rmse), ("mae", Self::Mae)];
+    pub const ALL: [Self; 4] = [Self::Auc, Self::Accuracy, Self::Rmse, Self::Mae];
+
+    pub fn name(self) -> &'static str {
+        self.metric().name()
+    }
 
     /// Whether a good model has large values.
     pub fn is_better_if_larger(self) -> bool {
-        matches!(self, Self::Auc | Self::Accuracy)
+        self.metric().is_better_if_larger() == Some(true)
+    }
+
+    fn metric(self) -> Metric {
+        match self {
+            Self::Auc => Metric::Auc,
+            Self::Accuracy => Metric::Accuracy,
+            Self::Rmse => Metric::Rmse,
+            Self::Mae => Metric::Mae,
+        }
     }
 }
 

@@ -99,7 +99,7 @@ async fn a_score_that_is_not_a_probability_is_named_and_read_as_what_it_is() {
 #[tokio::test]
 async fn no_measure_is_taken_of_scores_that_are_not_finite() {
     let quality = of_scores(vector([f32::NAN, 0.25, 0.75, f32::INFINITY])).await;
-    for (_, measure) in QualityMetric::NAMES {
+    for measure in QualityMetric::ALL {
         assert_eq!(quality.measure(measure).unwrap_err(), "'score' is NaN or infinite in 2 of 4 rows");
     }
 }

@@ -85,26 +85,48 @@ impl Metric {
         Self::Coverage,
     ];
 
-    /// The name in manifests, flags and JSON.
+    /// The name, the title, the ideal value, and whether the metric is a share.
+    const fn facts(self) -> (&'static str, &'static str, Ideal, bool) {
+        match self {
+            Self::Auc => ("auc", "AUC", Ideal::Larger, true),
+            Self::AveragePrecision => ("averagePrecision", "Average precision", Ideal::Larger, true),
+            Self::Accuracy => ("accuracy", "Accuracy", Ideal::Larger, true),
+            Self::Precision => ("precision", "Precision", Ideal::Larger, true),
+            Self::Recall => ("recall", "Recall", Ideal::Larger, true),
+            Self::F1 => ("f1", "F1", Ideal::Larger, true),
+            Self::LogLoss => ("logLoss", "Log loss", Ideal::Smaller, false),
+            Self::Brier => ("brier", "Brier score", Ideal::Smaller, false),
+            Self::Calibration => ("calibration", "Calibration", Ideal::At(1.0), false),
+            Self::Mae => ("mae", "MAE", Ideal::Smaller, false),
+            Self::Rmse => ("rmse", "RMSE", Ideal::Smaller, false),
+            Self::Mape => ("mape", "MAPE", Ideal::Smaller, false),
+            Self::R2 => ("r2", "R²", Ideal::Larger, false),
+            Self::Bias => ("bias", "Bias", Ideal::At(0.0), false),
+            Self::Coverage => ("labelCoverage", "Label coverage", Ideal::Larger, true),
+        }
+    }
+
+    /// The name in manifests, flags, JSON and alerts.
     #[must_use]
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Auc => "auc",
-            Self::Accuracy => "accuracy",
-            Self::Precision => "precision",
-            Self::Recall => "recall",
-            Self::F1 => "f1",
-            Self::LogLoss => "logLoss",
-            Self::Brier => "brier",
-            Self::Calibration => "calibration",
-            Self::Mae => "mae",
-            Self::Rmse => "rmse",
-            Self::Bias => "bias",
-            Self::Coverage => "coverage",
-            Self::AveragePrecision => "averagePrecision",
-            Self::Mape => "mape",
-            Self::R2 => "r2",
-        }
+        self.facts().0
+    }
+
+    /// The name in headings.
+    #[must_use]
+    pub const fn title(self) -> &'static str {
+        self.facts().1
+    }
+
+    #[must_use]
+    pub const fn ideal(self) -> Ideal {
+        self.facts().2
+    }
+
+    /// Whether it is a share of rows or pairs, such as accuracy.
+    #[must_use]
+    pub const fn is_share(self) -> bool {
+        self.facts().3
     }
 
     #[must_use]
@@ -115,13 +137,30 @@ impl Metric {
     /// `None` for calibration and bias, which can be too large as well as too small.
     #[must_use]
     pub fn is_better_if_larger(self) -> Option<bool> {
+        match self.ideal() {
+            Ideal::Larger => Some(true),
+            Ideal::Smaller => Some(false),
+            Ideal::At(_) => None,
+        }
+    }
+}
+
+/// The values of a metric that a good model has.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Ideal {
+    Larger,
+    Smaller,
+    At(f64),
+}
+
+impl Ideal {
+    /// Turns a value into one that is larger for a worse model.
+    #[must_use]
+    pub fn loss(self, value: f64) -> f64 {
         match self {
-            Self::Auc | Self::Accuracy | Self::Precision | Self::Recall | Self::F1 | Self::Coverage => {
-                Some(true)
-            }
-            Self::AveragePrecision | Self::R2 => Some(true),
-            Self::LogLoss | Self::Brier | Self::Mae | Self::Rmse | Self::Mape => Some(false),
-            Self::Calibration | Self::Bias => None,
+            Self::Larger => -value,
+            Self::Smaller => value,
+            Self::At(ideal) => (value - ideal).abs(),
         }
     }
 }

@@ -16,7 +16,7 @@ mod units;
 
 pub use classification::ClassSample;
 pub use estimate::{Estimate, Measured};
-pub use metric::{Metric, Task};
+pub use metric::{Ideal, Metric, Task};
 pub use query::{LabelTable, Pick, QualityQuery};
 pub use regression::NumberSample;
 pub use report::{

@@ -11,8 +11,6 @@ use starling_statistics::quality::{
     ConfusionMatrix, Group, Measured, Metric, MetricValues, PairedComparison, Period, QualityReport,
 };
 
-use crate::signals::Signal;
-
 /// Stands for the value of a segment in rows that have none.
 const NO_VALUE: &str = "(none)";
 
@@ -158,13 +156,8 @@ fn cells(matrix: &ConfusionMatrix) -> Vec<ConfusionCell> {
     rows.collect()
 }
 
-/// A metric has the name of its alert signal.
-fn name_of(metric: Metric) -> String {
-    if metric == Metric::Coverage { Signal::LabelCoverage.name() } else { metric.name() }.to_owned()
-}
-
 fn metric(metric: Metric, measured: &Measured, alpha: Alpha) -> QualityMetric {
-    let name = name_of(metric);
+    let name = metric.name().to_owned();
     match measured {
         Ok(estimate) => {
             let interval = estimate.interval(alpha);
@@ -186,7 +179,7 @@ fn comparison(comparison: &PairedComparison, alpha: Alpha) -> QualityComparison 
             _ => baseline.version.as_str(),
         };
         QualityDifference {
-            name: name_of(*name),
+            name: name.name().to_owned(),
             baseline: of(&baseline.metrics),
             candidate: of(&candidate.metrics),
             difference: Some(difference),
@@ -226,6 +219,17 @@ mod tests {
     use super::*;
 
     const RANGE: Period = Period { from_us: 0, until_us: 1 };
+
+    #[test]
+    fn alerts_and_gates_know_the_metrics_by_the_same_names() {
+        let is_signal = |name: &str| crate::signals::Signal::ALL.iter().any(|signal| signal.name() == name);
+        assert_eq!(Metric::ALL.into_iter().find(|metric| !is_signal(metric.name())), None);
+        for (number, (name, _)) in (0..).zip(starling_domain::rollouts::quality::GateMetric::ALL) {
+            assert!(Metric::named(name).and_then(Metric::is_better_if_larger).is_some(), "{name}");
+            let on_wire = starling_proto::admin::GateMetric::try_from(number).unwrap();
+            assert!(format!("{on_wire:?}").eq_ignore_ascii_case(name), "{name}");
+        }
+    }
 
     #[test]
     fn intervals_for_alerts_widen_with_the_number_of_groups() {

@@ -5,6 +5,7 @@ mod csv;
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::PossibleValuesParser;
 use indicatif::HumanCount;
 use starling_api::client::connection::admin;
 use starling_control::duration;
@@ -14,6 +15,7 @@ use starling_control::signals::{Signal, decimals};
 use starling_proto::admin::{
     QualityComparison, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
 };
+use starling_statistics::quality::Metric;
 
 use super::CliError;
 use super::output;
@@ -21,22 +23,6 @@ use super::report_options::{PeriodArgs, ReportFormat, ReportPeriods, too_old};
 
 /// The metrics that the tables of periods and segments show without `--metric` or `-o wide`.
 const HEADLINE: [&str; 5] = ["auc", "accuracy", "mae", "rmse", "bias"];
-const METRICS: [&str; 14] = [
-    "auc",
-    "averagePrecision",
-    "accuracy",
-    "precision",
-    "recall",
-    "f1",
-    "logLoss",
-    "brier",
-    "calibration",
-    "mae",
-    "rmse",
-    "mape",
-    "r2",
-    "bias",
-];
 /// Segments that are shown without `-o wide`.
 const SEGMENTS_MAX: usize = 20;
 const UNKNOWN: &str = "unknown";
@@ -63,7 +49,7 @@ pub struct QualityArgs {
     #[command(flatten)]
     periods: PeriodArgs,
     /// Metrics to show for periods and segments. The first one orders the segments, worst first
-    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = METRICS)]
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = PossibleValuesParser::new(all_metrics()))]
     metric: Vec<String>,
     /// Output format. `wide` shows all metrics, classes and segments
     #[arg(short, long, value_enum, default_value_t)]
@@ -150,9 +136,14 @@ fn lines(
     lines
 }
 
+/// Without coverage.
+fn all_metrics() -> impl Iterator<Item = &'static str> {
+    Metric::ALL.into_iter().filter(|metric| *metric != Metric::Coverage).map(Metric::name)
+}
+
 /// The metrics that any version has, without coverage.
 fn metric_names(versions: &[QualityGroup]) -> Vec<&'static str> {
-    METRICS.into_iter().filter(|name| versions.iter().any(|version| find(version, name).is_some())).collect()
+    all_metrics().filter(|name| versions.iter().any(|version| find(version, name).is_some())).collect()
 }
 
 fn find<'a>(group: &'a QualityGroup, name: &str) -> Option<&'a QualityMetric> {
@@ -234,11 +225,9 @@ fn segments(segments: &[QualityGroup], shown: &[&str], is_wide: bool) -> Vec<Str
     let first = shown.first().copied().unwrap_or_default();
     let badness = |segment: &QualityGroup| {
         let value = find(segment, first).and_then(|metric| metric.value);
-        value.map_or(f64::NEG_INFINITY, |value| match first {
-            "logLoss" | "brier" | "mae" | "rmse" | "mape" | "bias" => value.abs(),
-            "calibration" => (value - 1.0).abs(),
-            _ => -value,
-        })
+        value
+            .zip(Metric::named(first))
+            .map_or(f64::NEG_INFINITY, |(value, metric)| metric.ideal().loss(value))
     };
     let mut worst_first = Vec::from_iter(segments);
     worst_first.sort_by(|one, other| badness(other).total_cmp(&badness(one)));

@@ -23,8 +23,10 @@ pub(super) fn at_most(text: &str) -> Result<Limit, String> {
 }
 
 fn parse(text: &str, is_better_if_larger: bool) -> Result<Limit, String> {
-    let all =
-        QualityMetric::NAMES.into_iter().filter(|(_, one)| one.is_better_if_larger() == is_better_if_larger);
+    let all = QualityMetric::ALL
+        .into_iter()
+        .map(|one| (one.name(), one))
+        .filter(|(_, one)| one.is_better_if_larger() == is_better_if_larger);
     let (name, value) = text.split_once('=').unwrap_or((text, ""));
     let found = all.clone().find(|(known, _)| *known == name.trim());
     let value = value.trim().parse().ok().filter(|value: &f64| value.is_finite());

@@ -20,6 +20,7 @@ use starling_control::resources::Kind;
 use starling_proto::admin::{
     GetResourceRequest, Model, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
 };
+use starling_statistics::quality::{Ideal, Metric};
 use tonic::{Code, Status};
 
 use super::super::admin_client::AdminApi;
@@ -34,27 +35,9 @@ use super::{find, history};
 
 const LAST_DEFAULT: Duration = Duration::from_hours(30 * 24);
 const POINTS_MAX: usize = 2_000;
-const COVERAGE: &str = "labelCoverage";
+const COVERAGE: &str = Metric::Coverage.name();
 /// With more classes, the label coverage of each is not listed.
 const COVERED_CLASSES_MAX: usize = 5;
-/// Name and title of each metric.
-const METRICS: [(&str, &str); 15] = [
-    ("auc", "AUC"),
-    ("averagePrecision", "Average precision"),
-    ("accuracy", "Accuracy"),
-    ("precision", "Precision"),
-    ("recall", "Recall"),
-    ("f1", "F1"),
-    ("logLoss", "Log loss"),
-    ("brier", "Brier score"),
-    ("calibration", "Calibration"),
-    ("mae", "MAE"),
-    ("rmse", "RMSE"),
-    ("mape", "MAPE"),
-    ("r2", "R²"),
-    ("bias", "Bias"),
-    (COVERAGE, "Label coverage"),
-];
 
 /// The result of the slow part of the page.
 pub(crate) struct QualityPanel {
@@ -119,7 +102,7 @@ fn time(unix_us: i64) -> Timestamp {
 }
 
 pub(super) fn title(metric: &str) -> &str {
-    METRICS.iter().find(|(name, _)| *name == metric).map_or(metric, |(_, title)| title)
+    Metric::named(metric).map_or(metric, |known| known.title())
 }
 
 /// A value with the ends of its 95% interval.
@@ -140,16 +123,14 @@ fn estimate(group: &QualityGroup, metric: &str) -> Option<Estimate> {
 
 /// Turns an estimate of a metric into one of which a larger value is worse.
 fn as_loss(metric: &str, Estimate { value, low, high }: Estimate) -> Estimate {
-    let distance_from = |ideal: f64| Estimate {
-        value: (value - ideal).abs(),
-        low: (low - ideal).max(ideal - high).max(0.0),
-        high: (high - ideal).max(ideal - low),
-    };
-    match metric {
-        "logLoss" | "brier" | "mae" | "rmse" | "mape" => Estimate { value, low, high },
-        "calibration" => distance_from(1.0),
-        "bias" => distance_from(0.0),
-        _ => Estimate { value: -value, low: -high, high: -low },
+    match Metric::named(metric).map_or(Ideal::Larger, Metric::ideal) {
+        Ideal::Smaller => Estimate { value, low, high },
+        Ideal::Larger => Estimate { value: -value, low: -high, high: -low },
+        Ideal::At(ideal) => Estimate {
+            value: (value - ideal).abs(),
+            low: (low - ideal).max(ideal - high).max(0.0),
+            high: (high - ideal).max(ideal - low),
+        },
     }
 }
 
@@ -231,7 +212,11 @@ fn results(found: &QualityPanel, every: Every, view: &PageContext) -> Markup {
     let versions = &measured.versions;
     let has =
         |name: &str| versions.iter().any(|group| group.metrics.iter().any(|metric| metric.name == name));
-    let metrics: Vec<(&str, &str)> = METRICS.into_iter().filter(|(name, _)| has(name)).collect();
+    let metrics: Vec<(&str, &str)> = Metric::ALL
+        .into_iter()
+        .map(|metric| (metric.name(), metric.title()))
+        .filter(|(name, _)| has(name))
+        .collect();
     let names = || metrics.iter().map(|(name, _)| *name);
     let is_known = |name: &&str| versions.iter().any(|group| estimate(group, name).is_some());
     let chosen = names().find(|name| *name == view.parameter("metric"));
