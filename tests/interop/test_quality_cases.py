@@ -9,6 +9,7 @@ from pathlib import Path
 
 import lightgbm
 import numpy as np
+import onnx.parser
 import onnx_file
 import pandas as pd
 import xgboost
@@ -358,6 +359,32 @@ class Classes(Case):
         self.assertEqual(comparison["rows"], 300)
         gain = trees.score(rows, is_yes) - linear.score(rows.to_numpy(), truth)
         self.assertAlmostEqual(comparison["metrics"]["accuracy"]["difference"]["value"], gain, delta=1e-9)
+
+
+class Evidence(Case):
+    def scored(self, model, count=1000):
+        serve(model, ["id"])
+        rows = pd.DataFrame({"id": range(count), "x": self.random.uniform(0.01, 0.99, count)})
+        predict(model, rows)
+        return rows.assign(truth=(self.random.random(count) < rows["x"]).astype(int))
+
+    def test_rows_that_only_the_candidate_cannot_score_count_against_it(self):
+        rows = self.scored("abstains")
+        graph = """<ir_version: 8, opset_import: ["": 17]> g (double[N] x) => (double[N] probability)
+            <double[1] least = {0.3}, double[1] zero = {0}>
+            { d = Sub(x, least) l = Log(d) n = Mul(l, zero) probability = Add(x, n) }"""
+        onnx.save(onnx.parser.parse_model(graph), folder / "abstains.onnx")
+        node.run("model", "push", "abstains", folder / "abstains.onnx", "--label", "v2")
+        declare("abstains", table(rows, "abstains.csv"))
+        found, failed = report("abstains", "v1", "v2")["comparison"], rows["x"] < 0.3
+        self.assertEqual(found["metrics"]["auc"]["difference"]["value"], 0)
+        self.assertEqual((found["rows"], found["counts"]["candidate_failures"]), (sum(~failed), sum(failed)))
+        worst = rows["x"].mask(failed, np.where(rows["truth"], rows["x"].min(), rows["x"].max()))
+        strict = {one["name"]: one["candidate"]["value"] for one in found["metrics_with_failures"]}
+        self.assertAlmostEqual(strict["auc"], metrics.roc_auc_score(rows["truth"], worst))
+        self.assertAlmostEqual(strict["logLoss"], metrics.log_loss(rows["truth"], worst))
+        self.assertAlmostEqual(strict["precision"], metrics.precision_score(rows["truth"], worst >= 0.5))
+        self.assertIn(f"v2 cannot score {sum(failed)} more rows", node.run("quality", "abstains", "v1", "v2"))
 
 
 class Alerts(Case):

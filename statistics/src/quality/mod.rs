@@ -6,6 +6,7 @@
 mod by_class;
 mod classification;
 mod estimate;
+mod failures;
 mod metric;
 mod query;
 mod ranking;
@@ -21,7 +22,8 @@ pub use query::{LabelTable, Pick, QualityQuery};
 pub use regression::NumberSample;
 pub use report::{
     CalibrationBin, ClassCoverage, ClassQuality, ComparedVersion, ConfusionMatrix, CurvePoint, Group,
-    LabelCounts, MetricValues, PairedComparison, Period, QualityReport, RecentRows, Segment,
+    LabelCounts, MetricValues, MetricsWithFailures, PairedComparison, Period, QualityReport, RecentRows,
+    Segment,
 };
 pub use sample::LabelledSample;
 pub use units::Units;

@@ -175,6 +175,23 @@ pub struct PairedComparison {
     pub measured_rows: u64,
     /// Candidate minus baseline, for every metric of the task.
     pub differences: MetricValues,
+    /// The number of `rows` that have a label, their own or the `missing` one.
+    pub rows_with_label: u64,
+    /// Rows that the baseline has scored and the candidate has not: it refuses them, or answers NaN.
+    pub candidate_failures: u64,
+    /// Rows that the baseline cannot score, whose inputs the log lacks, or whose label does not fit.
+    pub left_out_rows: u64,
+    /// `None` if the candidate has no failures.
+    pub with_failures: Option<MetricsWithFailures>,
+}
+
+/// The metrics on the measured rows and the candidate's failures, for which it gets the worst prediction.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MetricsWithFailures {
+    pub baseline: MetricValues,
+    pub candidate: MetricValues,
+    pub differences: MetricValues,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -3,8 +3,8 @@
 use std::cmp::Ordering;
 
 use starling_proto::admin::{
-    CalibrationBin, ClassCoverage, ClassQuality, ConfusionCell, CurvePoint, LabelCounts, QualityComparison,
-    QualityDifference, QualityGroup, QualityMetric, QualityResponse, RecentPredictions,
+    CalibrationBin, ClassCoverage, ClassQuality, ComparisonCounts, ConfusionCell, CurvePoint, LabelCounts,
+    QualityComparison, QualityDifference, QualityGroup, QualityMetric, QualityResponse, RecentPredictions,
 };
 use starling_statistics::Alpha;
 use starling_statistics::quality::{
@@ -170,22 +170,29 @@ fn metric(metric: Metric, measured: &Measured, alpha: Alpha) -> QualityMetric {
 
 fn comparison(comparison: &PairedComparison, alpha: Alpha) -> QualityComparison {
     let PairedComparison { baseline, candidate, .. } = comparison;
-    let difference = |(name, measured): (&Metric, &Measured)| {
-        let of = |metrics: &MetricValues| metrics.get(name).map(|measured| metric(*name, measured, alpha));
-        let difference = metric(*name, measured, alpha);
-        let better = match (sign(&difference), name.is_better_if_larger()) {
-            (Ordering::Equal, _) | (_, None) => "",
-            (Ordering::Greater, Some(true)) | (Ordering::Less, Some(false)) => candidate.version.as_str(),
-            _ => baseline.version.as_str(),
+    let differences = |[of_baseline, of_candidate, differences]: [&MetricValues; 3]| {
+        let difference = |(name, measured): (&Metric, &Measured)| {
+            let of =
+                |metrics: &MetricValues| metrics.get(name).map(|measured| metric(*name, measured, alpha));
+            let difference = metric(*name, measured, alpha);
+            let better = match (sign(&difference), name.is_better_if_larger()) {
+                (Ordering::Equal, _) | (_, None) => "",
+                (Ordering::Greater, Some(true)) | (Ordering::Less, Some(false)) => candidate.version.as_str(),
+                _ => baseline.version.as_str(),
+            };
+            QualityDifference {
+                name: name.name().to_owned(),
+                baseline: of(of_baseline),
+                candidate: of(of_candidate),
+                difference: Some(difference),
+                better: better.to_owned(),
+            }
         };
-        QualityDifference {
-            name: name.name().to_owned(),
-            baseline: of(&baseline.metrics),
-            candidate: of(&candidate.metrics),
-            difference: Some(difference),
-            better: better.to_owned(),
-        }
+        differences.iter().map(difference).collect::<Vec<_>>()
     };
+    let with_failures = comparison.with_failures.as_ref();
+    let with_failures =
+        with_failures.map(|all| differences([&all.baseline, &all.candidate, &all.differences]));
     let origins = [
         ("served", baseline.served_rows + candidate.served_rows),
         ("shadow", baseline.shadow_rows + candidate.shadow_rows),
@@ -199,7 +206,13 @@ fn comparison(comparison: &PairedComparison, alpha: Alpha) -> QualityComparison 
         rows: comparison.measured_rows,
         logged: comparison.rows,
         labeled: comparison.labelled_rows,
-        metrics: comparison.differences.iter().map(difference).collect(),
+        metrics: differences([&baseline.metrics, &candidate.metrics, &comparison.differences]),
+        counts: Some(ComparisonCounts {
+            with_label: comparison.rows_with_label,
+            candidate_failures: comparison.candidate_failures,
+            left_out: comparison.left_out_rows,
+        }),
+        metrics_with_failures: with_failures.unwrap_or_default(),
     }
 }
 

@@ -13,7 +13,7 @@ use starling_control::periods::Every;
 use starling_control::quality::response::label_account;
 use starling_control::signals::{Signal, decimals};
 use starling_proto::admin::{
-    QualityComparison, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
+    QualityComparison, QualityDifference, QualityGroup, QualityMetric, QualityRequest, QualityResponse,
 };
 use starling_statistics::quality::Metric;
 
@@ -260,12 +260,26 @@ fn groups(
 }
 
 fn comparison(comparison: &QualityComparison) -> Vec<String> {
-    let QualityComparison { baseline, candidate, source, metrics, .. } = comparison;
+    let QualityComparison { baseline, candidate, source, .. } = comparison;
     let [rows, labeled, logged] = [comparison.rows, comparison.labeled, comparison.logged].map(HumanCount);
     let source = if source.is_empty() { String::new() } else { format!(" ({source})") };
     let mut lines = vec![format!(
         "{baseline} and {candidate} on the same {rows} rows{source}; {labeled} of {logged} predictions have a label"
     )];
+    lines.extend(differences(comparison, &comparison.metrics));
+    if let Some(counts) = comparison.counts.filter(|counts| counts.candidate_failures > 0) {
+        let failures = HumanCount(counts.candidate_failures);
+        lines.push(String::new());
+        lines.push(format!(
+            "{candidate} cannot score {failures} more rows; with the worst prediction for each, as a quality gate counts them:"
+        ));
+        lines.extend(differences(comparison, &comparison.metrics_with_failures));
+    }
+    lines
+}
+
+fn differences(comparison: &QualityComparison, metrics: &[QualityDifference]) -> Vec<String> {
+    let QualityComparison { baseline, candidate, .. } = comparison;
     let difference = format!("{candidate} - {baseline}");
     let mut rows = vec![vec![
         "version".to_owned(),
@@ -280,7 +294,7 @@ fn comparison(comparison: &QualityComparison) -> Vec<String> {
         let better = if metric.better.is_empty() { "-" } else { &metric.better };
         vec![metric.name.clone(), one, other, difference, better.to_owned()]
     }));
-    lines.extend(output::table_lines(&[""; 5], rows).split_off(1));
+    let mut lines = output::table_lines(&[""; 5], rows).split_off(1);
     lines.extend(reasons("difference", metrics.iter().filter_map(|metric| metric.difference.as_ref())));
     lines
 }

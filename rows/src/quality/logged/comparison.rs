@@ -4,7 +4,9 @@
 use std::cmp::Reverse;
 
 use parking_lot::Mutex;
-use starling_statistics::quality::{ComparedVersion, PairedComparison, QualityReport, Units};
+use starling_statistics::quality::{
+    ComparedVersion, MetricsWithFailures, PairedComparison, QualityReport, Units,
+};
 
 use super::codes::{Codes, NONE};
 use super::join::{JoinedRows, LabelledRow, LogPosition, prediction_ids};
@@ -12,7 +14,7 @@ use super::keys::FastMap;
 use super::labels::LabelIndex;
 use super::outputs::{ChosenOutputs, Predictions};
 use super::reading::QueryReader;
-use super::replay::{ReplayedModel, replay};
+use super::replay::{ReplayedModel, Skipped, replay};
 use super::{NO_LABELS, QualityMeasurement, add_unusable, integers};
 use crate::RowsError;
 use crate::record::scan::{LogField, LogFiles, RowGroup, for_each_batch};
@@ -44,6 +46,8 @@ struct Case {
     row: LabelledRow,
     origin: LogPosition,
     predictions: [Option<(Source, u32)>; 2],
+    /// The candidate has refused the row in its replay.
+    is_refused: bool,
 }
 
 impl Case {
@@ -64,7 +68,9 @@ pub(super) async fn add_to(
     cases.sort_unstable_by_key(|case| (!case.is_complete(), Reverse(case.origin.time), case.origin.id));
     let complete = cases.partition_point(Case::is_complete);
     let (mut problems, incomplete) = (Vec::new(), cases.len() - complete);
+    let rows_with_label = cases.len() as u64;
     cases.truncate(complete.saturating_add(pair.replay_rows_max));
+    let (tried, mut refusal) = (cases.len() as u64, None);
     for (side, version) in pair.versions.iter().enumerate() {
         let mut wanted: Vec<&mut Case> =
             cases.iter_mut().filter(|case| case.predictions[side].is_none()).collect();
@@ -84,15 +90,32 @@ pub(super) async fn add_to(
             Box::pin(replayed).await.map_err(|error| error.to_string())
         };
         match replayed.await {
-            Ok(None) => {}
-            Ok(Some(skipped)) => problems.push(format!("version {version} {skipped}")),
+            Ok(Skipped { incomplete, lacks, refuses }) => {
+                let [lacks, refuses] =
+                    [lacks, refuses].map(|rest| Some(format!("version {version} {}", rest?)));
+                problems.extend(lacks);
+                if side == 0 {
+                    problems.extend(refuses);
+                    continue;
+                }
+                refusal = refuses;
+                for (at, case) in wanted.iter_mut().enumerate() {
+                    case.is_refused =
+                        case.predictions[side].is_none() && incomplete.binary_search(&at).is_err();
+                }
+            }
             Err(reason) => problems.push(format!("version {version} cannot be replayed: {reason}")),
         }
     }
-    cases.retain(Case::is_complete);
-    if cases.is_empty() && !problems.is_empty() {
+    if !cases.iter().any(Case::is_complete) && (!problems.is_empty() || refusal.is_some()) {
+        problems.extend(refusal);
         return Err(RowsError::Refused(problems.join("; ")));
     }
+    for case in cases.iter_mut().filter(|case| case.is_refused) {
+        case.predictions[1] = Some((Source::Replay, found[1].push(("", &[]), NONE)));
+    }
+    cases.retain(Case::is_complete);
+    report.notes.extend(refusal.map(|refusal| format!("Rows count against the candidate: {refusal}.")));
     report.notes.extend(problems.iter().map(|problem| format!("Rows are left out: {problem}.")));
     if incomplete > pair.replay_rows_max && problems.is_empty() {
         report
@@ -107,6 +130,7 @@ pub(super) async fn add_to(
         candidate,
         rows: total.rows,
         labelled_rows: total.labelled,
+        rows_with_label,
         ..PairedComparison::default()
     };
     if cases.is_empty() {
@@ -120,6 +144,7 @@ pub(super) async fn add_to(
         let reader = QueryReader::new(measurement.query, setting, &labels.values, &joined.classes, values);
         measure(report, &mut comparison, &reader, cases, &found).map_err(RowsError::Refused)?;
     }
+    comparison.left_out_rows = tried - comparison.measured_rows - comparison.candidate_failures;
     report.comparison = Some(comparison);
     Ok(())
 }
@@ -133,7 +158,12 @@ fn served(joined: &mut JoinedRows, versions: &[String; 2]) -> (Vec<Case>, [Predi
                 (versions[side] == name)
                     .then(|| (Source::Served, found[side].copy(&rows.predictions, row.index)))
             });
-            cases.push(Case { row: *row, origin: rows.origins[row.index as usize], predictions });
+            cases.push(Case {
+                row: *row,
+                origin: rows.origins[row.index as usize],
+                predictions,
+                is_refused: false,
+            });
         }
     }
     (cases, found)
@@ -209,18 +239,39 @@ fn measure(
             sides[0].version, sides[1].version
         ));
     }
+    let is_scored = |case: &Case, side: usize| {
+        !(side == 1 && case.is_refused) && readings[side].has_prediction(&found[side], &row(case, side))
+    };
     for (side, reading) in readings.iter().enumerate() {
         let before = cases.len();
-        cases.retain(|case| reader.is_usable(reading, &found[side], &row(case, side)));
+        cases.retain(|case| reader.fits(reading, &case.row) && is_scored(case, 0));
         report.notes.extend(reading.notes.iter().cloned());
         add_unusable(report, &sides[side].version, before - cases.len());
     }
     cases.sort_unstable_by_key(|case| (case.row.unit, case.origin.id));
-    let units = Units::of(cases.iter().map(|case| case.row.unit));
-    let samples = [0, 1].map(|side| {
-        let rows: Vec<LabelledRow> = cases.iter().map(|case| row(case, side)).collect();
-        reader.sample(&readings[side], &found[side], rows.iter())
-    });
+    let samples_of = |cases: &[Case]| {
+        let samples = [0, 1].map(|side| {
+            let rows: Vec<LabelledRow> = cases.iter().map(|case| row(case, side)).collect();
+            reader.sample(&readings[side], &found[side], rows.iter())
+        });
+        (samples, Units::of(cases.iter().map(|case| case.row.unit)))
+    };
+    let failed: Vec<bool> = cases.iter().map(|case| !is_scored(case, 1)).collect();
+    if failed.contains(&true) {
+        let ([baseline, candidate], units) = samples_of(&cases);
+        let candidate = candidate.with_worst(&failed, &baseline);
+        comparison.with_failures = Some(MetricsWithFailures {
+            baseline: baseline.metrics(&units),
+            candidate: candidate.metrics(&units),
+            differences: candidate.differences(&baseline, &units),
+        });
+        let not_finite =
+            cases.iter().zip(&failed).filter(|(case, failed)| **failed && !case.is_refused).count();
+        add_unusable(report, &sides[1].version, not_finite);
+        cases.retain(|case| is_scored(case, 1));
+        comparison.candidate_failures = (failed.len() - cases.len()) as u64;
+    }
+    let (samples, units) = samples_of(&cases);
     for (side, version) in sides.into_iter().enumerate() {
         let count = |wanted: Source| {
             cases

@@ -349,15 +349,15 @@ impl<'a> QueryReader<'a> {
         predictions: &Predictions,
         row: &LabelledRow,
     ) -> bool {
-        let fits = match &reading.classifier {
+        self.fits(reading, row) && reading.has_prediction(predictions, row)
+    }
+
+    /// Whether the label of the row fits the version.
+    pub(super) fn fits(&self, reading: &VersionReader, row: &LabelledRow) -> bool {
+        match &reading.classifier {
             None => matches!(self.values[row.label as usize], Value::Number(_)),
-            Some(classifier) => {
-                let needs_class = matches!(classifier.predicted, Ok(Predicted::ClassOutput));
-                self.label(classifier, row) != NONE
-                    && (!needs_class || predictions.classes[row.index as usize] != NONE)
-            }
-        };
-        fits && predictions.scores(row.index).iter().all(|score| score.is_finite())
+            Some(classifier) => self.label(classifier, row) != NONE,
+        }
     }
 
     /// The label of a row as a number; NaN if it is a text.
@@ -372,7 +372,7 @@ impl<'a> QueryReader<'a> {
         classifier.of_label[usize::from(self.label_of_value[row.label as usize])]
     }
 
-    /// All `rows` must be usable.
+    /// The labels of all `rows` must fit. A row without a prediction gets one that means nothing.
     pub(super) fn sample<'row>(
         &self,
         reading: &VersionReader,
@@ -403,9 +403,11 @@ impl<'a> QueryReader<'a> {
             }
         };
         let predict = |by: Predicted, row: &LabelledRow| match by {
-            Predicted::ClassOutput => {
-                classifier.of_output[usize::from(predictions.classes[row.index as usize])]
-            }
+            Predicted::ClassOutput => classifier
+                .of_output
+                .get(usize::from(predictions.classes[row.index as usize]))
+                .copied()
+                .unwrap_or(0),
             Predicted::AtLeast(threshold) => u16::from(score(row) >= threshold),
             Predicted::AboveZero => u16::from(score(row) > 0.0),
             Predicted::Largest => classifier.of_column[largest(predictions.scores(row.index))],
@@ -459,6 +461,14 @@ impl Version<'_> {
 }
 
 impl VersionReader {
+    /// Whether the row has finite scores, and a class if one is needed.
+    pub(super) fn has_prediction(&self, predictions: &Predictions, row: &LabelledRow) -> bool {
+        let needs_class =
+            self.classifier.as_ref().is_some_and(|it| matches!(it.predicted, Ok(Predicted::ClassOutput)));
+        (!needs_class || predictions.classes[row.index as usize] != NONE)
+            && predictions.scores(row.index).iter().all(|score| score.is_finite())
+    }
+
     /// `None` for regression.
     pub(super) fn classes(&self) -> Option<&[String]> {
         self.classifier.as_ref().map(|classifier| &classifier.classes[..])

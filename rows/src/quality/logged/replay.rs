@@ -43,9 +43,17 @@ pub struct ReplayedModel {
     pub shared_inputs: Vec<String>,
 }
 
+/// The rows that a replay has not scored.
+pub(super) struct Skipped {
+    /// The indexes of those whose inputs the log lacks, in order. The model has refused the others.
+    pub incomplete: Vec<usize>,
+    /// The rest of a sentence about the version, for each of the two causes.
+    pub lacks: Option<String>,
+    pub refuses: Option<String>,
+}
+
 /// Calls `keep` with the index into `origins`, the score and the class of each row. `origins` are sorted by their
-/// place in the log, and say whether the other version has answered the request. If some rows were skipped, returns the
-/// rest of a sentence about the version that says why.
+/// place in the log, and say whether the other version has answered the request.
 pub(super) async fn replay(
     measurement: &QualityMeasurement<'_>,
     replayed: &ReplayedModel,
@@ -53,7 +61,7 @@ pub(super) async fn replay(
     origins: &[(LogPosition, bool)],
     classes: &mut Dictionary,
     keep: impl FnMut(usize, (&str, &[f64]), u16),
-) -> Result<Option<String>, RowsError> {
+) -> Result<Skipped, RowsError> {
     let (model, (feeds, mut fields)) = (&replayed.model, feeds(&measurement.log, replayed)?);
     let takes_parameters = model.inputs().iter().any(|input| input.name == PARAMETERS_INPUT);
     let logged = if takes_parameters { measurement.log.index_of("parameters").columns } else { Vec::new() };
@@ -63,7 +71,8 @@ pub(super) async fn replay(
     let mut receiver = Receiver { measurement, outputs, classes, keep };
     let scored = one_column_per_output(Arc::clone(model), Arc::default());
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
-    let (mut first, mut incomplete, mut waiting) = (0, None, Vec::<RecordBatch>::new());
+    let (mut first, mut waiting) = (0, Vec::<RecordBatch>::new());
+    let (mut lacking_input, mut incomplete) = (None, Vec::new());
     for origins in origins.chunk_by(|one, other| one.0.group == other.0.group) {
         let positions: Vec<u32> = origins.iter().map(|(origin, _)| origin.position).collect();
         let mut unread = origins;
@@ -90,12 +99,14 @@ pub(super) async fn replay(
                         |row: usize| gaps.is_some() && origins.get(row).is_some_and(|origin| origin.1);
                     let is_null = |row: usize| values.as_ref().is_none_or(|values| values.is_null(row));
                     for row in (0..batch.rows).filter(|row| is_null(*row) && !is_gap(*row)) {
-                        incomplete.get_or_insert(&input.name);
+                        lacking_input.get_or_insert(&input.name);
                         is_complete[row] = false;
                     }
                 }
                 columns.extend(values.map(|values| (input.name.as_str(), values)));
             }
+            let start = first as usize - batch.rows;
+            incomplete.extend((0..batch.rows).filter(|row| !is_complete[*row]).map(|row| start + row));
             let columns = columns.into_iter().map(|(name, values)| (name, values, true));
             let rows = filter_record_batch(
                 &RecordBatch::try_from_iter_with_nullable(columns)?,
@@ -111,17 +122,14 @@ pub(super) async fn replay(
         }
     }
     Box::pin(score_batches(&scored, waiting, &quarantine, &mut receiver)).await?;
-    Ok(match (incomplete, quarantine.first()) {
-        (Some(input), _) => {
-            Some(format!("needs the input '{input}', for which logged requests have no value"))
-        }
-        (None, Some(first)) => {
-            // The place of the row is in a temporary file.
-            let reason = first.split_once(": ").map_or(first.as_str(), |(_, reason)| reason);
-            Some(format!("refuses {} logged rows, the first because of this: {reason}", quarantine.count()))
-        }
-        (None, None) => None,
-    })
+    let lacks = lacking_input
+        .map(|input| format!("needs the input '{input}', for which logged requests have no value"));
+    let refuses = quarantine.first().map(|first| {
+        // The place of the row is in a temporary file.
+        let reason = first.split_once(": ").map_or(first.as_str(), |(_, reason)| reason);
+        format!("refuses {} logged rows, the first because of this: {reason}", quarantine.count())
+    });
+    Ok(Skipped { incomplete, lacks, refuses })
 }
 
 /// The places of one model input among the fields that are read.
