@@ -386,6 +386,18 @@ class Evidence(Case):
         self.assertAlmostEqual(strict["precision"], metrics.precision_score(rows["truth"], worst >= 0.5))
         self.assertIn(f"v2 cannot score {sum(failed)} more rows", node.run("quality", "abstains", "v1", "v2"))
 
+    def test_labels_that_follow_the_answer_are_named(self):
+        rows = self.scored("approved")
+        node.serve("approved", "v2", echo())
+        by_chance = measure("approved", table(rows.sample(400, random_state=1), "some.csv"))
+        self.assertFalse(by_chance["uneven_coverage"], by_chance["notes"])
+        for name, labeled in [("class", rows["x"] < 0.5), ("score", rows["x"] % 0.5 < 0.1)]:
+            declare("approved", table(rows[labeled], f"by-{name}.csv"))
+            for versions in [(), ("v1", "v2")]:
+                self.assertRegex(report("approved", *versions)["notes"], f"answer of version v1, .*biased: .*{name}")
+        only_positives = measure("approved", table(rows[rows["truth"] == 1], "positives.csv"), missing=0)
+        self.assertFalse(only_positives["uneven_coverage"])
+
 
 class Alerts(Case):
     def test_nan_predictions_appear_in_status_and_fire_an_alert_without_labels(self):

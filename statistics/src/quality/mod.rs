@@ -5,6 +5,7 @@
 
 mod by_class;
 mod classification;
+mod coverage;
 mod estimate;
 mod failures;
 mod metric;
@@ -16,6 +17,7 @@ mod sample;
 mod units;
 
 pub use classification::ClassSample;
+pub use coverage::{Coverage, ScoreSums};
 pub use estimate::{Estimate, Measured};
 pub use metric::{Ideal, Metric, Task};
 pub use query::{LabelTable, Pick, QualityQuery};

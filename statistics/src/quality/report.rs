@@ -25,6 +25,8 @@ pub struct QualityReport {
     pub recent: BTreeMap<String, RecentRows>,
     /// Predictions of a node could not be read.
     pub is_incomplete: bool,
+    /// Whether a prediction gets a label depends on a version's answer. The notes say more.
+    pub is_coverage_uneven: bool,
     /// `None` if nothing was logged, so that no label was read.
     pub labels: Option<LabelCounts>,
     /// Predictions that are left out although a label may exist: they have no key, their labels contradict each other

@@ -73,6 +73,7 @@ pub fn from_report(
         }),
         unusable: report.unusable_rows,
         incomplete: report.is_incomplete,
+        uneven_coverage: report.is_coverage_uneven,
         recent: recent.collect(),
     }
 }

@@ -173,7 +173,6 @@ fn versions(versions: &[QualityGroup], names: &[&str]) -> Vec<String> {
     let mut lines = output::table_lines(&vec![""; versions.len() + 1], rows).split_off(1);
     for version in versions {
         lines.extend(reasons(&version.version, &version.metrics));
-        lines.extend(uneven_coverage(version));
     }
     lines
 }
@@ -207,18 +206,6 @@ fn reasons<'a>(subject: &str, metrics: impl IntoIterator<Item = &'a QualityMetri
         by_reason.entry(&metric.unknown).or_default().push(&metric.name);
     }
     by_reason.iter().map(|(why, names)| format!("{subject}: {} {UNKNOWN}: {why}", names.join(", "))).collect()
-}
-
-/// Shows the coverage by predicted class if it differs by more than 10 percentage points.
-fn uneven_coverage(version: &QualityGroup) -> Option<String> {
-    let classes = version.coverage_by_class.iter().filter(|class| class.rows >= 100);
-    let shares = classes.map(|class| (class.labeled as f64 / class.rows as f64, &class.predicted));
-    let (least, low) = shares.clone().min_by(|one, other| one.0.total_cmp(&other.0))?;
-    let (most, high) = shares.max_by(|one, other| one.0.total_cmp(&other.0))?;
-    (most - least > 0.1).then(|| {
-        let (version, least, most) = (&version.version, percent(least), percent(most));
-        format!("{version}: label coverage is {least} for predicted class {low} and {most} for {high}, so the metrics may be biased")
-    })
 }
 
 fn segments(segments: &[QualityGroup], shown: &[&str], is_wide: bool) -> Vec<String> {

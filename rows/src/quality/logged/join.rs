@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use datafusion::arrow::array::{Array, ArrayRef, Int64Array};
 use parking_lot::Mutex;
-use starling_statistics::quality::{QualityQuery, RecentRows};
+use starling_statistics::quality::{Coverage, QualityQuery, RecentRows};
 
 use super::bins::Bins;
 use super::codes::{Codes, Dictionary, NONE, VALUES_MAX};
@@ -121,6 +121,8 @@ pub(super) struct JoinedRows {
     /// Each row is counted once [`BY_CLASS`], and once for each segment field.
     pub counts: FastMap<GroupKey, JoinCounts>,
     pub unlabelled: Unlabelled,
+    /// The scores with and without a label, by the number of the version.
+    pub scores: FastMap<u16, Coverage>,
     /// The number of predictions that are followed by several different labels.
     pub ambiguous: u64,
     /// By the label of the version.
@@ -228,7 +230,8 @@ impl Join<'_> {
         drop(shared);
 
         let (mut counts, mut kept) = (FastMap::<GroupKey, JoinCounts>::default(), Vec::new());
-        let threshold = self.query.threshold.unwrap_or(0.5);
+        let (threshold, mut scores) =
+            (self.query.threshold.unwrap_or(0.5), FastMap::<u16, Coverage>::default());
         for (at, (&row, &found)) in rows.iter().zip(&found).enumerate() {
             let row = row as usize;
             let label = match found {
@@ -249,6 +252,14 @@ impl Join<'_> {
             };
             let one =
                 JoinCounts { rows: 1, labelled: u64::from(matches!(found, Some(LabelMatch::Label { .. }))) };
+            if self.missing.is_none() {
+                let sums = scores.entry(versions[at]).or_default();
+                let sums = if one.labelled > 0 { &mut sums.labelled } else { &mut sums.unlabelled };
+                sums.add(match outputs.score(row).1 {
+                    [score] | [_, score] => *score,
+                    all => all.iter().copied().fold(f64::NAN, f64::max),
+                });
+            }
             let period = self.periods.number(times[row]);
             counts.entry(GroupKey::new(versions[at], period, BY_CLASS, class)).or_default().add(one);
             let period = if self.query.has_segments_by_period { period } else { NONE };
@@ -264,6 +275,11 @@ impl Join<'_> {
 
         let mut shared = joined.lock();
         counts.into_iter().for_each(|(key, count)| shared.counts.entry(key).or_default().add(count));
+        for (version, sums) in scores {
+            let all = shared.scores.entry(version).or_default();
+            all.labelled.merge(sums.labelled);
+            all.unlabelled.merge(sums.unlabelled);
+        }
         let is_ambiguous =
             |found: &&LabelMatch| matches!(found, LabelMatch::Label { is_ambiguous: true, .. });
         shared.ambiguous += found.iter().flatten().filter(is_ambiguous).count() as u64;

@@ -1,9 +1,11 @@
 //! Explains predictions that have no label for another reason than that none has arrived, and labels that find no
 //! prediction.
 
-use starling_statistics::quality::{LabelCounts, QualityQuery};
+use std::collections::BTreeMap;
 
-use super::join::JoinedRows;
+use starling_statistics::quality::{ClassCoverage, LabelCounts, QualityQuery};
+
+use super::join::{BY_CLASS, FIRST_COLUMN, JoinCounts, JoinedRows};
 use super::label_times::TimeReader;
 use super::labels::LabelIndex;
 
@@ -83,4 +85,38 @@ pub(super) fn of(
         ),
     });
     notes
+}
+
+/// One note for each version whose answers decide which predictions get a label. With `missing` they are meant to.
+pub(super) fn uneven_coverage(joined: &JoinedRows) -> Vec<String> {
+    let mut by_class = BTreeMap::<(u16, u16), JoinCounts>::new();
+    for (key, count) in &joined.counts {
+        if let [version, _, BY_CLASS, class] = key.parts() {
+            by_class.entry((version, class)).or_default().add(*count);
+        }
+    }
+    let class = |(&(_, class), count): (&(u16, u16), &JoinCounts)| ClassCoverage {
+        predicted: match class.checked_sub(FIRST_COLUMN) {
+            Some(column) => column.to_string(),
+            None => joined.classes.text(class).unwrap_or_default().to_owned(),
+        },
+        rows: count.rows,
+        labelled_rows: count.labelled,
+    };
+    let note = |(name, version): (&str, u16)| {
+        let mut coverage = joined.scores.get(&version)?.clone();
+        coverage.classes = by_class.range((version, 0)..=(version, u16::MAX)).map(class).collect();
+        // Counting the units takes time, and can only make a difference less significant.
+        coverage.unevenness(1.0)?;
+        let rows = &joined.labelled.get(usize::from(version))?.rows;
+        let mut units = Vec::from_iter(rows.iter().map(|row| row.unit));
+        units.sort_unstable();
+        // The mean size of a row's unit (Kish 1965).
+        let squares = units.chunk_by(|one, other| one == other).map(|unit| (unit.len() as f64).powi(2));
+        let how = coverage.unevenness(squares.sum::<f64>() / rows.len() as f64)?;
+        Some(format!(
+            "Label coverage differs with the answer of version {name}, so the metrics may be biased: {how}. If only one class is reported, set `missing`."
+        ))
+    };
+    joined.versions.texts().zip(0..).filter_map(note).collect()
 }

@@ -141,6 +141,9 @@ impl QualityMeasurement<'_> {
             notes: join_notes::of(query, &labels, &counts, &joined),
             ..QualityReport::default()
         };
+        let uneven = join_notes::uneven_coverage(&joined);
+        report.is_coverage_uneven = !uneven.is_empty();
+        report.notes.extend(uneven);
         report.notes.extend(near_misses::notes(&labels, &key, &groups)?);
         report.notes.extend(outputs.guesses(query, self.names));
         if let Some(pair) = pair {

@@ -1,0 +1,83 @@
+//! Finds out whether the predictions with a label differ from the others. Then the metrics are biased, as when only
+//! approved loans can default.
+
+use super::ClassCoverage;
+
+/// A difference must exceed this many standard errors. A gate looks once, but at every version and class.
+const ERRORS_MIN: f64 = 4.5;
+/// A smaller class says too little.
+const CLASS_ROWS_MIN: u64 = 100;
+/// Coverage differs clearly between classes by this difference, or by this ratio.
+const DIFFERENCE_MIN: f64 = 0.1;
+const RATIO_MIN: f64 = 1.5;
+/// The labelled rows differ clearly if their mean score is this many standard deviations from that of all rows.
+const SHIFT_MIN: f64 = 0.1;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ScoreSums {
+    rows: f64,
+    mean: f64,
+    /// Of the distances from the mean.
+    squares: f64,
+}
+
+impl ScoreSums {
+    /// Skips a score that is not finite.
+    pub fn add(&mut self, score: f64) {
+        if score.is_finite() {
+            self.merge(Self { rows: 1.0, mean: score, squares: 0.0 });
+        }
+    }
+
+    pub fn merge(&mut self, other: Self) {
+        let (distance, share) = (other.mean - self.mean, other.rows / (self.rows + other.rows).max(1.0));
+        self.squares += other.squares + distance * distance * self.rows * share;
+        self.mean += distance * share;
+        self.rows += other.rows;
+    }
+}
+
+/// The answers of one version, with and without a label.
+#[derive(Debug, Clone, Default)]
+pub struct Coverage {
+    pub classes: Vec<ClassCoverage>,
+    pub labelled: ScoreSums,
+    pub unlabelled: ScoreSums,
+}
+
+impl Coverage {
+    /// Describes a clear and significant difference. Rows of one unit count as one.
+    #[must_use]
+    pub fn unevenness(&self, rows_per_unit: f64) -> Option<String> {
+        let errors_min = ERRORS_MIN * rows_per_unit.max(1.0).sqrt();
+        self.by_class(errors_min).or_else(|| self.by_score(errors_min))
+    }
+
+    fn by_class(&self, errors_min: f64) -> Option<String> {
+        let rows = self.classes.iter().map(|class| class.rows as f64).sum::<f64>();
+        let labelled = self.classes.iter().map(|class| class.labelled_rows as f64).sum::<f64>();
+        let of_all = labelled / rows;
+        self.classes.iter().filter(|class| class.rows >= CLASS_ROWS_MIN).find_map(|class| {
+            let (count, with_label) = (class.rows as f64, class.labelled_rows as f64);
+            let (own, others) = (with_label / count, (labelled - with_label) / (rows - count));
+            let error = (of_all * (1.0 - of_all) * (1.0 / count + 1.0 / (rows - count))).sqrt();
+            let difference = (own - others).abs();
+            let is_clear = difference > DIFFERENCE_MIN || own.max(others) > RATIO_MIN * own.min(others);
+            (is_clear && difference > errors_min * error).then(|| {
+                let (name, own, others) = (class.predicted.escape_debug(), own * 100.0, others * 100.0);
+                format!("it is {own:.1}% for the predicted class {name}, and {others:.1}% otherwise")
+            })
+        })
+    }
+
+    fn by_score(&self, errors_min: f64) -> Option<String> {
+        let (labelled, unlabelled, mut all) = (self.labelled, self.unlabelled, self.labelled);
+        all.merge(unlabelled);
+        let deviation = (all.squares / all.rows).sqrt();
+        let error = deviation * (1.0 / labelled.rows + 1.0 / unlabelled.rows).sqrt();
+        let is_clear = (labelled.mean - all.mean).abs() > SHIFT_MIN * deviation;
+        (is_clear && (labelled.mean - unlabelled.mean).abs() > errors_min * error).then(|| {
+            format!("the mean score is {:.3} with a label, and {:.3} without", labelled.mean, unlabelled.mean)
+        })
+    }
+}
