@@ -9,6 +9,7 @@ use super::{CodecError, Decode, Encode, freeze, stored_without};
 use crate::models::{NamedMatrix, Origin};
 use crate::rollouts::commands::StepHeader;
 use crate::rollouts::learning::PRIMARY;
+use crate::rollouts::quality::{QualityVerdict, VerdictReason};
 use crate::rollouts::spec::{Description, Guardrail, Micro, Millis, MissingReward, Strategy};
 use crate::rollouts::{Measure, RewardCell, RewardTotals, RolloutSpec};
 use crate::{
@@ -19,7 +20,7 @@ use crate::{
 /// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
 /// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(17);
-pub(super) const STATE_NEWEST: u16 = 17;
+pub(super) const STATE_NEWEST: u16 = 18;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
@@ -174,6 +175,20 @@ impl Extended for StepHeader {
     }
 }
 
+stored_without!(QualityVerdict { gate, outcome, labels, advantage, lower, upper } reason: None);
+
+impl Extended for QualityVerdict {
+    type More = VerdictReason;
+
+    fn more(&self) -> Option<VerdictReason> {
+        self.reason
+    }
+
+    fn grown(self, reason: Option<VerdictReason>) -> Self {
+        Self { reason, ..self }
+    }
+}
+
 /// Returns the parts that later versions add to the state: the version since which each is there, whether the
 /// state needs it, and its bytes.
 pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
@@ -204,6 +219,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let verdicts = rollouts.iter().map(|rollout| (&rollout.name, &rollout.verdicts));
     let verdicts: Vec<_> = verdicts.filter(|(_, verdicts)| !verdicts.is_empty()).collect();
     let shared_sizes: Vec<_> = state.models.iter().flat_map(|model| shared_sizes(model)).collect();
+    let reasons: Vec<_> = rollouts.iter().flat_map(|rollout| verdict_reasons(rollout)).collect();
 
     vec![
         (3, !beside_weights.is_empty(), freeze(&beside_weights)),
@@ -225,6 +241,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (15, !sizes.is_empty(), freeze(&sizes)),
         (16, !verdicts.is_empty(), freeze(&verdicts)),
         (17, !shared_sizes.is_empty(), freeze(&shared_sizes)),
+        (18, !reasons.is_empty(), freeze(&reasons)),
     ]
 }
 
@@ -320,7 +337,19 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
             state.models.set_shared_size(&model, ordinal, shared_bytes);
         }
     }
+    if found.version >= 18 {
+        for (name, gate, reason) in found.next_of_state::<Vec<(RolloutName, u32, VerdictReason)>>()? {
+            change_rollout(state, &name, |rollout| {
+                let verdicts = rollout.verdicts.iter_mut().filter(|(_, verdict)| verdict.gate == gate);
+                verdicts.for_each(|(_, verdict)| verdict.reason = Some(reason));
+            })?;
+        }
+    }
     Ok(())
+}
+
+fn verdict_reasons(rollout: &Rollout) -> impl Iterator<Item = (&RolloutName, u32, VerdictReason)> {
+    rollout.verdicts.iter().filter_map(|(_, verdict)| Some((&rollout.name, verdict.gate, verdict.reason?)))
 }
 
 fn says_more_than_weights(route: &Route) -> bool {

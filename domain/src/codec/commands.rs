@@ -8,6 +8,7 @@ use super::settings::{restore_version, store_version};
 use super::stored;
 use crate::resources::ResourceCommand;
 use crate::rollouts::commands::StepHeader;
+use crate::rollouts::quality::QualityVerdict;
 use crate::rollouts::{FeedbackDelta, RolloutCommand, RolloutSpec};
 use crate::routes::fence::FenceCommand;
 use crate::{ClusterCommand, Command, MemberCommand, ModelCommand, RouteCommand};
@@ -108,7 +109,7 @@ numbered! {
         0x070c Publish { step, weights } adds step: StepHeader,
         0x070d Conclude { step, winner } adds step: StepHeader,
         0x0710 Steer { name, expected_revision, act },
-        0x0711 RecordVerdict { name, run, verdict },
+        0x0711 RecordVerdict { name, run, verdict } adds verdict: QualityVerdict,
     }
     others [(0x070e, 1), (0x070e, 2), (0x070e, 3), (0x070f, 1)]
     store {

@@ -7,6 +7,7 @@ use super::rewards::{restore_rewards, store_rewards};
 use super::settings::{restore_version, store_version};
 use super::stored;
 use crate::resources::ResourceEvent;
+use crate::rollouts::quality::QualityVerdict;
 use crate::rollouts::{Measure, RolloutEvent, RolloutSpec};
 use crate::routes::fence::FenceEvent;
 use crate::{ClusterEvent, Event, MemberEvent, ModelEvent, RouteEvent};
@@ -100,7 +101,7 @@ numbered! {
         0x8708 RolloutArmsSet { name, arms, weights },
         0x8709 RolloutLearningDropped { name, first_slice, last_slice, rewards },
         0x870b RolloutApproved { name },
-        0x870d RolloutMeasured { name, verdict },
+        0x870d RolloutMeasured { name, verdict } adds verdict: QualityVerdict,
     }
     others [(0x870a, 1), (0x870a, 2), (0x870a, 3), (0x870c, 1)]
     store {

@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::super::{FeatureLevel, LogIndex, LogTime, NodeId, Ordinal, RolloutName, VersionRef};
 use super::credits::Credits;
 use super::learning::{FeedbackDelta, PRIMARY, RewardSum};
-use super::quality::{QUALITY_GATES_SINCE, QualityVerdict};
+use super::quality::{QUALITY_GATES_SINCE, QualityVerdict, VERDICT_REASONS_SINCE};
 use super::spec::{Arm, RolloutSpec};
 use super::{Measure, RolloutOutcome, SECOND_FORM_SINCE, STEERING_SINCE, SUCCESSORS_SINCE, Weights};
 use crate::codec::{Decode, Encode};
@@ -158,6 +158,7 @@ impl RolloutCommand {
             Self::RecordFeedback(delta) if !delta.credits.is_empty() => return SUCCESSORS_SINCE,
             Self::RecordFeedback(delta) => delta.sums.iter().all(|sum| sum.metric == PRIMARY),
             Self::Steer { .. } => return STEERING_SINCE,
+            Self::RecordVerdict { verdict, .. } if verdict.reason.is_some() => return VERDICT_REASONS_SINCE,
             Self::RecordVerdict { .. } => return QUALITY_GATES_SINCE,
             Self::Quarantine { .. } => false,
             _ => true,

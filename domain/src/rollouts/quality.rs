@@ -11,6 +11,7 @@ use super::spec::{Gate, Micro};
 use crate::codec::{Decode, Encode};
 
 pub const QUALITY_GATES_SINCE: FeatureLevel = FeatureLevel::new(16);
+pub const VERDICT_REASONS_SINCE: FeatureLevel = FeatureLevel::new(17);
 
 /// The metrics of which it is clear whether more is better. New ones stand last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize)]
@@ -60,7 +61,18 @@ pub enum QualityOutcome {
     Inconclusive,
 }
 
+/// What the numbers of a verdict do not show. New ones stand last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum VerdictReason {
+    /// The candidate makes the metric undefined, so the numbers mean nothing.
+    UndefinedMetric,
+    UnevenCoverage,
+    /// So many rows count with the worst prediction, because the candidate could not score them.
+    UnscoredRows(u64),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct QualityVerdict {
     /// Index among all gates of the plan.
     pub gate: u32,
@@ -71,6 +83,8 @@ pub struct QualityVerdict {
     pub advantage: Micro,
     pub lower: Micro,
     pub upper: Micro,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<VerdictReason>,
 }
 
 impl Rollout {

@@ -565,6 +565,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v15", sizes::full_state()),
         ("state-0601-v16", crate::rollouts::quality::full_state()),
         ("state-0601-v17", sizes::state_with_shared_size()),
+        ("state-0601-v18", crate::rollouts::quality::state_with_reason()),
     ]
 }
 

@@ -4,7 +4,7 @@
 //! - [`error_rate`], [`agreement`], [`rate_difference`]: rates, exact for few events.
 //! - [`non_inferior`], [`superior`]: compare an interval of a difference with a margin.
 //! - [`latency_ratio`]: compares a quantile of two arms.
-//! - [`quality`]: compares a metric of model quality, once.
+//! - [`quality`]: compares a metric of model quality, once. [`evidence`] checks the rows and labels first.
 //! - [`Hysteresis`]: requires several verdicts in a row before a step.
 
 mod gates;
@@ -17,7 +17,10 @@ use std::fmt;
 pub use gates::{agreement, error_rate, non_inferior, rate_difference, superior};
 pub use hysteresis::{Hysteresis, Streak, StreakDecision};
 pub use latency::{LatencyGate, OrderStatistics, latency_ratio};
-pub use quality::{PairedAdvantage, labels_needed, quality, standard_error_of};
+pub use quality::{
+    COMPARED_SHARE_MIN, Difference, Evidence, LabelAccount, OWN_LABELS_MIN, Obstacle, PairedAdvantage,
+    evidence, labels_needed, quality, standard_error_of,
+};
 
 use crate::error::InferenceError;
 use crate::quantity::{Alpha, Interval};

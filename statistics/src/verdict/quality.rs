@@ -1,11 +1,88 @@
 //! Judges once whether a candidate's metric of model quality is within a margin of the stable version's.
 
-use super::{Judgement, RequiredEvidence, Rigor, non_inferior};
+use super::{Judgement, RequiredEvidence, Rigor, Verdict, non_inferior};
 use crate::distribution::normal_upper_quantile;
+use crate::quality::Metric;
 use crate::quantity::{Alpha, Interval};
 
 /// The share of equal models that should fail to pass with [`labels_needed`].
 const MISSES: f64 = 0.2;
+
+/// The share of the labelled rows that must be compared. The others may be the hard ones.
+pub const COMPARED_SHARE_MIN: f64 = 0.9;
+/// With fewer labels of their own, a comparison rests on what is assumed for the other rows.
+pub const OWN_LABELS_MIN: u64 = 20;
+
+/// What became of the predictions and labels of a comparison.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LabelAccount {
+    /// Predictions with a label, assumed or not.
+    pub with_label: u64,
+    pub own_labels: u64,
+    /// Includes the rows that only the candidate cannot score.
+    pub compared: u64,
+    pub left_out: u64,
+    pub is_coverage_uneven: bool,
+}
+
+/// The difference of a metric on the compared rows.
+#[derive(Debug, Clone, Copy)]
+pub enum Difference {
+    Known(PairedAdvantage),
+    UndefinedForCandidate,
+    UndefinedForStable,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum Evidence {
+    TooFewLabels,
+    /// There are enough labels, and still no verdict.
+    Obstacle(Obstacle),
+    /// The candidate fails, because it makes the metric undefined.
+    Undefined,
+    /// It would pass, but the labels may be biased, so the result is inconclusive.
+    Uneven(Judgement),
+    Judged(Judgement),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Obstacle {
+    FewOwnLabels,
+    FewCompared,
+    UndefinedForStable,
+}
+
+/// Decides what a complete measurement proves. The gate needs `labels_min` labels.
+#[must_use]
+pub fn evidence(
+    account: LabelAccount,
+    difference: Difference,
+    labels_min: u64,
+    margin: f64,
+    alpha: Alpha,
+) -> Evidence {
+    let LabelAccount { with_label, own_labels, compared, left_out, is_coverage_uneven } = account;
+    match difference {
+        _ if with_label < labels_min => Evidence::TooFewLabels,
+        _ if own_labels < OWN_LABELS_MIN => Evidence::Obstacle(Obstacle::FewOwnLabels),
+        _ if (compared as f64) < COMPARED_SHARE_MIN * (compared + left_out) as f64 => {
+            Evidence::Obstacle(Obstacle::FewCompared)
+        }
+        // More labels do not help once the replay has reached its limit.
+        _ if compared < labels_min && compared + left_out < with_label => {
+            Evidence::Obstacle(Obstacle::FewCompared)
+        }
+        _ if compared < labels_min => Evidence::TooFewLabels,
+        Difference::UndefinedForCandidate => Evidence::Undefined,
+        Difference::UndefinedForStable => Evidence::Obstacle(Obstacle::UndefinedForStable),
+        Difference::Known(advantage) => match quality(advantage, margin, alpha) {
+            judgement if is_coverage_uneven && judgement.verdict == Verdict::Pass => {
+                Evidence::Uneven(judgement)
+            }
+            judgement => Evidence::Judged(judgement),
+        },
+    }
+}
 
 /// The difference of two versions on the same labelled rows. Positive is better for the candidate.
 #[derive(Debug, Clone, Copy)]
@@ -15,6 +92,15 @@ pub struct PairedAdvantage {
     pub labels: u64,
     /// Whether the metric is a share of rows or pairs, such as accuracy.
     pub is_share: bool,
+}
+
+impl PairedAdvantage {
+    /// Takes the candidate's metric minus the stable version's, and the ends of its 95% interval.
+    #[must_use]
+    pub fn of(metric: Metric, [difference, low, high]: [f64; 3], labels: u64) -> Self {
+        let value = if metric.is_better_if_larger() == Some(true) { difference } else { -difference };
+        Self { value, standard_error: standard_error_of(low, high), labels, is_share: metric.is_share() }
+    }
 }
 
 /// Passes if the whole two-sided interval is above `-margin`. If two versions differ in few rows, these show too

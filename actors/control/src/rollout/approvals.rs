@@ -27,11 +27,13 @@ pub(crate) type AwaitingApproval<'a> = BTreeMap<&'a str, &'a WaitingRollout>;
 
 /// The entry for the leader's report; `None` if the rollout needs no person.
 pub(super) fn to_report(rollout: &Rollout, plan: &RolloutPlan) -> Option<WaitingRollout> {
-    let (why, has_winner) = match plan.needs_person.clone()? {
-        ManualAction::Approval(why) => (why, false),
-        ManualAction::Winner(why) => (why, true),
+    let (why, has_winner, has_obstacle) = match plan.needs_person.clone()? {
+        ManualAction::Approval(why) => (why, false, false),
+        ManualAction::Winner(why) => (why, true, false),
+        ManualAction::Obstacle(why) => (why, false, true),
     };
-    Some(WaitingRollout { name: rollout.name.to_string(), revision: rollout.revision.get(), why, has_winner })
+    let (name, revision) = (rollout.name.to_string(), rollout.revision.get());
+    Some(WaitingRollout { name, revision, why, has_winner, has_obstacle })
 }
 
 /// Reads the waiting rollouts from node reports, without those that have changed since they were reported.
@@ -105,7 +107,9 @@ pub(crate) fn take_due(
         if !is_same_stage || rollout.approved || rollout.is_over() {
             return false;
         }
-        let Some(waiting) = waiting.get(one.rollout.as_str()) else { return true };
+        let Some(waiting) = waiting.get(one.rollout.as_str()).filter(|it| !it.has_obstacle) else {
+            return true;
+        };
         let message = message(rollout, waiting, one.owed, now);
         due.push(Notification { owed: one.owed, to: one.to.clone(), message });
         false

@@ -8,6 +8,7 @@ use starling_statistics::verdict::{Judgement, Reason, StreakDecision, Verdict};
 use super::gates::{GateEffect, GateResult, GateWindow, number};
 use super::guardrails::GuardrailResult;
 use super::plan::label;
+use super::quality_gate::reason_text;
 use crate::duration;
 
 /// Limits are given in millionths, so no percentage needs more decimals.
@@ -58,8 +59,8 @@ impl GateResult {
         let baseline = if self.uses_lookback { format!("{stable} was earlier") } else { stable.to_owned() };
         let judgement = &self.judgement;
         let finding = Finding { quantity, version, baseline: &baseline, judgement, period: &period };
-        if let Some(problem) = self.quality.as_ref().and_then(|progress| progress.problem.as_ref()) {
-            return format!("{name}: {}: not decided, because {problem}", finding.numbers());
+        if let Some(obstacle) = self.quality.as_ref().and_then(|progress| progress.obstacle.as_ref()) {
+            return format!("{name}: {}: not decided, because {obstacle}", finding.numbers());
         }
         let verdict = match (&judgement.verdict, self.settled, self.span) {
             _ if self.effect == GateEffect::Informs => {
@@ -77,7 +78,8 @@ impl GateResult {
             }
             _ => finding.verdict(),
         };
-        format!("{name}: {}: {verdict}", finding.numbers())
+        let reason = self.reason.map(|reason| format!("; {}", reason_text(reason))).unwrap_or_default();
+        format!("{name}: {}: {verdict}{reason}", finding.numbers())
     }
 
     fn measured(&self) -> (String, Quantity) {
@@ -113,7 +115,8 @@ impl Finding<'_> {
     fn numbers(&self) -> String {
         let Self { version, judgement, period, .. } = self;
         let estimate = judgement.estimate.filter(|estimate| estimate.is_finite());
-        let claim = estimate.map_or_else(|| format!("no result for {version} yet"), |it| self.claim(it));
+        let yet = if judgement.verdict == Verdict::Fail { "" } else { " yet" };
+        let claim = estimate.map_or_else(|| format!("no result for {version}{yet}"), |it| self.claim(it));
         let bound = if self.quantity == Quantity::Agreement { "minimum" } else { "limit" };
         let mut details: Vec<String> = estimate.and_then(|_| self.interval()).into_iter().collect();
         details.push(format!("{bound} {}", self.shown(judgement.threshold)));
@@ -233,6 +236,7 @@ mod tests {
             stable: STABLE,
             rewards_are_rates: false,
             quality: None,
+            reason: None,
         }
     }
 

@@ -7,10 +7,10 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use starling_domain::rollouts::Measure;
-use starling_domain::rollouts::quality::QualityOutcome;
+use starling_domain::rollouts::quality::{QualityOutcome, VerdictReason};
 use starling_domain::rollouts::spec::{Gate, GateTest, Micro, Millis, RewardKind};
 use starling_domain::rollouts::stages::Stage;
-use starling_domain::{Ordinal, PartsPerMillion, Rollout};
+use starling_domain::{LogTime, Ordinal, PartsPerMillion, Rollout};
 use starling_statistics::confidence::AsymptoticSequence;
 use starling_statistics::experiment::GuardrailSpec;
 use starling_statistics::verdict::{
@@ -53,6 +53,8 @@ pub struct GateResult {
     pub rewards_are_rates: bool,
     /// Set for a gate on quality that has no verdict yet.
     pub quality: Option<QualityProgress>,
+    /// What the numbers of a verdict on quality do not show.
+    pub reason: Option<VerdictReason>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,6 +116,7 @@ pub fn judge(
             let span = if counts_rejections && lately.is_some() { GateWindow::Window } else { span };
             let before = streaks.get(&key).copied().unwrap_or_default();
             let (_, settled) = hysteresis(&gate.test).after(before, &judgement.verdict);
+            let reason = rollout.verdict_of(gate).and_then(|(_, verdict)| verdict.reason);
             let (quality, gate) = (context.quality_progress(gate), gate.clone());
             judged.push(GateResult {
                 key,
@@ -127,6 +130,7 @@ pub fn judge(
                 stable: rollout.stable(),
                 rewards_are_rates,
                 quality,
+                reason,
             });
         }
     }
@@ -415,12 +419,17 @@ impl GateResult {
 
     /// Whether the gate waits for labels, which may take weeks.
     pub fn awaits_labels(&self) -> bool {
-        self.quality.as_ref().is_some_and(|progress| !progress.is_hopeless)
+        self.quality.as_ref().is_some_and(|progress| progress.obstacle.is_none())
+    }
+
+    /// Since when something other than too few labels keeps the gate from its verdict.
+    pub fn obstacle_since(&self) -> Option<LogTime> {
+        self.quality.as_ref()?.obstacle_since
     }
 
     /// Whether waiting can no longer change the result.
     pub fn is_final(&self) -> bool {
-        matches!(self.gate.test, GateTest::Quality { .. }) && !self.awaits_labels()
+        matches!(self.gate.test, GateTest::Quality { .. }) && self.quality.is_none()
     }
 
     /// The numbers of the gate, for an event.

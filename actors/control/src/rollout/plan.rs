@@ -87,6 +87,8 @@ pub enum ManualAction {
     Approval(String),
     /// An A/B test with `decide: manual` has a winner.
     Winner(String),
+    /// A gate on quality cannot come to its verdict.
+    Obstacle(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -368,6 +370,8 @@ fn empty_stage(rollout: &Rollout) -> Stage {
 
 #[cfg(test)]
 mod arms_tests;
+#[cfg(test)]
+mod quality_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

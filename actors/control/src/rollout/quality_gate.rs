@@ -1,28 +1,41 @@
 //! Turns a comparison of two versions into the verdict of a gate on quality, and a stored verdict into a judgement. Pure.
 
-use starling_domain::Rollout;
-use starling_domain::rollouts::QUALITY_LABELS_MAX;
-use starling_domain::rollouts::quality::{GateMetric, QualityOutcome, QualityVerdict};
+use starling_domain::rollouts::quality::{QualityOutcome, QualityVerdict, VerdictReason};
 use starling_domain::rollouts::spec::{Gate, GateTest, Micro};
-use starling_proto::admin::QualityResponse;
+use starling_domain::{LogTime, Rollout};
+use starling_proto::admin::{QualityComparison, QualityResponse};
 use starling_statistics::Interval;
 use starling_statistics::quality::Metric;
-use starling_statistics::verdict::{Judgement, PairedAdvantage, Reason, Verdict, quality, standard_error_of};
+use starling_statistics::verdict::{
+    Difference, Evidence, Judgement, LabelAccount, OWN_LABELS_MIN, Obstacle, PairedAdvantage, Reason,
+    Verdict, evidence,
+};
 
 use super::gates::{bar_of, gates_of, micro, number};
+use crate::contacts::message::shortened;
 
-/// The share of the labelled rows that both versions must have scored. A candidate that fails on the hard rows would
-/// otherwise be measured on the easy ones.
-const SCORED_SHARE_MIN: f64 = 0.9;
+const OBSTACLE_CHARACTERS_MAX: usize = 300;
 
 /// What the leader's last measurement found for a gate that has no verdict yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QualityProgress {
     pub labels: u64,
     /// The reason why there is no verdict, other than too few labels.
-    pub problem: Option<String>,
-    /// No number of labels will help.
-    pub is_hopeless: bool,
+    pub obstacle: Option<String>,
+    /// The first of the measurements in a row that have found an obstacle.
+    pub obstacle_since: Option<LogTime>,
+}
+
+impl QualityProgress {
+    pub(super) fn blocked(labels: u64, obstacle: &str) -> Self {
+        Self { labels, obstacle: Some(shortened(obstacle, OBSTACLE_CHARACTERS_MAX)), obstacle_since: None }
+    }
+
+    /// Continues the time of an obstacle that the measurement `before` has found too.
+    pub(super) fn after(self, before: Option<&Self>, now: LogTime) -> Self {
+        let since = before.and_then(|before| before.obstacle_since).unwrap_or(now);
+        Self { obstacle_since: self.obstacle.is_some().then_some(since), ..self }
+    }
 }
 
 /// The gates on quality that the present stage waits for.
@@ -39,46 +52,84 @@ pub(super) fn conclude(
     gate: &Gate,
     response: &QualityResponse,
 ) -> Result<QualityVerdict, QualityProgress> {
+    if response.incomplete {
+        let labels = response.comparison.as_ref().map_or(0, |compared| compared.rows);
+        return Err(QualityProgress::blocked(labels, "the predictions of a node cannot be read"));
+    }
     let (GateTest::Quality { metric, margin }, Some(compared)) = (gate.test, &response.comparison) else {
         return Err(QualityProgress::default());
     };
-    let labels = compared.rows;
-    let waits = |problem| QualityProgress { labels, problem, is_hopeless: false };
-    if response.incomplete {
-        return Err(waits(Some("the predictions of a node cannot be read".to_owned())));
+    let Some(counts) = compared.counts else {
+        return Err(QualityProgress::blocked(
+            compared.rows,
+            "the node that measures runs an older release; upgrade it",
+        ));
+    };
+    let (failures, labels) = (counts.candidate_failures, compared.rows + counts.candidate_failures);
+    let account = LabelAccount {
+        with_label: counts.with_label,
+        own_labels: compared.labeled,
+        compared: labels,
+        left_out: counts.left_out,
+        is_coverage_uneven: response.uneven_coverage,
+    };
+    let (difference, unknown) = difference(compared, metric.name(), labels);
+    let unscored = (failures > 0).then_some(VerdictReason::UnscoredRows(failures));
+    let (outcome, judgement, reason) = match evidence(
+        account,
+        difference,
+        gate.min_samples,
+        whole(margin),
+        bar_of(gate).alpha,
+    ) {
+        Evidence::TooFewLabels => return Err(QualityProgress { labels, ..QualityProgress::default() }),
+        Evidence::Obstacle(obstacle) => {
+            let QualityComparison { baseline, candidate, labeled, .. } = compared;
+            let why = match (obstacle, unknown) {
+                (Obstacle::FewOwnLabels, _) => format!(
+                    "only {labeled} predictions have a label of their own, and {OWN_LABELS_MIN} are needed; `missing` stands in for the others"
+                ),
+                (Obstacle::FewCompared, _) => format!(
+                    "only {labels} of {} labeled rows can be compared; `starling quality {} {baseline} {candidate}` says why",
+                    labels + counts.left_out,
+                    response.model
+                ),
+                (_, Some(unknown)) => format!("it is unknown for {baseline}: {unknown}"),
+                (_, None) => format!("a {} model has no {}", response.task, metric.name()),
+            };
+            return Err(QualityProgress::blocked(labels, &why));
+        }
+        Evidence::Undefined => (QualityOutcome::Failed, None, Some(VerdictReason::UndefinedMetric)),
+        Evidence::Uneven(judgement) => {
+            (QualityOutcome::Inconclusive, Some(judgement), Some(VerdictReason::UnevenCoverage))
+        }
+        Evidence::Judged(judgement) => {
+            let outcome = match judgement.verdict {
+                Verdict::Pass => QualityOutcome::Passed,
+                Verdict::Fail => QualityOutcome::Failed,
+                Verdict::Inconclusive(_) => QualityOutcome::Inconclusive,
+            };
+            (outcome, Some(judgement), unscored)
+        }
+    };
+    let numbers =
+        judgement.map(|it| [it.estimate.unwrap_or_default(), it.interval.lower(), it.interval.upper()]);
+    let [advantage, lower, upper] = numbers.unwrap_or_default().map(micro);
+    Ok(QualityVerdict { gate: index, outcome, labels, advantage, lower, upper, reason })
+}
+
+/// The difference with the candidate's failures, and the reason if the stable version's metric is unknown.
+fn difference<'a>(compared: &'a QualityComparison, name: &str, labels: u64) -> (Difference, Option<&'a str>) {
+    let mut all = compared.metrics_with_failures.iter().chain(&compared.metrics);
+    let Some((found, metric)) = all.find(|known| known.name == name).zip(Metric::named(name)) else {
+        return (Difference::UndefinedForStable, None);
+    };
+    let numbers = found.difference.as_ref().and_then(|it| Some([it.value?, it.low?, it.high?]));
+    match (numbers, &found.baseline) {
+        (Some(numbers), _) => (Difference::Known(PairedAdvantage::of(metric, numbers, labels)), None),
+        (None, Some(stable)) if stable.value.is_some() => (Difference::UndefinedForCandidate, None),
+        (None, stable) => (Difference::UndefinedForStable, stable.as_ref().map(|it| it.unknown.as_str())),
     }
-    let found = compared.metrics.iter().find(|known| known.name == metric.name());
-    let Some(difference) = found.and_then(|found| found.difference.as_ref()) else {
-        let problem = (labels > 0).then(|| format!("a {} model has no {}", response.task, metric.name()));
-        return Err(QualityProgress { is_hopeless: labels >= gate.min_samples, ..waits(problem) });
-    };
-    if (labels as f64) < SCORED_SHARE_MIN * compared.labeled.min(QUALITY_LABELS_MAX) as f64 {
-        let labeled = compared.labeled;
-        return Err(waits(Some(format!(
-            "both versions have scored only {labels} of {labeled} labeled rows"
-        ))));
-    }
-    if labels < gate.min_samples {
-        return Err(waits(None));
-    }
-    let (Some(value), Some(low), Some(high)) = (difference.value, difference.low, difference.high) else {
-        return Err(waits(Some(difference.unknown.clone())));
-    };
-    let is_larger_better = Metric::named(metric.name()).and_then(Metric::is_better_if_larger) == Some(true);
-    let advantage = PairedAdvantage {
-        value: if is_larger_better { value } else { -value },
-        standard_error: standard_error_of(low, high),
-        labels,
-        is_share: is_larger_better && metric != GateMetric::R2,
-    };
-    let Judgement { verdict, interval, .. } = quality(advantage, whole(margin), bar_of(gate).alpha);
-    let outcome = match verdict {
-        Verdict::Pass => QualityOutcome::Passed,
-        Verdict::Fail => QualityOutcome::Failed,
-        Verdict::Inconclusive(_) => QualityOutcome::Inconclusive,
-    };
-    let [advantage, lower, upper] = [advantage.value, interval.lower(), interval.upper()].map(micro);
-    Ok(QualityVerdict { gate: index, outcome, labels, advantage, lower, upper })
 }
 
 pub(super) fn judgement(
@@ -87,13 +138,19 @@ pub(super) fn judgement(
     verdict: Option<QualityVerdict>,
     labels: u64,
 ) -> Judgement {
-    let Some(QualityVerdict { outcome, labels, advantage, lower, upper, .. }) = verdict else {
+    let Some(QualityVerdict { outcome, labels, advantage, lower, upper, reason, .. }) = verdict else {
         return Judgement::open(
             -whole(margin),
             labels,
             Reason::TooFew { have: labels, need: gate.min_samples },
         );
     };
+    if reason == Some(VerdictReason::UndefinedMetric) {
+        return Judgement {
+            verdict: Verdict::Fail,
+            ..Judgement::open(-whole(margin), labels, Reason::StillOpen)
+        };
+    }
     Judgement {
         verdict: match outcome {
             QualityOutcome::Passed => Verdict::Pass,
@@ -116,10 +173,27 @@ pub fn verdict_text(verdict: &QualityVerdict) -> String {
     };
     let [advantage, lower, upper] =
         [verdict.advantage, verdict.lower, verdict.upper].map(|it| number(whole(it)));
-    format!(
-        "the quality gate {outcome}; the candidate's advantage is {advantage} ({lower} to {upper}) on {} labels",
-        verdict.labels
-    )
+    let numbers = match verdict.reason {
+        Some(VerdictReason::UndefinedMetric) => String::new(),
+        _ => format!("; the candidate's advantage is {advantage} ({lower} to {upper})"),
+    };
+    let reason = verdict.reason.map(|reason| format!("; {}", reason_text(reason))).unwrap_or_default();
+    format!("the quality gate {outcome}{numbers} on {} labels{reason}", verdict.labels)
+}
+
+pub(super) fn reason_text(reason: VerdictReason) -> String {
+    match reason {
+        VerdictReason::UndefinedMetric => {
+            "the metric is undefined for the candidate alone, as when it never predicts the positive class"
+                .to_owned()
+        }
+        VerdictReason::UnevenCoverage => {
+            "label coverage differs with the served answer, so the metric may be biased".to_owned()
+        }
+        VerdictReason::UnscoredRows(rows) => {
+            format!("the candidate could not score {rows} of the rows, which count with the worst prediction")
+        }
+    }
 }
 
 fn whole(millionths: Micro) -> f64 {
@@ -129,8 +203,9 @@ fn whole(millionths: Micro) -> f64 {
 #[cfg(test)]
 mod tests {
     use starling_domain::PartsPerMillion;
+    use starling_domain::rollouts::quality::GateMetric;
     use starling_domain::rollouts::spec::GATE_WINDOW;
-    use starling_proto::admin::{QualityComparison, QualityDifference, QualityMetric};
+    use starling_proto::admin::{ComparisonCounts, QualityDifference, QualityMetric};
 
     use super::*;
 
@@ -139,7 +214,10 @@ mod tests {
         let difference = Some(QualityMetric { value, low, high, ..QualityMetric::default() });
         let metrics =
             vec![QualityDifference { name: name.to_owned(), difference, ..QualityDifference::default() }];
-        let comparison = Some(QualityComparison { rows, labeled, metrics, ..QualityComparison::default() });
+        let counts =
+            Some(ComparisonCounts { with_label: labeled, left_out: labeled - rows, candidate_failures: 0 });
+        let comparison =
+            Some(QualityComparison { rows, labeled, metrics, counts, ..QualityComparison::default() });
         QualityResponse { comparison, ..QualityResponse::default() }
     }
 
@@ -170,10 +248,35 @@ mod tests {
             of(compared("auc", -0.5, 999, 999)),
             QualityProgress { labels: 999, ..QualityProgress::default() }
         );
-        assert!(of(compared("auc", 0.5, 1_000, 2_000)).problem.unwrap().contains("1000 of 2000"));
-        assert!(
-            of(QualityResponse { incomplete: true, ..compared("auc", 0.5, 1_000, 1_000) }).problem.is_some()
-        );
-        assert!(of(compared("rmse", 0.5, 1_000, 1_000)).is_hopeless);
+        let changed = |change: fn(&mut QualityComparison)| {
+            let mut response = compared("auc", 0.5, 1_000, 1_000);
+            change(response.comparison.as_mut().unwrap());
+            response
+        };
+        for (response, expected) in [
+            (compared("auc", 0.5, 1_000, 2_000), "1000 of 2000"),
+            (compared("rmse", 0.5, 1_000, 1_000), "has no auc"),
+            (QualityResponse { incomplete: true, ..QualityResponse::default() }, "cannot be read"),
+            (changed(|it| it.labeled = 19), "only 19 predictions have a label of their own"),
+            (changed(|it| it.counts = None), "older release"),
+        ] {
+            let obstacle = of(response).obstacle.unwrap();
+            assert!(obstacle.contains(expected), "{obstacle}");
+        }
+    }
+
+    #[test]
+    fn a_candidate_does_not_pass_by_its_failures_or_by_biased_labels() {
+        let better = || compared("auc", 0.1, 1_000, 1_000);
+        let uneven = QualityResponse { uneven_coverage: true, ..better() };
+        assert_eq!(outcome(GateMetric::Auc, &uneven), Ok(QualityOutcome::Inconclusive));
+        let baseline = Some(QualityMetric { value: Some(0.8), ..QualityMetric::default() });
+        let undefined =
+            QualityDifference { name: "auc".to_owned(), baseline, ..QualityDifference::default() };
+        for with_failures in [compared("auc", -0.3, 0, 0).comparison.unwrap().metrics, vec![undefined]] {
+            let mut response = better();
+            response.comparison.as_mut().unwrap().metrics_with_failures = with_failures;
+            assert_eq!(outcome(GateMetric::Auc, &response), Ok(QualityOutcome::Failed));
+        }
     }
 }

@@ -5,19 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use starling_domain::rollouts::quality::VERDICT_REASONS_SINCE;
 use starling_domain::{LogIndex, Rollout, RolloutCommand};
 use starling_proto::admin::{QualityRequest, QualityResponse};
 use tokio::time::Instant;
 
 use super::controller::RolloutController;
 use super::quality_gate::{QualityProgress, conclude, undecided};
-use crate::contacts::message::shortened;
 
 /// A measurement reads all labels and replays their rows, so it is repeated only after this many intervals of the
 /// inference log's journal.
 const INTERVALS_BETWEEN: u32 = 30;
 const POLL_EVERY: Duration = Duration::from_secs(1);
-const PROBLEM_CHARACTERS_MAX: usize = 300;
 
 /// Answers with 95% intervals. The error is a message for users.
 pub type CompareQuality =
@@ -68,17 +67,20 @@ async fn measure(
         let Some(index) = rollout.index_of(&gate) else { continue };
         let concluded = match &response {
             Ok(response) => conclude(index, &gate, response),
-            Err(error) => {
-                let problem = Some(shortened(error, PROBLEM_CHARACTERS_MAX));
-                Err(QualityProgress { problem, ..QualityProgress::default() })
-            }
+            Err(error) => Err(QualityProgress::blocked(0, error)),
         };
         match concluded {
-            Ok(verdict) => {
+            Ok(mut verdict) => {
+                let level = controller.consensus.applied().state.cluster.feature_level;
+                verdict.reason = verdict.reason.filter(|_| level >= VERDICT_REASONS_SINCE);
                 let (name, run) = (rollout.name.clone(), rollout.started_at);
                 controller.propose(RolloutCommand::RecordVerdict { name, run, verdict }).await;
             }
-            Err(so_far) => drop(progress.insert(index, so_far)),
+            Err(so_far) => {
+                let (known, now) = (controller.quality.lock(), controller.consensus.log_time_now());
+                let before = known.get(&rollout.started_at).and_then(|gates| gates.get(&index));
+                progress.insert(index, so_far.after(before, now));
+            }
         }
     }
     progress

@@ -1,5 +1,6 @@
 //! A rollout in a replicated state that real commands have made. The test sets the clock and the traffic.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use uuid::Uuid;
 use super::fence_wait::pending_conditions;
 use super::measures::Measures;
 use super::plan::{LostVersions, PlanInput, PlanMemory, RolloutPlan, plan};
+use super::quality_gate::QualityProgress;
 use crate::test_states::TestState;
 use starling_serving::fault::Fault;
 use starling_serving::routing::routing_table::VersionId;
@@ -38,6 +40,7 @@ pub(crate) struct World {
     pub(crate) gone: LostVersions,
     pub(crate) unreported: Vec<NodeId>,
     pub(crate) outages: Vec<String>,
+    pub(crate) quality: BTreeMap<u32, QualityProgress>,
     node: NodeId,
     deltas: u64,
 }
@@ -46,7 +49,7 @@ impl World {
     /// Returns a world with a rollout that has just begun.
     pub(crate) fn start(spec: RolloutSpec<VersionRef>) -> Self {
         let mut cluster = TestState::default();
-        let level = FeatureLevel::new(5);
+        let level = spec.feature_level().max(FeatureLevel::new(5));
         for _ in 0..3 {
             let ordinal = cluster.register("digits");
             cluster.ready("digits", ordinal);
@@ -62,6 +65,7 @@ impl World {
             gone: LostVersions::new(),
             unreported: Vec::new(),
             outages: Vec::new(),
+            quality: BTreeMap::new(),
             node,
             deltas: 0,
         };
@@ -213,7 +217,10 @@ impl World {
 
     pub(crate) fn measures(&self) -> Measures {
         let now = LogTime::from_micros(self.now_micros);
-        Measures::of(&self.rollout(), self.model_id(), &self.traffic, now)
+        Measures {
+            quality: self.quality.clone(),
+            ..Measures::of(&self.rollout(), self.model_id(), &self.traffic, now)
+        }
     }
 
     /// Looks once, and keeps the memory.

@@ -40,12 +40,17 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         && input.outages.is_empty()
         && gates.iter().all(|gate| gate.is_cleared() || gate.is_final());
     let patience = if is_final { 0 } else { rollout.spec.inconclusive_after.as_micros() };
-    let is_patient =
-        gates.iter().any(|gate| gate.awaits_labels()) || input.until(over_at.plus_micros(patience)).is_some();
+    let blocked =
+        gates.iter().filter_map(|gate| Some((gate.obstacle_since()?, gate))).min_by_key(|(since, _)| *since);
+    // A rollout may have waited for its labels for weeks, so an obstacle gets the full time from its own start.
+    let open_since = blocked.map_or(over_at, |(since, _)| since.max(over_at));
+    let is_patient = blocked.is_none() && gates.iter().any(|gate| gate.awaits_labels())
+        || input.until(open_since.plus_micros(patience)).is_some();
     // A stage that waits for approval is never held for inconclusive gates, so a person is needed then too.
     let is_ready = open.is_empty() || !is_patient;
     let needs_person = (approval.is_some() && is_ready && input.behind_fence.is_empty())
-        .then(|| approval_needed(input, &what, !open.is_empty()));
+        .then(|| approval_needed(input, &what, !open.is_empty()))
+        .or_else(|| blocked.map(|(_, gate)| ManualAction::Obstacle(gate.summary(input.model))));
     let waiting = Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person };
     let is_heard = input.unreported.is_empty() && input.behind_fence.is_empty();
     let is_only_open = not_before.is_none() && approval.is_none() && is_heard;
@@ -64,7 +69,11 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     let said = if open.is_empty() { "there was too little traffic" } else { "the gates could not tell" };
     let waited = if is_final { String::new() } else { format!(" for {} s", patience / 1_000_000) };
     let why = format!("{said}{waited}: {}", missing.join("; "));
-    match rollout.spec.on_inconclusive {
+    let action = match rollout.spec.on_inconclusive {
+        OnInconclusive::Promote if blocked.is_some() => OnInconclusive::Hold,
+        planned => planned,
+    };
+    match action {
         OnInconclusive::Hold => {
             let step = input.step(why.clone(), evidence_of(&gates));
             Decided::doing(RolloutCommand::Hold { step }, format!("a person is asked: {why}"))
