@@ -4,6 +4,7 @@
 pub mod logged;
 mod score_range;
 mod scores;
+mod single_score;
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use datafusion::arrow::datatypes::DataType;
 use starling_statistics::quality::Metric;
 
 use self::scores::Scores;
+use self::single_score::{ScoresByClass, contradiction};
 use crate::RowsError;
 use crate::compare::numbers;
 use crate::model::{MapOutputs, RowModel, Tensor};
@@ -114,6 +116,7 @@ pub struct ScoreCollector {
     /// Scores and numbers are the predicted classes if the model has no floating-point output.
     scores: Scores,
     numbers: Scores,
+    by_predicted: ScoresByClass<String>,
 }
 
 impl RowReceiver for ScoreCollector {
@@ -142,6 +145,11 @@ impl RowReceiver for ScoreCollector {
             };
             let class = classes.as_ref().map(|classes| plain(classes.as_string::<i32>().value(row)));
             let class_number: Vec<f64> = class.iter().filter_map(|class| class.parse().ok()).collect();
+            if let Some((class, scores)) =
+                class.as_ref().zip(scores.as_ref().filter(|all| all.len() == rows.num_rows()))
+            {
+                self.by_predicted.add(class, &scores[row..=row]);
+            }
             self.add_label(&label, class)?;
             let is_first = self.labels.first() == Some(&label);
             for (all, values) in [(&mut self.scores, &scores), (&mut self.numbers, &numbers)] {
@@ -209,6 +217,10 @@ impl ScoreCollector {
         match (measure, self.predicted.first()) {
             (QualityMetric::Rmse, _) => self.numbers.rmse(),
             (QualityMetric::Mae, _) => self.numbers.mae(),
+            (QualityMetric::Auc, _) if self.by_predicted.are_contradictory() => {
+                let name = self.outputs.score.and_then(|(score, _)| self.output_names.get(score));
+                Err(contradiction(name.map_or("", String::as_str), "--score"))
+            }
             (QualityMetric::Auc, _) => match &self.labels[..] {
                 [first, second] => self.scores.auc(first, second),
                 labels => {

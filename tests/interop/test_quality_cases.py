@@ -398,6 +398,21 @@ class Evidence(Case):
         only_positives = measure("approved", table(rows[rows["truth"] == 1], "positives.csv"), missing=0)
         self.assertFalse(only_positives["uneven_coverage"])
 
+    def test_the_confidence_in_the_winning_class_is_not_taken_for_a_probability(self):
+        rows = pd.DataFrame({"id": range(500), "x": self.random.beta(2, 3, 500)})
+        truth = (self.random.random(500) < rows["x"]).astype(int)
+        body = """<double[1] one = {1}, int64[1] axis = {1}> { rest = Sub(one, x) score = Max(x, rest)
+            a = Unsqueeze(rest, axis) b = Unsqueeze(x, axis) scores = Concat<axis = 1>(a, b)
+            label = ArgMax<axis = 1, keepdims = 0>(scores) }"""
+        for model, more in [("winner", ""), ("both", ", double[N, 2] scores")]:
+            head = f'<ir_version: 8, opset_import: ["": 17]> g (double[N] x) => (int64[N] label, double[N] score{more})'
+            serve(model, ["id"], onnx.parser.parse_model(head + body).SerializeToString())
+            predict(model, rows)
+            found = measure(model, table(rows.assign(truth=truth), f"{model}.csv"))
+            self.assert_values(found, recall=metrics.recall_score(truth, rows["x"] > 0.5))
+        self.assert_values(found, auc=metrics.roc_auc_score(truth, rows["x"]))
+        self.assertRegex(report("winner")["metrics"]["auc"]["unknown"], "confidence in the winning class.*`score`")
+
 
 class Alerts(Case):
     def test_nan_predictions_appear_in_status_and_fire_an_alert_without_labels(self):

@@ -38,7 +38,9 @@ use starling_domain::Signature;
 pub use table::Background;
 use table::InputRows;
 pub(crate) use target::classes_in_graph;
-pub use target::{OutputChoice, OutputError, default_output, find_output, is_label, is_probability};
+pub use target::{
+    OutputChoice, OutputError, default_output, find_output, is_label, is_probability, score_rank,
+};
 use trees::PreparedTrees;
 
 use crate::bundle::ModelKind;

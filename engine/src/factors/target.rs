@@ -65,6 +65,17 @@ pub fn is_probability(name: &str) -> bool {
     words(name).iter().any(|word| word.contains("proba") || matches!(word.as_str(), "prob" | "probs"))
 }
 
+/// Orders outputs by how likely they hold a classifier's score, the most likely first. The scores of all classes come
+/// before a single one, which may be the confidence in the winning class.
+pub fn score_rank(name: &str, has_columns: bool) -> u8 {
+    match (has_columns, is_probability(name)) {
+        (true, true) => 0,
+        (true, false) if name.eq_ignore_ascii_case("scores") => 1,
+        (false, true) => 2,
+        _ => 3,
+    }
+}
+
 fn words(name: &str) -> Vec<String> {
     let words = name.split(|character: char| !character.is_alphabetic());
     words.filter(|word| !word.is_empty()).map(str::to_lowercase).collect()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use starling_control::record::quality::{ComparisonRequest, QualityWork};
 use starling_control::record::{Hasher, names};
 use starling_domain::Signature;
-use starling_engine::factors::{is_label, is_probability};
+use starling_engine::factors::{is_label, is_probability, score_rank};
 use starling_engine::{OrtOptions, preload};
 use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement, ReplayedModel};
 use starling_rows::record::query::Recording;
@@ -44,7 +44,7 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         recording: &Recording { model: request.model, tables: predictions },
         log,
         hash: Box::new(move |value| hasher.hash(value)),
-        names: OutputNames { is_label, is_probability },
+        names: OutputNames { is_label, is_probability, score_rank },
     };
     let report = Box::pin(measurement.report(pair.as_ref())).await?;
     let mut file = BufWriter::new(File::create(out)?);

@@ -120,3 +120,10 @@ async fn a_model_of_numbers_is_measured_by_its_errors_and_rows_without_a_label_d
         "it takes two different labels, and there are 3"
     );
 }
+
+#[tokio::test]
+async fn the_confidence_in_the_winning_class_has_no_auc() {
+    let quality = measured(truth(), Some(truth()), Some((vector([0.9, 0.6, 0.7, 0.8]), None)), &[]).await;
+    assert!(quality.measure(QualityMetric::Auc).unwrap_err().ends_with("in --score"));
+    assert_eq!(quality.measure(QualityMetric::Accuracy).unwrap().value, 1.0);
+}

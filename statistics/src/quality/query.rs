@@ -1,6 +1,6 @@
 //! Describes which logged predictions are measured, and how they are joined with their labels.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -29,6 +29,8 @@ pub struct QualityQuery {
     /// The output with the score or the predicted number, or one column of it, counted from 1:
     /// `probabilities[2]`. By default it is found by its name and type.
     pub score: Option<String>,
+    /// Without `score`: the outputs in which the known versions have their scores.
+    pub version_scores: BTreeSet<String>,
     /// The output with the predicted class. By default it is found by its name and type.
     pub prediction: Option<String>,
     /// By default the task follows from the outputs and the labels. Both kinds of classification mean the same

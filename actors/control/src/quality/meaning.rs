@@ -1,7 +1,7 @@
 //! Decides what the outputs of a version mean: its score, its classes and its positive class. The settings come first,
 //! then the version's signature and its own names for its classes. Pure.
 
-use starling_engine::factors::{is_label, is_probability};
+use starling_engine::factors::{is_label, is_probability, score_rank};
 use starling_engine::named_classes::NamedClasses;
 
 use super::{Quality, QualityTask};
@@ -33,12 +33,17 @@ impl Meaning {
         let is_regression = quality.task == Some(QualityTask::Regression);
         let numbers =
             outputs.iter().filter(|output| is_regression || output.is_float && !is_label(output.name));
-        let mut scores: Vec<String> = numbers.map(|output| output.name.to_owned()).collect();
-        if let Some(score) = &quality.score {
-            scores = vec![score.strip_prefix("outputs.").unwrap_or(score).to_owned()];
-        } else if scores.iter().any(|name| is_probability(name)) {
-            scores.retain(|name| is_probability(name));
-        }
+        let rank = |output: &Output<'_>| {
+            let is_named = named.is_some_and(|named| named.output == output.name);
+            (!is_named, score_rank(output.name, matches!(output.shape, [_, (2..)])))
+        };
+        let best = numbers.clone().map(rank).min();
+        let scores: Vec<String> = match &quality.score {
+            Some(score) => vec![score.strip_prefix("outputs.").unwrap_or(score).to_owned()],
+            None => {
+                numbers.filter(|output| Some(rank(output)) == best).map(|it| it.name.to_owned()).collect()
+            }
+        };
         // A score such as `probabilities[2]` names a column, counted from 1.
         let (output, column) = match &scores[..] {
             [only] => only.strip_suffix(']').and_then(|rest| rest.rsplit_once('[')).unwrap_or((only, "")),
@@ -58,6 +63,11 @@ impl Meaning {
         let is_classifier = !is_regression
             && (quality.task.is_some() || has_classes || !classes.is_empty() || positive.is_some());
         Self { scores, classes, positive, is_classifier }
+    }
+
+    /// The output with the score, if it is known.
+    pub fn score(&self) -> Option<&str> {
+        if let [only] = &self.scores[..] { Some(only) } else { None }
     }
 
     /// Such as `score probabilities; classes No, Yes; positive class Yes`. It asks for what is not known.
@@ -114,6 +124,11 @@ mod tests {
                 json!({ "classes": [1, 2], "positive": 1 }),
                 "probabilities",
                 "score probabilities; classes 1, 2; positive class 1",
+            ),
+            (
+                json!({}),
+                "label probability probabilities",
+                "score probabilities; classes No, Yes; positive class Yes",
             ),
             (json!({}), "price", "score price"),
             (json!({}), "low high", "the score is not known; set `score` to one of low, high"),

@@ -86,6 +86,7 @@ impl Quality {
         if from_unix_us > 0 {
             query.from_us = from_unix_us.min(query.until_us);
         }
+        query.version_scores = meanings.values().filter_map(Meaning::score).map(str::to_owned).collect();
         query.version_classes =
             meanings.into_iter().map(|(version, meaning)| (version, meaning.classes)).collect();
         let (range, zone) =

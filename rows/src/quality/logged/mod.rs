@@ -59,6 +59,8 @@ pub type HashFunction = Box<dyn Fn(&[u8]) -> String + Send + Sync>;
 pub struct OutputNames {
     pub is_label: fn(&str) -> bool,
     pub is_probability: fn(&str) -> bool,
+    /// Takes whether the output has columns too. The lowest is the most likely score.
+    pub score_rank: fn(&str, bool) -> u8,
 }
 
 /// One quality query on one model.

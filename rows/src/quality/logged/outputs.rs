@@ -7,9 +7,10 @@ use datafusion::arrow::datatypes::{DataType, Float64Type};
 use starling_statistics::quality::{QualityQuery, Task};
 
 use super::OutputNames;
-use super::codes::{Codes, VALUES_MAX};
+use super::codes::{Codes, NONE, VALUES_MAX};
 use crate::RowsError;
 use crate::mapping::plan::{alike, listed};
+use crate::quality::single_score::ScoresByClass;
 use crate::record::scan::LogField;
 
 /// The names of the outputs that may hold the score and the class, the most likely first. Versions may have
@@ -18,6 +19,8 @@ use crate::record::scan::LogField;
 pub(super) struct ChosenOutputs {
     scores: Vec<String>,
     classes: Vec<String>,
+    /// Nothing says which of the first two `scores` is right.
+    is_score_guessed: bool,
     /// The column of the score that the query names, from 0.
     pub column: Option<usize>,
 }
@@ -67,7 +70,15 @@ impl ChosenOutputs {
                 false => element(data_type).is_floating() && !(names.is_label)(name),
             };
             chosen.scores = having(&is_number);
-            chosen.scores.sort_by_key(|name| !(names.is_probability)(name));
+            let rank = |name: &String| {
+                let has_columns =
+                    outputs.iter().any(|(output, data_type)| output == name && data_type.is_nested());
+                let is_chosen = query.version_scores.iter().any(|chosen| chosen.eq_ignore_ascii_case(name));
+                (!is_chosen, (names.score_rank)(name, has_columns))
+            };
+            chosen.scores.sort_by_key(rank);
+            chosen.is_score_guessed =
+                matches!(&chosen.scores[..], [first, second, ..] if rank(first) == rank(second));
         }
         if let Some(prediction) = &query.prediction {
             let single = having(&|_, data_type| !data_type.is_nested());
@@ -90,9 +101,7 @@ impl ChosenOutputs {
     /// Names the outputs that were chosen although neither the query nor their names say what they are.
     pub(super) fn guesses(&self, query: &QualityQuery, names: OutputNames) -> Vec<String> {
         let mut notes = Vec::new();
-        if let [first, second, ..] = &self.scores[..]
-            && (names.is_probability)(first) == (names.is_probability)(second)
-        {
+        if self.is_score_guessed {
             notes.push(format!(
                 "The score is taken from the first of these outputs that a version has: {}; `score` sets this.",
                 listed(self.scores.iter().map(String::as_str))
@@ -209,6 +218,19 @@ impl Predictions {
     pub(super) fn finite(&self) -> impl Iterator<Item = (&[f64], u16)> {
         let rows = self.classes.iter().enumerate().map(|(index, class)| (self.scores(index as u32), *class));
         rows.filter(|(scores, _)| scores.iter().all(|score| score.is_finite()))
+    }
+
+    /// Whether the version predicts two classes, and its single score is not that of one of them.
+    pub(super) fn score_contradicts_classes(&self) -> bool {
+        let mut by_class = ScoresByClass::default();
+        self.finite()
+            .filter(|(_, class)| *class != NONE)
+            .for_each(|(scores, class)| by_class.add(&class, scores));
+        by_class.are_contradictory()
+    }
+
+    pub(super) fn without_scores(&self) -> Self {
+        Self { classes: self.classes.clone(), ..Self::default() }
     }
 
     pub(super) fn bytes(&self) -> usize {

@@ -13,6 +13,7 @@ use super::labels::Value;
 use super::outputs::Predictions;
 use crate::quality::plain;
 use crate::quality::score_range::{ScoreRange, largest};
+use crate::quality::single_score::contradiction;
 
 /// Most classes that a message names.
 const NAMED_MAX: usize = 5;
@@ -157,6 +158,16 @@ impl<'a> QueryReader<'a> {
                 "there are more than {VALUES_MAX} different labels, which are too many for classes; if they are quantities, set `task: regression`"
             ));
         };
+        // An unknown score must not decide the positive class either.
+        if query.score.is_none() && width == 1 && has_classes && predictions.score_contradicts_classes() {
+            let (mut reading, reason) =
+                (self.reading(version, &predictions.without_scores())?, contradiction(name, "`score`"));
+            if let Some(classifier) = &mut reading.classifier {
+                classifier.predicted = classifier.predicted.clone().map_err(|_| reason.clone());
+                classifier.no_scores = Some(reason);
+            }
+            return Ok(reading);
+        }
         let mut model =
             ModelClasses::of(predictions, &self.classes, self.listed_classes(version, predictions))?;
         let labels = respelled(labels, &model.known);

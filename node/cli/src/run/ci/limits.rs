@@ -1,7 +1,7 @@
 //! Limits for the quality of answers, such as `--min auc=0.8`.
 
 use starling_domain::models::TensorSpec;
-use starling_engine::factors::{OutputChoice, default_output, find_output, is_label};
+use starling_engine::factors::{OutputChoice, find_output, is_label, score_rank};
 use starling_rows::quality::{MeasuredOutputs, Measurement, QualityMetric, ScoreCollector};
 
 use super::report::Check;
@@ -86,10 +86,14 @@ pub(super) fn measured_outputs(
     let has_one_value = |output: &TensorSpec| matches!(output.shape[..], [] | [_] | [_, 1]);
     let first =
         |is_it: fn(&TensorSpec) -> bool| outputs.iter().position(|one| has_one_value(one) && is_it(one));
+    let is_score =
+        |one: &TensorSpec| one.data_type.is_float() && one.shape.len() <= 2 && !is_label(&one.name);
+    let scores = outputs.iter().enumerate().filter(|(_, one)| is_score(one));
+    let score = scores.min_by_key(|(_, one)| score_rank(&one.name, !has_one_value(one)));
     Ok(MeasuredOutputs {
         class: first(|output| is_label(&output.name))
             .or_else(|| first(|output| !output.data_type.is_float())),
-        score: default_output(outputs).map(|output| (output, None)),
+        score: score.map(|(output, _)| (output, None)),
         number: outputs.iter().position(|output| output.data_type.is_float()).map(|output| (output, None)),
     })
 }
