@@ -215,6 +215,74 @@ class QualityGate(ReleaseTest):
         node.apply("Template", "careful", {"strategy": {"shadow": {"for": "1s", "minRequests": 1}}, "gates": [gate]})
         self.assert_ends(self.release([node], self.train("equal.joblib", "b")), 8, "it decides only once")
 
+    def test_candidates_that_abstain_or_collapse_and_tables_without_evidence_are_never_promoted(self):
+        node = self.start()
+        rows = self.rows[:1_500].fillna(0).assign(customer=range(1_500), plan=["free", "paid", None] * 500)
+        labeled = {"stale": rows.customer < 5, "approved": rows.a < 0}
+        logistic = "1 / (1 + np.exp(-rows['a'] - rows['b']))"
+        cases = {
+            "abstains": (f"({logistic}).where(rows['c'] > -1.5)", "auc", "rolled back.*could not score"),
+            "collapsed": ("rows['a'] * 0", "precision", "rolled back.*undefined for the candidate"),
+            "stale": (logistic, "accuracy", "held.*only 5 predictions have a label of their own"),
+            "approved": (logistic, "auc", "held.*label coverage differs"),
+            "gaps": (logistic, "auc", "promoted"),
+        }
+
+        def folder_of(name, answer, more=""):
+            (self.folder / name).mkdir()
+            (self.folder / name / "model.py").write_text(
+                "import numpy as np, pandas as pd\nindependent_rows = True\n"
+                f"sample = pd.DataFrame({{'a': [0.5, 1.5], 'b': 0.5, 'c': 0.5{more}}})\n"
+                f"def predict(rows):\n    return {{'probability': {answer}}}\n"
+            )
+            return self.folder / name
+
+        def start(model, metric, **more):
+            gates = [{"quality": {"metric": metric, "notWorseThan": 0.02, "minLabels": 500}}]
+            strategy = {"canary": {"steps": [{"weight": "10%"}, {"weight": "100%"}]}}
+            spec = {"model": model, "to": "v2", "strategy": strategy, "gates": gates, "interval": "500ms"}
+            node.apply("Rollout", model, spec | {"inconclusiveAfter": "1s"} | more)
+
+        stable = folder_of("stable", "1 / (1 + np.exp(-rows['a']))")
+        for model, (answer, metric, _) in cases.items():
+            table = self.folder / f"{model}.csv"
+            rows.assign(y=self.churned)[labeled.get(model, rows.customer >= 0)].to_csv(table)
+            quality = {"labels": {"from": table, "column": "y", "by": "customer"}}
+            quality |= {"missing": 0, "after": "1s"} if model == "stale" else {}
+            node.run("model", "push", model, stable)
+            node.run("model", "push", model, folder_of(model, answer, ", 'plan': ['free', np.nan]" * (model == "gaps")))
+            node.apply("Model", model, {"capture": {}, "keep": ["customer"], "quality": quality})
+            start(model, metric, **({"newInputs": ["plan"]} if model == "gaps" else {}))
+
+        def send(model, part):
+            records = json.loads(part.drop(columns=[] if model == "gaps" else ["plan"]).to_json(orient="records"))
+            self.assertEqual(node.post(f"/v1/models/{model}:predict", records)[0], 200)
+
+        for model in cases:
+            for at in range(0, len(rows), 30):
+                send(model, rows[at : at + 30])
+        for model, (*_, expected) in cases.items():
+            status = lambda it=model: send(it, rows[10:11]) or node.run("rollout", "status", it)
+            eventually(f"{model} ends", lambda it=status: " running" not in it().partition("\n")[0], LIMIT_SECONDS)
+            self.assertRegex(status(), f"(?s){expected}")
+
+    def test_a_gate_that_could_never_decide_is_refused_at_the_start(self):
+        node = self.start()
+        canary = {"canary": {"steps": [{"weight": "50%"}, {"weight": "100%"}]}}
+        self.deploy(node, canary)
+        node.run("model", "push", "m", self.train("second.joblib", "b"))
+
+        def start(metric, strategy):
+            gates = [{"quality": {"metric": metric, "notWorseThan": 0.1}}]
+            spec = {"model": "m", "to": "v2", "strategy": strategy, "gates": gates}
+            manifest = {"apiVersion": "starling/v1", "kind": "Rollout", "metadata": {"name": "r"}, "spec": spec}
+            return node.attempt("apply", "-f", "-", text=json.dumps(manifest))
+
+        self.assert_ends(start("rmse", canary), 5, "v1 is a classifier, so it has no rmse")
+        node.apply("Model", "m", {"capture": {"drop": ["b"]}})
+        self.assert_ends(start("auc", canary), 5, "cannot be replayed", "'b' is not logged")
+        self.assert_ends(start("auc", {"blueGreen": {"validate": {"shadow": "1h"}}}), 0)
+
 
 if __name__ == "__main__":
     unittest.main()

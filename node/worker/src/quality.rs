@@ -5,7 +5,7 @@ use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use starling_control::record::quality::{ComparisonRequest, QualityWork};
+use starling_control::record::quality::{ComparisonRequest, QualityWork, why_not_replayed};
 use starling_control::record::{Hasher, names};
 use starling_domain::Signature;
 use starling_engine::factors::{is_label, is_probability, score_rank};
@@ -80,11 +80,9 @@ impl ModelLoader for Versions {
             &self.comparison;
         let version = [baseline, candidate][index];
         let (path, signature) = version.model.as_ref().map_err(String::clone)?;
-        let hashed = names::matching(&self.hashed, signature.inputs.iter().map(|input| input.name.as_str()));
-        if let Some(input) = hashed.into_iter().min() {
-            return Err(format!(
-                "its input '{input}' is logged only as a hash; run the version as a shadow instead"
-            ));
+        // Rows from before an input was dropped still have it.
+        if let Some(reason) = why_not_replayed(signature, &self.hashed, &[]) {
+            return Err(reason);
         }
         let other = [candidate, baseline][index].model.as_ref().ok().map(|(_, signature)| signature);
         let named_matrix = named_matrix(signature, other)?;
@@ -101,9 +99,9 @@ impl ModelLoader for Versions {
         let model = model.map_err(|error| error.to_string())?;
         model.require_logged_parameters(&[&self.hashed[..], &self.dropped[..]].concat())?;
         let required = other.iter().flat_map(|other| &other.inputs).filter(|input| !input.optional);
-        let required = required.map(|input| input.name.as_str());
-        let dropped = names::matching(&self.dropped, required.clone());
-        let shared_inputs = required.filter(|name| !dropped.contains(name)).map(str::to_owned).collect();
-        Ok(ReplayedModel { model: Arc::new(model).for_replay(), named_matrix, shared_inputs })
+        let required = required.map(|input| (input.name.clone(), i64::MIN));
+        let mut sent_inputs = Vec::from_iter(required.chain(self.comparison.new_inputs.iter().cloned()));
+        sent_inputs.retain(|(name, _)| !names::is_match(&self.dropped, name));
+        Ok(ReplayedModel { model: Arc::new(model).for_replay(), named_matrix, sent_inputs })
     }
 }

@@ -1,6 +1,7 @@
 //! Decides what the outputs of a version mean: its score, its classes and its positive class. The settings come first,
 //! then the version's signature and its own names for its classes. Pure.
 
+use starling_domain::Signature;
 use starling_engine::factors::{is_label, is_probability, score_rank};
 use starling_engine::named_classes::NamedClasses;
 
@@ -18,14 +19,23 @@ pub struct Output<'a> {
     pub shape: &'a [i64],
 }
 
+impl<'a> Output<'a> {
+    pub fn all_of(signature: &'a Signature) -> Vec<Self> {
+        let outputs = signature.outputs.iter();
+        outputs
+            .map(|one| Self { name: &one.name, is_float: one.data_type.is_float(), shape: &one.shape })
+            .collect()
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Meaning {
     /// The output with the score. There are none or several if that is not known.
-    scores: Vec<String>,
+    pub(super) scores: Vec<String>,
     /// The class of each column of the score; empty if only logged predictions and labels can show them.
     pub classes: Vec<String>,
     positive: Option<String>,
-    is_classifier: bool,
+    pub(super) is_classifier: bool,
 }
 
 impl Meaning {

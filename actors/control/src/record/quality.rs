@@ -9,6 +9,7 @@ use starling_engine::PythonSettings;
 use starling_statistics::quality::{QualityQuery, QualityReport};
 
 use super::inference_log::{InferenceLog, RecordError, captures, hash_key, table, work};
+use super::names;
 use super::worker_protocol::{RecordRequest, SHADOWS};
 
 /// The input of [`InferenceLog::quality`].
@@ -37,6 +38,9 @@ pub struct ComparisonRequest {
     pub candidate: VersionToCompare,
     /// The most rows that each version replays, newest first.
     pub replay_rows_max: usize,
+    /// Inputs that a running rollout between the two versions newly requires, each with the time of its start. The
+    /// start has checked that callers send them.
+    pub new_inputs: Vec<(String, i64)>,
     pub preload_libraries: Vec<PathBuf>,
     pub custom_op_libraries: Vec<PathBuf>,
 }
@@ -69,6 +73,18 @@ pub struct QualityWork {
     pub dropped: Vec<String>,
     /// The file to which the [`QualityReport`] is written as JSON.
     pub out: PathBuf,
+}
+
+/// The reason why a version cannot be replayed on a log that has these names only as hashes, or not at all.
+pub fn why_not_replayed(signature: &Signature, hashed: &[String], dropped: &[String]) -> Option<String> {
+    let inputs = || signature.inputs.iter();
+    let hashed = names::matching(hashed, inputs().map(|input| input.name.as_str())).into_iter().min();
+    let required = inputs().filter(|input| !input.optional).map(|input| input.name.as_str());
+    let (input, how) = match hashed {
+        Some(input) => (input, "is logged only as a hash"),
+        None => (names::matching(dropped, required).into_iter().min()?, "is not logged"),
+    };
+    Some(format!("its input '{input}' {how}; run the version as a shadow instead"))
 }
 
 impl InferenceLog {

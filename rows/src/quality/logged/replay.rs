@@ -39,8 +39,8 @@ pub struct ReplayedModel {
     pub model: Arc<dyn RowModel>,
     /// The name of a matrix and those of its columns. The log may have one form, and the model take the other.
     pub named_matrix: Option<(String, Vec<String>)>,
-    /// Inputs that the other version of the pair requires too. In the requests that it has answered, NULL is a missing string.
-    pub shared_inputs: Vec<String>,
+    /// Inputs that the requests of the pair's other version have had from a time on. There NULL is a missing string.
+    pub sent_inputs: Vec<(String, i64)>,
 }
 
 /// The rows that a replay has not scored.
@@ -92,11 +92,17 @@ pub(super) async fn replay(
                 // A missing number is logged as NaN, but a missing string as NULL, like an input that was not sent.
                 let logged = feed.own.and_then(|own| batch.fields[own].first());
                 let takes_null = input.element == Element::Bytes && input.takes_gaps;
-                let gaps = logged.filter(|_| takes_null && replayed.shared_inputs.contains(&input.name));
+                let sent = || replayed.sent_inputs.iter().find(|(name, _)| *name == input.name);
+                let since = takes_null.then(sent).flatten().map(|(_, since)| *since);
+                let gaps = logged.filter(|_| since.is_some());
                 let values = feed.values(&batch)?.or_else(|| gaps.cloned());
                 if values.is_some() || !input.optional {
-                    let is_gap =
-                        |row: usize| gaps.is_some() && origins.get(row).is_some_and(|origin| origin.1);
+                    let is_gap = |row: usize| {
+                        gaps.is_some()
+                            && origins.get(row).is_some_and(|(origin, is_of_other)| {
+                                *is_of_other && Some(origin.time) >= since
+                            })
+                    };
                     let is_null = |row: usize| values.as_ref().is_none_or(|values| values.is_null(row));
                     for row in (0..batch.rows).filter(|row| is_null(*row) && !is_gap(*row)) {
                         lacking_input.get_or_insert(&input.name);

@@ -15,7 +15,8 @@ use starling_control::quality::monitor::{QualityMonitor, for_alerts};
 use starling_control::quality::response::Confidence;
 use starling_control::record::inference_log::RecordError;
 use starling_control::record::quality::{ComparisonRequest, VersionToCompare};
-use starling_domain::{State, Version};
+use starling_domain::rollouts::newly_required;
+use starling_domain::{ModelName, Rollout, State, Version};
 use starling_proto::admin::{QualityRequest, QualityResponse};
 use starling_proto::peer::node_report::MeasuredQuality;
 use starling_proto::peer::{MeasureQualityRequest, NodeReport};
@@ -218,6 +219,7 @@ async fn measure_with(
             baseline: to_compare(node, baseline).await,
             candidate: to_compare(node, candidate).await,
             replay_rows_max: REPLAY_ROWS_MAX,
+            new_inputs: new_inputs(state, &model.name, baseline, candidate),
             preload_libraries: node.settings.preload_libraries.iter().map(PathBuf::from).collect(),
             custom_op_libraries: node.settings.custom_op_libraries.iter().map(PathBuf::from).collect(),
         }),
@@ -227,18 +229,28 @@ async fn measure_with(
     let databases = node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect();
     let inference = &node.running()?.inference;
     let meaning = |version: &Version| {
-        let outputs = version.signature.outputs.iter();
-        let outputs = Vec::from_iter(outputs.map(|one| Output {
-            name: &one.name,
-            is_float: one.data_type.is_float(),
-            shape: &one.shape,
-        }));
         let named = inference.named_classes(model.name.as_str(), version.ordinal.get());
-        (version.label.to_string(), Meaning::of(quality, &outputs, named.as_ref()))
+        (version.label.to_string(), Meaning::of(quality, &Output::all_of(&version.signature), named.as_ref()))
     };
     let meanings = model.versions.values().map(|version| meaning(version)).collect();
     let measurement = Measurement { request, confidence, places, databases, comparison, meanings };
     quality.measure(&node.running()?.record, measurement).await.map_err(status)
+}
+
+fn new_inputs(
+    state: &State,
+    model: &ModelName,
+    baseline: &Version,
+    candidate: &Version,
+) -> Vec<(String, i64)> {
+    let is_between = |rollout: &Rollout| {
+        rollout.stable() == baseline.ordinal && rollout.versions().contains(&candidate.ordinal)
+    };
+    let Some(rollout) = state.rollouts.owner_of(model).filter(|rollout| is_between(rollout)) else {
+        return Vec::new();
+    };
+    let since = i64::try_from(rollout.started_wall.as_unix_micros()).unwrap_or(i64::MAX);
+    newly_required(&baseline.signature, &candidate.signature).into_iter().map(|name| (name, since)).collect()
 }
 
 async fn to_compare(node: &Node, version: &Version) -> VersionToCompare {

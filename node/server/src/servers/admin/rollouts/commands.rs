@@ -5,7 +5,9 @@ use std::sync::Arc;
 use starling_api::rollout_wire::{arms_from_wire, spec_from_wire};
 use starling_domain::rollouts::spec::Arm;
 use starling_domain::rollouts::{RolloutCommand, RolloutSpec};
-use starling_domain::{Command, ModelName, PartsPerMillion, Rejection, RolloutName, State, VersionRef};
+use starling_domain::{
+    Command, ModelName, PartsPerMillion, Rejection, Rollout, RolloutName, State, VersionRef,
+};
 use starling_proto::admin::{RolloutSpec as SpecWire, SetRolloutArmsRequest, StartRolloutRequest};
 use tonic::Status;
 
@@ -43,7 +45,15 @@ pub(super) fn resolved_by(
     let spec = spec_from_wire(spec).map_err(Status::invalid_argument)?;
     let (name, spec) = with_versions(state, name, &spec, again)?;
     plan_checks::check(state, &name, &spec)?;
+    if known_run(state, &name, again).is_none() {
+        plan_checks::check_new(state, &name, &spec)?;
+    }
     Ok((name, spec))
+}
+
+/// `None` if the request starts a new run.
+fn known_run<'a>(state: &'a State, name: &RolloutName, again: bool) -> Option<&'a Arc<Rollout>> {
+    state.rollouts.get(name.as_str()).filter(|known| !(again && known.is_over()))
 }
 
 /// Fills in missing versions. For a new rollout this is the version with the whole route. A known rollout
@@ -54,8 +64,7 @@ fn with_versions(
     spec: &RolloutSpec<Option<VersionRef>>,
     again: bool,
 ) -> Result<(RolloutName, RolloutSpec<VersionRef>), Status> {
-    let known = state.rollouts.get(name.as_str()).filter(|known| !(again && known.is_over()));
-    let stable = match known {
+    let stable = match known_run(state, &name, again) {
         Some(known) => Some(known.stable()),
         None => state.routes.get(spec.model.as_str()).and_then(|route| match route.weights.as_slice() {
             [(only, PartsPerMillion::WHOLE)] => Some(*only),

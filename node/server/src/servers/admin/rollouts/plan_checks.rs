@@ -65,6 +65,25 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
     }
 }
 
+/// The checks that a manifest need not pass when it is applied again.
+pub(super) fn check_new(
+    state: &State,
+    name: &RolloutName,
+    spec: &RolloutSpec<VersionRef>,
+) -> Result<(), Status> {
+    let model = spec.model.as_str();
+    let (Some(model), Some(quality)) = (state.models.get(model), Quality::of_model(state, model)) else {
+        return Ok(());
+    };
+    let Ok(spec) = spec.resolved(|version| model.version(version).map(|known| known.ordinal).ok_or(()))
+    else {
+        return Ok(());
+    };
+    quality.check_gates(state, model, &spec).map_err(|why| {
+        Status::failed_precondition(format!("rollout '{name}': the gate `quality` could never decide: {why}"))
+    })
+}
+
 /// All versions that a plan names, each with the path of its field.
 fn versions(spec: &RolloutSpec<VersionRef>) -> Vec<(String, &VersionRef)> {
     let strategy = spec.strategy_name();

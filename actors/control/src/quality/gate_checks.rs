@@ -1,0 +1,70 @@
+//! Finds out before a rollout starts whether its gates on quality can come to a verdict. Pure.
+
+use starling_domain::rollouts::RolloutSpec;
+use starling_domain::rollouts::spec::GateTest;
+use starling_domain::{Model, State, Version};
+use starling_statistics::quality::{Metric, Task};
+use starling_statistics::verdict::COMPARED_SHARE_MIN;
+
+use super::meaning::{Meaning, Output};
+use super::{Quality, QualityTask, document_of};
+use crate::record::Capture;
+use crate::record::quality::why_not_replayed;
+
+impl Quality {
+    /// The error says what would keep a gate from deciding.
+    pub fn check_gates(&self, state: &State, model: &Model, spec: &RolloutSpec) -> Result<(), String> {
+        let versions =
+            spec.candidate().and_then(|to| model.versions.get(&spec.from).zip(model.versions.get(to)));
+        let Some((stable, candidate)) = versions else { return Ok(()) };
+        let (capture, stages) = (document_of::<Capture>(state, model.name.as_str()), spec.stages());
+        for gate in spec.gates() {
+            let GateTest::Quality { metric, .. } = gate.test else { continue };
+            if let Some(metric) = Metric::named(metric.name()) {
+                [stable, candidate].into_iter().try_for_each(|version| self.check_metric(metric, version))?;
+            }
+            let first = stages.iter().find(|stage| spec.gates.contains(gate) || stage.gates.contains(gate));
+            let Some((stage, capture)) = first.filter(|stage| stage.shadow.is_none()).zip(capture.as_ref())
+            else {
+                continue;
+            };
+            // A version is replayed on the traffic of the other.
+            for (version, other) in [(candidate, stable), (stable, candidate)] {
+                let weight = stage.weights.iter().find(|(ordinal, _)| *ordinal == other.ordinal);
+                let served = 1.0 - weight.map_or(0.0, |(_, weight)| f64::from(weight.get()) / 1e6);
+                let reason = why_not_replayed(&version.signature, &capture.hash, &capture.drop);
+                if let Some(reason) = reason.filter(|_| served < COMPARED_SHARE_MIN) {
+                    return Err(format!(
+                        "version {} cannot be replayed on the requests of {}: {reason}, with `blueGreen.validate`",
+                        version.label, other.label
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_metric(&self, metric: Metric, version: &Version) -> Result<(), String> {
+        let (outputs, name, label) = (Output::all_of(&version.signature), metric.name(), &version.label);
+        let meaning = Meaning::of(self, &outputs, None);
+        let (task, kind) = match self.task {
+            Some(QualityTask::Regression) => (Task::Regression, "predicts numbers"),
+            // Otherwise only the labels show the task.
+            None if !meaning.is_classifier || self.score.is_some() => return Ok(()),
+            _ => (Task::Binary, "is a classifier"),
+        };
+        if !task.metrics().contains(&metric) {
+            return Err(format!(
+                "version {label} {kind}, so it has no {name}; choose another metric, or set `quality.task`"
+            ));
+        }
+        let needs_score =
+            matches!(metric, Metric::Auc | Metric::AveragePrecision | Metric::LogLoss | Metric::Brier);
+        if needs_score && meaning.scores.is_empty() && !outputs.is_empty() {
+            return Err(format!(
+                "version {label} has no score, so it has no {name}; choose another metric, or set `quality.score`"
+            ));
+        }
+        Ok(())
+    }
+}
