@@ -611,8 +611,7 @@ class Outages(LookupTest):
 
         store.end()
         results = [predict("canary", "c-17") for _ in range(100)]
-        self.assertEqual({result[0] for result in results}, {541, 503}, "the stable version needs nothing from it")
-        self.fails(next(one for one in results if one[0] == 503), 503, "lookup 'history'", "input 'tenure'")
+        self.assertEqual({result[0] for result in results}, {541}, "the stable version needs nothing from it")
 
         def finding():
             return "lookup history" in command("status")[1]

@@ -46,6 +46,8 @@ pub(crate) struct FilledRequest<'a> {
     /// Set if the chosen version is a rollout's candidate, and lacks an input although the stable version has all of
     /// its own. The request then counts as the candidate's error.
     pub(crate) candidate_error: Option<InferError>,
+    /// The candidate lacks its input because a store fails. That is no error of its own, and the stable version answers.
+    pub(crate) has_outage: bool,
     pub(crate) lacking_shadows: Vec<LackingShadow>,
     /// False if the caller has sent every input itself.
     pub(crate) has_values: bool,
@@ -61,6 +63,7 @@ impl FilledRequest<'_> {
 
     pub(crate) fn outcome(&self) -> LookupOutcome {
         match &self.candidate_error {
+            Some(_) if self.has_outage => LookupOutcome::Complete,
             Some(_) => LookupOutcome::Lacking,
             None if self.own_defaults.is_empty() => LookupOutcome::Complete,
             None => LookupOutcome::Defaulted,
@@ -93,6 +96,7 @@ struct Filling<'a> {
     /// While a store fails, the request fails too and gets no defaults.
     waits_for_stores: bool,
     candidate_error: Option<InferError>,
+    has_outage: bool,
     lacking_shadows: Vec<LackingShadow>,
     /// The stable version of the rollout lacks an input too.
     stable_lacks_input: bool,
@@ -117,6 +121,7 @@ impl FeatureStores {
             waits_for_stores: is_of_stream
                 && !boolean_parameter(&request.parameters, DEFAULT_ON_OUTAGE_PARAMETER),
             candidate_error: None,
+            has_outage: false,
             lacking_shadows: Vec::new(),
             stable_lacks_input: false,
         };
@@ -143,8 +148,15 @@ impl FeatureStores {
             }
             added?;
         }
-        let Filling { defaults, own_defaults, candidate_error, lacking_shadows, stable_lacks_input, .. } =
-            filling;
+        let Filling {
+            defaults,
+            own_defaults,
+            candidate_error,
+            has_outage,
+            lacking_shadows,
+            stable_lacks_input,
+            ..
+        } = filling;
         let candidate_error = match candidate_error {
             Some(error) if stable_lacks_input => return Err(error),
             // The caller sees the same status, and the rollout an error of the version.
@@ -156,6 +168,7 @@ impl FeatureStores {
         Ok(Box::new(FilledRequest {
             context,
             candidate_error,
+            has_outage,
             lacking_shadows,
             has_values: !tasks.is_empty(),
             defaults,
@@ -317,9 +330,11 @@ impl<'a> Filling<'a> {
         let is_of_stable = stable.is_none_or(|stable| takes(&model.schema, &stable.version, name));
         self.stable_lacks_input |= is_of_stable;
         if takes(&model.schema, &version.version, name) {
-            if is_outage || is_of_stable {
+            let has_stand_in = self.routed.rollout().is_some_and(|rollout| rollout.answers_in_outage);
+            if is_of_stable || is_outage && !has_stand_in {
                 return Err(error());
             }
+            self.has_outage |= is_outage;
             self.candidate_error.get_or_insert_with(error);
         }
         self.withhold_from_shadows(name, is_outage);

@@ -315,7 +315,11 @@ impl Inference {
             span.set_routed(&routed);
         }
         let counts = &inner.reports.traffic.requests;
-        let tally = CountGuard::new(&inner.metrics, counts, &routed, context.arrived, context.deadline)
+        // In an outage the request counts for the stable version, like one that named it.
+        let in_outage = routed.rollout().filter(|_| filled.as_ref().is_some_and(|filled| filled.has_outage));
+        let stand_in = in_outage.map(|rollout| Box::new(routed.clone().sent_to(Arc::clone(&rollout.stable))));
+        let counted = stand_in.as_deref().unwrap_or(&routed);
+        let tally = CountGuard::new(&inner.metrics, counts, counted, context.arrived, context.deadline)
             .after_lookups(filled.as_ref().map(|filled| filled.outcome()).unwrap_or_default())
             .hold_with(text_parameter(&request.parameters, COUNT_WITH));
         let quiet = context.quiet
@@ -328,7 +332,12 @@ impl Inference {
         let shadowed = inner.shadowing.begin(&request, &routed, context, lacking_shadows);
         let captured = inner.capturing.begin(&request, context, &routed);
         let lacks_input = filled.as_ref().and_then(|filled| filled.candidate_error.as_ref());
-        let answer = inner.answer_or_retry(request, &routed, context, tally, lacks_input).await;
+        let lacks_input = lacks_input.filter(|_| stand_in.is_none());
+        let mut answer = inner.answer_or_retry(request, counted, context, tally, lacks_input).await;
+        if let (Ok(answer), Some(stand_in)) = (&mut answer, &stand_in) {
+            inner.metrics.retried_on_stable(&routed.version);
+            answer.retried_on = Some(Arc::clone(&stand_in.version));
+        }
         let latency = context.arrived.elapsed();
         let answer = PendingCapture::end(captured, latency, answer.as_ref()).await.and(answer);
         let by = answer.as_ref().map(|answered| (answered.by, answered.retried_on.as_ref()));

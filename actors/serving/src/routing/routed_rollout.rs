@@ -19,6 +19,9 @@ pub struct RoutedRollout {
     pub started_at: LogIndex,
     /// Whether the stable version answers when another one fails.
     pub retries_on_stable: bool,
+    /// Whether it answers while a feature store fails that only another version needs. In an A/B test or a bandit its
+    /// rewards would count for that version's arm.
+    pub answers_in_outage: bool,
     /// The version for requests that take no part.
     pub stable: Arc<RoutedVersion>,
     /// Share of the traffic that takes part, not counting requests decided by a rule or a pinned version.
@@ -43,6 +46,7 @@ impl RoutedRollout {
             name: rollout.name.clone(),
             started_at: rollout.started_at,
             retries_on_stable: rollout.retries_on_stable(),
+            answers_in_outage: rollout.retries_on_stable() || rollout.spec.arms().is_empty(),
             stable: Arc::clone(stable),
             enrolment: rollout.enrolment(),
             counts_units: matches!(rollout.spec.strategy, Strategy::AbTest(_)),

@@ -114,7 +114,8 @@ impl Routed {
         }
     }
 
-    /// Redirects the request to `version`, because this node is cut off. The decision then contains no draw.
+    /// Redirects the request to `version`, because this node is cut off from the cluster or a store. The decision then
+    /// contains no draw.
     pub fn sent_to(self, version: Arc<RoutedVersion>) -> Self {
         let decision = Decision { rule: None, enrolment: None, arm: None, drawn: None, ..self.decision };
         Self { version, decision, propensity: 1.0, sticky: false, cut_off: true, ..self }
