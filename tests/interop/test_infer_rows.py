@@ -2,11 +2,15 @@
 
 import collections
 import json
+import os
 import random
+import re
 import struct
+import sys
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 import grpc
 from google.protobuf import descriptor_pool, message_factory
@@ -41,6 +45,43 @@ def outcome(answer, place=0, decision=None, defaults=None):
     return (score, text("starling_version"), response.model_version, defaults), decision or text("starling_decision")
 
 
+def call(node, name, fill):
+    with grpc.insecure_channel(node.grpc) as channel:
+        service = descriptor_pool.DescriptorPool(ProtoReflectionDescriptorDatabase(channel)).FindServiceByName(SERVICE)
+        method = service.FindMethodByName(name)
+        request, response = map(message_factory.GetMessageClass, (method.input_type, method.output_type))
+        fill(message := request())
+        stub = channel.unary_stream(f"/{SERVICE}/{name}", request.SerializeToString, response.FromString)
+        return list(stub(message, timeout=120))
+
+
+class LatencyGate(unittest.TestCase):
+    def test_the_verdict_follows_the_speed_of_a_version_and_not_its_weight(self):
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        with mock.patch.dict(os.environ, STARLING_PYTHON=sys.executable, STARLING_PYTHON_ENV="PYTHONPATH"):
+            node = Node()
+        self.addCleanup(node.stop)
+        for label, slowness in [("v1", 1), ("same", 1), ("slow", 4)]:
+            (folder / label).mkdir()
+            (folder / label / "model.py").write_text(
+                f"import time  # {label}\nsample = {{'age': [1.5], 'id': [1]}}\nindependent_rows = True\n"
+                f"def predict(rows):\n    time.sleep({slowness} * (0.003 + 0.001 * len(rows)))\n    return rows['age']\n"
+            )
+            node.run("model", "push", "m", folder / label, "--label", label, "--max-batch", 64)
+        rows = [{"age": 1, "id": 1}] * 60
+
+        def verdict(name):
+            for _ in range(5):
+                call(node, "InferRows", lambda it: (request_of(it.request, rows), it.keys.extend([""] * len(rows))))
+            return re.search(r"p50 latency: .*\): (passed|failed)$", node.run("rollout", "status", name), re.MULTILINE)
+
+        for name, weight, expected in [("slow", "5%", "failed"), ("same", "75%", "passed")]:
+            steps = [{"weight": weight, "pause": "untilApproved"}, {"weight": "100%"}]
+            spec = {"model": "m", "to": name, "strategy": {"canary": {"steps": steps}}, "interval": "500ms"}
+            node.apply("Rollout", name, spec | {"gates": [{"latencyP50": {"maxRatio": 1.5, "minSamples": 30}}]})
+            self.assertEqual(eventually("the gate decides", lambda it=name: verdict(it), 120)[1], expected)
+
+
 class InferRows(unittest.TestCase):
     def setUp(self):
         self.redis, self.first = Redis(), Node()
@@ -65,25 +106,16 @@ class InferRows(unittest.TestCase):
 
     def ask(self, node, rows):
         """The outcomes of the rows by both calls, and the number of responses of `InferRows`."""
-        with grpc.insecure_channel(node.grpc) as channel:
-            service = descriptor_pool.DescriptorPool(ProtoReflectionDescriptorDatabase(channel)).FindServiceByName(
-                SERVICE
-            )
 
-            def call(name, fill):
-                method = service.FindMethodByName(name)
-                request, response = map(message_factory.GetMessageClass, (method.input_type, method.output_type))
-                fill(message := request())
-                stub = channel.unary_stream(f"/{SERVICE}/{name}", request.SerializeToString, response.FromString)
-                return list(stub(message, timeout=120))
+        def one_by_one(message):
+            for row in rows:
+                request_of(request := message.requests.add(), [row])
+                request.parameters["routing_key"].string_param = row["key"]
 
-            def one_by_one(message):
-                for row in rows:
-                    request_of(request := message.requests.add(), [row])
-                    request.parameters["routing_key"].string_param = row["key"]
-
-            alone = [outcome(answer) for part in call("InferAll", one_by_one) for answer in part.answers]
-            parts = call("InferRows", lambda it: (request_of(it.request, rows), it.keys.extend(r["key"] for r in rows)))
+        alone = [outcome(answer) for part in call(node, "InferAll", one_by_one) for answer in part.answers]
+        parts = call(
+            node, "InferRows", lambda it: (request_of(it.request, rows), it.keys.extend(r["key"] for r in rows))
+        )
         together = {}
         for part in parts:
             for place, row in enumerate(part.rows):

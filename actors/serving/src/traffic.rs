@@ -82,6 +82,8 @@ pub struct TrafficCell {
     pub lacking: u64,
     /// Latency of the successful requests.
     pub latency: LatencySketch,
+    /// The part of `latency` that depends on the number of other rows, and so on the version's weight.
+    pub crowded: LatencySketch,
 }
 
 /// Counts in a ledger, which must merge exactly in any order.
@@ -137,12 +139,13 @@ pub struct TrafficRecorder {
 impl TrafficCell {
     fn from_wire(wire: &WireCell) -> (CellKey, Self) {
         let version = VersionId { model_id: wire.model_id, ordinal: Ordinal::new(wire.ordinal) };
-        let latency = wire.latency.as_ref().map(LatencySketch::from_wire).unwrap_or_default();
+        let [latency, crowded] = [&wire.latency, &wire.crowded]
+            .map(|sketch| sketch.as_ref().map(LatencySketch::from_wire).unwrap_or_default());
         let WireCell { epoch, requests, errors, turned_away, refused, declined, defaulted, lacking, .. } =
             *wire;
         (
             CellKey { version, epoch },
-            Self { requests, errors, turned_away, refused, declined, defaulted, lacking, latency },
+            Self { requests, errors, turned_away, refused, declined, defaulted, lacking, latency, crowded },
         )
     }
 
@@ -172,6 +175,7 @@ impl TrafficCell {
         self.defaulted = self.defaulted.saturating_add(other.defaulted);
         self.lacking = self.lacking.saturating_add(other.lacking);
         self.latency.merge(&other.latency);
+        self.crowded.merge(&other.crowded);
     }
 
     /// The requests counted since `before`, an earlier reading.
@@ -186,6 +190,7 @@ impl TrafficCell {
             defaulted: self.defaulted.saturating_sub(before.defaulted),
             lacking: self.lacking.saturating_sub(before.lacking),
             latency: self.latency.without(&before.latency),
+            crowded: self.crowded.without(&before.crowded),
         }
     }
 }
@@ -336,6 +341,7 @@ impl Ledger<TrafficCell> {
             defaulted: cell.defaulted,
             lacking: cell.lacking,
             latency: Some(cell.latency.to_wire()),
+            crowded: (cell.crowded.count() > 0).then(|| cell.crowded.to_wire()),
         };
         self.cells().map(to_wire).collect()
     }
@@ -351,10 +357,10 @@ impl Ledger<TrafficCell> {
 impl TrafficRecorder {
     /// Counts one request. Called once per request, on the node that received it from the client.
     pub fn record(&self, key: CellKey, ending: RequestOutcome) {
-        self.record_with(key, ending, LookupOutcome::Complete);
+        self.record_with(key, ending, LookupOutcome::Complete, false);
     }
 
-    fn record_with(&self, key: CellKey, ending: RequestOutcome, lookups: LookupOutcome) {
+    fn record_with(&self, key: CellKey, ending: RequestOutcome, lookups: LookupOutcome, is_crowded: bool) {
         let mut fresh = self.fresh.local();
         if fresh.len() >= CELLS_MAX && !fresh.contains_key(&key) {
             self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -362,6 +368,9 @@ impl TrafficRecorder {
         }
         let cell = fresh.entry(key).or_default();
         cell.count(ending);
+        if let (RequestOutcome::Answered(latency), true) = (ending, is_crowded) {
+            cell.crowded.record(latency);
+        }
         cell.defaulted += u64::from(lookups == LookupOutcome::Defaulted);
         cell.lacking += u64::from(lookups == LookupOutcome::Lacking);
     }

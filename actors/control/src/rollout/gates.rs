@@ -337,9 +337,9 @@ impl GateInput<'_> {
                 copies.map_or((&nothing, &nothing), |copies| (&copies.live_latency, &copies.latency));
             return latency_ratio(&Sketch(live), &Sketch(own), gate, bar);
         }
-        let stable = self.stable_requests().map_or(&nothing, |cell| &cell.latency);
-        let own = self.measures.requests.get(&self.version).map_or(&nothing, |cell| &cell.latency);
-        latency_ratio(&Sketch(stable), &Sketch(own), gate, bar)
+        let [stable, own] = [self.stable_requests(), self.measures.requests.get(&self.version)]
+            .map(|cell| cell.map(|cell| cell.latency.without(&cell.crowded)).unwrap_or_default());
+        latency_ratio(&Sketch(&stable), &Sketch(&own), gate, bar)
     }
 
     fn judge_reward(&self, max_drop: Micro, bar: &Rigor) -> Judgement {

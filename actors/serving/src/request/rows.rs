@@ -32,6 +32,9 @@ use crate::{RequestContext, RoutingKey, explaining};
 const RUNS_AT_ONCE: usize = 4;
 /// Most rows of one call that are served alone at the same time.
 const ALONE_AT_ONCE: usize = 64;
+/// Limits on the rows of one version and one call that are timed for a gate on latency.
+const TIMED_ROWS_MAX: usize = 16;
+const TIMED_FOR_MAX: Duration = Duration::from_millis(25);
 
 #[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each row")]
 pub enum RowsOutcome {
@@ -106,7 +109,9 @@ impl Inference {
                 _ => unrouted.push(call.answer_alone(index, context, None)),
             }
         }
-        let groups = join_all(groups.values().map(|rows| call.answer_group(rows)));
+        join_all(groups.values_mut().map(|rows| call.answer_timed_rows(rows))).await;
+        let groups =
+            join_all(groups.values().filter(|rows| !rows.is_empty()).map(|rows| call.answer_group(rows)));
         futures::future::join(groups, join_all(unrouted)).await;
     }
 }
@@ -120,6 +125,22 @@ impl<'a> Call<'a> {
         let context = RequestContext { arrived: Instant::now(), ..context.clone() };
         let answer = Box::pin(self.inference.predict_as(request, &context, routed)).await;
         (self.emit)(RowsOutcome::Alone(index, answer));
+    }
+
+    /// A version with more traffic has longer runs, which would make it look slower. So for a gate on latency the first
+    /// rows are answered one after the other, like requests, and only they count. They are taken out of `rows`.
+    async fn answer_timed_rows(&self, rows: &mut Vec<Row<'_>>) {
+        if !rows[0].routed.rollout().is_some_and(|rollout| rollout.compares_latency) {
+            return;
+        }
+        let (began, mut timed) = (Instant::now(), 0);
+        while timed < rows.len().min(TIMED_ROWS_MAX) && (timed == 0 || began.elapsed() < TIMED_FOR_MAX) {
+            let Row { index, context, routed } = &rows[timed];
+            self.answer_alone(*index, context, Some(routed)).await;
+            timed += 1;
+        }
+        rows.drain(..timed);
+        rows.iter_mut().for_each(|row| row.routed.is_crowded = true);
     }
 
     async fn answer_each(&self, rows: &[Row<'_>]) {

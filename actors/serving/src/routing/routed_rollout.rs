@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use starling_domain::bucket::Bucket;
 use starling_domain::rollouts::Rollout;
-use starling_domain::rollouts::spec::Strategy;
+use starling_domain::rollouts::spec::{GateTest, Strategy};
 use starling_domain::{LogIndex, Ordinal, PartsPerMillion, RolloutName};
 
 use super::routing_table::{DrawPurpose, RoutedVersion};
@@ -22,6 +22,8 @@ pub struct RoutedRollout {
     /// Whether it answers while a feature store fails that only another version needs. In an A/B test or a bandit its
     /// rewards would count for that version's arm.
     pub answers_in_outage: bool,
+    /// Whether a gate compares the latencies of versions that share the traffic now.
+    pub compares_latency: bool,
     /// The version for requests that take no part.
     pub stable: Arc<RoutedVersion>,
     /// Share of the traffic that takes part, not counting requests decided by a rule or a pinned version.
@@ -47,6 +49,11 @@ impl RoutedRollout {
             started_at: rollout.started_at,
             retries_on_stable: rollout.retries_on_stable(),
             answers_in_outage: rollout.retries_on_stable() || rollout.spec.arms().is_empty(),
+            compares_latency: rollout.current_stage().is_some_and(|stage| {
+                let mut gates = rollout.spec.gates.iter().chain(&stage.gates);
+                stage.weights.len() > 1
+                    && gates.any(|gate| matches!(gate.test, GateTest::LatencyRatio { .. }))
+            }),
             stable: Arc::clone(stable),
             enrolment: rollout.enrolment(),
             counts_units: matches!(rollout.spec.strategy, Strategy::AbTest(_)),

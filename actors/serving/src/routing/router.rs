@@ -41,6 +41,8 @@ pub struct Routed {
     pub sticky: bool,
     /// The model has a fence and this node is cut off from the cluster, so the weights may have changed.
     pub cut_off: bool,
+    /// The request is answered among other rows of a stream, so its time is left out of gates on latency.
+    pub is_crowded: bool,
 }
 
 /// Chooses a version. Takes a `ticket` only if the route has to decide.
@@ -59,6 +61,7 @@ pub fn route(
             propensity: 1.0,
             sticky: false,
             cut_off: false,
+            is_crowded: false,
         });
     }
     let Some(route) = &model.route else { return Err(no_route(model)) };
@@ -73,6 +76,7 @@ pub fn route(
         propensity,
         sticky: request.key.is_some(),
         cut_off: false,
+        is_crowded: false,
     };
     if let Some(rule) = model.rules.iter().find(|rule| rule.takes(request.attributes, key)) {
         decision.rule = Some(rule.index);

@@ -45,8 +45,10 @@ impl RequestCounts {
     fn count_with(&self, routed: &Routed, ending: RequestOutcome, lookups: LookupOutcome) {
         let (version, epoch) = (routed.version.id, routed.decision.epoch.get());
         let key = CellKey { version, epoch };
-        let Some(unit) = routed.decision.arm else { return self.directed.record_with(key, ending, lookups) };
-        self.drawn.record_with(key, ending, lookups);
+        let Some(unit) = routed.decision.arm else {
+            return self.directed.record_with(key, ending, lookups, false);
+        };
+        self.drawn.record_with(key, ending, lookups, routed.is_crowded);
         let counts_units = routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_units);
         // An arm that lost the users without its features would look better than it is.
         if counts_units
