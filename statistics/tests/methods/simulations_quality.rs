@@ -11,7 +11,7 @@ const ROWS: usize = 600;
 /// The truth is measured on so many rows.
 const POPULATION: usize = 500_000;
 
-fn normal(random: &mut StdRng) -> f64 {
+pub fn normal(random: &mut StdRng) -> f64 {
     let radius = (-2.0 * (1.0 - random.random::<f64>()).ln()).sqrt();
     radius * (std::f64::consts::TAU * random.random::<f64>()).cos()
 }

@@ -4,10 +4,13 @@
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use starling_statistics::Alpha;
-use starling_statistics::quality::{ClassSample, Estimate, LabelledSample, Metric, Units};
-use starling_statistics::verdict::{PairedAdvantage, Verdict, labels_needed, quality, standard_error_of};
+use starling_statistics::quality::{ClassSample, Coverage, Estimate, LabelledSample, Metric, Units};
+use starling_statistics::verdict::{
+    Difference, Evidence, LabelAccount, PairedAdvantage, Verdict, evidence, labels_needed, quality,
+    standard_error_of,
+};
 
-use crate::simulations_quality::{classifiers_with_noise, regressors_with_noise};
+use crate::simulations_quality::{classifiers_with_noise, normal, regressors_with_noise};
 
 const ROUNDS: usize = 600;
 const ALPHA: Alpha = Alpha::FIVE_PERCENT;
@@ -17,11 +20,19 @@ fn error_of(estimate: &Estimate) -> f64 {
     standard_error_of(interval.lower(), interval.upper())
 }
 
+fn difference(
+    candidate: &LabelledSample,
+    stable: &LabelledSample,
+    metric: Metric,
+    labels: usize,
+) -> Option<PairedAdvantage> {
+    let difference = candidate.differences(stable, &Units::default()).remove(&metric)?.ok()?;
+    let interval = difference.interval(ALPHA);
+    Some(PairedAdvantage::of(metric, [difference.value, interval.lower(), interval.upper()], labels as u64))
+}
+
 fn advantage([stable, candidate]: &[LabelledSample; 2], metric: Metric, labels: usize) -> PairedAdvantage {
-    let difference = candidate.differences(stable, &Units::default()).remove(&metric).unwrap().unwrap();
-    let is_share = metric.is_better_if_larger().unwrap();
-    let value = if is_share { difference.value } else { -difference.value };
-    PairedAdvantage { value, standard_error: error_of(&difference), labels: labels as u64, is_share }
+    difference(candidate, stable, metric, labels).unwrap()
 }
 
 fn passes(metric: Metric, margin: f64, labels: usize, mut draw: impl FnMut() -> [LabelledSample; 2]) -> f64 {
@@ -65,4 +76,79 @@ fn a_model_that_differs_only_by_a_few_mistakes_rarely_passes() {
         })
     };
     assert!(passes(Metric::Accuracy, 0.01, rows, || [version(0.0), version(0.01)]) <= 0.05);
+}
+
+/// A prediction of the stable version and of the candidate, which may have none.
+struct Row {
+    truth: bool,
+    scores: (f64, Option<f64>),
+    has_label: bool,
+}
+
+fn logistic(logit: f64) -> f64 {
+    1.0 / (1.0 + (-logit).exp())
+}
+
+/// Measures as a comparison does. With `missing`, a row without a label counts as negative.
+fn judge(rows: &[Row], has_missing: bool, metric: Metric) -> Evidence {
+    let mut coverage = Coverage::default();
+    for row in rows.iter().filter(|_| !has_missing) {
+        if row.has_label { &mut coverage.labelled } else { &mut coverage.unlabelled }.add(row.scores.0);
+    }
+    let own_labels = rows.iter().filter(|row| row.has_label).count() as u64;
+    let rows = Vec::from_iter(rows.iter().filter(|row| row.has_label || has_missing));
+    let sample = |score: fn(&Row) -> f64| {
+        LabelledSample::Classes(ClassSample {
+            classes: ["0", "1"].map(str::to_owned).into(),
+            labels: rows.iter().map(|row| u16::from(row.truth && row.has_label)).collect(),
+            predicted: Ok(rows.iter().map(|row| u16::from(score(row) >= 0.5)).collect()),
+            scores: Ok(rows.iter().map(|row| score(row)).collect()),
+            not_probabilities: None,
+        })
+    };
+    let (stable, failed) =
+        (sample(|row| row.scores.0), Vec::from_iter(rows.iter().map(|row| row.scores.1.is_none())));
+    let candidate = sample(|row| row.scores.1.unwrap_or(f64::NAN)).with_worst(&failed, &stable);
+    let difference = match difference(&candidate, &stable, metric, rows.len()) {
+        Some(advantage) => Difference::Known(advantage),
+        None if stable.metrics(&Units::default())[&metric].is_ok() => Difference::UndefinedForCandidate,
+        None => Difference::UndefinedForStable,
+    };
+    let (compared, is_coverage_uneven) = (rows.len() as u64, coverage.unevenness(1.0).is_some());
+    let account =
+        LabelAccount { with_label: compared, own_labels, compared, left_out: 0, is_coverage_uneven };
+    evidence(account, difference, 1_000, 0.02, ALPHA)
+}
+
+#[test]
+fn a_worse_model_does_not_pass_by_what_the_measurement_lacks_and_no_gate_waits_with_its_labels() {
+    let random = &mut StdRng::seed_from_u64(102);
+    let kinds = ["equal", "fails", "abstains", "collapses", "stale table", "approved only"];
+    for metric in [Metric::Auc, Metric::Accuracy, Metric::Precision, Metric::LogLoss] {
+        for kind in kinds {
+            let mut is_passed = || {
+                let row = |index: usize| {
+                    let (strong, weak) = (1.5 * normal(random), normal(random));
+                    let (truth, stable) = (random.random_bool(logistic(strong + weak)), logistic(strong));
+                    let (candidate, has_label) = match kind {
+                        "equal" => (Some(logistic(strong + 0.02 * normal(random))), random.random_bool(0.6)),
+                        "fails" => (random.random_bool(0.9).then_some(stable), true),
+                        "abstains" => ((strong.abs() > 0.2).then_some(stable), true),
+                        "collapses" => (Some(0.01), true),
+                        "stale table" => (Some(0.01), index < 15),
+                        _ => (Some(logistic(weak - 0.8)), stable < 0.5),
+                    };
+                    Row { truth, scores: (stable, candidate), has_label }
+                };
+                let found = judge(&Vec::from_iter((0..3_000).map(row)), kind == "stale table", metric);
+                assert_ne!(found, Evidence::TooFewLabels, "{metric:?}, {kind}");
+                matches!(found, Evidence::Judged(judgement) if judgement.verdict == Verdict::Pass)
+            };
+            let passed = (0..100).filter(|_| is_passed()).count();
+            assert!(
+                if kind == "equal" { passed >= 80 } else { passed <= 5 },
+                "{metric:?}, {kind}: {passed} of 100"
+            );
+        }
+    }
 }
