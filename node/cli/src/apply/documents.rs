@@ -1,6 +1,6 @@
 //! Applies documents that the log stores as they are, such as alerts. Only changed documents are written.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use futures::StreamExt;
 use similar::TextDiff;
@@ -27,6 +27,19 @@ pub async fn apply(server: &str, documents: &[Document], dry_run: bool) -> Resul
 /// Fails if the node would refuse a document now, for example because the user may not write it.
 pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError> {
     send(server, documents, true, |_| Ok(())).await
+}
+
+/// The cluster's documents of one kind by name, if the manifests have any of that kind.
+pub async fn stored(
+    server: &str,
+    declared: &[Document],
+    kind: &str,
+) -> Result<BTreeMap<String, String>, CliError> {
+    if !declared.iter().any(|document| document.key.kind.as_str() == kind) {
+        return Ok(BTreeMap::new());
+    }
+    let stored = all(&mut resources(server).await?, kind.to_owned(), false).await?;
+    Ok(stored.into_iter().filter(|one| !one.going).map(|one| (one.name, one.document)).collect())
 }
 
 async fn send(

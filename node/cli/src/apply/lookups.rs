@@ -21,11 +21,8 @@ pub async fn stored_bindings(
     server: &str,
     declared: &[Document],
 ) -> Result<BTreeMap<String, Bindings>, CliError> {
-    if !declared.iter().any(is_bindings) {
-        return Ok(BTreeMap::new());
-    }
-    let stored = all(&mut resources(server).await?, Inputs::NAME.to_owned(), false).await?;
-    Ok(stored.into_iter().map(|one| (one.name, order::bindings(&one.document))).collect())
+    let stored = documents::stored(server, declared, Inputs::NAME).await?;
+    Ok(stored.into_iter().map(|(model, document)| (model, order::bindings(&document))).collect())
 }
 
 /// Describes a changed binding whose lookup will not exist. The node cannot check this before the lookups of the same

@@ -9,6 +9,7 @@ mod lines;
 mod lookups;
 mod manifest;
 mod model;
+mod narrow_capture;
 mod order;
 mod plan;
 mod quality;
@@ -31,6 +32,7 @@ use starling_control::alerts::Alert;
 use starling_control::automations::Template;
 use starling_control::manifest::rollout::{self, RolloutForm, RolloutManifest};
 use starling_control::manifest::{comparison, conditions, envelope, fence, reader, values};
+use starling_control::record::Capture;
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::{ListRequest, Model, Version};
 
@@ -200,7 +202,8 @@ async fn apply(
     quality::check(server, &declared).await?;
     unknown_models::warn(&mut client, &declared, &beside).await?;
     let stored = lookups::stored_bindings(server, &declared).await?;
-    let steps = order::steps(&declared, &stored, plans.len()).map_err(CliError::No)?;
+    let captures = documents::stored(server, &declared, Capture::NAME).await?;
+    let steps = order::steps(&declared, &stored, &captures, plans.len()).map_err(CliError::No)?;
     let unknown_lookup = lookups::unknown_lookup(server, &declared, &stored).await?;
     if args.dry_run {
         unknown_lookup.map_or(Ok(()), |why| Err(CliError::No(why)))?;

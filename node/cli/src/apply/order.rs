@@ -1,4 +1,5 @@
-//! Orders the changes of `apply` so that, after each of them, the versions with traffic have all that they need. Pure.
+//! Orders the changes of `apply` so that, after each of them, the versions with traffic have all that they need, and
+//! nothing is logged that the old or the new manifests keep out. Pure.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,10 @@ use serde_json::{Map, Value};
 use starling_control::catalog::KINDS;
 use starling_control::lookups::{Inputs, Lookup};
 use starling_control::quality::Quality;
+use starling_control::record::Capture;
 use starling_control::resources::{Document, Kind};
+
+use super::narrow_capture::narrowed;
 
 /// The bindings of a model, by the name of the input.
 pub type Bindings = Map<String, Value>;
@@ -28,10 +32,11 @@ pub struct Rebinding {
     pub dropped: Bindings,
 }
 
-/// `stored` has the bindings that the cluster has, by model. Rollouts follow these steps.
+/// `stored` has the bindings that the cluster has, and `captures` its `Capture` documents, by model. Rollouts follow these steps.
 pub fn steps(
     declared: &[Document],
     stored: &BTreeMap<String, Bindings>,
+    captures: &BTreeMap<String, String>,
     models: usize,
 ) -> Result<Vec<Step>, String> {
     let of_kind =
@@ -49,13 +54,24 @@ pub fn steps(
             rebindings.push(Step::Rebind(Rebinding { declared: document.clone(), dropped }));
         }
     }
+    let (mut early, mut late) = (Vec::new(), Vec::new());
+    for document in of_kind(Capture::NAME) {
+        let stored = captures.get(document.key.name.as_str());
+        let narrow = stored.map(|stored| narrowed(stored, document)).transpose()?.flatten();
+        late.extend(
+            narrow.as_ref().is_none_or(|narrow| narrow.text != document.text).then(|| document.clone()),
+        );
+        early.extend(narrow);
+    }
     let is_other = |document: &&Document| {
-        ![Lookup::NAME, Inputs::NAME, Quality::NAME].contains(&document.key.kind.as_str())
+        ![Capture::NAME, Lookup::NAME, Inputs::NAME, Quality::NAME].contains(&document.key.kind.as_str())
     };
-    let mut steps = vec![Step::Write(of_kind(Lookup::NAME).cloned().collect()), Step::Write(added)];
+    let mut steps =
+        vec![Step::Write(early), Step::Write(of_kind(Lookup::NAME).cloned().collect()), Step::Write(added)];
     steps.extend((0..models).map(Step::Model));
     steps.push(Step::Write(declared.iter().filter(is_other).cloned().collect()));
     steps.extend(rebindings);
+    steps.push(Step::Write(late));
     // The node checks a model's `quality` against the other documents.
     steps.push(Step::Write(of_kind(Quality::NAME).cloned().collect()));
     Ok(steps)
@@ -100,13 +116,53 @@ mod tests {
     }
 
     #[test]
+    fn nothing_is_logged_on_the_way_that_the_old_or_the_new_capture_keeps_out() {
+        let capture = |spec: &Value| {
+            let document = json!({ "apiVersion": "starling/v1", "kind": "Capture", "metadata": { "name": "churn" }, "spec": spec });
+            Document::read(document, KINDS).unwrap()
+        };
+        // For the inputs `a` and `b` and the key: 0 if it is not logged, 1 as a hash, 2 as it is.
+        let logged = |document: &Document| {
+            let spec = Value::Object(bindings(&document.text));
+            let has = |field: &str, name: &str| {
+                spec[field].as_array().is_some_and(|all| all.contains(&json!(name)))
+            };
+            let input = |name| if has("drop", name) { 0 } else { 2 - u8::from(has("hash", name)) };
+            [input("a"), input("b"), u8::from(spec["key"] == "hash") + 2 * u8::from(spec["key"] == "plain")]
+        };
+        let all = [
+            json!({}),
+            json!({ "drop": ["a"], "key": "plain" }),
+            json!({ "drop": ["b"], "hash": ["a"], "key": "hash" }),
+            json!({ "hash": ["b"], "sample": "1%" }),
+        ];
+        for (old, new) in all.iter().flat_map(|old| all.iter().map(move |new| (capture(old), capture(new)))) {
+            let captures = BTreeMap::from([("churn".to_owned(), old.text.to_string())]);
+            let stored = BTreeMap::from([("churn".to_owned(), bindings(&inputs("a").text))]);
+            let mut now = old.clone();
+            for step in steps(&[inputs("b"), new.clone()], &stored, &captures, 1).unwrap() {
+                match step {
+                    Step::Write(documents) if documents.iter().all(|it| it.key == old.key) => {
+                        now = documents.last().cloned().unwrap_or(now);
+                    }
+                    _ => {
+                        let narrowest = [0, 1, 2].map(|at| logged(&old)[at].min(logged(&new)[at]));
+                        assert_eq!(logged(&now), narrowest, "{} to {}", old.text, new.text);
+                    }
+                }
+            }
+            assert_eq!(now.text, new.text);
+        }
+    }
+
+    #[test]
     fn while_traffic_moves_both_versions_have_their_bindings_and_in_the_end_only_the_new() {
         let all = ["", "a", "A", "ab", "ac", "Ac", "bc", "abc"];
         for (old, new) in all.into_iter().flat_map(|old| all.map(|new| (old, new))) {
             let (before, after) = (bindings(&inputs(old).text), bindings(&inputs(new).text));
             let stored = BTreeMap::from([("churn".to_owned(), before.clone())]);
             let mut now = before.clone();
-            for step in steps(&[inputs(new)], &stored, 1).unwrap() {
+            for step in steps(&[inputs(new)], &stored, &BTreeMap::new(), 1).unwrap() {
                 match step {
                     Step::Write(documents) => {
                         documents.iter().for_each(|document| now = bindings(&document.text))
