@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::numbers::{Extended, PartReader};
 use super::{CodecError, Decode, Encode, freeze, stored_without};
-use crate::models::{NamedMatrix, Origin};
+use crate::models::{NamedMatrix, Origin, Standing};
 use crate::rollouts::commands::StepHeader;
 use crate::rollouts::learning::PRIMARY;
 use crate::rollouts::quality::{QualityVerdict, VerdictReason};
@@ -20,7 +20,7 @@ use crate::{
 /// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
 /// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(17);
-pub(super) const STATE_NEWEST: u16 = 18;
+pub(super) const STATE_NEWEST: u16 = 19;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
@@ -220,6 +220,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let verdicts: Vec<_> = verdicts.filter(|(_, verdicts)| !verdicts.is_empty()).collect();
     let shared_sizes: Vec<_> = state.models.iter().flat_map(|model| shared_sizes(model)).collect();
     let reasons: Vec<_> = rollouts.iter().flat_map(|rollout| verdict_reasons(rollout)).collect();
+    let standings: Vec<_> = state.models.iter().flat_map(|model| standings(model)).collect();
 
     vec![
         (3, !beside_weights.is_empty(), freeze(&beside_weights)),
@@ -242,6 +243,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (16, !verdicts.is_empty(), freeze(&verdicts)),
         (17, !shared_sizes.is_empty(), freeze(&shared_sizes)),
         (18, !reasons.is_empty(), freeze(&reasons)),
+        (19, !standings.is_empty(), freeze(&standings)),
     ]
 }
 
@@ -345,7 +347,16 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
             })?;
         }
     }
+    if found.version >= 19 {
+        for (model, ordinal, standing) in found.next_of_state::<Vec<(ModelName, Ordinal, Standing)>>()? {
+            state.models.restore_standing(&model, ordinal, Some(standing));
+        }
+    }
     Ok(())
+}
+
+fn standings(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, Standing)> {
+    model.versions.values().filter_map(|version| Some((&model.name, version.ordinal, version.standing?)))
 }
 
 fn verdict_reasons(rollout: &Rollout) -> impl Iterator<Item = (&RolloutName, u32, VerdictReason)> {

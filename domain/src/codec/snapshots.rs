@@ -114,5 +114,6 @@ fn from_version_v1(frozen: VersionV1) -> Version {
         origin: None,
         process_bytes: 0,
         shared_bytes: None,
+        standing: None,
     }
 }

@@ -32,6 +32,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 origin: None,
                 process_bytes: 0,
                 shared_bytes: None,
+                standing: None,
             };
             state.models.retired.remove(model);
             state.models.update(model, |model| {

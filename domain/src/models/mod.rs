@@ -8,6 +8,7 @@ mod named_matrix;
 mod origin;
 mod settings;
 mod signature;
+mod standing;
 
 use std::sync::Arc;
 
@@ -28,6 +29,8 @@ pub use signature::{
     AXES_MAX, DataType, INPUTS_MAX, Signature, TENSOR_NAME_BYTES_MAX, TENSORS_MAX, TensorSpec,
     WIDE_MODELS_SINCE,
 };
+pub(crate) use standing::set_standing;
+pub use standing::{STANDINGS_SINCE, Standing, TrafficLoss};
 
 use super::changes::differences;
 use super::{ArtefactDigest, ModelName, Ordinal, VersionLabel, VersionRef};
@@ -67,6 +70,8 @@ pub struct Version {
     /// The memory that the model took within the node at its push, which all its instances share. `None` if ONNX
     /// Runtime runs it, or if it was pushed below feature level 17.
     pub shared_bytes: Option<u64>,
+    /// `None` if it has traffic, never had any, or lost it below feature level 17.
+    pub standing: Option<Standing>,
 }
 
 impl Version {
@@ -180,6 +185,15 @@ impl Models {
 
     pub(crate) fn set_shared_size(&mut self, name: &ModelName, ordinal: Ordinal, shared_bytes: u64) {
         self.update_version(name, ordinal, |version| version.shared_bytes = Some(shared_bytes));
+    }
+
+    pub(crate) fn restore_standing(
+        &mut self,
+        name: &ModelName,
+        ordinal: Ordinal,
+        standing: Option<Standing>,
+    ) {
+        self.update_version(name, ordinal, |version| version.standing = standing);
     }
 
     /// Sets the idle time of a model, for snapshots and folding.

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::super::models::{Standing, TrafficLoss, set_standing};
 use super::super::routes::{self, fence};
-use super::super::{EntryContext, Epoch, LogTime, ModelName, RolloutName, State};
+use super::super::{EntryContext, Epoch, LogTime, ModelName, Ordinal, RolloutName, State};
 use super::commands::RolloutEvent;
 use super::learning::{Learning, RewardCell, RewardSum, SLICES_AFTER_END};
 use super::spec::{RolloutSpec, Strategy};
 use super::{
-    BY_DECISION_SINCE, EPOCHS_KEPT_MAX, INTERVALS_KEPT_MAX, Rollout, RolloutEpoch, RolloutPhase, STRATA_MAX,
-    Weights,
+    BY_DECISION_SINCE, EPOCHS_KEPT_MAX, INTERVALS_KEPT_MAX, Rollout, RolloutEpoch, RolloutOutcome,
+    RolloutPhase, STRATA_MAX, Weights,
 };
 
 pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event: &RolloutEvent) {
@@ -74,6 +75,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             if let Some(model) = state.rollouts.get(name.as_str()).map(|rollout| rollout.spec.model.clone()) {
                 fence::stand_by_weights(state, &model);
             }
+            note_ending(state, context, name, *ending);
         }
         RolloutEvent::RolloutArmsSet { name, arms, weights } => {
             touch(state, context, name, |rollout| {
@@ -119,6 +121,24 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             }
             credit(state, sums);
         }
+    }
+}
+
+/// Notes how the versions of a finished rollout have lost their traffic.
+fn note_ending(state: &mut State, context: &EntryContext, name: &RolloutName, ending: RolloutOutcome) {
+    let Some(rollout) = state.rollouts.get(name.as_str()).cloned() else { return };
+    let has_lost = |version: &Ordinal| rollout.after.iter().all(|(named, _)| named != version);
+    for version in rollout.versions().into_iter().filter(has_lost) {
+        let loss = match ending {
+            RolloutOutcome::Promoted if version == rollout.stable() => TrafficLoss::Replaced,
+            // A shadow that was only compared has lost nothing.
+            RolloutOutcome::Completed if rollout.spec.arms().is_empty() => continue,
+            RolloutOutcome::Promoted | RolloutOutcome::Completed | RolloutOutcome::RolledBack => {
+                TrafficLoss::Refused
+            }
+            RolloutOutcome::Aborted | RolloutOutcome::Undone => TrafficLoss::TakenBack,
+        };
+        set_standing(state, &rollout.spec.model, version, Some(Standing { loss, since: context.log_index }));
     }
 }
 

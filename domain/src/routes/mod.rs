@@ -12,11 +12,12 @@ use imbl::OrdMap;
 use serde::Serialize;
 
 use super::changes::differences;
+use super::models::{Standing, TrafficLoss, set_standing};
 use super::ownership::OwnershipTable;
 use super::rollouts;
 use super::{
-    EntryContext, Epoch, Event, Model, ModelName, Ordinal, PartsPerMillion, Phase, Rejection, State,
-    VersionRef,
+    EntryContext, Epoch, Event, LogIndex, Model, ModelName, Ordinal, PartsPerMillion, Phase, Rejection,
+    State, VersionRef,
 };
 use fence::{Fence, FenceCommand, FenceEvent};
 use rules::{Condition, RULES_MAX, Rule};
@@ -316,6 +317,14 @@ pub(super) fn set_weights(
     model: &ModelName,
     weights: &[(Ordinal, PartsPerMillion)],
 ) {
+    // While a rollout owns the route, its end decides.
+    let before = state.routes.get(model.as_str()).filter(|_| state.rollouts.owner_of(model).is_none());
+    let before = before.map(|route| route.weights.clone()).unwrap_or_default();
+    let taken_back = Standing { loss: TrafficLoss::TakenBack, since: LogIndex::new(epoch.get()) };
+    for (ordinal, _) in before.iter().chain(weights) {
+        let has_lost = weights.iter().all(|(named, _)| named != ordinal);
+        set_standing(state, model, *ordinal, has_lost.then_some(taken_back));
+    }
     let weights = weights.to_vec();
     let route = match state.routes.get(model.as_str()) {
         Some(route) => {

@@ -25,7 +25,7 @@ use crate::log::{
 use crate::rollouts::{by_decision, described, new_inputs, steered};
 use crate::{
     golden_additions, golden_credits, golden_fences, golden_resources, golden_rollouts, idle_times,
-    memory_limits, named_columns, origins, sizes,
+    memory_limits, named_columns, origins, sizes, standings,
 };
 
 /// If this variable is set, missing files are written. Existing files are never changed.
@@ -566,6 +566,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v16", crate::rollouts::quality::full_state()),
         ("state-0601-v17", sizes::state_with_shared_size()),
         ("state-0601-v18", crate::rollouts::quality::state_with_reason()),
+        ("state-0601-v19", standings::full_state()),
     ]
 }
 

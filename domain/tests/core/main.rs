@@ -29,4 +29,5 @@ mod resources;
 mod rollouts;
 mod routes;
 mod sizes;
+mod standings;
 mod succession;

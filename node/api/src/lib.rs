@@ -21,6 +21,7 @@ pub mod route_out;
 pub mod route_text;
 pub mod schema_check;
 pub mod signature_diff;
+pub mod standing;
 pub mod unsupported;
 pub mod version_settings;
 

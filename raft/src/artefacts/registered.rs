@@ -84,6 +84,7 @@ mod tests {
             origin: None,
             process_bytes: 0,
             shared_bytes: None,
+            standing: None,
         };
         let mut models = Models::default();
         models.insert(Model {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::Value;
+use starling_domain::models::TrafficLoss;
 use starling_domain::resources::DetailUpdate;
 use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
 use starling_domain::{
@@ -256,10 +257,12 @@ fn roll_out(
     };
     let owner = push.model.parse::<ModelName>().ok().and_then(|model| state.rollouts.owner_of(&model));
     let in_the_way = owner.or_else(|| same_name.filter(|other| !other.is_over()));
+    let has_lost_traffic =
+        matches!(version.traffic_loss(), Some(TrafficLoss::Refused | TrafficLoss::TakenBack));
     let situation = Situation {
         has_own_rollout: own.is_some(),
         is_live: has_whole_route(state, &push.model, version.ordinal),
-        was_refused: known.is_some() || one.before(run).any(has_rolled_it_out),
+        was_refused: known.is_some() || has_lost_traffic || one.before(run).any(has_rolled_it_out),
         // A rollout that was aborted while the run waited is not what the person wanted to start again.
         again: run.run.again && known.is_none_or(|rollout| rollout.revision.get() <= run.run.after),
         in_the_way: in_the_way.map(|other| other.name.as_str()),
@@ -270,6 +273,13 @@ fn roll_out(
             "{} answers all requests of {}",
             version.label, push.model
         ))),
+        (ReleaseStep::Refuse, _) if known.is_none() && has_lost_traffic => {
+            RunStep::End(RunOutcome::failed(format!(
+                "{} has lost its traffic before, and is not rolled out by itself; `starling automation run {}` starts it",
+                version.label,
+                one.name()
+            )))
+        }
         (ReleaseStep::Refuse, _) => RunStep::End(RunOutcome::failed(format!(
             "rollout {name} has ended before, and is not started again by itself; `starling automation run {}` starts it",
             one.name()

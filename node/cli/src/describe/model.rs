@@ -258,6 +258,9 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
         format!("size       {}", indicatif::HumanBytes(version.size_bytes)),
         format!("sha256     {}", version.sha256),
     ];
+    if !version.standing.is_empty() {
+        facts.push(format!("traffic    {}", version.standing));
+    }
     if version.memory_bytes > 0 {
         facts.push(format!("memory     {}", indicatif::HumanBytes(version.memory_bytes)));
     }

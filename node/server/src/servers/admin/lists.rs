@@ -257,6 +257,7 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         sha256: version.digest.to_string(),
         size_bytes: version.size_bytes,
         memory_bytes: version.memory_bytes().unwrap_or(0),
+        standing: version.traffic_loss().map_or("", starling_api::standing::word).to_owned(),
         phase: phase.into(),
         reason,
         settings: Some(version_settings::from_stored(&version.settings)),

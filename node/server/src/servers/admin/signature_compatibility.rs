@@ -262,6 +262,7 @@ mod tests {
             origin: None,
             process_bytes: 0,
             shared_bytes: None,
+            standing: None,
         }
     }
 

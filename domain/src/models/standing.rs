@@ -1,0 +1,60 @@
+//! Remembers how a version lost its traffic. Finished rollouts cannot tell that: old ones are forgotten, and a change
+//! of the route leaves none.
+
+use super::{Model, Version};
+use crate::codec::{Decode, Encode};
+use crate::{FeatureLevel, LogIndex, ModelName, Ordinal, State};
+
+pub const STANDINGS_SINCE: FeatureLevel = FeatureLevel::new(17);
+
+/// New ones stand last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub enum TrafficLoss {
+    /// A rollout has promoted another version.
+    Replaced,
+    /// A rollout has rolled it back.
+    Refused,
+    /// A person has aborted or undone its rollout, or changed the route.
+    TakenBack,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct Standing {
+    pub loss: TrafficLoss,
+    pub since: LogIndex,
+}
+
+impl Version {
+    pub fn traffic_loss(&self) -> Option<TrafficLoss> {
+        self.standing.map(|standing| standing.loss)
+    }
+}
+
+impl Model {
+    /// Whether the version has lost its traffic, and is not the one that a rollback would return to. An aborted
+    /// candidate does not take that place from the version that the live one has replaced.
+    pub fn is_outdated(&self, ordinal: Ordinal) -> bool {
+        let Some(own) = self.versions.get(&ordinal).and_then(|version| version.standing) else {
+            return false;
+        };
+        let follows = |other: Standing| {
+            other.since > own.since && [own.loss, TrafficLoss::Replaced].contains(&other.loss)
+        };
+        own.loss == TrafficLoss::Refused
+            || self.versions.values().rev().filter_map(|it| it.standing).any(follows)
+    }
+}
+
+/// `None` stands for new traffic.
+pub(crate) fn set_standing(
+    state: &mut State,
+    model: &ModelName,
+    ordinal: Ordinal,
+    standing: Option<Standing>,
+) {
+    let known = state.models.get(model.as_str()).and_then(|model| model.versions.get(&ordinal));
+    if state.cluster.feature_level >= STANDINGS_SINCE && known.is_some_and(|known| known.standing != standing)
+    {
+        state.models.restore_standing(model, ordinal, standing);
+    }
+}
