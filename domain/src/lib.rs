@@ -77,6 +77,7 @@ impl Command {
             }
             Self::Model(ModelCommand::RegisterVersion { settings, .. }) => settings.feature_level(),
             Self::Route(RouteCommand::Configure { .. }) => FeatureLevel::new(3),
+            Self::Route(RouteCommand::Declare { .. }) => routes::declared::DECLARED_ROUTES_SINCE,
             Self::Route(RouteCommand::Fence(_)) => FeatureLevel::new(6),
             Self::Rollout(command) => command.feature_level(),
             Self::Resource(_) => resources::RESOURCES_SINCE,

@@ -56,6 +56,7 @@ METHODS = {
     "deployer": {
         INFERENCE: "RepositoryModelLoad RepositoryModelUnload",
         ADMIN: "PushVersion PullVersion DeleteModel DeleteVersion SetRoute SetFence ConfigureRoute SetPlacement"
+        " DeclareRoute"
         " ListDecisions Logs ShadowExamples",
         ROLLOUTS: "StartRollout PauseRollout ResumeRollout PromoteRollout AbortRollout UndoRollout SetRolloutArms"
         " DropRolloutLearning",

@@ -20,7 +20,7 @@ use crate::{
 /// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
 /// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(17);
-pub(super) const STATE_NEWEST: u16 = 19;
+pub(super) const STATE_NEWEST: u16 = 20;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
@@ -221,6 +221,8 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let shared_sizes: Vec<_> = state.models.iter().flat_map(|model| shared_sizes(model)).collect();
     let reasons: Vec<_> = rollouts.iter().flat_map(|rollout| verdict_reasons(rollout)).collect();
     let standings: Vec<_> = state.models.iter().flat_map(|model| standings(model)).collect();
+    let declared: Vec<_> =
+        state.routes.iter().filter_map(|(model, route)| Some((model, route.declared.as_ref()?))).collect();
 
     vec![
         (3, !beside_weights.is_empty(), freeze(&beside_weights)),
@@ -244,6 +246,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (17, !shared_sizes.is_empty(), freeze(&shared_sizes)),
         (18, !reasons.is_empty(), freeze(&reasons)),
         (19, !standings.is_empty(), freeze(&standings)),
+        (20, !declared.is_empty(), freeze(&declared)),
     ]
 }
 
@@ -350,6 +353,11 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
     if found.version >= 19 {
         for (model, ordinal, standing) in found.next_of_state::<Vec<(ModelName, Ordinal, Standing)>>()? {
             state.models.restore_standing(&model, ordinal, Some(standing));
+        }
+    }
+    if found.version >= 20 {
+        for (model, declared) in found.next_of_state::<Vec<_>>()? {
+            change_route(state, model, |route| route.declared = Some(declared))?;
         }
     }
     Ok(())

@@ -81,6 +81,7 @@ numbered! {
         Fence(FenceCommand),
         0x0401 Set { model, weights, expected_epoch },
         0x0402 Configure { model, rules, shadows, expected_epoch },
+        0x0407 Declare { model, weights },
     }
 }
 

@@ -76,6 +76,7 @@ numbered! {
         Fence(FenceEvent),
         0x8401 RouteSet { model, weights },
         0x8402 RouteConfigured { model, rules, shadows },
+        0x8408 RouteDeclared { model, weights },
     }
 }
 

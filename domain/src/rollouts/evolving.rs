@@ -127,6 +127,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
 /// Notes how the versions of a finished rollout have lost their traffic.
 fn note_ending(state: &mut State, context: &EntryContext, name: &RolloutName, ending: RolloutOutcome) {
     let Some(rollout) = state.rollouts.get(name.as_str()).cloned() else { return };
+    routes::declared::weights_changed(state, &rollout.spec.model, ending == RolloutOutcome::Promoted);
     let has_lost = |version: &Ordinal| rollout.after.iter().all(|(named, _)| named != version);
     for version in rollout.versions().into_iter().filter(has_lost) {
         let loss = match ending {

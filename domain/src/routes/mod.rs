@@ -2,6 +2,7 @@
 //! buckets that they own. Shadows get copies, and their answers reach no client. With a fence, a change comes
 //! into force on all nodes or on none.
 
+pub mod declared;
 pub mod fence;
 pub mod rules;
 pub mod shadows;
@@ -19,6 +20,7 @@ use super::{
     EntryContext, Epoch, Event, LogIndex, Model, ModelName, Ordinal, PartsPerMillion, Phase, Rejection,
     State, VersionRef,
 };
+use declared::{DeclaredRoute, DeclaredWeights};
 use fence::{Fence, FenceCommand, FenceEvent};
 use rules::{Condition, RULES_MAX, Rule};
 use shadows::{COMPARED_OUTPUTS_MAX, SHADOWS_MAX, Shadow};
@@ -37,6 +39,8 @@ pub struct Route {
     pub shadows: Vec<Shadow>,
     /// `None` if each node applies new weights as soon as it receives them.
     pub fence: Option<Fence>,
+    /// `None` if no manifest has declared weights since feature level 17.
+    pub declared: Option<DeclaredRoute>,
 }
 
 impl Route {
@@ -106,6 +110,11 @@ pub enum RouteCommand {
         /// If set, the command is refused unless the route is at this epoch.
         expected_epoch: Option<Epoch>,
     },
+    /// Notes the weights of a manifest, and changes no traffic.
+    Declare {
+        model: ModelName,
+        weights: Vec<(VersionRef, PartsPerMillion)>,
+    },
     Fence(FenceCommand),
 }
 
@@ -126,6 +135,10 @@ pub enum RouteEvent {
         /// Shadows in order of ordinal.
         shadows: Vec<Shadow>,
     },
+    RouteDeclared {
+        model: ModelName,
+        weights: DeclaredWeights,
+    },
     Fence(FenceEvent),
 }
 
@@ -135,6 +148,7 @@ impl RouteEvent {
         match self {
             Self::RouteSet { .. } => "RouteSet",
             Self::RouteConfigured { .. } => "RouteConfigured",
+            Self::RouteDeclared { .. } => "RouteDeclared",
             Self::Fence(event) => event.kind(),
         }
     }
@@ -148,6 +162,7 @@ pub(super) fn decide(state: &State, command: &RouteCommand) -> Result<Vec<Event>
         RouteCommand::Configure { model, rules, shadows, expected_epoch } => {
             decide_beside_weights(state, model, rules.as_deref(), shadows.as_deref(), *expected_epoch)
         }
+        RouteCommand::Declare { model, weights } => declared::decide(state, model, weights),
         RouteCommand::Fence(command) => fence::decide(state, command),
     }
 }
@@ -305,6 +320,7 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &RouteEve
             state.routes.insert(model.clone(), route);
             rollouts::epoch_began(state, model);
         }
+        RouteEvent::RouteDeclared { model, weights } => declared::evolve(state, model, weights),
         RouteEvent::Fence(event) => fence::evolve(state, context, event),
     }
 }
@@ -338,8 +354,17 @@ pub(super) fn set_weights(
         }
         None => {
             let table = OwnershipTable::new(&weights);
-            Route { epoch, weights, table, rules: Vec::new(), shadows: Vec::new(), fence: None }
+            Route {
+                epoch,
+                weights,
+                table,
+                rules: Vec::new(),
+                shadows: Vec::new(),
+                fence: None,
+                declared: None,
+            }
         }
     };
     state.routes.insert(model.clone(), route);
+    declared::weights_changed(state, model, false);
 }

@@ -523,6 +523,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(named_columns::commands())
         .chain(new_inputs::commands())
         .chain(sizes::commands())
+        .chain(standings::commands())
         .chain(crate::rollouts::quality::commands())
 }
 
@@ -538,6 +539,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(named_columns::events())
         .chain(new_inputs::events())
         .chain(sizes::events())
+        .chain(standings::events())
         .chain(crate::rollouts::quality::events())
 }
 
@@ -567,6 +569,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v17", sizes::state_with_shared_size()),
         ("state-0601-v18", crate::rollouts::quality::state_with_reason()),
         ("state-0601-v19", standings::full_state()),
+        ("state-0601-v20", standings::state_with_declared_route()),
     ]
 }
 

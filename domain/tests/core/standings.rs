@@ -1,10 +1,10 @@
-//! From feature level 17 on, the state remembers how a version lost its traffic.
+//! From feature level 17 on, the state remembers how a version lost its traffic, and the weights of a manifest.
 
-use starling_domain::State;
 use starling_domain::models::TrafficLoss::{self, Refused, Replaced, TakenBack};
+use starling_domain::{Command, Event, Rejection, RouteCommand, RouteEvent, State};
 
-use crate::log::{Log, join, raise, set_route};
-use crate::plans::{abort, canary, promote_fully, roll_back, start, undo};
+use crate::log::{Log, join, label, model, ppm, raise, set_route};
+use crate::plans::{abort, canary, promote_fully, roll_back, start, undo, version};
 
 fn at_level(level: u32) -> Log {
     let mut log = Log::for_rollouts();
@@ -49,4 +49,46 @@ fn each_way_of_losing_traffic_is_remembered_until_traffic_returns() {
         );
     }
     assert_eq!(standings(&promoted(16)), [None; 3]);
+}
+
+fn declare(named: &str) -> Command {
+    Command::Route(RouteCommand::Declare {
+        model: model("digits"),
+        weights: vec![(version(named), ppm(1_000_000))],
+    })
+}
+
+pub fn commands() -> Vec<(String, Command)> {
+    vec![("command-0407-v1".to_owned(), declare("v1"))]
+}
+
+pub fn events() -> Vec<(String, Event)> {
+    let event =
+        RouteEvent::RouteDeclared { model: model("digits"), weights: vec![(label("v1"), ppm(1_000_000))] };
+    vec![("event-8408-v1".to_owned(), Event::Route(event))]
+}
+
+pub fn state_with_declared_route() -> State {
+    let mut log = promoted(17);
+    log.accept(declare("v1"));
+    log.state
+}
+
+#[test]
+fn only_a_promotion_supersedes_a_declared_route_and_only_until_its_weights_return() {
+    let (mut log, route_to) = (at_level(17), |label| set_route("digits", &[(label, 1_000_000)]));
+    for (command, is_superseded) in [
+        (declare("1"), false),
+        (route_to("v3"), false),
+        (route_to("v1"), false),
+        (start("trial", canary()), false),
+        (promote_fully("trial"), true),
+        (route_to("v3"), true),
+        (route_to("v1"), false),
+    ] {
+        log.accept(command.clone());
+        assert_eq!(log.route().declared.unwrap().is_superseded, is_superseded, "{command:?}");
+    }
+    assert_eq!(log.apply(declare("v1")).0, vec![]);
+    assert!(matches!(at_level(16).refuse(declare("v1")), Rejection::FeatureNotEnabled { .. }));
 }

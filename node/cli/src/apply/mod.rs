@@ -2,6 +2,7 @@
 //! nothing.
 
 mod captured_names;
+mod declared_route;
 mod diff;
 mod documents;
 mod execute;
@@ -178,7 +179,9 @@ async fn apply(
     // A manifest without versions may add to a model that another manifest creates.
     models.sort_by_key(|manifest| !manifest.lists_versions);
     let mut plans: Vec<PlannedModel> = Vec::with_capacity(models.len());
+    let mut routes = Vec::with_capacity(models.len());
     for mut manifest in models {
+        routes.push(manifest.route.clone());
         let current = current_model(&mut client, &manifest.name).await?;
         let is_created = || plans.iter().any(|(earlier, ..)| earlier.name == manifest.name);
         if !manifest.lists_versions && current.is_none() && !is_created() {
@@ -191,6 +194,14 @@ async fn apply(
             manifest.route = None;
             output::print_done(&format!(
                 "model {}: the traffic split is left as it is, because rollout {rollout} started from it and has changed it; `starling rollout undo {rollout}` rolls back",
+                manifest.name
+            ))?;
+        } else if let Some((route, model)) = manifest.route.as_ref().zip(current.as_ref())
+            && declared_route::is_superseded(server, route, model).await?
+        {
+            manifest.route = None;
+            output::print_done(&format!(
+                "model {0}: the traffic split is left as it is, because a rollout has changed it and the manifest's route has not changed; `starling route set {0}` moves the traffic",
                 manifest.name
             ))?;
         }
@@ -218,7 +229,11 @@ async fn apply(
         match step {
             Step::Write(documents) => documents::apply(server, documents, false).await?,
             Step::Model(index) => {
-                execute::execute(&mut client, &plans[*index].0, &plans[*index].2, &args).await?
+                let (manifest, current, plan) = &plans[*index];
+                execute::execute(&mut client, manifest, plan, &args).await?;
+                if let Some(route) = &routes[*index] {
+                    declared_route::record(&mut client, &manifest.name, route, current.as_ref()).await?;
+                }
             }
             Step::Rebind(rebinding) => {
                 let release = release_of(rebinding.declared.key.name.as_str(), &plans, &rollouts);

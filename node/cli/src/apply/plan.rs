@@ -190,7 +190,7 @@ fn kept(manifest: &ModelManifest, current: Option<&Model>) -> Vec<String> {
     existing.iter().filter(|version| !named(version)).map(|version| version.label.clone()).collect()
 }
 
-fn version<'a>(model: &'a Model, named: &str) -> Option<&'a Version> {
+pub fn version<'a>(model: &'a Model, named: &str) -> Option<&'a Version> {
     model.versions.iter().find(|version| version.label == named || version.ordinal.to_string() == named)
 }
 
@@ -220,7 +220,7 @@ fn require_equal(model: &str, desired: &DesiredVersion, existing: &Version) -> R
     Ok(())
 }
 
-fn same_weights(wanted: &[(String, Percent)], current: &[WeightedVersion]) -> bool {
+pub fn same_weights(wanted: &[(String, Percent)], current: &[WeightedVersion]) -> bool {
     let mut wanted: Vec<(&str, u32)> = wanted
         .iter()
         .filter(|(_, percent)| percent.ppm() > 0)

@@ -81,6 +81,7 @@ const METHODS: &[(&str, Role, &[&str])] = &[
             "DeleteModel",
             "DeleteVersion",
             "SetRoute",
+            "DeclareRoute",
             "SetFence",
             "ConfigureRoute",
             "SetPlacement",

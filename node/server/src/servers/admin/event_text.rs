@@ -71,6 +71,7 @@ pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str
         | Event::Route(
             RouteEvent::RouteSet { model, .. }
             | RouteEvent::RouteConfigured { model, .. }
+            | RouteEvent::RouteDeclared { model, .. }
             | RouteEvent::Fence(
                 FenceEvent::RouteFenced { model, .. }
                 | FenceEvent::RoutePrepared { model, .. }
@@ -194,6 +195,15 @@ fn of_route(event: &RouteEvent, before: Option<&Weights>, label: &dyn Fn(Ordinal
             let before = before.filter(|before| *before != weights);
             let before = before.map(|before| format!(", before {}", had(before, label))).unwrap_or_default();
             format!("{model}: {}{before}", get(weights, "gets", label))
+        }
+        RouteEvent::RouteDeclared { model, weights } => {
+            let share = |(label, weight): &(_, starling_domain::PartsPerMillion)| {
+                format!("{label}={}", starling_control::percent::percent(weight.get()))
+            };
+            format!(
+                "{model}: its manifest has the route {}",
+                Vec::from_iter(weights.iter().map(share)).join(" ")
+            )
         }
         RouteEvent::RouteConfigured { model, rules, shadows } => {
             format!("{model}: {} and {}", count(rules.len(), "rule"), count(shadows.len(), "shadow"))

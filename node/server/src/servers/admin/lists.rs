@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use starling_api::{route_out, version_settings};
 use starling_domain::models::TensorSpec;
+use starling_domain::routes::declared::DECLARED_ROUTES_SINCE;
 use starling_domain::{Member, Model, Ordinal, Phase, Rejection, Route, State, Version};
 use starling_engine::text::is_prompt_name;
 use starling_proto::admin::{
-    Gpu, ListModelsResponse, ListNodesResponse, ListRequest, ListRoutesResponse, ListVersionsResponse,
-    Model as ModelWire, Node as NodeWire, NodeLoad, Origin as OriginWire, OutputClasses, Route as RouteWire,
-    Tensor, Version as VersionWire, VersionAbsence,
+    DeclaredRoute, Gpu, ListModelsResponse, ListNodesResponse, ListRequest, ListRoutesResponse,
+    ListVersionsResponse, Model as ModelWire, Node as NodeWire, NodeLoad, Origin as OriginWire,
+    OutputClasses, Route as RouteWire, Tensor, Version as VersionWire, VersionAbsence, WeightedVersion,
 };
 use starling_proto::peer::{NodeReport, node_report};
 use starling_raft::consensus::{AppliedState, RaftStatus};
@@ -74,6 +75,7 @@ pub(super) async fn models(
             idle_ms: model.idle_millis,
             versions: versions_wire(running, model, absences(model)),
             created_at_index: model.id,
+            declared_route: declared_route(&applied.state, model),
             route: applied
                 .state
                 .routes
@@ -82,6 +84,20 @@ pub(super) async fn models(
         })
         .collect();
     Ok(ListModelsResponse { models, applied_index: applied.index.get() })
+}
+
+fn declared_route(state: &State, model: &Model) -> Option<DeclaredRoute> {
+    let route = state
+        .routes
+        .get(model.name.as_str())
+        .filter(|_| state.cluster.feature_level >= DECLARED_ROUTES_SINCE)?;
+    let weights = route.declared.iter().flat_map(|declared| &declared.weights);
+    Some(DeclaredRoute {
+        weights: weights
+            .map(|(label, weight)| WeightedVersion { version: label.to_string(), weight_ppm: weight.get() })
+            .collect(),
+        superseded: route.declared.as_ref().is_some_and(|declared| declared.is_superseded),
+    })
 }
 
 pub(super) async fn versions(

@@ -156,6 +156,7 @@ grpc_calls! {
         fn delete_model(DeleteModelRequest) -> WriteResponse;
         fn delete_version(DeleteVersionRequest) -> WriteResponse;
         fn set_route(SetRouteRequest) -> WriteResponse;
+        fn declare_route(DeclareRouteRequest) -> WriteResponse;
         fn set_fence(SetFenceRequest) -> WriteResponse;
         fn configure_route(ConfigureRouteRequest) -> WriteResponse;
         fn set_placement(SetPlacementRequest) -> WriteResponse;
@@ -227,6 +228,10 @@ impl AdminService {
         let force = request.force;
         let write = writes::set_route(request)?;
         self.write_route(caller, write, force).await
+    }
+
+    async fn declare_route(&self, caller: Caller, request: DeclareRouteRequest) -> Result<WriteResponse> {
+        self.write(caller, writes::declare_route(&request)?).await
     }
 
     async fn set_fence(&self, caller: Caller, request: SetFenceRequest) -> Result<WriteResponse> {

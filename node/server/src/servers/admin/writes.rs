@@ -9,8 +9,9 @@ use starling_domain::{
     RolloutCommand, RouteCommand, State, VersionRef,
 };
 use starling_proto::admin::{
-    ConfigureRouteRequest, DeleteModelRequest, DeleteVersionRequest, DrainNodeRequest, RemoveNodeRequest,
-    SetPlacementRequest, SetRouteRequest, UndrainNodeRequest, WriteResponse,
+    ConfigureRouteRequest, DeclareRouteRequest, DeleteModelRequest, DeleteVersionRequest, DrainNodeRequest,
+    RemoveNodeRequest, SetPlacementRequest, SetRouteRequest, UndrainNodeRequest, WeightedVersion,
+    WriteResponse,
 };
 use tonic::Status;
 
@@ -106,9 +107,11 @@ fn model_of<'a>(command: &'a Command, state: &'a State) -> Result<&'a str, Statu
             | SetMemory { model, .. }
             | SetSize { model, .. },
         )
-        | Command::Route(RouteCommand::Set { model, .. } | RouteCommand::Configure { model, .. }) => {
-            model.as_str()
-        }
+        | Command::Route(
+            RouteCommand::Set { model, .. }
+            | RouteCommand::Configure { model, .. }
+            | RouteCommand::Declare { model, .. },
+        ) => model.as_str(),
         Command::Route(RouteCommand::Fence(FenceCommand::Set { model, .. })) => model.as_str(),
         Command::Rollout(RolloutCommand::Start { spec, .. }) => spec.model.as_str(),
         Command::Rollout(
@@ -144,13 +147,23 @@ pub(super) fn delete_version(request: DeleteVersionRequest) -> Result<AdminWrite
     AdminWrite::new(&request.request_id, Command::Model(ModelCommand::DeleteVersion { model, version }))
 }
 
+fn weights_of(sent: &[WeightedVersion]) -> Result<Vec<(VersionRef, PartsPerMillion)>, Status> {
+    let read = |weighted: &WeightedVersion| {
+        Ok((
+            weighted.version.parse().map_err(invalid)?,
+            PartsPerMillion::new(weighted.weight_ppm).map_err(invalid)?,
+        ))
+    };
+    sent.iter().map(read).collect()
+}
+
+pub(super) fn declare_route(request: &DeclareRouteRequest) -> Result<AdminWrite, Status> {
+    let (model, weights) = (request.model.parse().map_err(invalid)?, weights_of(&request.weights)?);
+    AdminWrite::new(&request.request_id, Command::Route(RouteCommand::Declare { model, weights }))
+}
+
 pub(super) fn set_route(request: SetRouteRequest) -> Result<AdminWrite, Status> {
-    let model = request.model.parse().map_err(invalid)?;
-    let mut weights: Vec<(VersionRef, PartsPerMillion)> = Vec::with_capacity(request.weights.len());
-    for weighted in &request.weights {
-        let version = weighted.version.parse().map_err(invalid)?;
-        weights.push((version, PartsPerMillion::new(weighted.weight_ppm).map_err(invalid)?));
-    }
+    let (model, weights) = (request.model.parse().map_err(invalid)?, weights_of(&request.weights)?);
     let expected_epoch = (request.expected_epoch > 0).then(|| Epoch::new(request.expected_epoch));
     let command = Command::Route(RouteCommand::Set { model, weights, expected_epoch });
     AdminWrite::new(&request.request_id, command)
@@ -192,7 +205,6 @@ pub(super) fn remove_node(request: RemoveNodeRequest) -> Result<AdminWrite, Stat
 #[cfg(test)]
 mod tests {
     use starling_domain::Ordinal;
-    use starling_proto::admin::WeightedVersion;
     use tonic::Code;
 
     use super::*;

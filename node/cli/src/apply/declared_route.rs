@@ -1,0 +1,69 @@
+//! Keeps a manifest's unchanged route from undoing a release. The cluster remembers the route that was last applied.
+
+use starling_api::client::connection::{Channel, new_request_id, rollouts};
+use starling_control::percent::Percent;
+use starling_proto::admin::admin_client::AdminClient;
+use starling_proto::admin::{
+    DeclareRouteRequest, ListRolloutsRequest, Model, Rollout, RolloutEnding, WeightedVersion,
+};
+use tonic::Code;
+
+use super::super::CliError;
+use super::super::route::wire_weights;
+use super::plan::{same_weights, version};
+
+type Weights = [(String, Percent)];
+
+/// Whether the manifest still has the route from before a rollout that is running or has promoted a version.
+pub async fn is_superseded(server: &str, route: &Weights, model: &Model) -> Result<bool, CliError> {
+    let Some((declared, current)) = model.declared_route.as_ref().zip(model.route.as_ref()) else {
+        return Ok(false);
+    };
+    if is_same(route, &current.weights, model) {
+        return Ok(false);
+    }
+    if !declared.weights.is_empty() {
+        return Ok(
+            is_same(route, &declared.weights, model) && (declared.superseded || !current.owner.is_empty())
+        );
+    }
+    // The model is older than the record, so the weights before its first rollout stand in.
+    let request = ListRolloutsRequest { model: model.name.clone(), stale: false };
+    let all = rollouts(server).await?.list_rollouts(request).await?.into_inner().rollouts;
+    let moves = |rollout: &Rollout| matches!(rollout.ending(), RolloutEnding::None | RolloutEnding::Promoted);
+    let first = all.iter().min_by_key(|rollout| rollout.started_at_index);
+    Ok(first.is_some_and(|first| is_same(route, &first.before, model)) && all.iter().any(moves))
+}
+
+/// Called once the manifest is applied. `before` is the model as the cluster had it.
+pub async fn record(
+    client: &mut AdminClient<Channel>,
+    name: &str,
+    route: &Weights,
+    before: Option<&Model>,
+) -> Result<(), CliError> {
+    let is_known = |model: &Model| {
+        model.route.is_some()
+            && model.declared_route.as_ref().is_none_or(|declared| is_same(route, &declared.weights, model))
+    };
+    if before.is_some_and(is_known) {
+        return Ok(());
+    }
+    let request = DeclareRouteRequest {
+        model: name.to_owned(),
+        weights: wire_weights(route),
+        request_id: new_request_id(),
+    };
+    // Older nodes keep no record, and applying an unchanged manifest needs no permission to change anything.
+    let is_expected =
+        |code| matches!(code, Code::Unimplemented | Code::FailedPrecondition | Code::PermissionDenied);
+    match client.declare_route(request).await {
+        Err(status) if !is_expected(status.code()) => Err(status.into()),
+        _ => Ok(()),
+    }
+}
+
+fn is_same(route: &Weights, weights: &[WeightedVersion], model: &Model) -> bool {
+    let label = |named: &String| version(model, named).map_or(named, |version| &version.label).clone();
+    same_weights(&Vec::from_iter(route.iter().map(|(named, share)| (label(named), *share))), weights)
+}
