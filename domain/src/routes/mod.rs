@@ -81,7 +81,7 @@ impl Routes {
     }
 
     /// Names of the models whose routes were added, changed or removed since an older state.
-    pub(crate) fn changed_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a ModelName> {
+    pub fn changed_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = &'a ModelName> {
         differences(&older.by_model, &self.by_model).map(|(name, _)| name)
     }
 

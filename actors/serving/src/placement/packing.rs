@@ -6,7 +6,7 @@ use std::fmt;
 use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
 
 use super::footprint::{Footprint, Residents, footprint};
-use super::placement_plan::routed_and_newest;
+use super::placement_plan::{is_outdated, routed_and_newest};
 use super::rank::{Rank, Turn, has_ranks, rank, turns};
 use crate::routing::routing_table::VersionId;
 
@@ -82,7 +82,8 @@ fn in_turn(state: &State) -> Vec<Claim<'_>> {
     for model in state.models.iter() {
         let (model, kept): (&Model, _) = (model, routed_and_newest(state, model));
         let is_idle = model.idle_millis > 0;
-        let versions = may_be_loaded(model).filter(|version| is_idle || kept.contains(&version.ordinal));
+        let versions = may_be_loaded(model)
+            .filter(|it| is_idle || kept.contains(&it.ordinal) || is_outdated(state, model, it.ordinal));
         let ranked = versions.map(|version| match (has_ranks, is_idle) {
             (true, _) => (rank(state, model, version), version),
             (false, true) => (Rank::Idle, version),

@@ -30,7 +30,7 @@ use super::memory_pressure::MemoryPressure;
 use super::model_changes::ModelChanges;
 use super::nodes::{NodeWatch, PlacementNodes};
 use super::placement_plan::{
-    LoadOrder, LocalPhase, LocalState, PlacementInput, PlacementPlan, Urgency, plan,
+    LoadOrder, LocalPhase, LocalState, PlacementInput, PlacementPlan, Urgency, idle_time, plan,
 };
 use super::rank::{Rank, Turn};
 use super::readiness::ReadinessBoard;
@@ -392,14 +392,16 @@ impl PlacementFollower {
     /// Plans one model, carries the plan out, and updates the model's part of the report and its timer.
     fn replan(&self, work: &mut Work, input: &PlacementInput<'_>, name: &ModelName, now: Instant) {
         let mut model = work.models.remove(name).unwrap_or_default();
-        let idle_millis = input.state.models.get(name.as_str()).map_or(0, |model| model.idle_millis);
-        let idle = Duration::from_millis(idle_millis);
+        let known = input.state.models.get(name.as_str());
+        // Having been loaded lately does not keep an outdated version, so only requests count with its own idle time.
+        let idle = Duration::from_millis(known.map_or(0, |model| model.idle_millis));
+        let idle_time = |id: VersionId| known.map_or(idle, |model| idle_time(input.state, model, id.ordinal));
         for id in model.entries.keys().chain(&model.in_use) {
             work.report.remove(*id);
         }
         let mut due = Vec::new();
         model.in_use.retain(|id| {
-            let until = self.usage.in_use_until(*id, idle.max(LOOK_AGAIN), now);
+            let until = self.usage.in_use_until(*id, idle_time(*id).max(LOOK_AGAIN), now);
             due.extend(until);
             until.is_some()
         });

@@ -5,7 +5,7 @@
 //! [`VERSIONS_KEPT_WARM_MAX`] others that have not failed and are not retired. A rollback then finds its
 //! target warm, and a model with a thousand versions does not fill the memory. An older version can be pinned
 //! or routed to only where it is still loaded. If the model has an idle time, a ready version outside a rollout
-//! is wanted only while it is in use on any node, whatever its age.
+//! is wanted only while it is in use on any node, whatever its age. So is an [outdated](is_outdated) version.
 //!
 //! Loading takes cores and memory from the versions that answer requests. If a model already answers on a
 //! node, the node waits for its turn to load further versions of it. Peers take turns in waves, each of them
@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
 use starling_engine::VersionKey;
@@ -24,6 +25,9 @@ use crate::routing::routing_table::VersionId;
 
 /// Most versions of one model that are loaded without being in its route.
 pub const VERSIONS_KEPT_WARM_MAX: usize = 8;
+
+/// The idle time of an outdated version, if its model has none.
+const OUTDATED_IDLE_TIME: Duration = Duration::from_mins(10);
 
 /// State of a version on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,13 +112,10 @@ pub struct PlacementInput<'a> {
 /// route or its rollout may send requests come first.
 pub fn wanted_versions(state: &State, model: &Model, view: &ReadinessView) -> Vec<Ordinal> {
     let mut wanted = routed_and_newest(state, model);
-    if model.idle_millis > 0 {
-        let ready = model.versions.values().filter(|version| version.phase == Phase::Ready);
-        let older: Vec<Ordinal> =
-            ready.map(|version| version.ordinal).filter(|ordinal| !wanted.contains(ordinal)).collect();
-        wanted.extend(older);
-        wanted.retain(|ordinal| !is_idle(state, model, *ordinal, view));
-    }
+    let ordinals = model.versions.keys().copied().filter(|ordinal| loads_on_demand(state, model, *ordinal));
+    let older: Vec<Ordinal> = ordinals.filter(|ordinal| !wanted.contains(ordinal)).collect();
+    wanted.extend(older);
+    wanted.retain(|ordinal| !is_idle(state, model, *ordinal, view));
     wanted
 }
 
@@ -123,9 +124,24 @@ pub fn is_idle(state: &State, model: &Model, ordinal: Ordinal, view: &ReadinessV
     loads_on_demand(state, model, ordinal) && !view.is_in_use(VersionId { model_id: model.id, ordinal })
 }
 
+/// Whether the version has lost its traffic for good, so that only requests that name it keep it loaded.
+pub(super) fn is_outdated(state: &State, model: &Model, ordinal: Ordinal) -> bool {
+    model.is_outdated(ordinal)
+        && model.versions.get(&ordinal).is_some_and(|version| version.phase == Phase::Ready)
+        && !has_traffic(state, model, ordinal)
+}
+
+/// The time without a request after which a version is unloaded; zero if it stays loaded.
+pub fn idle_time(state: &State, model: &Model, ordinal: Ordinal) -> Duration {
+    match model.idle_millis {
+        0 if is_outdated(state, model, ordinal) => OUTDATED_IDLE_TIME,
+        millis => Duration::from_millis(millis),
+    }
+}
+
 /// Whether only requests keep a version loaded.
 pub fn loads_on_demand(state: &State, model: &Model, ordinal: Ordinal) -> bool {
-    model.idle_millis > 0
+    !idle_time(state, model, ordinal).is_zero()
         && model.versions.get(&ordinal).is_some_and(|version| version.phase == Phase::Ready)
         && state.rollouts.owner_of(&model.name).is_none_or(|rollout| !rollout.versions().contains(&ordinal))
 }
@@ -137,7 +153,10 @@ pub(super) fn routed_and_newest(state: &State, model: &Model) -> Vec<Ordinal> {
     let routed = versions().map(|version| version.ordinal).filter(|ordinal| in_route(*ordinal));
     // A recalled version comes first, because the user who recalled it waits for it.
     let recency = |version: &Arc<Version>| (version.phase == Phase::Registered, version.ordinal);
-    let mut others: Vec<_> = versions().filter(|version| !in_route(version.ordinal)).map(recency).collect();
+    let mut others: Vec<_> = versions()
+        .filter(|it| !in_route(it.ordinal) && !is_outdated(state, model, it.ordinal))
+        .map(recency)
+        .collect();
     others.sort_unstable_by(|left, right| right.cmp(left));
     let newest = others.into_iter().take(VERSIONS_KEPT_WARM_MAX).map(|(_, ordinal)| ordinal);
     routed.chain(newest).collect()

@@ -234,6 +234,16 @@ impl Inference {
         version.is_some_and(|version| view.is_available_on_demand(version))
     }
 
+    /// Has an unloaded version loaded, as a request for it would. Returns whether a node has it within `load_timeout`.
+    pub async fn load_on_demand(&self, model: &str, ordinal: Ordinal) -> bool {
+        let (inner, table) = (&*self.inner, self.inner.routing.table());
+        let Some(version) = table.model(model).and_then(|model| model.version(ordinal)) else { return false };
+        let (_waiting, mut view) = (inner.usage.wait_for(version), inner.board.watch_view());
+        let is_settled = view.wait_for(|view| !view.is_available_on_demand(version));
+        drop(tokio::time::timeout(inner.config.load_timeout, is_settled).await);
+        !inner.board.view().holders(version.id).is_empty()
+    }
+
     /// The versions that each node has, as far as this node knows.
     pub fn readiness_view(&self) -> Arc<ReadinessView> {
         self.inner.board.view()

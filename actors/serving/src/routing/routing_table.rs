@@ -12,6 +12,7 @@ use starling_engine::VersionKey;
 use super::lease::Lease;
 use super::routed_rollout::RoutedRollout;
 use super::routed_rules::{KnownConditions, RoutedRule, RoutedShadow};
+use crate::placement::placement_plan::idle_time;
 use crate::request::recent_fields::RecentFields;
 use crate::request_schema::{DeclaredFields, RequestSchema, declared};
 
@@ -129,14 +130,15 @@ impl RoutedModel {
         let mut by_ordinal = HashMap::with_capacity(model.versions.len());
         let mut by_label = HashMap::with_capacity(model.versions.len());
         for version in model.versions.values() {
+            let has_idle_time = !idle_time(state, model, version.ordinal).is_zero();
             let routed = Arc::new(RoutedVersion {
                 id: VersionId { model_id: model.id, ordinal: version.ordinal },
                 key: VersionKey { model: model.name.clone(), ordinal: version.ordinal },
                 version: Arc::clone(version),
                 ordinal_text: version.ordinal.to_string(),
                 propensity: f64::from(weight_of(version.ordinal)) / 1_000_000.0,
-                has_idle_time: model.idle_millis > 0,
-                loads_on_demand: model.idle_millis > 0 && version.phase == Phase::Ready,
+                has_idle_time,
+                loads_on_demand: has_idle_time && version.phase == Phase::Ready,
                 schema: Arc::clone(&schema),
                 pinned_schema: OnceLock::new(),
             });

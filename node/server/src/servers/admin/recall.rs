@@ -1,4 +1,4 @@
-//! Loads a retired version again before a write names it. Thus the version is ready when the write takes
+//! Loads a retired or outdated version again before a write names it. Thus the version is ready when the write takes
 //! effect, and no request waits for loading.
 
 use starling_domain::models::Phase;
@@ -6,6 +6,7 @@ use starling_domain::{
     Command, EntryContext, LogIndex, ModelCommand, ModelName, Principal, Rejection, RequestId, State,
     VersionRef, WallTime,
 };
+use starling_serving::placement::placement_plan::idle_time;
 use tonic::Status;
 use uuid::Uuid;
 
@@ -37,16 +38,55 @@ pub(super) async fn load_retired(node: &Node, caller: &Caller, command: &Command
     }
 }
 
-/// Decides the command on the state of this node, without applying it. Returns the retired version that it is
-/// rejected for.
-fn retired_in_the_way(state: &State, command: &Command) -> Option<(ModelName, VersionRef)> {
-    let context = EntryContext {
+/// Loads the outdated versions to which a command would give traffic.
+pub(super) async fn load_outdated(node: &Node, caller: &Caller, command: &Command) -> Result<(), Status> {
+    let running = node.running()?;
+    if !matches!(command, Command::Route(_) | Command::Rollout(_)) {
+        return Ok(());
+    }
+    let before = running.consensus.applied().state;
+    let mut after = State::clone(&before);
+    if try_out(&mut after, command).is_err() {
+        return Ok(());
+    }
+    for name in after.routes.changed_since(&before.routes).cloned().collect::<Vec<_>>() {
+        let Some((old, new)) = before.models.get(name.as_str()).zip(after.models.get(name.as_str())) else {
+            continue;
+        };
+        caller.models.check(name.as_str())?;
+        for version in old.versions.values().filter(|_| old.idle_millis == 0) {
+            let stays_loaded = |state: &State, model| idle_time(state, model, version.ordinal).is_zero();
+            let is_needed = !stays_loaded(&before, old) && stays_loaded(&after, new);
+            if is_needed && !running.inference.load_on_demand(name.as_str(), version.ordinal).await {
+                let label = &version.label;
+                return Err(Status::failed_precondition(format!(
+                    "version '{label}' of model '{name}' was unloaded and could not be loaded again; `starling describe version {name} {label}` says why"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Applies a command to a copy of the state.
+pub(super) fn try_out(state: &mut State, command: &Command) -> Result<(), Rejection> {
+    state.apply(&trial_context(state), command).1.map(drop)
+}
+
+fn trial_context(state: &State) -> EntryContext {
+    EntryContext {
         log_index: LogIndex::new(u64::MAX),
         log_time: state.cluster.log_time,
         wall_time: WallTime::from_unix_micros(0),
         principal: Principal::local(),
-        request_id: RequestId::new(Uuid::nil()),
-    };
+        request_id: RequestId::new(Uuid::now_v7()),
+    }
+}
+
+/// Decides the command on the state of this node, without applying it. Returns the retired version that it is
+/// rejected for.
+fn retired_in_the_way(state: &State, command: &Command) -> Option<(ModelName, VersionRef)> {
+    let context = trial_context(state);
     let Err(Rejection::VersionNotReady { model, label }) = state.decide(&context, command) else {
         return None;
     };

@@ -16,7 +16,7 @@ use starling_proto::admin::{
 use tonic::Status;
 
 use super::fences::write_route;
-use super::recall::load_retired;
+use super::recall::{load_outdated, load_retired};
 use super::rollouts::unknown;
 use super::{AdminService, Caller, invalid, request_id};
 use crate::servers::Node;
@@ -65,6 +65,7 @@ impl AdminService {
 /// Loads the retired versions that the command names, proposes it, and waits for the decision.
 pub(super) async fn propose(node: &Node, caller: &Caller, write: AdminWrite) -> Result<Accepted, Status> {
     load_retired(node, caller, &write.command).await?;
+    load_outdated(node, caller, &write.command).await?;
     submit(node, caller, write).await
 }
 
