@@ -9,7 +9,7 @@ use starling_domain::models::DataType;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferTensorContents, ModelInferRequest, ModelInferResponse};
-use starling_tensors::{Scalar, bytes_elements, element_count, elements};
+use starling_tensors::{Scalar, bytes_elements, cast, element_count, elements};
 
 use crate::tensor::check::typed_field;
 use crate::tensor::respond::typed;
@@ -74,6 +74,20 @@ pub fn push_input(
         request.raw_input_contents.push(raw);
     }
     request.inputs.push(added);
+}
+
+/// Converts the numbers of an input, raw or typed. It stays as it is if a value would change, apart from rounding.
+pub fn cast_input(request: &mut ModelInferRequest, index: usize, to: DataType) {
+    let sent = input(request, index);
+    let Some(raw) = sent.data_type().zip(sent.raw.as_ref()).and_then(|(from, raw)| cast(from, raw, to))
+    else {
+        return;
+    };
+    match request.raw_input_contents.get_mut(index) {
+        Some(contents) => *contents = raw.into(),
+        None => request.inputs[index].contents = Some(typed(to, &raw.into())),
+    }
+    to.name().clone_into(&mut request.inputs[index].datatype);
 }
 
 /// Keeps the inputs whose names are wanted. A request whose raw contents do not match its inputs stays as it is,

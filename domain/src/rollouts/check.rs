@@ -9,7 +9,8 @@ use super::super::{
     FeatureLevel, Model, Ordinal, PartsPerMillion, Rejection, RolloutName, Route, Signature, VersionRef,
 };
 use super::field_units::as_written;
-use super::new_inputs::{NEW_INPUTS_SINCE, first_conflict};
+use super::new_inputs::NEW_INPUTS_SINCE;
+use super::number_types::difference_at;
 use super::spec::{
     ARMS_MAX, Arm, BanditPolicy, GATES_MAX, GUARDRAILS_MAX, Gate, GateTest, Guardrail, MaxDrop, Micro,
     Millis, Pause, Reward, RewardKind, RolloutSpec, STEPS_MAX, Strategy, Validation, WAIT_MAX,
@@ -273,8 +274,7 @@ fn check_signature(
 ) -> Result<(), Problem> {
     let signature = |ordinal| model.versions.get(&ordinal).map(|version| &version.signature);
     let (Some(old), Some(new)) = (signature(stable), signature(to)) else { return Ok(()) };
-    let found = if level >= NEW_INPUTS_SINCE { first_conflict(old, new) } else { first_difference(old, new) };
-    let Some(tensor) = found else { return Ok(()) };
+    let Some(tensor) = difference_at(level)(old, new) else { return Ok(()) };
     let (version, stable) = (label(model, to), label(model, stable));
     Err((field.to_owned(), SpecProblem::OtherSignature { version, stable, tensor }))
 }

@@ -19,7 +19,8 @@ use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
 use starling_engine::VersionKey;
 
 use super::nodes::PlacementNodes;
-use super::rank::{Turn, has_traffic, rank, turns};
+pub use super::rank::has_traffic;
+use super::rank::{Turn, rank, turns};
 use super::readiness_view::ReadinessView;
 use crate::routing::routing_table::VersionId;
 
@@ -125,7 +126,7 @@ pub fn is_idle(state: &State, model: &Model, ordinal: Ordinal, view: &ReadinessV
 }
 
 /// Whether the version has lost its traffic for good, so that only requests that name it keep it loaded.
-pub(super) fn is_outdated(state: &State, model: &Model, ordinal: Ordinal) -> bool {
+pub fn is_outdated(state: &State, model: &Model, ordinal: Ordinal) -> bool {
     model.is_outdated(ordinal)
         && model.versions.get(&ordinal).is_some_and(|version| version.phase == Phase::Ready)
         && !has_traffic(state, model, ordinal)

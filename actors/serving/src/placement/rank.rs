@@ -50,7 +50,7 @@ pub(super) fn has_ranks(state: &State) -> bool {
 }
 
 /// Whether the model's route or its rollout names the version.
-pub(super) fn has_traffic(state: &State, model: &Model, ordinal: Ordinal) -> bool {
+pub fn has_traffic(state: &State, model: &Model, ordinal: Ordinal) -> bool {
     state.routes.get(model.name.as_str()).is_some_and(|route| route.names(ordinal))
         || state.rollouts.owner_of(&model.name).is_some_and(|rollout| rollout.versions().contains(&ordinal))
 }

@@ -1,8 +1,10 @@
 //! Gives each version the inputs that it knows.
 
-use starling_domain::models::NameFinder;
+use std::collections::{HashMap, HashSet};
+
+use starling_domain::models::{DataType, NameFinder, TensorSpec};
 use starling_domain::{Signature, Version};
-use starling_engine::message_tensors::retain_inputs;
+use starling_engine::message_tensors::{cast_input, retain_inputs};
 use starling_engine::{InferError, named_columns};
 use starling_proto::inference::ModelInferRequest;
 
@@ -35,7 +37,25 @@ impl RequestSchema {
             }
             false => retain_inputs(request, |name| self.field(name).is_none_or(|field| field.is_input())),
         }
+        if !self.number_types.is_empty() {
+            self.convert_numbers(request, signature);
+        }
         Ok(())
+    }
+
+    /// Converts the inputs that have the type of another version. Any other type is left for the version to refuse.
+    fn convert_numbers(&self, request: &mut ModelInferRequest, signature: &Signature) {
+        let (listed, matrix) =
+            (signature.input_finder(), signature.matrix.as_ref().map(|matrix| &matrix.input));
+        for index in 0..request.inputs.len() {
+            let (name, sent) =
+                (&request.inputs[index].name, DataType::from_name(&request.inputs[index].datatype));
+            let sent = sent.filter(|sent| self.number_types.get(name).is_some_and(|all| all.contains(sent)));
+            let own = listed.get(name).or_else(|| matrix.filter(|matrix| matrix.name == *name));
+            if let Some((_, own)) = sent.zip(own).filter(|(sent, own)| *sent != own.data_type) {
+                cast_input(request, index, own.data_type);
+            }
+        }
     }
 
     /// Like [`Self::fit`], but returns `None` if the request lacks an input that the version needs, or has a
@@ -56,4 +76,19 @@ impl RequestSchema {
             self.is_plain() || has_all(&signature.by_column()) || has_all(&signature.by_matrix());
         is_complete.then_some(request)
     }
+}
+
+pub(super) fn number_types<'a>(
+    versions: impl Iterator<Item = &'a Version>,
+) -> HashMap<String, HashSet<DataType>> {
+    let mut all = HashMap::<String, HashSet<DataType>>::new();
+    for signature in versions.map(|version| &version.signature) {
+        let (columns, matrix) = (signature.by_column(), signature.matrix.iter().map(|matrix| &matrix.input));
+        let is_number = |input: &&TensorSpec| !matches!(input.data_type, DataType::Bytes | DataType::Bool);
+        for input in columns.inputs.iter().chain(matrix).filter(is_number) {
+            all.entry(input.name.clone()).or_default().insert(input.data_type);
+        }
+    }
+    all.retain(|_, types| types.len() > 1);
+    all
 }

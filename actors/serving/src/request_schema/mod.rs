@@ -91,6 +91,8 @@ pub struct RequestSchema {
     similar: NameIndex,
     /// Pairs of a version without names and the index of a matrix whose names it must not use.
     rejected_names: HashSet<(Ordinal, usize)>,
+    /// For each numeric input that versions take in several types, these types.
+    number_types: HashMap<String, HashSet<DataType>>,
     has_lookups: bool,
     has_extra_fields: bool,
     versions_differ: bool,
@@ -143,6 +145,9 @@ impl RequestSchema {
             }
         }
         schema.rejected_names = rejected_names(versions, &schema.matrices);
+        if schema.versions_differ {
+            schema.number_types = fitting::number_types(versions.iter().map(|(_, version)| *version));
+        }
         // For each input, the number of versions that may answer and need it.
         let mut needed_by: HashMap<String, usize> = HashMap::new();
         for (role, version) in versions {
@@ -157,6 +162,12 @@ impl RequestSchema {
                 let field = schema.field_or_new(&input.name);
                 if !field.is_input() {
                     (field.data_type, field.shape) = (Some(input.data_type), input.shape);
+                }
+                // JSON must not be rounded for a version that takes all its digits.
+                if *role >= Role::Shadow
+                    && (field.data_type, input.data_type) == (Some(DataType::Fp32), DataType::Fp64)
+                {
+                    field.data_type = Some(DataType::Fp64);
                 }
                 field.is_used |= *role > Role::Idle;
                 if !input.optional && *role >= Role::Routed {

@@ -118,6 +118,9 @@ fn difference(
     rule: Agreement,
 ) -> Option<OutputMismatch> {
     if live.datatype != shadow.datatype {
+        if let Some((live, shadow)) = in_single_precision(live).zip(in_single_precision(shadow)) {
+            return difference(&live, &shadow, rule);
+        }
         return Some(OutputMismatch::Type {
             live: live.datatype.to_owned(),
             shadow: shadow.datatype.to_owned(),
@@ -146,6 +149,18 @@ fn difference(
         Agreement::TopOne => pair.first_other_top(row),
         Agreement::Distance { max } => pair.first_distant(row, f64::from(max.get()) / 1e6),
     }
+}
+
+/// Floats of two widths are compared in the narrower one.
+fn in_single_precision<'a>(tensor: &MessageTensor<'a>) -> Option<MessageTensor<'a>> {
+    let raw = match tensor.data_type()? {
+        DataType::Fp32 => tensor.raw.clone()?,
+        DataType::Fp64 => {
+            starling_tensors::cast(DataType::Fp64, tensor.raw.as_ref()?, DataType::Fp32)?.into()
+        }
+        _ => return None,
+    };
+    Some(MessageTensor { datatype: DataType::Fp32.name(), shape: tensor.shape, raw: Some(raw) })
 }
 
 /// Length of the last axis; 1 for a scalar.

@@ -42,11 +42,15 @@ pub async fn record(
     route: &Weights,
     before: Option<&Model>,
 ) -> Result<(), CliError> {
-    let is_known = |model: &Model| {
-        model.route.is_some()
-            && model.declared_route.as_ref().is_none_or(|declared| is_same(route, &declared.weights, model))
+    // Older nodes keep no record.
+    let is_due = |model: &Model| {
+        model.declared_route.as_ref().is_some_and(|declared| !is_same(route, &declared.weights, model))
     };
-    if before.is_some_and(is_known) {
+    let is_due = match before.filter(|model| model.route.is_some()) {
+        Some(model) => is_due(model),
+        None => super::current_model(client, name).await?.as_ref().is_some_and(is_due),
+    };
+    if !is_due {
         return Ok(());
     }
     let request = DeclareRouteRequest {
@@ -54,11 +58,9 @@ pub async fn record(
         weights: wire_weights(route),
         request_id: new_request_id(),
     };
-    // Older nodes keep no record, and applying an unchanged manifest needs no permission to change anything.
-    let is_expected =
-        |code| matches!(code, Code::Unimplemented | Code::FailedPrecondition | Code::PermissionDenied);
     match client.declare_route(request).await {
-        Err(status) if !is_expected(status.code()) => Err(status.into()),
+        // Applying an unchanged manifest needs no permission to change anything.
+        Err(status) if status.code() != Code::PermissionDenied => Err(status.into()),
         _ => Ok(()),
     }
 }

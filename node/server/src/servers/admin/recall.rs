@@ -6,7 +6,7 @@ use starling_domain::{
     Command, EntryContext, LogIndex, ModelCommand, ModelName, Principal, Rejection, RequestId, State,
     VersionRef, WallTime,
 };
-use starling_serving::placement::placement_plan::idle_time;
+use starling_serving::placement::placement_plan::{has_traffic, is_outdated};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -55,8 +55,8 @@ pub(super) async fn load_outdated(node: &Node, caller: &Caller, command: &Comman
         };
         caller.models.check(name.as_str())?;
         for version in old.versions.values().filter(|_| old.idle_millis == 0) {
-            let stays_loaded = |state: &State, model| idle_time(state, model, version.ordinal).is_zero();
-            let is_needed = !stays_loaded(&before, old) && stays_loaded(&after, new);
+            let is_needed =
+                is_outdated(&before, old, version.ordinal) && has_traffic(&after, new, version.ordinal);
             if is_needed && !running.inference.load_on_demand(name.as_str(), version.ordinal).await {
                 let label = &version.label;
                 return Err(Status::failed_precondition(format!(

@@ -6,10 +6,12 @@ use std::time::Duration;
 use starling_api::embedding_mix;
 use starling_api::signature_diff::differences;
 use starling_domain::rollouts::spec::Strategy;
-use starling_domain::rollouts::{NEW_INPUTS_SINCE, first_conflict, first_difference};
+use starling_domain::rollouts::{
+    Difference, NEW_INPUTS_SINCE, NUMBER_TYPES_SINCE, difference_at, first_conflict, first_difference,
+};
 use starling_domain::routes::shadows::Comparison;
 use starling_domain::{
-    Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, Signature, State, Version, VersionRef,
+    Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, State, Version, VersionRef,
 };
 use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
@@ -17,9 +19,6 @@ use tonic::Status;
 use super::new_inputs::CallerChanges;
 use super::recent_fields::{self, WINDOW_TEXT};
 use crate::servers::node::RunningNode;
-
-/// Finds a tensor in which the second signature breaks the callers of the first.
-type Difference = fn(&Signature, &Signature) -> Option<String>;
 
 const WAY_OUT: &str =
     "give all requests to one of them, or set the weights with --force if callers are prepared for both";
@@ -84,10 +83,6 @@ pub(super) async fn check(
     }
 }
 
-fn difference_at(level: FeatureLevel) -> Difference {
-    if level >= NEW_INPUTS_SINCE { first_conflict } else { first_difference }
-}
-
 /// Refuses a split between versions with different inputs unless the recent requests suit all of them. Nothing
 /// names the new inputs here, so a model without recent requests is refused too.
 async fn require_ready_callers(
@@ -126,9 +121,22 @@ async fn require_ready_callers(
     Ok(())
 }
 
-/// Adds a warning to the notice of a rollout that would split the traffic between embedding models.
+/// Adds a warning to the notice of a rollout that changes number types, or would split the traffic between embedding
+/// models.
 pub(super) fn with_rollout_warning(notice: String, state: &State, command: &Command) -> String {
     let Command::Rollout(RolloutCommand::Start { spec, .. }) = command else { return notice };
+    let signature = |version| Some(&state.models.get(spec.model.as_str())?.version(version)?.signature);
+    let changed = signature(&spec.from).zip(spec.candidate().and_then(signature));
+    let changed = changed.filter(|(old, new)| first_conflict(old, new).is_some());
+    let notice = joined(
+        notice,
+        changed.map(|(old, new)| {
+            format!(
+                "number types change: {}; inputs are converted, and each version answers in its own types",
+                differences(old, new)
+            )
+        }),
+    );
     let splits = !matches!(spec.strategy, Strategy::BlueGreen { .. } | Strategy::Shadow { .. });
     let Some(model) = state.models.get(spec.model.as_str()).filter(|_| splits) else { return notice };
     let arms = spec.arms().iter().map(|arm| &arm.version);
@@ -216,9 +224,9 @@ pub(super) fn require_successor(
     if difference_at(level)(old, new).is_none() {
         return Ok(());
     }
-    let advice = match first_conflict(old, new) {
+    let advice = match difference_at(NUMBER_TYPES_SINCE)(old, new) {
         Some(_) => "push a version with the same signature",
-        None => "upgrade all nodes so that versions may take different inputs",
+        None => "upgrade all nodes so that versions may take different inputs and number types",
     };
     let differences = differences(old, new);
     Err(Status::invalid_argument(format!(
@@ -245,6 +253,8 @@ fn require_stand_in(one: &Version, other: &Version, difference: Difference) -> R
 mod tests {
     use starling_domain::models::{DataType, TensorSpec, VersionSettings};
     use starling_domain::{ArtefactDigest, Ordinal, Phase};
+
+    use starling_domain::Signature;
 
     use super::*;
 

@@ -1,0 +1,86 @@
+//! Lets a version take over from one with other number types, as after a change of the library.
+
+use super::{NEW_INPUTS_SINCE, first_conflict, first_difference};
+use crate::models::{DataType, NameFinder};
+use crate::{FeatureLevel, Signature};
+
+/// Feature level from which nodes convert an input to the type of the version that answers.
+pub const NUMBER_TYPES_SINCE: FeatureLevel = FeatureLevel::new(17);
+
+/// Finds a tensor in which the second signature breaks the callers of the first.
+pub type Difference = fn(&Signature, &Signature) -> Option<String>;
+
+/// The rule for versions that share traffic at this feature level.
+pub fn difference_at(level: FeatureLevel) -> Difference {
+    match level {
+        level if level >= NUMBER_TYPES_SINCE => first_type_conflict,
+        level if level >= NEW_INPUTS_SINCE => first_conflict,
+        _ => first_difference,
+    }
+}
+
+/// Like [`first_conflict`], but accepts a wider numeric input, and a float output of another width.
+fn first_type_conflict(old: &Signature, new: &Signature) -> Option<String> {
+    let (old, new) = old.in_common_form(new);
+    let (old_inputs, mut new) = (old.input_finder(), new.into_owned());
+    for input in &mut new.inputs {
+        let before = old_inputs.get(&input.name).filter(|before| is_wider(input.data_type, before.data_type));
+        input.data_type = before.map_or(input.data_type, |before| before.data_type);
+    }
+    let old_outputs = NameFinder::new(&old.outputs, |output| output.name.as_str());
+    let is_float = |data_type| matches!(data_type, DataType::Fp32 | DataType::Fp64);
+    for output in new.outputs.iter_mut().filter(|output| is_float(output.data_type)) {
+        let before = old_outputs.get(&output.name).filter(|before| is_float(before.data_type));
+        output.data_type = before.map_or(output.data_type, |before| before.data_type);
+    }
+    first_conflict(&old, &new)
+}
+
+/// FP64 counts as wider than all integers, which it holds up to 2⁵³.
+fn is_wider(wide: DataType, narrow: DataType) -> bool {
+    use DataType::*;
+    let narrower: &[DataType] = match wide {
+        Uint16 => &[Uint8],
+        Uint32 => &[Uint8, Uint16],
+        Uint64 => &[Uint8, Uint16, Uint32],
+        Int16 => &[Uint8, Int8],
+        Int32 | Fp32 => &[Uint8, Uint16, Int8, Int16],
+        Int64 => &[Uint8, Uint16, Uint32, Int8, Int16, Int32],
+        Fp64 => &[Uint8, Uint16, Uint32, Uint64, Int8, Int16, Int32, Int64, Fp32],
+        _ => &[],
+    };
+    narrower.contains(&narrow)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::models::TensorSpec;
+
+    #[test]
+    fn inputs_may_widen_and_float_outputs_may_change_their_width_from_level_17_on() {
+        use DataType::*;
+        let signature = |(input, output)| {
+            let tensor = |name: &str, data_type| {
+                vec![TensorSpec { name: name.to_owned(), data_type, shape: vec![-1], optional: false }]
+            };
+            Signature {
+                inputs: tensor("x", input),
+                outputs: tensor("y", output),
+                batchable: true,
+                matrix: None,
+            }
+        };
+        for (old, new, conflict) in [
+            ((Int64, Fp64), (Fp64, Fp32), None),
+            ((Fp32, Fp32), (Fp64, Fp64), None),
+            ((Fp64, Fp32), (Int64, Fp32), Some("x")),
+            ((Int64, Fp32), (Fp32, Fp32), Some("x")),
+            ((Fp32, Int64), (Fp32, Fp64), Some("y")),
+        ] {
+            let found = |level| difference_at(FeatureLevel::new(level))(&signature(old), &signature(new));
+            assert_eq!(found(17).as_deref(), conflict);
+            assert!(found(16).is_some());
+        }
+    }
+}
