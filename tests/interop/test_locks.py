@@ -56,7 +56,7 @@ METHODS = {
     "deployer": {
         INFERENCE: "RepositoryModelLoad RepositoryModelUnload",
         ADMIN: "PushVersion PullVersion DeleteModel DeleteVersion SetRoute SetFence ConfigureRoute SetPlacement"
-        " DeclareRoute"
+        " DeclareRoute InspectVersion"
         " ListDecisions Logs ShadowExamples",
         ROLLOUTS: "StartRollout PauseRollout ResumeRollout PromoteRollout AbortRollout UndoRollout SetRolloutArms"
         " DropRolloutLearning",

@@ -128,12 +128,7 @@ fn decide_register(
 ) -> Result<Vec<Event>, Rejection> {
     let existing = state.models.get(model.as_str());
     let ordinal = state.models.next_ordinal(model);
-    let label = match label {
-        Some(label) => label.clone(),
-        None => VersionLabel::automatic(ordinal, |label| {
-            existing.is_some_and(|model| model.version(&VersionRef::Label(label.clone())).is_some())
-        }),
-    };
+    let label = label.cloned().unwrap_or_else(|| state.models.next_label(model));
     let taken = existing.and_then(|model| model.version(&VersionRef::Label(label.clone())));
     if let Some(version) = taken {
         if version.digest == digest && version.settings == *settings {

@@ -149,6 +149,16 @@ impl Models {
         }
     }
 
+    /// The label of the next version that is pushed without one.
+    pub fn next_label(&self, name: &ModelName) -> VersionLabel {
+        let is_taken = |label: &VersionLabel| {
+            self.by_name
+                .get(name)
+                .is_some_and(|model| model.version(&VersionRef::Label(label.clone())).is_some())
+        };
+        VersionLabel::automatic(self.next_ordinal(name), is_taken)
+    }
+
     fn next_ordinal(&self, name: &ModelName) -> Ordinal {
         let living = self.by_name.get(name).map(|model| model.next_ordinal);
         living.or_else(|| self.retired.get(name).copied()).unwrap_or(Ordinal::new(1))

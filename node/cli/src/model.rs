@@ -268,6 +268,24 @@ pub async fn upload(
         require_named_columns(client).await?;
     }
     artefact.remarks().iter().for_each(|line| output::remark(line));
+    let answer = send(model, label, settings, artefact, |parts| client.push_version(parts)).await?;
+    if let Some(unused) = artefact.unused {
+        output::remark(&format!("warning: {model} {}: {unused}", answer.label));
+    }
+    if !answer.notice.is_empty() {
+        output::remark(&format!("warning: {model} {}: {}", answer.label, answer.notice));
+    }
+    Ok(answer)
+}
+
+/// Streams the artefact to a call that takes the messages of a push.
+pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<Answer>>>>(
+    model: &str,
+    label: &str,
+    settings: VersionSettings,
+    artefact: &LocalArtefact,
+    call: impl FnOnce(ReceiverStream<PushVersionRequest>) -> Call,
+) -> Result<Answer, CliError> {
     let header = push_version_request::Header {
         model: model.to_owned(),
         label: label.to_owned(),
@@ -278,25 +296,17 @@ pub async fn upload(
         origin: artefact.origin.clone(),
     };
     let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
-    let (artefact, unused) = (artefact.clone(), artefact.unused);
     let bar = progress_bar(artefact.size_bytes, &format!("{model} {label}"));
     let reader = {
-        let bar = bar.clone();
+        let (artefact, bar) = (artefact.clone(), bar.clone());
         tokio::task::spawn_blocking(move || send_chunks(&artefact, header, &sender, &bar))
     };
-    let answer = client.push_version(ReceiverStream::new(receiver)).await;
+    let answer = call(ReceiverStream::new(receiver)).await;
     bar.finish_and_clear();
     let read = reader.await.map_err(|error| CliError::Local(format!("the upload stopped: {error}")))?;
     // An error of the local file comes first. The node only notices that the upload is too short.
     read?;
-    let answer = answer?.into_inner();
-    if let Some(unused) = unused {
-        output::remark(&format!("warning: {model} {}: {unused}", answer.label));
-    }
-    if !answer.notice.is_empty() {
-        output::remark(&format!("warning: {model} {}: {}", answer.label, answer.notice));
-    }
-    Ok(answer)
+    Ok(answer?.into_inner())
 }
 
 async fn require_named_columns(client: &mut AdminClient<Channel>) -> Result<(), CliError> {

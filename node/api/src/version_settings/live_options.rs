@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use starling_engine::bundle::OPTIONS_FILE;
 const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
+#[derive(Clone)]
 pub struct LiveOptions {
     /// Kept as it is, so that the same files make the same artefact again.
     text: String,
@@ -33,6 +34,19 @@ impl LiveOptions {
             }
         }
         Ok(None)
+    }
+
+    pub fn values(&self) -> Map<String, Value> {
+        parse(&self.text).unwrap_or_default()
+    }
+
+    /// `None` if no option is left.
+    pub fn without(self, key: &str) -> Option<Self> {
+        let mut values = self.values();
+        if values.remove(key).is_none() {
+            return Some(self);
+        }
+        (!values.is_empty()).then(|| Self { text: Value::Object(values).to_string(), ..self })
     }
 
     /// Returns the options of a model whose own file has `own`.

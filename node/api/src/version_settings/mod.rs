@@ -1,8 +1,10 @@
 //! A version's settings, declared once for the flags of `starling model push` and for manifests. The admin API
 //! converts and checks them with the functions here.
 
+pub mod facts;
 mod limits;
 mod live_options;
+pub mod model_files;
 mod options;
 #[cfg(test)]
 mod tests;

@@ -1,30 +1,53 @@
 //! Makes the version to release from a model, the flags and what it inherits from the live version.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use serde_json::Map;
+use starling_api::client::connection::admin;
 use starling_api::model_sources;
+use starling_api::version_settings::facts::{CATEGORIES, COLUMNS, categories_are_needed, keep_names};
+use starling_api::version_settings::model_files::ModelFiles;
 use starling_api::version_settings::{self, LiveOptions};
 use starling_control::sources::identity::is_unmodified;
 use starling_engine::bundle::{ModelKind, is_bundle};
-use starling_proto::admin::{Version, VersionSettings};
+use starling_proto::admin::{InspectVersionResponse, Version, VersionSettings};
 use tempfile::TempDir;
+use tonic::{Code, Status};
 
 use super::super::artefact::LocalArtefact;
 use super::super::push_from::{self, LocalCopy};
-use super::super::{CliError, pull};
+use super::super::{CliError, model, output, pull};
 use super::ReleaseArgs;
-use super::model_files::ModelFiles;
 
 pub(super) struct Candidate {
     pub(super) artefact: LocalArtefact,
     pub(super) settings: VersionSettings,
-    /// Whether it has the model, the options and the settings of the live version.
-    pub(super) equals_live: bool,
+    /// Has no signature if the node runs an older release.
+    pub(super) inspected: InspectVersionResponse,
     /// Descriptions of the settings that it inherits from the live version.
     pub(super) inherited: Vec<String>,
+    /// The example rows of the live version do not fit it.
+    pub(super) lacks_sample: bool,
     pub(super) copy: LocalCopy,
     _folder: TempDir,
+}
+
+/// The files of the live version that the candidate gets.
+#[derive(Clone, Default)]
+struct Heritage {
+    sample: Option<PathBuf>,
+    options: Option<LiveOptions>,
+}
+
+impl Heritage {
+    fn has(&self, option: &str) -> bool {
+        self.options.as_ref().is_some_and(|options| options.values().contains_key(option))
+    }
+
+    fn without(self, option: &str) -> Self {
+        Self { options: self.options.and_then(|options| options.without(option)), ..self }
+    }
 }
 
 fn local(error: impl std::fmt::Display) -> CliError {
@@ -44,53 +67,161 @@ impl Candidate {
         checked.map_err(|refused| CliError::Local(refused.to_string()))?;
         let copy = push_from::local_model(&args.source, args.trust_code).await?;
         let folder = tempfile::tempdir().map_err(local)?;
-        let live_file = folder.path().join("live");
-        let (mut live_files, mut sample, mut options) = (None, None, None);
+        let maker = Maker { server, args, settings, copy: &copy, folder: folder.path() };
+        let (mut heritage, mut live_files, mut lacks_sample) = (Heritage::default(), None, false);
         if let Some(live) = live {
-            let mut file = File::create(&live_file).map_err(local)?;
-            pull::download(server, &args.model, &live.label, &mut file).await?;
-            let (files, sample_name) = ModelFiles::read(&live_file, Some(folder.path())).map_err(local)?;
-            // A tar is sent as it is.
-            let is_packed = copy.path.is_file() && is_bundle(&copy.path).unwrap_or(false);
-            if !args.default_settings && !is_packed {
-                // Example rows declare the inputs of a pickle, so they are not kept if those change.
-                let is_pickle =
-                    copy.path.is_file() && matches!(ModelKind::of(&copy.path), Ok(ModelKind::Python));
-                let keeps_sample = is_pickle && args.version.sample.is_none() && args.new_inputs.is_empty();
-                sample = sample_name.filter(|_| keeps_sample).map(|name| folder.path().join(name));
-                let own_file_wins = copy.source.is_none()
-                    || live.origin.as_ref().is_some_and(|it| is_unmodified(&it.fingerprint));
-                let read = (!files.options.is_empty()).then(|| LiveOptions::read(&live_file, own_file_wins));
-                options = read.transpose().map_err(local)?.flatten();
-            }
-            live_files = Some(files);
+            let (files, offered) = maker.heritage(live).await?;
+            heritage = Box::pin(maker.confirmed(offered.clone(), live, &files)).await?;
+            (live_files, lacks_sample) = (Some(files), offered.sample != heritage.sample);
         }
-        let live_options =
-            live_files.iter().filter(|_| options.is_some()).flat_map(|files| files.options.keys());
-        let live_options: Vec<&String> = live_options.collect();
-        let mut inherited: Vec<String> = live_options.iter().map(|key| format!("the option {key}")).collect();
-        let flags = args.version.all_options();
-        let is_text = flags.added_to(serde_json::Map::new()).contains_key("task")
-            || live_options.iter().any(|key| *key == "task");
-        let (golden, own_sample) =
-            (args.version.golden.clone().unwrap_or_default(), args.version.sample.as_deref());
-        let read = LocalArtefact::read_as(&copy.path, &golden, own_sample.or(sample.as_deref()), is_text);
-        let mut artefact = read
-            .and_then(|read| read.with_options_over(&flags, options.as_ref()))
-            .map_err(|error| copy.name_source(error))?;
-        let has_additions = args.version.adds_files() || sample.is_some() || options.is_some();
-        artefact.origin = copy.source.as_ref().map(|source| model_sources::origin(source, has_additions));
-        inherited.extend(sample.map(|_| "the example rows".to_owned()));
+        let artefact = maker.artefact(&heritage)?;
+        let inspected = match maker.inspect(&artefact).await? {
+            Some(inspected) => inspected,
+            None => {
+                output::remark(
+                    "warning: the node runs an older release, so inputs and outputs are checked only after the push",
+                );
+                let is_live = live_files == Some(maker.files_of(&artefact)?);
+                let same_versions =
+                    live.filter(|_| is_live).map(|live| live.label.clone()).into_iter().collect();
+                InspectVersionResponse { same_versions, ..InspectVersionResponse::default() }
+            }
+        };
+        if !inspected.notice.is_empty() {
+            output::remark(&format!("warning: {}", inspected.notice));
+        }
+        let options = heritage.options.map(|options| options.values()).unwrap_or_default();
+        let mut inherited: Vec<String> = options.keys().map(|key| format!("the option {key}")).collect();
+        inherited.extend(heritage.sample.map(|_| "the example rows".to_owned()));
         inherited.extend(Some(version_settings::describe(&base)).filter(|words| !words.is_empty()));
-        let has_its_settings = live
-            .is_some_and(|live| version_settings::are_same(&live.settings.unwrap_or_default(), &settings));
-        let equals_live =
-            has_its_settings && live_files == Some(files_of(&artefact, &folder.path().join("new"))?);
-        Ok(Self { artefact, settings, equals_live, inherited, copy, _folder: folder })
+        Ok(Self { artefact, settings, inspected, inherited, lacks_sample, copy, _folder: folder })
+    }
+
+    /// Whether the version would answer the same, and has the same settings.
+    pub(super) fn is(&self, version: &Version) -> bool {
+        (version.sha256 == self.artefact.sha256 || self.inspected.same_versions.contains(&version.label))
+            && version_settings::are_same(&version.settings.unwrap_or_default(), &self.settings)
     }
 }
 
-fn files_of(artefact: &LocalArtefact, scratch: &Path) -> Result<ModelFiles, CliError> {
-    artefact.write_to(File::create(scratch).map_err(local)?)?;
-    Ok(ModelFiles::read(scratch, None).map_err(local)?.0)
+struct Maker<'a> {
+    server: &'a str,
+    args: &'a ReleaseArgs,
+    settings: VersionSettings,
+    copy: &'a LocalCopy,
+    folder: &'a Path,
+}
+
+impl Maker<'_> {
+    /// The files of the live version, and what the candidate could inherit from them.
+    async fn heritage(&self, live: &Version) -> Result<(ModelFiles, Heritage), CliError> {
+        let (Self { args, copy, .. }, live_file) = (self, self.folder.join("live"));
+        pull::download(self.server, &args.model, &live.label, &mut File::create(&live_file).map_err(local)?)
+            .await?;
+        let (files, sample) = ModelFiles::read(&live_file, Some(self.folder)).map_err(local)?;
+        // A tar is sent as it is.
+        if args.default_settings || copy.path.is_file() && is_bundle(&copy.path).unwrap_or(false) {
+            return Ok((files, Heritage::default()));
+        }
+        let is_pickle = copy.path.is_file() && matches!(ModelKind::of(&copy.path), Ok(ModelKind::Python));
+        let sample =
+            sample.filter(|_| is_pickle && args.version.sample.is_none()).map(|name| self.folder.join(name));
+        let own_file_wins =
+            copy.source.is_none() || live.origin.as_ref().is_some_and(|it| is_unmodified(&it.fingerprint));
+        let options = (!files.options.is_empty()).then(|| LiveOptions::read(&live_file, own_file_wins));
+        Ok((files, Heritage { sample, options: options.transpose().map_err(local)?.flatten() }))
+    }
+
+    /// Takes out the facts about the live version's file that do not hold for the new one.
+    async fn confirmed(
+        &self,
+        offered: Heritage,
+        live: &Version,
+        live_files: &ModelFiles,
+    ) -> Result<Heritage, CliError> {
+        if offered.sample.is_none() && !offered.has(COLUMNS) && !offered.has(CATEGORIES) {
+            return Ok(offered);
+        }
+        let mut heritage = offered.clone().without(CATEGORIES);
+        let bare = Heritage { sample: None, ..heritage.clone().without(COLUMNS) };
+        let artefact = self.artefact(&bare)?;
+        let files = self.files_of(&artefact)?;
+        if files.has_model_of(live_files) {
+            return Ok(offered);
+        }
+        if offered.has(CATEGORIES) && !files.options.contains_key(CATEGORIES) {
+            return Err(Status::failed_precondition(categories_are_needed(&live.label)).into());
+        }
+        if files.options.contains_key(COLUMNS) {
+            heritage = heritage.without(COLUMNS);
+        }
+        if heritage.sample.is_none() && !heritage.has(COLUMNS) {
+            return Ok(heritage);
+        }
+        let own = self.names(&artefact, "").await?.feature_names;
+        let holds = own.is_empty()
+            || keep_names(
+                &own,
+                &self.names(&self.artefact(&heritage)?, "").await?.feature_names,
+                heritage.has(COLUMNS),
+            )
+            || own == self.names(&artefact, &live.label).await?.compared_feature_names;
+        Ok(if holds { heritage } else { bare })
+    }
+
+    /// A model that cannot be read in this form has no names.
+    async fn names(
+        &self,
+        artefact: &LocalArtefact,
+        compared: &str,
+    ) -> Result<InspectVersionResponse, CliError> {
+        match self.call(artefact, compared).await {
+            Err(CliError::Refused(status))
+                if matches!(status.code(), Code::InvalidArgument | Code::Unimplemented) =>
+            {
+                Ok(InspectVersionResponse::default())
+            }
+            other => other,
+        }
+    }
+
+    /// `None` if the node does not know the call.
+    async fn inspect(&self, artefact: &LocalArtefact) -> Result<Option<InspectVersionResponse>, CliError> {
+        match self.call(artefact, "").await {
+            Err(CliError::Refused(status)) if status.code() == Code::Unimplemented => Ok(None),
+            other => other.map(Some).map_err(|error| self.copy.name_source(error)),
+        }
+    }
+
+    async fn call(
+        &self,
+        artefact: &LocalArtefact,
+        compared: &str,
+    ) -> Result<InspectVersionResponse, CliError> {
+        let mut client = admin(self.server).await?;
+        model::send(&self.args.model, compared, self.settings, artefact, |parts| {
+            client.inspect_version(parts)
+        })
+        .await
+    }
+
+    fn artefact(&self, heritage: &Heritage) -> Result<LocalArtefact, CliError> {
+        let (version, copy, flags) = (&self.args.version, self.copy, self.args.version.all_options());
+        let is_text = flags.added_to(Map::new()).contains_key("task") || heritage.has("task");
+        let sample = version.sample.as_deref().or(heritage.sample.as_deref());
+        let read =
+            LocalArtefact::read_as(&copy.path, &version.golden.clone().unwrap_or_default(), sample, is_text);
+        let mut artefact = read
+            .and_then(|read| read.with_options_over(&flags, heritage.options.as_ref()))
+            .map_err(|error| copy.name_source(error))?;
+        let has_additions = version.adds_files() || sample.is_some() || heritage.options.is_some();
+        artefact.origin = copy.source.as_ref().map(|source| model_sources::origin(source, has_additions));
+        Ok(artefact)
+    }
+
+    fn files_of(&self, artefact: &LocalArtefact) -> Result<ModelFiles, CliError> {
+        let scratch = self.folder.join("new");
+        artefact.write_to(File::create(&scratch).map_err(local)?)?;
+        Ok(ModelFiles::read(&scratch, None).map_err(local)?.0)
+    }
 }

@@ -2,7 +2,6 @@
 //! of its own, so running it again finds the same version and rollout in the cluster, and continues from there.
 
 mod candidate;
-mod model_files;
 mod plan;
 
 use std::path::PathBuf;
@@ -11,13 +10,15 @@ use std::time::Duration;
 use clap::Args;
 use starling_api::client::connection::{admin, new_request_id, rollouts};
 use starling_api::rollout_text::{candidate_of, outcome_name};
-use starling_api::version_settings::{VersionSpec, are_same};
+use starling_api::standing;
+use starling_api::version_settings::VersionSpec;
 use starling_control::automations::Template;
 use starling_control::release::{ReleaseStep, Situation, next_step, rollout_name};
+use starling_domain::models::TrafficLoss;
 use starling_proto::admin::{
     ListRolloutsRequest, Model, Rollout, RolloutEnding, StartRolloutRequest, Version,
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use self::candidate::Candidate;
 use self::plan::ReleasePlan;
@@ -27,11 +28,14 @@ use super::{CliError, apply, duration, model, output, push_from, rollout};
 
 /// Stands for the label that the cluster will choose.
 const NEW: &str = "new";
+/// A release starts over if another run has taken its label or changed the live version.
+const TRIES_MAX: usize = 3;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The new version gets the settings, options and example rows of the live version,
-unless flags replace them. Without a template it gets 10% and 50% of the traffic
+unless flags replace them or the new file contradicts them. Categories must be
+given again. Without a template it gets 10% and 50% of the traffic
 for two minutes each, then all of it, and is rolled back if over 2% of its
 requests fail. The first version of a model gets all traffic at once.
 Running the command again continues the same release. A model that equals the
@@ -60,7 +64,7 @@ pub struct ReleaseArgs {
     /// Print the plan, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Release the model although its rollout was rolled back, aborted or undone
+    /// Release the model although it was rolled back, or a person has taken its traffic away
     #[arg(long)]
     again: bool,
     /// Name of the new version [default: as for `model push`]
@@ -120,13 +124,34 @@ impl Known {
         Ok(self.model.versions.iter().find(|version| version.label == *label))
     }
 
+    /// The versions that are this model with these settings, the newest first.
+    fn same<'a>(&'a self, candidate: &'a Candidate) -> impl Iterator<Item = &'a Version> {
+        self.model.versions.iter().rev().filter(|version| candidate.is(version) && version.phase != "failed")
+    }
+
     /// The version that an earlier run has pushed.
-    fn pushed(&self, candidate: &Candidate, label: Option<&str>) -> Option<&Version> {
-        self.model.versions.iter().rev().find(|version| {
-            version.sha256 == candidate.artefact.sha256
-                && are_same(&version.settings.unwrap_or_default(), &candidate.settings)
-                && version.phase != "failed"
-                && label.is_none_or(|label| label == version.label)
+    fn pushed<'a>(&'a self, candidate: &'a Candidate, label: Option<&str>) -> Option<&'a Version> {
+        self.same(candidate).find(|version| label.is_none_or(|label| label == version.label))
+    }
+
+    /// Says why this model needs `--again`. Other settings are a new try after a gate's refusal, but not after a person's.
+    fn refusal(&self, candidate: &Candidate) -> Option<String> {
+        let by_person =
+            self.model.versions.iter().rev().filter(|it| candidate.inspected.taken_back.contains(&it.label));
+        self.same(candidate).chain(by_person).find_map(|version| {
+            let (model, label) = (&self.model.name, &version.label);
+            let last = self
+                .last_rollout_of(label)
+                .filter(|last| rollout::outcome(last).is_err() && last.ending() != RolloutEnding::None);
+            let how = match last {
+                _ if version.standing == standing::word(TrafficLoss::Replaced) => return None,
+                Some(last) => {
+                    format!("its rollout {} was {}: {}", last.name, outcome_name(last.ending()), last.why)
+                }
+                None if version.standing.is_empty() => return None,
+                None => format!("it was {}", version.standing),
+            };
+            Some(format!("this model is {model} {label}, and {how}; --again releases it again"))
         })
     }
 
@@ -143,7 +168,16 @@ pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
     // Dropping the work deletes the fetched files.
     let left = "a rollout that has started goes on; run the command again to continue the release";
     unless_interrupted(left, async {
-        match Box::pin(begin(server, &args)).await? {
+        let mut begun = Box::pin(begin(server, &args)).await;
+        for _ in 1..TRIES_MAX {
+            let is_overtaken = |status: &Status| {
+                status.code() == Code::Aborted || status.code() == Code::AlreadyExists && args.label.is_none()
+            };
+            if matches!(&begun, Err(CliError::Refused(status)) if is_overtaken(status)) {
+                begun = Box::pin(begin(server, &args)).await;
+            }
+        }
+        match begun? {
             Some(name) if args.wait => rollout::follow(server, name, args.timeout).await,
             Some(name) => output::print_done(&format!("`starling rollout watch {name}` shows the rollout")),
             None => Ok(()),
@@ -155,50 +189,49 @@ pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
 /// Returns the name of the rollout to follow, if there is one.
 async fn begin(server: &str, args: &ReleaseArgs) -> Result<Option<String>, CliError> {
     let (model, template) = (&args.model, plan::template(server, args.template.as_deref()).await?);
+    let before = Known::fetch(server, model).await?;
+    let candidate = Box::pin(Candidate::new(server, args, before.live()?)).await?;
+    // Another run may have pushed the model meanwhile.
     let known = Known::fetch(server, model).await?;
     let live = known.live()?;
-    let candidate = Candidate::new(server, args, live).await?;
-    let pushed = known.pushed(&candidate, args.label.as_deref());
+    if live.map(|live| live.ordinal) != before.live()?.map(|live| live.ordinal) {
+        return Err(Status::aborted(format!(
+            "the live version of {model} has changed meanwhile; run the command again"
+        ))
+        .into());
+    }
     let Some(live) = live else {
-        output::print_done(&format!(
-            "{model} has no live version, so {} gets all traffic at once",
-            candidate.copy
-        ))?;
-        if !args.dry_run {
-            let label = push(server, args, &known, &candidate).await?;
-            model::print_traffic_hint(&mut admin(server).await?, model, &label).await?;
-        }
-        return Ok(None);
+        return release_first(server, args, &known, &candidate).await.map(|()| None);
     };
-    let last = pushed.and_then(|version| known.last_rollout_of(&version.label));
-    let label = pushed.map_or(NEW, |version| &version.label);
-    let plan = ReleasePlan::new(&template, args, &live.label, if label == live.label { NEW } else { label })?;
+    let of_version =
+        |version: &Version| Some((version.label.clone(), known.last_rollout_of(&version.label)?));
+    let last = known.same(&candidate).filter_map(of_version).max_by_key(|(_, last)| last.started_at_index);
+    let (label, last) = last.map_or((NEW.to_owned(), None), |(label, last)| (label, Some(last)));
+    let plan =
+        ReleasePlan::new(&template, args, &live.label, if label == live.label { NEW } else { &label })?;
     // A shadow that has completed leaves the traffic as it was.
     let has_completed =
         |last: &Rollout| last.ending() == RolloutEnding::Completed && last.spec == Some(plan.to_wire());
+    let refusal = known.refusal(&candidate);
     let situation = Situation {
         has_own_rollout: last
             .is_some_and(|last| last.ending() == RolloutEnding::None || !args.again && has_completed(last)),
-        is_live: candidate.equals_live,
-        was_refused: last.is_some_and(|last| rollout::outcome(last).is_err()),
+        is_live: candidate.is(live),
+        was_refused: refusal.is_some(),
         again: args.again,
         in_the_way: known.under_way().map(|other| other.name.as_str()),
     };
-    let (name, ending, why) =
-        last.map(|last| (last.name.as_str(), last.ending(), last.why.as_str())).unwrap_or_default();
     match next_step(situation) {
         ReleaseStep::Follow => {
+            let name = last.map(|last| last.name.clone()).unwrap_or_default();
             output::print_done(&format!("{model} {label} has the rollout {name} already"))?;
-            Ok((!args.dry_run).then(|| name.to_owned()))
+            Ok((!args.dry_run).then_some(name))
         }
         ReleaseStep::Nothing => {
             let other = known.under_way().map(|other| format!("; rollout {} goes on", other.name)).unwrap_or_default();
             output::print_done(&format!("{model} {} is this model already, so nothing changes{other}", live.label)).map(|()| None)
         }
-        ReleaseStep::Refuse => Err(CliError::WentBack(format!(
-            "this model is {model} {label}, and its rollout {name} was {}: {why}; --again releases it again",
-            outcome_name(ending)
-        ))),
+        ReleaseStep::Refuse => Err(CliError::WentBack(refusal.unwrap_or_default())),
         ReleaseStep::WaitFor(other) => Err(Status::failed_precondition(format!(
             "rollout {other} of {model} has to end first; `starling rollout status {other} --wait` waits for it, and `starling rollout abort {other}` ends it"
         ))
@@ -217,6 +250,40 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Option<String>, CliEr
     }
 }
 
+async fn release_first(
+    server: &str,
+    args: &ReleaseArgs,
+    known: &Known,
+    candidate: &Candidate,
+) -> Result<(), CliError> {
+    let model = &args.model;
+    output::print_done(&format!(
+        "{model} has no live version, so {} gets all traffic at once",
+        candidate.copy
+    ))?;
+    if args.dry_run {
+        return Ok(());
+    }
+    let label = push(server, args, known, candidate).await?;
+    match Known::fetch(server, model).await?.live()? {
+        Some(live) if live.label != label && !candidate.is(live) => Err(Status::failed_precondition(format!(
+            "{model} {} has gone live first, so {label} has no traffic; run the command again to roll it out",
+            live.label
+        ))
+        .into()),
+        _ => Ok(()),
+    }
+}
+
+/// Two runs at once choose the same label, so the second push changes nothing. Empty if an older node is to choose.
+fn label_for(args: &ReleaseArgs, known: &Known, candidate: &Candidate) -> String {
+    let Candidate { artefact, settings, copy, inspected, .. } = candidate;
+    let of_source = |source| push_from::label_for(&known.model.versions, source, &artefact.sha256, settings);
+    let pushed = known.pushed(candidate, args.label.as_deref()).map(|version| version.label.clone());
+    let label = pushed.or_else(|| args.label.clone()).or_else(|| copy.source.as_ref().map(of_source));
+    label.unwrap_or_else(|| inspected.next_label.clone())
+}
+
 /// Returns the label of the version once it is ready.
 async fn push(
     server: &str,
@@ -225,17 +292,11 @@ async fn push(
     candidate: &Candidate,
 ) -> Result<String, CliError> {
     let (mut client, Candidate { artefact, settings, copy, .. }) = (admin(server).await?, candidate);
-    let label = match known.pushed(candidate, args.label.as_deref()) {
-        Some(version) => version.label.clone(),
-        None => {
-            let of_source =
-                |source| push_from::label_for(&known.model.versions, source, &artefact.sha256, settings);
-            let label =
-                args.label.clone().or_else(|| copy.source.as_ref().map(of_source)).unwrap_or_default();
-            let uploaded = model::upload(&mut client, &args.model, &label, *settings, artefact).await;
-            uploaded.map_err(|error| copy.name_source(error))?.label
-        }
-    };
+    let mut label = label_for(args, known, candidate);
+    if known.pushed(candidate, args.label.as_deref()).is_none() {
+        let uploaded = model::upload(&mut client, &args.model, &label, *settings, artefact).await;
+        label = uploaded.map_err(|error| copy.name_source(error))?.label;
+    }
     model::print_ready(&wait_until_ready(&mut client, &args.model, &label, args.load_timeout).await?)?;
     Ok(label)
 }

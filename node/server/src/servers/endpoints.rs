@@ -77,6 +77,7 @@ const METHODS: &[(&str, Role, &[&str])] = &[
         Deployer,
         &[
             "PushVersion",
+            "InspectVersion",
             "PullVersion",
             "DeleteModel",
             "DeleteVersion",
@@ -125,7 +126,8 @@ const METHODS: &[(&str, Role, &[&str])] = &[
 ];
 
 /// Methods whose clients may send any number of messages.
-const TAKE_STREAMS: [&str; 4] = ["ModelStreamInfer", "PushVersion", "RecordStream", "ServerReflectionInfo"];
+const TAKE_STREAMS: [&str; 5] =
+    ["InspectVersion", "ModelStreamInfer", "PushVersion", "RecordStream", "ServerReflectionInfo"];
 
 /// The gRPC method for predictions.
 const GRPC_INFER: &str = "ModelInfer";

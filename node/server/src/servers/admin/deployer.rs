@@ -12,6 +12,9 @@ use futures::future::{BoxFuture, FutureExt};
 use sha2::{Digest, Sha256};
 use starling_api::model_sources;
 use starling_api::rollout_wire::spec_to_wire;
+use starling_api::version_settings::facts::{
+    CATEGORIES, COLUMNS, categories_are_needed, feature_names, keep_names,
+};
 use starling_api::version_settings::{LiveOptions, from_stored};
 use starling_control::automations::{Deploy, NewVersion, PushOutcome, StepError};
 use starling_control::manifest::rollout::VersionChoice;
@@ -30,7 +33,7 @@ use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status};
 
-use super::{AdminService, Caller, push, pushed_kind};
+use super::{AdminService, Caller, inspect, push, pushed_kind};
 use crate::servers::Node;
 use crate::servers::auth_context::AuthContext;
 use crate::servers::code_permission::CodeForbidden;
@@ -77,10 +80,14 @@ impl Deploy for Deployer {
             let state = running.consensus.applied().state;
             let live =
                 state.models.get(version.model.as_str()).and_then(|model| state.favoured_version(model));
-            let options = match &live {
-                Some(live) => options_of(live, &running.artefacts, timeout).await?,
-                None => None,
-            };
+            let code = if version.code { Ok(()) } else { Err(CodeForbidden::OfAutomation) };
+            let caller = AdminService::new(node.clone()).caller(&request_by(by, ())).map_err(step_error)?;
+            let (caller, mut options) = (Caller { timeout, code, ..caller }, None);
+            if let Some(live) = &live
+                && let Some(all) = options_of(live, &running.artefacts, timeout).await?
+            {
+                options = Box::pin(confirmed(&node, &caller, live, all, &version)).await?;
+            }
             let (files, scratch) = (version.files.to_owned(), version.scratch.to_owned());
             let package = tokio::task::spawn_blocking(move || pack(&files, &scratch, options.as_ref())).await;
             let package = package.map_err(StepError::permanent)??;
@@ -111,7 +118,6 @@ impl Deploy for Deployer {
             if let Some(existing) = versions.iter().find(|one| one.label.as_str() == label) {
                 return Ok(PushOutcome { label, ordinal: Some(existing.ordinal) });
             }
-            let code = if version.code { Ok(()) } else { Err(CodeForbidden::OfAutomation) };
             if let Some(kind) = &package.kind {
                 pushed_kind::check(kind, &settings, code, FEATURE_LEVEL_SUPPORTED).map_err(step_error)?;
             }
@@ -129,9 +135,7 @@ impl Deploy for Deployer {
             };
             let (sender, receiver) = mpsc::channel(CHUNKS_WAITING_MAX);
             tokio::task::spawn_blocking(move || send(&package, header, &sender));
-            let caller = AdminService::new(node.clone()).caller(&request_by(by, ())).map_err(step_error)?;
-            let pushed =
-                push::push(node.clone(), Caller { timeout, code, ..caller }, ReceiverStream::new(receiver));
+            let pushed = push::push(node.clone(), caller, ReceiverStream::new(receiver));
             let late = |_| Status::deadline_exceeded(format!("it was not pushed within {timeout:?}"));
             match tokio::time::timeout(timeout, pushed).await.map_err(late).flatten() {
                 Ok(pushed) => {
@@ -198,6 +202,49 @@ async fn options_of(
             false => Ok(None),
         });
     read.await.map_err(io::Error::other).flatten().map_err(|error| unreadable(error.to_string()))
+}
+
+/// The options without the facts about the live version's file that do not hold for the new one.
+async fn confirmed(
+    node: &Node,
+    caller: &Caller,
+    live: &Version,
+    options: LiveOptions,
+    version: &NewVersion<'_>,
+) -> Result<Option<LiveOptions>, StepError> {
+    let values = options.values();
+    if !values.contains_key(CATEGORIES) && !values.contains_key(COLUMNS) {
+        return Ok(Some(options));
+    }
+    let scratch = tempfile::tempdir_in(version.scratch).map_err(StepError::permanent)?;
+    let (fetched, folder) = (version.files.to_owned(), scratch.path().to_owned());
+    let bare = tokio::task::spawn_blocking(move || {
+        let (package, file) = (pack(&fetched, &folder, None)?, folder.join("bare"));
+        write(&package, &mut File::create(&file).map_err(StepError::permanent)?)
+            .map_err(StepError::permanent)?;
+        Ok::<_, StepError>(file)
+    });
+    let bare = bare.await.map_err(StepError::permanent)??;
+    let files = inspect::read_files(bare.clone()).await.map_err(step_error)?;
+    if inspect::files_of(node, caller, live).await.map_err(step_error)?.has_model_of(&files) {
+        return Ok(Some(options));
+    }
+    if values.contains_key(CATEGORIES) && !files.options.contains_key(CATEGORIES) {
+        return Err(StepError::permanent(categories_are_needed(live.label.as_str())));
+    }
+    let options = options.without(CATEGORIES);
+    let has_its_columns = async {
+        let own = inspect::own_names(node, caller, bare, live.settings).await?;
+        if keep_names(&own, &feature_names(&live.signature), true) {
+            return Ok(true);
+        }
+        let file = inspect::local_file(node, caller, live).await?;
+        Ok::<_, Status>(inspect::own_names(node, caller, file, live.settings).await? == own)
+    };
+    match !values.contains_key(COLUMNS) || has_its_columns.await.map_err(step_error)? {
+        true => Ok(options),
+        false => Ok(options.and_then(|options| options.without(COLUMNS))),
+    }
 }
 
 /// Unpacks the fetched files if need be, adds the options, and hashes the result. Blocking.

@@ -13,6 +13,7 @@ mod events;
 mod explain;
 mod factors;
 mod fences;
+mod inspect;
 mod jobs;
 mod lists;
 mod logs;
@@ -152,6 +153,7 @@ grpc_calls! {
 
         with caller:
         fn push_version(Streaming<PushVersionRequest>) -> PushVersionResponse;
+        fn inspect_version(Streaming<PushVersionRequest>) -> InspectVersionResponse;
         fn pull_version(PullVersionRequest) -> ResponseStream<PullVersionResponse>;
         fn delete_model(DeleteModelRequest) -> WriteResponse;
         fn delete_version(DeleteVersionRequest) -> WriteResponse;
@@ -199,6 +201,15 @@ impl AdminService {
         caller.timeout = caller.timeout.max(self.node.settings.load_timeout);
         let node = self.node.clone();
         self.on_control(caller.timeout, push::push(node, caller, request)).await
+    }
+
+    async fn inspect_version(
+        &self,
+        mut caller: Caller,
+        request: Streaming<PushVersionRequest>,
+    ) -> Result<InspectVersionResponse> {
+        caller.timeout = caller.timeout.max(self.node.settings.load_timeout);
+        self.on_control(caller.timeout, inspect::inspect(self.node.clone(), caller, request)).await
     }
 
     async fn pull_version(

@@ -4,8 +4,8 @@
 //! first, because the log refuses a label that is in use.
 
 use std::fmt::Display;
-use std::io::ErrorKind;
-use std::path::Path;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
@@ -36,34 +36,49 @@ use crate::servers::node::RunningNode;
 
 /// The checked first message of the stream.
 #[derive(Debug, PartialEq, Eq)]
-struct Announcement {
-    model: ModelName,
-    label: Option<VersionLabel>,
-    settings: VersionSettings,
+pub(super) struct Announcement {
+    pub(super) model: ModelName,
+    pub(super) label: Option<VersionLabel>,
+    pub(super) settings: VersionSettings,
     digest: Option<ArtefactDigest>,
     size_bytes: u64,
     request_id: RequestId,
     origin: Option<Origin>,
 }
 
-pub(super) async fn push(
-    node: Arc<Node>,
-    caller: Caller,
+/// Receives the file of a push or an inspection.
+pub(super) async fn take_in(
+    node: &Node,
+    caller: &Caller,
     mut parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
-) -> Result<PushVersionResponse, Status> {
-    let running = node.running()?;
+) -> Result<(Announcement, Upload), Status> {
     let first = parts.try_next().await?.and_then(|message| message.part);
     let Some(Part::Header(header)) = first else {
         return Err(Status::invalid_argument("the first message of a push must be its header"));
     };
     let announced = announcement(header, node.settings.max_artefact_bytes)?;
     caller.models.check(announced.model.as_str())?;
-    let mut upload =
-        running.artefacts.upload(announced.size_bytes).await.map_err(|error| artefact_status(&error))?;
+    let mut upload = node
+        .running()?
+        .artefacts
+        .upload(announced.size_bytes)
+        .await
+        .map_err(|error| artefact_status(&error))?;
     receive(&mut upload, parts, announced.size_bytes).await?;
+    Ok((announced, upload))
+}
+
+pub(super) async fn push(
+    node: Arc<Node>,
+    caller: Caller,
+    parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
+) -> Result<PushVersionResponse, Status> {
+    let running = node.running()?;
+    let (announced, mut upload) = take_in(&node, &caller, parts).await?;
+    let file = upload.flushed_path().await.map_err(|error| artefact_status(&error))?;
     let settings = announced.settings;
     let Inspection { signature, notice, process_bytes, native_bytes } =
-        inspect(&node, running, &caller, &mut upload, settings).await?;
+        inspect(&node, &caller, file, settings, |_| Ok(())).await?;
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
         let label = announced.label.as_ref().map(ToString::to_string);
@@ -230,24 +245,26 @@ async fn receive(
     Ok(())
 }
 
-/// Reads the file or bundle with its engine. Returns its signature, or the reason why it is refused.
-async fn inspect(
+/// Reads the file or bundle with its engine. Returns its signature, or the reason why it is refused. `prepare` may change
+/// the folder into which a bundle was unpacked.
+pub(super) async fn inspect(
     node: &Node,
-    running: &RunningNode,
     caller: &Caller,
-    upload: &mut Upload,
+    file: PathBuf,
     settings: VersionSettings,
+    prepare: fn(&Path) -> io::Result<()>,
 ) -> Result<Inspection, Status> {
-    let file = upload.flushed_path().await.map_err(|error| artefact_status(&error))?;
+    let running = node.running()?;
     let artefacts = running.artefacts.clone();
     // The cluster's own level follows a moment after a node has started.
     let levels = |state: &State| state.members.iter().map(|member| member.max_feature_level).min();
     let readable = levels(&running.consensus.applied().state).unwrap_or_default();
     let (onnx, code) = (node.onnx.clone().for_cluster_at(readable), caller.code);
     let check = move |kind: &ModelKind| pushed_kind::check(kind, &settings, code, readable);
-    let inspected =
-        tokio::task::spawn_blocking(move || inspect_unpacked(&onnx, &artefacts, &file, &settings, check))
-            .await;
+    let inspected = tokio::task::spawn_blocking(move || {
+        inspect_unpacked(&onnx, &artefacts, &file, &settings, check, prepare)
+    })
+    .await;
     match inspected {
         Ok(Ok(inspection)) => readable_at(readable, inspection),
         Ok(Err(refused)) => Err(refused),
@@ -282,6 +299,7 @@ fn inspect_unpacked(
     file: &Path,
     settings: &VersionSettings,
     check: impl Fn(&ModelKind) -> Result<(), Status>,
+    prepare: fn(&Path) -> io::Result<()>,
 ) -> Result<Inspection, Status> {
     let refused =
         |reason: &dyn Display| Status::invalid_argument(format!("not a model that can be served: {reason}"));
@@ -301,6 +319,7 @@ fn inspect_unpacked(
         }
     })?;
     bundle::unpack(file, scratch.path()).map_err(|error| refused(&error))?;
+    prepare(scratch.path()).map_err(|error| Status::internal(error.to_string()))?;
     read(scratch.path())
 }
 

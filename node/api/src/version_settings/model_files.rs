@@ -12,16 +12,18 @@ use starling_engine::bundle::{GOLDEN_FOLDER, OPTIONS_FILE, is_bundle};
 
 const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
-#[derive(Debug, Default, PartialEq)]
-pub(super) struct ModelFiles {
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ModelFiles {
     /// The SHA-256 of each file by its name. The name is empty if there is only one, because it then has no meaning.
     digests: BTreeMap<String, Vec<u8>>,
-    pub(super) options: Map<String, Value>,
+    pub options: Map<String, Value>,
+    /// The SHA-256 of example rows whose file has types. Those decide the precision, which no signature shows.
+    typed_sample: Option<Vec<u8>>,
 }
 
 impl ModelFiles {
     /// Also returns the name of the file with example rows, which is copied into `samples`. Blocking.
-    pub(super) fn read(artefact: &Path, samples: Option<&Path>) -> io::Result<(Self, Option<String>)> {
+    pub fn read(artefact: &Path, samples: Option<&Path>) -> io::Result<(Self, Option<String>)> {
         let (mut files, mut sample) = (Self::default(), None);
         if !is_bundle(artefact).map_err(io::Error::other)? {
             files.digests.insert(String::new(), digest(File::open(artefact)?)?);
@@ -33,10 +35,15 @@ impl ModelFiles {
             if name == OPTIONS_FILE {
                 let text = io::read_to_string(member.take(OPTIONS_BYTES_MAX))?;
                 files.options = serde_json::from_str(text.trim_start_matches('\u{feff}'))?;
-            } else if name == "sample.json" || SAMPLE_TABLES.contains(&name.as_str()) {
-                if let Some(folder) = samples {
-                    io::copy(&mut member, &mut File::create(folder.join(&name))?)?;
+            } else if is_sample(&name) {
+                let has_types =
+                    [".parquet", ".arrow", ".feather"].iter().any(|ending| name.ends_with(ending));
+                if let Some(copy) = samples.map(|folder| folder.join(&name)) {
+                    io::copy(&mut member, &mut File::create(&copy)?)?;
+                    files.typed_sample = has_types.then(|| digest(File::open(copy)?)).transpose()?;
                     sample = Some(name);
+                } else {
+                    files.typed_sample = has_types.then(|| digest(member)).transpose()?;
                 }
             } else if member.header().entry_type().is_file() && !Path::new(&name).starts_with(GOLDEN_FOLDER) {
                 files.digests.insert(name, digest(member)?);
@@ -47,6 +54,15 @@ impl ModelFiles {
         }
         Ok((files, sample))
     }
+
+    /// Whether both have the same model, whatever their options and samples.
+    pub fn has_model_of(&self, other: &Self) -> bool {
+        self.digests == other.digests
+    }
+}
+
+pub fn is_sample(name: &str) -> bool {
+    name == "sample.json" || SAMPLE_TABLES.contains(&name)
 }
 
 fn digest(mut file: impl Read) -> io::Result<Vec<u8>> {
