@@ -25,7 +25,12 @@ pub async fn dry_run(server: &str, manifests: &[RolloutManifest], again: bool) -
     let mut client = rollouts(server).await?;
     for manifest in manifests {
         let name = manifest.name.to_string();
-        let request = DryRunRolloutRequest { name: name.clone(), spec: Some(spec(manifest)), again };
+        let request = DryRunRolloutRequest {
+            name: name.clone(),
+            spec: Some(spec(manifest)),
+            again,
+            signature: String::new(),
+        };
         let answer = client.dry_run_rollout(request).await?.into_inner();
         if answer.changes_nothing {
             let known = known(&mut client, &name).await?.unwrap_or_default();
@@ -147,7 +152,7 @@ async fn begins(
     again: bool,
 ) -> Result<bool, CliError> {
     let name = manifest.name.to_string();
-    let request = DryRunRolloutRequest { name, spec: Some(spec(manifest)), again };
+    let request = DryRunRolloutRequest { name, spec: Some(spec(manifest)), again, signature: String::new() };
     Ok(!client.dry_run_rollout(request).await?.into_inner().changes_nothing)
 }
 

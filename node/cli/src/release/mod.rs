@@ -12,11 +12,10 @@ use starling_api::client::connection::{admin, new_request_id, rollouts};
 use starling_api::rollout_text::{candidate_of, outcome_name};
 use starling_api::standing;
 use starling_api::version_settings::VersionSpec;
-use starling_control::automations::Template;
 use starling_control::release::{ReleaseStep, Situation, next_step, rollout_name};
 use starling_domain::models::TrafficLoss;
 use starling_proto::admin::{
-    ListRolloutsRequest, Model, Rollout, RolloutEnding, StartRolloutRequest, Version,
+    DryRunRolloutRequest, ListRolloutsRequest, Model, Rollout, RolloutEnding, StartRolloutRequest, Version,
 };
 use tonic::{Code, Status};
 
@@ -207,8 +206,9 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Option<String>, CliEr
         |version: &Version| Some((version.label.clone(), known.last_rollout_of(&version.label)?));
     let last = known.same(&candidate).filter_map(of_version).max_by_key(|(_, last)| last.started_at_index);
     let (label, last) = last.map_or((NEW.to_owned(), None), |(label, last)| (label, Some(last)));
-    let plan =
-        ReleasePlan::new(&template, args, &live.label, if label == live.label { NEW } else { &label })?;
+    let new_inputs = plan::new_inputs(server, args, &live.label).await?;
+    let plan_for = |to: &str| ReleasePlan::new(&template, model, &new_inputs, (&live.label, to));
+    let plan = plan_for(if label == live.label { NEW } else { &label })?;
     // A shadow that has completed leaves the traffic as it was.
     let has_completed =
         |last: &Rollout| last.ending() == RolloutEnding::Completed && last.spec == Some(plan.to_wire());
@@ -240,12 +240,18 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Option<String>, CliEr
             let mut lines = plan.lines();
             lines.extend(rollout::label_advice(server, &plan.to_wire()).await?);
             lines.extend((!candidate.inherited.is_empty()).then(|| format!("from {}: {}", live.label, candidate.inherited.join(", "))));
+            lines.extend(unloaded_line(&known, &candidate, &live.label));
             output::print_done(&lines.join("\n"))?;
+            let mut warned = String::new();
+            if !candidate.inspected.signature.is_empty() {
+                let label = label_for(args, &known, &candidate);
+                warned = check(server, &rollout_name(model, &label), &plan_for(&label)?, &candidate).await?;
+            }
             if args.dry_run {
                 return Ok(None);
             }
             let label = push(server, args, &known, &candidate).await?;
-            start(server, args, &template, &live.label, &label).await.map(Some)
+            start(server, rollout_name(model, &label), &plan_for(&label)?, &warned).await.map(Some)
         }
     }
 }
@@ -301,18 +307,55 @@ async fn push(
     Ok(label)
 }
 
-async fn start(
+/// Names the loaded versions that a promotion makes outdated.
+fn unloaded_line(known: &Known, candidate: &Candidate, live: &str) -> Option<String> {
+    let versions = known
+        .model
+        .versions
+        .iter()
+        .filter(|it| !it.standing.is_empty() && !it.loaded_on.is_empty() && !candidate.is(it));
+    let labels = Vec::from_iter(versions.map(|version| version.label.as_str()));
+    (!labels.is_empty()).then(|| {
+        format!(
+            "after the promotion: {live} stays loaded for a rollback, and {} only on request",
+            labels.join(", ")
+        )
+    })
+}
+
+/// Has the node make the checks of the start, before anything is pushed. Returns the warnings that it has printed.
+async fn check(
     server: &str,
-    args: &ReleaseArgs,
-    template: &Template,
-    from: &str,
-    to: &str,
+    name: &str,
+    plan: &ReleasePlan,
+    candidate: &Candidate,
 ) -> Result<String, CliError> {
-    let (name, spec) =
-        (rollout_name(&args.model, to), Some(ReleasePlan::new(template, args, from, to)?.to_wire()));
+    let signature = candidate.inspected.signature.clone();
+    let request =
+        DryRunRolloutRequest { name: name.to_owned(), spec: Some(plan.to_wire()), again: true, signature };
+    let checked = rollouts(server).await?.dry_run_rollout(request).await.map_err(|status| {
+        if !candidate.lacks_sample || status.code() != Code::InvalidArgument {
+            return status;
+        }
+        let advice =
+            "the example rows of the live version do not fit the model, so give it its own with --sample";
+        Status::invalid_argument(format!("{}. Also, {advice}", status.message()))
+    });
+    let notice = checked?.into_inner().notice;
+    if !notice.is_empty() {
+        output::remark(&format!("warning: rollout {name}: {notice}"));
+    }
+    Ok(notice)
+}
+
+async fn start(server: &str, name: String, plan: &ReleasePlan, warned: &str) -> Result<String, CliError> {
+    let spec = Some(plan.to_wire());
     // Without `again`, a rollout of this name that has ended would make the start do nothing.
     let request = StartRolloutRequest { name: name.clone(), spec, again: true, request_id: new_request_id() };
-    rollout::warn_of(&name, &rollouts(server).await?.start_rollout(request).await?.into_inner());
+    let started = rollouts(server).await?.start_rollout(request).await?.into_inner();
+    if !warned.contains(&started.notice) {
+        rollout::warn_of(&name, &started);
+    }
     output::print_done(&format!("rollout {name} has started"))?;
     Ok(name)
 }

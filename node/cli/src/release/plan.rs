@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::path::Path;
 
 use serde_json::Value;
+use starling_api::client::connection;
 use starling_api::rollout_text;
 use starling_api::rollout_wire::{gate_to_wire, spec_to_wire};
 use starling_control::automations::Template;
@@ -11,7 +12,8 @@ use starling_control::manifest::rollout::VersionChoice;
 use starling_control::resources::Kind;
 use starling_domain::rollouts::{RolloutSpec, Stage, StageKind};
 use starling_domain::{Ordinal, VersionRef};
-use starling_proto::admin::{self, GetResourceRequest};
+use starling_proto::admin::{self, GetResourceRequest, RequestSchemaRequest};
+use starling_serving::request_schema::{Presence, RequestSchema};
 
 use super::super::resource::resources;
 use super::super::{CliError, apply, duration};
@@ -41,17 +43,38 @@ pub(super) async fn template(server: &str, named: Option<&str>) -> Result<Templa
     serde_json::from_value(document["spec"].take()).map_err(local)
 }
 
+/// `--new-inputs` without those that the live version requires already, so that a pipeline may keep the flag.
+pub(super) async fn new_inputs(
+    server: &str,
+    args: &ReleaseArgs,
+    live: &str,
+) -> Result<Vec<String>, CliError> {
+    if args.new_inputs.is_empty() {
+        return Ok(Vec::new());
+    }
+    let request = RequestSchemaRequest { model: args.model.clone(), version: live.to_owned() };
+    let schema = RequestSchema::from_wire(
+        connection::admin(server).await?.request_schema(request).await?.into_inner(),
+    );
+    let is_required = |name: &str| {
+        schema
+            .field(name)
+            .is_some_and(|it| it.is_used && (it.presence == Presence::Required || it.looked_up.is_some()))
+    };
+    Ok(args.new_inputs.iter().filter(|name| !is_required(name)).cloned().collect())
+}
+
 impl ReleasePlan {
     pub(super) fn new(
         template: &Template,
-        args: &ReleaseArgs,
-        from: &str,
-        to: &str,
+        model: &str,
+        new_inputs: &[String],
+        (from, to): (&str, &str),
     ) -> Result<Self, CliError> {
-        let (model, to) = (args.model.parse().map_err(local)?, to.parse().map_err(local)?);
+        let (model, to) = (model.parse().map_err(local)?, to.parse().map_err(local)?);
         let plan = template.plan(&model, &to).map_err(|error| local(format!("the template: {error}")))?;
         let from = Some(from.parse::<VersionRef>().map_err(local)?);
-        Ok(Self(RolloutSpec { from, new_inputs: args.new_inputs.clone(), ..plan }))
+        Ok(Self(RolloutSpec { from, new_inputs: new_inputs.to_vec(), ..plan }))
     }
 
     pub(super) fn to_wire(&self) -> admin::RolloutSpec {

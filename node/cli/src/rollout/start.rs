@@ -57,7 +57,8 @@ async fn start_known(server: &str, name: String, dry_run: bool) -> Result<(), Cl
     let request = GetRolloutRequest { name: name.clone(), stale: false };
     let spec = client.get_rollout(request).await?.into_inner().spec;
     if dry_run {
-        let request = DryRunRolloutRequest { name: name.clone(), spec, again: true };
+        let request =
+            DryRunRolloutRequest { name: name.clone(), spec, again: true, signature: String::new() };
         let answer = client.dry_run_rollout(request).await?.into_inner();
         return output::print_line(&dry_run_lines(&name, &answer).join("\n"));
     }

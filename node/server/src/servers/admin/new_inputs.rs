@@ -21,7 +21,7 @@ const NAMED_MAX: usize = 8;
 pub(super) struct CallerChanges<'a> {
     version: &'a Version,
     /// New required inputs that callers must send.
-    sent: Vec<String>,
+    pub(super) sent: Vec<String>,
     /// New required inputs that lookups provide.
     looked_up: Vec<String>,
     /// The keys for those lookups.

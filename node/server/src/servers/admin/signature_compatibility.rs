@@ -144,7 +144,7 @@ pub(super) fn with_rollout_warning(notice: String, state: &State, command: &Comm
     joined(notice, embedding_mix::warning(named.filter_map(|named| Some(&**model.version(named)?))))
 }
 
-fn joined(notice: String, warning: Option<String>) -> String {
+pub(super) fn joined(notice: String, warning: Option<String>) -> String {
     match warning {
         Some(warning) if notice.is_empty() => warning,
         Some(warning) => format!("{notice}; {warning}"),

@@ -1,6 +1,7 @@
 //! The service `Rollouts`. Writes become commands of the log. The leader answers questions about counts and
 //! gates.
 
+mod before_push;
 mod commands;
 mod from_leader;
 mod gate_history;
@@ -200,8 +201,12 @@ impl AdminService {
     ) -> Result<DryRunRolloutResponse> {
         let node = self.node.clone();
         self.on_control(caller.timeout, async move {
+            if !request.signature.is_empty() {
+                let notice = before_push::check(&node, &caller, &request).await?;
+                return Ok(DryRunRolloutResponse { notice, ..DryRunRolloutResponse::default() });
+            }
             // Makes the checks of a start on this node, because a leader of an earlier release may lack them.
-            let DryRunRolloutRequest { name, spec, again } = request.clone();
+            let DryRunRolloutRequest { name, spec, again, .. } = request.clone();
             let start = StartRolloutRequest { name, spec, again, request_id: String::new() };
             let AdminWrite { command, .. } = commands::start(&node, &caller, start).await?;
             let running = node.running()?;

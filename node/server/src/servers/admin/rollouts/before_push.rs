@@ -1,0 +1,116 @@
+//! Makes the checks of a rollout's start for a version that `starling release` has only inspected, in a copy of the state.
+
+use starling_api::signature_diff::differences;
+use starling_control::record::drift_reference::DriftReference;
+use starling_domain::models::VersionSettings;
+use starling_domain::rollouts::{NUMBER_TYPES_SINCE, difference_at};
+use starling_domain::{
+    Command, Model, ModelCommand, ModelName, Phase, RolloutCommand, Signature, State, Version, VersionLabel,
+    VersionRef,
+};
+use starling_proto::admin::DryRunRolloutRequest;
+use starling_serving::request_schema::RequestSchema;
+use tonic::Status;
+
+use super::super::new_inputs::{self, CallerChanges};
+use super::super::recall::try_out;
+use super::super::signature_compatibility::{joined, with_rollout_warning};
+use super::{Caller, commands, invalid, lists};
+use crate::servers::Node;
+use crate::servers::errors::propose_status;
+
+/// Returns the warnings of the start.
+pub(super) async fn check(
+    node: &Node,
+    caller: &Caller,
+    request: &DryRunRolloutRequest,
+) -> Result<String, Status> {
+    let (running, sent) = (node.running()?, request.spec.clone().unwrap_or_default());
+    caller.models.check(&sent.model)?;
+    let mut state = State::clone(&lists::state(running, false, caller.timeout).await?.state);
+    let label: VersionLabel =
+        starling_api::rollout_text::candidate_of(&sent).unwrap_or_default().parse().map_err(invalid)?;
+    let signature = serde_json::from_str(&request.signature).map_err(invalid)?;
+    make_ready(&mut state, &sent.model.parse().map_err(invalid)?, &label, signature)?;
+    let mut drift = None;
+    if let Some(model) = state.models.get(&sent.model)
+        && let Some(live) = model.version(&sent.from.parse().map_err(invalid)?)
+        && let Some(new) = model.version(&VersionRef::Label(label))
+    {
+        check_callers(&state, model, (live, new), &sent.new_inputs)?;
+        let has_reference = |version| DriftReference::of_version(&state, model, version).is_some();
+        drift = (has_reference(live) && !has_reference(new)).then(|| {
+            format!(
+                "{} has a drift reference and {} has none; once it is live, set one with `starling drift {} --reference FILE`",
+                live.label, new.label, model.name
+            )
+        });
+    }
+    let (name, spec) = commands::resolved_by(&state, &request.name, Some(&sent), request.again)?;
+    let start = Command::Rollout(RolloutCommand::Start { name, spec: Box::new(spec), again: request.again });
+    let checked = new_inputs::check_rollout(running, &state, &start, caller.timeout).await;
+    checked.map_err(|status| {
+        Status::new(status.code(), status.message().replace("spec.newInputs", "--new-inputs"))
+    })?;
+    let notice = with_rollout_warning(String::new(), &state, &start);
+    try_out(&mut state, &start).map_err(|rejection| propose_status(&rejection.into()))?;
+    Ok(joined(notice, drift))
+}
+
+/// Registers the version unless an earlier run has pushed it.
+fn make_ready(
+    state: &mut State,
+    model: &ModelName,
+    label: &VersionLabel,
+    signature: Signature,
+) -> Result<(), Status> {
+    let version = VersionRef::Label(label.clone());
+    let find = |state: &State| state.models.get(model.as_str())?.version(&version).cloned();
+    let apply = |state: &mut State, command| {
+        try_out(state, &Command::Model(command)).map_err(|rejection| propose_status(&rejection.into()))
+    };
+    match find(state).map(|known| known.phase.clone()) {
+        Some(Phase::Failed(_)) => {
+            apply(state, ModelCommand::DeleteVersion { model: model.clone(), version: version.clone() })?
+        }
+        Some(Phase::Retired) => {
+            apply(state, ModelCommand::Recall { model: model.clone(), version: version.clone() })?
+        }
+        _ => {}
+    }
+    if find(state).is_none_or(|known| known.signature != signature) {
+        let (model, label, settings) = (model.clone(), Some(label.clone()), VersionSettings::default());
+        let digest = "0".repeat(64).parse().map_err(invalid)?;
+        apply(
+            state,
+            ModelCommand::RegisterVersion { model, label, digest, size_bytes: 1, signature, settings },
+        )?;
+    }
+    let ordinal = find(state).map(|known| known.ordinal);
+    ordinal.map_or(Ok(()), |ordinal| apply(state, ModelCommand::MarkReady { model: model.clone(), ordinal }))
+}
+
+/// The start makes these checks too, but its advice is for manifests.
+fn check_callers(
+    state: &State,
+    model: &Model,
+    (live, new): (&Version, &Version),
+    named: &[String],
+) -> Result<(), Status> {
+    if difference_at(NUMBER_TYPES_SINCE)(&live.signature, &new.signature).is_some() {
+        return Err(Status::invalid_argument(format!(
+            "the model cannot answer the requests of '{}': {}; save it with the same inputs and outputs, or release it under another name",
+            live.label,
+            differences(&live.signature, &new.signature)
+        )));
+    }
+    let changes = CallerChanges::between(&RequestSchema::of(state, model, None), live, new);
+    if changes.sent.iter().any(|name| !named.contains(name)) {
+        return Err(Status::invalid_argument(format!(
+            "the model needs inputs that '{}' does not; have the callers send them, and add `--new-inputs {}`",
+            live.label,
+            changes.sent.join(",")
+        )));
+    }
+    Ok(())
+}
