@@ -13,8 +13,10 @@ from pathlib import Path
 from unittest import mock
 
 import joblib
+import lightgbm
 import numpy
 import pandas
+import xgboost
 from onnx_file import identity
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression
@@ -125,6 +127,109 @@ class Command(ReleaseTest):
     def apply(self, spec):
         manifest = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": "m"}, "spec": spec}
         return self.node.attempt("apply", "-f", "-", text=json.dumps(manifest))
+
+
+class EveryWeek(ReleaseTest):
+    def setUp(self):
+        super().setUp()
+        self.node = self.start()
+        self.node.apply(
+            "Template", "quick", {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "interval": "200ms"}
+        )
+        random = numpy.random.default_rng(113)
+        self.rows = pandas.DataFrame(random.integers(0, 60, (300, 3)), columns=["age", "calls", "tenure"])
+        self.churned = (self.rows.calls - self.rows.tenure + 9 * random.logistic(size=300) > 0).astype(int)
+
+    def pickle(self, name, estimator, columns=("age", "calls")):
+        joblib.dump(estimator.fit(self.rows[list(columns)], self.churned), self.folder / name)
+        return self.folder / name
+
+    def predict(self, model, row, version=""):
+        status, headers, body = self.node.post(f"/v1/models/{model}{version and '/versions/' + version}:predict", row)
+        self.assertEqual(status, 200, body)
+        return json.loads(body), headers["x-starling-version"]
+
+    def promote(self, model, *words, row):
+        self.assert_ends(self.node.attempt("release", model, *words, "--template", "quick"), 0, "has started")
+        has_ended = lambda: self.predict(model, row) and " running " not in self.node.run("get", "rollouts")
+        eventually("the rollout ends", has_ended, LIMIT_SECONDS)
+
+    def test_a_dozen_releases_keep_decisions_and_leave_nothing_behind(self):
+        row, node = {"age": 40, "calls": 3}, self.node
+        files = [self.pickle(f"week{week}.joblib", LogisticRegression(C=1e-4 * (week + 1))) for week in range(12)]
+        trees = xgboost.XGBClassifier(n_estimators=3, n_jobs=1)
+        files[8] = self.pickle("trees.joblib", trees)
+        manifest = {"versions": {"v1": {"artifact": files[0], "engine": "python"}}, "route": {"v1": 100}}
+        node.apply("Model", "m", manifest)
+        loaded = lambda: [version["label"] for version in self.versions(node) if version.get("loaded_on")]
+        for week, file in enumerate(files[1:], start=2):
+            self.promote("m", file, row=row)
+            answer, version = self.predict("m", row)
+            self.assertEqual(version, f"v{week}")
+            expected = joblib.load(file).predict_proba(pandas.DataFrame([row]))[0]
+            numpy.testing.assert_allclose(answer["probabilities"], expected, rtol=1e-6)
+            if week == 5:
+                # v2 has been unloaded.
+                eventually("it is unloaded", lambda: "v2" not in loaded(), LIMIT_SECONDS)
+                node.run("route", "set", "m", "v2=100")
+                self.assertIn("v2", loaded())
+                for flags in [(), ("--label", "other", "--max-queue", "5")]:
+                    self.assert_ends(node.attempt("release", "m", file, *flags), 7, "v5, and it was taken back")
+                self.promote("m", file, "--again", row=row)
+            if week in (3, 10):
+                node.apply("Model", "m", manifest | {"capture": {}})
+                self.assertEqual(self.predict("m", row)[1], f"v{week}")
+        eventually("only two versions are loaded", lambda: loaded() == ["v11", "v12"], LIMIT_SECONDS)
+        self.assertEqual(len(self.versions(node)), 12)
+        children = Path(f"/proc/{node.process.pid}/task").glob("*/children")
+        self.assertLessEqual(sum(len(file.read_text().split()) for file in children), 2 + os.cpu_count() * 2)
+        self.assertEqual(self.predict("m", row, "v1")[1], "v1")
+        node.apply("Model", "m", manifest | {"route": {"v11": 100}})
+        self.assertEqual(self.predict("m", row)[1], "v11")
+
+    def test_facts_about_the_old_file_are_not_inherited_blindly(self):
+        node, trees = self.node, functools.partial(lightgbm.LGBMClassifier, n_estimators=3, verbose=-1, n_jobs=1)
+        self.rows[["age", "calls"]][:5].to_csv(self.folder / "sample.csv", index=False)
+        node.run("release", "m", self.pickle("old.joblib", trees()), "--sample", self.folder / "sample.csv")
+        other = self.pickle("other.joblib", trees(), ["age", "tenure"])
+        for flags in [("--dry-run",), ()]:
+            self.assert_ends(node.attempt("release", "m", other, *flags), 2, "--new-inputs tenure", "--sample")
+        self.assertEqual(len(self.versions(node)), 1)
+        same = self.pickle("same.joblib", trees(num_leaves=3), ["calls", "age"])
+        self.assert_ends(node.attempt("release", "m", same, "--new-inputs", "age", "--dry-run"), 0, "the example rows")
+
+        for name, prices in [("old.json", [1, 10, 100]), ("new.json", [10, 100])]:
+            codes = numpy.arange(len(prices)).repeat(50)
+            rows = xgboost.DMatrix(
+                codes[:, None],
+                numpy.array(prices)[codes],
+                feature_names=["plan"],
+                feature_types=["c"],
+                enable_categorical=True,
+            )
+            xgboost.train({"eta": 1, "nthread": 1}, rows, 10).save_model(self.folder / name)
+        node.run("release", "price", self.folder / "old.json", "--categories", "plan=basic,free,paid")
+        self.assert_ends(node.attempt("release", "price", self.folder / "old.json"), 0, "is this model already")
+        self.assert_ends(node.attempt("release", "price", self.folder / "new.json"), 5, "--categories")
+        self.promote("price", self.folder / "new.json", "--categories", "plan=free,paid", row={"plan": "free"})
+        self.assertAlmostEqual(numpy.ravel(self.predict("price", {"plan": "free"})[0]["output"])[0], 10, places=2)
+
+    def test_two_runs_at_once_make_one_version_and_an_input_may_widen(self):
+        def model(kind):
+            (self.folder / f"{kind}.onnx").write_bytes(identity([("x", "score", kind, [-1])]))
+            return self.folder / f"{kind}.onnx"
+
+        self.node.apply("Template", "held", HELD)
+        self.node.run("release", "m", model("FP32"))
+        command = [BINARY, "--server", self.node.server, "release", "m", model("FP64"), "--template", "held"]
+        runs = [subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) for _ in range(3)]
+        self.assertEqual([(run.communicate()[0], run.returncode)[1] for run in runs], [0] * 3)
+        self.assertEqual([version["label"] for version in self.versions(self.node)], ["v1", "v2"])
+        answers = {version: answer["score"] for answer, version in (self.predict("m", {"x": 0.1}) for _ in range(60))}
+        self.assertEqual((numpy.float32(answers["v1"]), answers["v2"]), (numpy.float32(0.1), 0.1))
+        for datatype, expected in [("FP32", 200), ("FP64", 200), ("INT64", 400)]:
+            request = {"inputs": [{"name": "x", "datatype": datatype, "shape": [1], "data": [1]}]}
+            self.assertEqual({self.node.post("/v2/models/m/infer", request)[0] for _ in range(20)}, {expected})
 
 
 class QualityGate(ReleaseTest):
