@@ -13,7 +13,7 @@ from sklearn.decomposition import PCA
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import MaxAbsScaler, MinMaxScaler, OneHotEncoder, RobustScaler, StandardScaler
+from sklearn.preprocessing import MaxAbsScaler, MinMaxScaler, Normalizer, OneHotEncoder, RobustScaler, StandardScaler
 from training_cases import HAS_GAP, SINGLE, TARGET, WIDE, TrainingTest
 
 from node import Node
@@ -78,6 +78,9 @@ class TrainingTypes(TrainingTest):
     def test_the_push_warns_if_only_the_precision_is_unknown(self):
         said = self.pushed(self.saved(boosted(StandardScaler()).fit(SINGLE[["age", "visits"]], TARGET)))
         self.assertRegex(said, "whether 'age', 'visits' had float32 or float64 in training.* a sample in Parquet")
+        table = SINGLE[["age", "visits"]].assign(latitude=(52.5 + SINGLE.age.round() / 100).astype("float32"))
+        for step, columns in [(StandardScaler(), ["latitude"]), (Normalizer(), ["latitude", "visits"])]:
+            self.assertIn("had float32 or float64", self.pushed(self.saved(boosted(step).fit(table[columns], TARGET))))
 
     def test_a_null_is_the_missing_value_of_the_training_table(self):
         def objects(values, missing):

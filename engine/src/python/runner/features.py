@@ -28,6 +28,8 @@ class Reading:
     is_whole: bool = False
     # Whether the step only fills gaps, scales or adds up its columns.
     is_linear: bool = False
+    # Whether it computes values from several columns, and stores nothing that shows their type.
+    mixes_columns: bool = False
 
 
 @dataclass(frozen=True)

@@ -81,7 +81,7 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         trial = Trial([base.predict, *base.scores.values()], sample, samples.read(lambda *_: True), estimator.hints())
         trial.run(unknown)
         sample, notes, optional = trial.sample, notes + trial.warnings, optional | set(trial.optional)
-    notes += precision_trial.warnings_about(base.predict, sample, by_label)
+    notes += precision_trial.warnings_about(estimator.model, base.predict, sample, by_label)
     if any(feature.is_narrow for feature in by_label.values()):
         wide = {label: replace(feature, dtype=None) for label, feature in by_label.items()}
         base = with_output_types_of(calling(unprepared, arranged(wide)), base, sample)
@@ -130,7 +130,11 @@ def for_matrix(base: Loaded, estimator: Estimator, version: Version, sample: Any
     if by_place:
         base = with_output_types_of(base, calling(base, lambda rows: narrowed_matrix(rows, by_place)), sample)
     base = replace(
-        base, warnings=[*base.warnings, *precision_trial.warnings_about_matrix(base.predict, sample, features)]
+        base,
+        warnings=[
+            *base.warnings,
+            *precision_trial.warnings_about_matrix(estimator.model, base.predict, sample, features),
+        ],
     )
     return replace(
         base,

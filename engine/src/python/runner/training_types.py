@@ -21,6 +21,7 @@ TYPED_ATTRIBUTES = ("data_min_", "max_abs_", "center_", "lambdas_", "components_
 SMALL_TYPES = {"bool", "int8", "uint8", "int16", "uint16", "float16", "float32"}
 SCALERS = {"StandardScaler", "MinMaxScaler", "MaxAbsScaler", "RobustScaler"}
 LINEAR = {*SCALERS, "SimpleImputer", "LinearSVC", "LinearSVR"}
+MIXING = {"Normalizer", "PolynomialFeatures"}
 
 
 def reading_by(step: Any, is_whole: bool) -> Reading:
@@ -29,7 +30,7 @@ def reading_by(step: Any, is_whole: bool) -> Reading:
     fitted = vars(getattr(step, "initial_imputer_", step))
     types = [fitted.get("_fit_dtype"), *(getattr(fitted.get(name), "dtype", None) for name in TYPED_ATTRIBUTES)]
     stored = next((dtype.name for dtype in types if dtype is not None), None)
-    return Reading(stored, is_whole, is_linear(step))
+    return Reading(stored, is_whole, is_linear(step), type(step).__name__ in MIXING)
 
 
 def is_linear(step: Any) -> bool:

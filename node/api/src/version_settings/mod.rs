@@ -38,7 +38,7 @@ pub struct VersionSpec {
     /// Golden samples: JSON requests with their expected responses, run as a smoke test at every load
     #[arg(long, value_name = "FILE")]
     pub golden: Option<Vec<PathBuf>>,
-    /// Example input rows as CSV or JSON, for a Python model that has no signature
+    /// Example input rows as Parquet, CSV or JSON, for a Python model that has no signature
     #[arg(long, value_name = "FILE")]
     pub sample: Option<PathBuf>,
     /// How the model's files are interpreted

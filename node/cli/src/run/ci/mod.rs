@@ -69,7 +69,7 @@ pub struct CiArgs {
     /// repeated
     #[arg(long, value_name = "FILE")]
     golden: Vec<PathBuf>,
-    /// Example input rows as CSV or JSON, for a Python model that has no sample of its own
+    /// Example input rows as Parquet, CSV or JSON, for a Python model that has no sample of its own
     #[arg(long, value_name = "FILE")]
     sample: Option<PathBuf>,
     /// Replay the logged requests of this deployed model through its live version and the new one: churn, or
