@@ -64,7 +64,8 @@ class LatencyGate(unittest.TestCase):
         for label, slowness in [("v1", 1), ("same", 1), ("slow", 4)]:
             (folder / label).mkdir()
             (folder / label / "model.py").write_text(
-                f"import time  # {label}\nsample = {{'age': [1.5], 'id': [1]}}\nindependent_rows = True\n"
+                f"import time, pandas  # {label}\nsample = pandas.DataFrame({{'age': [1.5], 'id': [1]}})\n"
+                "independent_rows = True\n"
                 f"def predict(rows):\n    time.sleep({slowness} * (0.003 + 0.001 * len(rows)))\n    return rows['age']\n"
             )
             node.run("model", "push", "m", folder / label, "--label", label, "--max-batch", 64)

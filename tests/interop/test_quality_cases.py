@@ -395,7 +395,7 @@ class Evidence(Case):
             declare("approved", table(rows[labeled], f"by-{name}.csv"))
             for versions in [(), ("v1", "v2")]:
                 self.assertRegex(report("approved", *versions)["notes"], f"answer of version v1, .*biased: .*{name}")
-        only_positives = measure("approved", table(rows[rows["truth"] == 1], "positives.csv"), missing=0)
+        only_positives = measure("approved", table(rows[rows["truth"] == 1], "positives.csv"), missing=0, after="1ms")
         self.assertFalse(only_positives["uneven_coverage"])
 
     def test_the_confidence_in_the_winning_class_is_not_taken_for_a_probability(self):

@@ -162,12 +162,20 @@ class EveryWeek(ReleaseTest):
         manifest = {"versions": {"v1": {"artifact": files[0], "engine": "python"}}, "route": {"v1": 100}}
         node.apply("Model", "m", manifest)
         loaded = lambda: [version["label"] for version in self.versions(node) if version.get("loaded_on")]
+
+        def sizes():
+            """The resident memory of the node and of each of its processes."""
+            command = ["ps", "-o", "rss=", "--pid", str(node.process_id()), "--ppid", str(node.process_id())]
+            return list(map(int, subprocess.check_output(command).split()))
+
         for week, file in enumerate(files[1:], start=2):
             self.promote("m", file, row=row)
             answer, version = self.predict("m", row)
             self.assertEqual(version, f"v{week}")
             expected = joblib.load(file).predict_proba(pandas.DataFrame([row]))[0]
             numpy.testing.assert_allclose(answer["probabilities"], expected, rtol=1e-6)
+            if week == 2:
+                early = sizes()
             if week == 5:
                 # v2 has been unloaded.
                 eventually("it is unloaded", lambda: "v2" not in loaded(), LIMIT_SECONDS)
@@ -181,8 +189,8 @@ class EveryWeek(ReleaseTest):
                 self.assertEqual(self.predict("m", row)[1], f"v{week}")
         eventually("only two versions are loaded", lambda: loaded() == ["v11", "v12"], LIMIT_SECONDS)
         self.assertEqual(len(self.versions(node)), 12)
-        children = Path(f"/proc/{node.process.pid}/task").glob("*/children")
-        self.assertLessEqual(sum(len(file.read_text().split()) for file in children), 2 + os.cpu_count() * 2)
+        eventually("no process is left behind", lambda: len(sizes()) <= len(early), LIMIT_SECONDS)
+        self.assertLess(sum(sizes()), 1.5 * sum(early))
         self.assertEqual(self.predict("m", row, "v1")[1], "v1")
         node.apply("Model", "m", manifest | {"route": {"v11": 100}})
         self.assertEqual(self.predict("m", row)[1], "v11")
@@ -193,7 +201,7 @@ class EveryWeek(ReleaseTest):
         node.run("release", "m", self.pickle("old.joblib", trees()), "--sample", self.folder / "sample.csv")
         other = self.pickle("other.joblib", trees(), ["age", "tenure"])
         for flags in [("--dry-run",), ()]:
-            self.assert_ends(node.attempt("release", "m", other, *flags), 2, "--new-inputs tenure", "--sample")
+            self.assert_ends(node.attempt("release", "m", other, *flags), 5, "--new-inputs tenure", "--sample")
         self.assertEqual(len(self.versions(node)), 1)
         same = self.pickle("same.joblib", trees(num_leaves=3), ["calls", "age"])
         self.assert_ends(node.attempt("release", "m", same, "--new-inputs", "age", "--dry-run"), 0, "the example rows")
@@ -326,7 +334,7 @@ class QualityGate(ReleaseTest):
         labeled = {"stale": rows.customer < 5, "approved": rows.a < 0}
         logistic = "1 / (1 + np.exp(-rows['a'] - rows['b']))"
         cases = {
-            "abstains": (f"({logistic}).where(rows['c'] > -1.5)", "auc", "rolled back.*could not score"),
+            "abstains": (f"({logistic}).where(rows['c'] > -0.5)", "auc", "rolled back.*could not score"),
             "collapsed": ("rows['a'] * 0", "precision", "rolled back.*undefined for the candidate"),
             "stale": (logistic, "accuracy", "held.*only 5 predictions have a label of their own"),
             "approved": (logistic, "auc", "held.*label coverage differs"),

@@ -4,7 +4,7 @@ use starling_domain::models::TrafficLoss::{self, Refused, Replaced, TakenBack};
 use starling_domain::{Command, Event, Rejection, RouteCommand, RouteEvent, State};
 
 use crate::log::{Log, join, label, model, ppm, raise, set_route};
-use crate::plans::{abort, canary, promote_fully, roll_back, start, undo, version};
+use crate::plans::{abort, canary, promote, promote_fully, roll_back, start, undo, version};
 
 fn at_level(level: u32) -> Log {
     let mut log = Log::for_rollouts();
@@ -17,6 +17,7 @@ fn promoted(level: u32) -> Log {
     let mut log = at_level(level);
     log.accept(start("trial", canary()));
     log.accept(promote_fully("trial"));
+    log.accept(promote("trial"));
     log
 }
 
@@ -82,7 +83,8 @@ fn only_a_promotion_supersedes_a_declared_route_and_only_until_its_weights_retur
         (route_to("v3"), false),
         (route_to("v1"), false),
         (start("trial", canary()), false),
-        (promote_fully("trial"), true),
+        (promote_fully("trial"), false),
+        (promote("trial"), true),
         (route_to("v3"), true),
         (route_to("v1"), false),
     ] {

@@ -159,7 +159,9 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
     let mut client = admin(server).await?;
     let model = &args.model;
     let versions = versions(&mut client, model).await?;
-    let same = same_version(&versions, &file, &settings).map(|version| version.label.clone());
+    let same = same_version(&versions, &file, &settings)
+        .filter(|version| version.phase != "failed")
+        .map(|version| version.label.clone());
     let label = match (&args.label, &local.source) {
         (None, Some(source)) => {
             let label = push_from::label_for(&versions, source, &file.sha256, &settings);

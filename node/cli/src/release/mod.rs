@@ -205,7 +205,8 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Option<String>, CliEr
     let of_version =
         |version: &Version| Some((version.label.clone(), known.last_rollout_of(&version.label)?));
     let last = known.same(&candidate).filter_map(of_version).max_by_key(|(_, last)| last.started_at_index);
-    let (label, last) = last.map_or((NEW.to_owned(), None), |(label, last)| (label, Some(last)));
+    let (label, last) = last.unzip();
+    let label = label.unwrap_or_else(|| NEW.to_owned());
     let new_inputs = plan::new_inputs(server, args, &live.label).await?;
     let plan_for = |to: &str| ReleasePlan::new(&template, model, &new_inputs, (&live.label, to));
     let plan = plan_for(if label == live.label { NEW } else { &label })?;

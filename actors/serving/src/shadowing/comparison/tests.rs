@@ -85,6 +85,15 @@ fn exact_wants_the_same_bytes() {
 }
 
 #[test]
+fn floats_of_two_widths_are_compared_in_the_narrower_one() {
+    let live = answer(&[("a", "FP32", &[1], fp32(&[0.1]))]);
+    for (value, agrees) in [(0.1_f64, true), (0.2, false)] {
+        let shadow = answer(&[("a", "FP64", &[1], value.to_le_bytes().to_vec())]);
+        assert_eq!(compare(&live, &shadow, &others(Agreement::Exact))[0].difference.is_none(), agrees);
+    }
+}
+
+#[test]
 fn another_type_or_shape_or_set_of_outputs_never_agrees() {
     let live = answer(&[("a", "FP32", &[1], fp32(&[1.0])), ("b", "INT64", &[1], int64(&[1]))]);
     let differences = |shadow: &ModelInferResponse| -> Vec<(String, Option<String>)> {
@@ -95,9 +104,9 @@ fn another_type_or_shape_or_set_of_outputs_never_agrees() {
     let agrees = |output: &str| (output.to_owned(), None);
     let differs = |output: &str, why: &str| (output.to_owned(), Some(why.to_owned()));
     assert_eq!(
-        differences(&answer(&[("a", "FP64", &[1], vec![0; 8]), ("b", "INT64", &[1, 1], int64(&[1]))])),
+        differences(&answer(&[("a", "INT64", &[1], vec![0; 8]), ("b", "INT64", &[1, 1], int64(&[1]))])),
         [
-            differs("a", "the type is FP32 live and FP64 in the shadow"),
+            differs("a", "the type is FP32 live and INT64 in the shadow"),
             differs("b", "the shape is [1] live and [1, 1] in the shadow"),
         ]
     );

@@ -40,8 +40,18 @@ pub(super) async fn write_route(
 ) -> Result<WriteResponse, Status> {
     let notice =
         signature_compatibility::check(node.running()?, &write.command, force, caller.timeout).await?;
-    let accepted = write_until_in_force(node, caller, write).await?;
-    let notice = if accepted.changed { notice } else { String::new() };
+    let weighted = if let Command::Route(RouteCommand::Set { model, .. }) = &write.command {
+        Some(model.clone())
+    } else {
+        None
+    };
+    let (accepted, running) = (write_until_in_force(node, caller, write).await?, node.running()?);
+    let shortage = weighted.and_then(|model| {
+        let route = running.consensus.applied().state.routes.get(model.as_str())?.clone();
+        super::push::lack_of_memory(running, model.as_str(), |ordinal| route.names(ordinal))
+    });
+    let notice =
+        if accepted.changed { signature_compatibility::joined(notice, shortage) } else { String::new() };
     Ok(WriteResponse { notice, ..answer(&accepted) })
 }
 

@@ -100,7 +100,8 @@ pub(super) async fn push(
     };
     let unmeasured = keep_size(running, &caller, &pushed, process_bytes, native_bytes).await;
     let notice = Some(notice).filter(|notice| !notice.is_empty());
-    let notices = [replaced, notice, forgotten, unmeasured, lack_of_memory(running, &pushed)];
+    let shortage = lack_of_memory(running, &pushed.model, |ordinal| ordinal.get() == pushed.ordinal);
+    let notices = [replaced, notice, forgotten, unmeasured, shortage];
     Ok(PushVersionResponse { notice: notices.into_iter().flatten().collect::<Vec<_>>().join("; "), ..pushed })
 }
 
@@ -151,13 +152,16 @@ async fn keep_size(
     }
 }
 
-fn lack_of_memory(running: &RunningNode, pushed: &PushVersionResponse) -> Option<String> {
+/// Describes the first of these versions for which no node has room.
+pub(super) fn lack_of_memory(
+    running: &RunningNode,
+    model: &str,
+    is_wanted: impl Fn(Ordinal) -> bool,
+) -> Option<String> {
     let (state, available) = (running.consensus.applied().state, running.peers.health().borrow().available());
     let assignments = Assignments::new(&state, &candidates(&state, &available));
     let mut shortages = assignments.shortages().iter();
-    shortages
-        .find(|it| it.model.as_str() == pushed.model && it.ordinal.get() == pushed.ordinal)
-        .map(ToString::to_string)
+    shortages.find(|it| it.model.as_str() == model && is_wanted(it.ordinal)).map(ToString::to_string)
 }
 
 /// Deletes the failed version that has the label of the new one, and returns a notice about it. If a route
