@@ -392,6 +392,12 @@ class QualityGate(ReleaseTest):
             return node.attempt("apply", "-f", "-", text=json.dumps(manifest))
 
         self.assert_ends(start("rmse", canary), 5, "v1 is a classifier, so it has no rmse")
+        for capture, expected in [
+            ({"sample": "0%"}, "capture.sample"),
+            ({"drop": ["label", "probabilities"]}, "outputs"),
+        ]:
+            node.apply("Model", "m", {"capture": capture})
+            self.assert_ends(start("auc", canary), 5, "could never decide", expected)
         node.apply("Model", "m", {"capture": {"drop": ["b"]}})
         self.assert_ends(start("auc", canary), 5, "cannot be replayed", "'b' is not logged")
         self.assert_ends(start("auc", {"blueGreen": {"validate": {"shadow": "1h"}}}), 0)

@@ -8,8 +8,8 @@ use starling_statistics::verdict::COMPARED_SHARE_MIN;
 
 use super::meaning::{Meaning, Output};
 use super::{Quality, QualityTask, document_of};
-use crate::record::Capture;
 use crate::record::quality::why_not_replayed;
+use crate::record::{Capture, names};
 
 impl Quality {
     /// The error says what would keep a gate from deciding.
@@ -22,6 +22,9 @@ impl Quality {
             let GateTest::Quality { metric, .. } = gate.test else { continue };
             if let Some(metric) = Metric::named(metric.name()) {
                 [stable, candidate].into_iter().try_for_each(|version| self.check_metric(metric, version))?;
+            }
+            if let Some(capture) = &capture {
+                [stable, candidate].into_iter().try_for_each(|version| check_logged(capture, version))?;
             }
             let first = stages.iter().find(|stage| spec.gates.contains(gate) || stage.gates.contains(gate));
             let Some((stage, capture)) = first.filter(|stage| stage.shadow.is_none()).zip(capture.as_ref())
@@ -65,6 +68,18 @@ impl Quality {
                 "version {label} has no score, so it has no {name}; choose another metric, or set `quality.score`"
             ));
         }
+        Ok(())
+    }
+}
+
+fn check_logged(capture: &Capture, version: &Version) -> Result<(), String> {
+    let outputs = &version.signature.outputs;
+    let is_hidden = |name: &str| names::is_match(&capture.drop, name) || names::is_match(&capture.hash, name);
+    if capture.sampled().is_ok_and(|share| share.get() == 0) {
+        Err("no prediction is logged; raise `capture.sample`".to_owned())
+    } else if !outputs.is_empty() && outputs.iter().all(|output| is_hidden(&output.name)) {
+        Err(format!("`capture` drops or hashes all outputs of version {}", version.label))
+    } else {
         Ok(())
     }
 }

@@ -100,7 +100,7 @@ fn everything() -> String {
 }
 
 impl Capture {
-    fn sampled(&self) -> Result<PartsPerMillion, String> {
+    pub(crate) fn sampled(&self) -> Result<PartsPerMillion, String> {
         let part = Unit::Ratio.read(&self.sample)?;
         let parts = PartsPerMillion::new((part * 1e6).round() as u32);
         parts.map_err(|_| format!("is '{}' and must be a part of all, from 0% to 100%", self.sample))

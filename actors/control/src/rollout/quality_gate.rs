@@ -184,7 +184,7 @@ pub fn verdict_text(verdict: &QualityVerdict) -> String {
 pub(super) fn reason_text(reason: VerdictReason) -> String {
     match reason {
         VerdictReason::UndefinedMetric => {
-            "the metric is undefined for the candidate alone, as when it never predicts the positive class"
+            "the metric is undefined for the candidate alone, as when it never predicts the positive class; `starling quality` has the reason"
                 .to_owned()
         }
         VerdictReason::UnevenCoverage => {
