@@ -74,6 +74,13 @@ class Command(ReleaseTest):
         status, _, answer = self.node.post("/v1/models/m/versions/v2:predict", {"a": 1, "b": 2})
         self.assertEqual((status, json.loads(answer)), (200, {"score": [-1, -2]}))
 
+    def test_another_order_a_wider_matrix_and_a_taken_label_are_named(self):
+        self.release(self.onnx(shape=(-1, 2)), "--columns", "a,b")
+        second = self.onnx("Neg", (-1, 2))
+        self.assert_ends(self.release(second, "--columns", "b,a", "--dry-run"), 0, "another order")
+        self.assert_ends(self.release(second, "--label", "v1"), 5, "choose another --label")
+        self.assert_ends(self.release(self.onnx("Abs", (-1, 3))), 5, "inherited the columns of the live version")
+
     def test_running_it_again_continues_and_does_not_repeat_what_was_taken_back(self):
         self.release(self.onnx())
         release = functools.partial(self.release, self.onnx("Neg"), "--template", "held")

@@ -201,7 +201,7 @@ async fn apply(
         {
             manifest.route = None;
             output::print_done(&format!(
-                "model {0}: the traffic split is left as it is, because a rollout has changed it and the manifest's route has not changed; `starling route set {0}` moves the traffic",
+                "model {0}: the traffic split is left as it is, because the manifest has the route from before a rollout; `starling route set {0}` moves the traffic",
                 manifest.name
             ))?;
         }

@@ -45,6 +45,25 @@ impl Heritage {
         self.options.as_ref().is_some_and(|options| options.values().contains_key(option))
     }
 
+    /// The node cannot tell inherited facts from flags.
+    fn named_in(&self, error: CliError) -> CliError {
+        let (what, flag) = match (self.has(COLUMNS), &self.sample) {
+            (true, _) => ("columns", "--columns"),
+            (false, Some(_)) => ("example rows", "--sample"),
+            (false, None) => return error,
+        };
+        match error {
+            CliError::Refused(status) if status.code() == Code::InvalidArgument => {
+                Status::invalid_argument(format!(
+                    "{}. It has inherited the {what} of the live version; {flag} replaces them",
+                    status.message()
+                ))
+                .into()
+            }
+            other => other,
+        }
+    }
+
     fn without(self, option: &str) -> Self {
         Self { options: self.options.and_then(|options| options.without(option)), ..self }
     }
@@ -75,7 +94,8 @@ impl Candidate {
             (live_files, lacks_sample) = (Some(files), offered.sample != heritage.sample);
         }
         let artefact = maker.artefact(&heritage)?;
-        let inspected = match maker.inspect(&artefact).await? {
+        let inspected = maker.inspect(&artefact).await.map_err(|error| heritage.named_in(error))?;
+        let inspected = match inspected {
             Some(inspected) => inspected,
             None => {
                 output::remark(

@@ -238,6 +238,10 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Option<String>, CliEr
         ))
         .into()),
         ReleaseStep::Start => {
+            let is_in_the_way = |it: &&Version| Some(&it.label) == args.label.as_ref() && it.phase != "failed" && !candidate.is(it);
+            if let Some(Version { label, .. }) = known.model.versions.iter().find(is_in_the_way) {
+                return Err(Status::already_exists(format!("{model} {label} is another model or has other settings; choose another --label")).into());
+            }
             let mut lines = plan.lines();
             lines.extend(rollout::label_advice(server, &plan.to_wire()).await?);
             lines.extend((!candidate.inherited.is_empty()).then(|| format!("from {}: {}", live.label, candidate.inherited.join(", "))));

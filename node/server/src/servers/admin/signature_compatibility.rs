@@ -121,22 +121,23 @@ async fn require_ready_callers(
     Ok(())
 }
 
-/// Adds a warning to the notice of a rollout that changes number types, or would split the traffic between embedding
-/// models.
+/// Adds a warning to the notice of a rollout that changes number types or the columns of a matrix, or would split the
+/// traffic between embedding models.
 pub(super) fn with_rollout_warning(notice: String, state: &State, command: &Command) -> String {
     let Command::Rollout(RolloutCommand::Start { spec, .. }) = command else { return notice };
     let signature = |version| Some(&state.models.get(spec.model.as_str())?.version(version)?.signature);
-    let changed = signature(&spec.from).zip(spec.candidate().and_then(signature));
-    let changed = changed.filter(|(old, new)| first_conflict(old, new).is_some());
-    let notice = joined(
-        notice,
-        changed.map(|(old, new)| {
-            format!(
-                "number types change: {}; inputs are converted, and each version answers in its own types",
-                differences(old, new)
-            )
-        }),
-    );
+    let pair = signature(&spec.from).zip(spec.candidate().and_then(signature));
+    let other_types = pair.filter(|(old, new)| first_conflict(old, new).is_some()).map(|(old, new)| {
+        format!(
+            "number types change: {}; inputs are converted, each version answers in its own types, and the inference log has a field for each type",
+            differences(old, new)
+        )
+    });
+    // Only recent requests can show that a caller sends the matrix.
+    let other_order = pair.and_then(|(old, new)| old.reordered_matrix(new)).map(|matrix| {
+        format!("the matrix '{matrix}' gets other columns or another order; a caller that sends it, and not named columns, must change or gets wrong answers")
+    });
+    let notice = joined(joined(notice, other_types), other_order);
     let splits = !matches!(spec.strategy, Strategy::BlueGreen { .. } | Strategy::Shadow { .. });
     let Some(model) = state.models.get(spec.model.as_str()).filter(|_| splits) else { return notice };
     let arms = spec.arms().iter().map(|arm| &arm.version);
