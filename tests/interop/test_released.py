@@ -14,8 +14,8 @@ from node import ROOT, Node, eventually, listed
 # One archive for each state that was released, named by its commit: the folders of three nodes, and what the command
 # line said then.
 ARCHIVES = sorted((ROOT / "tests/released").glob("*.tar.xz"))
-# What only the present knows: who has loaded a version, and what was counted since the start.
-OF_THE_MOMENT = {"loaded_on", "traffic", "reported_by", "shadow_traffic"}
+# What only the present knows: who has loaded a version, with which packages, and what was counted since the start.
+OF_THE_MOMENT = {"loaded_on", "packages", "traffic", "reported_by", "shadow_traffic"}
 # Documents, where a release had them already.
 KINDS = ("contacts", "alerts", "silences", "jobs", "tokens", "captures", "templates", "automations")
 KINDS += ("lookups", "driftreferences")
