@@ -330,7 +330,11 @@ async fn a_folder_with_a_model_and_its_rollout_can_be_applied_again_and_again() 
     scene.says(&apply, 0, left).await?;
     let owned = "the weights of model 'digits' belong to rollout 'onwards' until it is over";
     let model = folder.join("model.yaml");
+    scene.says(&["apply", "-f", text(&model)], 0, "the traffic split is left as it is").await?;
+    let unchanged = std::fs::read_to_string(&model)?;
+    std::fs::write(&model, unchanged.replace("{ v1: 100% }", "{ v2: 100% }"))?;
     scene.says(&["apply", "-f", text(&model)], 5, owned).await?;
+    std::fs::write(&model, unchanged)?;
     scene.says(&["rollout", "promote", "onwards", "--full"], 0, "rollout onwards went on to stage 2").await?;
     scene.says(&["rollout", "promote", "onwards"], 0, "rollout onwards has finished").await?;
     scene.says(&apply, 0, left).await?;
