@@ -15,7 +15,7 @@ import grpc
 from google.protobuf import descriptor_pool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from node import BINARY, MODELS, ROOT, Node
+from node import BINARY, MODELS, ROOT, Node, eventually
 
 RELEASED = sorted((ROOT / "tests/released").glob("*.surface.json"))
 IMAGE = {"inputs": [{"name": "pixels", "datatype": "FP32", "shape": [1, 64], "data": [0] * 64}]}
@@ -76,7 +76,9 @@ def surface():
     try:
         node.serve("digits", "v2", MODELS / "digits-v2.onnx")
         node.infer("digits", IMAGE)
-        metrics = node.ask("GET", "/metrics", port="metrics")[2].decode()
+        scrape = lambda: node.ask("GET", "/metrics", port="metrics")[2].decode()
+        eventually("the leader has read the signals once", lambda: "starling_signal" in scrape())
+        metrics = scrape()
         return {
             "commands": commands(),
             "answers": answers(node),
