@@ -113,7 +113,7 @@ class Released(unittest.TestCase):
         if "automations" in expected:
             self.python_texts_and_factors_answer(node, expected)
         if "labelled" in expected:
-            self.labels_and_their_documents_are_there(node, expected["labelled"])
+            self.labels_and_their_documents_are_there(node, expected)
         if "compiled" in expected:
             self.compiled_files_answer(node, expected["compiled"])
 
@@ -122,12 +122,13 @@ class Released(unittest.TestCase):
         status, _, text = node.post(compiled["path"], compiled["rows"])
         self.assertEqual((status, json.loads(text)), (200, compiled["result"]))
 
-    def labels_and_their_documents_are_there(self, node, labelled):
+    def labels_and_their_documents_are_there(self, node, expected):
         """Stored since 2d7ea6c."""
+        labelled, measured = expected["labelled"], ["churn", "risk"] if "compiled" in expected else ["churn"]
         self.assertEqual(json.loads(node.run("query", labelled["query"], "-o", "json")), json.loads(labelled["result"]))
-        for kind, name in [("passthrough", "churn"), ("quality", "churn"), ("inputs", "looked-up")]:
+        for kind, names in [("passthrough", measured), ("quality", measured), ("inputs", ["looked-up"])]:
             documents = listed(json.loads(node.run("get", kind, "-o", "json")))
-            self.assertEqual([document["metadata"]["name"] for document in documents], [name])
+            self.assertEqual([document["metadata"]["name"] for document in documents], names)
         self.assertIn("200", node.run("quality", "churn", "--last", "3000d"))
 
     def python_texts_and_factors_answer(self, node, expected):
