@@ -64,7 +64,9 @@ def odd_rows(table):
         for value in values:
             # A ColumnTransformer cannot pass `pd.NA` on, so the library gets that gap as NaN.
             dtype = float if column.dtype in ("Float32", "Float64") and np.isnan(value) else column.dtype
-            yield table[:1].assign(**{name: pd.Series([value], dtype=dtype)}), name
+            rows = table[:1].assign(**{name: pd.Series([value], dtype=dtype)})
+            # Between two steps, pandas 3 turns None into NaN only beside a text, as it did in training.
+            yield pd.concat([rows, table[column.notna()][:1]], ignore_index=True) if value is None else rows, name
 
 
 def as_written(table):

@@ -75,6 +75,11 @@ class TrainingTypes(TrainingTest):
         target = TARGET + 2 * (table.beside + table.nullable.fillna(0).astype(float) + table.wide)
         self.assert_exact(boosted(columns).fit(table, target), table, sample=table.head())
 
+    def test_float32_that_was_widened_before_the_training_is_rounded_and_widened_again(self):
+        single = SINGLE[["age", "stars"]].add(0.1).astype("float32")
+        for table in (single.astype("Float32"), single.astype("float64"), single.to_numpy("float64")):
+            self.assert_exact(boosted(MinMaxScaler()).fit(table, TARGET), table)
+
     def test_the_push_warns_if_only_the_precision_is_unknown(self):
         said = self.pushed(self.saved(boosted(StandardScaler()).fit(SINGLE[["age", "visits"]], TARGET)))
         self.assertRegex(said, "whether 'age', 'visits' had float32 or float64 in training.* a sample in Parquet")
@@ -127,7 +132,8 @@ class TrainingTypes(TrainingTest):
         self.assert_exact(model.fit(table, TARGET), table, is_native=False)
 
     def test_the_push_names_the_columns_whose_categories_requests_miss(self):
-        table = pd.DataFrame({"both": ["a", None, np.nan, "b"] * 5, "fine": list("xy") * 10, "code": [1, 2, 3, 3] * 5})
+        both = pd.Series(["a", None, np.nan, "b"] * 5, dtype=object)
+        table = pd.DataFrame({"both": both, "fine": list("xy") * 10, "code": [1, 2, 3, 3] * 5})
         model = make_pipeline(OneHotEncoder(handle_unknown="ignore"), Ridge()).fit(table, range(20))
         self.assertIn("learned categories in 'both' that no request can hold", self.pushed(self.saved(model)))
         # The word makes a text input of a column that was trained on integers.

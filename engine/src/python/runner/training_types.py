@@ -64,7 +64,17 @@ def trained_as(features: Sequence[Feature], declared: Sequence[str | None] = ())
         for reading in feature.readings:
             matrices[reading].add(dtype)
     common = {reading: common_type(types) if reading.is_whole else None for reading, types in matrices.items()}
-    return [replace(feature, dtype=precision(feature, dtype, common)) for feature, dtype in pairs]
+    return widened([replace(feature, dtype=precision(feature, dtype, common)) for feature, dtype in pairs])
+
+
+def widened(features: list[Feature]) -> list[Feature]:
+    """A step that stored float64 for nothing but float32 values got them widened, as from a nullable column."""
+    has_wider = {reading for feature in features if feature.dtype != "float32" for reading in feature.readings}
+
+    def was_widened(feature: Feature) -> bool:
+        return any(one.stored == "float64" and one.is_whole and one not in has_wider for one in feature.readings)
+
+    return [replace(feature, dtype="Float32") if was_widened(feature) else feature for feature in features]
 
 
 def common_type(types: set[str | None]) -> str | None:
@@ -86,7 +96,7 @@ def precision(feature: Feature, declared: str | None, common: dict[Reading, str 
     if narrow := next((name for name in NARROW_TYPES if name in stored), None):
         return narrow
     if shown := shown_by(feature.training_values if feature.categories is None else feature.categories):
-        return shown
+        return "Float32" if (shown, declared) == ("float32", "Float32") else shown
     if feature.categories is not None:
         return "float64"
     narrow_matrices = [reading for reading in feature.readings if common[reading]]
