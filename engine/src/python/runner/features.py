@@ -190,7 +190,7 @@ def narrowed_matrix(matrix: Any, features: dict[Any, Feature]) -> Any:
     """`features` are those of the columns, by their places. They all have one type."""
     if not features:
         return matrix
-    dtype = features[0].dtype
+    dtype = str(features[0].dtype)
     with numpy.errstate(over="ignore"):
         matrix = matrix.astype(dtype.lower())
     return matrix.astype("float64") if dtype == "Float32" else matrix
