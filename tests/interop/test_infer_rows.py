@@ -81,6 +81,9 @@ class LatencyGate(unittest.TestCase):
             spec = {"model": "m", "to": name, "strategy": {"canary": {"steps": steps}}, "interval": "500ms"}
             node.apply("Rollout", name, spec | {"gates": [{"latencyP50": {"maxRatio": 1.5, "minSamples": 30}}]})
             self.assertEqual(eventually("the gate decides", lambda it=name: verdict(it), 120)[1], expected)
+            if expected == "failed":
+                # The verdict shows before the rollback, and the next rollout needs the model for itself.
+                self.assertEqual(node.attempt("rollout", "status", name, "--wait").returncode, 7)
 
 
 class InferRows(unittest.TestCase):
