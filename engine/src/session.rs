@@ -37,7 +37,7 @@ pub struct RunOutput {
     pub ended: Instant,
 }
 
-/// One session. Call `fill` first, then `run`.
+/// One session. Call `fill` before each `run`.
 pub struct ModelSession {
     engine: Engine,
     engine_note: Option<String>,

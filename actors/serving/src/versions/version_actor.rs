@@ -431,10 +431,11 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     }
     plan.unbatched = notice.map(|notice| Unbatched { notice, measured_rows: best.rows });
     let local_rows = max_batch(&plan, short.unwrap_or(best).rows);
+    let file_bytes = || ModelFiles::at(&plan.file).and_then(|files| files.size_bytes()).unwrap_or(u64::MAX);
     let facts = ModeInput {
         one_row: times.one_row(),
         full_batch: times.of(local_rows).filter(|_| short.is_some()),
-        file_bytes: ModelFiles::at(&plan.file).and_then(|files| files.size_bytes()).unwrap_or(u64::MAX),
+        model_bytes: session.native_bytes().unwrap_or_else(file_bytes),
         shared: on_a_core.is_some(),
         // A core would only wait for the process of a Python model.
         cores: if plan.kind == ModelKind::Python { 0 } else { plan.cores },

@@ -30,8 +30,7 @@ pub(crate) fn warm_up(
         let give_up_at = clock.now() + MEASURING_TIME_MAX;
         let mut pass = || {
             RunTimes::measure(if batching { ROWS_MAX } else { 1 }, |rows| {
-                session.fill_with_samples(0..rows);
-                best_run(session, stop, clock, give_up_at, &mut first_output)
+                best_run(session, rows, stop, clock, give_up_at, &mut first_output)
             })
         };
         let first = pass();
@@ -54,6 +53,7 @@ pub(crate) fn warm_up_another(session: &mut ModelSession, rows: usize, max_run_t
 
 fn best_run(
     session: &mut ModelSession,
+    rows: usize,
     stop: &RunStop,
     clock: Clock,
     give_up_at: Duration,
@@ -61,6 +61,8 @@ fn best_run(
 ) -> Option<Duration> {
     let mut best = None;
     for _ in 0..RUNS_PER_SIZE {
+        // A run uses up its rows.
+        session.fill_with_samples(0..rows);
         let began = clock.now();
         if began >= give_up_at {
             break;

@@ -31,8 +31,8 @@ pub(crate) struct ModeInput {
     pub one_row: Option<Duration>,
     /// Time of the best run with as many rows as a core would run together.
     pub full_batch: Option<Duration>,
-    /// Size of the model's file.
-    pub file_bytes: u64,
+    /// Memory of the model in the native engine, or else the size of its files.
+    pub model_bytes: u64,
     /// All cores share one session instead of having one each.
     pub shared: bool,
     /// Number of data-plane cores; 0 if there is no data plane.
@@ -64,7 +64,7 @@ fn is_small_and_fast(facts: ModeInput) -> bool {
     let fast = facts.one_row.is_some_and(|time| time <= ROW_TIME_MAX)
         && facts.full_batch.is_some_and(|time| time <= SHORT_RUN);
     let sessions = if facts.shared { 1 } else { facts.cores as u64 };
-    fast && facts.file_bytes.saturating_mul(sessions) <= BYTES_OF_ALL_SESSIONS_MAX
+    fast && facts.model_bytes.saturating_mul(sessions) <= BYTES_OF_ALL_SESSIONS_MAX
 }
 
 #[cfg(test)]
@@ -74,7 +74,7 @@ mod tests {
     const TINY: ModeInput = ModeInput {
         one_row: Some(Duration::from_micros(3)),
         full_batch: Some(Duration::from_micros(5)),
-        file_bytes: 3_000,
+        model_bytes: 3_000,
         shared: false,
         cores: 2,
         on_gpu: false,
@@ -90,7 +90,7 @@ mod tests {
         let mlp = ModeInput {
             one_row: Some(Duration::from_micros(84)),
             full_batch: Some(Duration::from_micros(123)),
-            file_bytes: 6_400_000,
+            model_bytes: 6_400_000,
             ..TINY
         };
         assert_eq!(auto(mlp), Mode::Local);
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn the_size_counts_once_per_session() {
-        let hundred_megabytes = ModeInput { file_bytes: 100 << 20, ..TINY };
+        let hundred_megabytes = ModeInput { model_bytes: 100 << 20, ..TINY };
         assert_eq!(auto(hundred_megabytes), Mode::Local);
         assert_eq!(auto(ModeInput { cores: 64, ..hundred_megabytes }), Mode::Dedicated);
         assert_eq!(auto(ModeInput { cores: 64, shared: true, ..hundred_megabytes }), Mode::Local);
