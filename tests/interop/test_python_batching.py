@@ -204,6 +204,20 @@ class Batching(unittest.TestCase):
         self.assertEqual(scored("rows", flagged, "--max-batch", "1"), [1] * 8)
         self.assertLessEqual(max(streamed("rows", model, "--max-batch", "2")), 2)
 
+    def test_a_request_is_one_call_if_calls_are_expensive_and_no_batch_size_is_stated(self):
+        slow = COUNTS.replace("    return", "    time.sleep(0.02)\n    return")
+        model = written("expensive", f"import time\nindependent_rows = True\n{slow}")
+
+        def calls(rows):
+            _, answer = node.infer("expensive", {"inputs": [tensor("day", "INT64", [1] * rows)]})
+            return set(answer["outputs"][0]["data"])
+
+        node.serve("expensive", "v1", model)
+        # On a busy machine, the first requests correct the measurement.
+        eventually("the request runs whole", lambda: calls(100) == {100})
+        node.serve("expensive", "v2", model, "--max-batch", "40")
+        eventually("the stated size holds", lambda: calls(100) == {40, 20})
+
     def test_jobs_go_by_the_settings_of_their_version(self):
         model = written("nightly", COUNTS)
         for label, settings, rows in (("v1", [], 1), ("v2", ["--max-batch", "4"], 4)):

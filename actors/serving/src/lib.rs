@@ -47,4 +47,5 @@ pub use routing::request_context::{RequestContext, RoutingKey};
 pub use traffic::run_statistics::FailureCounts;
 pub use versions::host::{LoadedVersion, VersionHost};
 pub use versions::request_timer::RequestTimer;
-pub use versions::served_version::{INSTANCES_MAX, MAX_BATCH_MAX, THREADS_MAX};
+pub use scheduling::run_cost::MAX_BATCH_MAX;
+pub use versions::served_version::{INSTANCES_MAX, THREADS_MAX};

@@ -22,9 +22,9 @@ const PARTS_PER_INSTANCE: usize = 2;
 const PARTS_MAX: usize = 65_536;
 
 impl ServedVersion {
-    /// Whether the request has more rows than a run may have, and can be split by rows.
-    pub(crate) fn is_oversize(&self, request: &CheckedRequest) -> bool {
-        request.rows > self.max_batch
+    /// Whether the request has more than `max_rows`, and can be split by rows.
+    pub(crate) fn is_oversize(&self, request: &CheckedRequest, max_rows: usize) -> bool {
+        request.rows > max_rows
             && request.concatenable
             && self.effective.batchable
             && !self.concatenation_off.load(Relaxed)
@@ -33,23 +33,23 @@ impl ServedVersion {
     /// Refuses the request or answers it in parts, as the settings say. Only the first part is subject to
     /// admission. If a part fails, the request fails. Then, or if the caller goes away, all parts leave the
     /// queue.
-    pub(crate) async fn answer_oversize(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
+    pub(crate) async fn answer_oversize(&self, arrival: &Arrival, max_rows: usize) -> Result<TimedResponse, InferError> {
         if self.plan.settings.oversize == OversizePolicy::Refuse {
             return Err(InferError::InvalidArgument(format!(
                 "inference request batch-size must be <= {} for '{}'",
-                self.max_batch,
+                max_rows,
                 self.model()
             )));
         }
         let Arrival { ref request, check, terms, deadline, kind } = *arrival;
         let began = Instant::now();
-        let part_rows = part_rows(request.rows, self.max_batch);
+        let part_rows = part_rows(request.rows, max_rows);
         if part_rows.len() > PARTS_MAX {
             return Err(InferError::InvalidArgument(format!(
                 "a request to model '{}' may have {} rows, {PARTS_MAX} runs of {}; this one has {}: send it in several",
                 self.model(),
-                PARTS_MAX * self.max_batch,
-                self.max_batch,
+                PARTS_MAX * max_rows,
+                max_rows,
                 request.rows
             )));
         }
@@ -64,7 +64,7 @@ impl ServedVersion {
             let arrival = Arrival { request: Arc::new(part), check, terms, deadline, kind };
             async move { self.answer_whole(&arrival).await }
         };
-        let answers: Vec<TimedResponse> = stream::iter(oversize.parts(self.max_batch).enumerate())
+        let answers: Vec<TimedResponse> = stream::iter(oversize.parts(max_rows).enumerate())
             .map(answer_part)
             .buffered(PARTS_PER_INSTANCE * self.plan.instances())
             .try_collect()

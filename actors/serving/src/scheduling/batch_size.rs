@@ -79,6 +79,11 @@ impl RunTimes {
         self.times.first().copied()
     }
 
+    /// The largest size that was measured, with its time.
+    pub(crate) fn largest(&self) -> Option<(usize, Duration)> {
+        self.sizes().last()
+    }
+
     /// Number of rows that should run together.
     pub(crate) fn best(&self) -> BatchSize {
         if self.cut_short && self.fruitless_sizes() == 0 && self.times.len() <= SIZES_THAT_TELL_LITTLE {

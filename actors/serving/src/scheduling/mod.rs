@@ -7,6 +7,7 @@ pub(super) mod batcher;
 pub mod load_gate;
 pub mod local;
 pub mod queue;
+pub(super) mod run_cost;
 pub(super) mod run_slot;
 pub(super) mod wait_estimator;
 pub(super) mod watch_signal;

@@ -105,7 +105,11 @@ impl WaitEstimator {
     /// Time until the run of a request with this work ahead of it begins; `None` before any measurement.
     pub(crate) fn wait(&self, ahead: Backlog, parallelism: Parallelism, now: Instant) -> Option<Duration> {
         let full_run = self.of_run(parallelism.max_rows)?;
-        let runs = if parallelism.max_rows > 1 { ahead.rows / parallelism.max_rows } else { ahead.requests };
+        let runs = match parallelism.max_rows {
+            0 | 1 => ahead.requests,
+            // A request with more rows than a batch is one run.
+            max_rows => (ahead.rows / max_rows).min(ahead.requests),
+        };
         let instances = parallelism.instances.clamp(1, PRESENT_RUNS_MAX);
         // Each instance takes the next run when it is free, and all runs take the same time.
         let rounds = u32::try_from(runs / instances).unwrap_or(u32::MAX);

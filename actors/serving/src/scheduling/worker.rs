@@ -87,7 +87,7 @@ impl BatchWorker<'_> {
             let began = Instant::now();
             match self.serve(jobs) {
                 BatchOutcome::Answered(measured) => {
-                    queue.record_run(began.elapsed(), measured);
+                    self.version.record_run(began.elapsed(), measured);
                     // No request follows a probe. A node that loads many versions would pile up threads.
                     has_run_requests |= !matches!(measured, TimingScope::Nothing);
                     idle_max = if has_run_requests { IDLE_MAX } else { Duration::ZERO };

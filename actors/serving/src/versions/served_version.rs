@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, VersionSettings};
 use starling_engine::bundle::ModelKind;
@@ -34,7 +35,9 @@ use crate::scheduling::local::{Lanes, UsualSize};
 use crate::scheduling::queue::{
     Arrival, ArrivalKind, BatchLimits, COPY_CLASS, QueueDefaults, QueueRules, QueuedRequest, RequestQueue,
 };
+use crate::scheduling::run_cost::{MAX_BATCH_MAX, RunCost};
 use crate::scheduling::wait_estimator::Parallelism;
+use crate::scheduling::worker::TimingScope;
 use crate::timed_response::TimedResponse;
 use crate::traffic::metrics::VersionMetrics;
 use crate::traffic::run_statistics::RunStatistics;
@@ -43,13 +46,13 @@ use crate::traffic::run_statistics::RunStatistics;
 const WATCH_PERIOD_MIN: Duration = Duration::from_millis(10);
 /// Applies if the settings of a version do not limit the time of a run.
 const MAX_RUN_TIME_DEFAULT: Duration = Duration::from_secs(30);
-/// Most instances per device. Settings beyond this limit and the next two are mistakes, and would cost the
+/// Most instances per device. Settings beyond this limit, the next one and `MAX_BATCH_MAX` are mistakes, and would cost the
 /// node its memory.
 pub const INSTANCES_MAX: u32 = 64;
 /// Most intra-op threads per session.
 pub const THREADS_MAX: u32 = 256;
-/// Most rows per run.
-pub const MAX_BATCH_MAX: u32 = 65_536;
+/// Most bytes of a request that runs whole although it has more rows than the batch size.
+const WHOLE_BYTES_MAX: usize = 4 << 20;
 /// One request runs and one is next. If more are in flight, some of them wait.
 const REQUESTS_PER_CORE: usize = 2;
 
@@ -225,7 +228,10 @@ pub(crate) struct ServedVersion {
     pub queue: RequestQueue,
     /// Set if the version runs on the cores of the data plane.
     pub lanes: Option<Lanes>,
+    /// The batch size of the settings, or else the one that was measured at load.
     pub max_batch: usize,
+    /// Set if runs may have more rows than `max_batch`.
+    run_cost: Option<Mutex<RunCost>>,
     /// Most bytes of requests that run together; `None` if only their rows count.
     max_batch_bytes: Option<usize>,
     pub statistics: RunStatistics,
@@ -249,6 +255,7 @@ impl ServedVersion {
     pub(crate) fn new(
         plan: VersionPlan,
         max_batch: usize,
+        run_cost: Option<RunCost>,
         max_batch_bytes: Option<usize>,
         metrics: VersionMetrics,
         lanes: Option<Lanes>,
@@ -264,6 +271,7 @@ impl ServedVersion {
             queue: queue.with_capacity_of_batches(measured_rows),
             lanes,
             max_batch,
+            run_cost: run_cost.map(Mutex::new),
             max_batch_bytes,
             statistics: RunStatistics::new(max_batch),
             metrics,
@@ -292,7 +300,32 @@ impl ServedVersion {
             true => Duration::from_micros(self.plan.settings.max_queue_delay_micros),
             false => Duration::ZERO,
         };
-        BatchLimits { max_rows: self.max_batch, max_bytes: self.max_batch_bytes, max_delay }
+        let max_rows = match &self.run_cost {
+            // With a delay, a batch that could always grow would always wait.
+            Some(cost) if max_delay.is_zero() => cost.lock().limits().joined,
+            _ => self.max_batch,
+        };
+        BatchLimits { max_rows, max_bytes: self.max_batch_bytes, max_delay }
+    }
+
+    /// Most rows of this request that run at once. Copies keep their runs short, because requests wait for them.
+    fn rows_at_once(&self, arrival: &Arrival) -> usize {
+        let request = &arrival.request;
+        match &self.run_cost {
+            Some(cost) if request.rows > self.max_batch && arrival.kind != ArrivalKind::Copy => {
+                let by_bytes = WHOLE_BYTES_MAX / request.bytes().div_ceil(request.rows).max(1);
+                cost.lock().limits().whole.min(by_bytes).max(self.max_batch)
+            }
+            _ => self.max_batch,
+        }
+    }
+
+    /// Records a run of a dedicated instance.
+    pub(crate) fn record_run(&self, took: Duration, measured: TimingScope) {
+        if let (Some(cost), TimingScope::Rows(rows)) = (&self.run_cost, measured) {
+            cost.lock().record(rows, took);
+        }
+        self.queue.record_run(took, measured);
     }
 
     /// Answers a request that came at `arrived`. An error is counted here, an answer by its account. The
@@ -316,7 +349,7 @@ impl ServedVersion {
                 feast_times::note(times, &mut answer.response);
             }
             match (&outcome, &checked) {
-                (Ok(_), Ok(arrival)) if !self.is_oversize(&arrival.request) => {
+                (Ok(_), Ok(arrival)) if !self.is_oversize(&arrival.request, self.max_batch) => {
                     self.liveness.has_answered(&arrival.request, Instant::now());
                 }
                 (Ok(_), _) => self.liveness.ages.succeed(Instant::now()),
@@ -373,8 +406,9 @@ impl ServedVersion {
     }
 
     async fn run(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {
-        let mut answer = match self.is_oversize(&arrival.request) {
-            true => Box::pin(self.answer_oversize(arrival)).await,
+        let max_rows = self.rows_at_once(arrival);
+        let mut answer = match self.is_oversize(&arrival.request, max_rows) {
+            true => Box::pin(self.answer_oversize(arrival, max_rows)).await,
             false => self.answer_whole(arrival).await,
         };
         if let (Ok(answer), ModelKind::Python | ModelKind::Trees) = (&mut answer, self.plan.kind) {

@@ -28,6 +28,7 @@ use super::instance_failures::DeviceFailures;
 use super::served_version::{ServedVersion, Unbatched, VersionPlan};
 use super::supervisor::SupervisorMessage;
 use crate::scheduling::local::{LOOK_EVERY, Lanes, Mode, ModeInput, choose};
+use crate::scheduling::run_cost::RunCost;
 use crate::traffic::metrics::InferenceMetrics;
 use crate::versions::warm_up::{warm_up, warm_up_another};
 
@@ -170,7 +171,7 @@ impl VersionState {
             true => in_background(open).await,
             false => tokio::task::spawn_blocking(open).await,
         };
-        let Opened { plan, session, device, max_batch, lanes, one_row, example } = opened??;
+        let Opened { plan, session, device, max_batch, run_cost, lanes, one_row, example } = opened??;
         let (mut devices, instances) = (plan.devices()?, plan.instances_in_all());
         // The first instance gets the open session.
         devices.sort_by_key(|other| *other != device);
@@ -178,7 +179,7 @@ impl VersionState {
         let correction = session.correction().map(str::to_owned);
         let mode = if lanes.is_some() { Mode::Local } else { Mode::Dedicated };
         let (max_bytes, metrics) = (session.shared_bytes_max(), metrics.of_version(&key));
-        let version = Arc::new(ServedVersion::new(plan, max_batch, max_bytes, metrics, lanes));
+        let version = Arc::new(ServedVersion::new(plan, max_batch, run_cost, max_bytes, metrics, lanes));
         if let Some(lanes) = &version.lanes {
             let myself = myself.clone();
             // Sending fails only after the actor has ended, when nothing runs here any more.
@@ -369,6 +370,7 @@ struct Opened {
     session: ModelSession,
     device: Device,
     max_batch: usize,
+    run_cost: Option<RunCost>,
     lanes: Option<Lanes>,
     one_row: Option<Duration>,
     /// A row with categories that the model knows, for a version without a sample.
@@ -450,9 +452,17 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         Mode::Local => (local_rows, Some(open_lanes(&plan, on_a_core, local_rows)?)),
         Mode::Dedicated => (max_batch(&plan, best.rows.min(session.rows_max().unwrap_or(usize::MAX))), None),
     };
+    let may_grow = plan.batching()
+        && plan.settings.max_batch == 0
+        && mode == Mode::Dedicated
+        && !device.is_gpu()
+        && session.shared_bytes_max().is_none();
+    let measured = times.one_row().zip(times.largest()).filter(|_| may_grow);
+    let run_cost =
+        measured.map(|(one_row, largest)| RunCost::new(max_batch, one_row, largest, plan.max_run_time()));
     let is_onnx = plan.kind == ModelKind::Onnx;
     let example = is_onnx.then(|| category_rows::example(&plan.file, session.declared())).flatten();
-    Ok(Opened { plan, session, device, max_batch, lanes, one_row: times.one_row(), example })
+    Ok(Opened { plan, session, device, max_batch, run_cost, lanes, one_row: times.one_row(), example })
 }
 
 /// Most rows that run together. The settings decide or, if they say nothing, the measurement.

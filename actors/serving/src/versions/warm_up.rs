@@ -7,11 +7,11 @@ use starling_engine::run_stop::RunStop;
 use starling_engine::session::{ModelSession, RunOutput};
 use starling_engine::time_limit::with_time_limit;
 
-use crate::scheduling::batch_size::{ROWS_MAX, RunTimes};
+use crate::scheduling::batch_size::{ROWS_MAX, RunTimes, SHORT_RUN};
 
 /// Longest time for measuring, by the same clock as the runs.
 const MEASURING_TIME_MAX: Duration = Duration::from_millis(200);
-/// Runs for each size. Only the best run counts, because the others were disturbed.
+/// Short runs for each size and pass. Only the best run counts, because the others were disturbed.
 const RUNS_PER_SIZE: usize = 3;
 /// Measurements of all sizes, if there is time.
 const PASSES: usize = 4;
@@ -67,9 +67,14 @@ fn best_run(
         if began >= give_up_at {
             break;
         }
+        let is_cold = first_output.is_none();
         first_output.get_or_insert(session.run(stop).ok()?);
         let took = clock.now().saturating_sub(began);
         best = Some(best.map_or(took, |best: Duration| best.min(took)));
+        // The next pass repeats a long run, so that the time is enough for all sizes. The very first run is cold.
+        if took > SHORT_RUN && !is_cold {
+            break;
+        }
     }
     best
 }
