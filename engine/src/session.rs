@@ -367,6 +367,11 @@ impl ModelSession {
         matches!(self.engine, Engine::Python(_))
     }
 
+    /// Whether it is the process of a saved model without the user's code, which keeps nothing between calls.
+    pub fn is_stateless_process(&self) -> bool {
+        matches!(&self.engine, Engine::Python(session) if session.description.is_stateless)
+    }
+
     /// Memory that the session's own processes take; `None` if it runs in this process.
     pub fn process_bytes(&self) -> Option<u64> {
         match &self.engine {

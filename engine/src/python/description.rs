@@ -35,6 +35,8 @@ pub(crate) struct Description {
     pub packages: String,
     /// Whether one call keeps all the threads of its process busy.
     pub has_own_threads: bool,
+    /// Whether the model is known to keep nothing between calls.
+    pub is_stateless: bool,
     /// `None` if no export was tried.
     pub(super) plan: Option<DescribedPlan>,
 }
@@ -61,6 +63,8 @@ struct Described {
     packages: String,
     #[serde(default)]
     has_own_threads: bool,
+    #[serde(default)]
+    is_stateless: bool,
     plan: Option<DescribedPlan>,
 }
 
@@ -93,6 +97,7 @@ impl Description {
             warnings: read.warnings.into_iter().take(WARNINGS_MAX).map(bounded).collect(),
             packages: bounded(read.packages),
             has_own_threads: read.has_own_threads,
+            is_stateless: read.is_stateless,
             plan: read.plan,
         })
     }

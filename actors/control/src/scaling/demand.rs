@@ -168,7 +168,7 @@ pub(super) mod tests {
 
     /// The report of a node that has run one version for a whole minute.
     pub fn report(model_id: u64, cpu: f64, busy: f64, answered: u64, turned_away: u64) -> NodeReport {
-        let versions = vec![load::Version { model_id, ordinal: 1, busy }];
+        let versions = vec![load::Version { model_id, ordinal: 1, busy, lacked_instances_ms: 0 }];
         let counts = vec![Counts { model_id, ordinal: 1, answered, turned_away, ..Counts::default() }];
         NodeReport {
             load: Some(Load { over_ms: 60_000, cpu, cpu_with_batch: cpu, versions }),

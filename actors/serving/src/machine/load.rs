@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use starling_timing::as_millis;
 use starling_domain::NodeId;
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::{Load, load};
@@ -15,6 +16,7 @@ use crate::LoadedVersion;
 use crate::placement::readiness::ReadinessBoard;
 use crate::routing::routing_table::VersionId;
 use crate::traffic::windows::WINDOWS;
+use crate::versions::extra_instances::InstanceUse;
 use crate::versions::local_versions::LocalVersions;
 
 /// Load is measured over the same window as rejected requests, so that one can be corrected by the other.
@@ -33,6 +35,8 @@ struct Interval {
     cpu: f64,
     cpu_with_batch: f64,
     busy: Vec<(VersionId, f64)>,
+    /// The versions that needed a higher setting `instances`.
+    lacking_instances: Vec<VersionId>,
     was_loading: bool,
 }
 
@@ -50,10 +54,18 @@ struct Window {
 struct Meter {
     read_at: Option<Instant>,
     processes: ProcessTree,
-    /// The number and the total time of the runs of each version that has had any.
-    runs: HashMap<VersionId, (u64, Duration)>,
+    /// For each version that has had runs.
+    counters: HashMap<VersionId, Counters>,
     versions: usize,
     is_loading: bool,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Counters {
+    runs: u64,
+    run_time: Duration,
+    /// The sum of the waits of all requests.
+    queue_time: Duration,
 }
 
 /// Returns the function that adds the load to the node's report.
@@ -80,36 +92,44 @@ impl Meter {
         let cpu = self.processes.time_since_last_call();
         let was_loading = is_loading || self.is_loading || versions.len() > self.versions;
         (self.is_loading, self.versions) = (is_loading, versions.len());
-        let earlier = std::mem::take(&mut self.runs);
-        let mut busy_seconds = Vec::new();
+        let earlier = std::mem::take(&mut self.counters);
+        let mut changes = Vec::new();
         for (id, version) in versions {
             let runs = version.runs();
             if runs == 0 {
                 continue;
             }
             // The counters of a version that was unloaded and loaded again start from zero.
-            let known = earlier.get(id).copied().filter(|(earlier_runs, _)| *earlier_runs <= runs);
-            let (earlier_runs, earlier_time) = known.unwrap_or_default();
-            let time = if runs == earlier_runs { earlier_time } else { version.run_time() };
-            self.runs.insert(*id, (runs, time));
-            if time > earlier_time {
-                let seconds = time.saturating_sub(earlier_time).as_secs_f64();
-                busy_seconds.push((*id, seconds / version.parallel_runs() as f64));
+            let before = earlier.get(id).copied().filter(|before| before.runs <= runs).unwrap_or_default();
+            if runs == before.runs {
+                self.counters.insert(*id, before);
+                continue;
             }
+            let (run_time, queue_time) = (version.run_time(), Duration::from_micros(version.queued().1));
+            self.counters.insert(*id, Counters { runs, run_time, queue_time });
+            let times = (run_time.saturating_sub(before.run_time), queue_time.saturating_sub(before.queue_time));
+            changes.push((*id, version, times));
         }
         let length = self.read_at.replace(now).map(|at| now - at).filter(|length| !length.is_zero())?;
-        let core_seconds = length.as_secs_f64() * usable_cores();
-        Some(Interval {
-            length,
-            cpu: (cpu.serving / core_seconds).min(1.0),
-            cpu_with_batch: (cpu.total / core_seconds).min(1.0),
+        let cores = usable_cores();
+        let share = |seconds: f64| (seconds / (length.as_secs_f64() * cores)).min(1.0);
+        let (cpu, cpu_with_batch) = (share(cpu.serving), share(cpu.total));
+        let mut interval = Interval { length, cpu, cpu_with_batch, was_loading, ..Interval::default() };
+        for (id, version, (run_time, queue_time)) in changes {
+            let used = InstanceUse {
+                length,
+                instances: version.parallel_runs(),
+                running: run_time.div_duration_f64(length),
+                waiting: queue_time.div_duration_f64(length),
+                cores,
+                // Batch work gives way to requests.
+                idle_cores: (1.0 - cpu) * cores,
+            };
             // A run counts when it ends, so a long one makes a single interval more than full.
-            busy: busy_seconds
-                .into_iter()
-                .map(|(id, seconds)| (id, seconds / length.as_secs_f64()))
-                .collect(),
-            was_loading,
-        })
+            interval.busy.push((id, used.running / used.instances as f64));
+            interval.lacking_instances.extend(version.note_use(&used, now).then_some(id));
+        }
+        Some(interval)
     }
 }
 
@@ -139,7 +159,11 @@ impl Window {
         let length = Some(self.length()).filter(|length| !length.is_zero())?;
         let mut wire = Load { over_ms: u64::try_from(length.as_millis()).ok()?, ..Load::default() };
         let mut busy: HashMap<VersionId, f64> = HashMap::new();
+        let mut lacked: HashMap<VersionId, Duration> = HashMap::new();
         for interval in &self.intervals {
+            for id in &interval.lacking_instances {
+                *lacked.entry(*id).or_default() += interval.length;
+            }
             let weight = interval.length.div_duration_f64(length);
             wire.cpu += interval.cpu * weight;
             wire.cpu_with_batch += interval.cpu_with_batch * weight;
@@ -151,6 +175,7 @@ impl Window {
             model_id: id.model_id,
             ordinal: id.ordinal.get(),
             busy: share.min(1.0),
+            lacked_instances_ms: lacked.get(&id).copied().map_or(0, as_millis),
         }));
         wire.versions.retain(|version| version.busy >= BUSY_MIN);
         wire.versions.sort_by(|one, other| other.busy.total_cmp(&one.busy));
@@ -170,7 +195,7 @@ mod tests {
         let id = VersionId { model_id: 1, ordinal: Ordinal::new(1) };
         for _ in 0..count {
             let (length, busy) = (Duration::from_secs(2), Vec::from_iter((busy > 0.0).then_some((id, busy))));
-            window.add(Interval { length, cpu, cpu_with_batch: cpu, busy, was_loading });
+            window.add(Interval { length, cpu, cpu_with_batch: cpu, busy, was_loading, ..Interval::default() });
         }
         let wire = window.to_wire().unwrap();
         let shares = std::iter::once(wire.cpu).chain(wire.versions.iter().map(|version| version.busy));

@@ -6,6 +6,7 @@
 
 mod making_room;
 mod measuring;
+mod spare_memory;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -200,6 +201,8 @@ struct Work {
     loads_running: usize,
     memory: MemoryUse,
     measuring: Measuring,
+    /// The memory of extra instances, which `memory` does not count.
+    lent_bytes: u64,
     /// Versions whose load has ended since the last round.
     just_loaded: Vec<(ModelName, VersionId)>,
     /// Whether a version has been measured since the budget was last checked.
@@ -332,7 +335,8 @@ impl PlacementFollower {
                 self.replan(&mut work, &input, &model, now);
                 work.supersede_recent_versions();
             }
-            if std::mem::take(&mut work.has_grown) {
+            let has_grown = std::mem::take(&mut work.has_grown);
+            if has_grown {
                 self.return_to_budget(&mut work, &input);
             }
             // The files of a running load are freed when it ends.
@@ -340,6 +344,7 @@ impl PlacementFollower {
                 self.pressure.note_use(work.memory.total(), self.config.model_memory.bytes, now);
             }
             self.begin_loads(&mut work, &input);
+            work.lend_spare_memory(self.config.model_memory.bytes, has_grown);
             // The report must show the versions that have made room, or were left out.
             while let Some(model) = work.changed.pop_first() {
                 self.replan(&mut work, &input, &model, now);

@@ -517,6 +517,16 @@ impl RequestQueue {
         self.wake_all();
     }
 
+    /// Number of instances that serve the queue.
+    pub(crate) fn instances(&self) -> usize {
+        self.state.lock().parallelism.instances
+    }
+
+    pub(crate) fn add_instances(&self, change: isize) {
+        let instances = &mut self.state.lock().parallelism.instances;
+        *instances = instances.saturating_add_signed(change);
+    }
+
     /// Number of waiting requests, including copies.
     pub(crate) fn len(&self) -> usize {
         self.state.lock().waiting.len()

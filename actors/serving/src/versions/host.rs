@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
+use starling_engine::devices::Device;
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
 use starling_engine::bundle::ModelKind;
@@ -24,6 +25,7 @@ use super::served_version::{ServeError, ServedVersion};
 use super::supervisor::{
     InferenceSupervisor, LoadRequest, SupervisorArguments, SupervisorMessage, VersionTable,
 };
+use super::extra_instances::InstanceUse;
 use super::version_actor::VersionMessage;
 use super::version_liveness::VersionLiveness;
 use crate::request::restore::OverflowRequest;
@@ -155,8 +157,37 @@ impl LoadedVersion {
     pub(crate) fn parallel_runs(&self) -> usize {
         match &self.version.lanes {
             Some(lanes) if !lanes.is_closed() => self.version.plan.cores,
-            _ => self.version.plan.instances_in_all(),
+            _ => self.version.queue.instances(),
         }
+    }
+
+    /// Returns true if the version lacks an instance that only its setting `instances` can give it.
+    pub(crate) fn note_use(&self, used: &InstanceUse, now: Instant) -> bool {
+        let ServedVersion { plan, lanes, extra_instances, .. } = &*self.version;
+        if plan.may_add_instances {
+            extra_instances.lock().note(used, plan.instances_in_all(), now);
+            return false;
+        }
+        used.lacks_an_instance()
+            && lanes.as_ref().is_none_or(|lanes| lanes.is_closed())
+            && plan.devices().is_ok_and(|devices| devices == [Device::Cpu])
+    }
+
+    /// Number of instances that were added under load.
+    pub(crate) fn extra_instances(&self) -> usize {
+        self.version.extra_instances.lock().count()
+    }
+
+    /// Starts or ends extra instances as the load asks for, and returns their number, which is at most `most`.
+    pub(crate) fn adjust_extra_instances(&self, most: usize) -> usize {
+        let mut extra = self.version.extra_instances.lock();
+        let before = extra.count();
+        extra.adjust(most, Instant::now());
+        if extra.count() != before {
+            // Sending fails only if the version is unloaded.
+            let _ = self.actor.cast(VersionMessage::AdjustExtraInstances);
+        }
+        extra.count()
     }
 
     /// Cumulative counts, and times in nanoseconds, in Triton's format. Name and version are set.

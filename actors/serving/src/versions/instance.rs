@@ -40,11 +40,13 @@ pub(crate) struct InstanceLife {
     pub is_working: AtomicBool,
     /// Device on which the session runs.
     pub device: Device,
+    /// Whether it was added under load. Such an instance is not replaced.
+    pub is_extra: bool,
 }
 
 impl InstanceLife {
-    pub(crate) fn new(device: Device) -> Self {
-        Self { ending: Mutex::new(None), is_working: AtomicBool::new(false), device }
+    pub(crate) fn new(device: Device, is_extra: bool) -> Self {
+        Self { ending: Mutex::new(None), is_working: AtomicBool::new(false), device, is_extra }
     }
 
     /// Reason for the end. If the instance itself has not given one, it was killed.

@@ -9,6 +9,7 @@ use std::{io, thread};
 
 use parking_lot::Mutex;
 use ractor::ActorRef;
+use starling_engine::process_groups::ProcessGroups;
 use starling_engine::runtime::panic_text;
 use starling_engine::session::ModelSession;
 
@@ -141,7 +142,11 @@ impl InstanceThread {
     }
 
     fn open(&self) -> Result<OpenSession, String> {
-        let plan = &self.version.plan;
+        let mut plan = self.version.plan.clone();
+        if self.life.is_extra {
+            // Its memory is no part of the version's size, by which other versions would have to give way.
+            plan.runtime.processes = ProcessGroups::default();
+        }
         let options = plan.session_options(self.life.device);
         let _at_work = self.version.suspect.is_working();
         let opened = catch_unwind(AssertUnwindSafe(|| {
@@ -160,7 +165,9 @@ impl InstanceThread {
         let actor = self.actor.clone();
         session.when_lost(move |reason| drop(actor.cast(InstanceMessage::Ended(InstanceExit::Died(reason)))));
         self.version.open_sessions.fetch_add(1, Relaxed);
-        OpenSession { session, version: Arc::clone(&self.version) }
+        let extra = isize::from(self.life.is_extra);
+        self.version.queue.add_instances(extra);
+        OpenSession { session, version: Arc::clone(&self.version), extra }
     }
 }
 
@@ -175,11 +182,14 @@ impl Parked for InstanceThread {
 struct OpenSession {
     session: ModelSession,
     version: Arc<ServedVersion>,
+    /// 1 for an extra instance, which the queue counts only while it has a session; otherwise 0.
+    extra: isize,
 }
 
 impl Drop for OpenSession {
     fn drop(&mut self) {
         self.version.open_sessions.fetch_sub(1, Relaxed);
+        self.version.queue.add_instances(-self.extra);
         self.version.liveness.mark_suspect();
     }
 }

@@ -26,6 +26,7 @@ use starling_proto::inference::ModelInferRequest;
 
 use super::crashes::CrashSuspect;
 use super::example_input::ExampleInput;
+use super::extra_instances::ExtraInstances;
 use super::in_flight_ages::AgeBucket;
 use super::instance_thread::ThreadStarter;
 use super::version_liveness::VersionLiveness;
@@ -88,6 +89,9 @@ pub(crate) struct VersionPlan {
     pub native_bytes: Option<u64>,
     /// Set by the actor of the version: the number of copies of the model in the memory of the host.
     pub copies: usize,
+    /// Set by the actor of the version: whether it is a Python model that a further process cannot change, and whose
+    /// settings leave the number of instances open.
+    pub may_add_instances: bool,
     /// Bounds of this node for versions that do not set their own.
     pub queue_defaults: QueueDefaults,
     /// Cores of the data plane; 0 if there is none.
@@ -234,6 +238,7 @@ pub(crate) struct ServedVersion {
     run_cost: Option<Mutex<RunCost>>,
     /// Most bytes of requests that run together; `None` if only their rows count.
     max_batch_bytes: Option<usize>,
+    pub extra_instances: Mutex<ExtraInstances>,
     pub statistics: RunStatistics,
     pub metrics: VersionMetrics,
     pub suspect: CrashSuspect,
@@ -273,6 +278,7 @@ impl ServedVersion {
             max_batch,
             run_cost: run_cost.map(Mutex::new),
             max_batch_bytes,
+            extra_instances: Mutex::default(),
             statistics: RunStatistics::new(max_batch),
             metrics,
             suspect: CrashSuspect::of(&plan.key),

@@ -197,6 +197,7 @@ impl SupervisorState {
             mlflow_form: None,
             input_rules: InputRules::default(),
             process_bytes: 0,
+            may_add_instances: false,
             native_bytes: None,
             copies: 1,
             queue_defaults: self.queue_defaults,

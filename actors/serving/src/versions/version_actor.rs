@@ -57,6 +57,8 @@ pub(crate) enum VersionMessage {
     Load { is_awaited: bool },
     /// Starts an instance in place of one that ended on this device.
     Restart(Device),
+    /// Starts or ends extra instances until the version has as many as it counts.
+    AdjustExtraInstances,
     /// Accepts no more requests. Replies and ends when all requests are answered.
     Drain(Option<RpcReplyPort<()>>),
     /// Checks the local instances.
@@ -108,6 +110,7 @@ impl Actor for VersionActor {
         match message {
             VersionMessage::Load { is_awaited } => state.load(&myself, is_awaited).await,
             VersionMessage::Restart(device) => state.restart(&myself, device).await,
+            VersionMessage::AdjustExtraInstances => state.adjust_extra_instances(&myself).await,
             VersionMessage::Drain(reply) => {
                 state.drain(&myself, reply);
                 Ok(())
@@ -189,7 +192,8 @@ impl VersionState {
         let mut further: Vec<_> = (1..instances).map(|_| session.another()).collect();
         further.push(Some(session));
         for device in devices.iter().cycle().take(instances) {
-            self.start_instance(myself, &version, *device, further.pop().flatten()).await?;
+            let life = InstanceLife::new(*device, false);
+            self.start_instance(myself, &version, life, further.pop().flatten()).await?;
         }
         if let Some(sample) = &sample {
             version.example_input.offer(&version.effective, sample);
@@ -221,10 +225,10 @@ impl VersionState {
         &mut self,
         myself: &ActorRef<VersionMessage>,
         version: &Arc<ServedVersion>,
-        device: Device,
+        life: InstanceLife,
         session: Option<ModelSession>,
     ) -> Result<(), ActorProcessingErr> {
-        let life = Arc::new(InstanceLife::new(device));
+        let life = Arc::new(life);
         let arguments = InstanceArguments { version: Arc::clone(version), life: Arc::clone(&life), session };
         let (actor, _) = Actor::spawn_linked(None, InstanceActor, arguments, myself.get_cell()).await?;
         self.instances.insert(actor.get_id(), (actor, life));
@@ -235,6 +239,12 @@ impl VersionState {
         let Phase::Served(version) = &self.phase else { return };
         let ending = life.ending();
         if ending == InstanceExit::Drained {
+            self.finish_draining(myself);
+            return;
+        }
+        if life.is_extra {
+            tracing::warn!(model = version.model(), version = %version.plan.key.ordinal, ?ending, "an extra instance ended");
+            version.extra_instances.lock().note_failure(Instant::now());
             self.finish_draining(myself);
             return;
         }
@@ -301,7 +311,35 @@ impl VersionState {
             return Ok(());
         }
         version.metrics.instance_restarts.inc();
-        self.start_instance(myself, &version, device, None).await
+        self.start_instance(myself, &version, InstanceLife::new(device, false), None).await
+    }
+
+    /// The requests that an instance runs when it is ended here return to the queue.
+    async fn adjust_extra_instances(
+        &mut self,
+        myself: &ActorRef<VersionMessage>,
+    ) -> Result<(), ActorProcessingErr> {
+        let Phase::Served(version) = &self.phase else { return Ok(()) };
+        if self.draining.is_some() || version.failure().is_some() {
+            return Ok(());
+        }
+        let version = Arc::clone(version);
+        let wanted = version.extra_instances.lock().count();
+        let extra: Vec<ActorId> =
+            self.instances.iter().filter(|(_, (_, life))| life.is_extra).map(|(id, _)| *id).collect();
+        tracing::info!(
+            model = version.model(),
+            version = %version.plan.key.ordinal,
+            instances = version.plan.instances_in_all() + wanted,
+            "the number of instances changes"
+        );
+        for (actor, _) in extra.iter().skip(wanted).filter_map(|id| self.instances.remove(id)) {
+            actor.stop(None);
+        }
+        for _ in extra.len()..wanted {
+            self.start_instance(myself, &version, InstanceLife::new(Device::Cpu, true), None).await?;
+        }
+        Ok(())
     }
 
     fn drain(&mut self, myself: &ActorRef<VersionMessage>, reply: Option<RpcReplyPort<()>>) {
@@ -460,6 +498,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let measured = times.one_row().zip(times.largest()).filter(|_| may_grow);
     let run_cost =
         measured.map(|(one_row, largest)| RunCost::new(max_batch, one_row, largest, plan.max_run_time()));
+    plan.may_add_instances = session.is_stateless_process() && plan.settings.instances == 0 && !device.is_gpu();
     let is_onnx = plan.kind == ModelKind::Onnx;
     let example = is_onnx.then(|| category_rows::example(&plan.file, session.declared())).flatten();
     Ok(Opened { plan, session, device, max_batch, run_cost, lanes, one_row: times.one_row(), example })

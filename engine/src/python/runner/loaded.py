@@ -110,6 +110,8 @@ class Loaded:
     warnings: Sequence[str] = ()
     # Whether one call keeps all the threads of its process busy.
     has_own_threads: bool = False
+    # Whether `doubt` is None only because the user's code says so. Such code may keep state between calls.
+    is_declared: bool = False
     # Outputs that are computed only on request, by their names. Each function takes rows like `predict`.
     scores: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
 

@@ -43,5 +43,6 @@ def load_code():
     if not samples or any(sample is None for sample in samples):
         raise NotServable("model.py has no `sample`, which shows what `predict` takes")
     is_declared = getattr(model, "independent_rows", None) is True
-    loaded = Loaded(samples, model.predict, None if is_declared else "model.py does not set `independent_rows = True`")
+    doubt = None if is_declared else "model.py does not set `independent_rows = True`"
+    loaded = Loaded(samples, model.predict, doubt, is_declared=is_declared)
     return sample_gaps.with_warning(with_parameters(loaded, getattr(model, "params", None)))

@@ -135,6 +135,7 @@ class Runs:
         facts["warnings"] = [*versions.notices(), *self.loaded.warnings]
         facts["packages"] = versions.in_use()
         facts["has_own_threads"] = self.loaded.has_own_threads
+        facts["is_stateless"] = self.loaded.doubt is None and not self.loaded.is_declared
         facts["plan"] = plan
         self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **facts}).encode())
         self.wire.send(ANSWER, self.place(self.inputs, self.sample))

@@ -29,6 +29,10 @@ impl Measuring {
         }
     }
 
+    pub(super) fn versions(&self) -> impl Iterator<Item = (&ModelName, VersionId)> {
+        self.versions.iter().map(|(id, (model, _))| (model, *id))
+    }
+
     /// Returns the next measurement, and never returns while no Python model is loaded. May be cancelled.
     pub(super) async fn next(&mut self) -> Sizes {
         if self.round.is_empty() && !self.versions.is_empty() {

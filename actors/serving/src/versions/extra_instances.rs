@@ -1,0 +1,147 @@
+//! Decides when a version needs another instance, and when it no longer does. Pure.
+
+use std::time::{Duration, Instant};
+
+/// Instances are saturated if they run for this share of the time.
+const SATURATED: f64 = 0.8;
+/// Requests queue if this many of them wait on average. A single caller saturates an instance too, but never waits.
+const WAITING_MIN: f64 = 0.5;
+/// Another instance helps only if this much of a core is idle.
+const IDLE_CORES_MIN: f64 = 0.5;
+/// A shortage must last this long, because a process takes seconds to start.
+const SHORTAGE_MIN: Duration = Duration::from_secs(2);
+/// The last instance is needed while the others would be busier than this without it.
+const NEEDED_ABOVE: f64 = 0.6;
+/// An extra instance ends after it has not been needed for this long.
+const UNNEEDED_MAX: Duration = Duration::from_mins(5);
+/// Time after the failure of an extra instance in which no other one starts.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_mins(1);
+
+/// The use of a version's dedicated instances, as averages over an interval.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct InstanceUse {
+    pub length: Duration,
+    pub instances: usize,
+    /// The number of instances in a run.
+    pub running: f64,
+    /// The number of requests in the queue.
+    pub waiting: f64,
+    /// The cores that the node may use, and those of them that it has left idle.
+    pub cores: f64,
+    pub idle_cores: f64,
+}
+
+impl InstanceUse {
+    /// Whether requests queue beside idle cores.
+    pub(crate) fn lacks_an_instance(&self) -> bool {
+        let instances = self.instances as f64;
+        self.running >= instances * SATURATED
+            && self.waiting >= WAITING_MIN
+            && self.idle_cores >= IDLE_CORES_MIN
+            && instances + IDLE_CORES_MIN <= self.cores
+    }
+}
+
+/// The instances that a version has besides those of its settings.
+#[derive(Debug, Default)]
+pub(crate) struct ExtraInstances {
+    /// They run, or are loading.
+    count: usize,
+    short_for: Duration,
+    needed_at: Option<Instant>,
+    failed_at: Option<Instant>,
+}
+
+impl ExtraInstances {
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// `planned` is the number of instances in the settings.
+    pub(crate) fn note(&mut self, used: &InstanceUse, planned: usize, now: Instant) {
+        let is_one_loading = used.instances < planned + self.count;
+        let is_short = used.lacks_an_instance() && !is_one_loading;
+        self.short_for = if is_short { self.short_for + used.length } else { Duration::ZERO };
+        if used.running > used.instances.saturating_sub(1) as f64 * NEEDED_ABOVE {
+            self.needed_at = Some(now);
+        }
+    }
+
+    pub(crate) fn note_failure(&mut self, now: Instant) {
+        (self.count, self.failed_at) = (self.count.saturating_sub(1), Some(now));
+    }
+
+    /// Changes the count as the use asks for, up to `most`.
+    pub(crate) fn adjust(&mut self, most: usize, now: Instant) {
+        let is_within = |time: Option<Instant>, span| time.is_some_and(|time| now < time + span);
+        let wanted = match self.count {
+            count if !is_within(self.needed_at, UNNEEDED_MAX) => count.saturating_sub(1),
+            count if is_within(self.failed_at, PAUSE_AFTER_FAILURE) => count,
+            count => count + usize::from(self.short_for >= SHORTAGE_MIN),
+        };
+        if self.short_for >= SHORTAGE_MIN {
+            self.short_for = Duration::ZERO;
+        }
+        self.count = wanted.min(most);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const QUEUEING: InstanceUse =
+        InstanceUse { length: SECOND, instances: 1, running: 1.0, waiting: 3.0, cores: 4.0, idle_cores: 2.5 };
+
+    struct Version(ExtraInstances, Instant);
+
+    impl Version {
+        fn new() -> Self {
+            Self(ExtraInstances::default(), Instant::now())
+        }
+
+        /// Returns the number of extra instances after so many seconds of this use, with memory for `most`.
+        fn after(&mut self, seconds: u32, used: InstanceUse, most: usize) -> usize {
+            for _ in 0..seconds {
+                self.1 += SECOND;
+                self.0.note(&used, 1, self.1);
+                self.0.adjust(most, self.1);
+            }
+            self.0.count()
+        }
+    }
+
+    #[test]
+    fn an_instance_starts_only_if_requests_keep_queueing_beside_idle_cores() {
+        assert_eq!(Version::new().after(1, QUEUEING, 9), 0);
+        assert_eq!(Version::new().after(60, QUEUEING, 9), 1, "the next one waits until this one works");
+        assert_eq!(Version::new().after(60, QUEUEING, 0), 0);
+        for used in [
+            InstanceUse { waiting: 0.1, ..QUEUEING },
+            InstanceUse { running: 0.5, ..QUEUEING },
+            InstanceUse { idle_cores: 0.2, ..QUEUEING },
+            InstanceUse { cores: 1.0, ..QUEUEING },
+        ] {
+            assert_eq!(Version::new().after(60, used, 9), 0, "{used:?}");
+        }
+    }
+
+    #[test]
+    fn an_instance_ends_when_it_is_not_needed_or_its_memory_is() {
+        let with_two = |running| InstanceUse { instances: 2, running, waiting: 0.0, ..QUEUEING };
+        let mut version = Version::new();
+        assert_eq!(version.after(2, QUEUEING, 9), 1);
+        assert_eq!(version.after(900, with_two(1.2), 9), 1);
+        assert_eq!((version.after(290, with_two(0.3), 9), version.after(20, with_two(0.3), 9)), (1, 0));
+        assert_eq!((version.after(2, QUEUEING, 9), version.after(1, with_two(2.0), 0)), (1, 0));
+    }
+
+    #[test]
+    fn an_instance_that_has_failed_is_not_replaced_at_once() {
+        let mut version = Version::new();
+        version.after(2, QUEUEING, 9);
+        version.0.note_failure(version.1);
+        assert_eq!((version.after(55, QUEUEING, 9), version.after(10, QUEUEING, 9)), (0, 1));
+    }
+}
