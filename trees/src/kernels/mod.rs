@@ -19,8 +19,6 @@ use walk::WalkKernel;
 use crate::heap::{bytes_of, bytes_with};
 use crate::{Ensemble, Precision, Score, TreeError};
 
-const _: () = assert!(BLOCK_ROWS <= walk::ROWS_MAX);
-
 /// An instruction set that this processor has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InstructionSet(Level);
@@ -104,6 +102,14 @@ impl Scorer {
         }
     }
 
+    /// A call of [`Self::score`] with fewer rows than these takes longer for each row.
+    pub(crate) fn block_rows(&self) -> usize {
+        match &self.kernels {
+            ByPrecision::Single(kernels) => kernels.block_rows(),
+            ByPrecision::Double(kernels) => kernels.block_rows(),
+        }
+    }
+
     /// Appends the raw scores of some rows to `scores`, row by row.
     ///
     /// # Panics
@@ -142,6 +148,13 @@ impl<F: Float> Kernels<F> {
         })
     }
 
+    fn block_rows(&self) -> usize {
+        match self.blocks {
+            Some(_) => BLOCK_ROWS,
+            None => WalkKernel::<F>::block_rows(&self.sources, BLOCK_ROWS),
+        }
+    }
+
     fn score(
         &self,
         set: InstructionSet,
@@ -151,8 +164,9 @@ impl<F: Float> Kernels<F> {
     ) {
         scores.reserve(rows.len() * self.scores.len());
         let (mut bins, mut sums) = (Vec::new(), Vec::new());
-        for first in rows.clone().step_by(BLOCK_ROWS) {
-            let block = first..rows.end.min(first + BLOCK_ROWS);
+        let block_rows = self.block_rows();
+        for first in rows.clone().step_by(block_rows) {
+            let block = first..rows.end.min(first + block_rows);
             let count = block.len();
             let blocks = self.blocks.as_ref().filter(|_| count >= self.block_rows_min);
             let stride = if blocks.is_some() { BLOCK_ROWS } else { count };

@@ -13,8 +13,11 @@ use crate::heap::bytes_of;
 const LANES: usize = 8;
 /// From this level on, a walk ends as soon as all lanes have reached a leaf.
 const SHALLOW_LEVELS: u32 = 8;
-/// Rows that pass through one tree before the next tree is loaded.
-pub(super) const ROWS_MAX: usize = 128;
+/// Most rows that pass through one tree before the next tree is loaded. All nodes go through the cache for each such
+/// block of rows.
+const ROWS_MAX: usize = 1_024;
+/// The keys of a block should stay in the cache of a core.
+const KEY_BYTES_MAX: usize = 512 << 10;
 
 /// The children of a split are neighbours, so a step is `left + (key > limit)`. A leaf has the largest limit, and
 /// is its own left child.
@@ -86,7 +89,12 @@ impl<F: Float> WalkKernel<F> {
         Self { nodes, leaf_numbers, sets, bits, roots }
     }
 
-    /// Adds the leaves of at most [`ROWS_MAX`] rows to `sums`, which has all rows of one sum after another.
+    /// The best number of rows for [`Self::add`], but at least `rows_min`.
+    pub(super) fn block_rows(sources: &[KeySource], rows_min: usize) -> usize {
+        (KEY_BYTES_MAX / (2 * size_of::<F::Key>() * sources.len().max(1))).clamp(rows_min, ROWS_MAX)
+    }
+
+    /// Adds the leaves of some rows to `sums`, which has all rows of one sum after another.
     pub(super) fn add(
         &self,
         sources: &[KeySource],
@@ -131,7 +139,7 @@ impl<F: Float> WalkKernel<F> {
         depth: u32,
     ) -> [u32; LANES] {
         for level in 0..depth {
-            let before = at;
+            let mut moved = 0;
             for (at, first_key) in at.iter_mut().zip(first_keys) {
                 let node = &self.nodes[*at as usize];
                 let key = keys[first_key.wrapping_add(node.column as usize)];
@@ -141,9 +149,10 @@ impl<F: Float> WalkKernel<F> {
                     let bit = u64::from(start).wrapping_add(key.into().min(end.into()));
                     step |= (self.bits[(bit / 64) as usize] >> (bit % 64)) as u32 & 1;
                 }
-                *at = node.left.wrapping_add(step);
+                let next = node.left.wrapping_add(step);
+                (moved, *at) = (moved | (next ^ *at), next);
             }
-            if level >= SHALLOW_LEVELS && at == before {
+            if level >= SHALLOW_LEVELS && moved == 0 {
                 break;
             }
         }
@@ -173,10 +182,9 @@ fn row_keys<F: Float>(
 ) -> Vec<F::Key> {
     let missing = F::Key::default();
     let mut keys = vec![[missing; 2]; sources.len() * rows.len()];
-    let mut column = [missing; ROWS_MAX];
-    let column = &mut column[..rows.len()];
+    let mut column = vec![missing; rows.len()];
     for (index, source) in sources.iter().enumerate() {
-        source.read::<F>(columns, rows.start, column);
+        source.read::<F>(columns, rows.start, &mut column);
         for (row, key) in column.iter().enumerate() {
             keys[row * sources.len() + index] = [*key, if *key == missing { F::KEY_MAX } else { *key }];
         }

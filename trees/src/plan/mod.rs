@@ -102,8 +102,12 @@ impl Plan {
         rows: Range<usize>,
         scores: &mut Vec<f64>,
     ) -> Result<(), Refusal> {
-        for first in rows.clone().step_by(CHUNK_ROWS) {
-            let rows = first..rows.end.min(first + CHUNK_ROWS);
+        let chunk_rows = match &self.members[0].predictor {
+            Predictor::Trees { scorer, .. } => scorer.block_rows().max(CHUNK_ROWS),
+            Predictor::Linear { .. } => CHUNK_ROWS,
+        };
+        for first in rows.clone().step_by(chunk_rows) {
+            let rows = first..rows.end.min(first + chunk_rows);
             let mut slots = Vec::with_capacity(self.lookups.len() * rows.len());
             for lookup in &self.lookups {
                 for row in rows.clone() {
