@@ -1,5 +1,6 @@
-//! Copies requests and their answers for the record of predictions. The copies share their tensors with the
-//! request, and are handed over once its outcome is known.
+//! Copies requests and their answers for the inference log. The copies are handed over once the outcome is known.
+
+mod message_copy;
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -14,6 +15,7 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_reason::Reason;
 use tokio::sync::oneshot;
 
+pub use self::message_copy::MessageCopy;
 use super::COUNT_WITH;
 use super::deferred_counts::DeferredCounts;
 use super::request::decision_parameters::text_parameter;
@@ -79,9 +81,9 @@ pub enum KeyCapture {
 pub struct Captured {
     pub rules: Arc<CaptureRules>,
     /// The request as it arrived.
-    pub request: ModelInferRequest,
+    pub request: MessageCopy<ModelInferRequest>,
     /// The answer, if there is one.
-    pub response: Option<ModelInferResponse>,
+    pub response: Option<MessageCopy<ModelInferResponse>>,
     pub decision: Decision,
     /// The version that answered, or should have.
     pub version: Arc<RoutedVersion>,
@@ -130,15 +132,16 @@ pub enum CaptureEntry {
 impl CaptureEntry {
     /// Approximate size in memory.
     pub fn bytes(&self) -> u64 {
-        let of = |response: &ModelInferResponse| {
-            response.raw_output_contents.iter().map(|raw| raw.len() as u64).sum::<u64>()
-        };
         ENVELOPE_BYTES
             + match self {
-                Self::Prediction(one) => content_bytes(&one.request) + one.response.as_ref().map_or(0, of),
-                Self::Shadow(one) => of(&one.response),
+                Self::Prediction(one) => one.request.bytes() + one.response.as_ref().map_or(0, MessageCopy::bytes),
+                Self::Shadow(one) => output_bytes(&one.response),
             }
     }
+}
+
+fn output_bytes(response: &ModelInferResponse) -> u64 {
+    response.raw_output_contents.iter().map(|raw| raw.len() as u64).sum()
 }
 
 /// Stores the record. Called while requests are served, so it must not block.
@@ -181,7 +184,7 @@ impl CaptureRecorder {
         let rules = self.rules_for(&routed.decision)?;
         let sink = &**self.sink.get()?;
         let group = text_parameter(&request.parameters, COUNT_WITH).map(str::to_owned);
-        let (held, request) = (&self.held, Some(request.clone()));
+        let (held, request) = (&self.held, Some(MessageCopy::of(request, content_bytes(request))));
         Some(Box::new(PendingCapture { sink, held, group, rules, request, context, routed }))
     }
 
@@ -217,7 +220,7 @@ pub(super) struct PendingCapture<'a> {
     group: Option<String>,
     rules: Arc<CaptureRules>,
     /// `None` once the request has ended.
-    request: Option<ModelInferRequest>,
+    request: Option<MessageCopy<ModelInferRequest>>,
     context: &'a RequestContext<'a>,
     routed: &'a Routed,
 }
@@ -286,7 +289,7 @@ impl PendingCapture<'_> {
         Some(Box::new(Captured {
             rules: Arc::clone(&self.rules),
             request: self.request.take()?,
-            response: answered.map(|answered| answered.response.clone()),
+            response: answered.map(|it| MessageCopy::of(&it.response, output_bytes(&it.response))),
             decision: routed.decision,
             version: Arc::clone(version),
             rollout: rollout.map(|rollout| (rollout.name.to_string(), routed.arm_name().map(str::to_owned))),
@@ -331,7 +334,7 @@ mod tests {
     impl CaptureSink for Sink {
         fn take(&self, noted: CaptureEntry) {
             if let CaptureEntry::Prediction(one) = noted {
-                self.0.lock().push(one.request.id);
+                self.0.lock().push(one.request.into_message().id);
             }
         }
 

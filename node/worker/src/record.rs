@@ -154,7 +154,7 @@ pub(super) fn table_of(entry: &starling_proto::record::Entry) -> Option<(String,
 
 /// Returns the rows in a piece of the journal, by table.
 pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, RecordRows>, RowsError> {
-    let content = std::fs::read(piece)?;
+    let content = std::fs::read(piece)?.into();
     let (mut by_model, mut shadows, mut rewards) =
         (BTreeMap::<_, Vec<LoggedRequest>>::new(), Vec::new(), Vec::new());
     let mut labels = BTreeMap::<_, Vec<RecordedLabel>>::new();

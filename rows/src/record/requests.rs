@@ -327,17 +327,29 @@ fn named_values<T: HasRows>(
     values: fn(&T) -> &[RecordedValue],
     mut fields: Vec<FieldRef>,
 ) -> Result<Option<ArrayRef>, RowsError> {
-    let names = all.iter().map(|one| values(one).iter().map(|value| value.name.as_str()));
+    // Most requests have the names of the one before, so these are looked up once for all of them.
+    let alike: Vec<&[T]> = all.chunk_by(|one, next| has_same_names(values(one), values(next))).collect();
+    let names = alike.iter().map(|requests| values(&requests[0]).iter().map(|value| value.name.as_str()));
     let names = column_names::assign(names, &fields);
     let mut columns: IndexMap<(&str, Element, usize), Gathered> = IndexMap::new();
     let mut rows = 0;
-    for one in all {
-        for value in values(one) {
-            let Some(lengths) = lengths(value, one.rows()) else { continue };
-            let key = (names[value.name.as_str()].as_str(), value.element, lengths.len());
-            columns.entry(key).or_default().add(rows, one.rows(), value, &lengths);
+    for requests in alike {
+        let mut last_columns = vec![None; values(&requests[0]).len()];
+        for one in requests {
+            for (value, last) in values(one).iter().zip(&mut last_columns) {
+                let Some(lengths) = lengths(value, one.rows()) else { continue };
+                let form = (value.element, lengths.len());
+                let (_, column) = last.filter(|(known, _)| *known == form).unwrap_or_else(|| {
+                    let entry = columns.entry((names[value.name.as_str()].as_str(), form.0, form.1));
+                    let column = entry.index();
+                    entry.or_default();
+                    (form, column)
+                });
+                *last = Some((form, column));
+                columns[column].add(rows, one.rows(), value, &lengths);
+            }
+            rows += one.rows();
         }
-        rows += one.rows();
     }
     let mut found: Vec<Option<ArrayRef>> = vec![None; fields.len()];
     // Some readers of the tables ignore upper and lower case.
@@ -368,6 +380,10 @@ fn named_values<T: HasRows>(
         filled.map(|(field, column)| column.unwrap_or_else(|| new_null_array(field.data_type(), rows)));
     let filled = filled.collect();
     Ok(Some(Arc::new(StructArray::try_new(fields.into(), filled, None)?)))
+}
+
+fn has_same_names(values: &[RecordedValue], others: &[RecordedValue]) -> bool {
+    values.iter().map(|value| &value.name).eq(others.iter().map(|value| &value.name))
 }
 
 pub(super) fn type_name(data_type: &DataType) -> String {

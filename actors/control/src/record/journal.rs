@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use prometheus::{IntCounter, IntCounterVec, Registry};
 use prost::Message;
@@ -200,7 +201,7 @@ impl Journal {
     /// Puts a file aside that cannot be written to the tables, so that later files are not blocked. The file
     /// stays on disk so that the cause can be found.
     pub(super) fn quarantine(&self, piece: &Path, why: &impl std::fmt::Display) -> io::Result<()> {
-        let count = read(&fs::read(piece)?).count() as u64;
+        let count = read(&fs::read(piece)?.into()).count() as u64;
         let aside = piece.with_extension(ASIDE);
         fs::rename(piece, &aside)?;
         tracing::error!(path = %aside.display(), count, %why, "predictions come into no table and are put aside");
@@ -436,8 +437,8 @@ fn journal_bytes(folder: &Path) -> io::Result<u64> {
 }
 
 /// Returns the entries in a file, up to the first incomplete record.
-pub fn read(content: &[u8]) -> impl Iterator<Item = Entry> + '_ {
-    frames::all(content).filter_map(|record| Message::decode(record).ok())
+pub fn read(content: &Bytes) -> impl Iterator<Item = Entry> + '_ {
+    frames::all(content).filter_map(|record| Message::decode(content.slice_ref(record)).ok())
 }
 
 /// Deletes entries from a file of the journal, and everything in it that cannot be read. Returns the number
@@ -520,7 +521,7 @@ mod tests {
         content.extend_from_slice(b"torn");
         fs::write(&piece, content).unwrap();
         assert_eq!(erase(&piece, |entry| *entry == of("A")).unwrap(), 2);
-        let left = fs::read(&piece).unwrap();
+        let left = Bytes::from(fs::read(&piece).unwrap());
         assert_eq!(read(&left).collect::<Vec<_>>(), [of("B")]);
         assert_eq!(left.len(), frames::HEAD_BYTES + of("B").encoded_len());
         assert_eq!(erase(&piece, |_| true).unwrap(), 1);
