@@ -72,6 +72,7 @@ impl Command {
         match self {
             Self::Cluster(ClusterCommand::Found { .. }) => FeatureLevel::new(0),
             Self::Member(MemberCommand::SetLabels { .. }) => FeatureLevel::new(2),
+            Self::Model(ModelCommand::RegisterVersion { packages: Some(_), .. }) => models::PACKAGES_SINCE,
             Self::Model(ModelCommand::RegisterVersion { signature, .. }) if signature.matrix.is_some() => {
                 models::NAMED_COLUMNS_SINCE
             }

@@ -294,6 +294,15 @@ impl ModelSession {
         Some(&session.description.packages)
     }
 
+    /// All packages with which Python has loaded the model, one on each line; `None` unless Starling installed them.
+    pub(crate) fn environment(&self) -> Option<&str> {
+        match &self.engine {
+            Engine::Python(session) => session.description.environment.as_deref(),
+            Engine::Trees(session) => session.environment(),
+            Engine::Onnx(_) | Engine::Text(_) => None,
+        }
+    }
+
     /// The forms of input that the model accepts besides those of its signature.
     pub fn input_rules(&self) -> InputRules {
         match &self.engine {

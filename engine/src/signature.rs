@@ -36,6 +36,8 @@ pub struct Inspection {
     pub process_bytes: Option<u64>,
     /// The memory of the model in the native engine; `None` if another engine runs it.
     pub native_bytes: Option<u64>,
+    /// The packages that were installed for the model, with one `name==version` on each line.
+    pub packages: Option<String>,
 }
 
 /// Loads the model from its file or folder, reads the declaration, completes it by trials, and runs its
@@ -54,7 +56,7 @@ pub(crate) fn read(
         golden::try_on(runtime, &mut session, &signature, path)?;
         let notice = unused_settings::notice(settings, signature.batchable);
         return Ok((
-            Inspection { notice, signature, process_bytes: None, native_bytes: session.native_bytes() },
+            Inspection { notice, signature, process_bytes: None, native_bytes: session.native_bytes(), packages: None },
             session,
         ));
     }
@@ -117,8 +119,11 @@ pub(crate) fn read(
     let notices: Vec<String> = notices.into_iter().flatten().collect();
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
     let (process_bytes, native_bytes) = (session.process_bytes(), session.native_bytes());
+    // A compiled file names the packages of the machine that compiled it, and needs none.
+    let packages = session.environment().filter(|_| matches!(ModelKind::of(path), Ok(ModelKind::Python)));
+    let packages = packages.map(str::to_owned);
     Ok((
-        Inspection { signature: signature.listed().into_owned(), notice, process_bytes, native_bytes },
+        Inspection { signature: signature.listed().into_owned(), notice, process_bytes, native_bytes, packages },
         session,
     ))
 }

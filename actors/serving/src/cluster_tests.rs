@@ -178,6 +178,7 @@ impl Node {
             (digest, size_bytes)
         });
         let created = self.propose(Command::Model(ModelCommand::RegisterVersion {
+packages: None,
             model: model.parse().unwrap(),
             label: None,
             digest,

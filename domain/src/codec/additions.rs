@@ -20,7 +20,7 @@ use crate::{
 /// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
 /// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(17);
-pub(super) const STATE_NEWEST: u16 = 20;
+pub(super) const STATE_NEWEST: u16 = 21;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
@@ -223,6 +223,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let standings: Vec<_> = state.models.iter().flat_map(|model| standings(model)).collect();
     let declared: Vec<_> =
         state.routes.iter().filter_map(|(model, route)| Some((model, route.declared.as_ref()?))).collect();
+    let packages: Vec<_> = state.models.iter().flat_map(|model| packages(model)).collect();
 
     vec![
         (3, !beside_weights.is_empty(), freeze(&beside_weights)),
@@ -247,6 +248,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (18, !reasons.is_empty(), freeze(&reasons)),
         (19, !standings.is_empty(), freeze(&standings)),
         (20, !declared.is_empty(), freeze(&declared)),
+        (21, !packages.is_empty(), freeze(&packages)),
     ]
 }
 
@@ -360,7 +362,16 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
             change_route(state, model, |route| route.declared = Some(declared))?;
         }
     }
+    if found.version >= 21 {
+        for (model, ordinal, packages) in found.next_of_state::<Vec<(ModelName, Ordinal, String)>>()? {
+            state.models.set_packages(&model, ordinal, &packages);
+        }
+    }
     Ok(())
+}
+
+fn packages(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)> {
+    model.versions.values().filter_map(|version| Some((&model.name, version.ordinal, version.packages.as_deref()?)))
 }
 
 fn standings(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, Standing)> {

@@ -53,10 +53,17 @@ numbered! {
         0x0309 SetSize { model, ordinal, process_bytes },
         0x030a SetMemory { model, ordinal, process_bytes, shared_bytes },
     }
-    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0306, 1), (0x0306, 2)]
+    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0301, 5), (0x0306, 1), (0x0306, 2)]
     store {
-        Self::RegisterVersion { model, label, digest, size_bytes, signature, settings } => {
-            store_version(0x0301, (model, label, digest, size_bytes), signature, settings)
+        Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages } => {
+            let before = (model, label, digest, size_bytes);
+            match packages {
+                None => store_version(0x0301, before, signature, settings),
+                Some(packages) => {
+                    let added = (settings.max_memory_bytes, &signature.matrix, packages);
+                    stored(0x0301, 5, &(before, signature, settings, added))
+                }
+            }
         }
         Self::SetPlacement { model, replicas, idle_millis } => match idle_millis {
             None => stored(0x0306, 1, &(model, replicas)),
@@ -64,10 +71,11 @@ numbered! {
         },
     }
     restore(found) {
-        (0x0301, 1..=4) => {
+        (0x0301, 1..=5) => {
             let (model, label, digest, size_bytes) = found.next()?;
             let (signature, settings) = restore_version(found)?;
-            Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings })
+            let packages = found.part_since(5)?;
+            Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages })
         }
         (0x0306, 1..=2) => {
             let (model, replicas) = found.next()?;

@@ -55,6 +55,7 @@ numbered! {
         0x830a IdleTimeSet { model, idle_millis },
         0x830b SizeSet { model, ordinal, process_bytes },
         0x830c MemorySet { model, ordinal, shared_bytes },
+        0x830d PackagesSet { model, ordinal, packages },
     }
     others [(0x8301, 1), (0x8301, 2), (0x8301, 3), (0x8301, 4)]
     store {

@@ -83,6 +83,6 @@ pub(super) fn restore_version(
     }
     let mut settings: VersionSettings = found.next()?;
     settings.max_memory_bytes = if found.version >= 4 { found.next()? } else { found.part_since(3)? };
-    signature.matrix = found.part_since(4)?;
+    signature.matrix = if found.version >= 5 { found.next()? } else { found.part_since(4)? };
     Ok((signature, settings))
 }

@@ -21,6 +21,8 @@ pub enum ModelCommand {
         /// Signature that the runtime read from the file.
         signature: Signature,
         settings: VersionSettings,
+        /// See [`super::Version::packages`]. Peers begin to load at once, so a later command would come too late.
+        packages: Option<String>,
     },
     /// Proposed by the leader once the live nodes that should hold the version have loaded it.
     MarkReady {
@@ -141,6 +143,11 @@ pub enum ModelEvent {
         ordinal: Ordinal,
         process_bytes: u64,
     },
+    PackagesSet {
+        model: ModelName,
+        ordinal: Ordinal,
+        packages: String,
+    },
     MemorySet {
         model: ModelName,
         ordinal: Ordinal,
@@ -163,6 +170,7 @@ impl ModelEvent {
             Self::IdleTimeSet { .. } => "IdleTimeSet",
             Self::OriginSet { .. } => "OriginSet",
             Self::SizeSet { .. } => "SizeSet",
+            Self::PackagesSet { .. } => "PackagesSet",
             Self::MemorySet { .. } => "MemorySet",
         }
     }

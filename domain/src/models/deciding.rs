@@ -10,12 +10,13 @@ use super::commands::{ModelCommand, ModelEvent};
 use super::origin::require_small_origin;
 use super::settings::{VersionSettings, require_sound_settings};
 use super::signature::{Signature, require_small_signature};
-use super::{MODELS_MAX, Phase, VERSIONS_PER_MODEL_MAX, Version};
+use super::{MODELS_MAX, PACKAGES_BYTES_MAX, Phase, VERSIONS_PER_MODEL_MAX, Version};
 
 pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<Vec<Event>, Rejection> {
     match command {
-        ModelCommand::RegisterVersion { model, label, digest, size_bytes, signature, settings } => {
-            decide_register(state, model, label.as_ref(), *digest, *size_bytes, signature, settings)
+        ModelCommand::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages } => {
+            let events = decide_register(state, model, label.as_ref(), *digest, *size_bytes, signature, settings)?;
+            with_packages(events, packages.as_deref())
         }
         ModelCommand::MarkReady { model, ordinal } => decide_ready(state, model, *ordinal),
         ModelCommand::MarkFailed { model, ordinal, reason } => {
@@ -159,6 +160,19 @@ fn decide_register(
         signature: signature.clone(),
         settings: *settings,
     })])
+}
+
+/// Only a new version gets the packages. A repeated push may have resolved others, and must change nothing.
+fn with_packages(mut events: Vec<Event>, packages: Option<&str>) -> Result<Vec<Event>, Rejection> {
+    if let (Some(packages), [Event::Model(ModelEvent::VersionRegistered { model, ordinal, .. })]) = (packages, &events[..]) {
+        if packages.len() > PACKAGES_BYTES_MAX {
+            let what = "the size of the list of packages in bytes".into();
+            return Err(Rejection::LimitReached { what, limit: PACKAGES_BYTES_MAX as u64 });
+        }
+        let (model, ordinal, packages) = (model.clone(), *ordinal, packages.to_owned());
+        events.push(Event::Model(ModelEvent::PackagesSet { model, ordinal, packages }));
+    }
+    Ok(events)
 }
 
 /// Handles a push of an artefact that is already registered. If the version failed or was retired, it is

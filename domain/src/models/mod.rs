@@ -72,7 +72,14 @@ pub struct Version {
     pub shared_bytes: Option<u64>,
     /// `None` if it has traffic, never had any, or lost it below feature level 17.
     pub standing: Option<Standing>,
+    /// The packages that its push has installed, with one `name==version` on each line. `None` if the push installed
+    /// nothing, or came below [`PACKAGES_SINCE`].
+    pub packages: Option<Arc<str>>,
 }
+
+/// Feature level from which a version stores its packages.
+pub const PACKAGES_SINCE: super::FeatureLevel = super::FeatureLevel::new(17);
+pub const PACKAGES_BYTES_MAX: usize = 64 << 10;
 
 impl Version {
     /// The memory of all its instances, as measured at its push; `None` if only the size of its files is known.
@@ -191,6 +198,10 @@ impl Models {
 
     pub(crate) fn set_size(&mut self, name: &ModelName, ordinal: Ordinal, process_bytes: u64) {
         self.update_version(name, ordinal, |version| version.process_bytes = process_bytes);
+    }
+
+    pub(crate) fn set_packages(&mut self, name: &ModelName, ordinal: Ordinal, packages: &str) {
+        self.update_version(name, ordinal, |version| version.packages = Some(packages.into()));
     }
 
     pub(crate) fn set_shared_size(&mut self, name: &ModelName, ordinal: Ordinal, shared_bytes: u64) {

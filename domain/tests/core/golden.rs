@@ -25,7 +25,7 @@ use crate::log::{
 use crate::rollouts::{by_decision, described, new_inputs, steered};
 use crate::{
     golden_additions, golden_credits, golden_fences, golden_resources, golden_rollouts, idle_times,
-    memory_limits, named_columns, origins, sizes, standings,
+    memory_limits, named_columns, origins, packages, sizes, standings,
 };
 
 /// If this variable is set, missing files are written. Existing files are never changed.
@@ -147,6 +147,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         (
             "command-0301-v1",
             Command::Model(ModelCommand::RegisterVersion {
+packages: None,
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -158,6 +159,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         (
             "command-0301-v1-unnamed",
             Command::Model(ModelCommand::RegisterVersion {
+packages: None,
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -169,6 +171,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         (
             "command-0301-v2",
             Command::Model(ModelCommand::RegisterVersion {
+packages: None,
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -180,6 +183,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         (
             "command-0301-v2-local",
             Command::Model(ModelCommand::RegisterVersion {
+packages: None,
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -523,6 +527,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(named_columns::commands())
         .chain(new_inputs::commands())
         .chain(sizes::commands())
+.chain(packages::commands())
         .chain(standings::commands())
         .chain(crate::rollouts::quality::commands())
 }
@@ -539,6 +544,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(named_columns::events())
         .chain(new_inputs::events())
         .chain(sizes::events())
+.chain(packages::events())
         .chain(standings::events())
         .chain(crate::rollouts::quality::events())
 }
@@ -570,6 +576,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v18", crate::rollouts::quality::state_with_reason()),
         ("state-0601-v19", standings::full_state()),
         ("state-0601-v20", standings::state_with_declared_route()),
+("state-0601-v21", packages::full_state()),
     ]
 }
 

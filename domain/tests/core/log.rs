@@ -207,6 +207,7 @@ pub fn register_with(
     signature: Signature,
 ) -> Command {
     Command::Model(ModelCommand::RegisterVersion {
+packages: None,
         model: model(name),
         label: version.map(label),
         digest: ArtefactDigest::new([digest; 32]),

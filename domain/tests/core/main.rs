@@ -28,6 +28,7 @@ mod requests;
 mod resources;
 mod rollouts;
 mod routes;
+mod packages;
 mod sizes;
 mod standings;
 mod succession;

@@ -33,6 +33,8 @@ pub(crate) struct Description {
     pub warnings: Vec<String>,
     /// Python and the imported packages, with their versions.
     pub packages: String,
+    /// Each package as `name==version` on a line, if Starling has installed the environment.
+    pub environment: Option<String>,
     /// Whether one call keeps all the threads of its process busy.
     pub has_own_threads: bool,
     /// Whether the model is known to keep nothing between calls.
@@ -61,6 +63,7 @@ struct Described {
     warnings: Vec<String>,
     #[serde(default)]
     packages: String,
+    environment: Option<Vec<String>>,
     #[serde(default)]
     has_own_threads: bool,
     #[serde(default)]
@@ -96,6 +99,7 @@ impl Description {
             classes,
             warnings: read.warnings.into_iter().take(WARNINGS_MAX).map(bounded).collect(),
             packages: bounded(read.packages),
+            environment: read.environment.map(|packages| packages.join("\n")),
             has_own_threads: read.has_own_threads,
             is_stateless: read.is_stateless,
             plan: read.plan,

@@ -22,6 +22,8 @@ pub(super) struct PlanScoring {
     /// Names the engine, and says how the plan was checked.
     pub note: String,
     pub warnings: Vec<String>,
+    /// The packages with which it was compiled, if Starling has installed them.
+    pub environment: Option<String>,
     /// For each output, the JSON list of the classes that its columns stand for.
     pub classes: Vec<Option<Arc<str>>>,
     pub mlflow_form: Option<String>,

@@ -77,6 +77,10 @@ impl TreeSession {
         }
     }
 
+    pub(crate) fn environment(&self) -> Option<&str> {
+        self.plan()?.environment.as_deref()
+    }
+
     pub(crate) fn mlflow_form(&self) -> Option<&str> {
         self.plan()?.mlflow_form.as_deref()
     }

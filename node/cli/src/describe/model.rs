@@ -269,6 +269,9 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
         facts.push(format!("from       {source}{run}"));
     }
     facts.extend(version.packages.iter().map(|packages| format!("packages   {packages}")));
+    if !version.locked_packages.is_empty() {
+        facts.push(format!("locked     {}", version.locked_packages.join(", ")));
+    }
     facts
 }
 

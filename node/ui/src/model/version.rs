@@ -102,6 +102,7 @@ fn facts(
             (row("SHA-256", html! { code.long { (version.sha256) } }))
             (row("Engine", html! { (engine) }))
             @for packages in &version.packages { (row("Packages", html! { (packages) })) }
+            @if !version.locked_packages.is_empty() { (row("Locked", html! { (version.locked_packages.join(", ")) })) }
             @if !version.batching_notice.is_empty() { (row("Batching", html! { (version.batching_notice) })) }
         } }
     }

@@ -168,6 +168,9 @@ fn of_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> String {
             let run = origin.run.as_ref().map(|run| format!(", run {run}")).unwrap_or_default();
             format!("{model}: {} came from {}{run}", label(*ordinal), origin.address())
         }
+        ModelEvent::PackagesSet { model, ordinal, packages } => {
+            format!("{model}: {} has a list of its packages ({})", label(*ordinal), packages.lines().count())
+        }
         ModelEvent::MemorySet { model, ordinal, shared_bytes: 0 } => {
             format!("{model}: {} runs in processes of its own", label(*ordinal))
         }

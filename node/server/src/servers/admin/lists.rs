@@ -294,6 +294,7 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
             .map(|named| OutputClasses { output: named.output, classes: named.classes }),
         engine: running.inference.engine(model.name.as_str(), version.ordinal.get()).unwrap_or_default(),
         packages: running.inference.packages(model.name.as_str(), version.ordinal.get()),
+        locked_packages: version.packages.iter().flat_map(|list| list.lines()).map(str::to_owned).collect(),
         warnings: running.inference.warnings(model.name.as_str(), version.ordinal.get()),
         batching_notice: running
             .inference

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use futures::{Stream, TryStreamExt};
 use starling_api::version_settings;
 use starling_domain::models::{
-    FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, TENSORS_MAX, VersionSettings, WIDE_MODELS_SINCE,
+    FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, PACKAGES_SINCE, TENSORS_MAX, VersionSettings, WIDE_MODELS_SINCE,
 };
 use starling_domain::placement::MEMORY_RANKS_SINCE;
 use starling_domain::{
@@ -77,7 +77,7 @@ pub(super) async fn push(
     let (announced, mut upload) = take_in(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artefact_status(&error))?;
     let settings = announced.settings;
-    let Inspection { signature, notice, process_bytes, native_bytes } =
+    let Inspection { signature, notice, process_bytes, native_bytes, packages } =
         inspect(&node, &caller, file, settings, |_| Ok(())).await?;
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
@@ -93,7 +93,7 @@ pub(super) async fn push(
         .map_err(|error| artefact_status(&error))?;
     let replaced = replace_failed(running, &caller, &announced, digest).await?;
     let origin = announced.origin.clone();
-    let pushed = register(running, &caller, announced, digest, size_bytes, signature).await?;
+    let pushed = register(running, &caller, announced, digest, size_bytes, signature, packages).await?;
     let forgotten = match origin {
         Some(origin) => keep_origin(running, &caller, &pushed, origin).await,
         None => None,
@@ -280,7 +280,9 @@ pub(super) async fn inspect(
 }
 
 /// While some nodes cannot store the names of columns, those of the model's file are left out, and `--columns` is refused.
+/// The list of packages is left out in the same way.
 fn readable_at(current: FeatureLevel, mut inspection: Inspection) -> Result<Inspection, Status> {
+    inspection.packages.take_if(|_| current < PACKAGES_SINCE);
     let is_wide = inspection.signature.by_column().inputs.len() > TENSORS_MAX;
     let needed = if is_wide { WIDE_MODELS_SINCE } else { NAMED_COLUMNS_SINCE };
     if current < needed && inspection.signature.matrix.take().is_some_and(|matrix| matrix.is_renamed) {
@@ -334,6 +336,7 @@ async fn register(
     digest: ArtefactDigest,
     size_bytes: u64,
     signature: Signature,
+    packages: Option<String>,
 ) -> Result<PushVersionResponse, Status> {
     let Announcement { model, label, settings, request_id, .. } = announced;
     let register = ModelCommand::RegisterVersion {
@@ -343,6 +346,7 @@ async fn register(
         size_bytes,
         signature,
         settings,
+        packages,
     };
     let consensus = &running.consensus;
     let accepted = consensus
