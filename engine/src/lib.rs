@@ -63,7 +63,7 @@ mod testing;
 
 pub use error::{InferError, LoadError};
 pub use python::sample_file::{SAMPLE_TABLES, SampleReader, set_sample_reader};
-pub use python::settings::PythonSettings;
+pub use python::settings::{PythonSettings, has_fallen_back};
 pub use runtime::{OnnxRuntime, OrtOptions};
 pub use signature::Inspection;
 pub use version_key::VersionKey;

@@ -163,6 +163,15 @@ impl OnnxRuntime {
         Self { runtime_options, ..self }
     }
 
+    /// Returns the same library for opening a version with this environment. See [`PythonSettings`].
+    pub fn with_packages(self, packages: Option<&str>, forbids_fallback: bool) -> Self {
+        let mut options = (*self.runtime_options).clone();
+        if let Some(python) = &mut options.python {
+            (python.packages, python.forbids_fallback) = (packages.map(str::to_owned), forbids_fallback);
+        }
+        Self { runtime_options: Arc::new(options), ..self }
+    }
+
     /// Returns the same library for further sessions of the model that `first` has opened, and of no other. A Python
     /// model is then not exported and checked again: they share its compiled form, or stay in Python.
     pub fn like(&self, first: &ModelSession) -> Self {

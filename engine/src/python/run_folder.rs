@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use starling_domain::{FeatureLevel, Signature};
 use tempfile::TempDir;
 
+use super::settings::PythonSettings;
 use crate::bundle::{IgnoreRules, python_files};
 
 /// Larger files need not be copied if they are the user's own.
@@ -129,13 +130,25 @@ impl RunFolder {
         self.path().join(MODEL)
     }
 
-    /// Says which signature the model must have, if it is registered, and which nodes must be able to load it.
+    /// Says which signature and packages the model at `path` must have, if it is registered, and which nodes must be
+    /// able to load it.
     pub(super) fn describe_version(
         &self,
+        path: &Path,
         registered: Option<&Signature>,
         lowest_level: FeatureLevel,
+        settings: &PythonSettings,
     ) -> Result<(), String> {
-        self.write(VERSION, &json!({ "registered": registered, "lowest_level": lowest_level.get() }))
+        let stored_at = registered.and_then(|_| std::path::absolute(path).ok());
+        let version = json!({
+            "registered": registered,
+            "lowest_level": lowest_level.get(),
+            "packages": settings.packages.as_ref().map(|list| Vec::from_iter(list.lines())),
+            "may_fall_back": !settings.forbids_fallback,
+            "stored_at": stored_at.as_deref().map(Path::to_string_lossy),
+            "is_node": settings.is_node,
+        });
+        self.write(VERSION, &version)
     }
 
     /// Writes a file for the runner.

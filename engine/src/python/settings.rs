@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use starling_domain::models::VersionSettings;
+use starling_domain::Version;
 
 use crate::declared_batching::declared_rows;
 use crate::devices::Device;
@@ -29,6 +29,24 @@ pub struct PythonSettings {
     /// Most rows in one call that the version declares, if it is run outside a node; `None` if it declares none.
     #[serde(default)]
     pub declared_rows: Option<u32>,
+    /// The stored packages of the version that is opened, with one `name==version` on each line.
+    #[serde(default)]
+    pub packages: Option<String>,
+    /// Whether a stored version without such a list fails if its files' environment does. Otherwise it gets the
+    /// environment that the first releases gave it.
+    #[serde(default)]
+    pub forbids_fallback: bool,
+    /// Whether the model answers for a cluster, where other packages than the stored ones are an error.
+    #[serde(default)]
+    pub is_node: bool,
+}
+
+/// The first words of the runner's warning about a fallback. Older nodes send them too.
+const FALLBACK_WARNING: &str = "This version does not load in the environment that its files describe";
+
+/// Whether a version with these warnings runs with other packages than its files ask for.
+pub fn has_fallen_back(warnings: &[String]) -> bool {
+    warnings.iter().any(|warning| warning.starts_with(FALLBACK_WARNING))
 }
 
 impl PythonSettings {
@@ -43,11 +61,15 @@ impl PythonSettings {
             devices: vec![Device::Cpu],
             max_memory_bytes: None,
             declared_rows: None,
+            packages: None,
+            forbids_fallback: false,
+            is_node: false,
         }
     }
 
     /// Adds those settings of a version that also apply outside a node, such as in jobs.
-    pub fn for_version(self, version: &VersionSettings) -> Self {
-        Self { max_memory_bytes: version.max_memory_bytes, declared_rows: declared_rows(version), ..self }
+    pub fn for_version(self, version: &Version) -> Self {
+        let (max_memory_bytes, declared_rows) = (version.settings.max_memory_bytes, declared_rows(&version.settings));
+        Self { max_memory_bytes, declared_rows, packages: version.packages.as_deref().map(str::to_owned), ..self }
     }
 }

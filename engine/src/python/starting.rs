@@ -85,7 +85,7 @@ impl Starting {
         let form = form.ok_or_else(|| "it is no Python model any more".to_owned())?;
         let folder = RunFolder::make(path, runtime.has_data_beside())?;
         let registered = runtime.registered().map(Signature::native);
-        folder.describe_version(registered.as_deref(), runtime.lowest_level)?;
+        folder.describe_version(path, registered.as_deref(), runtime.lowest_level, settings)?;
         if form != PythonForm::Code {
             sample_file::convert(&folder)?;
         }

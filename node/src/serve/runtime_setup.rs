@@ -69,6 +69,7 @@ fn python_for(settings: &Settings, host: IpAddr) -> Result<Option<PythonSettings
         byte_code: Some(folder.join("byte-code")),
         plans: Some(folder.join("plans")),
         environments: (settings.python_packages == "install").then_some(folder),
+        is_node: true,
         ..PythonSettings::new(interpreter)
     }))
 }

@@ -308,6 +308,7 @@ impl PlacementFollower {
         let mut version_health = self.local.watch_health();
         let (mut changes, mut silences) = (ModelChanges::default(), NodeWatch::default());
         let (mut work, mut known_nodes) = (Work::default(), PlacementNodes::default());
+        work.report.installs_nothing = !self.host.installs_packages;
         loop {
             let now = Instant::now();
             let state = Arc::clone(&applied.borrow_and_update().state);

@@ -79,6 +79,8 @@ pub struct LoadOrder {
     pub version: Arc<Version>,
     pub urgency: Urgency,
     pub turn: Turn,
+    /// Whether a Python model may run with other packages if those that its files ask for fail.
+    pub may_fall_back: bool,
 }
 
 /// Changes that are due now.
@@ -89,7 +91,8 @@ pub struct PlacementPlan {
     /// Versions to release after a grace period, because other nodes serve them, they are idle, or no route
     /// names them any more.
     pub release: BTreeSet<VersionId>,
-    /// Versions to unload at once, because they have failed or their model was deleted.
+    /// Versions to unload at once, because they have failed, their model was deleted, or they run with other
+    /// packages than on a peer.
     pub withdraw: BTreeSet<VersionId>,
     /// Versions that are no longer wanted here. Their queued loads are dropped and their failures forgotten.
     pub forget: BTreeSet<VersionId>,
@@ -209,6 +212,10 @@ fn plan_wanted(
         let Some((version, &turn)) = model.versions.get(&ordinal).zip(turns.get(&ordinal)) else { continue };
         let id = VersionId { model_id: model.id, ordinal };
         let phase = local.versions.get(&id);
+        let has_fallen_back = input.view.node(input.this_node).is_some_and(|own| own.has_fallen_back(id));
+        if has_fallen_back && has_sound_peer(input, id) {
+            plan.withdraw.insert(id);
+        }
         let placed = input.nodes.of(model, ordinal);
         if !placed.contains(&input.this_node) && !is_stranded(input, &placed, id) {
             let has_moved = placed.iter().any(|node| input.view.has(*node, id));
@@ -229,7 +236,9 @@ fn plan_wanted(
         let skips_turn = phase == Some(&LocalPhase::Queued) || urgency == Urgency::Requested;
         if skips_turn || is_our_turn(input, local, &placed, id) {
             let key = VersionKey { model: model.name.clone(), ordinal };
-            plan.load.push(LoadOrder { id, key, version: Arc::clone(version), urgency, turn });
+            let is_heard = |node: &NodeId| *node == input.this_node || input.view.node(*node).is_some();
+            let may_fall_back = input.nodes.candidates.iter().all(is_heard) && !has_sound_peer(input, id);
+            plan.load.push(LoadOrder { id, key, version: Arc::clone(version), urgency, turn, may_fall_back });
         } else {
             plan.waits_for_turn = true;
         }
@@ -248,6 +257,12 @@ fn is_stranded(input: &PlacementInput<'_>, placed: &[NodeId], id: VersionId) -> 
         return placed.iter().all(|node| nodes.silent.contains(node));
     }
     nodes.candidates.contains(this_node) && placed.iter().all(|node| nodes.unreachable.contains(node))
+}
+
+/// Whether a peer serves the version in the environment that its files describe.
+fn has_sound_peer(input: &PlacementInput<'_>, id: VersionId) -> bool {
+    let peers = input.view.holders(id).iter().filter(|holder| holder.node_id != input.this_node);
+    peers.filter_map(|peer| input.view.node(peer.node_id)).any(|peer| !peer.installs_nothing && !peer.has_fallen_back(id))
 }
 
 fn urgency(input: &PlacementInput<'_>, version: &Version, id: VersionId) -> Urgency {

@@ -50,6 +50,8 @@ pub struct NodeReadiness {
     /// Versions that this node has no memory for until a request waits for them. Without an idle time, a version stays
     /// among them while it is loaded again.
     pub displaced: OrdSet<VersionId>,
+    /// Whether Python models run with the packages of the node's interpreter, whatever their files ask for.
+    pub installs_nothing: bool,
 }
 
 /// Number of requests at a node: those that it has reported, and those that this node is sending to it.
@@ -123,6 +125,11 @@ impl NodeReadiness {
             changed.insert(*id);
         }
         changed
+    }
+
+    /// Whether the version is loaded with other packages than its files ask for, because those have failed.
+    pub fn has_fallen_back(&self, id: VersionId) -> bool {
+        self.warnings.get(&id).is_some_and(|warnings| starling_engine::has_fallen_back(warnings))
     }
 
     /// Removes everything that the report says about a version.

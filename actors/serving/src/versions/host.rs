@@ -337,6 +337,8 @@ pub struct VersionHost {
     table: Arc<VersionTable>,
     supervisor: ActorRef<SupervisorMessage>,
     refused_for_memory: IntCounter,
+    /// Whether Python models get environments of their own.
+    pub(crate) installs_packages: bool,
 }
 
 impl VersionHost {
@@ -357,6 +359,7 @@ impl VersionHost {
         cores: usize,
         vital: Option<Vital>,
     ) -> Result<Self, InferError> {
+        let installs_packages = runtime.python().is_some_and(|python| python.environments.is_some());
         let metrics = InferenceMetrics::register(registry).map_err(|error| {
             InferError::Internal(format!("the metrics of inference cannot be registered: {error}"))
         })?;
@@ -367,7 +370,7 @@ impl VersionHost {
         let (supervisor, _) = Actor::spawn(None, InferenceSupervisor, arguments)
             .await
             .map_err(|error| InferError::Internal(format!("inference cannot start: {error}")))?;
-        Ok(Self { table, supervisor, refused_for_memory })
+        Ok(Self { table, supervisor, refused_for_memory, installs_packages })
     }
 
     /// Loads and warms a version, and returns when it can answer requests. A version that is already loaded
@@ -381,7 +384,7 @@ impl VersionHost {
         signature: Arc<Signature>,
         settings: VersionSettings,
     ) -> Result<Arc<LoadedVersion>, InferError> {
-        self.load_as(LoadRequest { key, file, signature, settings, is_awaited: false, has_tree_engine: true })
+        self.load_as(LoadRequest { key, file, signature, settings, packages: None, may_fall_back: true, is_awaited: false, has_tree_engine: true })
             .await
     }
 

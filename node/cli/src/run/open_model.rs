@@ -68,6 +68,7 @@ pub async fn download(
     if let Some(python) = &mut options.python {
         python.max_memory_bytes = Some(header.max_memory_bytes).filter(|bytes| *bytes > 0);
         python.declared_rows = Some(header.declared_rows).filter(|rows| *rows > 0);
+        python.packages = header.packages;
     }
     let file =
         ModelFile { name: model.to_owned(), path, folder: Some(folder), may_be_code: trusts_code, max_batch };

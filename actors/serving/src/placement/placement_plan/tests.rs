@@ -106,6 +106,31 @@ fn a_registered_version_is_loaded_on_every_node() {
 }
 
 #[test]
+fn a_node_falls_back_to_other_packages_only_while_no_peer_may_serve_the_declared_ones() {
+    let fallback = "This version does not load in the environment that its files describe, so it runs on";
+    let mut input = Scene::of_nodes(2);
+    let (id, this, peer) = (input.push(), input.nodes[0], input.nodes[1]);
+    let may_fall_back = |input: &Scene| input.plan_of(this).load[0].may_fall_back;
+    assert!(!may_fall_back(&input), "the peer is unheard");
+    input.peer_failed(peer, id);
+    assert!(may_fall_back(&input));
+    input.peer_has(peer, id);
+    assert!(!may_fall_back(&input));
+    input.report(peer, |report| report.installs_nothing = true);
+    assert!(may_fall_back(&input));
+    input.report(peer, |report| report.installs_nothing = false);
+    input.report(peer, |report| report.warnings.extend([(id, vec![fallback.to_owned()])]));
+    assert!(may_fall_back(&input));
+
+    input.has("digits", id.ordinal, LocalPhase::Loaded { is_recent: false });
+    input.peer_has(this, id);
+    input.report(this, |report| report.warnings.extend([(id, vec![fallback.to_owned()])]));
+    assert!(input.plan_of(this).withdraw.is_empty());
+    input.report(peer, |report| report.warnings.clear());
+    assert_eq!(input.plan_of(this).withdraw, [id].into());
+}
+
+#[test]
 fn one_replica_is_loaded_on_one_node_only() {
     let mut input = Scene::of_nodes(3);
     input.cluster.register("digits");

@@ -200,7 +200,7 @@ pub(super) async fn local_model(node: &Node, version: &Version) -> Result<PathBu
 /// The settings with which a worker process runs a Python version; `None` if this node runs no Python models.
 pub(super) fn python_on_cpu(node: &Node, version: &Version) -> Option<PythonSettings> {
     let python = node.onnx.python().cloned()?;
-    Some(PythonSettings { devices: vec![Device::Cpu], ..python.for_version(&version.settings) })
+    Some(PythonSettings { devices: vec![Device::Cpu], ..python.for_version(version) })
 }
 
 async fn explained(

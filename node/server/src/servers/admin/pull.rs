@@ -43,6 +43,7 @@ pub(super) fn stream(
             max_memory_bytes: version.settings.max_memory_bytes.unwrap_or_default(),
             declared_rows: declared_rows(&version.settings).unwrap_or_default(),
             signature_json: serde_json::to_string(&version.signature).unwrap_or_default(),
+            packages: version.packages.as_deref().map(str::to_owned),
         };
         let gone = |error: std::io::Error| {
             Status::unavailable(format!("the file cannot be read: {error}; try again"))
