@@ -131,6 +131,7 @@ mod tests {
             environments: Some("/data/python".into()),
             byte_code: Some("/data/python/byte-code".into()),
             plans: Some("/data/python/plans".into()),
+            is_node: true,
             ..PythonSettings::new("/bin/sh".into())
         };
         assert_eq!(python_for(&asked_for, outer), Ok(Some(expected)));

@@ -46,6 +46,11 @@ impl NodeReadiness {
         message
     }
 
+    pub(crate) fn fallbacks_to_wire(&self) -> Vec<WireId> {
+        let fallen = self.warnings.keys().filter(|id| self.has_fallen_back(**id));
+        fallen.map(|id| WireId { model_id: id.model_id, ordinal: id.ordinal.get() }).collect()
+    }
+
     /// Updates the report with the next message of its stream.
     pub fn apply(&mut self, message: &Readiness) {
         let id = |model_id, ordinal| VersionId { model_id, ordinal: Ordinal::new(ordinal) };

@@ -201,6 +201,10 @@ impl Inference {
         let memory_pressure = Arc::new(MemoryPressure::default());
         reports.add_section(machine::section(cluster.data_dir().to_path_buf(), Arc::clone(&memory_pressure)));
         reports.add_section(machine::load::section(this_node, Arc::clone(&local), Arc::clone(&board)));
+        let of_node = Arc::clone(&board);
+        reports.add_section(move |report| {
+            report.fallbacks = of_node.view().node(this_node).map(|own| own.fallbacks_to_wire()).unwrap_or_default();
+        });
         let capturing = Arc::new(CaptureRecorder::default());
         let site = ShadowDeps {
             capturing: Arc::clone(&capturing),

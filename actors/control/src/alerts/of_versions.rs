@@ -1,0 +1,73 @@
+//! Findings about the way in which nodes run a version.
+
+use std::collections::BTreeMap;
+
+use starling_domain::{ModelName, Ordinal, State, VersionLabel};
+use starling_proto::admin::Finding;
+use starling_proto::peer::NodeReport;
+
+use super::built_in::found;
+use crate::contacts::message::Severity;
+
+/// Half of the minute that nodes report on.
+const LACKED_MILLIS_MIN: u64 = 30_000;
+
+pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Finding> {
+    let (mut fallen, mut lacking) = (BTreeMap::<_, Vec<String>>::new(), BTreeMap::new());
+    for report in reports {
+        for version in report.fallbacks.iter().filter_map(|it| named(state, it.model_id, it.ordinal)) {
+            fallen.entry(version).or_default().push(report.node_id.to_string());
+        }
+        let versions = report.load.iter().flat_map(|load| &load.versions);
+        let short = versions.filter(|version| version.lacked_instances_ms >= LACKED_MILLIS_MIN);
+        lacking.extend(short.filter_map(|version| named(state, version.model_id, version.ordinal)));
+    }
+    let finding = |signal, model: &ModelName, why| {
+        found(signal, format!("model {model}"), why, format!("starling describe model {model}"))
+    };
+    let of_fallbacks = fallen.into_iter().map(|((model, label), nodes)| {
+        let nodes = nodes.join(" and node ");
+        let why = format!(
+            "version {label} runs with other packages than its files ask for on node {nodes}, so its predictions may differ; the log there has the reason"
+        );
+        finding("environmentFallback", model, why)
+    });
+    let of_instances = lacking.into_iter().map(|(model, label)| {
+        let why = format!(
+            "requests to version {label} keep queueing while cores are idle; push it with a higher `--instances`, unless its code keeps state between calls"
+        );
+        Finding { severity: Severity::Info.name().to_owned(), ..finding("instancesShort", model, why) }
+    });
+    of_fallbacks.chain(of_instances).collect()
+}
+
+fn named(state: &State, model_id: u64, ordinal: u64) -> Option<(&ModelName, &VersionLabel)> {
+    let model = state.models.iter().find(|model| model.id == model_id)?;
+    Some((&model.name, &model.versions.get(&Ordinal::new(ordinal))?.label))
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::peer::node_report::{Load, load};
+    use starling_proto::peer::readiness::VersionId;
+
+    use super::*;
+    use crate::test_states::TestState;
+
+    #[test]
+    fn a_fallback_and_a_lasting_lack_of_instances_are_named() {
+        let mut cluster = TestState::default();
+        cluster.register("churn");
+        let model_id = cluster.state.models.get("churn").unwrap().id;
+        let report = |node_id, lacked_instances_ms, fallbacks| {
+            let versions = vec![load::Version { model_id, ordinal: 1, busy: 1.0, lacked_instances_ms }];
+            NodeReport { node_id, fallbacks, load: Some(Load { versions, ..Load::default() }), ..NodeReport::default() }
+        };
+        assert_eq!(findings(&cluster.state, &[&report(1, 29_000, vec![])]), []);
+        let fallen = vec![VersionId { model_id, ordinal: 1 }, VersionId { model_id, ordinal: 9 }];
+        let found = findings(&cluster.state, &[&report(1, 30_000, fallen.clone()), &report(2, 60_000, fallen)]);
+        let [fallback, instances] = &found[..] else { panic!("{found:?}") };
+        assert!(fallback.why.contains("on node 1 and node 2,"), "{}", fallback.why);
+        assert!(instances.why.contains("`--instances`") && instances.about == "model churn");
+    }
+}
