@@ -121,7 +121,7 @@ impl DeclinedStatus {
 
 impl RunFault {
     pub fn because(self, reason: Reason) -> InferError {
-        match reason.has_quotation() {
+        match reason.has_quotation() || reason.traceback().is_some() {
             true => InferError::Quoted(self, Box::new(reason)),
             false => self.with_text(reason.to_string()),
         }

@@ -19,6 +19,7 @@ pub mod gpus;
 pub mod input_lengths;
 mod library_search;
 pub mod local_model;
+pub mod log_pace;
 pub mod memory;
 pub mod message_tensors;
 mod named_axes;
@@ -62,6 +63,7 @@ mod zip_map;
 mod testing;
 
 pub use error::{InferError, LoadError};
+pub use python::model_log::ExceptionLog;
 pub use python::sample_file::{SAMPLE_TABLES, SampleReader, set_sample_reader};
 pub use python::settings::{PythonSettings, has_fallen_back};
 pub use runtime::{OnnxRuntime, OrtOptions};

@@ -48,6 +48,15 @@ impl RunError {
         }
     }
 
+    pub(crate) fn with_traceback(mut self, traceback: &str) -> Self {
+        let (Self::Invalid(reason)
+        | Self::WrongInput(reason)
+        | Self::Declined(_, reason)
+        | Self::Failed(reason)) = &mut self;
+        *reason = reason.clone().with_traceback(traceback);
+        self
+    }
+
     fn of_runtime(code: ErrorCode, text: &str) -> Self {
         // If operators are nested, the innermost one has failed.
         let operator = text.rsplit_once(OPERATOR_FAILED).map(|(_, operator)| operator);

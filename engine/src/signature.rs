@@ -56,7 +56,13 @@ pub(crate) fn read(
         golden::try_on(runtime, &mut session, &signature, path)?;
         let notice = unused_settings::notice(settings, signature.batchable);
         return Ok((
-            Inspection { notice, signature, process_bytes: None, native_bytes: session.native_bytes(), packages: None },
+            Inspection {
+                notice,
+                signature,
+                process_bytes: None,
+                native_bytes: session.native_bytes(),
+                packages: None,
+            },
             session,
         ));
     }
@@ -123,7 +129,13 @@ pub(crate) fn read(
     let packages = session.environment().filter(|_| matches!(ModelKind::of(path), Ok(ModelKind::Python)));
     let packages = packages.map(str::to_owned);
     Ok((
-        Inspection { signature: signature.listed().into_owned(), notice, process_bytes, native_bytes, packages },
+        Inspection {
+            signature: signature.listed().into_owned(),
+            notice,
+            process_bytes,
+            native_bytes,
+            packages,
+        },
         session,
     ))
 }

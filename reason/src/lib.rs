@@ -8,19 +8,24 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 
+const TRACEBACK_BYTES_MAX: usize = 4 << 10;
+
 /// `Display` shows only the description, so a quotation goes nowhere by accident.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
     description: String,
     /// The whole message, if it has a quotation.
     quoting: Option<String>,
+    /// Where a model's code has raised the exception. It may quote data too, and is never stored.
+    #[serde(skip)]
+    traceback: Option<Box<str>>,
 }
 
 impl Reason {
     /// `message` is what those see who may read the quotation in it. All others see `description`.
     pub fn quoting(description: impl Into<String>, message: impl ToString) -> Self {
         let (description, message) = (description.into(), message.to_string());
-        Self { quoting: (message != description).then_some(message), description }
+        Self { quoting: (message != description).then_some(message), description, traceback: None }
     }
 
     pub fn has_quotation(&self) -> bool {
@@ -32,9 +37,27 @@ impl Reason {
         self.quoting.as_deref().unwrap_or(&self.description)
     }
 
+    /// An empty traceback is none.
+    pub fn with_traceback(self, traceback: &str) -> Self {
+        Self { traceback: (!traceback.is_empty()).then(|| traceback.into()), ..self }
+    }
+
+    pub fn traceback(&self) -> Option<&str> {
+        self.traceback.as_deref()
+    }
+
+    /// Keeps only the end of a long traceback, which has the exception.
+    pub fn with_short_traceback(mut self) -> Self {
+        if let Some(whole) = self.traceback.take_if(|whole| whole.len() > TRACEBACK_BYTES_MAX) {
+            let start = whole.ceil_char_boundary(whole.len() - TRACEBACK_BYTES_MAX);
+            self.traceback = Some(format!("…{}", &whole[start..]).into());
+        }
+        self
+    }
+
     /// Changes both texts in the same way, for example to add the name of a file.
     pub fn map(self, change: impl Fn(String) -> String) -> Self {
-        Self { description: change(self.description), quoting: self.quoting.map(&change) }
+        Self { description: change(self.description), quoting: self.quoting.map(&change), ..self }
     }
 
     /// The description, with a pointer to the quotation if there is one. The caller has logged that.
@@ -55,7 +78,7 @@ impl fmt::Display for Reason {
 /// The text must be our own, and have no value in it.
 impl From<String> for Reason {
     fn from(description: String) -> Self {
-        Self { description, quoting: None }
+        Self { description, quoting: None, traceback: None }
     }
 }
 
@@ -86,6 +109,15 @@ mod tests {
         assert_eq!(reason.with_quotation(), "model 'm': KeyError: 'flu'");
         assert_eq!(reason.pointing_to_log(), "model 'm': KeyError; `starling logs` has the details");
         assert_eq!(Reason::quoting("KeyError", "KeyError"), Reason::from("KeyError"));
+    }
+
+    #[test]
+    fn a_traceback_is_in_no_text_and_is_cut_at_its_start() {
+        let long = format!("{}KeyError: 'flu'", "ü".repeat(5_000));
+        let reason = Reason::from("KeyError").with_traceback(&long).map(|text| format!("m: {text}"));
+        assert_eq!((reason.to_string().as_str(), reason.with_quotation()), ("m: KeyError", "m: KeyError"));
+        let short = reason.with_short_traceback();
+        assert!(short.traceback().is_some_and(|text| text.len() < 4_200 && text.ends_with("'flu'")));
     }
 
     #[test]

@@ -152,7 +152,7 @@ class Incident(unittest.TestCase):
         expect(page.get_by_role("row", name="Packages")).to_contain_text("numpy")
         expect(section("Nodes").get_by_role("row")).to_have_text(f"Node {node.node_id()}loaded")
         expect(section("Why requests fail")).to_contain_text(MARKUP)
-        expect(section("Exceptions and warnings")).to_contain_text(MARKUP)
+        expect(section("Why requests fail").locator("details pre").first).to_contain_text(MARKUP)
         expect(page.locator("main i, main script")).to_have_count(0)
         other = text_of("models/price/versions/v2")
         self.assertIn("ONNX Runtime", other)
@@ -167,9 +167,9 @@ class Incident(unittest.TestCase):
                 with page.expect_navigation():
                     page.get_by_role("button", name="Sign in").click()
                 shown = page.locator("main").text_content()
-                for title, command in zip(("Why requests fail", "Exceptions and warnings"), commands, strict=True):
-                    is_on_page = MARKUP in "".join(section(title).all_text_contents())
-                    self.assertEqual(is_on_page, MARKUP in node.attempt(*command, token=token).stdout, title)
+                for command in commands:
+                    is_on_page = MARKUP in "".join(section("Why requests fail").all_text_contents())
+                    self.assertEqual(is_on_page, MARKUP in node.attempt(*command, token=token).stdout, command)
                 self.assertEqual(MARKUP in shown, (role, model) == ("deployer", "price"))
                 described = node.attempt("describe", "version", "price", "v1", token=token).stdout
                 self.assertEqual("numpy" in shown, "numpy" in described)

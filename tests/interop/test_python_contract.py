@@ -227,6 +227,19 @@ class Failures(unittest.TestCase):
         self.assertNotIn("Underage", shown)
         self.assertIn(b"RuntimeError: a line", second.ask("GET", "/ui/models/loans")[2])
 
+    def test_a_traceback_has_the_id_that_the_caller_got_and_is_only_for_deployers(self):
+        viewer = first.run("token", "create", "reader", "--role", "viewer").strip()
+        for node in (first, second):
+            status, headers, _ = node.post("/v1/models/loans:predict", {"age": 99})
+            self.assertEqual(status, 500)
+            page = first.ask("GET", "/ui/models/loans")[2].decode()
+            self.assertIn(f"Last request {headers['x-request-id']}", page)
+            self.assertIn("line 13, in predict", page)
+            status, _, page = first.ask("GET", "/ui/models/loans", headers={"Authorization": f"Bearer {viewer}"})
+            self.assertEqual((status, b"RuntimeError" in page, b"a line" in page), (200, True, False))
+            lines = first.run("logs", "--all-nodes", "--model", "loans").splitlines()
+            self.assertTrue(any("raised an exception" in it and headers["x-request-id"] in it for it in lines))
+
     def test_a_canary_that_declines_more_is_held_and_the_stable_version_does_not_answer_for_it(self):
         self.assertEqual({predict("rule", {"age": 16})[0] for _ in range(100)}, {200})
         canary = {"canary": {"steps": [{"weight": "100%", "pause": "10m"}]}}

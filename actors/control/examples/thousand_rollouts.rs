@@ -109,7 +109,7 @@ fn start(log: &mut Log, number: usize) -> Result<()> {
     let model = format!("model-{number}");
     for _ in 0..4 {
         let created = log.apply(Command::Model(ModelCommand::RegisterVersion {
-packages: None,
+            packages: None,
             model: model.parse()?,
             label: None,
             digest: ArtefactDigest::new([7; 32]),

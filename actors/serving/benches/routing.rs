@@ -64,7 +64,7 @@ impl Log {
         log.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { level: FeatureLevel::new(4) }));
         for ordinal in 1..=count {
             log.apply(Command::Model(ModelCommand::RegisterVersion {
-packages: None,
+                packages: None,
                 model: MODEL.parse().unwrap(),
                 label: None,
                 digest: ArtefactDigest::new([7; 32]),

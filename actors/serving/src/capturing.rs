@@ -134,7 +134,9 @@ impl CaptureEntry {
     pub fn bytes(&self) -> u64 {
         ENVELOPE_BYTES
             + match self {
-                Self::Prediction(one) => one.request.bytes() + one.response.as_ref().map_or(0, MessageCopy::bytes),
+                Self::Prediction(one) => {
+                    one.request.bytes() + one.response.as_ref().map_or(0, MessageCopy::bytes)
+                }
                 Self::Shadow(one) => output_bytes(&one.response),
             }
     }
@@ -363,6 +365,7 @@ mod tests {
             arrived: Instant::now(),
             metadata: None,
             traced: None,
+            request_id: "",
             has_joined_columns: false,
         };
         let (capturing, sink) = (CaptureRecorder::default(), Arc::new(Sink::default()));

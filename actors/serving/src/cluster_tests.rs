@@ -178,7 +178,7 @@ impl Node {
             (digest, size_bytes)
         });
         let created = self.propose(Command::Model(ModelCommand::RegisterVersion {
-packages: None,
+            packages: None,
             model: model.parse().unwrap(),
             label: None,
             digest,
@@ -279,6 +279,7 @@ fn context() -> RequestContext<'static> {
         arrived: Instant::now(),
         metadata: None,
         traced: None,
+        request_id: "",
         has_joined_columns: false,
     }
 }

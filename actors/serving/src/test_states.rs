@@ -74,7 +74,7 @@ impl TestState {
 
     fn register_as(&mut self, model: &str, settings: VersionSettings, size_bytes: u64) -> Ordinal {
         let created = self.apply(Command::Model(ModelCommand::RegisterVersion {
-packages: None,
+            packages: None,
             model: model.parse().unwrap(),
             label: None,
             digest: ArtefactDigest::new([7; 32]),

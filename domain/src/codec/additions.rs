@@ -371,7 +371,10 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
 }
 
 fn packages(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)> {
-    model.versions.values().filter_map(|version| Some((&model.name, version.ordinal, version.packages.as_deref()?)))
+    model
+        .versions
+        .values()
+        .filter_map(|version| Some((&model.name, version.ordinal, version.packages.as_deref()?)))
 }
 
 fn standings(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, Standing)> {

@@ -115,6 +115,6 @@ fn from_version_v1(frozen: VersionV1) -> Version {
         process_bytes: 0,
         shared_bytes: None,
         standing: None,
-packages: None,
+        packages: None,
     }
 }

@@ -15,7 +15,8 @@ use super::{MODELS_MAX, PACKAGES_BYTES_MAX, Phase, VERSIONS_PER_MODEL_MAX, Versi
 pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<Vec<Event>, Rejection> {
     match command {
         ModelCommand::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages } => {
-            let events = decide_register(state, model, label.as_ref(), *digest, *size_bytes, signature, settings)?;
+            let events =
+                decide_register(state, model, label.as_ref(), *digest, *size_bytes, signature, settings)?;
             with_packages(events, packages.as_deref())
         }
         ModelCommand::MarkReady { model, ordinal } => decide_ready(state, model, *ordinal),
@@ -164,7 +165,9 @@ fn decide_register(
 
 /// Only a new version gets the packages. A repeated push may have resolved others, and must change nothing.
 fn with_packages(mut events: Vec<Event>, packages: Option<&str>) -> Result<Vec<Event>, Rejection> {
-    if let (Some(packages), [Event::Model(ModelEvent::VersionRegistered { model, ordinal, .. })]) = (packages, &events[..]) {
+    if let (Some(packages), [Event::Model(ModelEvent::VersionRegistered { model, ordinal, .. })]) =
+        (packages, &events[..])
+    {
         if packages.len() > PACKAGES_BYTES_MAX {
             let what = "the size of the list of packages in bytes".into();
             return Err(Rejection::LimitReached { what, limit: PACKAGES_BYTES_MAX as u64 });

@@ -33,7 +33,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 process_bytes: 0,
                 shared_bytes: None,
                 standing: None,
-packages: None,
+                packages: None,
             };
             state.models.retired.remove(model);
             state.models.update(model, |model| {
@@ -77,7 +77,9 @@ packages: None,
         ModelEvent::SizeSet { model, ordinal, process_bytes } => {
             state.models.set_size(model, *ordinal, *process_bytes)
         }
-        ModelEvent::PackagesSet { model, ordinal, packages } => state.models.set_packages(model, *ordinal, packages),
+        ModelEvent::PackagesSet { model, ordinal, packages } => {
+            state.models.set_packages(model, *ordinal, packages)
+        }
         ModelEvent::MemorySet { model, ordinal, shared_bytes } => {
             state.models.set_shared_size(model, *ordinal, *shared_bytes)
         }

@@ -147,7 +147,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         (
             "command-0301-v1",
             Command::Model(ModelCommand::RegisterVersion {
-packages: None,
+                packages: None,
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -159,7 +159,7 @@ packages: None,
         (
             "command-0301-v1-unnamed",
             Command::Model(ModelCommand::RegisterVersion {
-packages: None,
+                packages: None,
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -171,7 +171,7 @@ packages: None,
         (
             "command-0301-v2",
             Command::Model(ModelCommand::RegisterVersion {
-packages: None,
+                packages: None,
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -183,7 +183,7 @@ packages: None,
         (
             "command-0301-v2-local",
             Command::Model(ModelCommand::RegisterVersion {
-packages: None,
+                packages: None,
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -527,7 +527,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(named_columns::commands())
         .chain(new_inputs::commands())
         .chain(sizes::commands())
-.chain(packages::commands())
+        .chain(packages::commands())
         .chain(standings::commands())
         .chain(crate::rollouts::quality::commands())
 }
@@ -544,7 +544,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(named_columns::events())
         .chain(new_inputs::events())
         .chain(sizes::events())
-.chain(packages::events())
+        .chain(packages::events())
         .chain(standings::events())
         .chain(crate::rollouts::quality::events())
 }
@@ -576,7 +576,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v18", crate::rollouts::quality::state_with_reason()),
         ("state-0601-v19", standings::full_state()),
         ("state-0601-v20", standings::state_with_declared_route()),
-("state-0601-v21", packages::full_state()),
+        ("state-0601-v21", packages::full_state()),
     ]
 }
 

@@ -207,7 +207,7 @@ pub fn register_with(
     signature: Signature,
 ) -> Command {
     Command::Model(ModelCommand::RegisterVersion {
-packages: None,
+        packages: None,
         model: model(name),
         label: version.map(label),
         digest: ArtefactDigest::new([digest; 32]),

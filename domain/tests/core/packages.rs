@@ -21,7 +21,11 @@ pub fn commands() -> Vec<(String, Command)> {
 }
 
 pub fn events() -> Vec<(String, Event)> {
-    let event = ModelEvent::PackagesSet { model: model("digits"), ordinal: Ordinal::new(1), packages: LIST.to_owned() };
+    let event = ModelEvent::PackagesSet {
+        model: model("digits"),
+        ordinal: Ordinal::new(1),
+        packages: LIST.to_owned(),
+    };
     vec![("event-830d-v1".to_owned(), Event::Model(event))]
 }
 

@@ -6,7 +6,7 @@
 
 mod command;
 mod description;
-mod model_log;
+pub(crate) mod model_log;
 mod model_process;
 mod python_session;
 mod run_folder;

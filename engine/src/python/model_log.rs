@@ -12,12 +12,13 @@ use tracing::dispatcher;
 use tracing::subscriber::NoSubscriber;
 
 use crate::VersionKey;
+use crate::log_pace::Pace;
 
 /// Longer lines are cut.
 const LINE_BYTES_MAX: u64 = 8 << 10;
 /// Most lines that are logged for one process in a second. The others are counted.
 const LINES_PER_SECOND_MAX: u32 = 200;
-/// Most exceptions that are logged for one process in a second.
+/// Most exceptions that are logged for one version in a second.
 const EXCEPTIONS_PER_SECOND_MAX: u32 = 5;
 const REQUEST_ID_BYTES_MAX: usize = 128;
 /// Lines that are kept.
@@ -84,18 +85,24 @@ fn summary(lines: &VecDeque<String>) -> String {
 }
 
 /// Logs each exception of `predict` as one record.
-pub(super) struct ExceptionLog {
+pub struct ExceptionLog {
     about: Option<VersionKey>,
     pace: Pace,
 }
 
 impl ExceptionLog {
-    pub(super) fn new(about: Option<VersionKey>) -> Self {
+    pub fn new(about: Option<VersionKey>) -> Self {
         Self { about, pace: Pace::new(Instant::now(), EXCEPTIONS_PER_SECOND_MAX) }
     }
 
+    /// Whether a node runs the model. It logs the exceptions of requests itself, because it knows their ids.
+    pub(super) fn is_of_node(&self) -> bool {
+        self.about.is_some()
+    }
+
     /// Without a log, an exception that only refuses a row is left out, because the command reports that row.
-    pub(super) fn add(&mut self, traceback: &str, request_id: &str, refuses_row: bool) {
+    /// `request_id` is the protocol's field `id`, and `header_id` the id in the header `x-request-id`. Both may be empty.
+    pub fn add(&mut self, traceback: &str, request_id: &str, header_id: &str, refuses_row: bool) {
         if has_no_log() && refuses_row || !self.pace.admits(Instant::now()) {
             return;
         }
@@ -106,10 +113,18 @@ impl ExceptionLog {
         let version = self.about.as_ref().map(|version| version.ordinal.get());
         let request_id = &request_id[..request_id.floor_char_boundary(REQUEST_ID_BYTES_MAX)];
         let request_id = Some(request_id).filter(|id| !id.is_empty());
+        let x_request_id = Some(header_id).filter(|id| !id.is_empty());
         // Indented lines cannot pass for records of their own.
         let traceback = traceback.trim_end().replace('\r', "").replace('\n', "\n  ");
         let left_out = self.pace.left_out();
-        tracing::warn!(model, version, request_id, left_out, "the model raised an exception:\n  {traceback}");
+        tracing::warn!(
+            model,
+            version,
+            request_id,
+            x_request_id,
+            left_out,
+            "the model raised an exception:\n  {traceback}"
+        );
     }
 }
 
@@ -141,35 +156,6 @@ fn next_line(output: &mut impl BufRead) -> io::Result<Option<String>> {
     Ok(Some(String::from_utf8_lossy(&line).into_owned()))
 }
 
-/// Limits the lines of a second, so that a model cannot fill the log.
-struct Pace {
-    lines_max: u32,
-    second: Instant,
-    lines: u32,
-    left_out: u32,
-}
-
-impl Pace {
-    fn new(now: Instant, lines_max: u32) -> Self {
-        Self { lines_max, second: now, lines: 0, left_out: 0 }
-    }
-
-    fn admits(&mut self, now: Instant) -> bool {
-        if now.duration_since(self.second) >= Duration::from_secs(1) {
-            (self.second, self.lines) = (now, 0);
-        }
-        self.lines += 1;
-        let is_admitted = self.lines <= self.lines_max;
-        self.left_out += u32::from(!is_admitted);
-        is_admitted
-    }
-
-    /// Returns the number of lines that were not admitted since the last call; `None` for none.
-    fn left_out(&mut self) -> Option<u32> {
-        Some(std::mem::take(&mut self.left_out)).filter(|count| *count > 0)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -183,17 +169,6 @@ mod tests {
         assert_eq!(next().unwrap(), "end\n");
         assert_eq!(next().unwrap(), "half");
         assert_eq!(next(), None);
-    }
-
-    #[test]
-    fn of_more_lines_than_a_second_may_have_the_number_is_told() {
-        let begin = Instant::now();
-        let mut pace = Pace::new(begin, LINES_PER_SECOND_MAX);
-        assert!((0..200).all(|_| pace.admits(begin)));
-        assert!((0..5).all(|_| !pace.admits(begin)));
-        assert!(pace.admits(begin + Duration::from_secs(1)));
-        assert_eq!(pace.left_out(), Some(5));
-        assert_eq!(pace.left_out(), None);
     }
 
     #[test]

@@ -226,11 +226,8 @@ impl PythonSession {
             }
         });
         let ended = Instant::now();
-        if let (Some(traceback), Some(id), Some(Ok(Err(error)))) = (traceback, &self.only_request, &reply) {
-            self.exceptions.add(&traceback, id, matches!(error, RunError::Invalid(_)));
-        }
         let contents = match reply {
-            Some(Ok(reply)) => reply?,
+            Some(Ok(reply)) => reply.map_err(|error| self.with_traceback(error, traceback))?,
             Some(Err(_)) => return Err(RunError::Failed(self.process.end().into())),
             None => return Err(RunError::Failed("runs were ended".into())),
         };
@@ -249,6 +246,17 @@ impl PythonSession {
         }
         self.memory.shrink(&requests, &answers).map_err(failed)?;
         Ok(RunOutput { columns, extras, began, ended })
+    }
+
+    /// Logs a traceback, or adds it to the error for the node. That of a shared run is dropped, because its requests
+    /// run again one by one.
+    fn with_traceback(&mut self, error: RunError, traceback: Option<String>) -> RunError {
+        let Some((traceback, id)) = traceback.zip(self.only_request.as_deref()) else { return error };
+        if self.exceptions.is_of_node() {
+            return error.with_traceback(&traceback);
+        }
+        self.exceptions.add(&traceback, id, "", matches!(error, RunError::Invalid(_)));
+        error
     }
 }
 

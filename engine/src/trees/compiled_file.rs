@@ -80,7 +80,15 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
     };
     let description = Description::read(take(description_bytes)?).map_err(|reason| damaged(&reason))?;
     let Description {
-        declared, input_rules, correction, feature_names, mlflow_form, classes, warnings, environment, ..
+        declared,
+        input_rules,
+        correction,
+        feature_names,
+        mlflow_form,
+        classes,
+        warnings,
+        environment,
+        ..
     } = description;
     let sample = sample_bytes.into_iter().map(take).collect::<Result<Vec<_>, _>>()?;
     let plan_file = file.slice_ref(data);

@@ -57,6 +57,7 @@ pub async fn run(server: &str, args: LogsArgs) -> Result<(), CliError> {
         all_nodes: args.all_nodes,
         level: args.level,
         until_unix_us: 0,
+        model: String::new(),
     };
     let mut lines = client.logs(request).await?.into_inner();
     while let Some(LogsResponse { line, node_id, problem, .. }) = lines.message().await? {

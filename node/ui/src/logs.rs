@@ -21,6 +21,8 @@ use super::view::PageContext;
 const LINES_MAX: u32 = 100;
 /// Most lines on the page of a model.
 const MODEL_LINES_MAX: usize = 5;
+/// Messages of the records about requests. They may quote data, and `forget` does not reach the log.
+const OF_REQUESTS: [&str; 2] = ["the model raised an exception", "prediction failed"];
 /// Most characters of a line that are shown.
 const CHARACTERS_MAX: usize = 2_000;
 /// Levels with their words in the form.
@@ -134,17 +136,20 @@ pub(super) async fn gather(
         node_id: node_id.unwrap_or_default(),
         all_nodes: node_id.is_none(),
         follow: false,
+        model: String::new(),
     };
     let answers: Vec<LogsResponse> = api.logs(request).await?.try_collect().await?;
     Ok(LogData::from(answers))
 }
 
-/// The newest warnings and errors about a model, such as its exceptions. Empty if they cannot be read.
+/// The newest warnings and errors about a model, without those about requests. Empty if they cannot be read.
 /// With `version`, lines that name another version are left out.
 pub(super) async fn of_model(api: &AdminApi, model: &str, version: Option<&Version>) -> LogData {
     let request = LogsRequest {
         lines: LINES_MAX,
+        // Older nodes know only `about`.
         about: model.to_owned(),
+        model: model.to_owned(),
         level: "warn".to_owned(),
         all_nodes: true,
         ..LogsRequest::default()
@@ -152,7 +157,10 @@ pub(super) async fn of_model(api: &AdminApi, model: &str, version: Option<&Versi
     let Ok(answers) = api.logs(request).await else { return LogData::default() };
     let mut answers: Vec<LogsResponse> = answers.try_collect().await.unwrap_or_default();
     let is_of_another = |line: &str| version.is_some_and(|version| names_another(line, version));
-    answers.retain(|answer| answer.model == model && !is_of_another(&answer.line));
+    let is_of_request = |line: &str| OF_REQUESTS.iter().any(|message| line.contains(message));
+    answers.retain(|answer| {
+        answer.model == model && !is_of_request(&answer.line) && !is_of_another(&answer.line)
+    });
     LogData::from(answers.split_off(answers.len().saturating_sub(MODEL_LINES_MAX)))
 }
 
@@ -176,7 +184,7 @@ fn names_another(line: &str, version: &Version) -> bool {
 pub(super) fn model_section(log: &LogData, model: &str, view: &PageContext) -> Markup {
     html! { @if !log.lines.is_empty() {
         section {
-            (heading("Exceptions and warnings", &format!("starling logs --all-nodes --model {model}")))
+            (heading("Warnings", &format!("starling logs --all-nodes --model {model}")))
             (lines(log, true, view))
         }
     } }

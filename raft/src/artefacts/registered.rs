@@ -85,7 +85,7 @@ mod tests {
             process_bytes: 0,
             shared_bytes: None,
             standing: None,
-packages: None,
+            packages: None,
         };
         let mut models = Models::default();
         models.insert(Model {

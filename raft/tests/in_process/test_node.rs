@@ -106,7 +106,7 @@ impl TestNode {
     /// Proposes a version with a setting that members of feature level 1 cannot read.
     pub async fn register_local_version(&self) -> Result<Accepted, ProposeError> {
         let command = Command::Model(ModelCommand::RegisterVersion {
-packages: None,
+            packages: None,
             model: "digits".parse().unwrap(),
             label: None,
             digest: ArtefactDigest::new([1; 32]),
@@ -124,7 +124,7 @@ packages: None,
         upload.write("weights".into()).await.unwrap();
         let (digest, size_bytes) = upload.keep(None).await.unwrap();
         let register = ModelCommand::RegisterVersion {
-packages: None,
+            packages: None,
             model: "digits".parse().unwrap(),
             label: None,
             digest,

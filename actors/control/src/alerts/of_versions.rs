@@ -61,11 +61,17 @@ mod tests {
         let model_id = cluster.state.models.get("churn").unwrap().id;
         let report = |node_id, lacked_instances_ms, fallbacks| {
             let versions = vec![load::Version { model_id, ordinal: 1, busy: 1.0, lacked_instances_ms }];
-            NodeReport { node_id, fallbacks, load: Some(Load { versions, ..Load::default() }), ..NodeReport::default() }
+            NodeReport {
+                node_id,
+                fallbacks,
+                load: Some(Load { versions, ..Load::default() }),
+                ..NodeReport::default()
+            }
         };
         assert_eq!(findings(&cluster.state, &[&report(1, 29_000, vec![])]), []);
         let fallen = vec![VersionId { model_id, ordinal: 1 }, VersionId { model_id, ordinal: 9 }];
-        let found = findings(&cluster.state, &[&report(1, 30_000, fallen.clone()), &report(2, 60_000, fallen)]);
+        let found =
+            findings(&cluster.state, &[&report(1, 30_000, fallen.clone()), &report(2, 60_000, fallen)]);
         let [fallback, instances] = &found[..] else { panic!("{found:?}") };
         assert!(fallback.why.contains("on node 1 and node 2,"), "{}", fallback.why);
         assert!(instances.why.contains("`--instances`") && instances.about == "model churn");

@@ -124,7 +124,10 @@ impl JobRunner {
             }
         };
         let settings = version.as_ref().map(|version| version.settings).unwrap_or_default();
-        let python = config.python.clone().map(|python| version.iter().fold(python, |python, it| python.for_version(it)));
+        let python = config
+            .python
+            .clone()
+            .map(|python| version.iter().fold(python, |python, it| python.for_version(it)));
         let mut spec = serde_json::from_str::<Value>(&resource.document).unwrap_or_default()["spec"].take();
         let at = run.run.at.parse::<Timestamp>().unwrap_or_default().to_zoned(job.zone());
         let from: Vec<String> =

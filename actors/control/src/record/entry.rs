@@ -20,7 +20,9 @@ use starling_proto::inference::{InferParameter, ModelInferResponse};
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
 use starling_reason::Reason;
-use starling_serving::capturing::{CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MessageCopy};
+use starling_serving::capturing::{
+    CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MessageCopy,
+};
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, integer, text};
@@ -93,7 +95,8 @@ pub(super) fn unix_micros(time: SystemTime) -> u64 {
 }
 
 fn prediction(captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -> Prediction {
-    let (request, response) = (&captured.request.into_message(), &captured.response.map(MessageCopy::into_message));
+    let (request, response) =
+        (&captured.request.into_message(), &captured.response.map(MessageCopy::into_message));
     let Captured { ref rules, ref decision, ref version, ref rollout, .. } = captured;
     let signature = &version.version.signature;
     let (schema, kept) = (&*version.schema, Redactor { rules: cache.get(rules, version), hasher });

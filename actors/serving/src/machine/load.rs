@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use starling_timing::as_millis;
 use starling_domain::NodeId;
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::{Load, load};
+use starling_timing::as_millis;
 
 use super::cores::usable_cores;
 use super::processes::ProcessTree;
@@ -107,7 +107,8 @@ impl Meter {
             }
             let (run_time, queue_time) = (version.run_time(), Duration::from_micros(version.queued().1));
             self.counters.insert(*id, Counters { runs, run_time, queue_time });
-            let times = (run_time.saturating_sub(before.run_time), queue_time.saturating_sub(before.queue_time));
+            let times =
+                (run_time.saturating_sub(before.run_time), queue_time.saturating_sub(before.queue_time));
             changes.push((*id, version, times));
         }
         let length = self.read_at.replace(now).map(|at| now - at).filter(|length| !length.is_zero())?;
@@ -195,7 +196,14 @@ mod tests {
         let id = VersionId { model_id: 1, ordinal: Ordinal::new(1) };
         for _ in 0..count {
             let (length, busy) = (Duration::from_secs(2), Vec::from_iter((busy > 0.0).then_some((id, busy))));
-            window.add(Interval { length, cpu, cpu_with_batch: cpu, busy, was_loading, ..Interval::default() });
+            window.add(Interval {
+                length,
+                cpu,
+                cpu_with_batch: cpu,
+                busy,
+                was_loading,
+                ..Interval::default()
+            });
         }
         let wire = window.to_wire().unwrap();
         let shares = std::iter::once(wire.cpu).chain(wire.versions.iter().map(|version| version.busy));

@@ -47,6 +47,8 @@ pub struct Forwarded<'a> {
     pub deadline: Option<Instant>,
     /// The span to which the work of the peer belongs; `None` if the request is not traced.
     pub traced: Option<&'a OpenSpan>,
+    /// As in [`crate::routing::request_context::RequestContext`].
+    pub request_id: &'a str,
 }
 
 /// Sends requests to peers. Cheap to clone.
@@ -246,6 +248,7 @@ pub(crate) fn envelope(forwarded: Forwarded<'_>, remaining: Option<Duration>) ->
         timeout_us: remaining.map_or(0, micros),
         principal: forwarded.principal.as_str().to_owned(),
         traceparent: forwarded.traced.map(|span| span.traceparent().to_string()).unwrap_or_default(),
+        request_id: forwarded.request_id.to_owned(),
         tracestate: forwarded.traced.map(|span| span.trace_state().to_owned()).unwrap_or_default(),
     }
 }

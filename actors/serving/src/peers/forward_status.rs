@@ -13,15 +13,19 @@ use tonic::{Code, Status};
 /// Metadata key that marks an answer of the peer's inference, as opposed to an error of the transport.
 const ANSWERED_KEY: &str = "x-starling-answered";
 const DECLINED_KEY: &str = "x-starling-declined";
+const TRACEBACK_KEY: &str = "x-starling-traceback-bin";
 const OVERLOAD_KEY: &str = "x-starling-overload";
 const RETRY_AFTER_MILLIS_KEY: &str = "x-starling-retry-after-ms";
 
 /// Converts an error for a gRPC call.
 pub fn to_status(error: &InferError) -> Status {
-    let ForwardRefusal { text, description, declined_status, .. } = to_refusal(error);
+    let ForwardRefusal { text, description, declined_status, traceback, .. } = to_refusal(error);
     let mut metadata = MetadataMap::new();
     if declined_status > 0 {
         metadata.insert(DECLINED_KEY, MetadataValue::from(declined_status));
+    }
+    if !traceback.is_empty() {
+        metadata.insert_bin(TRACEBACK_KEY, MetadataValue::from_bytes(traceback.as_bytes()));
     }
     metadata.insert(ANSWERED_KEY, MetadataValue::from_static("1"));
     if let InferError::Overloaded { reason, retry_after, .. } = error {
@@ -37,11 +41,12 @@ pub fn to_refusal(error: &InferError) -> ForwardRefusal {
         InferError::Overloaded { reason, retry_after, .. } => (reason.as_str(), millis(*retry_after)),
         _ => ("", 0),
     };
-    let reason = error.reason().map(bounded);
+    let reason = error.reason().map(bounded).with_short_traceback();
     ForwardRefusal {
         code: code(error).into(),
         text: reason.with_quotation().to_owned(),
         description: if reason.has_quotation() { reason.to_string() } else { String::new() },
+        traceback: reason.traceback().unwrap_or_default().to_owned(),
         overload: overload.to_owned(),
         retry_after_ms,
         declined_status: if let InferError::Quoted(RunFault::Declined(status), _) = error {
@@ -75,7 +80,9 @@ pub fn from_status(status: &Status) -> InferError {
         return InferError::Unavailable(status.message().to_owned());
     }
     let named = status.metadata().get(OVERLOAD_KEY).and_then(|value| value.to_str().ok());
+    let traceback = status.metadata().get_bin(TRACEBACK_KEY).and_then(|value| value.to_bytes().ok());
     from_refusal(ForwardRefusal {
+        traceback: String::from_utf8_lossy(&traceback.unwrap_or_default()).into_owned(),
         code: status.code().into(),
         text: status.message().to_owned(),
         description: String::from_utf8_lossy(status.details()).into_owned(),
@@ -87,11 +94,18 @@ pub fn from_status(status: &Status) -> InferError {
 
 /// Reads the error of a direct connection.
 pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
-    let ForwardRefusal { code, text, description, overload: named, retry_after_ms, declined_status } =
-        refusal;
-    let of_run = |fault: RunFault, text: String| match description.is_empty() {
-        true => fault.because(text.into()),
-        false => fault.because(Reason::quoting(&description, text)),
+    let ForwardRefusal {
+        code,
+        text,
+        description,
+        overload: named,
+        retry_after_ms,
+        declined_status,
+        traceback,
+    } = refusal;
+    let of_run = |fault: RunFault, text: String| {
+        let reason = if description.is_empty() { text.into() } else { Reason::quoting(&description, text) };
+        fault.because(reason.with_traceback(&traceback))
     };
     match Code::from_i32(code) {
         Code::InvalidArgument => of_run(

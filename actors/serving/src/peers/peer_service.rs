@@ -142,7 +142,10 @@ impl Backend {
         }
         tracing::debug!(decision = %forwarded.decision, principal = %forwarded.principal, "running for a peer");
         let to_explain = self.explaining.begin(&request, id)?;
-        let mut answer = version.infer(request, deadline).await?;
+        // The error keeps its quotation apart, because the sender decides who may read that.
+        let (mut answer, account) =
+            version.infer_timed(request, &forwarded.request_id, Instant::now(), deadline).await?;
+        drop(account);
         if let Some(span) = span {
             span.add_run(&answer);
         }

@@ -34,8 +34,16 @@ pub(super) async fn load(
         .map_err(|error| again(error.to_string()))?;
     let signature = Arc::new(version.signature.clone());
     let is_awaited = order.urgency == Urgency::Requested;
-    let request =
-        LoadRequest { key: order.key, file: path, signature, settings, packages: version.packages.clone(), may_fall_back: order.may_fall_back, is_awaited, has_tree_engine };
+    let request = LoadRequest {
+        key: order.key,
+        file: path,
+        signature,
+        settings,
+        packages: version.packages.clone(),
+        may_fall_back: order.may_fall_back,
+        is_awaited,
+        has_tree_engine,
+    };
     match tokio::time::timeout(timeout, host.load_as(request)).await {
         // A version counts as ready only if an inference through its queue has worked.
         Ok(Ok(loaded)) => match loaded.probe().await {

@@ -12,7 +12,11 @@ use crate::routing::routing_table::VersionId;
 impl NodeReadiness {
     /// Returns a message with the changes since the report that was `sent` last, or with the whole report.
     pub fn to_wire(&self, sent: Option<&Self>) -> Readiness {
-        let mut message = Readiness { only_changes: sent.is_some(), installs_nothing: self.installs_nothing, ..Readiness::default() };
+        let mut message = Readiness {
+            only_changes: sent.is_some(),
+            installs_nothing: self.installs_nothing,
+            ..Readiness::default()
+        };
         let nothing = Self::default();
         for id in self.changed_since(sent.unwrap_or(&nothing)) {
             let (model_id, ordinal) = (id.model_id, id.ordinal.get());

@@ -412,6 +412,7 @@ mod tests {
                 arrived: Instant::now(),
                 metadata: None,
                 traced: None,
+                request_id: "",
                 has_joined_columns: false,
             },
         }

@@ -155,7 +155,7 @@ impl InferenceInner {
         };
         tally.finish(answer.as_ref().err());
         if let Err(error) = &answer {
-            self.error_texts.record(routed, error);
+            self.error_texts.record(routed, context.request_id, error);
         }
         let (error, stable, request) = match (answer, spare) {
             (Err(error), Some((stable, request))) if is_worth_a_retry(&error, context.deadline) => {
@@ -186,7 +186,8 @@ impl InferenceInner {
             && let Some(loaded) = self.local.get(version.id)
             && loaded.is_healthy()
         {
-            let here = loaded.infer_timed(*request, context.arrived, context.deadline).await;
+            let here =
+                loaded.infer_timed(*request, context.request_id, context.arrived, context.deadline).await;
             return match here {
                 Ok((answer, account)) => Ok(self.own_answer(answer, account, context)),
                 // The version was given up or unloaded while the request waited.
@@ -218,7 +219,8 @@ impl InferenceInner {
         request: Box<ModelInferRequest>,
         context: &RequestContext<'_>,
     ) -> Result<NodeResponse, InferError> {
-        let (answer, account) = version.infer_timed(*request, context.arrived, context.deadline).await?;
+        let (answer, account) =
+            version.infer_timed(*request, context.request_id, context.arrived, context.deadline).await?;
         Ok(self.own_answer(answer, account, context))
     }
 
@@ -261,6 +263,7 @@ impl InferenceInner {
             principal: &context.principal,
             deadline: context.deadline,
             traced: context.traced,
+            request_id: context.request_id,
         };
         match self.forwarder.request(forwarded, &peer).await {
             Ok(response) => Ok(NodeResponse { response, by: peer.node_id, account: None, retried_on: None }),
@@ -294,6 +297,7 @@ impl InferenceInner {
             principal: &context.principal,
             deadline: context.deadline,
             traced: context.traced,
+            request_id: context.request_id,
         };
         let is_serving = |node_id: NodeId| !self.routing.is_draining(node_id);
         let mut view = self.board.watch_view();

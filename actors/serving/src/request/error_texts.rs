@@ -3,11 +3,13 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hasher};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use starling_domain::decision::Decision;
 use starling_domain::{ModelName, Ordinal};
 use starling_engine::InferError;
+use starling_engine::log_pace::Pace;
 use starling_reason::Reason;
 
 use crate::routing::router::Routed;
@@ -20,10 +22,14 @@ const TEXTS_MAX: usize = 20;
 const VERSIONS_MAX: usize = 512;
 /// Longer texts are cut.
 const TEXT_BYTES_MAX: usize = 512;
+/// Most failures of one model that are logged in a second.
+const LOGGED_PER_SECOND_MAX: u32 = 5;
 
 #[derive(Debug, Default)]
 pub(crate) struct ErrorTexts {
     by_version: Mutex<HashMap<VersionId, Vec<ErrorText>>>,
+    /// By the id of the model.
+    paces: Mutex<HashMap<u64, Pace>>,
 }
 
 /// Requests that failed for the same reason.
@@ -32,8 +38,9 @@ pub struct ErrorText {
     /// See [`reason_of`].
     reason: u64,
     model: ModelName,
-    /// The text of the newest request, and its decision.
+    /// The text and the traceback of the newest request, its `x-request-id`, and its decision.
     pub text: Reason,
+    pub request_id: String,
     pub(super) decision: Decision,
     /// Name of the gRPC code.
     pub code: &'static str,
@@ -58,14 +65,37 @@ pub fn reason_of(text: &str) -> u64 {
 }
 
 impl ErrorTexts {
-    pub(crate) fn record(&self, routed: &Routed, error: &InferError) {
+    pub(crate) fn record(&self, routed: &Routed, request_id: &str, error: &InferError) {
         let request = (&routed.version.key.model, routed.version.id, routed.decision);
-        self.note_at(starling_timing::unix_micros(), request, error);
+        self.note_at(starling_timing::unix_micros(), request, request_id, error);
     }
 
-    fn note_at(&self, unix_micros: u64, request: (&ModelName, VersionId, Decision), error: &InferError) {
+    /// Logs an internal error that a caller gets.
+    pub(crate) fn log(&self, routed: &Routed, request_id: &str, error: &InferError) {
+        let InferError::Internal(reason) = error else { return };
+        let (mut paces, now) = (self.paces.lock(), Instant::now());
+        if paces.len() > VERSIONS_MAX {
+            paces.clear();
+        }
+        let pace =
+            paces.entry(routed.version.id.model_id).or_insert_with(|| Pace::new(now, LOGGED_PER_SECOND_MAX));
+        if pace.admits(now) {
+            let (model, left_out) = (routed.version.key.model.as_str(), pace.left_out());
+            drop(paces);
+            tracing::error!(model, reason, request_id, left_out, "prediction failed");
+        }
+    }
+
+    fn note_at(
+        &self,
+        unix_micros: u64,
+        request: (&ModelName, VersionId, Decision),
+        request_id: &str,
+        error: &InferError,
+    ) {
         let (model, version, decision) = request;
         let text = error.reason().map(|text| text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned());
+        let (text, request_id) = (text.with_short_traceback(), request_id.to_owned());
         let reason = reason_of(text.with_quotation());
         let mut by_version = self.by_version.lock();
         if by_version.len() >= VERSIONS_MAX && !by_version.contains_key(&version) {
@@ -79,7 +109,7 @@ impl ErrorTexts {
         if let Some(known) = texts.iter_mut().find(|known| known.reason == reason) {
             known.requests += 1;
             known.newest_unix_micros = unix_micros;
-            (known.text, known.decision) = (text, decision);
+            (known.text, known.request_id, known.decision) = (text, request_id, decision);
             return;
         }
         if texts.len() >= TEXTS_MAX {
@@ -91,6 +121,7 @@ impl ErrorTexts {
             reason,
             model: model.clone(),
             text,
+            request_id,
             decision,
             code: code_of(error),
             requests: 1,
@@ -99,13 +130,13 @@ impl ErrorTexts {
         });
     }
 
-    /// Returns the number of quotations that were removed.
+    /// Removes tracebacks and request ids too. Returns the number of errors that had a quotation or a traceback.
     pub(super) fn remove_quotations(&self, model: &str, is_unwanted: impl Fn(&ErrorText) -> bool) -> usize {
         let (mut by_version, mut removed) = (self.by_version.lock(), 0);
         for error in by_version.values_mut().flatten().filter(|error| error.model.as_str() == model) {
-            if error.text.has_quotation() && is_unwanted(error) {
-                error.text = error.text.to_string().into();
-                removed += 1;
+            if is_unwanted(error) {
+                removed += usize::from(error.text.has_quotation() || error.text.traceback().is_some());
+                (error.text, error.request_id) = (error.text.to_string().into(), String::new());
             }
         }
         removed
@@ -150,9 +181,9 @@ mod tests {
     #[test]
     fn texts_that_differ_in_numbers_count_as_one_and_the_newest_is_shown() {
         let texts = ErrorTexts::default();
-        texts.note_at(10, version(1), &refused("idx=7 must be within [-7,6]"));
-        texts.note_at(20, version(1), &refused("idx=12 must be within [-7,6]"));
-        texts.note_at(30, version(2), &refused("of another model"));
+        texts.note_at(10, version(1), "", &refused("idx=7 must be within [-7,6]"));
+        texts.note_at(20, version(1), "", &refused("idx=12 must be within [-7,6]"));
+        texts.note_at(30, version(2), "", &refused("of another model"));
         assert_eq!(
             texts.of_model(1),
             [(
@@ -161,6 +192,7 @@ mod tests {
                     reason: reason_of("idx= must be within [-,]"),
                     model: MODEL.clone(),
                     text: "idx=12 must be within [-7,6]".into(),
+                    request_id: String::new(),
                     decision: version(1).2,
                     code: "INVALID_ARGUMENT",
                     requests: 2,
@@ -184,12 +216,12 @@ mod tests {
         let texts = ErrorTexts::default();
         let name = |number: u64| "é".repeat(usize::try_from(number).unwrap_or_default());
         for number in 1..=TEXTS_MAX as u64 + 2 {
-            texts.note_at(number, version(1), &refused(&name(number)));
+            texts.note_at(number, version(1), "", &refused(&name(number)));
         }
         let kept = texts.of_model(1);
         assert_eq!(kept.len(), TEXTS_MAX);
         assert_eq!(kept.iter().map(|(_, text)| text.first_unix_micros).min(), Some(3));
-        texts.note_at(100, version(1), &refused(&name(1_000)));
+        texts.note_at(100, version(1), "", &refused(&name(1_000)));
         assert!(
             texts
                 .of_model(1)
@@ -197,7 +229,7 @@ mod tests {
                 .any(|(_, text)| text.text.to_string() == name(TEXT_BYTES_MAX as u64 / 2))
         );
         for model_id in 2..VERSIONS_MAX as u64 + 2 {
-            texts.note_at(100 + model_id, version(model_id), &refused("no"));
+            texts.note_at(100 + model_id, version(model_id), "", &refused("no"));
         }
         assert_eq!((texts.of_model(1).len(), texts.of_model(2).len()), (0, 1));
     }

@@ -4,6 +4,7 @@ use starling_domain::decision::Decision;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use super::decision_records::DecisionRecord;
+use super::error_texts::ErrorText;
 use super::serve::Inference;
 use crate::erasure::{ErasedRequests, Extent};
 use crate::routing::router::find_model;
@@ -52,11 +53,15 @@ impl Inference {
 
     /// Descriptions and counts stay. Returns the number of quotations.
     pub fn remove_error_quotations(&self, model: &str, unwanted: Unwanted<'_>) -> usize {
+        fn texts(error: &ErrorText) -> impl Iterator<Item = &str> {
+            [error.text.with_quotation(), error.text.traceback().unwrap_or_default(), &error.request_id]
+                .into_iter()
+        }
         self.inner.error_texts.remove_quotations(model, |error| match unwanted {
             Unwanted::Before(time) => error.newest_unix_micros < time,
             Unwanted::Erased(erased) => {
                 erased.extent(&error.decision, "").is_some()
-                    || erased.ids().any(|id| error.text.with_quotation().contains(id))
+                    || erased.ids().any(|id| texts(error).any(|text| text.contains(id)))
             }
         })
     }

@@ -203,7 +203,8 @@ impl Inference {
         reports.add_section(machine::load::section(this_node, Arc::clone(&local), Arc::clone(&board)));
         let of_node = Arc::clone(&board);
         reports.add_section(move |report| {
-            report.fallbacks = of_node.view().node(this_node).map(|own| own.fallbacks_to_wire()).unwrap_or_default();
+            report.fallbacks =
+                of_node.view().node(this_node).map(|own| own.fallbacks_to_wire()).unwrap_or_default();
         });
         let capturing = Arc::new(CaptureRecorder::default());
         let site = ShadowDeps {
@@ -351,7 +352,9 @@ impl Inference {
         let for_caller = |error: InferError| {
             if has_own_values_only { error.into_quoting() } else { error.into_described() }
         };
-        let NodeResponse { mut response, by, account, retried_on } = answer.map_err(for_caller)?;
+        let log = |error: &InferError| inner.error_texts.log(&routed, context.request_id, error);
+        let NodeResponse { mut response, by, account, retried_on } =
+            answer.map_err(for_caller).inspect_err(log)?;
         routed.model.recent_fields.count(schema, &sent, is_directed, context.arrived);
         let version = retried_on.as_ref().unwrap_or(&routed.version);
         let copies = shadowed.map(|of| of.answered(&response, version, routed.decision, latency));

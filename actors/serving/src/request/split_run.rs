@@ -33,7 +33,11 @@ impl ServedVersion {
     /// Refuses the request or answers it in parts, as the settings say. Only the first part is subject to
     /// admission. If a part fails, the request fails. Then, or if the caller goes away, all parts leave the
     /// queue.
-    pub(crate) async fn answer_oversize(&self, arrival: &Arrival, max_rows: usize) -> Result<TimedResponse, InferError> {
+    pub(crate) async fn answer_oversize(
+        &self,
+        arrival: &Arrival,
+        max_rows: usize,
+    ) -> Result<TimedResponse, InferError> {
         if self.plan.settings.oversize == OversizePolicy::Refuse {
             return Err(InferError::InvalidArgument(format!(
                 "inference request batch-size must be <= {} for '{}'",

@@ -30,7 +30,7 @@ fn version(inputs: &[&str]) -> Version {
         process_bytes: 0,
         shared_bytes: None,
         standing: None,
-packages: None,
+        packages: None,
     }
 }
 

@@ -42,6 +42,8 @@ pub struct RequestContext<'a> {
     pub metadata: Option<&'a HeaderMap>,
     /// The span of this request; `None` if it is not traced.
     pub traced: Option<&'a OpenSpan>,
+    /// The id that the caller gets in the header `x-request-id`; empty if the request has no such caller.
+    pub request_id: &'a str,
     /// Whether the caller sent all fields by name, and the node joined them into the request's matrix.
     pub has_joined_columns: bool,
 }

@@ -208,6 +208,7 @@ impl Copier {
             principal: &copy.original.principal,
             deadline: Some(start_by),
             traced: None,
+            request_id: "",
         };
         let answer = self.forwarder.send_copy(forwarded, &candidates);
         let patience = self.deadline + self.forwarder.timeout(version);

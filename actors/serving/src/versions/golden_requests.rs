@@ -24,7 +24,7 @@ pub(crate) async fn reproduce(
     })?;
     for sample in samples {
         let deadline = Instant::now() + version.plan.max_run_time();
-        let answer = version.infer(sample.request.clone(), Instant::now(), Some(deadline)).await;
+        let answer = version.infer(sample.request.clone(), "", Instant::now(), Some(deadline)).await;
         let answer =
             answer.map(|answer| answer.response).map_err(|refused| refused.error.into_quoting().to_string());
         if let Err(error) = sample.verify(answer) {

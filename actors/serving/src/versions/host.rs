@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
-use starling_engine::devices::Device;
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
 use starling_engine::bundle::ModelKind;
+use starling_engine::devices::Device;
 use starling_engine::named_classes::NamedClasses;
 use starling_engine::process_groups::ProcessGroups;
 use starling_engine::version_key::VersionKey;
@@ -21,11 +21,11 @@ use starling_proto::admin::ModelSampleResponse;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelStatistics};
 use starling_raft::cluster_node::Vital;
 
+use super::extra_instances::InstanceUse;
 use super::served_version::{ServeError, ServedVersion};
 use super::supervisor::{
     InferenceSupervisor, LoadRequest, SupervisorArguments, SupervisorMessage, VersionTable,
 };
-use super::extra_instances::InstanceUse;
 use super::version_actor::VersionMessage;
 use super::version_liveness::VersionLiveness;
 use crate::request::restore::OverflowRequest;
@@ -75,7 +75,7 @@ impl LoadedVersion {
         request: ModelInferRequest,
         deadline: Option<Instant>,
     ) -> Result<TimedResponse, InferError> {
-        let answer = self.infer_timed(request, Instant::now(), deadline).await;
+        let answer = self.infer_timed(request, "", Instant::now(), deadline).await;
         let (answer, account) = answer.map_err(|refused| refused.error.into_quoting())?;
         drop(account);
         Ok(answer)
@@ -91,10 +91,11 @@ impl LoadedVersion {
     pub(crate) fn infer_timed(
         &self,
         request: ModelInferRequest,
+        request_id: &str,
         arrived: Instant,
         deadline: Option<Instant>,
     ) -> impl Future<Output = Result<(TimedResponse, RequestTimer), ServeError>> + Send {
-        let answer = self.version.infer(request, arrived, deadline);
+        let answer = self.version.infer(request, request_id, arrived, deadline);
         async move {
             let answer = answer.await?;
             let account = RequestTimer::open(Arc::clone(&self.version), arrived, &answer);
@@ -384,8 +385,17 @@ impl VersionHost {
         signature: Arc<Signature>,
         settings: VersionSettings,
     ) -> Result<Arc<LoadedVersion>, InferError> {
-        self.load_as(LoadRequest { key, file, signature, settings, packages: None, may_fall_back: true, is_awaited: false, has_tree_engine: true })
-            .await
+        self.load_as(LoadRequest {
+            key,
+            file,
+            signature,
+            settings,
+            packages: None,
+            may_fall_back: true,
+            is_awaited: false,
+            has_tree_engine: true,
+        })
+        .await
     }
 
     /// Like [`Self::load`], for a version that requests may be waiting for.

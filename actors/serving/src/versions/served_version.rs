@@ -17,11 +17,12 @@ use starling_engine::gpu_options::GpuOptions;
 use starling_engine::named_classes::NamedClasses;
 use starling_engine::session::ModelSession;
 use starling_engine::session_options::SessionOptions;
+use starling_engine::tensor::check::CheckedRequest;
 use starling_engine::tensor::feast_times;
 use starling_engine::tensor::input_rules::InputRules;
 use starling_engine::tensor::respond::{keep_lists, note_binary_inputs, note_mlflow_form};
 use starling_engine::version_key::VersionKey;
-use starling_engine::{InferError, LoadError, OnnxRuntime};
+use starling_engine::{ExceptionLog, InferError, LoadError, OnnxRuntime};
 use starling_proto::inference::ModelInferRequest;
 
 use super::crashes::CrashSuspect;
@@ -253,6 +254,7 @@ pub(crate) struct ServedVersion {
     /// Number of requests and copies that failed because their run crashed an instance or had to be ended.
     pub fatal_runs: AtomicUsize,
     in_flight: AtomicUsize,
+    exceptions: Mutex<ExceptionLog>,
     failure: ArcSwapOption<String>,
 }
 
@@ -289,6 +291,7 @@ impl ServedVersion {
             open_sessions: AtomicUsize::new(0),
             fatal_runs: AtomicUsize::new(0),
             in_flight: AtomicUsize::new(0),
+            exceptions: Mutex::new(ExceptionLog::new(Some(plan.key.clone()))),
             failure: ArcSwapOption::empty(),
             plan,
         }
@@ -336,9 +339,11 @@ impl ServedVersion {
 
     /// Answers a request that came at `arrived`. An error is counted here, an answer by its account. The
     /// request is checked before the future is created, so that the future need not carry it unchecked.
+    /// `request_id` is the id in the header `x-request-id`, or empty.
     pub(crate) fn infer(
         &self,
         request: ModelInferRequest,
+        request_id: &str,
         arrived: Instant,
         deadline: Option<Instant>,
     ) -> impl Future<Output = Result<TimedResponse, ServeError>> + Send {
@@ -351,6 +356,9 @@ impl ServedVersion {
                 Err(refused) => Err(refused.clone().into()),
             };
             in_flight.has_ended();
+            if let (Err(failed), Ok(arrival)) = (&outcome, &checked) {
+                self.log_exception(&failed.error, &arrival.request, request_id);
+            }
             if let Ok(answer) = &mut outcome {
                 feast_times::note(times, &mut answer.response);
             }
@@ -408,7 +416,16 @@ impl ServedVersion {
         let terms = QueuePolicy { class: COPY_CLASS, timeout: None };
         let checked = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
         let (check, kind) = (began.elapsed(), ArrivalKind::Copy);
-        self.run(&Arrival { request: checked, check, terms, deadline: Some(deadline), kind }).await
+        let arrival = Arrival { request: checked, check, terms, deadline: Some(deadline), kind };
+        self.run(&arrival).await.inspect_err(|error| self.log_exception(error, &arrival.request, ""))
+    }
+
+    fn log_exception(&self, error: &InferError, request: &CheckedRequest, request_id: &str) {
+        if let InferError::Quoted(_, reason) = error
+            && let Some(traceback) = reason.traceback()
+        {
+            self.exceptions.lock().add(traceback, &request.id, request_id, false);
+        }
     }
 
     async fn run(&self, arrival: &Arrival) -> Result<TimedResponse, InferError> {

@@ -176,7 +176,16 @@ impl SupervisorState {
         }
         // A version that has failed makes room for the new attempt.
         self.take_out(&request.key, None);
-        let LoadRequest { key, file, signature, settings, packages, may_fall_back, is_awaited, has_tree_engine } = request;
+        let LoadRequest {
+            key,
+            file,
+            signature,
+            settings,
+            packages,
+            may_fall_back,
+            is_awaited,
+            has_tree_engine,
+        } = request;
         let mut runtime = self.runtime.for_version(key.clone(), self.metrics.texts_cut(&key));
         runtime.has_tree_engine = has_tree_engine;
         runtime.run_rows = Some(match settings.max_batch {
@@ -186,7 +195,9 @@ impl SupervisorState {
         });
         let plan = VersionPlan {
             key: key.clone(),
-            runtime: runtime.with_registered(Arc::clone(&signature)).with_packages(packages.as_deref(), !may_fall_back),
+            runtime: runtime
+                .with_registered(Arc::clone(&signature))
+                .with_packages(packages.as_deref(), !may_fall_back),
             file,
             kind: ModelKind::Onnx,
             gpu_options: GpuOptions::default(),

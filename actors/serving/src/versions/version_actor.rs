@@ -498,7 +498,8 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let measured = times.one_row().zip(times.largest()).filter(|_| may_grow);
     let run_cost =
         measured.map(|(one_row, largest)| RunCost::new(max_batch, one_row, largest, plan.max_run_time()));
-    plan.may_add_instances = session.is_stateless_process() && plan.settings.instances == 0 && !device.is_gpu();
+    plan.may_add_instances =
+        session.is_stateless_process() && plan.settings.instances == 0 && !device.is_gpu();
     let is_onnx = plan.kind == ModelKind::Onnx;
     let example = is_onnx.then(|| category_rows::example(&plan.file, session.declared())).flatten();
     Ok(Opened { plan, session, device, max_batch, run_cost, lanes, one_row: times.one_row(), example })

@@ -198,12 +198,9 @@ impl InferenceService {
         let headers = metadata.into_headers();
         let context = starling_headers::request_context(&headers, &request, auth).map_err(refused)?;
         let traced = extensions.get::<Arc<OpenSpan>>().map(Arc::as_ref);
-        let context = RequestContext { traced, ..context };
-        let outcome = self.inference()?.predict(Box::new(request), &context).await;
-        let mut answer = outcome.map_err(|error| match extensions.get::<RequestId>() {
-            Some(request_id) => infer::failed(&error, request_id),
-            None => infer_status(&error),
-        })?;
+        let request_id = extensions.get::<RequestId>().map_or("", RequestId::as_str);
+        let context = RequestContext { traced, request_id, ..context };
+        let mut answer = self.inference()?.predict(Box::new(request), &context).await.map_err(refused)?;
         let has_room = match extensions.get::<Peer>() {
             Some(peer) => peer.unsent.check_budget(answer.response.encoded_len()),
             None => Ok(()),

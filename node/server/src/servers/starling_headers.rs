@@ -53,6 +53,7 @@ pub(super) fn request_context<'a>(
         arrived: now,
         metadata: Some(headers),
         traced: None,
+        request_id: "",
         has_joined_columns: false,
         quiet: parameters.quiet || text(headers, &QUIET)?.is_some_and(|quiet| quiet == "true"),
     })

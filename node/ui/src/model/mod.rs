@@ -258,7 +258,13 @@ fn reasons(errors: &ListErrorsResponse, name: &str, is_recorded: bool, view: &Pa
                 tbody {
                     @for error in &errors.errors {
                         tr {
-                            td.long { (error.text) }
+                            td.long {
+                                (error.text)
+                                @if !error.request_id.is_empty() { br; span.soft { "Last request " (error.request_id) } }
+                                @if !error.traceback.is_empty() {
+                                    details { summary { "Traceback" } pre { (error.traceback) } }
+                                }
+                            }
                             td { (parts::name(&error.version)) }
                             td.num { (count(error.requests)) }
                             td.num.wide { @if let Some(newest) = moment(error.newest_unix_us) { (view.exact_time(newest)) } }

@@ -89,6 +89,7 @@ impl Sender {
             principal: &self.principal,
             deadline: None,
             traced: None,
+            request_id: "",
         }
     }
 

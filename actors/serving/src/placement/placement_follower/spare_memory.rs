@@ -15,20 +15,24 @@ impl Work {
         let loaded = self.measuring.versions().filter_map(|(model, id)| {
             match self.models.get(model)?.entries.get(&id)? {
                 // Only a version with a single instance gets extra ones, and each is as large as that one.
-                Entry { phase: Phase::Loaded { version, .. }, .. } => Some((version, self.memory.of(id).max(1))),
+                Entry { phase: Phase::Loaded { version, .. }, .. } => {
+                    Some((version, self.memory.of(id).max(1)))
+                }
                 _ => None,
             }
         });
         let mut loaded: Vec<_> = loaded.collect();
         // A running instance does not end for the sake of a new one.
         loaded.sort_by_cached_key(|(version, _)| Reverse(version.extra_instances()));
-        let mut reserved: u64 = loaded.iter().map(|(version, bytes)| version.extra_instances() as u64 * bytes).sum();
+        let mut reserved: u64 =
+            loaded.iter().map(|(version, bytes)| version.extra_instances() as u64 * bytes).sum();
         let mut lent = 0;
         for (version, bytes) in loaded {
             let present = version.extra_instances();
             reserved = reserved.saturating_sub(present as u64 * bytes);
             let fitting = |free: u64| usize::try_from(free / bytes).unwrap_or(usize::MAX);
-            let most = fitting(spare - lent).min(present).max(fitting((spare - lent).saturating_sub(reserved)));
+            let most =
+                fitting(spare - lent).min(present).max(fitting((spare - lent).saturating_sub(reserved)));
             lent += version.adjust_extra_instances(most) as u64 * bytes;
         }
         self.lent_bytes = lent;

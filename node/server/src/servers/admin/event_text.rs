@@ -50,7 +50,7 @@ pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
 /// The model whose versions the event names.
 pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str> {
     use ModelEvent::{
-        IdleTimeSet, MemorySet, ModelDeleted, OriginSet, PlacementSet, SizeSet, VersionDeleted,
+        IdleTimeSet, MemorySet, ModelDeleted, OriginSet, PackagesSet, PlacementSet, SizeSet, VersionDeleted,
         VersionFailed, VersionReady, VersionRegistered, VersionRetired, VersionRetried,
     };
     let model = match event {
@@ -66,6 +66,7 @@ pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str
             | IdleTimeSet { model, .. }
             | OriginSet { model, .. }
             | MemorySet { model, .. }
+            | PackagesSet { model, .. }
             | SizeSet { model, .. },
         )
         | Event::Route(

@@ -106,11 +106,12 @@ fn wanted_level(level: &str) -> Result<Option<Level>, Status> {
 }
 
 fn is_wanted(line: &BufferedLine, request: &LogsRequest, level: Option<Level>) -> bool {
-    let LogsRequest { since_unix_us, until_unix_us, about, .. } = request;
+    let LogsRequest { since_unix_us, until_unix_us, about, model, .. } = request;
     // Graver levels are smaller.
     line.unix_us >= *since_unix_us
         && (*until_unix_us == 0 || line.unix_us < *until_unix_us)
         && level.is_none_or(|level| level_of(&line.line).is_some_and(|(of_line, _)| of_line <= level))
+        && (model.is_empty() || line.model == *model)
         && line.line.contains(about.as_str())
 }
 

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use futures::{Stream, TryStreamExt};
 use starling_api::version_settings;
 use starling_domain::models::{
-    FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, PACKAGES_SINCE, TENSORS_MAX, VersionSettings, WIDE_MODELS_SINCE,
+    FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, PACKAGES_SINCE, TENSORS_MAX, VersionSettings,
+    WIDE_MODELS_SINCE,
 };
 use starling_domain::placement::MEMORY_RANKS_SINCE;
 use starling_domain::{

@@ -34,10 +34,13 @@ pub(super) async fn list(
     let errors = answers.into_iter().flat_map(|answer| answer.errors);
     let errors = errors.filter(|error| models.have(&error.model));
     let may_quote = security::check(role, Role::Deployer).is_ok();
-    let errors =
-        errors.map(
-            |error| if may_quote { error } else { RequestError { text: error.description.clone(), ..error } },
-        );
+    let described = |error: RequestError| RequestError {
+        text: error.description.clone(),
+        traceback: String::new(),
+        request_id: String::new(),
+        ..error
+    };
+    let errors = errors.map(|error| if may_quote { error } else { described(error) });
     Ok(ListErrorsResponse { errors: newest(errors, request.limit), silent })
 }
 
@@ -55,6 +58,8 @@ pub(super) fn own(
             version: label(model, ordinal),
             text: error.text.with_quotation().to_owned(),
             description: error.text.to_string(),
+            traceback: error.text.traceback().unwrap_or_default().to_owned(),
+            request_id: error.request_id,
             code: error.code.to_owned(),
             requests: error.requests,
             first_unix_us: error.first_unix_micros,
@@ -101,6 +106,7 @@ mod tests {
             requests,
             first_unix_us: first,
             newest_unix_us: newest,
+            ..RequestError::default()
         }
     }
 

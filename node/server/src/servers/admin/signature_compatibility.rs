@@ -274,7 +274,7 @@ mod tests {
             process_bytes: 0,
             shared_bytes: None,
             standing: None,
-packages: None,
+            packages: None,
         }
     }
 

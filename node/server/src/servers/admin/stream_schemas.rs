@@ -249,6 +249,7 @@ async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInf
         arrived,
         metadata: None,
         traced: None,
+        request_id: "",
         has_joined_columns: false,
     };
     let predicted = Box::pin(running.inference.predict(Box::new(request), &context));

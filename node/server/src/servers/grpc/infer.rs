@@ -19,7 +19,7 @@ use tonic::Status;
 use super::{PREFIX_BYTES, is_compressed};
 use crate::servers::answer_body::ResponseBody;
 use crate::servers::body_buffer::BodyBuffer;
-use crate::servers::entry::{Caller, RequestId};
+use crate::servers::entry::Caller;
 use crate::servers::errors::infer_status;
 use crate::servers::large_messages::MESSAGE_BYTES_MAX;
 use crate::servers::read_timeouts::{ReadAbort, ReadLimits, ReadTimer};
@@ -62,7 +62,7 @@ pub(in crate::servers) async fn answer(
         Err(NoMessage::NotTaken(not_taken)) => return Err(not_taken),
         Err(NoMessage::GivenUp(given_up)) => Err(given_up.into()),
     };
-    Ok(answer.unwrap_or_else(|error| failed(&error, caller.request_id).into_http()))
+    Ok(answer.unwrap_or_else(|error| infer_status(&error).into_http()))
 }
 
 async fn predict(
@@ -72,7 +72,11 @@ async fn predict(
     caller: &Caller<'_>,
 ) -> Result<Response<ResponseBody>, InferError> {
     let context = starling_headers::request_context(headers, &request, &caller.auth)?;
-    let context = RequestContext { traced: caller.traced.map(Arc::as_ref), ..context };
+    let context = RequestContext {
+        traced: caller.traced.map(Arc::as_ref),
+        request_id: caller.request_id.as_str(),
+        ..context
+    };
     let as_metadata = starling_headers::metadata_is_wanted(headers);
     let Prediction { response, decided, mut account, copies } = inference.predict(request, &context).await?;
     let mut answer = Response::new(ResponseBody::Nothing);
@@ -89,14 +93,6 @@ async fn predict(
     RequestTimer::close(account, caller.peer.unsent.check_budget(message.len()))?;
     *answer.body_mut() = ResponseBody::Message(message, copies.map(Box::new));
     Ok(answer)
-}
-
-/// The status of a failed prediction. Internal errors are logged.
-pub(super) fn failed(error: &InferError, request_id: &RequestId) -> Status {
-    if let InferError::Internal(reason) = error {
-        tracing::error!(reason, request_id = request_id.as_str(), "prediction failed");
-    }
-    infer_status(error)
 }
 
 fn is_plain(request: &Request<Incoming>) -> bool {

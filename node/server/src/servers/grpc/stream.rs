@@ -23,12 +23,12 @@ use starling_serving::{Inference, Prediction, RequestContext, RequestTimer};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Status, Streaming};
-use tracing::Span;
 
 use super::auth;
 use super::in_order::in_order;
 use crate::servers::answer_backpressure::{UnreadResponse, UnsentResponses};
 use crate::servers::auth_context::AuthContext;
+use crate::servers::entry::RequestId;
 use crate::servers::errors::infer_status;
 use crate::servers::{Node, Peer, Security, starling_headers};
 
@@ -52,8 +52,7 @@ pub(super) struct StreamCaller {
     peer: Option<Peer>,
     /// The span of the stream; `None` if it is not traced.
     traced: Option<Arc<OpenSpan>>,
-    /// Tracing span of the stream. Its requests are separate tasks, so they have to enter it.
-    span: Span,
+    request_id: Option<RequestId>,
 }
 
 /// Answers the requests of a stream, until it ends or the node stops.
@@ -125,7 +124,7 @@ impl StreamCaller {
             auth: auth(extensions)?.clone(),
             peer: extensions.get::<Peer>().cloned(),
             traced: extensions.get::<Arc<OpenSpan>>().cloned(),
-            span: Span::current(),
+            request_id: extensions.get::<RequestId>().cloned(),
         })
     }
 
@@ -155,7 +154,7 @@ impl StreamCaller {
         traced: Option<&OpenSpan>,
     ) -> Result<StreamResponse, InferError> {
         let context = starling_headers::request_context(&self.headers, &request, &self.auth)?;
-        let context = RequestContext { traced, ..context };
+        let context = RequestContext { traced, request_id: self.request_id(), ..context };
         self.unread(self.inference.predict(Box::new(request), &context).await?)
     }
 
@@ -174,7 +173,8 @@ impl StreamCaller {
             }
             set_routing_key(&mut frame.parameters, key);
             let context = starling_headers::request_context(&self.headers, &frame, &self.auth);
-            contexts.push(context.map_err(|error| infer_status(&error))?);
+            let context = context.map_err(|error| infer_status(&error))?;
+            contexts.push(RequestContext { request_id: self.request_id(), ..context });
         }
         let emit = |outcome| {
             let (rows, answer, decisions, defaults) = match outcome {
@@ -204,10 +204,11 @@ impl StreamCaller {
     }
 
     fn failed(&self, id: String, error: &InferError) -> StreamResponse {
-        if let InferError::Internal(reason) = error {
-            tracing::error!(parent: &self.span, id, reason, "prediction failed");
-        }
         self.refused(id, infer_status(error))
+    }
+
+    fn request_id(&self) -> &str {
+        self.request_id.as_ref().map_or("", RequestId::as_str)
     }
 
     fn refused(&self, id: String, status: Status) -> StreamResponse {

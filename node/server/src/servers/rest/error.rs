@@ -26,11 +26,17 @@ pub struct RestError {
     retry_after: Option<Duration>,
     /// Whether the text comes in an object of its own.
     in_object: bool,
+    is_logged: bool,
 }
 
 impl RestError {
     pub(in crate::servers) fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        Self { status, text: text.into(), retry_after: None, in_object: false }
+        Self { status, text: text.into(), retry_after: None, in_object: false, is_logged: false }
+    }
+
+    /// The inference logs its own errors, with the name of their model.
+    pub(super) fn of_prediction(error: InferError) -> Self {
+        Self { is_logged: true, ..error.into() }
     }
 
     /// Writes the text as the clients of OpenAI and Cohere read it.
@@ -104,7 +110,7 @@ impl From<BodyError> for RestError {
 impl RestError {
     /// Converts to the response. Internal errors are logged.
     pub(in crate::servers) fn into_answer(self) -> Response<Bytes> {
-        if self.status == StatusCode::INTERNAL_SERVER_ERROR {
+        if self.status == StatusCode::INTERNAL_SERVER_ERROR && !self.is_logged {
             tracing::error!(reason = self.text, "prediction failed");
         }
         let text = bounded(self.text);

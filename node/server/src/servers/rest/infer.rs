@@ -161,9 +161,10 @@ pub(super) async fn run_inference(
     let inference = &node.running()?.inference;
     let context = starling_headers::request_context(headers, &request, &caller.auth)?;
     let has_joined_columns = form.has_joined_columns();
-    let context = RequestContext { traced: caller.traced.map(Arc::as_ref), has_joined_columns, ..context };
+    let (traced, request_id) = (caller.traced.map(Arc::as_ref), caller.request_id.as_str());
+    let context = RequestContext { traced, request_id, has_joined_columns, ..context };
     let Prediction { response: answer, decided, mut account, copies } =
-        inference.predict(request, &context).await?;
+        inference.predict(request, &context).await.map_err(RestError::of_prediction)?;
     RequestTimer::stop_clock(&mut account);
     let decided = decided.map(|decided| decided.list()).unwrap_or_default();
     // An explanation is too long for a header.

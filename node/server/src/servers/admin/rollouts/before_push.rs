@@ -83,7 +83,15 @@ fn make_ready(
         let digest = "0".repeat(64).parse().map_err(invalid)?;
         apply(
             state,
-            ModelCommand::RegisterVersion { model, label, digest, size_bytes: 1, signature, settings, packages: None },
+            ModelCommand::RegisterVersion {
+                model,
+                label,
+                digest,
+                size_bytes: 1,
+                signature,
+                settings,
+                packages: None,
+            },
         )?;
     }
     let ordinal = find(state).map(|known| known.ordinal);

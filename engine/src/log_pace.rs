@@ -1,0 +1,48 @@
+//! Limits the log lines of a second, so that one model cannot fill the log. Pure.
+
+use std::time::{Duration, Instant};
+
+#[derive(Debug)]
+pub struct Pace {
+    lines_max: u32,
+    second: Instant,
+    lines: u32,
+    left_out: u32,
+}
+
+impl Pace {
+    pub fn new(now: Instant, lines_max: u32) -> Self {
+        Self { lines_max, second: now, lines: 0, left_out: 0 }
+    }
+
+    pub fn admits(&mut self, now: Instant) -> bool {
+        if now.duration_since(self.second) >= Duration::from_secs(1) {
+            (self.second, self.lines) = (now, 0);
+        }
+        self.lines += 1;
+        let is_admitted = self.lines <= self.lines_max;
+        self.left_out += u32::from(!is_admitted);
+        is_admitted
+    }
+
+    /// Returns the number of lines that were not admitted since the last call; `None` for none.
+    pub fn left_out(&mut self) -> Option<u32> {
+        Some(std::mem::take(&mut self.left_out)).filter(|count| *count > 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_more_lines_than_a_second_may_have_the_number_is_told() {
+        let begin = Instant::now();
+        let mut pace = Pace::new(begin, 200);
+        assert!((0..200).all(|_| pace.admits(begin)));
+        assert!((0..5).all(|_| !pace.admits(begin)));
+        assert!(pace.admits(begin + Duration::from_secs(1)));
+        assert_eq!(pace.left_out(), Some(5));
+        assert_eq!(pace.left_out(), None);
+    }
+}
