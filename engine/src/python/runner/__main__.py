@@ -12,6 +12,9 @@ from .loaded import Version
 from .runs import Runs
 from .wire import ANSWER, FAILED, Wire
 
+# New objects between two collections while a library loads. The default of 700 takes a tenth of its import.
+LOADING_THRESHOLD = 100_000
+
 
 def main():
     order = json.loads(sys.argv[1])
@@ -35,18 +38,27 @@ def main():
         versions.heed_warnings()
         sys.path[0] = os.getcwd()
         writers.check(order["file"])
+        thresholds = gc.get_threshold()
+        # The user's own code may leave large garbage, or set a threshold itself.
+        is_saved = order["kind"] not in ("code", "mlflow")
+        if is_saved:
+            gc.set_threshold(LOADING_THRESHOLD)
         runs = load(wire, order)
+        if is_saved:
+            gc.set_threshold(*thresholds)
         versions.stop_heeding()
         probabilities.check(runs)
-        runs.describe(plan_of(runs, order))
+        plan = plan_of(runs, order)
+        # The loaded objects stay, so the collector need not look at them after every few runs. This goes before the
+        # description, because the node then times the first runs.
+        gc.collect()
+        gc.freeze()
+        runs.describe(plan)
     except BaseException as error:
         errors.show(error)
         packages.fall_back(error, files)
         wire.send(FAILED, errors.load_reply(error))
         return 1
-    # The loaded objects stay, so the collector need not look at them after every few runs.
-    gc.collect()
-    gc.freeze()
     while (run := wire.next_run()) is not None:
         wire.send(*runs.answer(run))
     return 0
