@@ -59,6 +59,12 @@ class CompiledCatBoost(cases.NativeTest):
                 sample = cases.SAMPLE.assign(note="unused")
                 self.assert_compiles("CatBoost", model, cases.NUMBERS, sample, "model.cbm", expected)
 
+    def test_the_labels_of_a_file_follow_its_threshold(self):
+        model = catboost.CatBoostClassifier(**self.settings).fit(cases.NUMBERS, cases.BINARY)
+        model.set_probability_threshold(0.6)
+        expected = {"output": model.predict_proba(cases.NUMBERS), "label": model.predict(cases.NUMBERS)}
+        self.assert_compiles("CatBoost", model, cases.NUMBERS, cases.SAMPLE, "model.cbm", expected)
+
     def test_regressors(self):
         for loss, file in [("RMSE", "model.joblib"), ("Poisson", "model.joblib"), ("Poisson", "model.cbm")]:
             with self.subTest(loss=loss, file=file):

@@ -119,9 +119,10 @@ def load_xgboost(file: str, version: Version) -> Estimator:
 
     def predict(rows: Any) -> Any:
         # The installed release may look categories up in another way than the one that stored them.
-        for label in [one.name for one in features if one.is_categorical and one.name in getattr(rows, "columns", ())]:
-            if rows[label].dtype == "category":
-                rows = rows.assign(**{str(label): rows[label].cat.codes.where(rows[label].notna())})
+        given = [one.name for one in features if one.is_categorical and one.name in getattr(rows, "columns", ())]
+        categorical = {str(label): rows[label] for label in given if rows[label].dtype == "category"}
+        if categorical:
+            rows = rows.assign(**{label: one.cat.codes.where(one.notna()) for label, one in categorical.items()})
         matrix = xgboost.DMatrix(rows, enable_categorical=True, missing=missing)
         # Margins are never sorted.
         output = booster.predict(matrix, iteration_range=trees, output_margin=has_quantiles)
@@ -432,6 +433,8 @@ def lightgbm_category_places(booster: Any, lists: list[list[Any]], texts: Sequen
 def load_catboost(file: str, version: Version) -> Estimator:
     import catboost
 
+    from . import labels
+
     model = catboost.CatBoost()
     with open(file, "rb") as saved:
         model.load_model(blob=saved.read())
@@ -443,11 +446,13 @@ def load_catboost(file: str, version: Version) -> Estimator:
         added["probabilities"] = "Probability"
     kinds = {"output": wanted} | {name: kind for name, kind in added.items() if version.may_add(name)}
     threads = int(os.environ["OMP_NUM_THREADS"])
+    derive = labels.derivation(model)
 
     def predict(rows: Any) -> dict[str, Any]:
-        outputs = {
-            name: model.predict(rows, prediction_type=kind, thread_count=threads) for name, kind in kinds.items()
-        }
+        outputs: dict[str, Any] = {}
+        for name, kind in kinds.items():
+            derived = derive(outputs["output"]) if name == "label" and classes else None
+            outputs[name] = model.predict(rows, kind, thread_count=threads) if derived is None else derived
         if "label" in outputs and outputs["label"].shape[1:] == (1,):
             outputs["label"] = outputs["label"][:, 0]
         return outputs
@@ -467,6 +472,11 @@ def catboost_loss(model: Any) -> str:
     """Empty for a model that was not trained as it is, such as a sum of models."""
     params = json.loads(dict(model.get_metadata()).get("params", "{}"))
     return str(params.get("loss_function", {}).get("type", ""))
+
+
+def catboost_threshold(model: Any) -> float:
+    """The probability above which a binary classifier gives its second class."""
+    return float(dict(model.get_metadata()).get("binclass_probability_threshold", 0.5))
 
 
 def catboost_features(model: Any) -> list[Feature]:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy
 
-from .boosters import CATBOOST_CLASSIFIERS, CATBOOST_LINKS, catboost_loss
+from .boosters import CATBOOST_CLASSIFIERS, CATBOOST_LINKS, catboost_loss, catboost_threshold
 from .export_inputs import Rows
 from .export_trees import Tree, tree_arrays
 from .loaded import class_names
@@ -59,7 +59,7 @@ def classes_of(model: Any) -> tuple[Output, Output]:
         if len(model.classes_) * model.get_tree_leaf_counts().sum() != len(model.get_leaf_values()):
             raise Prevented("it has classes that its training data lacked")
         return Output(["best"], labels), Output(PROBABILITIES[loss])
-    threshold = float(dict(model.get_metadata()).get("binclass_probability_threshold", 0.5))
+    threshold = catboost_threshold(model)
     return Output([{"above": -math.log(1 / threshold - 1)}], labels), Output(PROBABILITIES[loss])
 
 
