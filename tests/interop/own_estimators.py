@@ -1,6 +1,7 @@
 """Classes and functions as users write them. A model's folder gets a copy of this file."""
 
 from sklearn.base import BaseEstimator
+from sklearn.feature_extraction.text import TfidfVectorizer
 
 
 class Wrapper(BaseEstimator):
@@ -14,6 +15,11 @@ class Wrapper(BaseEstimator):
 
     def predict(self, rows):
         return self.parts_["model"].predict(rows)
+
+
+class WordsWithoutDashes(TfidfVectorizer):
+    def transform(self, texts):
+        return super().transform(texts.str.replace("-", ""))
 
 
 def with_square(rows):

@@ -42,6 +42,12 @@ independent_rows = True
 def predict(rows):
     return ["none" if pd.isna(value) else f"id {value}" for value in rows["device"]]
 """
+SHOWS_TEXTS = """
+import pandas as pd
+sample = pd.DataFrame({"text": ["a", "b"]})
+def predict(rows):
+    return [repr(text) for text in rows["text"]]
+"""
 # A missing plan, an empty plan and a missing age each have their own effect on the prediction.
 GAPS = """
 import pandas as pd
@@ -122,6 +128,14 @@ class Fidelity(python_matrix.WarmNode):
             "columns", {"inputs": self.inputs(metadata, examples.COLUMN_ROWS | {"at": ["03/02/31"] * 2})}
         )
         self.assertEqual((status, "input 'at' takes a datetime in ISO 8601" in answer["error"]), (400, True), answer)
+
+    def test_one_unusual_text_among_many_short_ones_arrives_as_it_is(self):
+        self.push("short-texts", examples.write_code(self.folder / "short-texts", SHOWS_TEXTS))
+        for unusual in ("é", "", "\0", "a\0\0\0b", "x" * 255, "x" * 256, "x" * 257, None):
+            with self.subTest(unusual):
+                texts = ["a", unusual, *map(str, range(300))]
+                found = self.predicted("short-texts", [{"text": text} for text in texts])
+                self.assertEqual(found, [{"output": "nan" if text is None else repr(text)} for text in texts])
 
     def test_a_gap_in_a_table_does_not_round_the_integers_of_other_rows(self):
         model = examples.write_code(self.folder / "devices", DEVICES)

@@ -15,6 +15,7 @@ import statsmodels.formula.api as smf
 from python_matrix import assert_same
 from python_wrappers import rides, save
 from sklearn import compose, decomposition, ensemble, linear_model, preprocessing
+from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.pipeline import make_pipeline
 from statsmodels.tsa import api as tsa
 from statsmodels.tsa.forecasting.theta import ThetaModel
@@ -182,6 +183,16 @@ class Inputs(python_wrappers.WrapperTest):
         for given in (rows, rows[-1:]):
             inputs = [{"name": "input", "datatype": "FP64", "shape": [len(given), 1], "data": given}]
             self.assertEqual(self.served("ties", inputs)["label"], model.predict(given).tolist())
+
+    def test_only_a_vectorizer_of_the_library_gets_a_list_instead_of_a_series(self):
+        texts = pd.Series(["good film", "bad film", "go-od café", None])
+        for vectorizer in (TfidfVectorizer, own_estimators.WordsWithoutDashes):
+            with self.subTest(name := vectorizer.__name__.lower()):
+                model = make_pipeline(vectorizer(), linear_model.LogisticRegression()).fit(texts[:3], [1, 0, 1])
+                self.push(name, save(model, self.folder / name), "--engine", "python")
+                filled = texts.fillna("")
+                expected = {"label": model.predict(filled), "probabilities": model.predict_proba(filled)}
+                assert_same(self.predicted(name, texts.to_frame("text")), expected)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """Tensors as arrays of numpy."""
 
+import math
 import numbers
 
 import numpy
@@ -25,6 +26,9 @@ TYPES = {
     }.items()
 }
 NAMES = {dtype: name for name, dtype in TYPES.items()}
+# A loop splits fewer texts faster than numpy does, and also those with more bytes on average.
+MANY_TEXTS = 200
+SHORT_TEXT_BYTES = 64
 
 
 def tensor(values):
@@ -86,6 +90,13 @@ def of_objects(cells):
     return array
 
 
+def of_scalars(cells):
+    """Faster than `of_objects`, for cells that are no lists."""
+    array = numpy.empty(len(cells), object)
+    array[:] = cells
+    return array
+
+
 def shape(array):
     return array.shape
 
@@ -127,7 +138,23 @@ def read(memory, datatype, as_text, offset, size, shape):
     """Copies a tensor, because the next run overwrites the memory, and the model may keep it."""
     if datatype != "BYTES":
         return numpy.ndarray(shape, TYPES[datatype], memory, offset).copy()
-    texts = split_texts(memory[offset : offset + size], as_text)
-    array = numpy.empty(len(texts), object)
-    array[:] = texts
-    return array.reshape(shape)
+    joined, count = memory[offset : offset + size], math.prod(shape)
+    if count >= MANY_TEXTS and size <= count * SHORT_TEXT_BYTES and (texts := split_short_texts(joined, count)):
+        return of_scalars(list(map(bytes.decode, texts)) if as_text else texts).reshape(shape)
+    return of_scalars(split_texts(joined, as_text)).reshape(shape)
+
+
+def split_short_texts(joined, count):
+    """Splits without a loop if each text has 1 to 255 bytes and no zero byte, and else returns None. The only zeros
+    are then the last three bytes of each length."""
+    codes = numpy.frombuffer(joined, "u1")
+    zeros = numpy.flatnonzero(codes == 0)
+    if len(zeros) != 3 * count:
+        return None
+    starts = zeros[::3] - 1
+    ends = starts + 4 + codes[starts]
+    if starts[0] or ends[-1] != len(joined) or (ends[:-1] != starts[1:]).any() or (zeros[2::3] != starts + 3).any():
+        return None
+    codes = codes.copy()
+    codes[starts] = 0
+    return codes.tobytes().split(bytes(4))[1:]

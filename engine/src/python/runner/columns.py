@@ -4,6 +4,7 @@ The protocol has only numbers, booleans and bytes. A date travels as ISO 8601 te
 object as JSON. A missing text is MISSING_TEXT, and integers or booleans with gaps arrive as floats with NaN.
 """
 
+import contextlib
 import json
 import re
 from collections.abc import Hashable, Sequence
@@ -106,9 +107,7 @@ class Column:
         """Converts an input to the values that the model gets."""
         if isinstance(tensor, Unpacked):
             return tensor.values
-        values = tensor
-        if self.kind != "number":
-            values = arrays.of_objects([self.parsed(element) for element in tensor.flat]).reshape(tensor.shape)
+        values = tensor if self.kind == "number" else self.all_parsed(tensor.ravel().tolist()).reshape(tensor.shape)
         if self.depth:
             return arrays.of_objects(values.tolist() if self.kind == "text" else list(values))
         if isinstance(self.dtype, pandas.CategoricalDtype):
@@ -129,6 +128,17 @@ class Column:
         if self.stored.kind == "b" and values.dtype.kind == "f":
             return arrays.of_objects([numpy.nan if is_missing(flag) else bool(flag) for flag in values.tolist()])
         return values
+
+    def all_parsed(self, elements: list[bytes]) -> Any:
+        if self.kind == "text":
+            # MISSING_TEXT is not UTF-8, so a column with a gap goes on to `parsed`.
+            with contextlib.suppress(UnicodeDecodeError):
+                return arrays.of_scalars(list(map(bytes.decode, elements)))
+        # Equal elements are parsed once and share their value, unless the model could change that value.
+        if self.kind == "json":
+            return arrays.of_objects([self.parsed(element) for element in elements])
+        known = {element: self.parsed(element) for element in dict.fromkeys(elements)}
+        return arrays.of_scalars(list(map(known.get, elements)))
 
     def parsed(self, element: bytes) -> Any:
         if element == MISSING_TEXT or not element and self.kind not in ("text", "bytes"):
@@ -216,11 +226,25 @@ class Table:
     def first_rows(self, table: Any, count: int) -> Any:
         return table.head(count)
 
-    def build(self, parts: Sequence[Any]) -> Any:
+    def values(self, parts: Sequence[Any]) -> dict[Hashable, Any]:
         """An optional input that was left out is None."""
-        given = ((column, part) for column, part in zip(self.columns, parts, strict=True) if part is not None)
-        return pandas.DataFrame({column.label: column.from_tensor(part) for column, part in given})
+        pairs = zip(self.columns, parts, strict=True)
+        return {column.label: column.from_tensor(part) for column, part in pairs if part is not None}
+
+    def build(self, parts: Sequence[Any]) -> Any:
+        values = self.values(parts)
+        if len(values) < len(self.columns) or not hasattr(pandas.DataFrame, "_from_arrays"):
+            return pandas.DataFrame(values)
+        # The constructor ends in the same code, but first spends a third of its time on the labels and on checks.
+        return pandas.DataFrame._from_arrays(list(values.values()), self.labels.copy(deep=True), None)
 
     def build_from_block(self, block: Any) -> Any:
         """Makes all columns from one array, with a row for each of them. That takes a tenth of the time."""
         return pandas.DataFrame(block.T, columns=self.labels, copy=False)
+
+
+class PlainColumns(Table):
+    """The form of a table whose model needs no DataFrame. It gets a dict with an array for each column."""
+
+    def build(self, parts: Sequence[Any]) -> Any:
+        return self.values(parts)

@@ -218,17 +218,18 @@ class Runs:
             check_bounds(self.inputs[0], len(memory) - offset, count * size, (count, rows))
             block = self.tensors.read(memory, datatype, False, offset, count * size, (count, rows))
             return rows, self.form.build_from_block(block)
-        numbers, parts, rows = iter(numbers), [], 0
+        parts, rows, end = [], 0, 0
+        absent, floats, packed = extras.get("absent", ()), extras.get("floats", ()), extras.get("packed")
         for place, (spec, has_texts) in enumerate(zip(self.inputs, self.has_texts)):
-            offset, size, rank = next(numbers), next(numbers), next(numbers)
-            shape = [next(numbers) for _ in range(rank)]
-            if place in extras.get("absent", ()):
+            begin, end = end, end + 3 + numbers[end + 2]
+            offset, size, _, *shape = numbers[begin:end]
+            if place in absent:
                 parts.append(None)
                 continue
-            if place in extras.get("floats", ()):
+            if place in floats:
                 spec = {**spec, "datatype": "FP64"}
             rows = shape[0]
-            if packing := extras.get("packed", {}).get(str(place)):
+            if packed and (packing := packed.get(str(place))):
                 parts.append(self.unpacked(place, packing, offset, size, rows))
                 continue
             check_bounds(spec, len(memory) - offset, size, shape)

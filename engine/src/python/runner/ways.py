@@ -9,11 +9,13 @@ from typing import Any
 from . import encoders, independence, samples
 from .errors import NotServable
 from .features import Estimator, Feature, listed, made_up_rows, same_name
+from .labels import library_step
 from .loaded import SAMPLE_NEEDED, Loaded, Version
 from .matching import calling, for_rows, text_places, two_rows_at_least, works
 
 # Most keys of a DictVectorizer that become inputs without a sample. Beyond that they are words, and no columns.
 KEYS_MAX = 1000
+VECTORIZERS = {"sklearn.CountVectorizer", "sklearn.HashingVectorizer", "sklearn.TfidfVectorizer"}
 
 
 def ways_to_call(estimator: Estimator, version: Version) -> Iterator[Callable[[], Loaded]]:
@@ -62,7 +64,7 @@ def new_ways(
         return for_rows(advised, one, version, made_up_rows(features), tries)
 
     if estimator.takes == "texts":
-        yield lambda: for_one_column(base, text_sample())
+        yield lambda: for_one_column(base, text_sample(), as_list=begins_with_vectorizer(estimator.model))
         return
     yield lambda: for_sample(estimator)
     yield lambda: for_sample(estimator, with_dates)
@@ -183,13 +185,19 @@ def text_sample(is_required: bool = False) -> Any:
     return sample.iloc[:, texts]
 
 
-def for_one_column(base: Loaded, sample: Any) -> Loaded:
-    from .columns import Column, Table
+def begins_with_vectorizer(model: Any) -> bool:
+    """Whether only a vectorizer of scikit-learn gets the texts. It iterates over them, so a list equals a Series."""
+    return library_step(model, 0)[0] in VECTORIZERS
 
+
+def for_one_column(base: Loaded, sample: Any, as_list: bool = False) -> Loaded:
+    from .columns import Column, PlainColumns, Table
+
+    label = sample.columns[0]
     return replace(
-        calling(base, lambda rows: rows.iloc[:, 0]),
+        calling(base, lambda rows: rows[label].tolist() if as_list else rows.iloc[:, 0]),
         samples=[two_rows_at_least(sample)],
-        form=Table([Column(sample.columns[0], "text", missing="")]),
+        form=(PlainColumns if as_list else Table)([Column(label, "text", missing="")]),
         correction="it now reads the texts, and not the name of their column",
     )
 

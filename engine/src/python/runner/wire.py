@@ -14,6 +14,7 @@ import struct
 from .errors import WrongInput
 
 HEAD = struct.Struct("<II")
+LENGTH = struct.Struct("<I")
 RUN, ANSWER, REFUSED, FAILED, WRONG_INPUT = 1, 2, 3, 4, 5
 # The model has refused the request on purpose, with the status 400 or 422.
 DECLINED = {400: 6, 422: 7}
@@ -87,12 +88,10 @@ def is_missing(element):
 
 def split_texts(joined, as_text):
     """Elements of BYTES contents, as str if the sample has str."""
-    elements, offset = [], 0
-    while offset < len(joined):
-        begin = offset + 4
-        offset = begin + int.from_bytes(joined[offset:begin], "little")
-        if offset > len(joined):
-            raise WrongInput("a BYTES element reaches beyond the end of its tensor")
-        element = joined[begin:offset]
-        elements.append(element.decode() if as_text else element)
-    return elements
+    elements, offset, size, length_at = [], 0, len(joined), LENGTH.unpack_from
+    while (begin := offset + 4) <= size:
+        offset = begin + length_at(joined, offset)[0]
+        elements.append(joined[begin:offset])
+    if offset != size:
+        raise WrongInput("a BYTES element reaches beyond the end of its tensor")
+    return list(map(bytes.decode, elements)) if as_text else elements
