@@ -1,4 +1,4 @@
-"""Measure eight models as their users save them, in alternating rounds.
+"""Measure eight models as their users save them, and a forest of unlimited depth, in alternating rounds.
 
 `starling run` is compared with a script that uses the model's library on all cores, each by the time of its whole
 process. Both write the same columns. In a node, single rows compare a pickle with its booster's
@@ -37,6 +37,7 @@ TREES = 300
 NUMBERS = [f"f{place}" for place in range(20)]
 CATEGORIES = {"store": 50, "item": 150, "region": 20}
 WITH_CATEGORIES = ["xgboost-categories.ubj", "lightgbm.joblib", "pipeline.joblib"]
+DEEP_FOREST = "deep-forest.joblib"
 SCRIPT = """
 import sys, pandas, pyarrow, pyarrow.parquet
 file, source, target = sys.argv[1:]
@@ -75,8 +76,8 @@ def table(rows: int, seed: int) -> tuple[Any, Any]:
     return frame, (score + random.standard_normal(rows) > 0).astype(int)
 
 
-def saved_models(folder: Path) -> list[Path]:
-    """Train the models, unless an earlier run has left them in the folder."""
+def saved_models(folder: Path, only: list[str]) -> list[Path]:
+    """Train the models that `only` names, or all, unless an earlier run has left them in the folder."""
     booster = functools.partial(xgboost.XGBClassifier, n_estimators=TREES, learning_rate=0.1)
     preparation = make_column_transformer(
         (make_pipeline(SimpleImputer(), StandardScaler()), NUMBERS),
@@ -91,7 +92,11 @@ def saved_models(folder: Path) -> list[Path]:
         "histogram.joblib": HistGradientBoostingClassifier(max_iter=TREES, early_stopping=False),
         "pipeline.joblib": make_pipeline(preparation, booster()),
         "catboost.cbm": catboost.CatBoostClassifier(TREES, verbose=False, allow_writing_files=False),
+        DEEP_FOREST: RandomForestClassifier(n_jobs=-1, random_state=0),
     }
+    if unknown := set(only) - {*models, "tables"}:
+        raise SystemExit(f"--only does not know {', '.join(unknown)}; it takes tables, {', '.join(models)}")
+    models = {name: model for name, model in models.items() if name in only} or models
     rows, labels = table(20_000, 1)
     for name, model in models.items():
         if not (file := folder / name).exists():
@@ -194,6 +199,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path, help="keeps the trained models")
     parser.add_argument("--quick", action="store_true", help="a tenth of the rows, and one round")
+    parser.add_argument(
+        "--only",
+        type=lambda text: text.split(","),
+        default=[],
+        help=f"measure only `starling run`: `tables` for all models, or file names such as {DEEP_FOREST}",
+    )
     arguments = parser.parse_args()
     arguments.folder.mkdir(parents=True, exist_ok=True)
     count, rounds = (100_000, 1) if arguments.quick else (1_000_000, 3)
@@ -202,8 +213,12 @@ def main() -> None:
         folder = Path(name)
         os.environ.update(STARLING_CACHE=str(folder / "cache"), STARLING_PYTHON_ENV="PYTHONPATH")
         print(f"{'throughput / script':<24}{'script s':>9}{'native':>9}{'first run':>11}{'engine: python':>16}")
-        ratios = [score_table(model, rows, folder, rounds) for model in saved_models(arguments.folder)]
-        print(f"median of the native engine: {statistics.median(ratios):.2f}", flush=True)
+        models = saved_models(arguments.folder, arguments.only)
+        ratios = {model.name: score_table(model, rows, folder, rounds) for model in models}
+        if arguments.only:
+            return
+        del ratios[DEEP_FOREST]
+        print(f"median of the native engine for the first eight: {statistics.median(ratios.values()):.2f}", flush=True)
         categorical_splits(arguments.folder, rows.head(200_000), folder, rounds)
         serve(arguments.folder, rows.dropna(), folder, rounds)
 
