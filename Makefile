@@ -13,6 +13,7 @@ ALERTMANAGER := $(or $(shell command -v prometheus-alertmanager),$(CACHE)/debian
 NGINX := $(or $(shell command -v nginx),$(CACHE)/debian/usr/sbin/nginx)
 REDIS := $(or $(shell command -v redis-server),$(CACHE)/debian/usr/bin/redis-server)
 CHROMIUM := $(or $(shell command -v chromium),$(SHARED)/chromium/chromium)
+WRK := $(or $(shell command -v wrk),$(CACHE)/debian/usr/bin/wrk)
 OTELCOL := $(SHARED)/otelcol/otelcol
 # PostgreSQL refuses to run as root, and cannot be moved. The user that root's tests start it as cannot read root's home.
 PGVECTOR := $(if $(filter 0,$(shell id -u)),/var/cache/starling,$(SHARED))/pgvector
@@ -97,7 +98,7 @@ demo-record: build packages-interop ## What two nodes were asked and answered, i
 bench: release ## Measure Starling beside a bare echo and a session loop (ONLY=tiny,mlp QUICK=1), or AGAINST=BINARY
 	target/release/starling-bench run --json $(CACHE)/bench.json $(if $(AGAINST),--against $(AGAINST)) \
 	    $(if $(ONLY),--only $(ONLY)) $(if $(filter-out 0,$(QUICK)),--quick)
-	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-quality bench-lookups)
+	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-quality bench-lookups)
 
 .PHONY: bench-tables
 bench-tables: release packages-interop packages-polars ## Measure `starling run` beside scripts and a bare session of ONNX Runtime
@@ -175,6 +176,17 @@ bench-lookups: release $(REDIS) ## Measure the latency that a Redis lookup adds 
 bench-python: release packages-interop packages-triton ## Measure Python models beside plain Python, Triton's Python backend and KServe's server
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
 	    python3 bench/python/compare.py target/release/starling $(CACHE)/triton $(if $(filter-out 0,$(QUICK)),--quick)
+
+.PHONY: bench-servers
+bench-servers: release packages-interop packages-mlserver packages-bentoml packages-onnxmltools $(WRK) ## Measure three models beside FastAPI, MLServer, BentoML and MLflow's server (10 minutes; ONLY=pandas,fastapi BUSY=1)
+	STARLING_BIN=$(CURDIR)/target/release/starling WRK=$(WRK) PYTHONPATH=$(CACHE)/interop:$(CACHE)/onnxmltools:$(CURDIR)/tests/interop \
+	    python3 bench/servers/compare.py $(CACHE)/server-models $(if $(filter-out 0,$(QUICK)),--quick) \
+	    $(if $(ONLY),--only $(ONLY)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(filter-out 0,$(BUSY)),--busy)
+
+.PHONY: bench-logging
+bench-logging: release packages-interop $(WRK) ## Measure the cost of inference logging for 23 columns, with the move into Parquet
+	STARLING_BIN=$(CURDIR)/target/release/starling WRK=$(WRK) PYTHONPATH=$(CACHE)/interop:tests/interop \
+	    python3 bench/servers/logging_cost.py $(CACHE)/server-models $(if $(filter-out 0,$(QUICK)),--quick)
 
 # oneDAL installs its modules and libraries below lib/.
 .PHONY: bench-trees
@@ -353,6 +365,11 @@ PACKAGES_gpu := 'onnxruntime-gpu[cuda,cudnn]==$(ONNXRUNTIME_VERSION)'
 PACKAGES_gpu-wheel := --no-deps onnxruntime-gpu==$(ONNXRUNTIME_VERSION)
 PACKAGES_onnxruntime-wheel := --no-deps onnxruntime==$(ONNXRUNTIME_VERSION)
 PACKAGES_triton := --no-deps --requirement bench/rival/requirements.txt
+# Each rival has a folder of its own, because their dependencies conflict. The model libraries are those of the tests.
+# The workers of MLServer die with a uvloop after 0.21.
+PACKAGES_mlserver := mlserver==1.7.1 uvloop==0.21.0 httptools==0.9.0 numpy==2.4.6 pandas==2.3.3
+PACKAGES_bentoml := bentoml==1.4.40 uvloop==0.24.0 httptools==0.9.0 numpy==2.4.6
+PACKAGES_onnxmltools := --no-deps onnxmltools==1.16.0
 
 packages-%:
 	@tools/python-packages.sh $* $(PACKAGES_$*)
@@ -367,6 +384,7 @@ $(ONNXRUNTIME): | $(CACHE)/onnxruntime
 # The package that is named like the program, after those that it needs and a minimal system lacks.
 DEBIAN_PACKAGES = $(DEBIAN_NEEDS_$(@F)) $(@F)
 DEBIAN_NEEDS_redis-server := libatomic1 libjemalloc2 liblzf1 redis-tools
+DEBIAN_NEEDS_wrk := libluajit-5.1-2 libluajit-5.1-common
 
 # Unpacked and not installed: that needs no root, and starts no service.
 $(CACHE)/debian/usr/%: | $(CACHE)/debian

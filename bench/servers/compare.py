@@ -1,0 +1,131 @@
+"""Measures Starling beside FastAPI, MLServer, BentoML and MLflow's server, after checking that their predictions agree.
+
+    make bench-servers        (QUICK=1: one short round; ONLY=pandas,fastapi,100x4; BUSY=1)
+
+The servers and the load generator share all cores. The servers take turns in each round, and a ratio is the median of
+the rounds' ratios.
+"""
+
+import argparse
+import os
+import signal
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+
+import numpy as np
+import scoring
+from servers import Launcher, Server, library_versions
+
+import models
+
+RIVALS = ["fastapi", "onnx", "mlserver", "bentoml", "mlflow"]
+# Rows in each request, and connections.
+POINTS = {"1x1": (1, 1), "1x32": (1, 32), "100x4": (100, 4)}
+STARLING, TWO_INSTANCES, LOADED_BUSY = "Starling", "Starling, `--instances 2`", "Starling, loaded while busy"
+TARGETS = {
+    ("pipeline", "100x4", STARLING, "FastAPI with ONNX Runtime"): 3.5,
+    ("pipeline", "1x1", STARLING, "FastAPI with ONNX Runtime"): 2.6,
+    ("pandas", "100x4", STARLING, "FastAPI"): 0.85,
+    ("pandas", "100x4", TWO_INSTANCES, "FastAPI"): 1.3,
+    ("pandas", "1x1", STARLING, "FastAPI"): 0.95,
+    ("tfidf", "100x4", STARLING, "FastAPI"): 1.1,
+    ("tfidf", "1x1", STARLING, "FastAPI"): 1.0,
+}
+# ONNX Runtime computes in float32.
+TOLERANCE = 1e-5
+# Long enough for a node to start a further Python instance under load.
+STARLING_WARM_UP_SECONDS = 5
+
+
+def check_predictions(servers: list[Server], folder: Path) -> None:
+    score = scoring.load(folder)
+    for count, connections in POINTS.values():
+        rows = models.request_rows(folder.name, count)
+        for server in servers:
+            found = server.scores(server.request(rows, connections).send())
+            message = f"{server.name} differs from the library for {folder.name}"
+            np.testing.assert_allclose(found, score(rows), rtol=0, atol=TOLERANCE, err_msg=message)
+
+
+def measure(servers: list[Server], model: str, point: str, rounds: int, seconds: int) -> dict[Server, list[float]]:
+    """Return the requests per second of each round, for the fastest server of each name."""
+    count, connections = POINTS[point]
+    requests = {server: server.request(models.request_rows(model, count), connections) for server in servers}
+    for server in reversed(servers):
+        may_scale = server.name.startswith(STARLING) and model == "tfidf" and connections > 1
+        requests[server].rate(connections, STARLING_WARM_UP_SECONDS if may_scale else 1)
+    rates: dict[Server, list[float]] = {server: [] for server in servers}
+    for number in range(rounds):
+        for server in reversed(servers) if number % 2 else servers:
+            rates[server].append(requests[server].rate(connections, seconds))
+    fastest = {server.name: server for server in sorted(servers, key=lambda server: median(rates[server]))}
+    return {server: rates[server] for server in servers if fastest[server.name] is server}
+
+
+def report(model: str, point: str, rates: dict[Server, list[float]]) -> None:
+    pairs = [
+        (ours, other)
+        for ours in rates
+        for other in rates
+        if (ours.name == STARLING and not other.name.startswith(STARLING))
+        or (ours.name == TWO_INSTANCES and other.name == "FastAPI")
+        or (ours.name == LOADED_BUSY and other.name == STARLING)
+    ]
+    for ours, other in pairs:
+        ratios = sorted(a / b if b else float("inf") for a, b in zip(rates[ours], rates[other], strict=True))
+        target = TARGETS.get((model, point, ours.name, other.name))
+        cells = [
+            *(models.MODELS[model], *POINTS[point], ours.name, f"{median(rates[ours]):,.0f}"),
+            other.name + (f" ({other.settings})" if other.settings else ""),
+            f"{median(rates[other]):,.0f}",
+            f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})",
+            f"≥ {target:g}{'' if median(ratios) >= target else ', **missed**'}" if target else "",
+        ]
+        print("|", " | ".join(map(str, cells)), "|", flush=True)
+
+
+def main() -> None:
+    choices = [*models.MODELS, *RIVALS, *POINTS]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path, help="keeps the trained models")
+    parser.add_argument("--quick", action="store_true", help="one round of one second")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--busy", action="store_true", help="also measure a version that was loaded on a busy node")
+    parser.add_argument(
+        "--only", type=lambda text: text.split(","), default=[], help=f"some of {','.join(choices)}; `none`: no rival"
+    )
+    options = parser.parse_args()
+    if unknown := set(options.only) - {*choices, "none"}:
+        parser.error(f"--only does not know {', '.join(unknown)}; it takes {', '.join(choices)} and none")
+    if "none" in options.only and not options.busy:
+        parser.error("`--only none` leaves nothing to compare with; add --busy")
+    rounds, seconds = (1, 1) if options.quick else (options.rounds, 2)
+    # The servers are ended while the stack unwinds.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    os.environ["STARLING_PYTHON_ENV"] = "PYTHONPATH"
+
+    def chosen(names: list[str]) -> list[str]:
+        return [name for name in names if name in options.only] or names
+
+    print(f"{len(os.sched_getaffinity(0))} cores, {rounds} × {seconds} s, {library_versions(dict(os.environ))}\n")
+    print("| Model | Rows | Connections | Server | Requests/s | Compared with | Requests/s | Ratio | Target |")
+    print("|---|--:|--:|---|--:|---|--:|---|---|", flush=True)
+    for model in chosen(list(models.MODELS)):
+        with ExitStack() as stack:
+            launcher = Launcher(models.trained(model, options.folder.resolve()), stack)
+            servers = [launcher.starling(STARLING)]
+            if model == "pandas":
+                servers.append(launcher.starling(TWO_INSTANCES, "--instances", "2"))
+            if options.busy:
+                servers.append(launcher.starling(LOADED_BUSY, is_busy=True))
+            for rival in [] if "none" in options.only else chosen(RIVALS):
+                servers += getattr(launcher, rival)()
+            check_predictions(servers, launcher.folder)
+            for point in chosen(list(POINTS)):
+                report(model, point, measure(servers, model, point, rounds, seconds))
+
+
+if __name__ == "__main__":
+    main()
