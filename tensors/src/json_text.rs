@@ -99,6 +99,9 @@ impl<'a> Json<'a> {
     }
 }
 
+/// Bytes that the search for the end of a list or an object skips at once.
+const CHUNK_BYTES: usize = 32;
+
 /// The values that follow an opening bracket. The keys of an object count as values.
 pub struct JsonValues<'a>(&'a str);
 
@@ -128,15 +131,37 @@ fn is_separator(byte: u8) -> bool {
 
 /// Length of the list or object at the beginning of a text.
 fn container_bytes(json: &[u8]) -> usize {
-    let (mut at, mut depth) = (0, 0_usize);
-    while let Some(byte) = json.get(at) {
-        at += if *byte == b'"' { python_json::string_bytes(&json[at..]) } else { 1 };
-        match byte {
-            b'[' | b'{' => depth += 1,
-            b']' | b'}' if depth == 1 => break,
-            b']' | b'}' => depth -= 1,
-            _ => {}
+    let (mut at, mut depth, mut is_in_string) = (0, 0_usize, false);
+    while let Some(rest) = json.get(at..).filter(|rest| !rest.is_empty()) {
+        if let Some(has_odd_quotes) = rest.first_chunk().and_then(plain_chunk) {
+            (at, is_in_string) = (at + CHUNK_BYTES, is_in_string != has_odd_quotes);
+            continue;
+        }
+        let end = at + rest.len().min(CHUNK_BYTES);
+        while at < end {
+            match json[at] {
+                b'\\' => at += 1,
+                b'"' => is_in_string = !is_in_string,
+                _ if is_in_string => {}
+                b'[' | b'{' => depth += 1,
+                b']' | b'}' if depth == 1 => return at + 1,
+                b']' | b'}' => depth -= 1,
+                _ => {}
+            }
+            at += 1;
         }
     }
     at
+}
+
+/// Whether the number of quotes is odd; `None` if there may be a bracket or a backslash. The compiler vectorizes this.
+#[inline]
+fn plain_chunk(chunk: &[u8; CHUNK_BYTES]) -> Option<bool> {
+    let (mut special, mut quotes) = (0, 0);
+    for byte in chunk {
+        // `[`, `\` and `]` differ from `{`, `|` and `}` in one bit.
+        special |= u8::from(matches!(byte | 0x20, b'{'..=b'}'));
+        quotes ^= u8::from(*byte == b'"');
+    }
+    (special == 0).then_some(quotes == 1)
 }
