@@ -165,3 +165,32 @@ fn plain_chunk(chunk: &[u8; CHUNK_BYTES]) -> Option<bool> {
     }
     (special == 0).then_some(quotes == 1)
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::Value;
+
+    use super::*;
+
+    /// Long plain stretches lie between the brackets, quotes and backslashes, inside and outside of strings.
+    fn values() -> impl Strategy<Value = Value> {
+        let text = || r#"([a-z ]{0,70}[\]\[{}|"\\é]{0,2}){0,3}"#;
+        let leaf = prop_oneof![text().prop_map(Value::from), any::<i64>().prop_map(Value::from)];
+        leaf.prop_recursive(3, 40, 8, move |inner| {
+            prop_oneof![
+                prop::collection::vec(inner.clone(), 0..8).prop_map(Value::from),
+                prop::collection::vec((text(), inner), 0..8).prop_map(Value::from_iter),
+            ]
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn the_elements_of_a_list_are_those_that_serde_has_written(all in prop::collection::vec(values(), 0..4)) {
+            let body = serde_json::to_string(&all).unwrap();
+            let found: Vec<&str> = Json::parse(body.as_bytes()).unwrap().elements().map(Json::text).collect();
+            prop_assert_eq!(found, Vec::from_iter(all.iter().map(Value::to_string)));
+        }
+    }
+}

@@ -7,7 +7,7 @@ use starling_engine::run_stop::RunStop;
 use starling_engine::session::{ModelSession, RunOutput};
 use starling_engine::time_limit::with_time_limit;
 
-use crate::scheduling::batch_size::{ROWS_MAX, RunTimes, SHORT_RUN};
+use crate::scheduling::batch_size::{NATIVE_ROWS_MAX, ROWS_MAX, RunTimes, SHORT_RUN};
 
 /// Longest time for measuring, by the same clock as the runs.
 const MEASURING_TIME_MAX: Duration = Duration::from_millis(200);
@@ -25,11 +25,12 @@ pub(crate) fn warm_up(
     max_run_time: Duration,
 ) -> (RunTimes, Option<RunOutput>) {
     let mut first_output = None;
+    let rows_max = if session.native_bytes().is_some() { NATIVE_ROWS_MAX } else { ROWS_MAX };
     let measured = with_time_limit(max_run_time, |stop| {
         let clock = Clock::of(session);
         let give_up_at = clock.now() + MEASURING_TIME_MAX;
         let mut pass = || {
-            RunTimes::measure(if batching { ROWS_MAX } else { 1 }, |rows| {
+            RunTimes::measure(if batching { rows_max } else { 1 }, |rows| {
                 best_run(session, rows, stop, clock, give_up_at, &mut first_output)
             })
         };
