@@ -240,6 +240,23 @@ class Failures(unittest.TestCase):
             lines = first.run("logs", "--all-nodes", "--model", "loans").splitlines()
             self.assertTrue(any("raised an exception" in it and headers["x-request-id"] in it for it in lines))
 
+    def test_forget_erases_a_traceback_from_the_pages(self):
+        code = 'sample = {"ssn": ["1"]}\npredict = lambda rows: [float(ssn) for ssn in rows["ssn"]]\n'
+        first.serve("secret", "v1", model("secret", code))
+        first.apply("Capture", "secret", {"drop": ["ssn"]})
+
+        def is_logged():
+            self.assertEqual(predict("secret", {"ssn": "000-11-2222"}, first, "?id=r1")[0], 400)
+            return '"r1"' in first.attempt("query", "SELECT request_id FROM secret", "-o", "json").stdout
+
+        def pages():
+            return [first.ask("GET", f"/ui/models/secret{rest}")[2].decode() for rest in ("", "/versions/v1")]
+
+        eventually("the request is logged", is_logged, 120)
+        self.assertTrue(all("Traceback" in page and "000-11-2222" in page for page in pages()))
+        first.run("forget", "secret", "--where", "request_id = 'r1'")
+        self.assertFalse(any("Traceback" in page or "000-11-2222" in page for page in pages()))
+
     def test_a_canary_that_declines_more_is_held_and_the_stable_version_does_not_answer_for_it(self):
         self.assertEqual({predict("rule", {"age": 16})[0] for _ in range(100)}, {200})
         canary = {"canary": {"steps": [{"weight": "100%", "pause": "10m"}]}}
