@@ -230,7 +230,7 @@ test-setup: programs test-quick-setup $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(R
 	@tests/interop/kafka.sh fetch
 
 .PHONY: test-quick-setup
-test-quick-setup: build-programs $(ORT_DYLIB_PATH) packages-interop
+test-quick-setup: build-programs $(ORT_DYLIB_PATH) packages-interop packages-uv
 	@tools/prune-builds.sh
 
 .PHONY: programs
@@ -344,6 +344,7 @@ clean-shared: clean ## Also remove the dependencies and downloads that all clone
 
 # `packages-NAME` installs the Python packages in PACKAGES_NAME, and links them as .cache/NAME.
 PACKAGES_interop := --requirement tests/interop/requirements.txt
+PACKAGES_uv := uv==0.13.8
 PACKAGES_outside := --requirement tests/outside/requirements.txt
 # The last three are for the generated Python client.
 PACKAGES_openapi := openapi-spec-validator==0.9.0 schemathesis==4.32.5 openapi-generator-cli==7.26.0 pydantic==2.14.4 python-dateutil==4.0.0 urllib3==2.8.1

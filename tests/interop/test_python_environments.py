@@ -1,5 +1,6 @@
 """A model runs with the Python and the packages that its files ask for, or the user is told what differs."""
 
+import contextlib
 import importlib.metadata
 import json
 import os
@@ -10,15 +11,20 @@ import subprocess
 import sys
 import tempfile
 import unittest
-import zipfile
 from pathlib import Path
 from unittest import mock
 
 import cloudpickle
 import numpy as np
+from package_index import Index, write_wheel
 from sklearn.tree import DecisionTreeClassifier
 
-from node import BINARY, Node, eventually
+from node import BINARY, ROOT, Node, eventually
+
+sys.path.append(str(ROOT / "engine/src/python"))
+from runner import installer_settings
+
+UV = ROOT / ".cache/uv/bin"
 
 PYTHON = platform.python_version()
 NEXT_PYTHON = f"3.{sys.version_info.minor + 1}"
@@ -28,7 +34,7 @@ PROJECT = '[project]\nname = "model"\nversion = "1"\n'
 
 
 def setUpModule():
-    global folder, node, installing
+    global folder, node, installing, index, with_uv
     folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-environments-")))
     variables = {
         "STARLING_PYTHON": sys.executable,
@@ -43,22 +49,41 @@ def setUpModule():
     unittest.addModuleCleanup(node.stop)
     installing = Node("--python-packages", "install")
     unittest.addModuleCleanup(installing.stop)
+    index = unittest.enterModuleContext(Index(folder / "index"))
+    with mock.patch.dict(os.environ, variables_of("uv"), clear=True):
+        with_uv = Node()
+    unittest.addModuleCleanup(with_uv.stop)
+
+
+def variables_of(installer):
+    """For a machine without a home folder, on which only the other installer has been told of the index."""
+    assert (UV / "uv").exists(), "run `make test-setup`"
+    variables = {name: value for name, value in os.environ.items() if not name.startswith(("PIP_", "UV_"))}
+    variables |= {"STARLING_PYTHON_PACKAGES": "install", "HOME": f"{os.devnull}/home", "PIP_CONFIG_FILE": os.devnull}
+    # As a proxy, the index refuses all other addresses.
+    variables |= {"HTTPS_PROXY": index.url, "https_proxy": index.url, "NO_PROXY": "127.0.0.1", "no_proxy": "127.0.0.1"}
+    variables |= {"PIP_RETRIES": "0", "UV_HTTP_RETRIES": "0"}
+    if installer == "pip":
+        return variables | {"UV_DEFAULT_INDEX": index.url}
+    return variables | {"PIP_INDEX_URL": index.url, "PATH": f"{UV}{os.pathsep}{os.environ['PATH']}"}
+
+
+def using(package, requirement="", **files):
+    """A model that multiplies by the version of the package."""
+    code = WITH_RULES.replace("rules", package)
+    return written({"model.py": code, "requirements.txt": f"{package}{requirement}\n", **files})
 
 
 def written(files):
     model = Path(tempfile.mkdtemp(dir=folder))
     for name, contents in files.items():
+        (model / name).parent.mkdir(exist_ok=True)
         (model / name).write_bytes(contents if isinstance(contents, bytes) else contents.encode())
     return model
 
 
 def with_wheel(model, factor):
-    (model / "wheels").mkdir()
-    with zipfile.ZipFile(model / "wheels/rules-1.0-py3-none-any.whl", "w") as wheel:
-        wheel.writestr("rules.py", f"FACTOR = {factor}\n")
-        wheel.writestr("rules-1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: rules\nVersion: 1.0\n")
-        wheel.writestr("rules-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
-        wheel.writestr("rules-1.0.dist-info/RECORD", "")
+    write_wheel(model / "wheels", "rules", "1.0", f"FACTOR = {factor}\n")
     return model
 
 
@@ -206,6 +231,67 @@ class Install(Case):
         self.assertIn("The environment that the model's files describe has failed", after.log())
         again = written({"model.py": "import numpy\n" + PLAIN, **stored["incomplete"], "new.txt": ""})
         self.assert_refused(after, again, "add its package to pyproject.toml")
+
+
+class Settings(Case):
+    def test_uv_gets_the_settings_of_pip(self):
+        for given, expected in [
+            ({"PIP_INDEX_URL": "http://a"}, {"UV_DEFAULT_INDEX": "http://a"}),
+            ({"PIP_INDEX_URL": "http://a", "UV_INDEX_URL": "http://b"}, {}),
+            ({"PIP_INDEX_URL": "http://a", "UV_DEFAULT_INDEX": ""}, {"UV_DEFAULT_INDEX": "http://a"}),
+            ({"PIP_EXTRA_INDEX_URL": "\nhttp://a\nhttp://b"}, {"UV_EXTRA_INDEX_URL": "http://a http://b"}),
+            ({"PIP_FIND_LINKS": f"{folder} {folder}/none http://a"}, {"UV_FIND_LINKS": f"{folder},http://a"}),
+            ({"PIP_TRUSTED_HOST": "a b:8"}, {"UV_INSECURE_HOST": "a b:8"}),
+            ({"REQUESTS_CA_BUNDLE": "/a", "PIP_CLIENT_CERT": "/b"}, {"SSL_CERT_FILE": "/a", "SSL_CLIENT_CERT": "/b"}),
+            ({"PIP_PROXY": "http://a"}, {"HTTPS_PROXY": "http://a", "HTTP_PROXY": "http://a"}),
+            ({"PIP_NO_INDEX": "false"}, {}),
+            ({"PIP_NO_INDEX": "1", "UV_DEFAULT_INDEX": "http://a"}, {}),
+        ]:
+            self.assertEqual(installer_settings.for_uv(given, has_index_in_file=False), (expected, []), given)
+        given = {"PIP_INDEX_URL": "http://a", "PIP_NO_INDEX": "Yes"}
+        self.assertEqual(installer_settings.for_uv(given, has_index_in_file=True), ({}, ["--no-index"]))
+
+    def test_pip_gets_the_settings_of_uv(self):
+        login = {"UV_INDEX_MY_OWN_USERNAME": "me", "UV_INDEX_MY_OWN_PASSWORD": "p/w"}
+        for given, expected in [
+            ({"UV_INDEX_URL": "http://a/?b=c"}, {"PIP_INDEX_URL": "http://a/?b=c"}),
+            ({"UV_DEFAULT_INDEX": "http://a", "PIP_INDEX_URL": "http://b"}, {}),
+            ({"UV_DEFAULT_INDEX": "my-own=http://a", **login}, {"PIP_INDEX_URL": "http://me:p%2Fw@a"}),
+            (
+                {"UV_INDEX": "b=http://b", "UV_EXTRA_INDEX_URL": "http://a"},
+                {"PIP_EXTRA_INDEX_URL": "http://a http://b"},
+            ),
+            ({"UV_FIND_LINKS": "/a,/b"}, {"PIP_FIND_LINKS": "/a /b"}),
+            ({"UV_INSECURE_HOST": "https://a:8/ b"}, {"PIP_TRUSTED_HOST": "a:8 b"}),
+            ({"SSL_CERT_FILE": "/a"}, {"PIP_CERT": "/a"}),
+            ({"UV_OFFLINE": "1"}, {"PIP_NO_INDEX": "1"}),
+        ]:
+            self.assertEqual(installer_settings.for_pip(given), expected, given)
+
+    def test_uv_gets_the_index_of_pip_conf_unless_a_file_names_one_for_it(self):
+        for files, expected in [
+            ({}, "http://a"),
+            ({"pyproject.toml": '[tool.uv]\nextra-index-url = ["http://b"]\n# default = true'}, "http://a"),
+            ({"pyproject.toml": '[[tool.uv.index]]\nurl = "http://b"\ndefault = true'}, None),
+            ({"requirements.txt": "-r base.txt", "base.txt": "--index-url http://b"}, None),
+            ({"of-node.toml": 'index-url = "http://b"'}, None),
+        ]:
+            model = written({"pip.conf": "[install]\nindex-url = http://a\n", **files})
+            given = {"PIP_CONFIG_FILE": "pip.conf", "UV_CONFIG_FILE": "of-node.toml", "HOME": str(model)}
+            with contextlib.chdir(model), mock.patch.dict(os.environ, given, clear=True):
+                self.assertEqual(installer_settings.for_uv_here()[0].get("UV_DEFAULT_INDEX"), expected, files)
+
+    def test_the_programs_of_a_model_get_its_environment_and_not_the_index(self):
+        index.publish("inner", "3.0")
+        code = (
+            "import os, subprocess, sys\nsample = [1.0]\n"
+            "assert os.environ['VIRTUAL_ENV'] == sys.prefix and 'PIP_INDEX_URL' not in os.environ\n"
+            "factor = float(subprocess.check_output(['python', '-c', 'import inner; print(inner.FACTOR)']))\n"
+            "def predict(numbers): return [factor * x for x in numbers]\n"
+        )
+        with_uv.serve("inner", "v1", using("inner", **{"model.py": code}))
+        self.assert_answer(with_uv, "inner", 12)
+        self.assertTrue((with_uv.data / "python/uv-cache").is_dir())
 
 
 if __name__ == "__main__":

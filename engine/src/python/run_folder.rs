@@ -54,6 +54,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "forecasters.py",
     "forms.py",
     "independence.py",
+    "installer_settings.py",
     "installers.py",
     "json_values.py",
     "labels.py",

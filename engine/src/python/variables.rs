@@ -9,7 +9,7 @@ use crate::devices::Device;
 /// Variables of the node without which programs and libraries are not found.
 const OF_EVERY_PROGRAM: [&str; 6] = ["CUDA_DEVICE_ORDER", "HOME", "LANG", "LD_LIBRARY_PATH", "PATH", "TZ"];
 /// Variables by which installers reach their packages, besides those that begin with `PIP_` and `UV_`.
-const OF_INSTALLERS: [&str; 11] = [
+const OF_INSTALLERS: [&str; 12] = [
     "ALL_PROXY",
     "HTTPS_PROXY",
     "HTTP_PROXY",
@@ -17,6 +17,7 @@ const OF_INSTALLERS: [&str; 11] = [
     "REQUESTS_CA_BUNDLE",
     "SSL_CERT_DIR",
     "SSL_CERT_FILE",
+    "SSL_CLIENT_CERT",
     "all_proxy",
     "http_proxy",
     "https_proxy",

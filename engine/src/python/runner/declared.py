@@ -21,6 +21,8 @@ TEXT_BYTES_MAX = 32 << 20
 TOML_READERS = ("tomllib", "tomli", "pip._vendor.tomli")
 # A name, perhaps extras, and a specifier. Addresses and lines for some systems only (with a `;`) do not match.
 REQUIREMENT = re.compile(r"\s*(\w[\w.-]*)\s*(?:\[[^\]]*\])?\s*\(?([<>=!~][^;#()\\]*?)?\)?\s*(?:#.*|--hash.*|\\)?")
+# A line of a requirements file that names another such file.
+INCLUDED = re.compile(r"^\s*(?:-[rc]|--requirement|--constraint)[\s=]*(\S+)", re.MULTILINE)
 LOCKED = re.compile(r'^\[\[package\]\]\nname = "(.+)"\nversion = "(.+)"$', re.MULTILINE)
 
 
@@ -45,6 +47,20 @@ def text_of(file: str) -> str:
         raise NotServable(f"{file} has more than {TEXT_BYTES_MAX >> 20} MiB")
     is_utf_16 = saved.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return saved.decode("utf-16" if is_utf_16 else "utf-8-sig", "replace").replace("\r\n", "\n")
+
+
+def with_included(file: str) -> list[str]:
+    """A requirements file, and those in the model's folder that it includes."""
+    lists = [file]
+    for listing in lists:
+        folder = os.path.dirname(listing)
+        included = {os.path.normpath(os.path.join(folder, name)) for name in INCLUDED.findall(text_of(listing))}
+        lists += [name for name in sorted(included) if is_inside(name) and name not in lists]
+    return lists
+
+
+def is_inside(path: str) -> bool:
+    return not os.path.isabs(path) and os.path.normpath(path).split(os.sep)[0] != os.pardir
 
 
 def project() -> dict[str, Any]:

@@ -8,7 +8,7 @@ import shutil
 import sys
 from dataclasses import dataclass
 
-from .declared import PROJECT, REQUIREMENTS, UV_LOCK, Python, text_of
+from .declared import PROJECT, REQUIREMENTS, UV_LOCK, Python, is_inside, text_of, with_included
 from .installers import install
 
 # Wheels in the model's folder. If there are any, packages come from there, and not from the network.
@@ -21,8 +21,7 @@ INSTALLING = ".installing"
 UNUSED_MAX = 4
 # A file is recognised by its size and so many of its last bytes. A wheel ends with the checksums of its members.
 TAIL_BYTES = 4 << 20
-# Lines of a requirements file that name another such file, and those that name a package by its path.
-INCLUDED = re.compile(r"^\s*(?:-[rc]|--requirement|--constraint)[\s=]*(\S+)", re.MULTILINE)
+# A line of a requirements file that names a package by its path.
 BY_PATH = re.compile(r"^\s*(?:-e\s*|--editable[\s=]+)?(\.[\w./+-]*|\w[\w.+-]*(?:/[\w./+-]*|\.whl))", re.MULTILINE)
 # The same in the files of uv, without the project itself, which is not installed.
 BY_PATH_IN_TOML = re.compile(r'\b(?:path|directory|editable) = "(?!\.")([^"]+)"')
@@ -77,13 +76,8 @@ def local_digest(file: str | None) -> str:
         return ""
     paths = {WHEELS}
     if file == REQUIREMENTS:
-        lists = [file]
-        for listing in lists:
-            text, folder = text_of(listing), os.path.dirname(listing)
-            included = {os.path.normpath(os.path.join(folder, name)) for name in INCLUDED.findall(text)}
-            lists += [name for name in sorted(included) if is_inside(name) and name not in lists]
-            paths.update(BY_PATH.findall(text))
-        paths.update(lists[1:])
+        lists = with_included(file)
+        paths.update(lists[1:], *(BY_PATH.findall(text_of(listing)) for listing in lists))
     else:
         paths.update(BY_PATH_IN_TOML.findall(text_of(file)))
     paths = set(filter(is_inside, paths))
@@ -96,10 +90,6 @@ def local_digest(file: str | None) -> str:
             opened.seek(max(size - TAIL_BYTES, 0))
             digest.update(f"{path} {size} ".encode() + opened.read())
     return digest.hexdigest() if found else ""
-
-
-def is_inside(path: str) -> bool:
-    return not os.path.isabs(path) and os.path.normpath(path).split(os.sep)[0] != os.pardir
 
 
 def delete_unused(environments):

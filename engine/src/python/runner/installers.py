@@ -6,8 +6,9 @@ import shutil
 import site
 import subprocess
 import sys
+import tempfile
 
-from . import declared, specifiers
+from . import declared, installer_settings, specifiers
 from .declared import PROJECT, PYTHON_VERSION, UV_LOCK, Python
 from .errors import NotServable
 
@@ -33,53 +34,73 @@ def install(place: str, python: Python | None, file: str | None, source: list[st
             f"{python.file} asks for Python {python.name}, and Starling runs models in 3.{MINORS[0]} or later; name "
             f"such a version in {PYTHON_VERSION}"
         )
-    if uv := shutil.which("uv"):
-        install_with_uv(uv, place, python, file, source)
-    else:
-        install_with_pip(place, python, file, source)
-
-
-def install_with_uv(uv: str, place: str, python: Python | None, file: str | None, source: list[str]) -> None:
-    failure = f"the packages of {file} cannot be installed"
-    if python is None:
-        run([uv, "venv", "--no-project", "--python", sys.executable, place], failure)
-    else:
-        command = [uv, "venv", "--no-project", "--python", f">=3.{MINORS[0]},{python.specifier}", place]
-        lacking = f"{python.file} asks for Python {python.name}, which uv cannot provide; install it on PATH"
-        run(command, lacking, NoInterpreter)
-    target = ["--python", os.path.join(place, "bin", "python")]
-    listing = file
-    if file == UV_LOCK:
-        locked = ["--frozen", "--no-default-groups", "--no-editable", *target]
-        if not source:
-            command = [uv, "sync", *locked, "--no-install-project", "--compile-bytecode"]
-            run(command, failure, variables={"UV_PROJECT_ENVIRONMENT": place})
-            return
-        # `uv sync` would fetch the addresses in the file.
-        listing = os.path.join(place, "locked.txt")
-        run([uv, "export", *locked, "--no-emit-project", "--no-hashes", "--output-file", listing], failure)
-    if listing:
-        run([uv, "pip", "install", *target, "--compile-bytecode", "--requirement", listing, *source], failure)
-
-
-def install_with_pip(place: str, python: Python | None, file: str | None, source: list[str]) -> None:
     failure = f"the packages of {file} cannot be installed" if file else "its environment cannot be made"
-    base, interpreter = on_path(python) if python else sys.executable, os.path.join(place, "bin", "python")
-    folders = site.getsitepackages() + ([site.getusersitepackages()] if site.ENABLE_USER_SITE else [])
-    pips = importlib.metadata.distributions(name="pip", path=folders)
-    own_pip = next((specifiers.release(pip.version) for pip in pips), ())
-    if own_pip >= (PIP_FOR_OTHER_PYTHONS if python else PIP_FOR_OTHERS):
-        run([base, "-m", "venv", "--without-pip", place], failure)
-        pip = [sys.executable, "-m", "pip", "--python", interpreter]
+    make_empty(place, python, failure)
+    if file == UV_LOCK:
+        install_locked(place, source, failure)
+    elif file:
+        pip_install(place, ["--requirement", readable(file), *source], failure)
+
+
+def make_empty(place: str, python: Python | None, failure: str) -> None:
+    if not shutil.which("uv"):
+        folders = site.getsitepackages() + ([site.getusersitepackages()] if site.ENABLE_USER_SITE else [])
+        pips = importlib.metadata.distributions(name="pip", path=folders)
+        own_pip = next((specifiers.release(pip.version) for pip in pips), ())
+        options = ["--without-pip"] if own_pip >= (PIP_FOR_OTHER_PYTHONS if python else PIP_FOR_OTHERS) else []
+        run([on_path(python) if python else sys.executable, "-m", "venv", *options, place], failure)
+        return
+    # A certificate that pip has for a private index must not keep uv from downloading an interpreter.
+    command, folders_of_uv = ["uv", "venv", "--no-project", place], installer_settings.folders_of_uv(place)
+    if python is None:
+        run([*command, "--python", sys.executable], failure, folders_of_uv)
     else:
-        run([base, "-m", "venv", place], failure)
-        pip = [interpreter, "-m", "pip"]
-    if file == PROJECT:
-        file = os.path.join(place, "dependencies.txt")
-        with open(file, "w", encoding="utf-8") as listing:
-            listing.write("\n".join(declared.project()["dependencies"]))
-    if file:
-        run([*pip, "install", "--disable-pip-version-check", "--requirement", file, *source], failure)
+        lacking = f"{python.file} asks for Python {python.name}, which uv cannot provide; install it on PATH"
+        run([*command, "--python", f">=3.{MINORS[0]},{python.specifier}"], lacking, folders_of_uv, NoInterpreter)
+
+
+def install_locked(place: str, source: list[str], failure: str) -> None:
+    variables, options = installer_settings.for_uv_here()
+    variables |= installer_settings.folders_of_uv(place) | {"UV_PROJECT_ENVIRONMENT": place}
+    locked = ["--frozen", "--no-default-groups", "--no-editable", "--python", python_in(place)]
+    if not source and not options:
+        run(["uv", "sync", *locked, "--no-install-project", "--compile-bytecode"], failure, variables)
+        return
+    # `uv sync` would fetch the addresses in the file.
+    listing = os.path.join(place, "locked.txt")
+    run(["uv", "export", *locked, "--no-emit-project", "--no-hashes", "--output-file", listing], failure, variables)
+    pip_install(place, ["--requirement", listing, *source], failure)
+
+
+def readable(file: str) -> str:
+    """pip does not read pyproject.toml, so it gets the dependencies in another file."""
+    return listing_of(declared.project()["dependencies"]) if file == PROJECT and not shutil.which("uv") else file
+
+
+def listing_of(lines: list[str]) -> str:
+    """The file is deleted with the folder of this process."""
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".txt", delete=False) as listing:
+        listing.write("\n".join(lines))
+    return listing.name
+
+
+def pip_install(place: str, arguments: list[str], failure: str) -> None:
+    """Runs `pip install` or `uv pip install` for an environment."""
+    if shutil.which("uv"):
+        variables, options = installer_settings.for_uv_here()
+        variables |= installer_settings.folders_of_uv(place)
+        options = [option for option in options if option not in arguments]
+        command = ["uv", "pip", "install", "--python", python_in(place), "--compile-bytecode", *options]
+    else:
+        variables = installer_settings.for_pip(dict(os.environ))
+        pip = [sys.executable, "-m", "pip", "--python", python_in(place)]
+        pip = [python_in(place), "-m", "pip"] if os.path.exists(os.path.join(place, "bin", "pip")) else pip
+        command = [*pip, "install", "--disable-pip-version-check"]
+    run([*command, *arguments], failure, variables)
+
+
+def python_in(place: str) -> str:
+    return os.path.join(place, "bin", "python")
 
 
 def minors_of(python: Python) -> list[int]:
@@ -106,7 +127,7 @@ def on_path(python: Python) -> str:
 
 
 def run(
-    command: list[str], failure: str, kind: type[Exception] = NotServable, variables: dict[str, str] | None = None
+    command: list[str], failure: str, variables: dict[str, str] | None = None, kind: type[Exception] = NotServable
 ) -> None:
     """Runs an installer, whose output goes to the log. With PYTHONPATH, pip would take the packages there for installed
     ones, which the model then lacks."""

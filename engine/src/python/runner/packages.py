@@ -12,7 +12,7 @@ from . import declared, errors, pins, specifiers, versions
 from .declared import MLMODEL, PROJECT, REQUIREMENTS, UV_LOCK
 from .environments import Recipe, environment, local_digest
 from .errors import NotServable
-from .installers import NoInterpreter
+from .installers import NoInterpreter, python_in
 from .loaded import Version
 
 # Names the open file in which an interpreter finds what the one before it has handed over.
@@ -113,6 +113,8 @@ def earlier_words() -> str:
 def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[str, Any]) -> None:
     """Returns only if the recipe asks for nothing."""
     if recipe.file is None and recipe.python is None:
+        for name in order["of_installers"]:
+            os.environ.pop(name, None)
         return
     try:
         place = environment(order["environments"], recipe)
@@ -124,10 +126,12 @@ def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[s
         place = environment(order["environments"], replace(recipe, python=None))
     hidden = {*order["of_installers"], "PYTHONPATH"}
     variables = {name: value for name, value in os.environ.items() if name not in hidden}
+    # The programs that the model starts get its environment too.
+    variables |= {"VIRTUAL_ENV": place, "PATH": os.pathsep.join([os.path.join(place, "bin"), *os.get_exec_path()])}
     handed = {"warned": versions.warned, "failure": versions.first_failure, "first_start": start}
     handed["listed_in"] = recipe.file or REQUIREMENTS
     os.chdir("..")
-    become(os.path.join(place, "bin", "python"), files, variables, handed)
+    become(python_in(place), files, variables, handed)
 
 
 def become(interpreter: str, files: list[int], variables: dict[str, str], handed: dict[str, Any]) -> None:

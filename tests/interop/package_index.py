@@ -1,0 +1,49 @@
+"""A package index on loopback, with wheels of one module each."""
+
+import functools
+import http.server
+import threading
+import zipfile
+
+
+def write_wheel(folder, name, version, code, requires=()):
+    folder.mkdir(parents=True, exist_ok=True)
+    info = f"{name}-{version}.dist-info"
+    needs = "".join(f"Requires-Dist: {line}\n" for line in requires)
+    file = folder / f"{name}-{version}-py3-none-any.whl"
+    with zipfile.ZipFile(file, "w") as wheel:
+        wheel.writestr(f"{name}.py", code)
+        wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{needs}")
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{info}/RECORD", "")
+    return file
+
+
+class Index:
+    """It answers 503 for the packages in `down`."""
+
+    def __init__(self, folder):
+        self.folder, self.down = folder, set()
+        down = self.down
+
+        class Handler(http.server.SimpleHTTPRequestHandler):
+            def log_message(self, *_):
+                pass
+
+            def send_head(self):
+                return self.send_error(503) if self.path.split("/")[1] in down else super().send_head()
+
+        self._server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(Handler, directory=folder))
+        self.url = f"http://127.0.0.1:{self._server.server_port}"
+
+    def __enter__(self):
+        threading.Thread(target=self._server.serve_forever, daemon=True).start()
+        return self
+
+    def __exit__(self, *_):
+        self._server.shutdown()
+        self._server.server_close()
+
+    def publish(self, name, version, requires=()):
+        """The module's `FACTOR` is its version."""
+        return write_wheel(self.folder / name, name, version, f"FACTOR = {version}\n", requires)
