@@ -4,18 +4,34 @@ import functools
 import http.server
 import threading
 import zipfile
+from pathlib import Path
+
+# The files of a model with the package `edited` in a subfolder. Its build backend needs no other packages.
+EDITABLE = {
+    "requirements.txt": "-e ./own\n",
+    "own/pyproject.toml": '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n',
+    "own/edited.py": "FACTOR = 2\n",
+    "own/package_index.py": Path(__file__).read_text(),
+    "own/backend.py": """
+from package_index import Path, write_wheel
+def build_wheel(folder, *_, **__):
+    return write_wheel(Path(folder), "edited", "1.0", Path("edited.py").read_text()).name
+def build_editable(folder, *_, **__):
+    return write_wheel(Path(folder), "edited", "1.0", str(Path.cwd()), suffix="pth").name
+""",
+}
 
 
-def write_wheel(folder, name, version, code, requires=()):
+def write_wheel(folder, name, version, code, requires=(), suffix="py"):
     folder.mkdir(parents=True, exist_ok=True)
     info = f"{name}-{version}.dist-info"
     needs = "".join(f"Requires-Dist: {line}\n" for line in requires)
     file = folder / f"{name}-{version}-py3-none-any.whl"
     with zipfile.ZipFile(file, "w") as wheel:
-        wheel.writestr(f"{name}.py", code)
+        wheel.writestr(f"{name}.{suffix}", code)
         wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{needs}")
         wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
-        wheel.writestr(f"{info}/RECORD", "")
+        wheel.writestr(f"{info}/RECORD", f"{name}.{suffix},,\n{info}/METADATA,,\n{info}/WHEEL,,\n{info}/RECORD,,\n")
     return file
 
 

@@ -1,6 +1,7 @@
 """A model runs with the Python and the packages that its files ask for, or the user is told what differs."""
 
 import contextlib
+import fcntl
 import importlib.metadata
 import json
 import os
@@ -16,13 +17,13 @@ from unittest import mock
 
 import cloudpickle
 import numpy as np
-from package_index import Index, write_wheel
+from package_index import EDITABLE, Index, write_wheel
 from sklearn.tree import DecisionTreeClassifier
 
 from node import BINARY, ROOT, Node, eventually
 
 sys.path.append(str(ROOT / "engine/src/python"))
-from runner import installer_settings
+from runner import environments, installer_settings
 
 UV = ROOT / ".cache/uv/bin"
 
@@ -292,6 +293,36 @@ class Settings(Case):
         with_uv.serve("inner", "v1", using("inner", **{"model.py": code}))
         self.assert_answer(with_uv, "inner", 12)
         self.assertTrue((with_uv.data / "python/uv-cache").is_dir())
+
+
+class Lifetime(Case):
+    def test_only_old_environments_that_no_version_needs_are_deleted(self):
+        kept = Path(tempfile.mkdtemp(dir=folder))
+        names = ["stored", "released", "running", "deleted", "never-stored", "a", "b", "c", "d", "newly-stored"]
+        for age, name in enumerate(names):
+            (kept / name).mkdir()
+            (kept / name / "whole").touch()
+            (kept / f"{name}.lock").touch()
+            os.utime(kept / f"{name}.lock", (age, age))
+            if name != "released":
+                (kept / f"{name}.versions").mkdir()
+        for name, stored_at in ("stored", folder), ("newly-stored", folder), ("deleted", folder / "none"):
+            environments.link(str(kept / name), str(stored_at))
+        with open(kept / "running.lock") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH)
+            environments.delete_unused(str(kept))
+        self.assertEqual([name for name in names if not (kept / name).exists()], ["deleted", "never-stored"])
+
+    def test_a_stored_version_links_to_its_environment(self):
+        index.publish("rare", "1.0")
+        with_uv.serve("rare", "v1", using("rare"))
+        [module] = with_uv.data.glob("python/*/lib/*/site-packages/rare.py")
+        self.assertTrue(environments.is_needed(str(module.parents[3])))
+
+    def test_an_editable_package_outlives_the_folder_of_its_push(self):
+        with_uv.serve("edited", "v1", written({"model.py": WITH_RULES.replace("rules", "edited"), **EDITABLE}))
+        self.assert_answer(with_uv, "edited", 8)
+        self.assertEqual(len(list(with_uv.data.glob("python/*/lib/*/site-packages/edited.py"))), 1)
 
 
 if __name__ == "__main__":

@@ -64,6 +64,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "mlflow_estimators.py",
     "mlflow_models.py",
     "models.py",
+    "package_lists.py",
     "packages.py",
     "packed.py",
     "parameters.py",

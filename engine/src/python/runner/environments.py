@@ -1,15 +1,18 @@
 """Environments with the Python and the packages that models ask for, made once for equal requests."""
 
+import contextlib
 import fcntl
 import hashlib
 import os
 import re
 import shutil
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass
 
+from . import package_lists
 from .declared import PROJECT, REQUIREMENTS, UV_LOCK, Python, is_inside, text_of, with_included
-from .installers import install
+from .installers import install, prune_cache, python_in
 
 # Wheels in the model's folder. If there are any, packages come from there, and not from the network.
 WHEELS = "wheels"
@@ -17,6 +20,8 @@ WHEELS = "wheels"
 WHOLE = "whole"
 LOCK = ".lock"
 INSTALLING = ".installing"
+# A folder with a link to each stored version that has used the environment. Earlier releases made none.
+VERSIONS = ".versions"
 # Most unused environments that are kept, the latest ones.
 UNUSED_MAX = 4
 # A file is recognised by its size and so many of its last bytes. A wheel ends with the checksums of its members.
@@ -37,8 +42,9 @@ class Recipe:
     local: str = ""
 
 
-def environment(environments, recipe):
-    """Folder of the environment for this recipe. It is made once, and stays as long as models use it."""
+def environment(environments, recipe, stored_at):
+    """Folder of the environment for this recipe. It is made once, and stays as long as a process uses it or the
+    version in the folder `stored_at` exists."""
     wheels = sorted(os.listdir(WHEELS)) if os.path.isdir(WHEELS) else []
     python = recipe.python.specifier if recipe.python else f"{sys.executable} {sys.version}"
     asked = f"{python} {wheels}{recipe.local}".encode()
@@ -55,18 +61,62 @@ def environment(environments, recipe):
     # One process installs at a time. That takes a lock of its own, because others keep the shared one.
     with open(place + INSTALLING, "w") as installing:
         fcntl.flock(installing, fcntl.LOCK_EX)
-        # The link to the interpreter breaks if that is removed.
-        if not all(os.path.exists(os.path.join(place, name)) for name in (WHOLE, "bin/python")):
+        if not is_whole(place):
             delete_unused(environments)
-            shutil.rmtree(place, ignore_errors=True)
-            try:
-                install(place, recipe.python, recipe.file, ["--no-index", "--find-links", WHEELS] if wheels else [])
-                with open(os.path.join(place, WHOLE), "w"):
-                    pass
-            except BaseException:
-                shutil.rmtree(place, ignore_errors=True)
-                raise
+            build(place, recipe, ["--no-index", "--find-links", WHEELS] if wheels else [])
+    if stored_at:
+        link(place, stored_at)
     return place
+
+
+def is_whole(place: str) -> bool:
+    """The link to the interpreter breaks if that is removed. Earlier releases left packages that refer to a deleted
+    folder. WHOLE is read last, because another process may be replacing the environment."""
+    is_sound = os.path.exists(python_in(place)) and not package_lists.editable_sources(place)
+    return is_sound and os.path.exists(os.path.join(place, WHOLE))
+
+
+def build(place: str, recipe: Recipe, source: list[str]) -> None:
+    delete(place)
+    try:
+        with locked(os.path.dirname(place), fcntl.LOCK_SH):
+            install(place, recipe.python, recipe.file, source)
+        os.makedirs(place + VERSIONS, exist_ok=True)
+        with open(os.path.join(place, WHOLE), "w"):
+            pass
+    except BaseException:
+        delete(place)
+        raise
+
+
+def delete(place: str) -> None:
+    with contextlib.suppress(OSError):
+        os.remove(os.path.join(place, WHOLE))
+    shutil.rmtree(place, ignore_errors=True)
+
+
+def link(place: str, stored_at: str) -> None:
+    name = os.path.join(place + VERSIONS, hashlib.sha256(os.fsencode(stored_at)).hexdigest()[:32])
+    try:
+        os.makedirs(place + VERSIONS, exist_ok=True)
+        # A relative link still works after the data directory was moved.
+        os.symlink(os.path.relpath(os.path.realpath(stored_at), os.path.realpath(place + VERSIONS)), name)
+    except FileExistsError:
+        pass
+    except OSError as error:
+        # A full disk must not stop a model whose environment is there.
+        print(f"The environment may be deleted while this version is unloaded: {error}")
+
+
+@contextlib.contextmanager
+def locked(path: str, how: int) -> Iterator[None]:
+    """Installers share the lock on the folder of all environments, so that their cache is not pruned meanwhile."""
+    lock = os.open(path, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, how)
+        yield
+    finally:
+        os.close(lock)
 
 
 def local_digest(file: str | None) -> str:
@@ -93,14 +143,25 @@ def local_digest(file: str | None) -> str:
 
 
 def delete_unused(environments):
-    """Keeps the latest environments, and those in use."""
+    """Keeps the latest environments, those of running processes, and those of stored versions."""
     locks = [entry for entry in os.scandir(environments) if entry.name.endswith(LOCK)]
-    locks = [lock.path for lock in sorted(locks, key=lambda lock: lock.stat().st_mtime)]
-    places = [lock for lock in locks if os.path.isdir(lock.removesuffix(LOCK))]
-    for path in places[:-UNUSED_MAX]:
-        with open(path) as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                continue
-            shutil.rmtree(path.removesuffix(LOCK), ignore_errors=True)
+    places = [lock.path.removesuffix(LOCK) for lock in sorted(locks, key=lambda lock: lock.stat().st_mtime)]
+    deleted = None
+    for place in [place for place in places if os.path.isdir(place) and not is_needed(place)][:-UNUSED_MAX]:
+        with contextlib.suppress(BlockingIOError), locked(place + LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB):
+            # A version may have been linked before the lock was taken.
+            if not is_needed(place):
+                delete(place)
+                shutil.rmtree(place + VERSIONS, ignore_errors=True)
+                deleted = place
+    if deleted:
+        with contextlib.suppress(BlockingIOError), locked(environments, fcntl.LOCK_EX | fcntl.LOCK_NB):
+            prune_cache(deleted)
+
+
+def is_needed(place: str) -> bool:
+    """Nothing shows which versions need an environment of an earlier release, so it is kept if it was finished."""
+    try:
+        return any(os.path.exists(os.path.join(place + VERSIONS, name)) for name in os.listdir(place + VERSIONS))
+    except FileNotFoundError:
+        return os.path.exists(os.path.join(place, WHOLE))

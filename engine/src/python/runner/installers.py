@@ -1,5 +1,6 @@
 """Makes an environment with uv if that is on PATH, and otherwise with venv and pip."""
 
+import contextlib
 import importlib.metadata
 import os
 import shutil
@@ -8,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 
-from . import declared, installer_settings, specifiers
+from . import declared, installer_settings, package_lists, specifiers
 from .declared import PROJECT, PYTHON_VERSION, UV_LOCK, Python
 from .errors import NotServable
 
@@ -40,6 +41,9 @@ def install(place: str, python: Python | None, file: str | None, source: list[st
         install_locked(place, source, failure)
     elif file:
         pip_install(place, ["--requirement", readable(file), *source], failure)
+    # The model's folder is deleted with this process, so a package that refers to it is replaced by a copy.
+    if folders := package_lists.editable_sources(place):
+        pip_install(place, ["--no-deps", "--force-reinstall", *folders, *source], failure)
 
 
 def make_empty(place: str, python: Python | None, failure: str) -> None:
@@ -97,6 +101,14 @@ def pip_install(place: str, arguments: list[str], failure: str) -> None:
         pip = [python_in(place), "-m", "pip"] if os.path.exists(os.path.join(place, "bin", "pip")) else pip
         command = [*pip, "install", "--disable-pip-version-check"]
     run([*command, *arguments], failure, variables)
+
+
+def prune_cache(place: str) -> None:
+    """Deletes the downloads in Starling's own cache of uv. Environments have hard links or copies of their files."""
+    folders = installer_settings.folders_of_uv(place)
+    if shutil.which("uv") and "UV_CACHE_DIR" in folders and os.environ.get("UV_LINK_MODE") != "symlink":
+        with contextlib.suppress(NotServable):
+            run(["uv", "cache", "prune", "--ci"], "the cache cannot be pruned", folders)
 
 
 def python_in(place: str) -> str:

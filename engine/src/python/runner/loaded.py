@@ -23,6 +23,8 @@ class Version:
     registered: dict[str, Any] | None = None
     # For a push, the lowest feature level in the cluster; else that of this release.
     lowest_level: int = TRAINING_TYPES_SINCE
+    # The unpacked folder of a registered version, which the node deletes with the version.
+    stored_at: str | None = None
 
     @classmethod
     def read(cls) -> "Version":

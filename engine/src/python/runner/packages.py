@@ -116,14 +116,15 @@ def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[s
         for name in order["of_installers"]:
             os.environ.pop(name, None)
         return
+    stored_at = Version.read().stored_at
     try:
-        place = environment(order["environments"], recipe)
+        place = environment(order["environments"], recipe, stored_at)
     except NoInterpreter as error:
         # MLmodel only records a version, and most models load in others too. Its difference gets a warning.
         if recipe.python is None or recipe.python.file != MLMODEL:
             raise
         print(error)
-        place = environment(order["environments"], replace(recipe, python=None))
+        place = environment(order["environments"], replace(recipe, python=None), stored_at)
     hidden = {*order["of_installers"], "PYTHONPATH"}
     variables = {name: value for name, value in os.environ.items() if name not in hidden}
     # The programs that the model starts get its environment too.
