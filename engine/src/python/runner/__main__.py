@@ -56,7 +56,7 @@ def main():
         runs.describe(plan)
     except BaseException as error:
         errors.show(error)
-        packages.fall_back(error, files)
+        packages.fall_back(error, order, files)
         wire.send(FAILED, errors.load_reply(error))
         return 1
     while (run := wire.next_run()) is not None:

@@ -25,6 +25,8 @@ class Version:
     lowest_level: int = TRAINING_TYPES_SINCE
     # The unpacked folder of a registered version, which the node deletes with the version.
     stored_at: str | None = None
+    # False if a peer may be serving the version in the environment that its files describe.
+    may_fall_back: bool = True
 
     @classmethod
     def read(cls) -> "Version":

@@ -41,8 +41,10 @@ def prepare(order, files):
 
 def enter_declared(order: dict[str, Any], files: list[int]) -> None:
     """Nothing says whether a stored version was pushed to a release that read only requirements.txt. If it fails in the
-    environment that its files describe, it therefore gets the one of such a release."""
+    environment that its files describe, it therefore gets the one of such a release, unless a peer shows that the
+    fault is this node's."""
     version, recipe = Version.read(), None
+    may_fall_back = version.registered is not None and version.may_fall_back
     try:
         recipe = declared_recipe()
         if recipe == earlier_recipe():
@@ -52,9 +54,9 @@ def enter_declared(order: dict[str, Any], files: list[int]) -> None:
             enter(earlier_recipe(), order, files, {})
         else:
             start = {"interpreter": sys.executable, "variables": dict(os.environ), "folder": os.path.abspath("..")}
-            enter(recipe, order, files, start if version.registered else {})
+            enter(recipe, order, files, start if may_fall_back else {})
     except NotServable as error:
-        if version.registered is None or recipe == earlier_recipe():
+        if not may_fall_back or recipe == earlier_recipe():
             raise
         versions.first_failure = description(error)
         enter_earlier(order, files)
@@ -69,11 +71,13 @@ def enter_earlier(order: dict[str, Any], files: list[int]) -> None:
     enter(earlier_recipe(), order, files, {})
 
 
-def fall_back(error: BaseException, files: list[int]) -> None:
+def fall_back(error: BaseException, order: dict[str, Any], files: list[int]) -> None:
     """Returns unless a stored version has failed to load in an environment that earlier releases did not give it."""
     if first_start:
         os.chdir(first_start["folder"])
-        become(first_start["interpreter"], files, first_start["variables"], {"failure": description(error)})
+        # The node has the fingerprint of the failed environment, under which it must not cache a plan of another one.
+        order = {**order, "compile": False}
+        become(first_start["interpreter"], order, files, first_start["variables"], {"failure": description(error)})
 
 
 def description(error: BaseException) -> str:
@@ -132,10 +136,12 @@ def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[s
     handed = {"warned": versions.warned, "failure": versions.first_failure, "first_start": start}
     handed["listed_in"] = recipe.file or REQUIREMENTS
     os.chdir("..")
-    become(python_in(place), files, variables, handed)
+    become(python_in(place), order, files, variables, handed)
 
 
-def become(interpreter: str, files: list[int], variables: dict[str, str], handed: dict[str, Any]) -> None:
+def become(
+    interpreter: str, order: dict[str, Any], files: list[int], variables: dict[str, str], handed: dict[str, Any]
+) -> None:
     import tempfile
 
     with tempfile.TemporaryFile("w+") as note:
@@ -144,7 +150,7 @@ def become(interpreter: str, files: list[int], variables: dict[str, str], handed
         for file in (*files, note.fileno()):
             os.set_inheritable(file, True)
         options = ["-u", "-X", "faulthandler", "-m", __package__]
-        arguments = [interpreter, *options, sys.argv[1], *map(str, files)]
+        arguments = [interpreter, *options, json.dumps(order), *map(str, files)]
         os.execve(interpreter, arguments, {**variables, HANDED_OVER: str(note.fileno())})
 
 
