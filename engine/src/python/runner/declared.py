@@ -100,7 +100,11 @@ def requirements(file: str) -> dict[str, list[str]]:
     locked: dict[str, list[str]] = {}
     for name, version in LOCKED.findall(text_of(UV_LOCK)):
         locked.setdefault(name, []).append(f"=={version}")
-    return {name: locked.get(re.sub(r"[-_.]+", "-", name).lower(), wanted) for name, wanted in asked.items()}
+    return {name: locked.get(normalized(name), wanted) for name, wanted in asked.items()}
+
+
+def normalized(name: str) -> str:
+    return re.sub(r"[-_.]+", "-", name).lower()
 
 
 def python() -> Python | None:

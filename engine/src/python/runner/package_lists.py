@@ -8,11 +8,27 @@ from collections.abc import Iterator
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from .declared import text_of
+from .declared import normalized, text_of
+
+# `venv` installs these, unless it is told not to.
+SEEDS = ("pip", "setuptools")
 
 
 def site_folders(place: str) -> list[str]:
     return glob.glob(os.path.join(glob.escape(place), "lib", "*", "site-packages"))
+
+
+def installed(place: str) -> dict[str, str]:
+    """The version of each package, by its normalized name."""
+    described = (package.metadata for package in importlib.metadata.distributions(path=site_folders(place)))
+    return {normalized(facts["Name"]): facts["Version"] for facts in described if facts and "Name" in facts}
+
+
+def list_of(place: str) -> list[str]:
+    """The list that a version stores. In an environment without pip, setuptools is a dependency like any other."""
+    packages = installed(place)
+    seeds = SEEDS if "pip" in packages else ()
+    return sorted(f"{name}=={version}" for name, version in packages.items() if name not in seeds)
 
 
 def origins(place: str) -> Iterator[dict[str, Any]]:

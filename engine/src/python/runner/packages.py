@@ -8,7 +8,7 @@ import sys
 from dataclasses import replace
 from typing import Any
 
-from . import declared, errors, pins, specifiers, versions
+from . import declared, errors, package_lists, pins, specifiers, versions
 from .declared import MLMODEL, PROJECT, REQUIREMENTS, UV_LOCK
 from .environments import Recipe, environment, local_digest
 from .errors import NotServable
@@ -30,6 +30,7 @@ def prepare(order, files):
     versions.first_failure = handed.get("failure")
     if "listed_in" in handed:
         versions.listed_in = handed["listed_in"]
+        versions.environment = handed["environment"]
         first_start.update(handed["first_start"])
     elif not versions.installs:
         pins.check()
@@ -135,6 +136,7 @@ def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[s
     variables |= {"VIRTUAL_ENV": place, "PATH": os.pathsep.join([os.path.join(place, "bin"), *os.get_exec_path()])}
     handed = {"warned": versions.warned, "failure": versions.first_failure, "first_start": start}
     handed["listed_in"] = recipe.file or REQUIREMENTS
+    handed["environment"] = package_lists.list_of(place)
     os.chdir("..")
     become(python_in(place), order, files, variables, handed)
 

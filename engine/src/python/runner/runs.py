@@ -134,6 +134,7 @@ class Runs:
         facts["feature_names"] = list(self.loaded.feature_names)
         facts["warnings"] = [*versions.notices(), *self.loaded.warnings]
         facts["packages"] = versions.in_use()
+        facts["environment"] = versions.environment
         facts["has_own_threads"] = self.loaded.has_own_threads
         facts["is_stateless"] = self.loaded.doubt is None and not self.loaded.is_declared
         facts["plan"] = plan

@@ -29,6 +29,8 @@ warned: list[str] = []
 # Whether Starling installs what models ask for, and the file that lists the packages if it has done so for this one.
 installs = False
 listed_in: str | None = None
+# `name==version` for each package, if Starling has installed the model's environment.
+environment: list[str] | None = None
 # The reason why a stored version does not run in the environment that its files describe.
 first_failure: str | None = None
 
