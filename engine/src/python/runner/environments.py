@@ -10,8 +10,9 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from . import package_lists
+from . import package_lists, versions
 from .declared import PROJECT, REQUIREMENTS, UV_LOCK, Python, is_inside, text_of, with_included
+from .errors import NotServable
 from .installers import install, prune_cache, python_in
 
 # Wheels in the model's folder. If there are any, packages come from there, and not from the network.
@@ -40,53 +41,97 @@ class Recipe:
     python: Python | None = None
     # The result of `local_digest`.
     local: str = ""
+    # The list that the version has stored; None if it has none.
+    listed: tuple[str, ...] | None = None
 
 
 def environment(environments, recipe, stored_at):
     """Folder of the environment for this recipe. It is made once, and stays as long as a process uses it or the
     version in the folder `stored_at` exists."""
-    wheels = sorted(os.listdir(WHEELS)) if os.path.isdir(WHEELS) else []
-    python = recipe.python.specifier if recipe.python else f"{sys.executable} {sys.version}"
-    asked = f"{python} {wheels}{recipe.local}".encode()
-    for name in {None: [], UV_LOCK: [UV_LOCK, PROJECT]}.get(recipe.file, [recipe.file]):
-        with open(name, "rb") as file:
-            asked += file.read()
     os.makedirs(environments, exist_ok=True)
-    place = os.path.join(environments, hashlib.sha256(asked).hexdigest()[:32])
-    # Each process that uses the environment holds a shared lock until it ends.
-    lock = os.open(place + LOCK, os.O_RDWR | os.O_CREAT)
-    os.set_inheritable(lock, True)
+    first = os.path.join(environments, name_of(recipe))
+    wanted = None if recipe.listed is None else package_lists.parsed(recipe.listed)
+    place = take(first, wanted)
+    if place is None:
+        # One process installs at a time. That takes a lock of its own, because others keep the shared one.
+        with open(first + INSTALLING, "w") as installing:
+            fcntl.flock(installing, fcntl.LOCK_EX)
+            place = take(first, wanted) or build(first, recipe)
     os.utime(place + LOCK)
-    fcntl.flock(lock, fcntl.LOCK_SH)
-    # One process installs at a time. That takes a lock of its own, because others keep the shared one.
-    with open(place + INSTALLING, "w") as installing:
-        fcntl.flock(installing, fcntl.LOCK_EX)
-        if not is_whole(place):
-            delete_unused(environments)
-            build(place, recipe, ["--no-index", "--find-links", WHEELS] if wheels else [])
     if stored_at:
         link(place, stored_at)
     return place
 
 
+def name_of(recipe: Recipe) -> str:
+    """Earlier releases chose the same name, so an upgrade installs nothing."""
+    python = recipe.python.specifier if recipe.python else f"{sys.executable} {sys.version}"
+    asked = f"{python} {wheels()}{recipe.local}".encode()
+    for name in {None: [], UV_LOCK: [UV_LOCK, PROJECT]}.get(recipe.file, [recipe.file]):
+        with open(name, "rb") as file:
+            asked += file.read()
+    return hashlib.sha256(asked).hexdigest()[:32]
+
+
+def wheels() -> list[str]:
+    return sorted(os.listdir(WHEELS)) if os.path.isdir(WHEELS) else []
+
+
+def places_of(first: str) -> Iterator[str]:
+    """A recipe has a folder for each list that its files have led to. The last one of these has never been used."""
+    place, number = first, 1
+    while os.path.exists(place + LOCK):
+        yield place
+        number += 1
+        place = f"{first}-{number}"
+    yield place
+
+
+def take(first: str, wanted: dict[str, str] | None) -> str | None:
+    """Holds the finished environment that is closest to the list. A version without a list always has the first."""
+    places = list(filter(is_whole, [first] if wanted is None else places_of(first)))
+    for place in sorted(places, key=lambda place: len(package_lists.differences(place, wanted)) if wanted else 0):
+        lock = hold(place)
+        if is_whole(place) and not (wanted and package_lists.conflicts(place, wanted)):
+            return place
+        os.close(lock)
+    return None
+
+
+def hold(place: str) -> int:
+    """Each process that uses an environment has a shared lock on it until it ends."""
+    lock = os.open(place + LOCK, os.O_RDWR | os.O_CREAT)
+    os.set_inheritable(lock, True)
+    fcntl.flock(lock, fcntl.LOCK_SH)
+    return lock
+
+
 def is_whole(place: str) -> bool:
     """The link to the interpreter breaks if that is removed. Earlier releases left packages that refer to a deleted
-    folder. WHOLE is read last, because another process may be replacing the environment."""
-    is_sound = os.path.exists(python_in(place)) and not package_lists.editable_sources(place)
-    return is_sound and os.path.exists(os.path.join(place, WHOLE))
+    folder. WHOLE is read again, because another process may have begun to replace the environment."""
+    whole = os.path.join(place, WHOLE)
+    is_sound = os.path.exists(whole) and os.path.exists(python_in(place)) and not package_lists.editable_sources(place)
+    return is_sound and os.path.exists(whole)
 
 
-def build(place: str, recipe: Recipe, source: list[str]) -> None:
+def build(first: str, recipe: Recipe) -> str:
+    delete_unused(os.path.dirname(first))
+    place = next(place for place in places_of(first) if not is_whole(place))
+    hold(place)
     delete(place)
+    source, listed = ["--no-index", "--find-links", WHEELS] if wheels() else [], recipe.listed or ()
     try:
         with locked(os.path.dirname(place), fcntl.LOCK_SH):
-            install(place, recipe.python, recipe.file, source)
+            install(place, recipe.python, recipe.file, source, listed)
+        if conflicts := package_lists.conflicts(place, package_lists.parsed(listed)):
+            raise NotServable(f"this version was pushed with {versions.some_of(conflicts)} from {recipe.file}")
         os.makedirs(place + VERSIONS, exist_ok=True)
         with open(os.path.join(place, WHOLE), "w"):
             pass
     except BaseException:
         delete(place)
         raise
+    return place
 
 
 def delete(place: str) -> None:

@@ -3,11 +3,13 @@
 import contextlib
 import importlib.metadata
 import os
+import re
 import shutil
 import site
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 
 from . import declared, installer_settings, package_lists, specifiers
 from .declared import PROJECT, PYTHON_VERSION, UV_LOCK, Python
@@ -22,14 +24,16 @@ PIP_FOR_OTHERS = (22, 3)
 # The first pip that also runs in the later versions of Python.
 PIP_FOR_OTHER_PYTHONS = (23, 2)
 PROBE_SECONDS_MAX = 30
+HASH = re.compile(r"^[^#\n]*--hash\b", re.MULTILINE)
 
 
 class NoInterpreter(NotServable):
     """The Python that a model asks for is not to be had."""
 
 
-def install(place: str, python: Python | None, file: str | None, source: list[str]) -> None:
-    """Installs the packages that `file` lists. `source` has the options that say where they come from."""
+def install(place: str, python: Python | None, file: str | None, source: list[str], listed: Sequence[str]) -> None:
+    """Installs the packages that `file` names, in the versions that are `listed`. `source` has the options that say
+    where they come from."""
     if python and not minors_of(python):
         raise NoInterpreter(
             f"{python.file} asks for Python {python.name}, and Starling runs models in 3.{MINORS[0]} or later; name "
@@ -40,7 +44,8 @@ def install(place: str, python: Python | None, file: str | None, source: list[st
     if file == UV_LOCK:
         install_locked(place, source, failure)
     elif file:
-        pip_install(place, ["--requirement", readable(file), *source], failure)
+        constraints = ["--constraint", listing_of(listed)] if listed and not needs_hashes(file) else []
+        pip_install(place, ["--requirement", readable(file), *constraints, *source], failure)
     # The model's folder is deleted with this process, so a package that refers to it is replaced by a copy.
     if folders := package_lists.editable_sources(place):
         pip_install(place, ["--no-deps", "--force-reinstall", *folders, *source], failure)
@@ -81,7 +86,13 @@ def readable(file: str) -> str:
     return listing_of(declared.project()["dependencies"]) if file == PROJECT and not shutil.which("uv") else file
 
 
-def listing_of(lines: list[str]) -> str:
+def needs_hashes(file: str) -> bool:
+    """After one hash, pip requires a pin and a hash on every line, and so rejects constraints."""
+    texts = map(declared.text_of, declared.with_included(file))
+    return not shutil.which("uv") and any(map(HASH.search, texts))
+
+
+def listing_of(lines: Sequence[str]) -> str:
     """The file is deleted with the folder of this process."""
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".txt", delete=False) as listing:
         listing.write("\n".join(lines))
@@ -94,7 +105,8 @@ def pip_install(place: str, arguments: list[str], failure: str) -> None:
         variables, options = installer_settings.for_uv_here()
         variables |= installer_settings.folders_of_uv(place)
         options = [option for option in options if option not in arguments]
-        command = ["uv", "pip", "install", "--python", python_in(place), "--compile-bytecode", *options]
+        # Without `--upgrade`, uv may trust a cached page of the index that lacks the latest release.
+        command = ["uv", "pip", "install", "--python", python_in(place), "--compile-bytecode", "--upgrade", *options]
     else:
         variables = installer_settings.for_pip(dict(os.environ))
         pip = [sys.executable, "-m", "pip", "--python", python_in(place)]

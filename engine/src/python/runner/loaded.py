@@ -10,6 +10,7 @@ from .errors import NotServable
 # Feature levels of the cluster.
 REGISTERED_SIGNATURES_SINCE = 13
 TRAINING_TYPES_SINCE = 17
+PACKAGE_LISTS_SINCE = 17
 # The node writes this file beside the model's folder.
 VERSION_FILE = "../version.json"
 SAMPLE_NEEDED = (
@@ -27,6 +28,10 @@ class Version:
     stored_at: str | None = None
     # False if a peer may be serving the version in the environment that its files describe.
     may_fall_back: bool = True
+    # `name==version` for each package of the environment that its push has installed; None if it has installed none.
+    packages: list[str] | None = None
+    # False for local commands, which only warn if they cannot have those packages.
+    is_node: bool = False
 
     @classmethod
     def read(cls) -> "Version":

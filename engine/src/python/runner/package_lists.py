@@ -4,7 +4,7 @@ import glob
 import importlib.metadata
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
@@ -29,6 +29,25 @@ def list_of(place: str) -> list[str]:
     packages = installed(place)
     seeds = SEEDS if "pip" in packages else ()
     return sorted(f"{name}=={version}" for name, version in packages.items() if name not in seeds)
+
+
+def parsed(listed: Iterable[str]) -> dict[str, str]:
+    return {normalized(name): version for name, _, version in (line.partition("==") for line in listed)}
+
+
+def conflicts(place: str, wanted: dict[str, str]) -> list[str]:
+    """Words for each package that the environment has in another version. If there is none, the same files have led to
+    the same packages, except for those that depend on the machine."""
+    found = installed(place)
+    differing = [name for name, version in wanted.items() if found.get(name, version) != version]
+    return [f"{name} {wanted[name]}, and {found[name]} was installed" for name in differing]
+
+
+def differences(place: str, wanted: dict[str, str]) -> list[str]:
+    """Words for each package that only the list or only the environment has."""
+    found = installed(place)
+    lacking = [f"lacks {name}" for name in wanted if name not in found]
+    return lacking + [f"also has {name}" for name in parsed(list_of(place)) if name not in wanted]
 
 
 def origins(place: str) -> Iterator[dict[str, Any]]:

@@ -6,6 +6,7 @@ import os
 import shutil
 import sys
 from dataclasses import replace
+from enum import Enum, auto
 from typing import Any
 
 from . import declared, errors, package_lists, pins, specifiers, versions
@@ -13,12 +14,34 @@ from .declared import MLMODEL, PROJECT, REQUIREMENTS, UV_LOCK
 from .environments import Recipe, environment, local_digest
 from .errors import NotServable
 from .installers import NoInterpreter, python_in
-from .loaded import Version
+from .loaded import PACKAGE_LISTS_SINCE, Version
 
 # Names the open file in which an interpreter finds what the one before it has handed over.
 HANDED_OVER = "STARLING_HANDED_OVER"
 # How the node has started this process, as long as `fall_back` may start it in that way again.
 first_start: dict[str, Any] = {}
+
+
+class Choice(Enum):
+    """The environment that a version gets where Starling installs packages."""
+
+    # What its files resolve to now.
+    RESOLVED = auto()
+    # The list that its push has stored.
+    LISTED = auto()
+    # The one that releases without lists give it.
+    DECLARED = auto()
+    # Nothing says whether the version was pushed to a release that read only requirements.txt. If it fails in the
+    # environment that its files describe, it therefore gets the one of such a release.
+    DECLARED_OR_EARLIER = auto()
+
+
+def choose(version: Version) -> Choice:
+    if version.packages is not None:
+        return Choice.LISTED
+    if version.registered is None:
+        return Choice.RESOLVED if version.lowest_level >= PACKAGE_LISTS_SINCE else Choice.DECLARED
+    return Choice.DECLARED_OR_EARLIER if version.may_fall_back else Choice.DECLARED
 
 
 def prepare(order, files):
@@ -32,20 +55,21 @@ def prepare(order, files):
         versions.listed_in = handed["listed_in"]
         versions.environment = handed["environment"]
         first_start.update(handed["first_start"])
-    elif not versions.installs:
+        return
+    version = Version.read()
+    if not versions.installs:
+        pins.check_list(version.packages or [], version.is_node)
         pins.check()
     elif versions.first_failure:
         enter_earlier(order, files)
+    elif choose(version) is Choice.LISTED:
+        enter(replace(declared_recipe(), listed=tuple(version.packages or ())), order, files, {})
     else:
-        enter_declared(order, files)
+        enter_declared(version, order, files)
 
 
-def enter_declared(order: dict[str, Any], files: list[int]) -> None:
-    """Nothing says whether a stored version was pushed to a release that read only requirements.txt. If it fails in the
-    environment that its files describe, it therefore gets the one of such a release, unless a peer shows that the
-    fault is this node's."""
-    version, recipe = Version.read(), None
-    may_fall_back = version.registered is not None and version.may_fall_back
+def enter_declared(version: Version, order: dict[str, Any], files: list[int]) -> None:
+    recipe, may_fall_back = None, choose(version) is Choice.DECLARED_OR_EARLIER
     try:
         recipe = declared_recipe()
         if recipe == earlier_recipe():
@@ -117,7 +141,7 @@ def earlier_words() -> str:
 
 def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[str, Any]) -> None:
     """Returns only if the recipe asks for nothing."""
-    if recipe.file is None and recipe.python is None:
+    if recipe.file is None and recipe.python is None and recipe.listed is None:
         for name in order["of_installers"]:
             os.environ.pop(name, None)
         return
@@ -130,6 +154,11 @@ def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[s
             raise
         print(error)
         place = environment(order["environments"], replace(recipe, python=None), stored_at)
+    if recipe.listed is not None and (found := package_lists.differences(place, package_lists.parsed(recipe.listed))):
+        versions.warn(
+            "Compared with the packages that this version was pushed with, its environment here "
+            f"{versions.some_of(found)}. Give all nodes the same Python, platform and installer."
+        )
     hidden = {*order["of_installers"], "PYTHONPATH"}
     variables = {name: value for name, value in os.environ.items() if name not in hidden}
     # The programs that the model starts get its environment too.

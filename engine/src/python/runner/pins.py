@@ -4,7 +4,7 @@ import importlib.metadata
 import re
 import sys
 
-from . import declared, specifiers, versions
+from . import declared, package_lists, specifiers, versions
 from .declared import MLMODEL, REQUIREMENTS
 from .errors import NotServable
 
@@ -13,8 +13,6 @@ PIN = re.compile(r"==\s*([\w.+!*-]+)")
 PIN_OF_CONDA = re.compile(r"^\s*(\w[\w.-]*)\s*=\s*([^=\s]+)")
 # Smaller packages with the same modules.
 SMALLER = {"mlflow": "mlflow-skinny", "xgboost": "xgboost-cpu"}
-# Most packages that a warning names.
-NAMED_MAX = 10
 
 
 def check() -> None:
@@ -33,6 +31,22 @@ def check() -> None:
             compare()
         except NotServable as error:
             versions.warn(f"The model's environment was not fully checked: {error}.")
+
+
+def check_list(listed: list[str], is_node: bool) -> None:
+    """A node with other packages would answer differently from its peers, so it leaves the version to them."""
+    found = [(name, version, installed_version(name)) for name, version in package_lists.parsed(listed).items()]
+    unmet = [
+        f"{name} {version}, " + (f"and {installed} is installed" if installed else "which is not installed")
+        for name, version, installed in found
+        if installed != version
+    ]
+    if not unmet:
+        return
+    words = f"version was pushed with {versions.some_of(unmet)}. Install what it had, or {versions.LET_INSTALL}"
+    if is_node:
+        raise NotServable(f"this {words}")
+    versions.warn(f"This {words}.")
 
 
 def compare_other_packages() -> None:
@@ -71,9 +85,9 @@ def differences(file: str) -> dict[str, bool]:
 
 def warn_of(file: str, unmet: list[str]) -> None:
     if unmet:
-        more = f"; and {len(unmet) - NAMED_MAX} more" if len(unmet) > NAMED_MAX else ""
-        named = "; ".join(unmet[:NAMED_MAX]) + more
-        versions.warn(f"{file} asks for {named}. Install what it asks for, or {versions.LET_INSTALL}.")
+        versions.warn(
+            f"{file} asks for {versions.some_of(unmet)}. Install what it asks for, or {versions.LET_INSTALL}."
+        )
 
 
 def installed_version(name: str) -> str | None:

@@ -20,6 +20,8 @@ OF_VERSIONS = (AttributeError, ImportError, SystemError, TypeError)
 # The warning of scikit-learn about a pickle of another version.
 OF_SCIKIT_LEARN = re.compile(r"Trying to unpickle estimator \S+ from version (\S+) when using version (\S+)\. ")
 WARNINGS_MAX = 16
+# Most packages that a message names.
+NAMED_MAX = 10
 WARN = warnings.warn
 
 # The version that wrote the model and the one that loads it, by the name of the library, if they differ.
@@ -60,6 +62,11 @@ def note_writer(library: str, written: str, installed: str) -> None:
 def warn(sentences: str) -> None:
     if sentences not in warned and len(warned) < WARNINGS_MAX:
         warned.append(sentences)
+
+
+def some_of(phrases: list[str]) -> str:
+    more = f"; and {len(phrases) - NAMED_MAX} more" if len(phrases) > NAMED_MAX else ""
+    return "; ".join(phrases[:NAMED_MAX]) + more
 
 
 def advice(error):
