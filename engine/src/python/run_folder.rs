@@ -84,6 +84,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "training_types.py",
     "trials.py",
     "type_trial.py",
+    "unread.py",
     "versions.py",
     "ways.py",
     "wire.py",

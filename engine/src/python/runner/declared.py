@@ -63,11 +63,8 @@ def is_inside(path: str) -> bool:
     return not os.path.isabs(path) and os.path.normpath(path).split(os.sep)[0] != os.pardir
 
 
-def project() -> dict[str, Any]:
-    """The table `project` of pyproject.toml. It is empty if the file only has settings of tools."""
-    text = text_of(PROJECT)
-    if "project" not in text:
-        return {}
+def tables() -> dict[str, Any]:
+    """All of pyproject.toml."""
     for name in TOML_READERS:
         with contextlib.suppress(ImportError):
             reader = importlib.import_module(name)
@@ -75,17 +72,25 @@ def project() -> dict[str, Any]:
     else:
         raise NotServable(f"{PROJECT} cannot be read, because Python 3.10 needs the package tomli for that")
     try:
-        table = reader.loads(text).get("project", {})
+        return dict(reader.loads(text_of(PROJECT)))
     except ValueError as error:
         raise NotServable(f"{PROJECT} is not valid TOML: {error}") from None
+
+
+def project() -> dict[str, Any]:
+    """The table `project` of pyproject.toml. It is empty if the file only has settings of tools."""
+    table = tables().get("project", {}) if "project" in text_of(PROJECT) else {}
     listed = table.get("dependencies", []) if isinstance(table, dict) else None
     if not isinstance(listed, list) or not all(isinstance(line, str) for line in listed):
         raise NotServable(f"`project.dependencies` in {PROJECT} must be a list of strings")
     return dict(table)
 
 
-def package_files() -> list[str]:
-    """The files that list packages, in the order of their precedence."""
+def package_files(as_released: bool = False) -> list[str]:
+    """The files that list packages, in the order of their precedence. MLflow copies the uv.lock of the project that has
+    logged a model, but writes what the model needs only into requirements.txt. Earlier releases preferred the lock."""
+    if not as_released and os.path.isfile(MLMODEL) and os.path.isfile(REQUIREMENTS):
+        return [REQUIREMENTS]
     files = [file for file in (UV_LOCK, REQUIREMENTS) if os.path.isfile(file)]
     return files or ([PROJECT] if "dependencies" in project() else [])
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from . import package_lists, versions
-from .declared import PROJECT, REQUIREMENTS, UV_LOCK, Python, is_inside, text_of, with_included
+from .declared import PROJECT, REQUIREMENTS, UV_LOCK, Python, is_inside, requirements, text_of, with_included
 from .errors import NotServable
-from .installers import install, prune_cache, python_in
+from .installers import install, prune_cache, python_in, resolve
 
 # Wheels in the model's folder. If there are any, packages come from there, and not from the network.
 WHEELS = "wheels"
@@ -43,6 +43,8 @@ class Recipe:
     local: str = ""
     # The list that the version has stored; None if it has none.
     listed: tuple[str, ...] | None = None
+    # Whether an existing environment must have the releases that the index offers now.
+    is_new: bool = False
 
 
 def environment(environments, recipe, stored_at):
@@ -51,6 +53,8 @@ def environment(environments, recipe, stored_at):
     os.makedirs(environments, exist_ok=True)
     first = os.path.join(environments, name_of(recipe))
     wanted = None if recipe.listed is None else package_lists.parsed(recipe.listed)
+    if recipe.is_new:
+        wanted = current_list(first, recipe.file)
     place = take(first, wanted)
     if place is None:
         # One process installs at a time. That takes a lock of its own, because others keep the shared one.
@@ -85,6 +89,34 @@ def places_of(first: str) -> Iterator[str]:
         number += 1
         place = f"{first}-{number}"
     yield place
+
+
+def current_list(first: str, file: str | None) -> dict[str, str]:
+    """What the file resolves to now. It is empty if the recipe has no environment yet, so that any new one fits."""
+    with contextlib.ExitStack() as locks:
+        for place in list(places_of(first))[:-1]:
+            locks.enter_context(locked(place + LOCK, fcntl.LOCK_SH))
+        built = {place: os.path.getmtime(f"{place}/{WHOLE}") for place in filter(is_whole, places_of(first))}
+        if not built:
+            return {}
+        latest = max(built, key=built.__getitem__)
+        found = package_lists.parsed(package_lists.list_of(latest))
+        if file is None or file == UV_LOCK or wheels() or pinned(file).items() >= found.items():
+            return found
+        locks.enter_context(locked(os.path.dirname(first), fcntl.LOCK_SH))
+        try:
+            return resolve(latest, file)
+        except NotServable as error:
+            print(error)
+            versions.warn(
+                f"{file} could not be resolved again, so the model gets the packages of an earlier installation, "
+                "although the index may have newer releases. The log has the reason."
+            )
+            return found
+
+
+def pinned(file: str) -> dict[str, str]:
+    return package_lists.parsed(name + allowed[0].replace(" ", "") for name, allowed in requirements(file).items())
 
 
 def take(first: str, wanted: dict[str, str] | None) -> str | None:

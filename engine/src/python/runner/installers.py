@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from typing import Any
 
 from . import declared, installer_settings, package_lists, specifiers
 from .declared import PROJECT, PYTHON_VERSION, UV_LOCK, Python
@@ -24,6 +25,8 @@ PIP_FOR_OTHERS = (22, 3)
 # The first pip that also runs in the later versions of Python.
 PIP_FOR_OTHER_PYTHONS = (23, 2)
 PROBE_SECONDS_MAX = 30
+# It leaves most of the time of a load to an installation.
+RESOLVE_SECONDS_MAX = 120
 HASH = re.compile(r"^[^#\n]*--hash\b", re.MULTILINE)
 
 
@@ -49,6 +52,17 @@ def install(place: str, python: Python | None, file: str | None, source: list[st
     # The model's folder is deleted with this process, so a package that refers to it is replaced by a copy.
     if folders := package_lists.editable_sources(place):
         pip_install(place, ["--no-deps", "--force-reinstall", *folders, *source], failure)
+
+
+def resolve(place: str, file: str) -> dict[str, str]:
+    """The versions that an installation of `file` would choose now. The environment stays as it is."""
+    is_uv = shutil.which("uv")
+    options = ["--dry-run", "--reinstall" if is_uv else "--ignore-installed", "--requirement", readable(file)]
+    said = pip_install(place, options, f"{file} cannot be resolved", RESOLVE_SECONDS_MAX)
+    if is_uv:
+        return package_lists.parsed(re.findall(r"^ \+ ([\w.-]+==\S+)", said, re.MULTILINE))
+    words = " ".join(re.findall(r"^Would install (.*)", said, re.MULTILINE)).split()
+    return package_lists.parsed("==".join(word.rsplit("-", 1)) for word in words)
 
 
 def make_empty(place: str, python: Python | None, failure: str) -> None:
@@ -99,7 +113,7 @@ def listing_of(lines: Sequence[str]) -> str:
     return listing.name
 
 
-def pip_install(place: str, arguments: list[str], failure: str) -> None:
+def pip_install(place: str, arguments: list[str], failure: str, seconds_max: int | None = None) -> str:
     """Runs `pip install` or `uv pip install` for an environment."""
     if shutil.which("uv"):
         variables, options = installer_settings.for_uv_here()
@@ -108,11 +122,12 @@ def pip_install(place: str, arguments: list[str], failure: str) -> None:
         # Without `--upgrade`, uv may trust a cached page of the index that lacks the latest release.
         command = ["uv", "pip", "install", "--python", python_in(place), "--compile-bytecode", "--upgrade", *options]
     else:
-        variables = installer_settings.for_pip(dict(os.environ))
+        # The result of a dry run is in the output.
+        variables = installer_settings.for_pip(dict(os.environ)) | {"PIP_QUIET": "0"}
         pip = [sys.executable, "-m", "pip", "--python", python_in(place)]
         pip = [python_in(place), "-m", "pip"] if os.path.exists(os.path.join(place, "bin", "pip")) else pip
         command = [*pip, "install", "--disable-pip-version-check"]
-    run([*command, *arguments], failure, variables)
+    return run([*command, *arguments], failure, variables, seconds_max=seconds_max)
 
 
 def prune_cache(place: str) -> None:
@@ -151,15 +166,22 @@ def on_path(python: Python) -> str:
 
 
 def run(
-    command: list[str], failure: str, variables: dict[str, str] | None = None, kind: type[Exception] = NotServable
-) -> None:
-    """Runs an installer, whose output goes to the log. With PYTHONPATH, pip would take the packages there for installed
-    ones, which the model then lacks."""
+    command: list[str],
+    failure: str,
+    variables: dict[str, str] | None = None,
+    kind: type[Exception] = NotServable,
+    seconds_max: int | None = None,
+) -> str:
+    """Runs an installer, and returns its output, which also goes to the log. With PYTHONPATH, pip would take the
+    packages there for installed ones, which the model then lacks."""
     given = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"} | (variables or {})
-    done = subprocess.run(
-        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace", env=given, check=False
-    )
+    output: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"}
+    try:
+        done = subprocess.run(command, env=given, timeout=seconds_max, check=False, **output)
+    except subprocess.TimeoutExpired:
+        raise kind(f"{failure} within {seconds_max} s") from None
     print(done.stdout)
     if done.returncode:
         said = " ".join(done.stdout.split())
         raise kind(f"{failure}: {said[max(said.lower().find('error:'), 0) :][:INSTALLER_CHARACTERS_MAX]}")
+    return str(done.stdout)

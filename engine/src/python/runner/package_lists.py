@@ -4,7 +4,7 @@ import glob
 import importlib.metadata
 import json
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
@@ -50,16 +50,23 @@ def differences(place: str, wanted: dict[str, str]) -> list[str]:
     return lacking + [f"also has {name}" for name in parsed(list_of(place)) if name not in wanted]
 
 
-def origins(place: str) -> Iterator[dict[str, Any]]:
+def origins(place: str) -> dict[str, Any]:
     """The direct_url.json of each package that does not come from an index."""
-    for package in importlib.metadata.distributions(path=site_folders(place)):
-        if text := package.read_text("direct_url.json"):
-            yield json.loads(text)
+    packages = importlib.metadata.distributions(path=site_folders(place))
+    return {one.metadata["Name"]: json.loads(text) for one in packages if (text := one.read_text("direct_url.json"))}
+
+
+def from_branches(place: str) -> list[str]:
+    """The packages that come from a branch or a tag of a repository, whose code can change under the same version."""
+    cloned = {name: origin["vcs_info"] for name, origin in origins(place).items() if "vcs_info" in origin}
+    return sorted(
+        name for name, at in cloned.items() if not at["commit_id"].startswith(at.get("requested_revision", "?"))
+    )
 
 
 def editable_sources(place: str) -> list[str]:
     """The folders outside the environment from which its packages are imported."""
-    addresses = [origin["url"] for origin in origins(place) if origin.get("dir_info", {}).get("editable")]
+    addresses = [origin["url"] for origin in origins(place).values() if origin.get("dir_info", {}).get("editable")]
     sources = [unquote(urlsplit(address).path) for address in addresses]
     # `setup.py develop` writes these, with a folder and the way from there to the project.
     for folder in site_folders(place):

@@ -9,7 +9,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import Any
 
-from . import declared, errors, package_lists, pins, specifiers, versions
+from . import declared, errors, package_lists, pins, specifiers, unread, versions
 from .declared import MLMODEL, PROJECT, REQUIREMENTS, UV_LOCK
 from .environments import Recipe, environment, local_digest
 from .errors import NotServable
@@ -54,16 +54,22 @@ def prepare(order, files):
     if "listed_in" in handed:
         versions.listed_in = handed["listed_in"]
         versions.environment = handed["environment"]
+        versions.unread = handed["unread"]
         first_start.update(handed["first_start"])
         return
     version = Version.read()
+    unread.warn()
     if not versions.installs:
         pins.check_list(version.packages or [], version.is_node)
         pins.check()
     elif versions.first_failure:
         enter_earlier(order, files)
-    elif choose(version) is Choice.LISTED:
-        enter(replace(declared_recipe(), listed=tuple(version.packages or ())), order, files, {})
+    elif choose(version) in (Choice.LISTED, Choice.RESOLVED):
+        listed = None if version.packages is None else tuple(version.packages)
+        recipe = replace(declared_recipe(declared.package_files()), listed=listed, is_new=listed is None)
+        if recipe.file == PROJECT and not shutil.which("uv") and unread.has_sources_of_uv():
+            versions.warn(f"pip does not read the indexes and sources in `tool.uv` of {PROJECT}. Install uv.")
+        enter(recipe, order, files, {})
     else:
         enter_declared(version, order, files)
 
@@ -71,7 +77,7 @@ def prepare(order, files):
 def enter_declared(version: Version, order: dict[str, Any], files: list[int]) -> None:
     recipe, may_fall_back = None, choose(version) is Choice.DECLARED_OR_EARLIER
     try:
-        recipe = declared_recipe()
+        recipe = declared_recipe(declared.package_files(as_released=True))
         if recipe == earlier_recipe():
             enter(recipe, order, files, {})
         elif version.has_older_nodes and replace(recipe, local="") != earlier_recipe():
@@ -110,8 +116,7 @@ def description(error: BaseException) -> str:
     return str(errors.load_reply(error).decode().partition("\0")[0])
 
 
-def declared_recipe() -> Recipe:
-    listed = declared.package_files()
+def declared_recipe(listed: list[str]) -> Recipe:
     if UV_LOCK in listed and (obstacle := obstacle_to_lock()):
         if REQUIREMENTS not in listed:
             raise NotServable(f"{UV_LOCK} cannot be used: {obstacle}, or export it as {REQUIREMENTS}")
@@ -154,20 +159,31 @@ def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[s
             raise
         print(error)
         place = environment(order["environments"], replace(recipe, python=None), stored_at)
-    if recipe.listed is not None and (found := package_lists.differences(place, package_lists.parsed(recipe.listed))):
-        versions.warn(
-            "Compared with the packages that this version was pushed with, its environment here "
-            f"{versions.some_of(found)}. Give all nodes the same Python, platform and installer."
-        )
+    warn_of_differences(place, recipe)
     hidden = {*order["of_installers"], "PYTHONPATH"}
     variables = {name: value for name, value in os.environ.items() if name not in hidden}
     # The programs that the model starts get its environment too.
     variables |= {"VIRTUAL_ENV": place, "PATH": os.pathsep.join([os.path.join(place, "bin"), *os.get_exec_path()])}
     handed = {"warned": versions.warned, "failure": versions.first_failure, "first_start": start}
     handed["listed_in"] = recipe.file or REQUIREMENTS
+    handed["unread"] = versions.unread
     handed["environment"] = package_lists.list_of(place)
     os.chdir("..")
     become(python_in(place), order, files, variables, handed)
+
+
+def warn_of_differences(place: str, recipe: Recipe) -> None:
+    """Names what the list cannot keep equal on all nodes."""
+    if recipe.listed is not None and (found := package_lists.differences(place, package_lists.parsed(recipe.listed))):
+        versions.warn(
+            "Compared with the packages that this version was pushed with, its environment here "
+            f"{versions.some_of(found)}. Give all nodes the same Python, platform and installer."
+        )
+    if recipe.file != UV_LOCK and (moving := package_lists.from_branches(place)):
+        versions.warn(
+            f"{recipe.file} names no commit for {versions.some_of(moving)}, so nodes may install different code. Add "
+            "the commit to the address."
+        )
 
 
 def become(

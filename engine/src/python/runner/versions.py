@@ -33,6 +33,8 @@ installs = False
 listed_in: str | None = None
 # `name==version` for each package, if Starling has installed the model's environment.
 environment: list[str] | None = None
+# Words for the dependencies that the model declares in a way that Starling does not read.
+unread: str | None = None
 # The reason why a stored version does not run in the environment that its files describe.
 first_failure: str | None = None
 
@@ -83,6 +85,9 @@ def advice(error):
     if hasattr(package, "__version__"):
         installed = f"{package.__name__} {package.__version__} is installed, and does not have it"
         return f"; {installed}: perhaps another version has written a pickle"
+    if unread and isinstance(error, ModuleNotFoundError):
+        remedy = "export the packages as requirements.txt" if installs else f"install it for {sys.executable}"
+        return f"; Starling does not read {unread}: {remedy}"
     if listed_in and isinstance(error, ModuleNotFoundError):
         return f"; add its package to {listed_in}"
     return ""
