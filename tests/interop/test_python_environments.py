@@ -23,10 +23,13 @@ from sklearn.tree import DecisionTreeClassifier
 from node import BINARY, ROOT, Node, eventually
 
 sys.path.append(str(ROOT / "engine/src/python"))
-from runner import environments, installer_settings
+from runner import declared, environments, installer_settings, packages, unread
+from runner.loaded import Version
+from runner.packages import Choice
 
 UV = ROOT / ".cache/uv/bin"
 
+WAIT_SECONDS = 180
 PYTHON = platform.python_version()
 NEXT_PYTHON = f"3.{sys.version_info.minor + 1}"
 PLAIN = "sample = [1.0]\npredict = list\nindependent_rows = True\n"
@@ -71,7 +74,7 @@ def variables_of(installer):
 
 def using(package, requirement="", **files):
     """A model that multiplies by the version of the package."""
-    code = WITH_RULES.replace("rules", package)
+    code = WITH_RULES.replace("rules", package) + "independent_rows = True\n"
     return written({"model.py": code, "requirements.txt": f"{package}{requirement}\n", **files})
 
 
@@ -81,6 +84,18 @@ def written(files):
         (model / name).parent.mkdir(exist_ok=True)
         (model / name).write_bytes(contents if isinstance(contents, bytes) else contents.encode())
     return model
+
+
+def with_modules(place):
+    return {"PYTHONPATH": os.pathsep.join(filter(None, [str(place), os.environ.get("PYTHONPATH")]))}
+
+
+def wait_until_loaded(at, model, count):
+    def is_loaded():
+        listed = json.loads(at.attempt("get", "versions", model, "-o", "json").stdout or "[]")
+        return listed and len(listed[0]["loaded_on"]) == count
+
+    eventually(f"{count} nodes have loaded {model}", is_loaded, WAIT_SECONDS)
 
 
 def with_wheel(model, factor):
@@ -115,6 +130,12 @@ class Case(unittest.TestCase):
         status, answer = at.infer(name, {"inputs": [{"name": "input", "datatype": "FP64", "shape": [1], "data": [4]}]})
         self.assertEqual(status, 200, answer)
         self.assertEqual(answer["outputs"][0]["data"], [expected])
+
+    def assert_eventual_answer(self, at, name, expected):
+        """The first answer counts. A node has none while it loads the version, or has not heard of its peer."""
+        request = {"inputs": [{"name": "input", "datatype": "FP64", "shape": [1], "data": [4]}]}
+        outputs = eventually(f"{name} answers", lambda: at.infer(name, request)[1].get("outputs"), WAIT_SECONDS)
+        self.assertEqual(outputs[0]["data"], [expected])
 
 
 class Writers(Case):
@@ -323,6 +344,123 @@ class Lifetime(Case):
         with_uv.serve("edited", "v1", written({"model.py": WITH_RULES.replace("rules", "edited"), **EDITABLE}))
         self.assert_answer(with_uv, "edited", 8)
         self.assertEqual(len(list(with_uv.data.glob("python/*/lib/*/site-packages/edited.py"))), 1)
+
+
+class Lists(Case):
+    def started(self, variables, *flags, **options):
+        """The node's log is then in `self.log`."""
+        self.log = written({}) / "node.log"
+        # On a busy machine, a node must not take its peer for dead.
+        flags = "--election-timeout-min", "2s", "--election-timeout-max", "4s", "--gossip-interval", "2s", *flags
+        with mock.patch.dict(os.environ, variables, clear=True):
+            started = Node(*flags, log=self.log.open("wb"), **options)
+        self.addCleanup(started.stop)
+        return started
+
+    def wait_for_log(self, words):
+        eventually(words, lambda: words in self.log.read_text(errors="replace"), WAIT_SECONDS)
+
+    def test_the_environment_is_chosen_by_what_is_known_of_the_version(self):
+        for version, expected in [
+            (Version(), Choice.RESOLVED),
+            (Version(lowest_level=16), Choice.DECLARED),
+            (Version(packages=["a==1"]), Choice.LISTED),
+            (Version(registered={}, packages=[]), Choice.LISTED),
+            (Version(registered={}), Choice.DECLARED_OR_EARLIER),
+            (Version(registered={}, may_fall_back=False), Choice.DECLARED),
+        ]:
+            self.assertEqual(packages.choose(version), expected, version)
+
+    def test_a_node_that_joins_later_answers_as_its_peer(self):
+        for name in "listed", "unlisted":
+            index.publish(name, "1.0")
+        own = written({"listed.py": "FACTOR = 5", "unlisted.py": "FACTOR = 5"})
+        of_first, of_second = (variables_of(installer) | with_modules(own) for installer in ("uv", "pip"))
+        project = PROJECT + 'dependencies = ["unlisted==1.0"]\n'
+        before = self.started(of_first, "--python-packages", "installed", data=folder / "first")
+        unlisted = written({"model.py": WITH_RULES.replace("rules", "unlisted"), "pyproject.toml": project})
+        before.serve("unlisted", "v1", unlisted)
+        before.end()
+        first = self.started(of_first, data=folder / "first")
+        first.serve("listed", "v1", using("listed", ">=1"))
+        self.assertIn("listed==1.0", first.run("describe", "version", "listed", "v1"))
+        self.assert_eventual_answer(first, "unlisted", 4)
+        index.publish("listed", "2.0")
+        index.down |= {"listed", "unlisted"}
+        second = self.started(of_second, "--join", first.peer)
+        for name, file in ("listed", "requirements.txt"), ("unlisted", "pyproject.toml"):
+            self.wait_for_log(f"the packages of {file} cannot be installed")
+            self.assert_eventual_answer(second, name, 4)
+        index.down -= {"listed", "unlisted"}
+        for name in "listed", "unlisted":
+            wait_until_loaded(second, name, 2)
+            self.assert_eventual_answer(second, name, 4)
+
+    def test_a_node_that_installs_nothing_needs_the_listed_packages(self):
+        index.publish("exact", "1.0")
+        before = self.started(variables_of("uv"), data=folder / "exact")
+        before.serve("exact", "v1", using("exact"))
+        before.end()
+        own = written({"exact.py": "FACTOR = 5", "exact-5.0.dist-info/METADATA": "Name: exact\nVersion: 5.0\n"})
+        self.started(os.environ | with_modules(own), data=folder / "exact", starts_alone=False)
+        self.wait_for_log("this version was pushed with exact 1.0, and 5.0 is installed")
+
+    def test_a_saved_model_without_a_list_falls_back_and_is_reported(self):
+        tree = pickle.dumps(DecisionTreeClassifier().fit([[0.0], [1.0]], [0, 1]))
+        before = self.started(dict(os.environ), data=folder / "saved")
+        before.serve("saved", "v1", written({"tree.pkl": tree, "pyproject.toml": PROJECT + "dependencies = []\n"}))
+        before.end()
+        after = self.started(variables_of("uv"), data=folder / "saved")
+        wait_until_loaded(after, "saved", 1)
+        eventually(
+            "it is reported",
+            lambda: "environmentFallback" in after.attempt("status", "-o", "json").stdout,
+            WAIT_SECONDS,
+        )
+
+
+class Pushes(Case):
+    def test_each_push_resolves_its_files_again(self):
+        index.publish("outer", "1.0", requires=["moving"])
+        index.publish("moving", "1.0")
+
+        def push(label):
+            model = using("moving", **{"requirements.txt": "outer==1.0\n", "label.txt": label})
+            return self.warnings_of(with_uv.attempt("model", "push", "moving", model, "--label", label))
+
+        self.assertEqual(push("v1"), "")
+        index.publish("moving", "2.0")
+        self.assertEqual(push("v2"), "")
+        index.down.add("moving")
+        self.assertIn("requirements.txt could not be resolved again", push("v3"))
+        for label, expected in ("v1", 4), ("v2", 8), ("v3", 8):
+            self.assert_eventual_answer(with_uv, f"moving/versions/{label}", expected)
+        self.assertEqual(len(list(with_uv.data.glob("python/*/lib/*/site-packages/moving.py"))), 2)
+
+    def test_the_requirements_of_mlflow_come_before_the_lock_that_it_has_copied(self):
+        with contextlib.chdir(written(dict.fromkeys(["MLmodel", "uv.lock", "requirements.txt"], ""))):
+            self.assertEqual(declared.package_files(), ["requirements.txt"])
+            self.assertEqual(declared.package_files(as_released=True), ["uv.lock", "requirements.txt"])
+
+    def test_dependencies_that_are_not_read_are_named(self):
+        poetry = '[tool.poetry.dependencies]\npython = "^3.10"\n'
+        for files, expected in [
+            ({"pyproject.toml": poetry}, []),
+            ({"pyproject.toml": poetry + 'rules = "1"', "requirements.txt": ""}, []),
+            (
+                {"pyproject.toml": PROJECT + 'dynamic = ["dependencies"]'},
+                ["the `dynamic` dependencies of pyproject.toml"],
+            ),
+            ({"pyproject.toml": PROJECT + 'dependencies = ["rules"]', "poetry.lock": ""}, ["poetry.lock"]),
+            ({"pyproject.toml": "tool = 1", "setup.cfg": "[flake8]", "Pipfile": "[packages]"}, ["Pipfile"]),
+        ]:
+            with contextlib.chdir(written(files)):
+                self.assertEqual(unread.dependencies(), expected, files)
+        words = "Starling does not read `tool.poetry.dependencies` in pyproject.toml (rules)"
+        files = {"pyproject.toml": poetry + 'rules = "1"'}
+        pushed = node.attempt("model", "push", "poetry", written({"model.py": PLAIN, **files}))
+        self.assertIn(words, self.warnings_of(pushed))
+        self.assert_refused(with_uv, written({"model.py": WITH_RULES, **files}), words)
 
 
 if __name__ == "__main__":
