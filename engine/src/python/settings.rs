@@ -68,13 +68,14 @@ impl PythonSettings {
     }
 
     /// Adds those settings of a version that also apply outside a node, such as in jobs.
-    pub fn for_version(self, version: &Version) -> Self {
+    pub fn for_version(self, version: &Version, forbids_fallback: bool) -> Self {
         let (max_memory_bytes, declared_rows) =
             (version.settings.max_memory_bytes, declared_rows(&version.settings));
         Self {
             max_memory_bytes,
             declared_rows,
             packages: version.packages.as_deref().map(str::to_owned),
+            forbids_fallback,
             ..self
         }
     }

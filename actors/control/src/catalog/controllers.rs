@@ -57,7 +57,7 @@ impl ResourceControllers {
         let automations = Arc::new(AutomationController::new(cluster, deploy));
         let (consensus, looking) = (cluster.consensus.clone(), Arc::clone(&automations));
         tasks.supervise("automations", move || controller::run(consensus.clone(), Arc::clone(&looking)));
-        let runner = JobRunner::new(cluster, reports, jobs);
+        let runner = JobRunner::new(cluster, inference, jobs);
         tasks.supervise("work for jobs", move || Arc::clone(&runner).run());
         let notifier = Notifier::new(cluster, Arc::clone(reports), Arc::clone(&dispatcher), registry)?;
         tasks.supervise("notifications", move || notifier.clone().run());

@@ -19,7 +19,9 @@ use starling_proto::peer::node_report::work::Progress;
 use starling_raft::artefacts::ArtefactStore;
 use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::{AppliedState, Consensus, ProposeError};
-use starling_serving::node_reports::NodeReports;
+use starling_serving::Inference;
+use starling_serving::placement::readiness_view::ReadinessView;
+use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::assignment::{Assignment, AssignmentCache, AssignmentId};
@@ -45,6 +47,7 @@ pub(crate) struct JobRunner {
     consensus: Consensus,
     artefacts: ArtefactStore,
     config: JobsConfig,
+    readiness: watch::Receiver<Arc<ReadinessView>>,
     /// Folder for the predictions that go into the inference log.
     batches: PathBuf,
     /// Has a key for each current assignment, so that an actor cannot report on work that it has lost.
@@ -61,13 +64,15 @@ impl Drop for KillOnDrop {
 }
 
 impl JobRunner {
-    pub(crate) fn new(cluster: &ClusterNode, reports: &NodeReports, mut config: JobsConfig) -> Arc<Self> {
+    pub(crate) fn new(cluster: &ClusterNode, inference: &Inference, mut config: JobsConfig) -> Arc<Self> {
         let (consensus, artefacts) = (cluster.consensus.clone(), cluster.artefacts.clone());
         config.places.extend(config.databases.keys().map(|name| format!("db://{name}")));
         let batches = batch_logs::folder(cluster.data_dir());
-        let runner = Arc::new(Self { consensus, artefacts, config, batches, progress: Mutex::default() });
+        let readiness = inference.watch_readiness();
+        let runner =
+            Arc::new(Self { consensus, artefacts, config, readiness, batches, progress: Mutex::default() });
         let reported = Arc::clone(&runner);
-        reports.add_section(move |report| {
+        inference.reports().add_section(move |report| {
             let progress = reported.progress.lock().values().flatten().cloned().collect();
             report.work = Some(Work { places: reported.config.places.clone(), progress });
         });
@@ -124,10 +129,10 @@ impl JobRunner {
             }
         };
         let settings = version.as_ref().map(|version| version.settings).unwrap_or_default();
-        let python = config
-            .python
-            .clone()
-            .map(|python| version.iter().fold(python, |python, it| python.for_version(it)));
+        let python = config.python.clone().zip(version.as_ref()).map(|(python, version)| {
+            let state = self.consensus.applied().state;
+            python.for_version(version, self.readiness.borrow().serves_as_declared(&state, version.digest))
+        });
         let mut spec = serde_json::from_str::<Value>(&resource.document).unwrap_or_default()["spec"].take();
         let at = run.run.at.parse::<Timestamp>().unwrap_or_default().to_zoned(job.zone());
         let from: Vec<String> =

@@ -261,10 +261,7 @@ fn is_stranded(input: &PlacementInput<'_>, placed: &[NodeId], id: VersionId) -> 
 
 /// Whether a peer serves the version in the environment that its files describe.
 fn has_sound_peer(input: &PlacementInput<'_>, id: VersionId) -> bool {
-    let peers = input.view.holders(id).iter().filter(|holder| holder.node_id != input.this_node);
-    peers
-        .filter_map(|peer| input.view.node(peer.node_id))
-        .any(|peer| !peer.installs_nothing && !peer.has_fallen_back(id))
+    input.view.sound_holders(id).any(|node| node != input.this_node)
 }
 
 fn urgency(input: &PlacementInput<'_>, version: &Version, id: VersionId) -> Urgency {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use starling_domain::changes::differences;
-use starling_domain::{NodeId, Phase};
+use starling_domain::{ArtefactDigest, NodeId, Phase, State};
 use starling_engine::named_classes::NamedClasses;
 use tokio_util::sync::CancellationToken;
 
@@ -187,6 +187,25 @@ impl ReadinessView {
             true => self.holders.remove(&version),
             false => self.holders.insert(version, holders.into()),
         };
+    }
+
+    /// The nodes that serve a version in the environment that its files describe.
+    pub(super) fn sound_holders(&self, id: VersionId) -> impl Iterator<Item = NodeId> {
+        let is_sound = move |node: &NodeId| {
+            self.node(*node).is_some_and(|node| !node.installs_nothing && !node.has_fallen_back(id))
+        };
+        self.holders(id).iter().map(|holder| holder.node_id).filter(is_sound)
+    }
+
+    /// Whether some node serves these files in the environment that they describe. A worker process must then not
+    /// fall back to another one.
+    pub fn serves_as_declared(&self, state: &State, digest: ArtefactDigest) -> bool {
+        state.models.iter().any(|model| {
+            let mut same = model.versions.values().filter(|version| version.digest == digest);
+            same.any(|it| {
+                self.sound_holders(VersionId { model_id: model.id, ordinal: it.ordinal }).next().is_some()
+            })
+        })
     }
 
     /// Versions that any node describes differently than in an older view.

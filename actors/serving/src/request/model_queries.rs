@@ -14,6 +14,7 @@ use starling_proto::inference::{
     RepositoryIndexResponse,
 };
 use starling_proto::peer::RecentFieldsResponse;
+use tokio::sync::watch;
 
 use super::model_config::{config, index_entry, metadata, statistics_of_none};
 use super::serve::Inference;
@@ -247,6 +248,11 @@ impl Inference {
     /// The versions that each node has, as far as this node knows.
     pub fn readiness_view(&self) -> Arc<ReadinessView> {
         self.inner.board.view()
+    }
+
+    /// Follows [`Self::readiness_view`], without keeping the inference alive.
+    pub fn watch_readiness(&self) -> watch::Receiver<Arc<ReadinessView>> {
+        self.inner.board.watch_view()
     }
 
     /// Says why a loaded version is not batched and how to change that.

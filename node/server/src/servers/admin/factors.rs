@@ -200,7 +200,12 @@ pub(super) async fn local_model(node: &Node, version: &Version) -> Result<PathBu
 /// The settings with which a worker process runs a Python version; `None` if this node runs no Python models.
 pub(super) fn python_on_cpu(node: &Node, version: &Version) -> Option<PythonSettings> {
     let python = node.onnx.python().cloned()?;
-    Some(PythonSettings { devices: vec![Device::Cpu], ..python.for_version(version) })
+    let running = node.running().ok()?;
+    let is_sound = running
+        .inference
+        .readiness_view()
+        .serves_as_declared(&running.consensus.applied().state, version.digest);
+    Some(PythonSettings { devices: vec![Device::Cpu], ..python.for_version(version, is_sound) })
 }
 
 async fn explained(
