@@ -1,5 +1,5 @@
 //! The kernel for few rows and for deep trees. It walks several trees or rows in step, with no branch that depends
-//! on the data.
+//! on the data. Few rows share lanes across trees, and many rows pass through one tree at a time.
 
 use std::ops::Range;
 
@@ -13,6 +13,12 @@ use crate::heap::bytes_of;
 const LANES: usize = 8;
 /// From this level on, a walk ends as soon as all lanes have reached a leaf.
 const SHALLOW_LEVELS: u32 = 8;
+/// From this many rows on, the rows of one tree are enough to overlap the memory accesses.
+const MANY_ROWS: usize = 64;
+/// Rows that go down one tree in step.
+const GROUP_ROWS: usize = 16;
+/// The rows would visit only a small part of a larger tree, so it is not read ahead.
+const PREFETCHED_NODES_PER_ROW: usize = 16;
 /// Most rows that pass through one tree before the next tree is loaded. All nodes go through the cache for each such
 /// block of rows.
 const ROWS_MAX: usize = 1_024;
@@ -94,7 +100,7 @@ impl<F: Float> WalkKernel<F> {
         (KEY_BYTES_MAX / (2 * size_of::<F::Key>() * sources.len().max(1))).clamp(rows_min, ROWS_MAX)
     }
 
-    /// Adds the leaves of some rows to `sums`, which has all rows of one sum after another.
+    /// Adds the leaves of at most [`ROWS_MAX`] rows to `sums`, which has all rows of one sum after another.
     pub(super) fn add(
         &self,
         sources: &[KeySource],
@@ -105,7 +111,57 @@ impl<F: Float> WalkKernel<F> {
     ) {
         let keys = row_keys::<F>(sources, columns, rows.clone());
         let (width, rows) = (2 * sources.len(), rows.len());
-        // The pairs of a tree and a row are taken in order, so that each row adds its leaves in the order of the trees.
+        let add_leaf = |tree: usize, row: usize, node: u32| {
+            let leaf = self.leaf_numbers[node as usize] as usize;
+            for (sum, start) in &leaves.tables[tree] {
+                let sum = &mut sums[sum * rows + row];
+                *sum = *sum + leaves.values[start + leaf];
+            }
+        };
+        match (rows >= MANY_ROWS, self.sets.is_empty()) {
+            (true, true) => self.by_tree::<false>(leaves, &keys, width, rows, add_leaf),
+            (true, false) => self.by_tree::<true>(leaves, &keys, width, rows, add_leaf),
+            (false, true) => self.in_lanes::<false>(&keys, width, rows, add_leaf),
+            (false, false) => self.in_lanes::<true>(&keys, width, rows, add_leaf),
+        }
+    }
+
+    /// Passes all rows through one tree before the next, in groups.
+    fn by_tree<const HAS_SETS: bool>(
+        &self,
+        leaves: &Leaves<F>,
+        keys: &[F::Key],
+        width: usize,
+        rows: usize,
+        mut add_leaf: impl FnMut(usize, usize, u32),
+    ) {
+        let mut reached = [[0; GROUP_ROWS]; ROWS_MAX / GROUP_ROWS];
+        for (tree, (root, depth)) in self.roots.iter().enumerate() {
+            let end = self.roots.get(tree + 1).map_or(self.nodes.len(), |(next, _)| *next as usize);
+            let nodes = *root as usize..end;
+            if nodes.len() <= rows * PREFETCHED_NODES_PER_ROW {
+                prefetch(&self.nodes[nodes.clone()], |node| node.left.into());
+                prefetch(&self.leaf_numbers[nodes.clone()], u64::from);
+                for (_, start) in &leaves.tables[tree] {
+                    prefetch(&leaves.values[*start..][..nodes.len().div_ceil(2)], |value| value.into().to_bits());
+                }
+            }
+            for (first, reached) in (0..rows).step_by(GROUP_ROWS).zip(&mut reached) {
+                let first_keys = std::array::from_fn(|lane| (first + lane).min(rows - 1) * width);
+                *reached = self.descend::<HAS_SETS, GROUP_ROWS>([*root; GROUP_ROWS], &first_keys, keys, *depth);
+            }
+            reached.as_flattened()[..rows].iter().enumerate().for_each(|(row, node)| add_leaf(tree, row, *node));
+        }
+    }
+
+    /// Takes the pairs of a tree and a row in order, so that each row adds its leaves in the order of the trees.
+    fn in_lanes<const HAS_SETS: bool>(
+        &self,
+        keys: &[F::Key],
+        width: usize,
+        rows: usize,
+        mut add_leaf: impl FnMut(usize, usize, u32),
+    ) {
         let (mut tree, mut row) = (0, 0);
         while tree < self.roots.len() {
             let (mut at, mut first_keys, mut pairs) = ([0; LANES], [0; LANES], [(0, 0); LANES]);
@@ -116,28 +172,19 @@ impl<F: Float> WalkKernel<F> {
                 (used, depth) = (used + 1, levels.max(depth));
                 (tree, row) = if row + 1 == rows { (tree + 1, 0) } else { (tree, row + 1) };
             }
-            let at = match self.sets.is_empty() {
-                true => self.descend::<false>(at, &first_keys, &keys, depth),
-                false => self.descend::<true>(at, &first_keys, &keys, depth),
-            };
-            for (node, (tree, row)) in at.into_iter().zip(pairs).take(used) {
-                let leaf = self.leaf_numbers[node as usize] as usize;
-                for (sum, start) in &leaves.tables[tree] {
-                    let sum = &mut sums[sum * rows + row];
-                    *sum = *sum + leaves.values[start + leaf];
-                }
-            }
+            let at = self.descend::<HAS_SETS, LANES>(at, &first_keys, keys, depth);
+            at.into_iter().zip(pairs).take(used).for_each(|(node, (tree, row))| add_leaf(tree, row, node));
         }
     }
 
     #[inline(always)]
-    fn descend<const HAS_SETS: bool>(
+    fn descend<const HAS_SETS: bool, const PATHS: usize>(
         &self,
-        mut at: [u32; LANES],
-        first_keys: &[usize; LANES],
+        mut at: [u32; PATHS],
+        first_keys: &[usize; PATHS],
         keys: &[F::Key],
         depth: u32,
-    ) -> [u32; LANES] {
+    ) -> [u32; PATHS] {
         for level in 0..depth {
             let mut moved = 0;
             for (at, first_key) in at.iter_mut().zip(first_keys) {
@@ -158,6 +205,13 @@ impl<F: Float> WalkKernel<F> {
         }
         at
     }
+}
+
+/// Reads one element of each cache line. Memory delivers lines in order much faster than at random.
+#[inline(always)]
+fn prefetch<T: Copy>(elements: &[T], bits: impl Fn(T) -> u64) {
+    let of_each_line = elements.iter().step_by((64 / size_of::<T>()).max(1));
+    std::hint::black_box(of_each_line.fold(0, |all, element| all ^ bits(*element)));
 }
 
 /// Returns the place of each set, and the bits of all. The first bit belongs to no set.
