@@ -79,6 +79,11 @@ impl<'s> JsonColumn<'s> {
 
     /// Adds the value of the next row.
     pub fn push_row(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
+        // Most rows have a single value, as those before them had, and pass all checks of the shape.
+        if self.element_depth == Some(0) && self.lengths.is_empty() && value.kind() != JsonKind::List {
+            self.rows += 1;
+            return self.push_element(value);
+        }
         let is_first = self.element_depth.is_none();
         self.push_next(value)?;
         // Later rows must have the shape of the first one.

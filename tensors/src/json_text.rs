@@ -76,9 +76,10 @@ impl<'a> Json<'a> {
     }
 
     /// `None` if the value is no string, or has half of a surrogate pair.
+    #[inline]
     pub fn as_str(self) -> Option<Cow<'a, str>> {
         let inner = self.0.strip_prefix('"')?.strip_suffix('"')?;
-        match inner.contains('\\') {
+        match inner.bytes().any(|byte| byte == b'\\') {
             false => Some(Cow::Borrowed(inner)),
             true => serde_json::from_str(self.0).ok().map(Cow::Owned),
         }
@@ -108,7 +109,7 @@ pub struct JsonValues<'a>(&'a str);
 impl<'a> Iterator for JsonValues<'a> {
     type Item = Json<'a>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Json<'a>> {
         let start = self.0.bytes().position(|byte| !is_separator(byte))?;
         let rest = self.0.get(start..)?;
@@ -116,7 +117,7 @@ impl<'a> Iterator for JsonValues<'a> {
             b']' | b'}' => return None,
             b'"' => python_json::string_bytes(rest.as_bytes()),
             b'[' | b'{' => container_bytes(rest.as_bytes()),
-            _ => rest.bytes().position(|byte| is_separator(byte) || matches!(byte, b']' | b'}'))?,
+            _ => rest.bytes().position(|byte| ENDS_A_NUMBER[usize::from(byte)])?,
         };
         let (value, rest) = rest.split_at_checked(length)?;
         self.0 = rest;
@@ -124,8 +125,18 @@ impl<'a> Iterator for JsonValues<'a> {
     }
 }
 
+/// For each byte, whether a number or a word such as `null` ends before it.
+static ENDS_A_NUMBER: [bool; 256] = {
+    let (mut ends, mut byte) = ([false; 256], 0);
+    while byte < 256 {
+        ends[byte] = is_separator(byte as u8) || matches!(byte as u8, b']' | b'}');
+        byte += 1;
+    }
+    ends
+};
+
 #[inline]
-fn is_separator(byte: u8) -> bool {
+const fn is_separator(byte: u8) -> bool {
     matches!(byte, b',' | b':' | b' ' | b'\n' | b'\r' | b'\t')
 }
 

@@ -90,6 +90,7 @@ fn with_marks(json: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Length of the string at the beginning of a text, with both quotes.
+#[inline]
 pub fn string_bytes(json: &[u8]) -> usize {
     let mut at = 1;
     while let Some(byte) = json.get(at) {

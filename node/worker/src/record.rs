@@ -247,7 +247,7 @@ fn value(tensor: Tensor) -> Option<RecordedValue> {
     let shape = shape.into_iter().map(|length| length as usize).collect();
     Some(RecordedValue {
         name,
-        element: Element::from_name(datatype.trim_end_matches("[]"))?,
+        element: Element::from_name(datatype.strip_suffix("[]").unwrap_or(&datatype))?,
         depth: depth as usize,
         shape,
         raw,

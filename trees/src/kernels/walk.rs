@@ -143,14 +143,20 @@ impl<F: Float> WalkKernel<F> {
                 prefetch(&self.nodes[nodes.clone()], |node| node.left.into());
                 prefetch(&self.leaf_numbers[nodes.clone()], u64::from);
                 for (_, start) in &leaves.tables[tree] {
-                    prefetch(&leaves.values[*start..][..nodes.len().div_ceil(2)], |value| value.into().to_bits());
+                    prefetch(&leaves.values[*start..][..nodes.len().div_ceil(2)], |value| {
+                        value.into().to_bits()
+                    });
                 }
             }
             for (first, reached) in (0..rows).step_by(GROUP_ROWS).zip(&mut reached) {
                 let first_keys = std::array::from_fn(|lane| (first + lane).min(rows - 1) * width);
-                *reached = self.descend::<HAS_SETS, GROUP_ROWS>([*root; GROUP_ROWS], &first_keys, keys, *depth);
+                *reached =
+                    self.descend::<HAS_SETS, GROUP_ROWS>([*root; GROUP_ROWS], &first_keys, keys, *depth);
             }
-            reached.as_flattened()[..rows].iter().enumerate().for_each(|(row, node)| add_leaf(tree, row, *node));
+            reached.as_flattened()[..rows]
+                .iter()
+                .enumerate()
+                .for_each(|(row, node)| add_leaf(tree, row, *node));
         }
     }
 

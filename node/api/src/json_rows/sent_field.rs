@@ -32,6 +32,7 @@ pub(super) struct SentField<'s, 'j> {
 }
 
 impl<'s, 'j> SentField<'s, 'j> {
+    #[inline]
     pub(super) fn push(
         &mut self,
         value: Json<'j>,

@@ -231,9 +231,12 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     fn add_value(&mut self, index: usize, value: Json<'j>) -> Result<(), String> {
-        let (row, name) = (self.rows + 1, self.name_at(index));
-        self.fill_gaps(index)?;
+        let row = self.rows + 1;
+        if self.field_at(index).rows < self.rows {
+            self.fill_gaps(index)?;
+        }
         let field = self.field_at(index);
+        let name = field.name;
         if field.rows >= row {
             return Err(located(Some(row), name, "is in the row twice"));
         }
@@ -366,34 +369,37 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     fn name_at(&self, index: usize) -> &'s str {
-        match self.schema.fields.get(index) {
-            Some(field) => &field.name,
-            None => &self.schema.matrices[index - self.schema.fields.len()].input.name,
-        }
+        name_in(self.schema, index)
     }
 
+    #[inline(always)]
     fn field_at(&mut self, index: usize) -> &mut SentField<'s, 'j> {
-        let is_lenient = self.dialect == Dialect::CommandLine;
-        let (schema, name, width) = (self.schema, self.name_at(index), &mut self.width);
+        let (schema, dialect, width) = (self.schema, self.dialect, &mut self.width);
         self.fields[index].get_or_insert_with(|| {
             *width += 1;
-            let described = schema.fields.get(index);
-            let column = match described {
-                Some(field) => {
-                    field.data_type.map(|data_type| JsonColumn::new(data_type, &field.shape, is_lenient))
-                }
-                None => {
-                    let of_main = schema.main.matrix.as_ref().filter(|matrix| matrix.name == name);
-                    let matrix = of_main.unwrap_or(&schema.matrices[index - schema.fields.len()].input);
-                    // If versions differ in their columns, the one that answers checks the width.
-                    let is_alone = of_main.is_some()
-                        || schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
-                    let shape: &[i64] = if is_alone { &matrix.shape } else { &[-1, -1] };
-                    Some(JsonColumn::new(matrix.data_type, shape, is_lenient))
-                }
-            };
-            SentField { name, described, column, values: Vec::new(), rows: 0, shape: None, unread: None }
+            Self::new_field(schema, dialect, index)
         })
+    }
+
+    #[inline(never)]
+    fn new_field(schema: &'s RequestSchema, dialect: Dialect, index: usize) -> SentField<'s, 'j> {
+        let (name, is_lenient) = (name_in(schema, index), dialect == Dialect::CommandLine);
+        let described = schema.fields.get(index);
+        let column = match described {
+            Some(field) => {
+                field.data_type.map(|data_type| JsonColumn::new(data_type, &field.shape, is_lenient))
+            }
+            None => {
+                let of_main = schema.main.matrix.as_ref().filter(|matrix| matrix.name == name);
+                let matrix = of_main.unwrap_or(&schema.matrices[index - schema.fields.len()].input);
+                // If versions differ in their columns, the one that answers checks the width.
+                let is_alone = of_main.is_some()
+                    || schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
+                let shape: &[i64] = if is_alone { &matrix.shape } else { &[-1, -1] };
+                Some(JsonColumn::new(matrix.data_type, shape, is_lenient))
+            }
+        };
+        SentField { name, described, column, values: Vec::new(), rows: 0, shape: None, unread: None }
     }
 
     fn index_of(&self, name: &str, row: Option<usize>) -> Result<usize, String> {
@@ -461,4 +467,12 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
 fn only(mut indexes: impl Iterator<Item = usize>) -> Option<usize> {
     indexes.next().filter(|_| indexes.next().is_none())
+}
+
+/// The name of a field, or of a matrix after the fields.
+fn name_in(schema: &RequestSchema, index: usize) -> &str {
+    match schema.fields.get(index) {
+        Some(field) => &field.name,
+        None => &schema.matrices[index - schema.fields.len()].input.name,
+    }
 }
