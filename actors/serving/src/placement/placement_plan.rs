@@ -236,8 +236,8 @@ fn plan_wanted(
         let skips_turn = phase == Some(&LocalPhase::Queued) || urgency == Urgency::Requested;
         if skips_turn || is_our_turn(input, local, &placed, id) {
             let key = VersionKey { model: model.name.clone(), ordinal };
-            let is_heard = |node: &NodeId| *node == input.this_node || input.view.node(*node).is_some();
-            let may_fall_back = input.nodes.candidates.iter().all(is_heard) && !has_sound_peer(input, id);
+            // A silent peer may hold the version.
+            let may_fall_back = input.nodes.silent.is_empty() && !has_sound_peer(input, id);
             plan.load.push(LoadOrder { id, key, version: Arc::clone(version), urgency, turn, may_fall_back });
         } else {
             plan.waits_for_turn = true;

@@ -111,7 +111,9 @@ fn a_node_falls_back_to_other_packages_only_while_no_peer_may_serve_the_declared
     let mut input = Scene::of_nodes(2);
     let (id, this, peer) = (input.push(), input.nodes[0], input.nodes[1]);
     let may_fall_back = |input: &Scene| input.plan_of(this).load[0].may_fall_back;
-    assert!(!may_fall_back(&input), "the peer is unheard");
+    input.silent.insert(peer);
+    assert!(!may_fall_back(&input));
+    input.silent.clear();
     input.peer_failed(peer, id);
     assert!(may_fall_back(&input));
     input.peer_has(peer, id);
