@@ -49,6 +49,8 @@ def main():
         versions.stop_heeding()
         probabilities.check(runs)
         plan = plan_of(runs, order)
+        if runs.loaded.is_stateless:
+            skip_argument_checks()
         # The loaded objects stay, so the collector need not look at them after every few runs. This goes before the
         # description, because the node then times the first runs.
         gc.collect()
@@ -62,6 +64,14 @@ def main():
     while (run := wire.next_run()) is not None:
         wire.send(*runs.answer(run))
     return 0
+
+
+def skip_argument_checks():
+    """scikit-learn checks the arguments of its own inner calls, which is a tenth of a small prediction. Only the user's
+    code could pass wrong ones. The checks of the data stay."""
+    sklearn = sys.modules.get("sklearn")
+    if sklearn and "skip_parameter_validation" in sklearn.get_config():
+        sklearn.set_config(skip_parameter_validation=True)
 
 
 def take_over_input():

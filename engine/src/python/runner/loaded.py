@@ -124,6 +124,11 @@ class Loaded:
     # Outputs that are computed only on request, by their names. Each function takes rows like `predict`.
     scores: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
 
+    @property
+    def is_stateless(self) -> bool:
+        """Whether it consists of libraries' classes that are known to keep nothing between rows and calls."""
+        return self.doubt is None and not self.is_declared
+
 
 def class_names(model: Any) -> list[Any]:
     """The classes of a classifier with one target, as JSON values; empty for any other model."""

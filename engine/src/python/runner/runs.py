@@ -136,7 +136,7 @@ class Runs:
         facts["packages"] = versions.in_use()
         facts["environment"] = versions.environment
         facts["has_own_threads"] = self.loaded.has_own_threads
-        facts["is_stateless"] = self.loaded.doubt is None and not self.loaded.is_declared
+        facts["is_stateless"] = self.loaded.is_stateless
         facts["plan"] = plan
         self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **facts}).encode())
         self.wire.send(ANSWER, self.place(self.inputs, self.sample))
