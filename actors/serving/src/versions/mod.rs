@@ -12,6 +12,7 @@ pub(super) mod instance;
 pub(super) mod instance_failures;
 pub(super) mod instance_thread;
 pub mod local_versions;
+mod opening;
 pub mod request_timer;
 pub(super) mod served_version;
 pub(super) mod supervisor;

@@ -1,0 +1,180 @@
+//! Opens the first sessions of a version, measures them, and chooses its mode and its batch size.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_domain::models::InstanceMode;
+use starling_engine::bundle::{ModelFiles, ModelKind};
+use starling_engine::devices::Device;
+use starling_engine::named_classes::NamedClasses;
+use starling_engine::runtime::panic_text;
+use starling_engine::session::ModelSession;
+use starling_engine::session_options::SessionOptions;
+use starling_engine::tensor::check::CheckedRequest;
+use starling_engine::{category_rows, declared_batching};
+
+use super::crashes::CrashSuspect;
+use super::served_version::{Unbatched, VersionPlan};
+use super::warm_up::{warm_up, warm_up_another};
+use crate::scheduling::local::{Lanes, Mode, ModeInput, choose};
+use crate::scheduling::run_cost::RunCost;
+
+/// A version whose first sessions are open.
+pub(super) struct Opened {
+    pub plan: VersionPlan,
+    pub session: ModelSession,
+    pub device: Device,
+    pub max_batch: usize,
+    pub run_cost: Option<RunCost>,
+    pub lanes: Option<Lanes>,
+    pub one_row: Option<Duration>,
+    /// A row with categories that the model knows, for a version without a sample.
+    pub example: Option<Arc<CheckedRequest>>,
+}
+
+/// If the file cannot be read, opening it says why.
+pub(super) async fn kind_of(runtime: starling_engine::OnnxRuntime, file: PathBuf) -> ModelKind {
+    let kind = tokio::task::spawn_blocking(move || runtime.kind_of(&file).ok()).await;
+    kind.ok().flatten().unwrap_or(ModelKind::Onnx)
+}
+
+/// Uses the first device on which the version loads. If there is none, the error is that of the first.
+pub(super) fn open_on_any(plan: &VersionPlan, devices: &[Device]) -> Result<Opened, String> {
+    let mut first_error = None;
+    for device in devices {
+        match open_and_warm(plan.clone(), *device) {
+            Ok(opened) => return Ok(opened),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_default())
+}
+
+fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String> {
+    plan.check_settings()?;
+    let _at_work = CrashSuspect::of(&plan.key).is_working();
+    let opened = catch_unwind(AssertUnwindSafe(|| {
+        let options = plan.session_options(device);
+        let mut session = plan.open(&options)?;
+        check_names(&plan, &session)?;
+        if device.is_gpu() {
+            // The first run on a GPU chooses its kernels, which would take all the time for measuring.
+            warm_up_another(&mut session, 1, plan.max_run_time());
+        }
+        let (times, output) = warm_up(&mut session, plan.batching(), plan.max_run_time());
+        match session.loss() {
+            Some(reason) => Err(reason),
+            None => Ok((session, times, output)),
+        }
+    }));
+    let (session, times, output) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
+    plan.runtime = plan.runtime.like(&session);
+    if session.is_compiled() {
+        plan.kind = ModelKind::Trees;
+    }
+    let device = if session.is_compiled() { Device::Cpu } else { device };
+    plan.input_rules = session.input_rules_with_categories(&plan.file);
+    plan.mlflow_form = session.mlflow_form().map(str::to_owned);
+    plan.named_classes = NamedClasses::of(session.declared(), output.as_ref(), &plan.file);
+    plan.engine_note = session.engine_note().map(str::to_owned);
+    plan.packages = session.packages().map(str::to_owned);
+    plan.warnings = session.warnings().to_vec();
+    let on_a_core = local_session(&plan, &session, device);
+    let (best, short) = (times.best(), times.best_short());
+    let notice =
+        declared_batching::notice(session.may_mix_rows(), &plan.settings).filter(|_| plan.batching());
+    if let Some(notice) = &notice {
+        tracing::warn!(model = %plan.key.model, version = %plan.key.ordinal, "{notice}");
+    }
+    plan.unbatched = notice.map(|notice| Unbatched { notice, measured_rows: best.rows });
+    let local_rows = max_batch(&plan, short.unwrap_or(best).rows);
+    let file_bytes = || ModelFiles::at(&plan.file).and_then(|files| files.size_bytes()).unwrap_or(u64::MAX);
+    let facts = ModeInput {
+        one_row: times.one_row(),
+        full_batch: times.of(local_rows).filter(|_| short.is_some()),
+        model_bytes: session.native_bytes().unwrap_or_else(file_bytes),
+        shared: on_a_core.is_some(),
+        // A core would only wait for the process of a Python model.
+        cores: if plan.kind == ModelKind::Python { 0 } else { plan.cores },
+        on_gpu: device.is_gpu(),
+    };
+    let mode = choose(&plan.settings, facts);
+    (plan.process_bytes, plan.native_bytes) = (session.process_bytes().unwrap_or(0), session.native_bytes());
+    if on_a_core.is_none() && (!device.is_gpu() || plan.kind == ModelKind::Python) {
+        plan.copies = plan.instances_in_all() + if matches!(mode, Mode::Local) { plan.cores } else { 0 };
+    }
+    let (max_batch, lanes) = match mode {
+        Mode::Local => (local_rows, Some(open_lanes(&plan, on_a_core, local_rows)?)),
+        Mode::Dedicated => (max_batch(&plan, best.rows.min(session.rows_max().unwrap_or(usize::MAX))), None),
+    };
+    let may_grow = plan.batching()
+        && plan.settings.max_batch == 0
+        && mode == Mode::Dedicated
+        && !device.is_gpu()
+        && session.shared_bytes_max().is_none();
+    let measured = times.one_row().zip(times.largest()).filter(|_| may_grow);
+    let run_cost =
+        measured.map(|(one_row, largest)| RunCost::new(max_batch, one_row, largest, plan.max_run_time()));
+    plan.may_add_instances =
+        session.is_stateless_process() && plan.settings.instances == 0 && !device.is_gpu();
+    let is_onnx = plan.kind == ModelKind::Onnx;
+    let example = is_onnx.then(|| category_rows::example(&plan.file, session.declared())).flatten();
+    Ok(Opened { plan, session, device, max_batch, run_cost, lanes, one_row: times.one_row(), example })
+}
+
+/// Most rows that run together. The settings decide or, if they say nothing, the measurement.
+fn max_batch(plan: &VersionPlan, measured_rows: usize) -> usize {
+    match plan.settings.max_batch {
+        _ if !plan.batching() => 1,
+        0 => measured_rows,
+        wanted => wanted as usize,
+    }
+}
+
+/// Returns a handle to the session that the cores can share, so that they need no sessions of their own. This
+/// works only for a session with one thread on the CPU, because a core offers nothing else.
+fn local_session(plan: &VersionPlan, session: &ModelSession, device: Device) -> Option<ModelSession> {
+    let options = SessionOptions { max_memory_bytes: None, ..plan.session_options(device) };
+    (options == SessionOptions::INSPECTION).then(|| session.another()).flatten()
+}
+
+fn open_lanes(plan: &VersionPlan, shared: Option<ModelSession>, max_batch: usize) -> Result<Lanes, String> {
+    let one_more = |_| match shared.as_ref().and_then(ModelSession::another) {
+        Some(session) => Ok(session),
+        None => open_for_lane(plan, max_batch),
+    };
+    // The copier gets a session if this costs no memory.
+    let for_copies = usize::from(shared.is_some());
+    let sessions = (0..plan.cores + for_copies).map(one_more).collect::<Result<_, _>>()?;
+    let may_be_slow = plan.settings.mode == InstanceMode::Local;
+    Lanes::new(&plan.queue_rules(1, max_batch), sessions, plan.cores, may_be_slow)
+        .map_err(|error| error.to_string())
+}
+
+pub(super) fn open_for_lane(plan: &VersionPlan, max_batch: usize) -> Result<ModelSession, String> {
+    let _at_work = CrashSuspect::of(&plan.key).is_working();
+    let opened = catch_unwind(AssertUnwindSafe(|| {
+        let mut session = plan.open(&SessionOptions::INSPECTION)?;
+        warm_up_another(&mut session, max_batch, plan.max_run_time());
+        Ok(session)
+    }));
+    opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))
+}
+
+/// Checks that the file is the one from which the signature was read.
+fn check_names(plan: &VersionPlan, session: &ModelSession) -> Result<(), String> {
+    let (declared, registered) = (session.declared(), plan.signature.native());
+    let inputs = declared.inputs.iter().map(|spec| (&spec.name, spec.data_type));
+    let same_inputs = inputs.eq(registered.inputs.iter().map(|spec| (&spec.name, spec.data_type)));
+    let same_outputs = declared.outputs.iter().map(|spec| &spec.name).eq(plan
+        .signature
+        .outputs
+        .iter()
+        .map(|spec| &spec.name));
+    if same_inputs && same_outputs {
+        return Ok(());
+    }
+    Err("the file has other inputs or outputs than its registered signature".to_owned())
+}
