@@ -61,7 +61,7 @@ pub enum QualityOutcome {
     Inconclusive,
 }
 
-/// What the numbers of a verdict do not show. New ones stand last.
+/// The reason for a verdict, if its numbers do not show it. New ones stand last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub enum VerdictReason {

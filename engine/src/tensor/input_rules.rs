@@ -33,7 +33,7 @@ pub struct InputRules {
     pub is_table: bool,
     /// Names of the request parameters that the model gets.
     pub parameters: Vec<String>,
-    /// Those of them that it declares as text.
+    /// The parameters that it declares as text.
     #[serde(default)]
     pub text_parameters: Vec<String>,
     /// Whether it also gets all others, apart from those for the server.

@@ -13,7 +13,7 @@ pub const COMPARED_SHARE_MIN: f64 = 0.9;
 /// With fewer labels of their own, a comparison rests on what is assumed for the other rows.
 pub const OWN_LABELS_MIN: u64 = 20;
 
-/// What became of the predictions and labels of a comparison.
+/// The counts of the predictions and labels of a comparison.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LabelAccount {
     /// Predictions with a label, assumed or not.

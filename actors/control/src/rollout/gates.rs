@@ -53,7 +53,7 @@ pub struct GateResult {
     pub rewards_are_rates: bool,
     /// Set for a gate on quality that has no verdict yet.
     pub quality: Option<QualityProgress>,
-    /// What the numbers of a verdict on quality do not show.
+    /// The reason for a verdict on quality, if its numbers do not show it.
     pub reason: Option<VerdictReason>,
 }
 

@@ -58,7 +58,7 @@ impl Work {
         queued.fold(self.memory.total().saturating_add(needed), u64::saturating_add) <= budget
     }
 
-    /// What this node expects a version to take.
+    /// The memory that this node expects a version to take.
     pub(super) fn footprint_of(&self, order: &LoadOrder) -> Footprint {
         footprint(&order.version, self.measured_bytes(&order.key.model, order.id))
     }
