@@ -20,7 +20,6 @@ from sum_model import sum_of
 import node
 
 FEATURE_COUNTS = (4, 40)
-TARGET = 1.5
 
 
 class Probe:
@@ -99,7 +98,7 @@ def report(count: int, probes: dict[str, Probe]) -> None:
     for baseline, meaning in (("sent", "a request that has the features"), ("cached", "a cache hit")):
         rounds = zip(probes["lookup"].medians, probes[baseline].medians, probes["HMGET"].medians, strict=True)
         ratio = median((lookup - without) / bare for lookup, without, bare in rounds)
-        print(f"  compared with {meaning}, a lookup adds {ratio:.2f} times a bare HMGET (target: at most {TARGET})")
+        print(f"  compared with {meaning}, a lookup adds {ratio:.2f} times a bare HMGET")
     if "before" in probes:
         pairs = zip(probes["sent"].medians, probes["before"].medians, strict=True)
         print(f"  without lookups, latency is {median(new / old for new, old in pairs):.2f} times that of --against")
