@@ -386,6 +386,7 @@ class Lists(Case):
         self.assertIn("listed==1.0", first.run("describe", "version", "listed", "v1"))
         self.assert_eventual_answer(first, "unlisted", 4)
         index.publish("listed", "2.0")
+        index.publish("listed", "1.0+cpu")
         index.down |= {"listed", "unlisted"}
         second = self.started(of_second, "--join", first.peer)
         for name, file in ("listed", "requirements.txt"), ("unlisted", "pyproject.toml"):

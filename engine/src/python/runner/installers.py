@@ -47,11 +47,23 @@ def install(place: str, python: Python | None, file: str | None, source: list[st
     if file == UV_LOCK:
         install_locked(place, source, failure)
     elif file:
-        constraints = ["--constraint", listing_of(listed)] if listed and not needs_hashes(file) else []
-        pip_install(place, ["--requirement", readable(file), *constraints, *source], failure)
+        install_listed(place, file, source, () if needs_hashes(file) else listed, failure)
     # The model's folder is deleted with this process, so a package that refers to it is replaced by a copy.
     if folders := package_lists.editable_sources(place):
         pip_install(place, ["--no-deps", "--force-reinstall", *folders, *source], failure)
+
+
+def install_listed(place: str, file: str, source: list[str], listed: Sequence[str], failure: str) -> None:
+    """`==1.0` also admits `1.0+cpu`. `===` does not, but compares spellings, so it is used only where it is needed."""
+
+    def install_with(lines: Sequence[str]) -> None:
+        constraints = ["--constraint", listing_of(lines)] if lines else []
+        pip_install(place, ["--requirement", readable(file), *constraints, *source], failure)
+
+    install_with(listed)
+    wanted, found = package_lists.parsed(listed), package_lists.installed(place)
+    if local := {name for name, version in wanted.items() if found.get(name, "").startswith(f"{version}+")}:
+        install_with([f"{name}{'===' if name in local else '=='}{version}" for name, version in wanted.items()])
 
 
 def resolve(place: str, file: str) -> dict[str, str]:
