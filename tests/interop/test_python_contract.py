@@ -256,6 +256,10 @@ class Failures(unittest.TestCase):
         self.assertTrue(all("Traceback" in page and "000-11-2222" in page for page in pages()))
         first.run("forget", "secret", "--where", "request_id = 'r1'")
         self.assertFalse(any("Traceback" in page or "000-11-2222" in page for page in pages()))
+        first.post("/v1/models/secret:predict", {"ssn": "000-11-3333"}, {"x-request-id": "of-header"})
+        self.assertIn("000-11-3333", pages()[0])
+        first.run("forget", "secret", "--where", "request_id = 'of-header'")
+        self.assertNotIn("000-11-3333", pages()[0])
 
     def test_a_canary_that_declines_more_is_held_and_the_stable_version_does_not_answer_for_it(self):
         self.assertEqual({predict("rule", {"age": 16})[0] for _ in range(100)}, {200})
