@@ -425,8 +425,9 @@ class Pushes(Case):
         index.publish("outer", "1.0", requires=["moving"])
         index.publish("moving", "1.0")
 
+        model = using("moving", **{"requirements.txt": "outer==1.0\n"})
+
         def push(label):
-            model = using("moving", **{"requirements.txt": "outer==1.0\n", "label.txt": label})
             return self.warnings_of(with_uv.attempt("model", "push", "moving", model, "--label", label))
 
         self.assertEqual(push("v1"), "")
