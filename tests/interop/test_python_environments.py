@@ -437,6 +437,9 @@ class Pushes(Case):
         self.assertIn("requirements.txt could not be resolved again", push("v3"))
         for label, expected in ("v1", 4), ("v2", 8), ("v3", 8):
             self.assert_eventual_answer(with_uv, f"moving/versions/{label}", expected)
+        rows = written({"rows.csv": "input\n4\n"}) / "rows.csv"
+        local = with_uv.attempt("run", model, "--version", "v1", "--from", rows, "--to", "-")
+        self.assertIn("--version is for a deployed model", local.stderr)
         self.assertEqual(len(list(with_uv.data.glob("python/*/lib/*/site-packages/moving.py"))), 2)
 
     def test_the_requirements_of_mlflow_come_before_the_lock_that_it_has_copied(self):

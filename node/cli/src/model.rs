@@ -191,7 +191,9 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
             true => format!(
                 "warning: {label} has the bytes and settings of {same}; if one is enough: `starling model delete {model} --version {label}`"
             ),
-            false => format!("{label} has the files of {same}, but other packages; `starling describe version {model} {label}` lists them"),
+            false => format!(
+                "{label} has the files of {same}, but other packages; `starling describe version {model} {label}` lists them"
+            ),
         });
     }
     wait_and_say(&mut client, args, &label).await

@@ -54,8 +54,7 @@ impl Inference {
     /// Descriptions and counts stay. Returns the number of quotations.
     pub fn remove_error_quotations(&self, model: &str, unwanted: Unwanted<'_>) -> usize {
         fn texts(error: &ErrorText) -> impl Iterator<Item = &str> {
-            [error.text.with_quotation(), error.text.traceback().unwrap_or_default()]
-                .into_iter()
+            [error.text.with_quotation(), error.text.traceback().unwrap_or_default()].into_iter()
         }
         self.inner.error_texts.remove_quotations(model, |error| match unwanted {
             Unwanted::Before(time) => error.newest_unix_micros < time,

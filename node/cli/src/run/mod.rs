@@ -340,6 +340,12 @@ async fn run_to_the_end(
     quarantine: Arc<Quarantine>,
     loaded: &OnceLock<Arc<LocalScorer>>,
 ) -> Result<(), CliError> {
+    if args.is_of_file() && !args.version.is_empty() {
+        return Err(CliError::Local(format!(
+            "--version is for a deployed model, but '{}' is a file or folder; leave it out, or run the command in another folder",
+            args.model
+        )));
+    }
     if args.is_of_lines() {
         return lines::answer_lines(answers(server, &args).await?).await;
     }
