@@ -70,8 +70,9 @@ impl ErrorTexts {
         self.note_at(starling_timing::unix_micros(), request, request_id, error);
     }
 
-    /// Logs an internal error that a caller gets.
-    pub(crate) fn log(&self, routed: &Routed, request_id: &str, error: &InferError) {
+    /// Logs an internal error that a caller gets. `id` is the protocol's field, which tells the messages of a gRPC stream
+    /// apart.
+    pub(crate) fn log(&self, routed: &Routed, request_id: &str, id: &str, error: &InferError) {
         let InferError::Internal(reason) = error else { return };
         let (mut paces, now) = (self.paces.lock(), Instant::now());
         if paces.len() > VERSIONS_MAX {
@@ -82,7 +83,8 @@ impl ErrorTexts {
         if pace.admits(now) {
             let (model, left_out) = (routed.version.key.model.as_str(), pace.left_out());
             drop(paces);
-            tracing::error!(model, reason, request_id, left_out, "prediction failed");
+            let id = Some(id).filter(|id| !id.is_empty());
+            tracing::error!(model, reason, request_id, id, left_out, "prediction failed");
         }
     }
 

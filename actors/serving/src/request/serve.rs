@@ -63,6 +63,8 @@ use crate::versions::request_timer::RequestTimer;
 use crate::versions::{crashes, health_monitor};
 use crate::{LoadedVersion, VersionHost, machine};
 
+/// A longer id of a failed request is cut in the log.
+const LOGGED_ID_BYTES_MAX: usize = 128;
 /// File in the data directory that lists the versions that have crashed the process.
 const CRASHES_FILE: &str = "crashes";
 /// File in the data directory with what this node counted and saw, for plots.
@@ -338,6 +340,7 @@ impl Inference {
         let captured = inner.capturing.begin(&request, context, &routed);
         let lacks_input = filled.as_ref().and_then(|filled| filled.candidate_error.as_ref());
         let lacks_input = lacks_input.filter(|_| stand_in.is_none());
+        let id: Box<str> = request.id[..request.id.floor_char_boundary(LOGGED_ID_BYTES_MAX)].into();
         let mut answer = inner.answer_or_retry(request, counted, context, tally, lacks_input).await;
         if let (Ok(answer), Some(stand_in)) = (&mut answer, &stand_in) {
             inner.metrics.retried_on_stable(&routed.version);
@@ -352,7 +355,7 @@ impl Inference {
         let for_caller = |error: InferError| {
             if has_own_values_only { error.into_quoting() } else { error.into_described() }
         };
-        let log = |error: &InferError| inner.error_texts.log(&routed, context.request_id, error);
+        let log = |error: &InferError| inner.error_texts.log(&routed, context.request_id, &id, error);
         let NodeResponse { mut response, by, account, retried_on } =
             answer.map_err(for_caller).inspect_err(log)?;
         routed.model.recent_fields.count(schema, &sent, is_directed, context.arrived);
