@@ -277,6 +277,36 @@ class Misbehaving(unittest.TestCase):
             connection.settimeout(20)
             self.assertTrue(connection.recv(4096).startswith(b"HTTP/1.1 408 "))
 
+    def answer_on(self, connection):
+        answer = http.client.HTTPResponse(connection)
+        answer.begin()
+        answer.read()
+        return answer
+
+    def test_a_request_that_is_refused_before_its_body_arrives_keeps_its_connection(self):
+        viewer = node.run("token", "create", "reader", "--role", "viewer").strip()
+        infer = "POST /v2/models/identity/infer HTTP/1.1"
+        heads = {403: f"{infer}\r\nAuthorization: Bearer {viewer}", 404: "POST /nowhere HTTP/1.1", 405: "PUT /v2 HTTP/1.1"}
+        large = bytes(8 * MIB)
+        bodies = {"Content-Length: 2": b"{}", f"Content-Length: {len(large)}": large, "Transfer-Encoding: chunked": b"2\r\n{}\r\n0\r\n\r\n"}
+        connection = self.open()
+        for status, head in heads.items():
+            for length, body in bodies.items():
+                connection.sendall(f"{head}\r\nHost: {node.rest}\r\n{length}\r\n\r\n".encode())
+                answer = self.answer_on(connection)
+                self.assertEqual((answer.status, answer.will_close), (status, False), length)
+                connection.sendall(body)
+        connection.sendall(b"GET /v2/health/live HTTP/1.1\r\nHost: test\r\n\r\n")
+        self.assertEqual(self.answer_on(connection).status, 200)
+
+    def test_a_refused_body_that_never_comes_ends_its_connection(self):
+        for header, is_announced in (("", False), ("Expect: 100-continue\r\n", True)):
+            connection = self.open()
+            connection.sendall(f"POST /nowhere HTTP/1.1\r\nHost: test\r\n{header}Content-Length: 2\r\n\r\n".encode())
+            answer = self.answer_on(connection)
+            self.assertEqual((answer.status, answer.will_close), (404, is_announced))
+            self.assertEqual(connection.recv(1), b"")
+
     def test_grpc_messages_that_stop_halfway_are_given_up_and_streams_that_rest_are_not(self):
         connection = h2.Connection(self.open("grpc"))
         message = self.request()

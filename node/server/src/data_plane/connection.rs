@@ -22,7 +22,7 @@ use super::client_stream;
 use super::header_tracker::HeaderTracker;
 use super::idle_reaper::ClientTimeouts;
 use crate::config::Settings;
-use crate::servers::{Peer, PortEntry, ResponseBudget, SentBody, UnsentResponses};
+use crate::servers::{Peer, PortEntry, RequestBody, ResponseBudget, SentBody, UnreadBody, UnsentResponses};
 use crate::telemetry::Metrics;
 
 /// Largest head of a request, with room for cookies and tokens.
@@ -163,9 +163,21 @@ impl ConnectionState {
         Self { port, peer, heads: HeaderTracker::default() }
     }
 
-    async fn answer(&self, request: Box<Request<Incoming>>) -> Response<SentBody> {
+    async fn answer(
+        self: &Arc<Self>,
+        request: Box<Request<RequestBody>>,
+        unread: Option<UnreadBody>,
+    ) -> Response<SentBody> {
         let _answering = self.heads.answering();
-        let answer = self.port.entry.answer(request, &self.peer).await;
+        let mut answer = self.port.entry.answer(request, &self.peer).await;
+        if let Some(discard) = unread.and_then(|unread| unread.discard_after(&mut answer)) {
+            let link = Arc::clone(self);
+            tokio::spawn(async move {
+                let discard = tokio::time::timeout(link.port.patience.slow_head, discard);
+                link.port.entry.stopping().run_until_cancelled(discard).await;
+                link.heads.note_request_end();
+            });
+        }
         answer.map(|body| SentBody::new(body, &self.peer.unsent))
     }
 }
@@ -217,10 +229,11 @@ pub(super) async fn serve_connection(
         let read = ReadRequest::begin();
         let link = Arc::clone(&served);
         // Request and future are boxed because several functions, and hyper, move them before they run.
+        let (request, unread) = RequestBody::wrap(request);
         let request = Box::new(request);
         Box::pin(async move {
             let _read = read;
-            Ok::<_, Infallible>(link.answer(request).await)
+            Ok::<_, Infallible>(link.answer(request, unread).await)
         })
     });
     let connection = link.port.builder.serve_connection(TokioIo::new(stream), service);

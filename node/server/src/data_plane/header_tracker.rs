@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 /// First bytes of an HTTP/2 connection. No method of HTTP/1.1 begins with them.
 const HTTP2_MARK: &[u8] = b"PRI ";
 
-/// Counters of one connection. Only one task at a time writes them.
+/// Counters of one connection. Only one task at a time increments them.
 #[derive(Debug, Default)]
 pub(super) struct HeaderTracker {
     is_http2: AtomicBool,
@@ -38,6 +38,11 @@ impl HeaderTracker {
         ResponseGuard(self)
     }
 
+    /// Notes that the bytes read so far do not begin a head.
+    pub(super) fn note_request_end(&self) {
+        self.reads_at_rest.store(self.reads.load(Relaxed), Relaxed);
+    }
+
     pub(super) fn note_read(&self, read: &[u8]) {
         if read.is_empty() || self.is_http2.load(Relaxed) {
             return;
@@ -56,7 +61,7 @@ impl Drop for ResponseGuard<'_> {
     fn drop(&mut self) {
         let Self(heads) = self;
         if !heads.is_http2.load(Relaxed) {
-            heads.reads_at_rest.store(heads.reads.load(Relaxed), Relaxed);
+            heads.note_request_end();
             heads.is_answering.store(false, Relaxed);
         }
     }

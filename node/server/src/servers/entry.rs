@@ -9,11 +9,11 @@ use std::time::Instant;
 use axum::Router;
 use axum::body::Body;
 use http::{HeaderValue, Request, Response, StatusCode, Version, header};
-use hyper::body::Incoming;
 use prometheus::IntCounter;
 use starling_control::automations::webhook;
 use starling_control::tokens::Role;
 use starling_serving::spans::{OpenSpan, SpanWork};
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use tower::Service;
 use tracing::{Instrument, Level, Span};
@@ -22,6 +22,7 @@ use super::answer_body::ResponseBody;
 use super::auth_context::AuthContext;
 use super::endpoints::{Endpoint, Endpoints, PREDICTIONS};
 use super::large_messages::LargeMessageThreads;
+use super::request_body::RequestBody;
 use super::request_ids::{REQUEST_ID, RequestIds};
 use super::rest::RestError;
 use super::security::{AuthError, check};
@@ -91,7 +92,7 @@ impl RequestId {
 }
 
 /// Renders the response for a browser whose request was refused.
-pub(super) type RefusalPage = fn(&Request<Incoming>, AuthError) -> Response<Body>;
+pub(super) type RefusalPage = fn(&Request<RequestBody>, AuthError) -> Response<Body>;
 
 pub struct PortEntry {
     protocol: PortProtocol,
@@ -123,10 +124,15 @@ impl PortEntry {
         entry
     }
 
+    /// Cancelled when the node begins to stop.
+    pub(crate) fn stopping(&self) -> &CancellationToken {
+        &self.node.stopping
+    }
+
     /// Answers a request, or refuses it.
     pub(crate) async fn answer(
         &self,
-        mut request: Box<Request<Incoming>>,
+        mut request: Box<Request<RequestBody>>,
         peer: &Peer,
     ) -> Response<ResponseBody> {
         let began = Instant::now();
@@ -194,7 +200,7 @@ impl PortEntry {
 
     fn begin_span(
         &self,
-        request: &Request<Incoming>,
+        request: &Request<RequestBody>,
         peer: &Peer,
         endpoint: Option<&Endpoint>,
         began: Instant,
@@ -218,7 +224,7 @@ impl PortEntry {
     fn admit_to_page(
         &self,
         peer: &Peer,
-        request: &mut Request<Incoming>,
+        request: &mut Request<RequestBody>,
         least: Role,
     ) -> Result<AuthContext, AuthError> {
         let (auth, role) = self.node.security.visitor(peer, request, least)?;
@@ -271,7 +277,7 @@ impl PortEntry {
 
     async fn pass_on(
         &self,
-        mut request: Box<Request<Incoming>>,
+        mut request: Box<Request<RequestBody>>,
         endpoint: &Endpoint,
         caller: Caller<'_>,
     ) -> Response<ResponseBody> {

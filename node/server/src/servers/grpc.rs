@@ -18,7 +18,6 @@ use axum::body::Body;
 use axum::middleware::from_fn;
 use call_body::{CallBody, PREFIX_BYTES};
 use http::HeaderMap;
-use hyper::body::Incoming;
 use infer::{Fallback, Replayed};
 use matching_compression::{MatchCompression, is_compressed};
 use prost::Message;
@@ -47,6 +46,7 @@ use super::errors::infer_status;
 use super::grpc_calls::grpc_calls;
 use super::health::HealthService;
 use super::node::Starting;
+use super::request_body::RequestBody;
 use super::{Node, Peer, feedback, repository, starling_headers};
 
 /// Time that people have for an answer on a page.
@@ -65,7 +65,7 @@ pub(super) const EXTENSIONS: &[&str] = &[
 
 /// Prepares a call for its service. Its body is watched, and the bytes that were already read are put back.
 pub(super) fn routed(
-    request: http::Request<Incoming>,
+    request: http::Request<RequestBody>,
     Fallback { read }: Fallback,
     endpoint: &Endpoint,
     node: &Node,

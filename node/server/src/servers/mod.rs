@@ -24,6 +24,7 @@ mod read_timeouts;
 mod record;
 mod refusals;
 mod repository;
+mod request_body;
 mod request_ids;
 pub mod rest;
 mod scope;
@@ -46,6 +47,8 @@ pub use health::{HealthReporter, follow_readiness, health_service, set_not_servi
 pub use large_messages::{LargeMessageThreads, runtime as large_message_runtime};
 pub(crate) use metrics::observe;
 pub use node::Node;
+pub use request_body::RequestBody;
+pub(crate) use request_body::UnreadBody;
 pub use security::{AuthError, Peer, Security};
 
 use std::sync::Arc;

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
-use hyper::body::{Body as HttpBody, Frame, Incoming};
+use hyper::body::{Body as HttpBody, Frame};
 use prost::Message;
 use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
@@ -17,6 +17,7 @@ use starling_serving::{DecisionParameters, Inference, Prediction, RequestContext
 use tonic::Status;
 
 use super::{PREFIX_BYTES, is_compressed};
+use crate::servers::RequestBody;
 use crate::servers::answer_body::ResponseBody;
 use crate::servers::body_buffer::BodyBuffer;
 use crate::servers::entry::Caller;
@@ -45,7 +46,7 @@ enum NoMessage {
 /// Answers a prediction. If it returns `Fallback`, the request stays in `request`.
 pub(in crate::servers) async fn answer(
     node: &Node,
-    request: &mut Request<Incoming>,
+    request: &mut Request<RequestBody>,
     caller: &Caller<'_>,
 ) -> Result<Response<ResponseBody>, Fallback> {
     if !is_plain(request) {
@@ -95,7 +96,7 @@ async fn predict(
     Ok(answer)
 }
 
-fn is_plain(request: &Request<Incoming>) -> bool {
+fn is_plain(request: &Request<RequestBody>) -> bool {
     let headers = request.headers();
     request.method() == Method::POST
         && headers.get(header::CONTENT_TYPE).is_some_and(is_grpc)
