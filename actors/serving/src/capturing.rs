@@ -15,7 +15,7 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_reason::Reason;
 use tokio::sync::oneshot;
 
-pub use self::message_copy::MessageCopy;
+pub use self::message_copy::{Column, MessageCopy};
 use super::COUNT_WITH;
 use super::deferred_counts::DeferredCounts;
 use super::request::decision_parameters::text_parameter;
@@ -24,7 +24,6 @@ use super::routing::decision_ids::DecisionSerial;
 use super::routing::request_context::{RequestContext, RoutingKey};
 use super::routing::router::Routed;
 use super::routing::routing_table::RoutedVersion;
-use super::scheduling::admission::content_bytes;
 use super::traffic::request_metrics::code_of;
 
 const SALT: &[u8] = b"capture";
@@ -81,9 +80,9 @@ pub enum KeyCapture {
 pub struct Captured {
     pub rules: Arc<CaptureRules>,
     /// The request as it arrived.
-    pub request: MessageCopy<ModelInferRequest>,
+    pub request: MessageCopy,
     /// The answer, if there is one.
-    pub response: Option<MessageCopy<ModelInferResponse>>,
+    pub response: Option<MessageCopy>,
     pub decision: Decision,
     /// The version that answered, or should have.
     pub version: Arc<RoutedVersion>,
@@ -137,13 +136,11 @@ impl CaptureEntry {
                 Self::Prediction(one) => {
                     one.request.bytes() + one.response.as_ref().map_or(0, MessageCopy::bytes)
                 }
-                Self::Shadow(one) => output_bytes(&one.response),
+                Self::Shadow(one) => {
+                    one.response.raw_output_contents.iter().map(|raw| raw.len() as u64).sum()
+                }
             }
     }
-}
-
-fn output_bytes(response: &ModelInferResponse) -> u64 {
-    response.raw_output_contents.iter().map(|raw| raw.len() as u64).sum()
 }
 
 /// Stores the record. Called while requests are served, so it must not block.
@@ -186,7 +183,7 @@ impl CaptureRecorder {
         let rules = self.rules_for(&routed.decision)?;
         let sink = &**self.sink.get()?;
         let group = text_parameter(&request.parameters, COUNT_WITH).map(str::to_owned);
-        let (held, request) = (&self.held, Some(MessageCopy::of(request, content_bytes(request))));
+        let (held, request) = (&self.held, Some(MessageCopy::of_request(request)));
         Some(Box::new(PendingCapture { sink, held, group, rules, request, context, routed }))
     }
 
@@ -222,7 +219,7 @@ pub(super) struct PendingCapture<'a> {
     group: Option<String>,
     rules: Arc<CaptureRules>,
     /// `None` once the request has ended.
-    request: Option<MessageCopy<ModelInferRequest>>,
+    request: Option<MessageCopy>,
     context: &'a RequestContext<'a>,
     routed: &'a Routed,
 }
@@ -291,7 +288,7 @@ impl PendingCapture<'_> {
         Some(Box::new(Captured {
             rules: Arc::clone(&self.rules),
             request: self.request.take()?,
-            response: answered.map(|it| MessageCopy::of(&it.response, output_bytes(&it.response))),
+            response: answered.map(|it| MessageCopy::of_response(&it.response)),
             decision: routed.decision,
             version: Arc::clone(version),
             rollout: rollout.map(|rollout| (rollout.name.to_string(), routed.arm_name().map(str::to_owned))),
@@ -336,7 +333,7 @@ mod tests {
     impl CaptureSink for Sink {
         fn take(&self, noted: CaptureEntry) {
             if let CaptureEntry::Prediction(one) = noted {
-                self.0.lock().push(one.request.into_message().id);
+                self.0.lock().push(one.request.id);
             }
         }
 

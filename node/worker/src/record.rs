@@ -11,7 +11,7 @@ use starling_control::record::worker_protocol::{
 use starling_proto::admin::AnswerFormat;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::record::entry::Entry;
-use starling_proto::record::{Prediction, Tensor};
+use starling_proto::record::{JoinedPredictions, Prediction, Tensor};
 use starling_raft::test_speedup::speedup;
 use starling_rows::RowsError;
 use starling_rows::model::Element;
@@ -146,6 +146,7 @@ async fn compact(place: &str, name: &str, expired: Option<ExpiredRows>) -> Resul
 pub(super) fn table_of(entry: &starling_proto::record::Entry) -> Option<(String, usize)> {
     Some(match entry.entry.as_ref()? {
         Entry::Prediction(one) => (one.model.clone(), one.rows as usize),
+        Entry::Joined(all) => (all.requests.first()?.model.clone(), all.requests.len()),
         Entry::Shadow(one) => (SHADOWS.to_owned(), one.rows as usize),
         Entry::Reward(_) => (REWARDS.to_owned(), 1),
         Entry::Label(one) => (labels_table(&one.model), 1),
@@ -161,6 +162,14 @@ pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, RecordRows>, RowsErr
     for entry in journal::read(&content).filter_map(|entry| entry.entry) {
         match entry {
             Entry::Prediction(one) => by_model.entry(one.model.clone()).or_default().push(recorded(one)),
+            Entry::Joined(JoinedPredictions { requests, inputs, outputs, kept }) => {
+                let mut requests = requests.into_iter();
+                let Some(first) = requests.next() else { continue };
+                let all = by_model.entry(first.model.clone()).or_default();
+                let first = recorded(Prediction { inputs, outputs, kept, ..first });
+                all.push(LoggedRequest { joined: requests.len(), ..first });
+                all.extend(requests.map(recorded));
+            }
             Entry::Shadow(one) => shadows.push(ShadowOutput {
                 time: one.unix_us.cast_signed(),
                 decision: one.decision,
@@ -235,6 +244,7 @@ fn recorded(prediction: Prediction) -> LoggedRequest {
         outcome: prediction.outcome,
         error: given(prediction.error),
         rows: prediction.rows as usize,
+        joined: 0,
         parameters,
         inputs: prediction.inputs.into_iter().filter_map(value).collect(),
         outputs: prediction.outputs.into_iter().filter_map(value).collect(),

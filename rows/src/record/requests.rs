@@ -50,6 +50,8 @@ pub struct LoggedRequest {
     pub error: Option<String>,
     /// Number of rows in the request.
     pub rows: usize,
+    /// Number of requests after this one whose rows are also in its inputs, outputs and pass-through fields.
+    pub joined: usize,
     pub parameters: Vec<RecordedValue>,
     pub inputs: Vec<RecordedValue>,
     pub outputs: Vec<RecordedValue>,
@@ -179,6 +181,18 @@ impl HasRows for LoggedRequest {
     }
 }
 
+/// Requests whose values are all in the first one.
+struct JoinedRequests<'a> {
+    first: &'a LoggedRequest,
+    rows: usize,
+}
+
+impl HasRows for JoinedRequests<'_> {
+    fn rows(&self) -> usize {
+        self.rows
+    }
+}
+
 impl HasRows for ShadowOutput {
     fn rows(&self) -> usize {
         self.rows
@@ -223,9 +237,15 @@ fn predictions(recorded: &[LoggedRequest], table: &Schema) -> Result<RecordBatch
         ("error", texts(recorded, |one| one.error.as_deref())),
     ];
     add_named(&mut columns, "parameters", recorded, |one| &one.parameters, table)?;
-    add_named(&mut columns, "inputs", recorded, |one| &one.inputs, table)?;
-    add_named(&mut columns, "outputs", recorded, |one| &one.outputs, table)?;
-    add_named(&mut columns, "kept", recorded, |one| &one.kept, table)?;
+    let (mut groups, mut rest) = (Vec::new(), recorded);
+    while let Some(first) = rest.first() {
+        let (group, after) = rest.split_at(rest.len().min(first.joined + 1));
+        groups.push(JoinedRequests { first, rows: group.iter().map(|one| one.rows).sum() });
+        rest = after;
+    }
+    add_named(&mut columns, "inputs", &groups, |group| &group.first.inputs, table)?;
+    add_named(&mut columns, "outputs", &groups, |group| &group.first.outputs, table)?;
+    add_named(&mut columns, "kept", &groups, |group| &group.first.kept, table)?;
     gathered(columns)
 }
 

@@ -16,7 +16,7 @@ use starling_engine::tensor::input_rules::missing_positions;
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
-use starling_proto::inference::{InferParameter, ModelInferResponse};
+use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
 use starling_reason::Reason;
@@ -24,6 +24,7 @@ use starling_serving::capturing::{
     CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MessageCopy,
 };
 use starling_serving::request_schema::RequestSchema;
+use starling_serving::routing::routing_table::RoutedVersion;
 use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, integer, text};
 use starling_tensors::missing::MISSING_PARAMETER;
@@ -94,46 +95,18 @@ pub(super) fn unix_micros(time: SystemTime) -> u64 {
     u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
 }
 
-fn prediction(captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -> Prediction {
+fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -> Prediction {
     let (request, response) =
-        (&captured.request.into_message(), &captured.response.map(MessageCopy::into_message));
-    let Captured { ref rules, ref decision, ref version, ref rollout, .. } = captured;
-    let signature = &version.version.signature;
-    let (schema, kept) = (&*version.schema, Redactor { rules: cache.get(rules, version), hasher });
-    let listed = to_listed_form(request, signature, schema.matrices_for(&version.version));
-    let is_own = |name: &str| kept.rules.inputs.contains_key(name) || !schema.knows(name);
-    let own_type = |name: &str| Some(kept.rules.inputs.get(name)?.data_type);
-    let (gaps, mut all) =
-        InputGaps::of(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
-    if let Some(response) = response {
-        input_gaps::decode(&mut all, &listed, response);
-    }
-    let (mut tensors, of_others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, _)| is_own(name));
-    let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
-    let first = tensors.first().and_then(axis);
-    let answered = response.as_ref().map(|response| kept.declared_outputs(response)).unwrap_or_default();
-    let is_batch = kept.rules.has_rows
-        && tensors.iter().all(|one| axis(one) == first)
-        && answered.iter().all(|(_, tensor)| tensor.shape.first().copied() == first);
-    // A refused request may claim any number of rows, so the number is limited by the bytes that are there.
-    let bytes = tensors.iter().filter_map(|(_, tensor)| tensor.raw.as_ref()).map(Bytes::len).max();
-    let is_there = |rows: &u32| *rows as usize <= bytes.unwrap_or_default().max(gaps.list_rows());
-    let rows = first.filter(|_| is_batch).and_then(|rows| u32::try_from(rows).ok());
-    let rows = rows.filter(is_there).unwrap_or(1);
-    tensors.retain(|(name, tensor)| {
-        !kept.rules.hidden_matrices.iter().any(|matrix| matrix.is(name, tensor.shape))
-    });
-    let mut logged_inputs = kept.all(tensors, &kept.rules.inputs, response.is_some());
-    logged_inputs
-        .extend(of_others.into_iter().filter_map(|(name, tensor)| kept.other_input(schema, name, tensor)));
-    gaps.mark(&mut logged_inputs);
-    let mut logged_outputs = kept.all(answered, &kept.rules.outputs, false);
-    if let Some(response) = response {
-        InputGaps::of_outputs(response).mark(&mut logged_outputs);
-    }
-    let is_extra = |name: &str| schema.field(name).is_some_and(|field| field.is_kept || field.is_lookup_key);
-    let extra = if schema.has_extra_fields() { inputs(request) } else { Vec::new() };
-    let extra = extra.into_iter().zip(&request.inputs).filter(|((name, _), _)| is_extra(name));
+        (captured.request.take_inputs(), captured.response.take().map(MessageCopy::into_response));
+    let redactor = Redactor { rules: cache.get(&captured.rules, &captured.version), hasher };
+    let Prediction { rows, inputs, outputs, kept, .. } =
+        redactor.values(&captured.version, &request, response.as_ref());
+    Prediction { inputs, outputs, kept, ..without_values(&captured, rows, &redactor) }
+}
+
+/// Everything about a request except its inputs, outputs and pass-through fields.
+pub(super) fn without_values(captured: &Captured, rows: u32, redactor: &Redactor<'_>) -> Prediction {
+    let Captured { request, rules, decision, version, rollout, .. } = captured;
     let parameters = request.parameters.iter().filter(|(name, _)| {
         !OF_THE_PROTOCOL.contains(&name.as_str())
             && !written_parameters::is_redundant(&request.parameters, name)
@@ -154,17 +127,15 @@ fn prediction(captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -> Pr
         principal: captured.principal.as_str().to_owned(),
         key: match (&captured.key, rules.key) {
             (Some(key), KeyCapture::Plain) => key.clone(),
-            (Some(key), KeyCapture::Hash) => hasher.hash(key.as_bytes()),
+            (Some(key), KeyCapture::Hash) => redactor.hasher.hash(key.as_bytes()),
             _ => String::new(),
         },
         latency_us: starling_timing::as_micros(captured.latency),
         outcome: captured.outcome.to_owned(),
         error: captured.error.as_ref().map(|error| logged(error, rules, rows)).unwrap_or_default(),
         rows,
-        parameters: parameters.filter_map(|(name, value)| kept.parameter(name, value)).collect(),
-        inputs: logged_inputs,
-        outputs: logged_outputs,
-        kept: extra.filter_map(|((_, tensor), input)| kept.pass_through(input, tensor)).collect(),
+        parameters: parameters.filter_map(|(name, value)| redactor.parameter(name, value)).collect(),
+        ..Prediction::default()
     }
 }
 
@@ -174,6 +145,54 @@ pub(super) struct Redactor<'a> {
 }
 
 impl Redactor<'_> {
+    /// Fills only the inputs, outputs and pass-through fields of a prediction, and their number of rows.
+    pub(super) fn values(
+        &self,
+        version: &RoutedVersion,
+        request: &ModelInferRequest,
+        response: Option<&ModelInferResponse>,
+    ) -> Prediction {
+        let (schema, signature) = (&*version.schema, &version.version.signature);
+        let listed = to_listed_form(request, signature, schema.matrices_for(&version.version));
+        let is_own = |name: &str| self.rules.inputs.contains_key(name) || !schema.knows(name);
+        let own_type = |name: &str| Some(self.rules.inputs.get(name)?.data_type);
+        let (gaps, mut all) =
+            InputGaps::of(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
+        if let Some(response) = response {
+            input_gaps::decode(&mut all, &listed, response);
+        }
+        let (mut tensors, of_others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, _)| is_own(name));
+        let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
+        let first = tensors.first().and_then(axis);
+        let answered = response.map(|response| self.declared_outputs(response)).unwrap_or_default();
+        let is_batch = self.rules.has_rows
+            && tensors.iter().all(|one| axis(one) == first)
+            && answered.iter().all(|(_, tensor)| tensor.shape.first().copied() == first);
+        // A refused request may claim any number of rows, so the number is limited by the bytes that are there.
+        let bytes = tensors.iter().filter_map(|(_, tensor)| tensor.raw.as_ref()).map(Bytes::len).max();
+        let is_there = |rows: &u32| *rows as usize <= bytes.unwrap_or_default().max(gaps.list_rows());
+        let rows = first.filter(|_| is_batch).and_then(|rows| u32::try_from(rows).ok());
+        let rows = rows.filter(is_there).unwrap_or(1);
+        tensors.retain(|(name, tensor)| {
+            !self.rules.hidden_matrices.iter().any(|matrix| matrix.is(name, tensor.shape))
+        });
+        let mut logged_inputs = self.all(tensors, &self.rules.inputs, response.is_some());
+        logged_inputs.extend(
+            of_others.into_iter().filter_map(|(name, tensor)| self.other_input(schema, name, tensor)),
+        );
+        gaps.mark(&mut logged_inputs);
+        let mut logged_outputs = self.all(answered, &self.rules.outputs, false);
+        if let Some(response) = response {
+            InputGaps::of_outputs(response).mark(&mut logged_outputs);
+        }
+        let is_extra =
+            |name: &str| schema.field(name).is_some_and(|field| field.is_kept || field.is_lookup_key);
+        let extra = if schema.has_extra_fields() { inputs(request) } else { Vec::new() };
+        let extra = extra.into_iter().zip(&request.inputs).filter(|((name, _), _)| is_extra(name));
+        let kept = extra.filter_map(|((_, tensor), input)| self.pass_through(input, tensor)).collect();
+        Prediction { rows, inputs: logged_inputs, outputs: logged_outputs, kept, ..Prediction::default() }
+    }
+
     /// Leaves out the tensors that are dropped or have no form. `is_accepted` also keeps those of other types than
     /// declared, because some models accept them, such as fractions for integers.
     pub(super) fn all<'a>(

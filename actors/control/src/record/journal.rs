@@ -6,6 +6,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,11 +14,13 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use prometheus::{IntCounter, IntCounterVec, Registry};
 use prost::Message;
+use starling_domain::FeatureLevel;
 use starling_proto::record::Entry;
 use starling_raft::artefacts::check_space;
 use tokio::sync::oneshot;
 
 use super::entry::{Hasher, entry};
+use super::joined_rows::{self, JOINED_SINCE};
 use super::resolved_rules::RulesCache;
 use crate::frames::{self, RECORD_BYTES_MAX};
 use starling_serving::capturing::{CaptureEntry, CaptureSink};
@@ -50,6 +53,8 @@ pub(super) struct Journal {
     something_came: Condvar,
     folder: PathBuf,
     hasher: Mutex<Hasher>,
+    /// Whether all nodes can read joined predictions.
+    may_join: AtomicBool,
     dropped: IntCounterVec,
     recorded: IntCounter,
     /// Numbers of missing predictions at the times when they were requested.
@@ -116,6 +121,7 @@ impl Journal {
             something_came: Condvar::new(),
             folder,
             hasher: Mutex::new(hasher),
+            may_join: AtomicBool::new(false),
             dropped,
             recorded,
             marks: Mutex::default(),
@@ -128,6 +134,10 @@ impl Journal {
 
     pub(super) fn set_hasher(&self, hasher: Hasher) {
         *self.hasher.lock() = hasher;
+    }
+
+    pub(super) fn set_feature_level(&self, level: FeatureLevel) {
+        self.may_join.store(level >= JOINED_SINCE, Ordering::Relaxed);
     }
 
     /// Returns once the entries are on disk. An error is the reason why some may not be.
@@ -201,7 +211,7 @@ impl Journal {
     /// Puts a file aside that cannot be written to the tables, so that later files are not blocked. The file
     /// stays on disk so that the cause can be found.
     pub(super) fn quarantine(&self, piece: &Path, why: &impl std::fmt::Display) -> io::Result<()> {
-        let count = read(&fs::read(piece)?.into()).count() as u64;
+        let count = read(&fs::read(piece)?.into()).flat_map(joined_rows::split).count() as u64;
         let aside = piece.with_extension(ASIDE);
         fs::rename(piece, &aside)?;
         tracing::error!(path = %aside.display(), count, %why, "predictions come into no table and are put aside");
@@ -281,34 +291,33 @@ struct Piece {
     is_synced: bool,
 }
 
+/// The records of one write.
+#[derive(Default)]
+struct Encoded {
+    content: Vec<u8>,
+    told: Vec<Ack>,
+    /// Number of predictions, answers of shadows, rewards and labels in it.
+    count: u64,
+}
+
+impl Encoded {
+    /// Returns `count` if the entry is left out because it is too large, and otherwise 0.
+    fn push(&mut self, entry: &Entry, count: u64) -> u64 {
+        let record = entry.encode_to_vec();
+        if record.len() > RECORD_BYTES_MAX {
+            return count;
+        }
+        frames::push(&mut self.content, &record);
+        self.count += count;
+        0
+    }
+}
+
 impl Writer {
     fn run(mut self) {
         let mut rules = RulesCache::default();
         while let Some(waiting) = self.journal.next() {
-            let (mut content, mut told, mut count) = (Vec::new(), Vec::new(), 0);
-            let hasher = self.journal.hasher.lock().clone();
-            for (noted, waiter) in waiting.entries {
-                let noted = match noted {
-                    Queued::Captured(noted) => noted,
-                    Queued::Built(entries) => {
-                        entries.iter().for_each(|entry| frames::push(&mut content, &entry.encode_to_vec()));
-                        told.extend(waiter);
-                        count += entries.len() as u64;
-                        continue;
-                    }
-                };
-                let record = entry(noted, &hasher, &mut rules).encode_to_vec();
-                if record.len() > RECORD_BYTES_MAX {
-                    self.journal.dropped.with_label_values(&["too_large"]).inc();
-                    if let Some(waiter) = waiter {
-                        let _ = waiter.send(Err(format!("it is larger than {} MiB", RECORD_BYTES_MAX >> 20)));
-                    }
-                    continue;
-                }
-                frames::push(&mut content, &record);
-                told.extend(waiter);
-                count += 1;
-            }
+            let Encoded { content, told, count } = self.encode(waiting.entries, &mut rules);
             let written = self.write(&content, !told.is_empty()).map_err(|error| error.to_string());
             match &written {
                 Ok(()) => self.journal.recorded.inc_by(count),
@@ -330,6 +339,38 @@ impl Writer {
             }
         }
         self.seal();
+    }
+
+    fn encode(&self, queued: Vec<(Queued, Option<Ack>)>, rules: &mut RulesCache) -> Encoded {
+        let hasher = self.journal.hasher.lock().clone();
+        let may_join = self.journal.may_join.load(Ordering::Relaxed);
+        let (mut encoded, mut to_join) = (Encoded::default(), Vec::new());
+        let mut queued = queued.into_iter().peekable();
+        while let Some((noted, waiter)) = queued.next() {
+            let entries: Vec<(Entry, u64)> = match noted {
+                Queued::Built(entries) => entries.into_iter().map(|entry| (entry, 1)).collect(),
+                Queued::Captured(noted) if waiter.is_some() || !may_join => {
+                    vec![(entry(noted, &hasher, rules), 1)]
+                }
+                Queued::Captured(noted) => {
+                    to_join.push(noted);
+                    if matches!(queued.peek(), Some((Queued::Captured(_), None))) {
+                        continue;
+                    }
+                    joined_rows::entries(std::mem::take(&mut to_join), &hasher, rules).collect()
+                }
+            };
+            let too_large: u64 = entries.into_iter().map(|(entry, count)| encoded.push(&entry, count)).sum();
+            if too_large == 0 {
+                encoded.told.extend(waiter);
+                continue;
+            }
+            self.journal.dropped.with_label_values(&["too_large"]).inc_by(too_large);
+            if let Some(waiter) = waiter {
+                let _ = waiter.send(Err(format!("it is larger than {} MiB", RECORD_BYTES_MAX >> 20)));
+            }
+        }
+        encoded
     }
 
     /// The tables skip a file unless its number is higher than all that they have, so the files get new numbers.
@@ -442,20 +483,23 @@ pub fn read(content: &Bytes) -> impl Iterator<Item = Entry> + '_ {
 }
 
 /// Deletes entries from a file of the journal, and everything in it that cannot be read. Returns the number
-/// of deleted entries.
+/// of deleted entries. `is_meant` sees joined predictions one by one.
 pub fn erase(piece: &Path, mut is_meant: impl FnMut(&Entry) -> bool) -> io::Result<u64> {
     let content = fs::read(piece)?;
     let (mut kept, mut gone) = (Vec::new(), 0);
     for record in frames::all(&content) {
-        match Entry::decode(record) {
-            Ok(entry) if is_meant(&entry) => gone += 1,
-            Ok(_) => frames::push(&mut kept, record),
-            Err(_) => {}
+        let mut entries = Entry::decode(record).map(joined_rows::split).unwrap_or_default();
+        let before = entries.len();
+        entries.retain(|entry| !is_meant(entry));
+        gone += (before - entries.len()) as u64;
+        match entries.len() {
+            left if left == before && left > 0 => frames::push(&mut kept, record),
+            _ => entries.iter().for_each(|entry| frames::push(&mut kept, &entry.encode_to_vec())),
         }
     }
     if kept.is_empty() {
         fs::remove_file(piece)?;
-    } else if kept.len() < content.len() {
+    } else if kept != content {
         let anew = piece.with_extension(ANEW);
         let mut file = File::create(&anew)?;
         file.write_all(&kept)?;

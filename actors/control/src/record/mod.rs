@@ -18,6 +18,7 @@ mod erasure;
 mod forwarding;
 pub mod inference_log;
 pub mod input_gaps;
+mod joined_rows;
 pub mod journal;
 mod labels;
 pub mod names;
