@@ -139,10 +139,14 @@ impl ResponseRows {
     }
 
     pub fn row(&self, row: usize) -> ModelInferResponse {
+        self.take(&[row])
+    }
+
+    pub fn take(&self, rows: &[usize]) -> ModelInferResponse {
         let mut response = self.frame.clone();
         let outputs = response.outputs.iter_mut().zip(&self.columns);
         response.raw_output_contents =
-            outputs.map(|(it, column)| column.take(&[row], &mut it.shape, &mut it.parameters)).collect();
+            outputs.map(|(it, column)| column.take(rows, &mut it.shape, &mut it.parameters)).collect();
         response
     }
 }

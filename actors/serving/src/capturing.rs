@@ -225,6 +225,10 @@ pub(super) struct PendingCapture<'a> {
 }
 
 impl PendingCapture<'_> {
+    pub(super) fn discard(mut self) {
+        self.request = None;
+    }
+
     /// Records the outcome, if the request is recorded. An error means that the caller must not get the
     /// answer, because it could not be recorded.
     pub(super) async fn end(

@@ -154,6 +154,7 @@ impl DecisionRecorder {
             left_out,
             outcome: None,
             retried_on: None,
+            is_discarded: false,
         })
     }
 }
@@ -212,9 +213,14 @@ pub(crate) struct PendingRecord<'a> {
     /// Latency, status code, and the node that answered.
     outcome: Option<(Duration, &'static str, Option<NodeId>)>,
     retried_on: Option<Arc<RoutedVersion>>,
+    is_discarded: bool,
 }
 
 impl PendingRecord<'_> {
+    pub(crate) fn discard(mut self) {
+        self.is_discarded = true;
+    }
+
     /// Sets the outcome of a record, if there is one, and its latency. An answer names its node, and the
     /// stable version if that one answered in place of the chosen version.
     pub(crate) fn finish(
@@ -235,6 +241,9 @@ impl PendingRecord<'_> {
 
 impl Drop for PendingRecord<'_> {
     fn drop(&mut self) {
+        if self.is_discarded {
+            return;
+        }
         let cancelled = || (self.arrived.elapsed(), code_of(&InferError::Cancelled), None);
         let (latency, outcome, answered_by) = self.outcome.unwrap_or_else(cancelled);
         let arrived_unix = starling_timing::since_epoch().saturating_sub(latency).as_micros();

@@ -142,7 +142,7 @@ impl InferenceInner {
         request: Box<ModelInferRequest>,
         routed: &Routed,
         context: &RequestContext<'_>,
-        tally: CountGuard<'_>,
+        count: &mut CountGuard<'_>,
         lacks_input: Option<&InferError>,
     ) -> Result<NodeResponse, InferError> {
         // The tensors are shared, not copied.
@@ -153,8 +153,8 @@ impl InferenceInner {
             Some(error) => Err(error.clone()),
             None => self.answer(request, &routed.version, &routed.decision, context, patience).await,
         };
-        tally.finish(answer.as_ref().err());
         if let Err(error) = &answer {
+            count.end(context.arrived.elapsed(), Some(error));
             self.error_texts.record(routed, context.request_id, error);
         }
         let (error, stable, request) = match (answer, spare) {

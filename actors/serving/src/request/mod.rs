@@ -1,5 +1,6 @@
 //! Serves a request: admits it, routes it, answers it and records the decision.
 
+pub mod accounting;
 pub(super) mod catching_up;
 pub mod classification;
 pub mod decision_parameters;

@@ -15,18 +15,17 @@ use starling_engine::tensor::feast_times::FEAST_PARAMETER;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use tokio::sync::Semaphore;
 
-use super::decision_parameters::{ParameterMap, text_parameter};
-use super::decision_records::PendingRecord;
+use super::accounting::Arrived;
+use super::decision_parameters::ParameterMap;
 use super::dispatch::NodeResponse;
 use super::pass_through::KeptFields;
 use super::recent_fields::SentFields;
-use super::serve::{COUNT_WITH, Inference, Prediction};
-use crate::capturing::PendingCapture;
+use super::serve::{Inference, Prediction};
 use crate::lookups::{DEFAULTS_PARAMETER, FilledRequest, ROWS_PARAMETER};
 use crate::routing::router::Routed;
 use crate::traffic::LookupOutcome;
-use crate::traffic::request_counts::CountGuard;
-use crate::{RequestContext, RoutingKey, explaining};
+use crate::versions::request_timer::SHARED_RUN_PARAMETER;
+use crate::{RequestContext, RequestTimer, RoutingKey, explaining};
 
 /// Most runs of one version and one call that wait or run at the same time.
 const RUNS_AT_ONCE: usize = 4;
@@ -42,7 +41,7 @@ pub enum RowsOutcome {
     Together(AnsweredRows),
 }
 
-/// At least two rows that one version has answered in one run.
+/// Rows that one version has answered in one run.
 pub struct AnsweredRows {
     pub rows: Vec<usize>,
     /// Has the parameters that the rows share.
@@ -55,10 +54,15 @@ pub struct AnsweredRows {
 
 /// Gives a request the routing key of one row.
 pub fn set_routing_key(parameters: &mut ParameterMap, key: &str) {
-    match parameters.get_mut("routing_key") {
-        _ if key.is_empty() => drop(parameters.remove("routing_key")),
-        Some(known) => *known = InferParameter::text(key.to_owned()),
-        None => drop(parameters.insert("routing_key".to_owned(), InferParameter::text(key.to_owned()))),
+    set_text(parameters, "routing_key", key);
+}
+
+/// An empty text removes the parameter.
+fn set_text(parameters: &mut ParameterMap, name: &str, text: &str) {
+    match parameters.get_mut(name) {
+        _ if text.is_empty() => drop(parameters.remove(name)),
+        Some(known) => *known = InferParameter::text(text),
+        None => drop(parameters.insert(name.to_owned(), InferParameter::text(text))),
     }
 }
 
@@ -192,50 +196,58 @@ impl<'a> Call<'a> {
     async fn run(&self, group: &Group<'_>, first: usize, rows: &[Row<'_>]) -> Option<Vec<RowsOutcome>> {
         let (inner, Row { routed, context, .. }) = (&*self.inference.inner, rows.get(1)?);
         let (arrived, version) = (Instant::now(), &routed.version);
-        let request = Box::new(group.request.take(&Vec::from_iter(first..first + rows.len())));
+        let mut request = Box::new(group.request.take(&Vec::from_iter(first..first + rows.len())));
+        request.parameters.insert(SHARED_RUN_PARAMETER.to_owned(), InferParameter::TRUE);
         let of_run = RequestContext { arrived, ..(*context).clone() };
-        let answer = inner.answer(request, version, &routed.decision, &of_run, Duration::ZERO).await;
-        let NodeResponse { mut response, by, .. } = answer.ok()?;
-        let (latency, by_row) = (arrived.elapsed(), ResponseRows::new(response.clone(), rows.len())?);
+        let answer = inner.answer(request, version, &routed.decision, &of_run, Duration::ZERO).await.ok()?;
+        let (latency, by) = (arrived.elapsed(), answer.by);
+        let Some(by_row) = ResponseRows::new(answer.response.clone(), rows.len()) else {
+            answer.account.into_iter().for_each(RequestTimer::discard);
+            return None;
+        };
         let mut frame = group.request.frame().clone();
-        let held_with = text_parameter(&group.request.frame().parameters, COUNT_WITH);
         let contexts =
             Vec::from_iter(rows.iter().map(|row| RequestContext { arrived, ..row.context.clone() }));
-        let (mut defaults, mut captures) = (Vec::with_capacity(rows.len()), Vec::new());
+        let (mut defaults, mut accounts) = (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
         for (place, (Row { routed, .. }, context)) in rows.iter().zip(&contexts).enumerate() {
             let (own, of_all) =
                 group.filled.as_ref().map(|it| it.defaults_of_row(first + place)).unwrap_or_default();
-            CountGuard::new(&inner.metrics, &inner.reports.traffic.requests, routed, arrived, None)
-                .after_lookups(if own.is_empty() {
-                    LookupOutcome::Complete
-                } else {
-                    LookupOutcome::Defaulted
-                })
-                .hold_with(held_with)
-                .answered_in(latency);
+            let lookups = if own.is_empty() { LookupOutcome::Complete } else { LookupOutcome::Defaulted };
             defaults.push(own);
-            frame.parameters.remove(DEFAULTS_PARAMETER);
-            frame.parameters.extend(
-                (!of_all.is_empty()).then(|| (DEFAULTS_PARAMETER.to_owned(), InferParameter::text(of_all))),
-            );
-            PendingRecord::finish(inner.recorder.begin(&frame, context, routed), latency, Ok((by, None)));
-            let is_directed = !frame.model_version.is_empty() || routed.decision.rule.is_some();
-            routed.model.recent_fields.count(&routed.model.schema, &group.sent, is_directed, arrived);
-            if inner.capturing.rules_for(&routed.decision).is_some() {
-                let mut request = ModelInferRequest {
-                    parameters: frame.parameters.clone(),
-                    ..group.request.take(&[first + place])
-                };
-                set_routing_key(&mut request.parameters, key_of(context));
-                let pending = inner.capturing.begin(&request, context, routed);
-                let answer =
-                    NodeResponse { response: by_row.row(place), by, account: None, retried_on: None };
-                captures.push(async move { PendingCapture::end(pending, latency, Ok(&answer)).await });
+            set_text(&mut frame.parameters, DEFAULTS_PARAMETER, &of_all);
+            // Only the inference log needs the values of a row.
+            let logged = inner.capturing.rules_for(&routed.decision).map(|_| {
+                let parameters = frame.parameters.clone();
+                let request = ModelInferRequest { parameters, ..group.request.take(&[first + place]) };
+                (
+                    request,
+                    Box::new(NodeResponse {
+                        response: by_row.row(place),
+                        by,
+                        account: None,
+                        retried_on: None,
+                    }),
+                )
+            });
+            let arrived = Arrived { context, routed, counted: routed, lookups, sent: &group.sent };
+            let account =
+                inner.begin_account(logged.as_ref().map_or(&frame, |(request, _)| request), arrived);
+            let (own, shared) = (logged.map(|(_, answer)| answer), &answer);
+            accounts.push(async move { account.finish(latency, Ok(own.as_deref().unwrap_or(shared))).await });
+        }
+        let (mut outcomes, mut answered) = (Vec::new(), Vec::with_capacity(rows.len()));
+        for (place, logged) in join_all(accounts).await.into_iter().enumerate() {
+            match logged {
+                Ok(()) => answered.push(place),
+                Err(error) => outcomes.push(RowsOutcome::Alone(rows[place].index, Err(error))),
             }
         }
-        if let Some(error) = join_all(captures).await.into_iter().find_map(Result::err) {
-            return Some(rows.iter().map(|row| RowsOutcome::Alone(row.index, Err(error.clone()))).collect());
+        let mut response = answer.response;
+        if !outcomes.is_empty() {
+            response = by_row.take(&answered);
+            defaults = answered.iter().map(|place| std::mem::take(&mut defaults[*place])).collect();
         }
+        let rows = answered.iter().map(|place| &rows[*place]);
         response.model_version.clone_from(&version.ordinal_text);
         let mut decisions = Vec::new();
         if !context.quiet && !version.version.settings.quiet {
@@ -244,12 +256,14 @@ impl<'a> Call<'a> {
             response
                 .parameters
                 .extend(shared.map(|(name, text)| (name.to_owned(), InferParameter::text(text))));
-            decisions = rows.iter().map(|row| row.routed.decision.to_string()).collect();
+            decisions = rows.clone().map(|row| row.routed.decision.to_string()).collect();
         }
         if defaults.iter().all(String::is_empty) {
             defaults.clear();
         }
-        let rows = rows.iter().map(|row| row.index).collect();
-        Some(vec![RowsOutcome::Together(AnsweredRows { rows, response, decisions, defaults })])
+        let together =
+            AnsweredRows { rows: rows.map(|row| row.index).collect(), response, decisions, defaults };
+        outcomes.extend((!answered.is_empty()).then_some(RowsOutcome::Together(together)));
+        Some(outcomes)
     }
 }

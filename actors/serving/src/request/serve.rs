@@ -13,18 +13,17 @@ use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
 use tokio::sync::Semaphore;
 
+use super::accounting::Arrived;
 use super::catching_up::CatchingUp;
 use super::classification::Classification;
-use super::decision_parameters::{DecisionParameters, boolean_parameter, text_parameter};
-use super::decision_records::{
-    DecisionRecord, DecisionRecorder, DecisionRing, PendingRecord, RecordFilter, RecordLimits,
-};
+use super::decision_parameters::{DecisionParameters, boolean_parameter};
+use super::decision_records::{DecisionRecord, DecisionRecorder, DecisionRing, RecordFilter, RecordLimits};
 use super::dispatch::{NodeResponse, WAITERS_MAX};
 use super::error_texts::{ErrorText, ErrorTexts};
 use super::model_config::is_batched;
 use super::pass_through::KeptFields;
 use super::recent_fields::SentFields;
-use crate::capturing::{CaptureRecorder, PendingCapture};
+use crate::capturing::CaptureRecorder;
 use crate::explaining::{self, Explaining};
 use crate::fence::renewal::LeaseDeps as LeaseParts;
 use crate::fence::{self, LeaseManager};
@@ -54,7 +53,6 @@ use crate::shadowing::{Copies, ShadowDeps, ShadowLimits, Shadowing};
 use crate::spans::SpanQueue;
 use crate::task_supervisor::TaskSupervisor;
 use crate::traffic::history::store::TrafficStore;
-use crate::traffic::request_counts::CountGuard;
 use crate::traffic::request_metrics::RequestMetrics;
 use crate::traffic::route_traffic::routes_with_traffic;
 use crate::traffic::traffic_section::{QueueTimes, TrafficSection};
@@ -306,7 +304,6 @@ impl Inference {
         schema.correct_names(&mut request);
         let sent =
             if context.has_joined_columns { SentFields::All } else { SentFields::of(schema, &request) };
-        let is_directed = !request.model_version.is_empty() || routed.decision.rule.is_some();
         // The node's own trial requests bring every input. A lookup that fails here counts against no version.
         let mut filled = None;
         if schema.has_lookups() && context.principal != Principal::node(inner.this_node) {
@@ -321,35 +318,31 @@ impl Inference {
         if let Some(span) = context.traced {
             span.set_routed(&routed);
         }
-        let counts = &inner.reports.traffic.requests;
         // In an outage the request counts for the stable version, like one that named it.
         let in_outage = routed.rollout().filter(|_| filled.as_ref().is_some_and(|filled| filled.has_outage));
         let stand_in = in_outage.map(|rollout| Box::new(routed.clone().sent_to(Arc::clone(&rollout.stable))));
         let counted = stand_in.as_deref().unwrap_or(&routed);
-        let tally = CountGuard::new(&inner.metrics, counts, counted, context.arrived, context.deadline)
-            .after_lookups(filled.as_ref().map(|filled| filled.outcome()).unwrap_or_default())
-            .hold_with(text_parameter(&request.parameters, COUNT_WITH));
+        let lookups = filled.as_ref().map(|filled| filled.outcome()).unwrap_or_default();
+        let arrived = Arrived { context, routed: &routed, counted, lookups, sent: &sent };
+        let mut books = inner.begin_account(&request, arrived);
         let quiet = context.quiet
             || routed.version.version.settings.quiet
             || boolean_parameter(&request.parameters, "starling_quiet");
-        let record = inner.recorder.begin(&request, context, &routed);
         // A shadow stays loaded while its model gets requests, even if it samples only a few of them.
         routed.model.shadows.iter().for_each(|shadow| inner.usage.record(&shadow.version));
         let lacking_shadows = filled.as_ref().map_or(&[][..], |filled| &filled.lacking_shadows);
         let shadowed = inner.shadowing.begin(&request, &routed, context, lacking_shadows);
-        let captured = inner.capturing.begin(&request, context, &routed);
         let lacks_input = filled.as_ref().and_then(|filled| filled.candidate_error.as_ref());
         let lacks_input = lacks_input.filter(|_| stand_in.is_none());
         let id: Box<str> = request.id[..request.id.floor_char_boundary(LOGGED_ID_BYTES_MAX)].into();
-        let mut answer = inner.answer_or_retry(request, counted, context, tally, lacks_input).await;
+        let mut answer =
+            inner.answer_or_retry(request, counted, context, &mut books.count, lacks_input).await;
         if let (Ok(answer), Some(stand_in)) = (&mut answer, &stand_in) {
             inner.metrics.retried_on_stable(&routed.version);
             answer.retried_on = Some(Arc::clone(&stand_in.version));
         }
         let latency = context.arrived.elapsed();
-        let answer = PendingCapture::end(captured, latency, answer.as_ref()).await.and(answer);
-        let by = answer.as_ref().map(|answered| (answered.by, answered.retried_on.as_ref()));
-        PendingRecord::finish(record, latency, by);
+        let answer = books.finish(latency, answer.as_ref()).await.and(answer);
         // The model's message may quote looked-up values, which the caller may not read.
         let has_own_values_only = !filled.as_ref().is_some_and(|filled| filled.has_values);
         let for_caller = |error: InferError| {
@@ -358,7 +351,6 @@ impl Inference {
         let log = |error: &InferError| inner.error_texts.log(&routed, context.request_id, &id, error);
         let NodeResponse { mut response, by, account, retried_on } =
             answer.map_err(for_caller).inspect_err(log)?;
-        routed.model.recent_fields.count(schema, &sent, is_directed, context.arrived);
         let version = retried_on.as_ref().unwrap_or(&routed.version);
         let copies = shadowed.map(|of| of.answered(&response, version, routed.decision, latency));
         classification.apply(is_batched(&version.version), &mut response)?;

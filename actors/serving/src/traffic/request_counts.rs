@@ -1,7 +1,7 @@
 //! Counts each request when it ends, even if its caller goes away. Requests are counted by the way their
 //! version was chosen, because only versions drawn by weight can be compared.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use starling_engine::InferError;
 
@@ -69,7 +69,7 @@ impl RequestCounts {
     }
 }
 
-/// A routed request that has not ended yet. If it is dropped before it is finished, it counts as cancelled.
+/// Counts a routed request when it is dropped: as cancelled, unless it has ended.
 pub(crate) struct CountGuard<'a> {
     metrics: &'a RequestMetrics,
     counts: &'a RequestCounts,
@@ -79,7 +79,9 @@ pub(crate) struct CountGuard<'a> {
     /// The group with which the request is counted; `None` to count it at once.
     group: Option<String>,
     lookups: LookupOutcome,
-    counted: bool,
+    /// With the name of its gRPC code.
+    ending: Option<(RequestOutcome, &'static str)>,
+    is_discarded: bool,
 }
 
 impl<'a> CountGuard<'a> {
@@ -98,7 +100,8 @@ impl<'a> CountGuard<'a> {
             deadline,
             group: None,
             lookups: LookupOutcome::Complete,
-            counted: false,
+            ending: None,
+            is_discarded: false,
         }
     }
 
@@ -113,27 +116,23 @@ impl<'a> CountGuard<'a> {
         self
     }
 
-    /// `error` is the reason if the request was not answered.
-    pub(crate) fn finish(mut self, error: Option<&InferError>) {
-        self.counted = true;
-        match error {
-            None => self.ended(RequestOutcome::Answered(self.started.elapsed()), "OK"),
-            Some(error) => self.failed(error),
-        }
+    /// `error` is the reason if the request was not answered. Only the first call counts, so that a version keeps its
+    /// failure if another one answers in its place.
+    pub(crate) fn end(&mut self, latency: Duration, error: Option<&InferError>) {
+        let answered = (RequestOutcome::Answered(latency), "OK");
+        self.ending = self.ending.or_else(|| Some(error.map_or(answered, |error| self.failure(error))));
     }
 
-    /// For one of several requests that were answered together.
-    pub(crate) fn answered_in(mut self, latency: std::time::Duration) {
-        self.counted = true;
-        self.ended(RequestOutcome::Answered(latency), "OK");
+    pub(crate) fn discard(&mut self) {
+        self.is_discarded = true;
     }
 
-    fn failed(&self, error: &InferError) {
+    fn failure(&self, error: &InferError) -> (RequestOutcome, &'static str) {
         let fault = match error {
             InferError::Cancelled => Fault::of_departure(self.started, self.deadline, Instant::now()),
             _ => Fault::of(error),
         };
-        self.ended(RequestOutcome::Failed(fault), code_of(error));
+        (RequestOutcome::Failed(fault), code_of(error))
     }
 
     fn ended(&self, ending: RequestOutcome, code: &'static str) {
@@ -150,8 +149,9 @@ impl<'a> CountGuard<'a> {
 
 impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
-        if !self.counted {
-            self.failed(&InferError::Cancelled);
+        if !self.is_discarded {
+            let (ending, code) = self.ending.unwrap_or_else(|| self.failure(&InferError::Cancelled));
+            self.ended(ending, code);
         }
     }
 }
@@ -236,7 +236,9 @@ mod tests {
         };
         let end = |group: Option<&str>, error: Option<&InferError>| {
             let routed = route(&table, request(), || ids.next()).unwrap();
-            CountGuard::new(&metrics, &counts, &routed, Instant::now(), None).hold_with(group).finish(error);
+            CountGuard::new(&metrics, &counts, &routed, Instant::now(), None)
+                .hold_with(group)
+                .end(Duration::ZERO, error);
         };
         // The first transaction fails, and the second repeats its messages.
         for group in ["first", "second"] {

@@ -12,6 +12,7 @@ use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, R
 use starling_domain::routes::fence::WhenCutOff;
 use starling_engine::InferError;
 use starling_engine::error::RunFault;
+use tonic::Code;
 
 use crate::register_metrics::RegisterMetrics;
 use crate::routing::routing_table::{RoutedVersion, RoutingTable, VersionId};
@@ -62,18 +63,32 @@ pub struct RequestMetrics {
 
 /// Name of the gRPC code for an error.
 pub fn code_of(error: &InferError) -> &'static str {
+    match grpc_code(error) {
+        Code::InvalidArgument => "INVALID_ARGUMENT",
+        Code::NotFound => "NOT_FOUND",
+        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
+        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
+        Code::Unavailable => "UNAVAILABLE",
+        Code::Cancelled => "CANCELLED",
+        Code::Unimplemented => "UNIMPLEMENTED",
+        _ => "INTERNAL",
+    }
+}
+
+pub(crate) fn grpc_code(error: &InferError) -> Code {
     match error {
-        InferError::InvalidArgument(_) | InferError::RefusedByModel(_) => "INVALID_ARGUMENT",
-        InferError::NotFound(_) => "NOT_FOUND",
-        InferError::Overloaded { .. } => "RESOURCE_EXHAUSTED",
-        InferError::DeadlineExceeded(_) => "DEADLINE_EXCEEDED",
-        InferError::Unavailable(_) | InferError::CutOff { .. } => "UNAVAILABLE",
-        InferError::Cancelled => "CANCELLED",
-        InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => "INTERNAL",
-        InferError::Quoted(RunFault::WrongInput | RunFault::Refused | RunFault::Declined(_), _) => {
-            "INVALID_ARGUMENT"
+        InferError::InvalidArgument(_)
+        | InferError::RefusedByModel(_)
+        | InferError::Quoted(RunFault::WrongInput | RunFault::Refused | RunFault::Declined(_), _) => {
+            Code::InvalidArgument
         }
-        InferError::Unimplemented(_) => "UNIMPLEMENTED",
+        InferError::NotFound(_) => Code::NotFound,
+        InferError::Overloaded { .. } => Code::ResourceExhausted,
+        InferError::DeadlineExceeded(_) => Code::DeadlineExceeded,
+        InferError::Unavailable(_) | InferError::CutOff { .. } => Code::Unavailable,
+        InferError::Cancelled => Code::Cancelled,
+        InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => Code::Internal,
+        InferError::Unimplemented(_) => Code::Unimplemented,
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::request_timer::SHARED_RUN_PARAMETER;
 use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
 use starling_domain::Signature;
@@ -95,10 +96,11 @@ impl LoadedVersion {
         arrived: Instant,
         deadline: Option<Instant>,
     ) -> impl Future<Output = Result<(TimedResponse, RequestTimer), ServeError>> + Send {
+        let is_shared = request.parameters.contains_key(SHARED_RUN_PARAMETER);
         let answer = self.version.infer(request, request_id, arrived, deadline);
         async move {
             let answer = answer.await?;
-            let account = RequestTimer::open(Arc::clone(&self.version), arrived, &answer);
+            let account = RequestTimer::open(Arc::clone(&self.version), arrived, &answer, is_shared);
             Ok((answer, account))
         }
     }

@@ -10,11 +10,17 @@ use crate::timed_response::TimedResponse;
 use crate::traffic::run_statistics::Phases;
 use crate::versions::served_version::ServedVersion;
 
+/// Marks a request whose rows are messages of a stream. Each row counts as a request. A failure counts for none of
+/// them, because they then run again one by one.
+pub(crate) const SHARED_RUN_PARAMETER: &str = "starling_shared_run";
+
 /// Counts an answered request when it is closed or dropped. The time of the request ends then, or when the
 /// encoder took over.
 pub struct RequestTimer {
     version: Arc<ServedVersion>,
     phases: Phases,
+    /// Number of requests that are counted, and of the rows of each.
+    requests: usize,
     rows: usize,
     arrived: Instant,
     answered_at: Instant,
@@ -24,15 +30,25 @@ pub struct RequestTimer {
 
 impl RequestTimer {
     /// Opens the account of a request that came at `arrived`.
-    pub(crate) fn open(version: Arc<ServedVersion>, arrived: Instant, answer: &TimedResponse) -> Self {
+    pub(crate) fn open(
+        version: Arc<ServedVersion>,
+        arrived: Instant,
+        answer: &TimedResponse,
+        is_shared: bool,
+    ) -> Self {
         let phases = Phases {
             queue: answer.queue,
             compute_input: answer.compute_input,
             compute_infer: answer.compute_infer,
             compute_output: answer.compute_output,
         };
-        let (rows, answered_at) = (answer.request_rows, answer.answered_at);
-        Self { version, phases, rows, arrived, answered_at, encoded_from: None, refused: None }
+        let (requests, rows) = if is_shared { (answer.request_rows, 1) } else { (1, answer.request_rows) };
+        let answered_at = answer.answered_at;
+        Self { version, phases, requests, rows, arrived, answered_at, encoded_from: None, refused: None }
+    }
+
+    pub(crate) fn discard(mut self) {
+        self.requests = 0;
     }
 
     /// Stops the clock when the encoder takes over, because its time does not belong to the request.
@@ -59,6 +75,6 @@ impl Drop for RequestTimer {
             return self.version.statistics.failure(took, error);
         }
         self.phases.compute_output += ended.saturating_duration_since(self.answered_at);
-        self.version.statistics.success(took, &self.phases, self.rows);
+        (0..self.requests).for_each(|_| self.version.statistics.success(took, &self.phases, self.rows));
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
+use super::request_timer::SHARED_RUN_PARAMETER;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use starling_domain::Signature;
@@ -349,6 +350,7 @@ impl ServedVersion {
     ) -> impl Future<Output = Result<TimedResponse, ServeError>> + Send {
         let mut in_flight = InFlight::enter(self, arrived);
         let times = feast_times::marked(&self.plan.input_rules.times, &request);
+        let is_shared = request.parameters.contains_key(SHARED_RUN_PARAMETER);
         let checked = self.check(request, arrived, deadline);
         async move {
             let mut outcome = match &checked {
@@ -356,6 +358,12 @@ impl ServedVersion {
                 Err(refused) => Err(refused.clone().into()),
             };
             in_flight.has_ended();
+            if is_shared && outcome.is_err() {
+                return outcome;
+            }
+            if let Ok(arrival) = &checked {
+                self.count_unknown_categories(&arrival.request);
+            }
             if let (Err(failed), Ok(arrival)) = (&outcome, &checked) {
                 self.log_exception(&failed.error, &arrival.request, request_id);
             }
@@ -386,10 +394,13 @@ impl ServedVersion {
         let of_model = &self.plan.input_rules.parameters;
         let terms = QueuePolicy::read(self.model(), &self.plan.settings, &request.parameters, of_model)?;
         let request = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
-        for (place, count) in self.plan.input_rules.unknown_categories(&request) {
+        Ok(Arrival { request, check: arrived.elapsed(), terms, deadline, kind: ArrivalKind::Asked })
+    }
+
+    fn count_unknown_categories(&self, request: &CheckedRequest) {
+        for (place, count) in self.plan.input_rules.unknown_categories(request) {
             self.metrics.count_unknown_categories(&self.effective.inputs[place].name, count);
         }
-        Ok(Arrival { request, check: arrived.elapsed(), terms, deadline, kind: ArrivalKind::Asked })
     }
 
     async fn run_or_give_back(&self, arrival: &Arrival) -> Result<TimedResponse, ServeError> {
