@@ -13,7 +13,7 @@ use starling_domain::{NodeId, PartsPerMillion, Principal};
 use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_reason::Reason;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 pub use self::message_copy::{Column, MessageCopy};
 use super::COUNT_WITH;
@@ -31,9 +31,10 @@ const SALT: &[u8] = b"capture";
 const ENVELOPE_BYTES: u64 = 1_024;
 /// Longest time that an answer is held back until it is recorded.
 const RECORDED_WITHIN: Duration = Duration::from_secs(10);
-/// Most bytes of predictions that are held back for streams, which may still discard them. The journal has
-/// room for all of them at once.
+/// Most bytes of predictions that are held back for streams, which may still discard them.
 const HELD_BYTES_MAX: u64 = 64 << 20;
+/// Most groups of such predictions that the sink has at the same time.
+const GROUPS_AT_ONCE: usize = 4;
 
 /// Rules for recording the predictions of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -150,15 +151,31 @@ pub trait CaptureSink: Send + Sync {
 
     /// Stores an entry and reports when it is on disk, or the reason why it is not.
     fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>>;
+
+    /// Stores entries however many others wait. Reports when they, and all earlier ones, would survive the end of
+    /// the process or are counted as missing.
+    fn take_group(&self, group: Vec<CaptureEntry>) -> oneshot::Receiver<Result<(), String>>;
 }
 
-#[derive(Default)]
 pub struct CaptureRecorder {
     /// By the id of the model.
     rules: ArcSwap<HashMap<u64, Arc<CaptureRules>>>,
     sink: OnceLock<Arc<dyn CaptureSink>>,
     /// By the value of [`COUNT_WITH`].
     held: DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
+    group_turns: Arc<Semaphore>,
+}
+
+impl Default for CaptureRecorder {
+    fn default() -> Self {
+        let group_turns = Arc::new(Semaphore::new(GROUPS_AT_ONCE));
+        Self {
+            rules: ArcSwap::default(),
+            sink: OnceLock::new(),
+            held: DeferredCounts::default(),
+            group_turns,
+        }
+    }
 }
 
 impl CaptureRecorder {
@@ -199,9 +216,24 @@ impl CaptureRecorder {
         self.rules.load().contains_key(&model_id)
     }
 
-    /// Records the predictions that were held back for this group, because their answers are kept.
-    pub(super) fn record_held(&self, group: &str) {
-        self.held.take(group).into_iter().for_each(|noted| self.record(noted));
+    /// Records the predictions that were held back for this group, and returns once they are written.
+    pub(super) async fn record_held(&self, group: &str) -> Result<(), InferError> {
+        let Some(sink) = self.sink.get() else { return Ok(()) };
+        let written = async {
+            let turn = Arc::clone(&self.group_turns).acquire_owned().await;
+            let held = self.held.take(group);
+            // Predictions for which there was no room to be held may still be in the sink's queue.
+            if !held.is_empty() || !self.rules.load().is_empty() {
+                let written = sink.take_group(held);
+                // The group keeps its turn if the caller leaves. The sink counts what it cannot write.
+                let _ = tokio::spawn(async move { (written.await, drop(turn)) }).await;
+            }
+        };
+        tokio::time::timeout(RECORDED_WITHIN, written).await.map_err(|_| {
+            InferError::Unavailable(format!(
+                "the inference log has not written the predictions within {RECORDED_WITHIN:?}"
+            ))
+        })
     }
 
     pub fn record(&self, noted: CaptureEntry) {
@@ -345,10 +377,15 @@ mod tests {
             self.take(noted);
             oneshot::channel().1
         }
+
+        fn take_group(&self, group: Vec<CaptureEntry>) -> oneshot::Receiver<Result<(), String>> {
+            group.into_iter().for_each(|noted| self.take(noted));
+            oneshot::channel().1
+        }
     }
 
-    #[test]
-    fn what_a_stream_asks_is_recorded_once_its_answers_are_kept() {
+    #[tokio::test]
+    async fn what_a_stream_asks_is_recorded_once_its_answers_are_kept() {
         let mut cluster = TestState::default();
         let version = cluster.register("digits");
         cluster.ready("digits", version);
@@ -391,7 +428,7 @@ mod tests {
         ask("in vain", Some("first"));
         ask("again", Some("second"));
         assert!(sink.0.lock().is_empty());
-        capturing.record_held("second");
+        capturing.record_held("second").await.unwrap();
         ask("by itself", None);
         assert_eq!(*sink.0.lock(), ["again", "by itself"]);
     }

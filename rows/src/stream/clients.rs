@@ -108,6 +108,10 @@ impl Reports {
         std::mem::take(&mut self.1.lock())
     }
 
+    pub(super) fn has_taken_any(&self) -> bool {
+        self.1.lock().iter().any(|(_, said)| said.is_ok())
+    }
+
     pub(super) fn first_error(&self) -> Option<KafkaError> {
         let reports = self.1.lock();
         reports.iter().find_map(|(_, said)| said.as_ref().err().cloned())

@@ -17,7 +17,7 @@ use super::panics::answer;
 use super::records::{is_its_own_fault, letter, send};
 use super::retention::Retention;
 use super::watchdog::ClientWatchdog;
-use super::{MessageScorer, OnCommit, Outgoing, Stream, StreamStatus, registry, topic};
+use super::{BeforeCommit, MessageScorer, Outgoing, Stream, StreamStatus, registry, topic};
 
 /// Most messages in a transaction. A transaction costs the same whatever its size.
 const MESSAGES_MAX: usize = 5_000;
@@ -65,10 +65,23 @@ pub(super) struct Exchange<'a> {
 
 /// The results for a batch of messages.
 struct Scored {
-    /// `None` for a deletion.
+    /// `None` for a deletion, and if the broker already has the answer.
     answers: Vec<Option<Outgoing>>,
     dead: usize,
-    on_commit: OnCommit,
+    before_commit: Vec<BeforeCommit>,
+}
+
+/// Reasons why a batch was not committed.
+enum CommitError {
+    Kafka(KafkaError),
+    /// The answers could not be counted and logged.
+    NotLogged(String),
+}
+
+impl From<KafkaError> for CommitError {
+    fn from(error: KafkaError) -> Self {
+        Self::Kafka(error)
+    }
 }
 
 /// Messages whose answers were sent but not committed, by partition and offset.
@@ -176,30 +189,53 @@ impl<'a> Exchange<'a> {
         scorer: &mut dyn MessageScorer,
         messages: &[OwnedMessage],
     ) -> Result<(Scored, Duration), String> {
-        let asked = messages.iter().filter(|message| message.payload().is_some());
+        let needs_answer = |message: &OwnedMessage| {
+            message.payload().is_some() && self.sent(message) != Some(SendResult::Taken)
+        };
+        let asked = messages.iter().filter(|message| needs_answer(message));
         let asked: Vec<Cow<'_, OwnedMessage>> = match self.setup.has_schemas {
             true => asked.map(registry::with_id_in_value).collect(),
             false => asked.map(Cow::Borrowed).collect(),
         };
         let asked: Vec<&OwnedMessage> = asked.iter().map(AsRef::as_ref).collect();
-        let begun = Instant::now();
-        let mut answers = answer(scorer, &asked)?.into_iter();
+        let (begun, mut before_commit) = (Instant::now(), Vec::new());
+        let mut answers = answer(scorer, &asked, &mut before_commit)?.into_iter();
         let answers = messages.iter().map(|message| {
             let next =
                 || answers.next().unwrap_or_else(|| Outgoing::Refused("it was not answered".to_owned()));
-            let answer = message.payload().is_some().then(next);
+            let answer = needs_answer(message).then(next);
             if self.sent(message) == Some(SendResult::Alone) { Some(Outgoing::TooLarge) } else { answer }
         });
         let answers: Vec<Option<Outgoing>> = answers.collect();
         let is_dead =
             |answer: &&Option<Outgoing>| matches!(answer, Some(Outgoing::Refused(_) | Outgoing::TooLarge));
         let dead = answers.iter().filter(is_dead).count();
-        let on_commit = if asked.is_empty() { Box::new(|| ()) } else { scorer.on_commit() };
-        Ok((Scored { answers, dead, on_commit }, begun.elapsed()))
+        Ok((Scored { answers, dead, before_commit }, begun.elapsed()))
     }
 
-    fn commit(&self, messages: &[OwnedMessage], scored: Scored) -> Result<(), KafkaError> {
-        self.write(messages, scored.answers).map(|()| (scored.on_commit)())
+    /// Writes the answers, has them logged, and commits the offsets. So a committed answer is always in the log, and a
+    /// failure of the very last step logs its batch twice.
+    fn commit(&self, messages: &[OwnedMessage], scored: Scored) -> Result<(), CommitError> {
+        let Scored { answers, before_commit, .. } = scored;
+        let log = || before_commit.into_iter().try_for_each(|log| log()).map_err(CommitError::NotLogged);
+        let next =
+            messages.iter().map(|message| ((message.topic(), message.partition()), message.offset() + 1));
+        let offsets = offsets(next.collect())?;
+        let written = self.write(messages, answers);
+        if !self.stream.is_exactly_once {
+            // Consumers see whatever the broker has taken.
+            if written.is_ok() || self.writer.context().has_taken_any() {
+                log()?;
+            }
+            return Ok(written
+                .and_then(|()| self.watchdog.watch(|| self.reader.commit(&offsets, CommitMode::Sync)))?);
+        }
+        written?;
+        let group = self.reader.group_metadata();
+        let group = group.ok_or(KafkaError::ConsumerCommit(RDKafkaErrorCode::UnknownMemberId))?;
+        self.watchdog.watch(|| self.writer.send_offsets_to_transaction(&offsets, &group, BROKER_TIMEOUT))?;
+        log()?;
+        Ok(self.watchdog.watch(|| self.writer.commit_transaction(BROKER_TIMEOUT))?)
     }
 
     fn note_commit(&mut self, messages: &[OwnedMessage], dead: usize, status: &mut StreamStatus) {
@@ -251,13 +287,8 @@ impl<'a> Exchange<'a> {
         Ok(messages)
     }
 
-    /// Writes the answers and commits the offsets. A message without an answer is a deletion.
+    /// Writes the answers. A message without an answer is a deletion.
     fn write(&self, messages: &[OwnedMessage], answers: Vec<Option<Outgoing>>) -> Result<(), KafkaError> {
-        let mut next = HashMap::new();
-        for message in messages {
-            next.insert((message.topic(), message.partition()), message.offset() + 1);
-        }
-        let offsets = offsets(next)?;
         // Reports of the previous batch are discarded.
         self.writer.context().take();
         if self.stream.is_exactly_once {
@@ -289,16 +320,7 @@ impl<'a> Exchange<'a> {
         }
         // Flushing also collects the delivery reports.
         self.watchdog.watch(|| self.flush())?;
-        if let Some(error) = self.writer.context().first_error() {
-            return Err(error);
-        }
-        if !self.stream.is_exactly_once {
-            return self.watchdog.watch(|| self.reader.commit(&offsets, CommitMode::Sync));
-        }
-        let group = self.reader.group_metadata();
-        let group = group.ok_or(KafkaError::ConsumerCommit(RDKafkaErrorCode::UnknownMemberId))?;
-        self.watchdog.watch(|| self.writer.send_offsets_to_transaction(&offsets, &group, BROKER_TIMEOUT))?;
-        self.watchdog.watch(|| self.writer.commit_transaction(BROKER_TIMEOUT))
+        self.writer.context().first_error().map_or(Ok(()), Err)
     }
 
     /// Waits until the broker has accepted or refused all answers. The client's own flush checks only ten
@@ -317,10 +339,13 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    fn undo(&mut self, messages: &[OwnedMessage], error: &KafkaError) -> BatchError {
+    fn undo(&mut self, messages: &[OwnedMessage], error: &CommitError) -> BatchError {
         self.existing_topics.clear();
         let is_exactly_once = self.stream.is_exactly_once;
-        let missing = self.missing_topic(error);
+        let (missing, why) = match error {
+            CommitError::Kafka(error) => (self.missing_topic(error), describe_error(error)),
+            CommitError::NotLogged(why) => (None, why.clone()),
+        };
         let has_unsent = !is_exactly_once && self.writer.flush(Duration::ZERO).is_err();
         if has_unsent {
             // Answers that are still in the queue would be duplicated by the next attempt.
@@ -329,7 +354,7 @@ impl<'a> Exchange<'a> {
         }
         let spoiled = if is_exactly_once { None } else { self.writer.client().fatal_error() };
         let is_spoiled = has_unsent || spoiled.is_some();
-        let why = missing.or_else(|| spoiled.map(|(_, said)| said)).unwrap_or_else(|| describe_error(error));
+        let why = missing.or_else(|| spoiled.map(|(_, said)| said)).unwrap_or(why);
         if self.tried.len() > TRIED_MAX {
             self.tried.clear();
         }
@@ -337,7 +362,8 @@ impl<'a> Exchange<'a> {
         for (place, said) in self.writer.context().take() {
             let Some(message) = messages.get(place) else { continue };
             let sent = match said {
-                Ok(()) if !is_exactly_once => SendResult::Taken,
+                // An answer that is not in the log is made again.
+                Ok(()) if !is_exactly_once && matches!(error, CommitError::Kafka(_)) => SendResult::Taken,
                 Err(error) if error.rdkafka_error_code().is_some_and(is_its_own_fault) => {
                     if self.sent(message).is_some() { SendResult::Alone } else { SendResult::WithOthers }
                 }
@@ -346,7 +372,8 @@ impl<'a> Exchange<'a> {
             let before = self.tried.insert((message.partition(), message.offset()), sent);
             has_found |= sent != SendResult::Taken && before != Some(sent);
         }
-        let is_fatal = matches!(error, KafkaError::Transaction(error) if error.is_fatal());
+        let is_fatal =
+            matches!(error, CommitError::Kafka(KafkaError::Transaction(error)) if error.is_fatal());
         let is_undone = match is_exactly_once {
             // The queue is flushed first: an abort while answers are being sent would make the writer
             // unusable.

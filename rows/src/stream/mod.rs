@@ -121,7 +121,8 @@ pub enum Outgoing {
     TooLarge,
 }
 
-pub type OnCommit = Box<dyn FnOnce() + Send>;
+/// An error says why the answers must not be committed.
+pub type BeforeCommit = Box<dyn FnOnce() -> Result<(), String> + Send>;
 
 /// Scores messages in their order. After an error, the same messages are tried again later. Messages without
 /// a value are deletions, which are passed on without being answered.
@@ -129,10 +130,10 @@ pub trait MessageScorer {
     /// Returns one result for each message. Blocks the thread.
     fn score(&mut self, messages: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String>;
 
-    /// Returns what is to be done once the last answers are committed, so that their messages will not come again.
-    /// Further messages may be scored before that.
-    fn on_commit(&mut self) -> OnCommit {
-        Box::new(|| ())
+    /// Returns the work of counting and logging the answers of the last call, which is due when nothing but their
+    /// commit remains. Further messages may be scored before that.
+    fn before_commit(&mut self) -> BeforeCommit {
+        Box::new(|| Ok(()))
     }
 
     /// Names of the message fields that feed the model.

@@ -6,12 +6,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use rdkafka::message::{Message, OwnedMessage};
 
 use super::records::place_of;
-use super::{Incoming, MessageScorer, Outgoing};
+use super::{BeforeCommit, Incoming, MessageScorer, Outgoing};
 
-/// Answers the messages. A message that makes the scorer panic is refused by itself.
+/// Answers the messages. A message that makes the scorer panic is refused by itself. Each call of the scorer that
+/// has given answers adds to `before_commit`.
 pub(super) fn answer(
     scorer: &mut dyn MessageScorer,
     messages: &[&OwnedMessage],
+    before_commit: &mut Vec<BeforeCommit>,
 ) -> Result<Vec<Outgoing>, String> {
     if messages.is_empty() {
         return Ok(Vec::new());
@@ -24,15 +26,15 @@ pub(super) fn answer(
     let asked: Vec<Incoming<'_>> = asked.collect();
     let answered = catch_unwind(AssertUnwindSafe(|| scorer.score(&asked)));
     match (answered, messages) {
-        (Ok(answers), _) => answers,
+        (Ok(answers), _) => answers.inspect(|_| before_commit.push(scorer.before_commit())),
         (Err(panic), [message]) => {
             let why = format!("it cannot be answered: {}; {}", said(&*panic), place_of(message));
             Ok(vec![Outgoing::Refused(why)])
         }
         (Err(_), _) => {
             let (first, second) = messages.split_at(messages.len() / 2);
-            let mut answers = answer(scorer, first)?;
-            answers.extend(answer(scorer, second)?);
+            let mut answers = answer(scorer, first, before_commit)?;
+            answers.extend(answer(scorer, second, before_commit)?);
             Ok(answers)
         }
     }
@@ -63,7 +65,10 @@ mod tests {
     fn a_message_that_makes_the_scorer_panic_is_refused_alone() {
         let values: [&[u8]; 5] = [b"0", b"1", b"bad", b"3", b"4"];
         let messages: Vec<_> = (0..).zip(values).map(|(at, value)| message(at, Some(value))).collect();
-        let answers = answer(&mut Fragile, &messages.iter().collect::<Vec<_>>()).unwrap_or_default();
+        let mut before_commit = Vec::new();
+        let answers =
+            answer(&mut Fragile, &Vec::from_iter(&messages), &mut before_commit).unwrap_or_default();
+        assert_eq!(before_commit.len(), 2, "both halves around it are counted");
         let said = answers.into_iter().map(|answer| match answer {
             Outgoing::Message(value, _) => String::from_utf8_lossy(&value).into_owned(),
             Outgoing::Refused(why) => why,

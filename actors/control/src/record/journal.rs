@@ -80,6 +80,8 @@ type Ack = oneshot::Sender<Result<(), String>>;
 enum Queued {
     /// The thread builds the entry, so that the request does not pay for it.
     Captured(CaptureEntry),
+    /// The predictions of a stream's transaction. Their caller waits for the write, but not for a sync.
+    Group(Vec<CaptureEntry>),
     Built(Vec<Entry>),
 }
 
@@ -148,16 +150,20 @@ impl Journal {
     }
 
     fn put(&self, noted: Queued, told: Option<Ack>) {
-        let bytes = match &noted {
-            Queued::Captured(captured) => captured.bytes(),
+        let (bytes, count) = match &noted {
+            // Its caller limits its memory.
+            Queued::Group(group) => (0, group.len()),
+            Queued::Captured(captured) => (captured.bytes(), 1),
             Queued::Built(entries) => {
-                entries.iter().map(|it| (size_of::<Entry>() + it.encoded_len()) as u64).sum()
+                (entries.iter().map(|it| (size_of::<Entry>() + it.encoded_len()) as u64).sum(), 1)
             }
         };
         let mut waiting = self.waiting.lock();
         let why = match waiting {
             _ if waiting.is_closed => "closed",
-            _ if waiting.bytes.saturating_add(bytes) > WAITING_BYTES_MAX && waiting.bytes > 0 => "queue_full",
+            _ if waiting.bytes.saturating_add(bytes) > WAITING_BYTES_MAX && waiting.bytes.min(bytes) > 0 => {
+                "queue_full"
+            }
             _ => {
                 waiting.bytes += bytes;
                 waiting.is_urgent |= told.is_some();
@@ -171,7 +177,7 @@ impl Journal {
             }
         };
         drop(waiting);
-        self.dropped.with_label_values(&[why]).inc();
+        self.dropped.with_label_values(&[why]).inc_by(count as u64);
         if let Some(told) = told {
             let _ = told.send(Err("too many wait for the disk; try again later".to_owned()));
         }
@@ -272,6 +278,12 @@ impl CaptureSink for Journal {
         self.put(Queued::Captured(noted), Some(told));
         receiver
     }
+
+    fn take_group(&self, group: Vec<CaptureEntry>) -> oneshot::Receiver<Result<(), String>> {
+        let (told, receiver) = oneshot::channel();
+        self.put(Queued::Group(group), Some(told));
+        receiver
+    }
 }
 
 /// State of the thread.
@@ -296,6 +308,7 @@ struct Piece {
 struct Encoded {
     content: Vec<u8>,
     told: Vec<Ack>,
+    needs_sync: bool,
     /// Number of predictions, answers of shadows, rewards and labels in it.
     count: u64,
 }
@@ -317,8 +330,8 @@ impl Writer {
     fn run(mut self) {
         let mut rules = RulesCache::default();
         while let Some(waiting) = self.journal.next() {
-            let Encoded { content, told, count } = self.encode(waiting.entries, &mut rules);
-            let written = self.write(&content, !told.is_empty()).map_err(|error| error.to_string());
+            let Encoded { content, told, count, needs_sync } = self.encode(waiting.entries, &mut rules);
+            let written = self.write(&content, needs_sync).map_err(|error| error.to_string());
             match &written {
                 Ok(()) => self.journal.recorded.inc_by(count),
                 Err(error) => {
@@ -347,17 +360,20 @@ impl Writer {
         let (mut encoded, mut to_join) = (Encoded::default(), Vec::new());
         let mut queued = queued.into_iter().peekable();
         while let Some((noted, waiter)) = queued.next() {
+            encoded.needs_sync |= waiter.is_some() && !matches!(noted, Queued::Group(_));
+            let mut entries_of = |all: Vec<CaptureEntry>| match may_join {
+                true => joined_rows::entries(all, &hasher, rules).collect(),
+                false => all.into_iter().map(|noted| (entry(noted, &hasher, rules), 1)).collect(),
+            };
             let entries: Vec<(Entry, u64)> = match noted {
                 Queued::Built(entries) => entries.into_iter().map(|entry| (entry, 1)).collect(),
-                Queued::Captured(noted) if waiter.is_some() || !may_join => {
-                    vec![(entry(noted, &hasher, rules), 1)]
-                }
+                Queued::Group(group) => entries_of(group),
                 Queued::Captured(noted) => {
                     to_join.push(noted);
-                    if matches!(queued.peek(), Some((Queued::Captured(_), None))) {
+                    if waiter.is_none() && matches!(queued.peek(), Some((Queued::Captured(_), None))) {
                         continue;
                     }
-                    joined_rows::entries(std::mem::take(&mut to_join), &hasher, rules).collect()
+                    entries_of(std::mem::take(&mut to_join))
                 }
             };
             let too_large: u64 = entries.into_iter().map(|(entry, count)| encoded.push(&entry, count)).sum();

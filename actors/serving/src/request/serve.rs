@@ -379,10 +379,10 @@ impl Inference {
     }
 
     /// Counts and records the requests that were held for this group (see [`COUNT_WITH`]), and returns their
-    /// number.
-    pub fn count_held(&self, group: &str) -> usize {
-        self.inner.capturing.record_held(group);
-        self.inner.reports.traffic.requests.count_held(group, &self.inner.metrics)
+    /// number once they are in the inference log.
+    pub async fn count_held(&self, group: &str) -> Result<usize, InferError> {
+        self.inner.capturing.record_held(group).await?;
+        Ok(self.inner.reports.traffic.requests.count_held(group, &self.inner.metrics))
     }
 
     /// True once this node has caught up and can answer for every version that a route names and any node

@@ -44,8 +44,8 @@ pub(super) async fn answer_lines(mut answers: StreamScorer) -> Result<(), CliErr
                     Outgoing::Deletion | Outgoing::TooLarge | Outgoing::Outputs(_) => {}
                 }
             }
+            answers.before_commit()().map_err(CliError::Local)?;
             output::print_text(&String::from_utf8_lossy(&text))?;
-            answers.on_commit()();
         }
         Ok(())
     };

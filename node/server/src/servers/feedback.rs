@@ -149,7 +149,8 @@ impl FeedbackService {
     async fn count(&self, request: Request<CountRequest>) -> Result<Response<CountResponse>, Status> {
         self.timeout(&request)?;
         let running = self.node.running().map_err(|starting| Status::unavailable(starting.to_string()))?;
-        let requests = running.inference.count_held(&request.into_inner().group) as u64;
+        let counted = running.inference.count_held(&request.into_inner().group).await;
+        let requests = counted.map_err(|error| super::errors::infer_status(&error))? as u64;
         Ok(Response::new(CountResponse { requests }))
     }
 

@@ -204,24 +204,18 @@ impl ClusterScorer {
         self.group = connection::new_request_id();
     }
 
-    /// Ends the group. The future has its requests counted. The connections may lead to different nodes, and each
-    /// counts the requests that it has answered.
-    pub(super) fn count_group(&mut self) -> impl Future<Output = ()> + Send + use<> {
-        let (request, connections) =
-            (CountRequest { group: std::mem::take(&mut self.group) }, self.connections.clone());
-        let count = move |connection: Channel| {
-            let request = request.clone();
-            async move { FeedbackClient::new(connection).count(request).await }
+    /// Ends the group. The future has its requests counted and logged. The connections may lead to different nodes, and
+    /// each counts the requests that it has answered.
+    pub(super) fn count_group(&mut self) -> impl Future<Output = Result<(), String>> + Send + use<> {
+        let request = CountRequest { group: std::mem::take(&mut self.group) };
+        let count = |connection: &Channel| {
+            let (mut client, request) = (FeedbackClient::new(connection.clone()), request.clone());
+            async move { client.count(request).await }
         };
+        let counts = futures::future::try_join_all(Vec::from_iter(self.connections.iter().map(count)));
         async move {
-            for counted in futures::future::join_all(connections.into_iter().map(count)).await {
-                // A node with an earlier version of Starling has already counted them.
-                if let Err(status) = counted
-                    && status.code() != Code::Unimplemented
-                {
-                    tracing::warn!(%status, "answered messages are not in the statistics");
-                }
-            }
+            let counted = counts.await.map(drop);
+            counted.map_err(|status| format!("the node has not logged the predictions: {}", status.message()))
         }
     }
 

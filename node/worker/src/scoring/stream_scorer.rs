@@ -18,7 +18,7 @@ use starling_proto::messages::{InferRowsRequest, InferRowsResponse};
 use starling_rows::mapping::MapOptions;
 use starling_rows::messages::{self, ExtraField, MessageTable, RowRequest};
 use starling_rows::model::{ColumnSpec, RowModel};
-use starling_rows::stream::{Incoming, MessageScorer, OnCommit, Outgoing, OutputRanks};
+use starling_rows::stream::{BeforeCommit, Incoming, MessageScorer, Outgoing, OutputRanks};
 use tokio::runtime::Handle;
 
 use super::cluster_scorer::{ClusterScorer, routing_key};
@@ -124,8 +124,8 @@ impl MessageScorer for StreamScorer {
         self.has_left_out_fields.load(Relaxed).then(|| warning.to_owned())
     }
 
-    fn on_commit(&mut self) -> OnCommit {
-        let ModelLocation::Cluster(cluster) = &mut self.model else { return Box::new(|| ()) };
+    fn before_commit(&mut self) -> BeforeCommit {
+        let ModelLocation::Cluster(cluster) = &mut self.model else { return Box::new(|| Ok(())) };
         let (runtime, count) = (self.runtime.clone(), cluster.count_group());
         Box::new(move || runtime.block_on(count))
     }

@@ -142,8 +142,8 @@ impl MessageScorer for Translator<'_> {
         self.encode(scored)
     }
 
-    fn on_commit(&mut self) -> super::OnCommit {
-        self.scorer.on_commit()
+    fn before_commit(&mut self) -> super::BeforeCommit {
+        self.scorer.before_commit()
     }
 
     fn warning(&self) -> Option<String> {
