@@ -166,6 +166,28 @@ pub fn are_alike(one: &ModelInferRequest, other: &ModelInferRequest) -> bool {
     one.inputs.len() == other.inputs.len() && one.inputs.iter().zip(&other.inputs).all(is_alike)
 }
 
+/// Divides the requests at these places into lists that [`join`] takes, and leaves out those that are no single rows.
+pub fn alike_rows(requests: &[ModelInferRequest], places: impl Iterator<Item = usize>) -> Vec<Vec<usize>> {
+    /// Only so many of the newest lists are searched.
+    const KINDS_MAX: usize = 32;
+    let is_row = |place: &usize| {
+        let request = &requests[*place];
+        let has_contents = |at| message_tensors::input(request, at).raw.is_some();
+        request.raw_input_contents.len() == request.inputs.len()
+            && are_alike(request, request)
+            && (0..request.inputs.len()).all(has_contents)
+    };
+    let mut lists: Vec<Vec<usize>> = Vec::new();
+    for place in places.filter(is_row) {
+        let mut newest = lists.iter_mut().rev().take(KINDS_MAX);
+        match newest.find(|list| are_alike(&requests[list[0]], &requests[place])) {
+            Some(list) => list.push(place),
+            None => lists.push(vec![place]),
+        }
+    }
+    lists
+}
+
 /// Joins requests that [`are_alike`] and have raw contents. Everything but the inputs comes from the first.
 pub fn join(requests: &[&ModelInferRequest]) -> ModelInferRequest {
     let mut joined = requests.first().copied().cloned().unwrap_or_default();

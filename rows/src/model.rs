@@ -44,13 +44,9 @@ impl ColumnSpec {
         }
     }
 
-    /// Axes of the value for a single row. A first axis of any other fixed length than 1 belongs to the
-    /// value.
+    /// Axes of the value for a single row.
     pub fn row_axes(&self) -> &[i64] {
-        match &self.shape[..] {
-            [-1 | 1, inner @ ..] => inner,
-            whole => whole,
-        }
+        starling_tensors::table_cells::row_axes(&self.shape)
     }
 }
 

@@ -10,7 +10,7 @@ use starling_tensors::categories::Cells;
 
 use crate::RowsError;
 use crate::column::cells_of;
-use crate::mapping::{self, MapOptions, plan, to_tensors};
+use crate::mapping::{MapOptions, plan, to_tensors};
 use crate::model::{ColumnSpec, Tensor};
 use crate::quarantine::Quarantine;
 use crate::source::{Selection, Source};
@@ -36,7 +36,7 @@ pub async fn each_alone(
     let (from, texts) = (vec![path.display().to_string()], plan::texts(inputs, options));
     let selection = Selection { from, limit: Some(rows_max), texts, ..Selection::default() };
     let source = Source::open(&selection, Arc::new(Quarantine::new(None, u64::MAX))).await?;
-    let mapping = plan::plan(&source.columns(), inputs, options, mapping::RowSource::OfTable)?;
+    let mapping = plan::plan(&source.columns(), inputs, options)?;
     let mut rows = source.read(&mapping.fed(inputs), &[]).await?;
     let mut requests = Vec::new();
     while let Some(batch) = rows.next().await {
@@ -59,10 +59,9 @@ pub async fn read(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Result
         Selection { from: vec![name.clone()], limit: Some(rows_max + 1), texts, ..Selection::default() };
     let source = Source::open(&selection, Arc::new(Quarantine::new(None, 0))).await?;
     let options = MapOptions::default();
-    let mapping =
-        plan::plan(&source.columns(), inputs, &options, mapping::RowSource::OfTable).map_err(|error| {
-            RowsError::Refused(format!("{error}. `starling run` has these options, and scores the table"))
-        })?;
+    let mapping = plan::plan(&source.columns(), inputs, &options).map_err(|error| {
+        RowsError::Refused(format!("{error}. `starling run` has these options, and scores the table"))
+    })?;
     let mut rows = source.read(&mapping.fed(inputs), &[]).await?;
     let mut batches: Vec<RecordBatch> = Vec::new();
     let mut first = None;

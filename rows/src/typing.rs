@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, BooleanBuilder, Float64Builder, Int64Builder, StringArray};
 use datafusion::arrow::datatypes::DataType;
+pub(crate) use starling_tensors::table_cells::is_missing_number;
 
 use crate::decimal;
 
@@ -121,14 +122,6 @@ pub(crate) fn typed(column: &StringArray, kind: ColumnType) -> (ArrayRef, Vec<(u
         ColumnType::Text => Arc::new(column.clone()),
     };
     (array, wrong)
-}
-
-/// Further words for a missing number: PostgreSQL, MySQL and Hive write `\N`, offices a dash, SAS a point.
-const MISSING_NUMBERS: [&str; 6] = ["\\N", "?", "-", ".", "n.a.", "#DIV/0!"];
-
-/// Whether the word stands for a missing number, although it makes its column one of text.
-pub(crate) fn is_missing_number(text: &str) -> bool {
-    MISSING_NUMBERS.contains(&text.trim())
 }
 
 /// Whether the text is a missing value in pandas, R, spreadsheets or databases. Columns of text are not

@@ -77,6 +77,10 @@ impl<'s> JsonColumn<'s> {
         }
     }
 
+    pub fn data_type(&self) -> DataType {
+        self.data_type
+    }
+
     /// Adds the value of the next row.
     pub fn push_row(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
         // Most rows have a single value, as those before them had, and pass all checks of the shape.
@@ -369,7 +373,7 @@ pub fn string(value: Json<'_>) -> Result<Cow<'_, str>, ColumnError> {
 }
 
 /// Decodes `{"b64": …}`. Returns `None` for any other object.
-fn base64_bytes(object: Json<'_>) -> Result<Option<Vec<u8>>, ColumnError> {
+pub fn base64_bytes(object: Json<'_>) -> Result<Option<Vec<u8>>, ColumnError> {
     let mut entries = object.entries();
     let (Some((key, encoded)), None) = (entries.next(), entries.next()) else { return Ok(None) };
     let decode = || STANDARD.decode(encoded.as_str()?.as_bytes()).ok();

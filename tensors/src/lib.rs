@@ -21,6 +21,7 @@ pub mod packed;
 pub mod python_json;
 pub mod spreadsheet;
 pub mod stored_values;
+pub mod table_cells;
 pub mod tensor_json;
 
 pub use builder::{Contents, EXACT_BELOW, Scalar, TensorBuilder, ValueError, cast};

@@ -6,4 +6,4 @@ mod from_text;
 pub mod plan;
 pub mod to_tensors;
 
-pub use plan::{InputColumns, MapOptions, Mapping, RowSource, UsedColumn};
+pub use plan::{InputColumns, MapOptions, Mapping, UsedColumn};

@@ -129,21 +129,8 @@ enum Kind {
     Other,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RowSource {
-    /// Rows of a table, which all have the same columns in one order.
-    OfTable,
-    /// Rows from messages, each with the fields that its sender chose.
-    OfMessages,
-}
-
 /// Finds a column for each input, and decides which columns are copied to the output.
-pub fn plan(
-    columns: &[FieldRef],
-    inputs: &[ColumnSpec],
-    options: &MapOptions,
-    rows: RowSource,
-) -> Result<Mapping, RowsError> {
+pub fn plan(columns: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Result<Mapping, RowsError> {
     let names = Names::new(columns.iter().map(|column| column.name().as_str()));
     let input_names = Names::new(inputs.iter().map(|spec| spec.name.as_str()));
     let mut feeds: Vec<Option<InputColumns>> = vec![None; inputs.len()];
@@ -165,10 +152,6 @@ pub fn plan(
             .filter(|column| !holds_images(column))
             .map(|column| column.name().clone())
             .collect(),
-        // A message may lack a field that is only copied.
-        Some(keep) if rows == RowSource::OfMessages => {
-            keep.iter().filter_map(|column| existing(column, &names, KEEP).ok()).collect()
-        }
         Some(keep) => {
             let kept = keep.iter().map(|column| existing(column, &names, KEEP));
             let mut kept = kept.collect::<Result<Vec<String>, _>>()?;
@@ -191,7 +174,7 @@ pub fn plan(
     let is_only = inputs.iter().filter(|input| !input.optional).count() == 1;
     match missing[..] {
         [] => {}
-        [place] if is_only && rows == RowSource::OfTable => {
+        [place] if is_only => {
             let fed = feeds.iter().flatten().flat_map(InputColumns::columns);
             let used: HashSet<&String> = fed.chain(kept.iter().filter(|_| options.keep.is_some())).collect();
             let free =
@@ -203,10 +186,9 @@ pub fn plan(
             feeds[place] = Some(feed);
         }
         _ => {
-            let what = if rows == RowSource::OfTable { "columns" } else { "fields of the message" };
             let (first, missing) = (&inputs[missing[0]].name, missing.iter());
             let missing = listed(missing.map(|place| inputs[*place].name.as_str()));
-            let description = format!("no {what} are called like these inputs of the model: {missing}");
+            let description = format!("no columns are called like these inputs of the model: {missing}");
             return Err(RowsError::quoting(
                 &description,
                 format!(
@@ -541,7 +523,7 @@ mod tests {
         let matrix = [ColumnSpec { column_names, ..input("x", Element::Fp32, &[-1, 3]) }];
         let fed = |header: &[&str]| {
             let table = columns(&header.iter().map(|name| (*name, DataType::Int64)).collect::<Vec<_>>());
-            let mapping = plan(&table, &matrix, &MapOptions::default(), RowSource::OfTable);
+            let mapping = plan(&table, &matrix, &MapOptions::default());
             mapping.map(|mapping| mapping.feeds[0].columns().join(",")).map_err(|error| error.to_string())
         };
         assert_eq!(fed(&["tenure", "id", "Age", "income"]).unwrap(), "Age,income,tenure");
@@ -558,7 +540,7 @@ mod tests {
             input("monthly_charges", Element::Fp32, &[-1, 1]),
             ColumnSpec { optional: true, ..input("threshold", Element::Fp32, &[]) },
         ];
-        let mapping = plan(&customers(), &inputs, &MapOptions::default(), RowSource::OfTable).unwrap();
+        let mapping = plan(&customers(), &inputs, &MapOptions::default()).unwrap();
         let feeds = [
             InputColumns::Column("Tenure".into()),
             InputColumns::Column("Monthly Charges".into()),
@@ -572,8 +554,7 @@ mod tests {
     fn a_column_with_the_exact_name_of_one_input_feeds_no_similar_one() {
         let inputs = ["T", "t"].map(|name| input(name, Element::Fp32, &[-1, 1]));
         let table = columns(&[("t", DataType::Int64)]);
-        let refused =
-            plan(&table, &inputs, &MapOptions::default(), RowSource::OfTable).unwrap_err().to_string();
+        let refused = plan(&table, &inputs, &MapOptions::default()).unwrap_err().to_string();
         assert!(
             refused.starts_with("no columns are called like these inputs of the model: T. "),
             "{refused}"
@@ -584,7 +565,7 @@ mod tests {
     fn an_input_that_has_a_column_of_its_name_is_named_once() {
         let inputs =
             ["customer_id", "Tenure", "monthly_charges"].map(|name| input(name, Element::Fp32, &[-1, 1]));
-        let mapping = plan(&customers(), &inputs, &MapOptions::default(), RowSource::OfTable).unwrap();
+        let mapping = plan(&customers(), &inputs, &MapOptions::default()).unwrap();
         assert_eq!(
             mapping.describe(&inputs),
             "the columns customer_id, Tenure; monthly_charges from Monthly Charges"
@@ -595,12 +576,11 @@ mod tests {
     fn what_is_left_is_stacked_into_the_only_matrix() {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let keep = MapOptions { keep: Some(names(&["CUSTOMER_ID", "customer_id"])), ..MapOptions::default() };
-        let mapping = plan(&customers(), &matrix, &keep, RowSource::OfTable).unwrap();
+        let mapping = plan(&customers(), &matrix, &keep).unwrap();
         assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["Tenure", "Monthly Charges"]))]);
         assert_eq!(mapping.kept, ["customer_id"]);
 
-        let refused =
-            plan(&customers(), &matrix, &MapOptions::default(), RowSource::OfTable).unwrap_err().to_string();
+        let refused = plan(&customers(), &matrix, &MapOptions::default()).unwrap_err().to_string();
         assert!(refused.contains(
             "takes 2 values of numbers from each row; there are 3 of numbers: customer_id, Tenure"
         ));
@@ -613,13 +593,12 @@ mod tests {
         let table = columns(&[("a", DataType::Int64), ("b", DataType::Float64), (label, DataType::Int64)]);
         for width in [2, -1] {
             let matrix = [input("X", Element::Fp32, &[-1, width])];
-            let mapping = plan(&table, &matrix, &MapOptions::default(), RowSource::OfTable).unwrap();
+            let mapping = plan(&table, &matrix, &MapOptions::default()).unwrap();
             assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["a", "b"]))]);
         }
         let maps = vec![(names(&[label]), "X".to_owned())];
         let options = MapOptions { maps, ..MapOptions::default() };
-        let mapping =
-            plan(&table, &[input("X", Element::Fp32, &[-1])], &options, RowSource::OfTable).unwrap();
+        let mapping = plan(&table, &[input("X", Element::Fp32, &[-1])], &options).unwrap();
         assert_eq!(mapping.feeds, [InputColumns::Column(label.to_owned())]);
     }
 
@@ -633,12 +612,11 @@ mod tests {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let mut table = columns(&[("id", DataType::Int64), ("a", DataType::Int64), ("plan", DataType::Utf8)]);
         table.push(in_doubt("b", "?"));
-        let refused =
-            plan(&table, &matrix, &MapOptions::default(), RowSource::OfTable).unwrap_err().to_string();
+        let refused = plan(&table, &matrix, &MapOptions::default()).unwrap_err().to_string();
         let expected = "there are 2 of numbers: id, a; these may be numbers or not: b ('?'). Name those that are no features, such as --keep id, or all that are, such as --map a,b=X";
         assert!(refused.ends_with(expected), "{refused}");
         let keep = MapOptions { keep: Some(names(&["id"])), ..MapOptions::default() };
-        let mapping = plan(&table, &matrix, &keep, RowSource::OfTable).unwrap();
+        let mapping = plan(&table, &matrix, &keep).unwrap();
         assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["a", "b"]))]);
     }
 
@@ -646,7 +624,7 @@ mod tests {
     fn a_column_called_like_a_matrix_does_not_fill_it() {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let table = columns(&[("x", DataType::Int64), ("y", DataType::Int64)]);
-        let mapping = plan(&table, &matrix, &MapOptions::default(), RowSource::OfTable).unwrap();
+        let mapping = plan(&table, &matrix, &MapOptions::default()).unwrap();
         assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["x", "y"]))]);
     }
 
@@ -654,13 +632,11 @@ mod tests {
     fn other_columns_feed_only_inputs_of_tables_and_only_one() {
         let two = [input("fee", Element::Fp32, &[-1, 1]), input("age", Element::Fp32, &[-1, 1])];
         let table = columns(&[("fee", DataType::Int64), ("years", DataType::Int64)]);
-        let refused = plan(&table, &two, &MapOptions::default(), RowSource::OfTable).unwrap_err().to_string();
+        let refused = plan(&table, &two, &MapOptions::default()).unwrap_err().to_string();
         assert!(
             refused.starts_with("no columns are called like these inputs of the model: age. "),
             "{refused}"
         );
-        let of_message = plan(&table[1..], &two[1..], &MapOptions::default(), RowSource::OfMessages);
-        assert!(of_message.is_err());
     }
 
     #[test]
@@ -670,9 +646,8 @@ mod tests {
             let first = Arc::new(Field::new("a", DataType::Int64, true));
             [first, Arc::new(traits.put_on(&Field::new("b", DataType::Float64, true)))]
         };
-        let refused = |traits: Traits| {
-            plan(&with(traits), &matrix, &MapOptions::default(), RowSource::OfTable).unwrap_err().to_string()
-        };
+        let refused =
+            |traits: Traits| plan(&with(traits), &matrix, &MapOptions::default()).unwrap_err().to_string();
         let open = refused(Traits { has_open_order: true, ..Traits::default() });
         assert!(open.ends_with("feed the input 'X': a, b. --map a,b=X says it"), "{open}");
         let absent = refused(Traits { absent_in: Some("may.csv".into()), ..Traits::default() });
@@ -690,12 +665,12 @@ mod tests {
             columns(&[("id", DataType::Int64), ("pixels", DataType::new_list(DataType::Float32, true))]);
         let image = [input("image", Element::Fp32, &[-1, 1, 28, 28])];
         assert_eq!(
-            plan(&pixels, &image, &MapOptions::default(), RowSource::OfTable).unwrap().feeds,
+            plan(&pixels, &image, &MapOptions::default()).unwrap().feeds,
             [InputColumns::Column("pixels".into())]
         );
         let text = [input("text", Element::Bytes, &[-1, 1])];
         assert_eq!(
-            plan(&customers(), &text, &MapOptions::default(), RowSource::OfTable).unwrap().feeds,
+            plan(&customers(), &text, &MapOptions::default()).unwrap().feeds,
             [InputColumns::Column("contract".into())]
         );
     }
@@ -704,9 +679,7 @@ mod tests {
     fn the_user_has_the_last_word() {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let maps = vec![(names(&["monthly charges", "tenure"]), "x".to_owned())];
-        let mapping =
-            plan(&customers(), &matrix, &MapOptions { maps, keep: Some(Vec::new()) }, RowSource::OfTable)
-                .unwrap();
+        let mapping = plan(&customers(), &matrix, &MapOptions { maps, keep: Some(Vec::new()) }).unwrap();
         assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["Monthly Charges", "Tenure"]))]);
         let fed: Vec<_> = mapping.fed(&matrix).into_iter().map(|fed| fed.name).collect();
         assert_eq!(fed, ["Monthly Charges", "Tenure"]);
@@ -716,9 +689,8 @@ mod tests {
             ("tenure", "Y", "--map: the model has no input 'Y'; it has X"),
         ] {
             let maps = vec![(names(&[column]), to.to_owned())];
-            let refused = plan(&customers(), &matrix, &MapOptions { maps, keep: None }, RowSource::OfTable)
-                .unwrap_err()
-                .to_string();
+            let refused =
+                plan(&customers(), &matrix, &MapOptions { maps, keep: None }).unwrap_err().to_string();
             assert!(refused.starts_with(reason), "{refused}");
         }
     }

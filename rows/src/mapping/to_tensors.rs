@@ -21,7 +21,7 @@ use datafusion::arrow::util::display::array_value_to_string;
 use half::{bf16, f16};
 use starling_reason::Reason;
 use starling_tensors::missing::MISSING_TEXT;
-use starling_tensors::{EXACT_BELOW, bytes_elements, matrix};
+use starling_tensors::{EXACT_BELOW, bytes_elements, matrix, table_cells};
 
 use super::{InputColumns, categories, from_text};
 use crate::RowsError;
@@ -276,25 +276,8 @@ impl ColumnValues {
 
 /// Shape for `count` elements in lists of the lengths `nesting`, if it fits the input.
 fn fit(spec: &ColumnSpec, count: usize, nesting: &[usize]) -> Result<Vec<i64>, String> {
-    let axes = spec.row_axes();
-    let fixed: i64 = axes.iter().filter(|axis| **axis >= 0).product();
-    let open = axes.iter().filter(|axis| **axis < 0).count();
-    let count = count as i64;
-    let nested: Vec<i64> = nesting.iter().map(|length| *length as i64).collect();
-    let shape = match open {
-        _ if spec.shape.is_empty() => Some(nested),
-        0 => (count == fixed).then(|| axes.to_vec()),
-        1 if fixed > 0 && count % fixed == 0 => {
-            Some(axes.iter().map(|axis| if *axis < 0 { count / fixed } else { *axis }).collect())
-        }
-        _ => {
-            let fits = nested.len() == axes.len()
-                && nested.iter().product::<i64>() == count
-                && axes.iter().zip(&nested).all(|(axis, length)| *axis < 0 || axis == length);
-            fits.then_some(nested)
-        }
-    };
-    shape.ok_or_else(|| {
+    table_cells::row_shape(&spec.shape, count, nesting).ok_or_else(|| {
+        let axes = spec.row_axes();
         format!("it has {count} values, and the input '{}' takes {axes:?} from each row", spec.name)
     })
 }
@@ -404,19 +387,13 @@ fn lists(column: &ArrayRef) -> Option<(Vec<usize>, ArrayRef)> {
     Some((offsets, values.slice(first, last - first)))
 }
 
-/// Parses `[1, 2]`, NumPy's `[1 2]` and nested lists, into flat lists.
 fn written_lists(texts: &StringArray) -> (ArrayRef, Reasons) {
     let mut lists = ListBuilder::new(Float64Builder::new());
     let mut wrong = Reasons::new();
-    let is_between = |c: char| matches!(c, '[' | ']' | '(' | ')' | ',') || c.is_whitespace();
-    // Some programs cut long texts off, also in the middle of a number.
-    let is_closed = |text: &str| text.matches(['[', '(']).count() == text.matches([']', ')']).count();
     for (row, text) in texts.iter().enumerate() {
-        let words = text.into_iter().flat_map(|text| text.split(is_between)).filter(|word| !word.is_empty());
-        let numbers: Result<Vec<f64>, _> = words.map(str::parse).collect();
-        match numbers {
-            Ok(numbers) if text.is_none_or(is_closed) => lists.append_value(numbers.into_iter().map(Some)),
-            _ => {
+        match table_cells::written_list(text.unwrap_or_default()) {
+            Some(numbers) => lists.append_value(numbers.into_iter().map(Some)),
+            None => {
                 wrong.push((row, format!("'{}' is no list of numbers", shortened(text.unwrap_or_default()))));
                 lists.append_value([]);
             }

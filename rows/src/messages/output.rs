@@ -5,26 +5,12 @@ use std::collections::BTreeMap;
 use datafusion::arrow::json::writer::{EncoderOptions, NullableEncoder, make_encoder};
 use serde_json::Value;
 
-use super::RowRequest;
 use crate::mapping::from_tensors;
 use crate::model::Tensor;
 
-impl RowRequest {
-    /// Whether the answers to both messages can be written together, because they have the same fields.
-    pub fn is_like(&self, other: &Self) -> bool {
-        self.kept.keys().eq(other.kept.keys())
-    }
-}
-
-/// Builds the answer message for each question. `outputs` have one row for each, and the questions are alike.
-pub fn write(questions: &[&RowRequest], outputs: &[Tensor]) -> Result<Vec<Vec<u8>>, String> {
-    let Some(first) = questions.first() else { return Ok(Vec::new()) };
-    let taken: Vec<String> = first.kept.keys().cloned().collect();
-    messages(&taken, questions.iter().map(|question| question.kept.values().map(String::as_str)), outputs)
-}
-
-/// `taken` are the names of the copied fields in ascending order, and each of `rows` has their JSON.
-pub(super) fn messages<'a>(
+/// Builds the answer message for each row of `outputs`. `taken` are the names of the copied fields in ascending order,
+/// and each of `rows` has their JSON.
+pub fn write<'a>(
     taken: &[String],
     rows: impl ExactSizeIterator<Item = impl Iterator<Item = &'a str>>,
     outputs: &[Tensor],
@@ -76,26 +62,19 @@ mod tests {
     use super::*;
     use crate::model::Element;
 
-    fn question(kept: &str) -> RowRequest {
-        let fields: super::super::Fields<'_> = serde_json::from_str(kept).unwrap();
-        let kept = fields.into_iter().map(|(name, value)| (name.into_owned(), value.get().to_owned()));
-        RowRequest { tensors: Vec::new(), kept: kept.collect() }
-    }
-
     fn singles(name: &str, shape: &[i64], values: &[f32]) -> Tensor {
         let raw = values.iter().flat_map(|value| value.to_le_bytes()).collect::<Vec<u8>>().into();
         Tensor { name: name.into(), element: Element::Fp32, shape: shape.into(), raw, classes: None }
     }
 
-    fn written(questions: &[RowRequest], outputs: &[Tensor]) -> Vec<String> {
-        let questions: Vec<&RowRequest> = questions.iter().collect();
-        write(&questions, outputs).unwrap().into_iter().map(|one| String::from_utf8(one).unwrap()).collect()
+    fn written(names: &[&str], rows: &[&[&str]], outputs: &[Tensor]) -> Vec<String> {
+        let names = Vec::from_iter(names.iter().map(|name| (*name).to_owned()));
+        let answers = write(&names, rows.iter().map(|row| row.iter().copied()), outputs).unwrap();
+        answers.into_iter().map(|one| String::from_utf8(one).unwrap()).collect()
     }
 
     #[test]
     fn each_message_gets_its_own_row_beside_its_own_fields() {
-        let questions = [r#"{"z": 1.50, "id": "a"}"#, r#"{"id": 7, "z": null}"#].map(question);
-        assert!(questions[0].is_like(&questions[1]) && !questions[0].is_like(&question("{}")));
         let label = Tensor {
             name: "id".into(),
             element: Element::Bytes,
@@ -105,7 +84,7 @@ mod tests {
         };
         let scores = singles("score", &[2, 2], &[0.1, f32::NAN, -3.0, 16_777_216.0]);
         assert_eq!(
-            written(&questions, &[label, scores]),
+            written(&["id", "z"], &[&["\"a\"", "1.50"], &["7", "null"]], &[label, scores]),
             [
                 r#"{"id":"a","predicted_id":"stay","score":[0.1,null],"z":1.50}"#,
                 r#"{"id":7,"predicted_id":"\"go","score":[-3.0,16777216.0],"z":null}"#,
@@ -116,10 +95,7 @@ mod tests {
     #[test]
     fn numbers_look_as_json_libraries_write_them() {
         let value = serde_json::json!(2e10);
-        assert_eq!(
-            written(&[question("{}")], &[singles("y", &[1, 1], &[2e10])]),
-            [format!("{{\"y\":{value}}}")]
-        );
-        assert_eq!(written(&[question("{}")], &[]), ["{}"]);
+        assert_eq!(written(&[], &[&[]], &[singles("y", &[1, 1], &[2e10])]), [format!("{{\"y\":{value}}}")]);
+        assert_eq!(written(&[], &[&[]], &[]), ["{}"]);
     }
 }

@@ -18,7 +18,7 @@ use super::column_names::own_name;
 use super::condition::RowCondition;
 use super::search::matches;
 use crate::RowsError;
-use crate::mapping::{self, MapOptions, plan, to_tensors};
+use crate::mapping::{MapOptions, plan, to_tensors};
 use crate::model::{ColumnSpec, Tensor};
 
 /// Recorded rows with the inputs that a model takes from them.
@@ -60,7 +60,7 @@ pub async fn take(
         .map(|(name, values)| (Arc::new(Field::new(name, values.data_type().clone(), true)), values))
         .unzip();
     let options = MapOptions { maps: Vec::new(), keep: Some(Vec::new()) };
-    let feeds = plan::plan(&fields, inputs, &options, mapping::RowSource::OfTable)?.feeds;
+    let feeds = plan::plan(&fields, inputs, &options)?.feeds;
     let mut asked = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
     let mut unfit = None;
     while rows.num_rows() > 0 {

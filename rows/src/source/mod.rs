@@ -18,7 +18,6 @@ mod text;
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -177,17 +176,6 @@ impl Source {
                 Ok(Self { _spooled: Some(kept), ..Self::over(opened, selection, 0..u64::MAX).await? })
             }
         }
-    }
-
-    /// Rows from JSON objects, one on each line.
-    pub(crate) async fn lines(
-        lines: Vec<u8>,
-        texts: Vec<String>,
-        quarantine: Arc<Quarantine>,
-    ) -> Result<Self, RowsError> {
-        let selection = Selection { texts, ..Selection::default() };
-        let text = OpenedText::of(Box::new(io::Cursor::new(lines)), &selection.csv)?;
-        Self::text(text, TextFormat::Ndjson, "the messages", &selection, quarantine).await
     }
 
     async fn text(

@@ -11,7 +11,7 @@ mod wire;
 use std::collections::{HashMap, HashSet};
 
 use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
-use starling_domain::{Model, Ordinal, Phase, State, Version};
+use starling_domain::{Model, Ordinal, Phase, Signature, State, Version};
 use starling_tensors::names::NameIndex;
 
 use crate::lookups::bindings::BoundLookup;
@@ -114,6 +114,23 @@ impl RequestSchema {
     /// The schema for requests that the route decides, or for those that name the version `pinned`.
     pub fn of(state: &State, model: &Model, pinned: Option<Ordinal>) -> Self {
         Self::with_declared(state, model, pinned, &DeclaredFields::of(state, model.name.as_str()))
+    }
+
+    /// The schema of a model that runs outside a cluster.
+    pub fn of_signature(signature: &Signature) -> Self {
+        let mut schema = Self { matrices: signature.matrix.iter().cloned().collect(), ..Self::default() };
+        for input in &signature.by_column().inputs {
+            let field = schema.field_or_new(&input.name);
+            (field.data_type, field.shape, field.is_used) =
+                (Some(input.data_type), input.shape.clone(), true);
+            field.presence = if input.optional { Presence::Optional } else { Presence::Required };
+        }
+        let matrix = signature.matrix.as_ref().map(|matrix| matrix.input.clone());
+        let (field_count, has_column_names) = (schema.fields.len(), matrix.is_some());
+        schema.main = MainInputs { field_count, matrix, has_column_names, unnamed: None };
+        (schema.outputs, schema.batchable) = (signature.outputs.clone(), signature.batchable);
+        schema.index();
+        schema
     }
 
     pub(crate) fn with_declared(

@@ -6,6 +6,8 @@
 //! body → json_text → envelope → table → json_column → tensors
 //! ```
 
+mod lenient;
+pub mod message;
 mod sent_field;
 mod table;
 #[cfg(test)]
@@ -43,6 +45,8 @@ pub enum Dialect {
     Mlflow,
     /// `--input`. There are no envelopes, and an object has a value or a whole column for each field.
     CommandLine,
+    /// A message of a stream. A model without missing strings gets an empty one.
+    Message,
 }
 
 /// The form in which the caller expects the predictions.

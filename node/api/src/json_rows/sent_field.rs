@@ -83,7 +83,9 @@ impl<'s, 'j> SentField<'s, 'j> {
                 let no_rows =
                     || located(None, name, "has no axis for rows, so a request can have only one row");
                 tensor.shape = self.shape.take().or_else(|| column.shape_of_rows()).ok_or_else(no_rows)?;
-                tensor.parameters.extend(first_unusual_rows(&column));
+                if dialect != Dialect::Message || column.data_type() != DataType::Bytes {
+                    tensor.parameters.extend(first_unusual_rows(&column));
+                }
                 column.finish().map(Some)
             }
         };

@@ -79,6 +79,21 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         }
     }
 
+    /// Adds a message as the only row. Each value has the index of its field, and says whether it is left out if it
+    /// does not fit.
+    pub(super) fn add_message(
+        &mut self,
+        values: impl Iterator<Item = (usize, Json<'j>, bool)>,
+    ) -> Result<(), String> {
+        for (index, value, may_leave_out) in values {
+            match self.add_value(index, value) {
+                Err(_) if may_leave_out => (self.fields[index], self.width) = (None, self.width - 1),
+                added => added?,
+            }
+        }
+        self.end_row()
+    }
+
     /// A shortcut for a model whose fields are the named columns of one matrix of floats: one tensor costs much less
     /// than one for each column. Returns `None` and changes nothing if the rows need the general path, which also
     /// describes their errors.
@@ -385,20 +400,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     fn new_field(schema: &'s RequestSchema, dialect: Dialect, index: usize) -> SentField<'s, 'j> {
         let (name, is_lenient) = (name_in(schema, index), dialect == Dialect::CommandLine);
         let described = schema.fields.get(index);
-        let column = match described {
-            Some(field) => {
-                field.data_type.map(|data_type| JsonColumn::new(data_type, &field.shape, is_lenient))
-            }
-            None => {
-                let of_main = schema.main.matrix.as_ref().filter(|matrix| matrix.name == name);
-                let matrix = of_main.unwrap_or(&schema.matrices[index - schema.fields.len()].input);
-                // If versions differ in their columns, the one that answers checks the width.
-                let is_alone = of_main.is_some()
-                    || schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
-                let shape: &[i64] = if is_alone { &matrix.shape } else { &[-1, -1] };
-                Some(JsonColumn::new(matrix.data_type, shape, is_lenient))
-            }
-        };
+        let column =
+            type_in(schema, index).map(|(data_type, shape)| JsonColumn::new(data_type, shape, is_lenient));
         SentField { name, described, column, values: Vec::new(), rows: 0, shape: None, unread: None }
     }
 
@@ -470,9 +473,22 @@ fn only(mut indexes: impl Iterator<Item = usize>) -> Option<usize> {
 }
 
 /// The name of a field, or of a matrix after the fields.
-fn name_in(schema: &RequestSchema, index: usize) -> &str {
+pub(super) fn name_in(schema: &RequestSchema, index: usize) -> &str {
     match schema.fields.get(index) {
         Some(field) => &field.name,
         None => &schema.matrices[index - schema.fields.len()].input.name,
     }
+}
+
+/// The type and shape of a field or of a matrix after the fields; `None` if no version takes it.
+pub(super) fn type_in(schema: &RequestSchema, index: usize) -> Option<(DataType, &[i64])> {
+    if let Some(field) = schema.fields.get(index) {
+        return Some((field.data_type?, &field.shape));
+    }
+    let listed = &schema.matrices[index - schema.fields.len()].input;
+    let of_main = schema.main.matrix.as_ref().filter(|matrix| matrix.name == listed.name);
+    let matrix = of_main.unwrap_or(listed);
+    // If versions differ in their columns, the one that answers checks the width.
+    let is_alone = of_main.is_some() || schema.matrices.iter().all(|other| other.input.shape == matrix.shape);
+    Some((matrix.data_type, if is_alone { &matrix.shape } else { &[-1, -1] }))
 }

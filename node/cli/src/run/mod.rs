@@ -521,7 +521,7 @@ async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer, CliError>
             let model = open_model::load(file, runtime_options(args.device)?).await?;
             let model = model.with_call_options(&args.call_options()).map_err(CliError::Local)?;
             model.check_batching(output::remark);
-            ModelLocation::Here(Arc::new(model))
+            ModelLocation::here(model)
         }
     };
     let options = args.options();

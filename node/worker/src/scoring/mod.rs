@@ -3,8 +3,10 @@
 mod cluster_scorer;
 pub mod local_scorer;
 pub mod looked_up;
+mod message_reader;
+mod node_calls;
 pub mod pipeline;
-mod row_calls;
+mod plain_values;
 pub mod stream;
 mod stream_answers;
 pub mod stream_scorer;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use starling_control::jobs::{Format, Write};
 use starling_control::lookups::LookedUpColumns;
 use starling_rows::RowsError;
-use starling_rows::mapping::{MapOptions, RowSource, plan};
+use starling_rows::mapping::{MapOptions, plan};
 use starling_rows::model::RowModel;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::RowScorer;
@@ -39,7 +39,7 @@ impl Pipeline {
         if let Some(advice) = looked_up::advice(looked_up, names, inputs, &self.options) {
             return Err(RowsError::Refused(advice));
         }
-        let mapping = plan::plan(&columns, inputs, &self.options, RowSource::OfTable)?;
+        let mapping = plan::plan(&columns, inputs, &self.options)?;
         let (model, quarantine) = (Arc::clone(&self.model), Arc::clone(quarantine));
         Ok(RowScorer { model, mapping, quarantine, watch: None, log: None })
     }

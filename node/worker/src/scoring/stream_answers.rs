@@ -10,11 +10,11 @@ use starling_api::rest::encode::encode;
 use starling_engine::tensor::respond::{EXTRA_PARAMETER, mark_missing_texts};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
-use starling_proto::messages::InferRowsResponse;
-use starling_rows::messages::{self, MessageTable, RowRequest};
+use starling_rows::messages;
 use starling_rows::stream::{Outgoing, RowOutputs};
 
-use super::cluster_scorer::MessageResult;
+use super::message_reader::{KeptFields, MessageTable};
+use super::node_calls::{MessageResult, RowAnswers};
 use super::table_request;
 
 const DECISION_HEADER: &str = "starling-decision";
@@ -29,7 +29,7 @@ const HEADERS: [(&str, &str); 4] = [
 
 pub(super) enum Form {
     /// The fields of the message, with the answer.
-    Row(RowRequest),
+    Row(KeptFields),
     /// The output tensors, for a row that a schema describes.
     Decoded,
     /// An answer of the Open Inference Protocol.
@@ -39,41 +39,37 @@ pub(super) enum Form {
 }
 
 /// A row of a message, with the answer to it.
-type Row = (RowRequest, ModelInferResponse);
+type Row = (KeptFields, ModelInferResponse);
 
-/// Writes the answer to each message, or the reason why it has none. `answers` are those to the messages that
-/// could be read.
+/// Writes the answer to each message, or the reason why it has none.
 pub(super) fn write(
-    forms: Vec<Result<Form, String>>,
+    forms: Vec<Form>,
     answers: Vec<MessageResult>,
     has_left_out_fields: &AtomicBool,
 ) -> Vec<Outgoing> {
-    let (mut answers, mut rows) = (answers.into_iter(), Vec::with_capacity(forms.len()));
-    let mut finish = |form: Result<Form, String>| {
-        let answer = form.and_then(|form| Ok((form, answers.next().ok_or("it was not asked")??)));
-        match answer {
-            Ok((Form::Row(row_request), mut answer)) => {
-                mark_missing_texts(&mut answer);
-                rows.push((row_request, answer));
-                None
-            }
-            Ok((Form::Decoded, mut answer)) => {
-                while let Some(at) =
-                    answer.outputs.iter().position(|it| it.parameters.contains_key(EXTRA_PARAMETER))
-                {
-                    has_left_out_fields.store(true, Relaxed);
-                    answer.outputs.remove(at);
-                    answer.raw_output_contents.remove(at);
-                }
-                Some(as_outputs(answer))
-            }
-            Ok((Form::Protocol, answer)) => Some(in_protocol(&answer)),
-            Ok((Form::Tensors, answer)) => Some(in_tensors(&answer)),
-            Err(why) => Some(Outgoing::Refused(why)),
+    let mut rows = Vec::with_capacity(forms.len());
+    let mut finish = |(form, answer): (Form, MessageResult)| match answer.map(|answer| (form, answer)) {
+        Ok((Form::Row(kept), mut answer)) => {
+            mark_missing_texts(&mut answer);
+            rows.push((kept, answer));
+            None
         }
+        Ok((Form::Decoded, mut answer)) => {
+            while let Some(at) =
+                answer.outputs.iter().position(|it| it.parameters.contains_key(EXTRA_PARAMETER))
+            {
+                has_left_out_fields.store(true, Relaxed);
+                answer.outputs.remove(at);
+                answer.raw_output_contents.remove(at);
+            }
+            Some(as_outputs(answer))
+        }
+        Ok((Form::Protocol, answer)) => Some(in_protocol(&answer)),
+        Ok((Form::Tensors, answer)) => Some(in_tensors(&answer)),
+        Err(why) => Some(Outgoing::Refused(why)),
     };
     // `None` stands for a row.
-    let others: Vec<Option<Outgoing>> = forms.into_iter().map(&mut finish).collect();
+    let others: Vec<Option<Outgoing>> = forms.into_iter().zip(answers).map(&mut finish).collect();
     let written = write_rows(&rows).into_iter().zip(&rows);
     let mut written = written.map(|(value, (_, answer))| outgoing(value, headers(answer)));
     let not_written = || Outgoing::Refused("it was not written".to_owned());
@@ -83,14 +79,14 @@ pub(super) fn write(
 /// Writes the answers to similar rows together, which costs much less.
 fn write_rows(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
     let are_alike =
-        |(one, answer): &Row, (next, other): &Row| one.is_like(next) && answer.outputs == other.outputs;
+        |(one, answer): &Row, (next, other): &Row| one.names == next.names && answer.outputs == other.outputs;
     rows.chunk_by(are_alike).flat_map(write_alike).collect()
 }
 
 fn write_alike(rows: &[Row]) -> Vec<Result<Vec<u8>, String>> {
-    let row_requests: Vec<&RowRequest> = rows.iter().map(|(row_request, _)| row_request).collect();
+    let kept = rows.iter().map(|(kept, _)| kept.values.iter().map(String::as_str));
     let outputs = table_request::outputs(joined(rows));
-    match outputs.and_then(|outputs| messages::write(&row_requests, &outputs)) {
+    match outputs.and_then(|outputs| messages::write(&rows[0].0.names, kept, &outputs)) {
         Ok(answers) => answers.into_iter().map(Ok).collect(),
         Err(why) if rows.len() == 1 => vec![Err(why)],
         // An odd answer must not spoil the others.
@@ -164,22 +160,17 @@ fn headers(answer: &ModelInferResponse) -> Vec<(&'static str, String)> {
 
 /// Writes the answers to the rows of a table that ran together, without taking their response apart. `None` if it is
 /// another kind of response, or if some row cannot be written.
-pub(super) fn write_together(
-    table: &MessageTable,
-    rows: &[usize],
-    response: &InferRowsResponse,
-) -> Option<Vec<Outgoing>> {
-    let answer =
-        response.answer.as_ref().filter(|answer| rows.len() > 1 && answer.error_message.is_empty())?;
-    let mut answer = answer.infer_response.clone()?;
+pub(super) fn write_together(table: &MessageTable, answers: &RowAnswers) -> Option<Vec<Outgoing>> {
+    let RowAnswers { rows, result, decisions, defaults } = answers;
+    let mut answer = result.as_ref().ok().filter(|_| rows.len() > 1)?.clone();
     mark_missing_texts(&mut answer);
     let shared = headers(&answer);
     let values = table.write(rows, &table_request::outputs(answer).ok()?).ok()?;
     let message = |(place, value)| {
         let header = |(_, header): &(&str, &'static str)| {
             let own = match *header {
-                DECISION_HEADER => response.decisions.get(place),
-                DEFAULTS_HEADER => response.defaults.get(place),
+                DECISION_HEADER => decisions.get(place),
+                DEFAULTS_HEADER => defaults.get(place),
                 _ => None,
             };
             let shared = || shared.iter().find(|(name, _)| name == header).map(|(_, text)| text);
@@ -194,8 +185,6 @@ pub(super) fn write_together(
 mod tests {
     use starling_proto::inference::InferParameter;
     use starling_proto::inference::infer_parameter::ParameterChoice;
-    use starling_rows::mapping::MapOptions;
-    use starling_rows::model::{ColumnSpec, Element};
 
     use super::*;
 
@@ -217,19 +206,15 @@ mod tests {
         })
     }
 
-    #[tokio::test]
-    async fn each_message_has_its_own_answer_whatever_those_beside_it_get() {
-        let input = ColumnSpec::new("x", Element::Fp32, &[-1, 1]);
-        let messages: [&[u8]; 6] = [
-            br#"{"id": 1, "x": 1}"#,
-            br#"{"id": 2, "x": 1}"#,
-            b"{",
-            br#"{"id": 3, "x": 1}"#,
-            br#"{"id": 4, "x": 1}"#,
-            br#"{"x": 1}"#,
-        ];
-        let row_requests = messages::read(&messages, &[input], &MapOptions::default()).await.unwrap();
-        let forms = row_requests.into_iter().map(|row_request| row_request.map(Form::Row)).collect();
+    #[test]
+    fn each_message_has_its_own_answer_whatever_those_beside_it_get() {
+        let form = |id: Option<u8>| {
+            let fields =
+                id.map(|id| ("id".to_owned(), id.to_string())).into_iter().chain([("x".into(), "1".into())]);
+            let (names, values): (Vec<_>, _) = fields.unzip();
+            Form::Row(KeptFields { names: names.into(), values })
+        };
+        let forms = [Some(1), Some(2), Some(3), Some(4), None].map(form).into();
         let answers = vec![
             answer("v1", "y", &[0.5]),
             answer("v1", "y", &[1.5]),
@@ -250,7 +235,6 @@ mod tests {
             [
                 r#"v1: {"id":1,"x":1,"y":0.5}"#,
                 r#"v1: {"id":2,"x":1,"y":1.5}"#,
-                "it is no JSON object",
                 "the model refuses it",
                 r#"v2: {"id":4,"x":1,"z":[1.0,2.0]}"#,
                 r#"v1: {"x":1,"y":2.5}"#,

@@ -10,28 +10,43 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use starling_api::client::connection::Channel;
+use starling_api::json_rows::message::names_in_messages;
 use starling_api::rest::decode::{decode, decode_raw};
 use starling_control::jobs::{OnOutage, Values};
+use starling_engine::row_batches::{alike_rows, join};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_proto::messages::{InferRowsRequest, InferRowsResponse};
 use starling_rows::mapping::MapOptions;
-use starling_rows::messages::{self, ExtraField, MessageTable, RowRequest};
-use starling_rows::model::{ColumnSpec, RowModel};
+use starling_rows::messages;
+use starling_rows::model::RowModel;
 use starling_rows::stream::{BeforeCommit, Incoming, MessageScorer, Outgoing, OutputRanks};
+use starling_serving::request_schema::RequestSchema;
+use starling_tensors::missing::MISSING_PARAMETER;
 use tokio::runtime::Handle;
 
 use super::cluster_scorer::{ClusterScorer, routing_key};
 use super::local_scorer::LocalScorer;
+use super::message_reader::{MessageReader, MessageTable};
+use super::node_calls::{
+    CallError, MessageResult, Retries, RowAnswers, answer_requests, answer_rows, calls, room_for_rows,
+};
 use super::stream_answers::{Form, write, write_together};
-use super::{row_calls, table_request};
+use super::table_request;
 use crate::ScoringError;
 
 pub enum ModelLocation {
     /// Any node, with the version that the route chooses.
     Cluster(Box<ClusterScorer>),
     /// This process.
-    Here(Arc<LocalScorer>),
+    Here(Box<ModelHere>),
+}
+
+pub struct ModelHere {
+    model: LocalScorer,
+    schema: RequestSchema,
+    tensors: Vec<TensorMetadata>,
+    ranks: Arc<OutputRanks>,
 }
 
 impl ModelLocation {
@@ -44,24 +59,25 @@ impl ModelLocation {
         Ok(Self::Cluster(Box::new(ClusterScorer::connect(server, model, version, on_outage).await?)))
     }
 
-    fn inputs(&self) -> &[ColumnSpec] {
+    pub fn here(model: LocalScorer) -> Self {
+        let schema = RequestSchema::of_signature(model.signature());
+        let tensors = model.signature().inputs.iter().map(table_request::metadata).collect();
+        let ranks = Arc::new(OutputRanks::of(model.inputs(), model.outputs()));
+        Self::Here(Box::new(ModelHere { model, schema, tensors, ranks }))
+    }
+
+    fn schema(&self) -> &RequestSchema {
         match self {
-            Self::Cluster(cluster) => cluster.inputs(),
-            Self::Here(model) => model.inputs(),
+            Self::Cluster(cluster) => &cluster.schema,
+            Self::Here(local) => &local.schema,
         }
     }
 
-    fn matrix(&self) -> Option<&ColumnSpec> {
+    /// The inputs of a message with `values: tensors`.
+    fn tensors(&self) -> &[TensorMetadata] {
         match self {
-            Self::Cluster(cluster) => cluster.matrix(),
-            Self::Here(_) => None,
-        }
-    }
-
-    fn extra(&self) -> &[ExtraField] {
-        match self {
-            Self::Cluster(cluster) => cluster.extra(),
-            Self::Here(_) => &[],
+            Self::Cluster(cluster) => &cluster.tensors,
+            Self::Here(local) => &local.tensors,
         }
     }
 }
@@ -81,7 +97,9 @@ pub struct StreamScorer {
 }
 
 /// The request for one message, and the form of its answer.
-struct MessageRequest {
+struct Single {
+    /// Of the message, in its part of the batch.
+    place: usize,
     request: ModelInferRequest,
     form: Form,
 }
@@ -111,10 +129,7 @@ impl MessageScorer for StreamScorer {
 
     fn input_fields(&self) -> Vec<String> {
         let maps = &self.options.maps;
-        let inputs = self.model.inputs().iter().map(|input| input.name.as_str());
-        let inputs = inputs.chain(
-            self.model.extra().iter().filter(|it| !matches!(it, ExtraField::Key(_))).map(ExtraField::name),
-        );
+        let inputs = names_in_messages(self.model.schema());
         let unmapped = inputs.filter(|input| !maps.iter().any(|(_, mapped)| mapped == input));
         maps.iter().flat_map(|(fields, _)| fields).cloned().chain(unmapped.map(str::to_owned)).collect()
     }
@@ -133,43 +148,48 @@ impl MessageScorer for StreamScorer {
 
 impl StreamScorer {
     fn score_all(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
-        if let ModelLocation::Cluster(cluster) = &mut self.model {
-            self.runtime.block_on(cluster.refresh_extra());
-            cluster.begin_group();
-        }
-        let answers = self.score_in_parts(incoming);
-        let was_refused =
-            |answers: &Vec<Outgoing>| answers.iter().any(|answer| matches!(answer, Outgoing::Refused(_)));
-        // The route may lead to a new version with other inputs by now.
-        let has_other_inputs = answers.as_ref().is_ok_and(was_refused)
-            && match &mut self.model {
-                ModelLocation::Cluster(cluster) => self.runtime.block_on(cluster.refresh_inputs()),
-                ModelLocation::Here(_) => false,
+        let mut retries = Retries::new();
+        loop {
+            if let ModelLocation::Cluster(cluster) = &mut self.model {
+                self.runtime.block_on(cluster.begin_group());
+            }
+            let why = match (self.score_in_parts(incoming), &mut self.model) {
+                (Err(CallError::Refused(why)), _) => return Err(why),
+                (Err(CallError::Broken(why)), _) => why,
+                (Ok(answers), ModelLocation::Here(_)) => return self.with_ranks(answers),
+                (Ok(answers), ModelLocation::Cluster(cluster)) => {
+                    let has_refusals = answers.iter().any(|answer| matches!(answer, Outgoing::Refused(_)));
+                    match self.runtime.block_on(cluster.is_outdated(has_refusals)) {
+                        Ok(false) => return self.with_ranks(answers),
+                        Ok(true) => "the model's inputs keep changing".to_owned(),
+                        Err(why) => why,
+                    }
+                }
             };
-        if has_other_inputs { self.score_all(incoming) } else { self.with_ranks(answers?) }
+            if !self.runtime.block_on(retries.wait()) {
+                return Err(why);
+            }
+        }
     }
 
     /// Adds what the signature of each version says about the outputs of decoded rows.
     fn with_ranks(&mut self, mut results: Vec<Outgoing>) -> Result<Vec<Outgoing>, String> {
-        let mut of_file = None;
         for result in &mut results {
             let Outgoing::Outputs(outputs) = result else { continue };
             outputs.ranks = match &mut self.model {
                 ModelLocation::Cluster(cluster) => {
                     self.runtime.block_on(cluster.output_ranks(&outputs.version))?
                 }
-                ModelLocation::Here(model) => Arc::clone(
-                    of_file.get_or_insert_with(|| Arc::new(OutputRanks::of(model.inputs(), model.outputs()))),
-                ),
+                ModelLocation::Here(local) => Arc::clone(&local.ranks),
             };
         }
         Ok(results)
     }
 
     /// Uses all cores, here or of the node.
-    fn score_in_parts(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+    fn score_in_parts(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, CallError> {
         let parts = match &self.model {
-            ModelLocation::Cluster(cluster) => cluster.parts(),
+            ModelLocation::Cluster(cluster) => cluster.connections().len(),
             ModelLocation::Here(_) => super::pipeline::threads(),
         };
         let for_each = incoming.len().div_ceil(parts).max(1);
@@ -186,73 +206,116 @@ impl StreamScorer {
         })
     }
 
-    /// Sends the messages that need no conversion as tables, and makes a request of each other one.
-    fn score_part(&self, part: usize, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
-        let (ModelLocation::Cluster(cluster), false) = (&self.model, self.values == Values::Tensors) else {
-            return self.score_each(part, incoming, true);
-        };
-        let (mut results, mut takes_rows) = (Vec::from_iter(incoming.iter().map(|_| None)), true);
-        let is_row = |(_, it): &(usize, &Incoming<'_>)| !it.is_decoded && !is_of_protocol(it.value);
-        let (places, values): (Vec<_>, Vec<_>) =
-            incoming.iter().enumerate().filter(is_row).map(|(place, it)| (place, it.value)).unzip();
-        let default_key =
-            self.parameters.get("routing_key").and_then(InferParameter::as_text).unwrap_or_default();
-        for table in messages::read_tables(&values, cluster.inputs(), cluster.extra(), &self.options) {
-            let place = |row: usize| places[table.places[row]];
-            let keys = (0..table.places.len()).map(|row| incoming[place(row)].key);
-            let mut keys =
-                Vec::from_iter(keys.map(|key| key.map_or_else(|| default_key.to_owned(), routing_key)));
-            for rows in
-                row_calls::ranges(keys.iter().enumerate().map(|(row, key)| table.bytes(row) + key.len()))
-            {
-                // After a failure, another call of this kind would only wait as long.
-                if takes_rows {
-                    let keys = keys[rows.clone()].iter_mut().map(std::mem::take).collect();
-                    let answers = self.score_rows(cluster, part, (&table, rows.clone()), keys);
-                    takes_rows = answers.len() == rows.len();
-                    answers.into_iter().for_each(|(row, answer)| results[place(row)] = Some(answer));
-                }
+    fn score_part(&self, part: usize, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, CallError> {
+        let mut results = Vec::from_iter(incoming.iter().map(|_| None));
+        let (mut reader, mut singles) = (MessageReader::new(self.model.schema(), &self.options), Vec::new());
+        for (place, message) in incoming.iter().enumerate() {
+            match self.read(&mut reader, place, message) {
+                Ok(single) => singles.extend(single.map(|(request, form)| Single { place, request, form })),
+                Err(why) => results[place] = Some(Outgoing::Refused(why)),
             }
         }
-        let open = results.iter_mut().zip(incoming).filter(|(result, _)| result.is_none());
-        let (open, others): (Vec<_>, Vec<_>) = open.map(|(result, it)| (result, Incoming { ..*it })).unzip();
-        for (result, answer) in open.into_iter().zip(self.score_each(part, &others, takes_rows)?) {
-            *result = Some(answer);
+        for table in reader.into_tables() {
+            let left = match &self.model {
+                ModelLocation::Cluster(cluster) => {
+                    self.score_table((cluster, &cluster.connections()[part]), &table, incoming, &mut results)?
+                }
+                ModelLocation::Here(_) => (0..table.places.len()).collect(),
+            };
+            singles.extend(left.into_iter().map(|row| Single {
+                place: table.places[row],
+                request: table.request(row..row + 1),
+                form: Form::Row(table.kept(row)),
+            }));
         }
-        Ok(results.into_iter().flatten().collect())
+        singles.sort_by_key(|single| single.place);
+        let (mut places, mut requests, mut forms) = (Vec::new(), Vec::new(), Vec::new());
+        for Single { place, mut request, form } in singles {
+            self.address(&mut request, incoming[place].key);
+            places.push(place);
+            requests.push(request);
+            forms.push(form);
+        }
+        let answers = match &self.model {
+            ModelLocation::Cluster(cluster) => {
+                let answered = answer_singles(&cluster.connections()[part], requests, &forms);
+                let answers = self.runtime.block_on(answered)?;
+                answers.iter().for_each(|answer| cluster.note_version(answer));
+                answers
+            }
+            ModelLocation::Here(local) => {
+                let answers = local.model.infer_all(requests).into_iter();
+                answers.map(|answer| answer.map_err(|failure| failure.to_string())).collect()
+            }
+        };
+        for (place, answer) in places.into_iter().zip(write(forms, answers, &self.has_left_out_fields)) {
+            results[place] = Some(answer);
+        }
+        let not_scored = || Outgoing::Refused("it was not scored".to_owned());
+        Ok(results.into_iter().map(|result| result.unwrap_or_else(not_scored)).collect())
     }
 
-    /// Returns the rows that have a result. The others may get one later, or from another node.
-    fn score_rows(
+    /// `None` if the message has become a row of one of the reader's tables.
+    fn read(
         &self,
-        cluster: &ClusterScorer,
-        part: usize,
-        (table, rows): (&MessageTable, Range<usize>),
-        keys: Vec<String>,
-    ) -> Vec<(usize, Outgoing)> {
-        let mut request = table_request::request(table.tensors(rows.clone()));
-        self.address(&mut request, None);
-        let in_table = |row: &u32| rows.clone().nth(*row as usize);
-        let (mut results, mut alone) = (Vec::with_capacity(rows.len()), Vec::new());
-        let take = |response: InferRowsResponse| {
-            let Some(rows) = response.rows.iter().map(in_table).collect::<Option<Vec<usize>>>() else {
-                return;
-            };
-            match write_together(table, &rows, &response) {
-                Some(written) => results.extend(rows.into_iter().zip(written)),
-                None => alone.extend(row_calls::by_row(response)),
+        reader: &mut MessageReader<'_>,
+        place: usize,
+        message: &Incoming<'_>,
+    ) -> Result<Option<(ModelInferRequest, Form)>, String> {
+        let body = || Bytes::copy_from_slice(message.value);
+        let (decoded, form) = match message.is_decoded {
+            _ if self.values == Values::Tensors => (decode_raw(body(), self.model.tensors()), Form::Tensors),
+            true => {
+                return Ok(reader.read(message.value, None)?.map(|(request, _)| (request, Form::Decoded)));
+            }
+            false if is_of_protocol(message.value) => (decode(&body(), None), Form::Protocol),
+            false => {
+                return Ok(reader.read(message.value, Some(place))?.map(|(it, kept)| (it, Form::Row(kept))));
             }
         };
-        self.runtime.block_on(cluster.answer_rows(
-            part,
-            InferRowsRequest { request: Some(request), keys },
-            take,
-        ));
-        let alone = alone.into_iter().filter_map(|(row, answer)| Some((in_table(&row)?, answer)));
-        let (rows, answers): (Vec<_>, Vec<_>) = alone.unzip();
-        let forms = rows.iter().map(|row| Ok(Form::Row(table.row(*row)))).collect();
-        results.extend(rows.into_iter().zip(write(forms, answers, &self.has_left_out_fields)));
-        results
+        Ok(Some((decoded.map_err(|error| error.to_string())?.request, form)))
+    }
+
+    /// Sets the results of the table's messages. Returns the rows that are too large for a call with others.
+    fn score_table(
+        &self,
+        (cluster, connection): (&ClusterScorer, &Channel),
+        table: &MessageTable,
+        incoming: &[Incoming<'_>],
+        results: &mut [Option<Outgoing>],
+    ) -> Result<Vec<usize>, CallError> {
+        let request = |rows: Range<usize>| {
+            let mut request = table.request(rows);
+            self.address(&mut request, None);
+            request
+        };
+        let default_key = key_in(&self.parameters);
+        let key = |place: &usize| incoming[*place].key.map_or_else(|| default_key.to_owned(), routing_key);
+        let keys = Vec::from_iter(table.places.iter().map(key));
+        // A table marks a missing string with more bytes than its position takes.
+        let (size, room) = (|row: usize| table.bytes(row) + keys[row].len(), room_for_rows(&request(0..1)));
+        let (mut too_large, mut end) = (Vec::new(), 0);
+        for count in calls((0..keys.len()).map(size), room) {
+            let first = end;
+            end += count;
+            if size(first) > room {
+                too_large.push(first);
+                continue;
+            }
+            let take = |mut answers: RowAnswers| {
+                cluster.note_version(&answers.result);
+                answers.rows.iter_mut().for_each(|row| *row += first);
+                let places = Vec::from_iter(answers.rows.iter().map(|row| table.places[*row]));
+                let written = write_together(table, &answers).unwrap_or_else(|| {
+                    let (forms, answers) =
+                        answers.by_row().map(|(row, it)| (Form::Row(table.kept(row)), it)).unzip();
+                    write(forms, answers, &self.has_left_out_fields)
+                });
+                places.into_iter().zip(written).for_each(|(place, answer)| results[place] = Some(answer));
+            };
+            self.runtime.block_on(answer_rows(connection, &request(first..end), &keys[first..end], take))?;
+        }
+        Ok(too_large)
     }
 
     fn address(&self, request: &mut ModelInferRequest, key: Option<&[u8]>) {
@@ -263,118 +326,47 @@ impl StreamScorer {
             request.parameters.entry(name.clone()).or_insert_with(|| value.clone());
         }
     }
+}
 
-    /// `takes_rows` says whether to try `InferRows`.
-    fn score_each(
-        &self,
-        part: usize,
-        incoming: &[Incoming<'_>],
-        takes_rows: bool,
-    ) -> Result<Vec<Outgoing>, String> {
-        let (mut requests, mut forms) = (Vec::with_capacity(incoming.len()), Vec::new());
-        for (parsed, message) in self.runtime.block_on(self.read(incoming))?.into_iter().zip(incoming) {
-            forms.push(parsed.map(|MessageRequest { mut request, form }| {
-                self.address(&mut request, message.key);
-                requests.push(request);
-                form
-            }));
-        }
-        let answers = match &self.model {
-            ModelLocation::Cluster(cluster) => {
-                let rows = forms
-                    .iter()
-                    .flatten()
-                    .enumerate()
-                    .filter(|(_, form)| takes_rows && matches!(form, Form::Row(_) | Form::Decoded));
-                let rows: Vec<usize> = rows.map(|(place, _)| place).collect();
-                self.runtime.block_on(cluster.answer(part, requests, &rows))?
-            }
-            ModelLocation::Here(model) => {
-                let answers = model.infer_all(requests).into_iter();
-                answers.map(|answer| answer.map_err(|failure| failure.to_string())).collect()
-            }
-        };
-        Ok(write(forms, answers, &self.has_left_out_fields))
-    }
+fn key_in(parameters: &HashMap<String, InferParameter>) -> &str {
+    parameters.get("routing_key").and_then(InferParameter::as_text).unwrap_or_default()
+}
 
-    /// A message may have the matrix whose columns the model's inputs are.
-    async fn read_rows(
-        &self,
-        rows: &[&[u8]],
-        options: &MapOptions,
-    ) -> Result<Vec<Result<messages::RowRequest, String>>, starling_rows::RowsError> {
-        let Some(matrix) = self.model.matrix() else {
-            return messages::read(rows, self.model.inputs(), options).await;
-        };
-        let as_matrix = std::slice::from_ref(matrix);
-        if options.maps.iter().any(|(_, input)| *input == matrix.name) {
-            return messages::read(rows, as_matrix, options).await;
+/// Answers requests in their order. Those that were made from rows, and are alike, share their calls.
+async fn answer_singles(
+    connection: &Channel,
+    requests: Vec<ModelInferRequest>,
+    forms: &[Form],
+) -> Result<Vec<MessageResult>, CallError> {
+    let size = |at: &usize| {
+        let ModelInferRequest { inputs, raw_input_contents, parameters, .. } = &requests[*at];
+        let contents: usize = raw_input_contents.iter().map(Bytes::len).sum();
+        // The position of a missing string takes at most twice as much as the string.
+        let has_gaps = inputs.iter().any(|input| input.parameters.contains_key(MISSING_PARAMETER));
+        contents * if has_gaps { 3 } else { 1 } + key_in(parameters).len()
+    };
+    let is_row = |at: &usize| {
+        matches!(forms[*at], Form::Row(_) | Form::Decoded) && size(at) <= room_for_rows(&requests[*at])
+    };
+    let mut answers = vec![None; requests.len()];
+    for alike in alike_rows(&requests, (0..requests.len()).filter(is_row)) {
+        let mut rest = &alike[..];
+        for count in calls(alike.iter().map(size), room_for_rows(&requests[alike[0]])) {
+            let places;
+            (places, rest) = rest.split_at(count);
+            let rows = Vec::from_iter(places.iter().map(|at| &requests[*at]));
+            let keys = Vec::from_iter(rows.iter().map(|row| key_in(&row.parameters).to_owned()));
+            let take =
+                |taken: RowAnswers| taken.by_row().for_each(|(row, it)| answers[places[row]] = Some(it));
+            answer_rows(connection, &join(&rows), &keys, take).await?;
         }
-        let mut read = messages::read(rows, self.model.inputs(), options).await?;
-        let (refused, indexes): (Vec<&[u8]>, Vec<usize>) =
-            rows.iter().copied().zip(0..).filter(|(_, index): &(_, usize)| read[*index].is_err()).unzip();
-        let without_maps = MapOptions { maps: Vec::new(), keep: options.keep.clone() };
-        for (index, again) in
-            indexes.into_iter().zip(messages::read(&refused, as_matrix, &without_maps).await?)
-        {
-            if again.is_ok() {
-                read[index] = again;
-            }
-        }
-        Ok(read)
     }
-
-    async fn read(&self, incoming: &[Incoming<'_>]) -> Result<Vec<Result<MessageRequest, String>>, String> {
-        if self.values == Values::Tensors {
-            let input = |input: &ColumnSpec| TensorMetadata {
-                name: input.name.clone(),
-                datatype: input.element.name().to_owned(),
-                shape: input.shape.clone(),
-            };
-            let inputs = self.model.matrix().map_or_else(|| self.model.inputs(), std::slice::from_ref);
-            let inputs: Vec<TensorMetadata> = inputs.iter().map(input).collect();
-            let read = |message: &Incoming<'_>| {
-                let decoded = decode_raw(Bytes::copy_from_slice(message.value), &inputs);
-                let decoded = decoded.map_err(|error| error.to_string())?;
-                Ok(MessageRequest { request: decoded.request, form: Form::Tensors })
-            };
-            return Ok(incoming.iter().map(read).collect());
-        }
-        let is_row: Vec<bool> =
-            incoming.iter().map(|message| message.is_decoded || !is_of_protocol(message.value)).collect();
-        let rows = incoming.iter().zip(&is_row).filter(|(_, is_row)| **is_row);
-        let rows: Vec<&[u8]> = rows.map(|(message, _)| message.value).collect();
-        let (extra, mut options) = (self.model.extra(), self.options.clone());
-        options.maps.retain(|(_, input)| {
-            !extra.iter().any(|field| field.name() == input && !matches!(field, ExtraField::Key(_)))
-        });
-        let row_requests = self.read_rows(&rows, &options).await;
-        let mut row_requests = row_requests.map_err(|error| error.to_string())?;
-        let added = messages::read_extra(&rows, extra, &self.options.maps).await;
-        for (row_request, added) in row_requests.iter_mut().zip(added.map_err(|error| error.to_string())?) {
-            if let Ok(RowRequest { tensors, .. }) = row_request {
-                tensors.retain(|tensor| added.iter().all(|other| other.name != tensor.name));
-                tensors.extend(added);
-            }
-        }
-        let mut row_requests = row_requests.into_iter();
-        let read = |(message, is_row): (&Incoming<'_>, bool)| {
-            if is_row {
-                let mut row_request =
-                    row_requests.next().unwrap_or_else(|| Err("it was not read".to_owned()))?;
-                let mut request = table_request::request(std::mem::take(&mut row_request.tensors));
-                if let ModelLocation::Cluster(cluster) = &self.model {
-                    table_request::mark_unusual_values(&mut request, |name| cluster.input(name));
-                }
-                let form = if message.is_decoded { Form::Decoded } else { Form::Row(row_request) };
-                return Ok(MessageRequest { request, form });
-            }
-            let decoded = decode(&Bytes::copy_from_slice(message.value), None);
-            let decoded = decoded.map_err(|error| error.to_string())?;
-            Ok(MessageRequest { request: decoded.request, form: Form::Protocol })
-        };
-        Ok(incoming.iter().zip(is_row).map(read).collect())
-    }
+    let open = answers.iter_mut().zip(requests).filter(|(answer, _)| answer.is_none());
+    let (open, requests): (Vec<_>, Vec<_>) = open.unzip();
+    open.into_iter()
+        .zip(answer_requests(connection, &requests).await?)
+        .for_each(|(place, it)| *place = Some(it));
+    Ok(answers.into_iter().flatten().collect())
 }
 
 /// The part of a message that holds the row; `None` if the row was deleted.

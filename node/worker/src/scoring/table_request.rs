@@ -52,6 +52,14 @@ pub fn column(TensorSpec { name, data_type, shape, optional }: &TensorSpec) -> C
     ColumnSpec { optional: *optional, ..ColumnSpec::new(name, *data_type, shape) }
 }
 
+pub(super) fn metadata(spec: &TensorSpec) -> TensorMetadata {
+    TensorMetadata {
+        name: spec.name.clone(),
+        datatype: spec.data_type.name().to_owned(),
+        shape: spec.shape.clone(),
+    }
+}
+
 /// The inputs of a version, with the names that it has for the columns of a matrix.
 pub fn input_columns(signature: &Signature) -> Vec<ColumnSpec> {
     signature.inputs.iter().map(|input| with_names(column(input), signature.matrix.as_ref())).collect()
@@ -92,7 +100,7 @@ pub(crate) fn columns(
 
 /// Marks the first gap or fraction of the inputs whose type has none, as plain JSON does, so that a version which
 /// refuses it can name the row. A gap in an optional input is marked too, because NaN would replace its default.
-pub(crate) fn mark_unusual_values<'a>(
+fn mark_unusual_values<'a>(
     request: &mut ModelInferRequest,
     spec_of: impl Fn(&str) -> Option<&'a ColumnSpec>,
 ) {

@@ -17,8 +17,8 @@ use super::QualityMeasurement;
 use super::codes::Dictionary;
 use super::join::LogPosition;
 use super::outputs::ChosenOutputs;
+use crate::mapping::MapOptions;
 use crate::mapping::plan::plan;
-use crate::mapping::{MapOptions, RowSource};
 use crate::model::{ColumnSpec, Element, RowModel};
 use crate::quality::one_column_per_output;
 use crate::quarantine::Quarantine;
@@ -253,7 +253,7 @@ async fn score_batches(
     let selection = Selection { from: vec![file.path().display().to_string()], ..Selection::default() };
     let source = Source::open(&selection, Arc::clone(quarantine)).await?;
     let options = MapOptions { keep: Some(vec![INDEX.to_owned()]), ..MapOptions::default() };
-    let mapping = plan(&source.columns(), model.inputs(), &options, RowSource::OfTable)?;
+    let mapping = plan(&source.columns(), model.inputs(), &options)?;
     let scorer = RowScorer {
         model: Arc::clone(model),
         mapping,

@@ -3,6 +3,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use super::avro::Avro;
@@ -81,4 +83,9 @@ pub(super) fn codec_for(
     };
     // The parsers of the libraries panic on some schemas.
     catch_unwind(AssertUnwindSafe(parse)).unwrap_or_else(|_| Err("its parser has failed".to_owned()))
+}
+
+/// Bytes as a request has them. A model would take plain Base64 for a string.
+pub(super) fn bytes_as_json(bytes: &[u8]) -> Value {
+    serde_json::json!({ "b64": STANDARD.encode(bytes) })
 }

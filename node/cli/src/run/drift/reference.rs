@@ -15,7 +15,7 @@ use starling_proto::admin::pull_version_response::{Header, Part};
 use starling_proto::admin::{GetResourceRequest, PullVersionRequest, PutResourceRequest};
 use starling_rows::RowsError;
 use starling_rows::features::inputs::{self, TableInputs};
-use starling_rows::mapping::{MapOptions, Mapping, RowSource, plan};
+use starling_rows::mapping::{MapOptions, Mapping, plan};
 use starling_rows::model::{ColumnSpec, Element};
 use starling_rows::quarantine::Quarantine;
 use starling_rows::source::{CsvForm, Selection, Source};
@@ -145,7 +145,7 @@ async fn read(
     let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
     source.notes().iter().for_each(|note| output::remark(note));
     let wanted: Vec<ColumnSpec> = inputs.iter().filter(|input| !is_redacted(input)).cloned().collect();
-    let planned = |inputs: &[ColumnSpec]| plan::plan(&source.columns(), inputs, &options, RowSource::OfTable);
+    let planned = |inputs: &[ColumnSpec]| plan::plan(&source.columns(), inputs, &options);
     let mapping = match planned(inputs) {
         Ok(Mapping { feeds, kept }) => {
             let feeds = feeds.into_iter().zip(inputs).filter(|(_, input)| !is_redacted(input));

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, AsArray, RecordBatch, UnionArray};
-use datafusion::arrow::datatypes::{DataType, FieldRef};
+use datafusion::arrow::datatypes::{DataType, FieldRef, Float32Type, Float64Type};
 use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::json::writer::{
     Encoder, EncoderFactory, EncoderOptions, LineDelimited, NullableEncoder, WriterBuilder, make_encoder,
 };
 
-/// The rows, each as a JSON object.
+use crate::stream::registry::codec::bytes_as_json;
+
+/// The rows, each as a JSON object. They may have `NaN` and `Infinity`, as Python writes them.
 pub(super) fn rows(batch: &RecordBatch) -> Result<Vec<Vec<u8>>, ArrowError> {
     let mut text = Vec::new();
     let builder = WriterBuilder::new().with_explicit_nulls(true).with_encoder_factory(Arc::new(OfAvro));
@@ -20,7 +22,7 @@ pub(super) fn rows(batch: &RecordBatch) -> Result<Vec<Vec<u8>>, ArrowError> {
     Ok(text.split(|byte| *byte == b'\n').take(batch.num_rows()).map(<[u8]>::to_vec).collect())
 }
 
-/// Writes types for which the usual encoder has no form, or one that a model would take for a text.
+/// Writes types for which the usual encoder has no form, or one that changes their meaning.
 #[derive(Debug)]
 struct OfAvro;
 
@@ -35,6 +37,9 @@ impl EncoderFactory for OfAvro {
             DataType::Binary | DataType::FixedSizeBinary(_) => {
                 Some(NullableEncoder::new(Box::new(Bytes(array)), array.nulls().cloned()))
             }
+            DataType::Float32 | DataType::Float64 => {
+                Some(NullableEncoder::new(Box::new(Floats(array)), array.nulls().cloned()))
+            }
             DataType::Union(fields, _) => {
                 let (union, mut branches) = (array.as_union(), BTreeMap::new());
                 for (branch, field) in fields.iter() {
@@ -47,7 +52,22 @@ impl EncoderFactory for OfAvro {
     }
 }
 
-/// Bytes as a list of numbers.
+struct Floats<'a>(&'a dyn Array);
+
+impl Encoder for Floats<'_> {
+    fn encode(&mut self, row: usize, out: &mut Vec<u8>) {
+        let single = self.0.as_primitive_opt::<Float32Type>().map(|values| values.value(row));
+        // Writing into memory does not fail.
+        match single.map_or_else(|| self.0.as_primitive::<Float64Type>().value(row), f64::from) {
+            number if number.is_nan() => out.extend_from_slice(b"NaN"),
+            f64::INFINITY => out.extend_from_slice(b"Infinity"),
+            f64::NEG_INFINITY => out.extend_from_slice(b"-Infinity"),
+            _ if single.is_some() => drop(serde_json::to_writer(out, &single)),
+            number => drop(serde_json::to_writer(out, &number)),
+        }
+    }
+}
+
 struct Bytes<'a>(&'a dyn Array);
 
 impl Encoder for Bytes<'_> {
@@ -57,7 +77,7 @@ impl Encoder for Bytes<'_> {
             None => self.0.as_fixed_size_binary().value(row),
         };
         // Writing into memory does not fail.
-        drop(serde_json::to_writer(out, bytes));
+        drop(serde_json::to_writer(out, &bytes_as_json(bytes)));
     }
 }
 

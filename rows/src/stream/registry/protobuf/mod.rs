@@ -227,7 +227,7 @@ impl Record {
         for field in &self.inputs {
             let mut value = all.get_mut(field.name()).map(Value::take).unwrap_or_default();
             if !value.is_null() {
-                bytes_as_numbers(&message.get_field(field), &mut value);
+                mark_bytes(&message.get_field(field), &mut value);
             }
             inputs.insert(field.name().to_owned(), value);
         }
@@ -308,12 +308,11 @@ fn is_encoded_as(field: &FieldDescriptor, wire: &WireField<'_>) -> bool {
     wire.wire_type == expected || (field.is_list() && wire.wire_type == WireType::LengthDelimited)
 }
 
-/// Replaces Base64, which a model would take for a string.
-fn bytes_as_numbers(value: &Dynamic, json: &mut Value) {
+fn mark_bytes(value: &Dynamic, json: &mut Value) {
     match (value, json) {
-        (Dynamic::Bytes(bytes), json) => *json = bytes.iter().copied().collect(),
+        (Dynamic::Bytes(bytes), json) => *json = super::codec::bytes_as_json(bytes),
         (Dynamic::List(values), Value::Array(all)) => {
-            values.iter().zip(all).for_each(|(value, json)| bytes_as_numbers(value, json));
+            values.iter().zip(all).for_each(|(value, json)| mark_bytes(value, json));
         }
         _ => {}
     }

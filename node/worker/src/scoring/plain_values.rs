@@ -1,35 +1,31 @@
-//! Reads JSON values that have the type and size of their input. This skips the analysis of columns, which takes longer
-//! than most models. Whatever needs a conversion is left to that analysis.
+//! Reads JSON values that have the type and size of their input, faster than the reader of requests does. Whatever needs
+//! a conversion is left to that reader.
 
-use std::borrow::Cow;
-
-use serde::Deserialize;
+use starling_rows::model::Element;
 use starling_tensors::bytes_elements;
+use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::missing::MISSING_TEXT;
-
-use crate::model::{ColumnSpec, Element};
 
 /// Every integer with this many digits has an exact FP64.
 const EXACT_DIGITS: usize = 15;
 const POWERS_OF_TEN: [f64; EXACT_DIGITS] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14];
 
-/// A JSON string, which is copied only if it has escapes.
-#[derive(Deserialize)]
-pub(super) struct Text<'a>(#[serde(borrow)] pub Cow<'a, str>);
-
-/// Appends a value, or the values of a flat list, and returns their number. `json` must be valid. After `None`, `raw`
-/// may end with some of the values.
-pub(super) fn append(raw: &mut Vec<u8>, input: &ColumnSpec, json: &str) -> Option<usize> {
-    if input.element == Element::Bytes && json.starts_with('[') {
-        let texts: Vec<Text<'_>> = serde_json::from_str(json).ok()?;
-        texts.iter().for_each(|text| bytes_elements::push(raw, text.0.as_bytes()));
-        return Some(texts.len());
+/// The type of a pass-through field or a lookup key with this value, if it is one of the usual two.
+pub(super) fn own_type(value: Json<'_>) -> Option<Element> {
+    match value.kind() {
+        JsonKind::String => Some(Element::Bytes),
+        _ => integer(value.text().as_bytes()).map(|_| Element::Int64),
     }
-    // NaN would replace the default of an optional input.
+}
+
+/// Appends a value, or the values of a flat list, and returns their number. After `None`, `raw` may end with some of
+/// the values.
+pub(super) fn append(raw: &mut Vec<u8>, element: Element, value: Json<'_>) -> Option<usize> {
+    let json = value.text();
     let float_or_gap =
-        |value: &[u8]| float(value).or_else(|| (value == b"null" && !input.optional).then_some(f64::NAN));
-    match input.element {
+        |value: &[u8]| float(value).or_else(|| matches!(value, b"null" | b"NaN").then_some(f64::NAN));
+    match element {
         Element::Fp64 => each(raw, json, |value| Some(float_or_gap(value)?.to_le_bytes())),
         Element::Fp32 => each(raw, json, |value| {
             Some(float_or_gap(value)? as f32).filter(|it| !it.is_infinite()).map(f32::to_le_bytes)
@@ -41,11 +37,15 @@ pub(super) fn append(raw: &mut Vec<u8>, input: &ColumnSpec, json: &str) -> Optio
             b"false" => Some([0]),
             _ => None,
         }),
+        Element::Bytes if value.kind() == JsonKind::List => value
+            .elements()
+            .map(|text| text.as_str().map(|text| bytes_elements::push(raw, text.as_bytes())).map(|()| 1))
+            .sum(),
         Element::Bytes => {
             match json {
-                "null" if input.takes_gaps && !input.optional => bytes_elements::push(raw, MISSING_TEXT),
+                "null" => bytes_elements::push(raw, MISSING_TEXT),
                 _ if integer(json.as_bytes()).is_some() => bytes_elements::push(raw, json.as_bytes()),
-                _ => bytes_elements::push(raw, serde_json::from_str::<Text<'_>>(json).ok()?.0.as_bytes()),
+                _ => bytes_elements::push(raw, value.as_str()?.as_bytes()),
             }
             Some(1)
         }

@@ -1,0 +1,242 @@
+//! Reads a message of a stream as a request of one row. Its result depends on nothing but itself, the schema and the
+//! stream's options.
+
+use std::collections::{BTreeMap, HashMap};
+
+use starling_domain::models::DataType;
+use starling_proto::inference::ModelInferRequest;
+use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+use starling_tensors::json_column::JsonColumn;
+use starling_tensors::json_text::{Json, JsonKind};
+use starling_tensors::missing::UNREAD_TYPE;
+use starling_tensors::names::NameIndex;
+
+use super::sent_field::located;
+use super::table::{JsonTable, name_in, type_in};
+use super::{Dialect, lenient, shortened};
+
+/// Most names that an error lists.
+const LISTED_MAX: usize = 40;
+
+/// What becomes of the fields of those messages that have the same names in the same order.
+#[derive(Debug)]
+pub struct MessageLayout {
+    /// In the order of the schema.
+    pub feeds: Vec<Feed>,
+    /// Indexes of the fields that are copied to the output, in the order of their names.
+    pub kept: Vec<usize>,
+}
+
+/// The fields of a message that make one tensor.
+#[derive(Debug)]
+pub struct Feed {
+    /// Index among the fields of the schema, followed by its matrices.
+    target: usize,
+    /// Several only by a map.
+    pub sources: Vec<usize>,
+}
+
+impl Feed {
+    pub fn name<'s>(&self, schema: &'s RequestSchema) -> &'s str {
+        name_in(schema, self.target)
+    }
+
+    /// `None` for a pass-through field or a lookup key that no version takes.
+    pub fn input_type<'s>(&self, schema: &'s RequestSchema) -> Option<(DataType, &'s [i64])> {
+        type_in(schema, self.target)
+    }
+}
+
+/// A message with a value that does not fit is refused if that value feeds the main version or a lookup.
+fn is_needed(schema: &RequestSchema, target: usize) -> bool {
+    schema.fields.get(target).is_none_or(|field| target < schema.main.field_count || field.is_lookup_key)
+}
+
+fn may_be_sent(field: &RequestField) -> bool {
+    field.looked_up.as_ref().is_none_or(|source| source.is_overridable)
+}
+
+/// The names under which a message can have something for the model.
+pub fn names_in_messages(schema: &RequestSchema) -> impl Iterator<Item = &str> {
+    targets(schema).map(|target| name_in(schema, target))
+}
+
+/// Of matrices with one name, only the first.
+fn targets(schema: &RequestSchema) -> impl Iterator<Item = usize> {
+    let (fields, matrices) = (&schema.fields, &schema.matrices);
+    let is_first =
+        |at: &usize| matrices[..*at].iter().all(|other| other.input.name != matrices[*at].input.name);
+    let sent = (0..fields.len()).filter(|at| may_be_sent(&fields[*at]));
+    sent.chain((0..matrices.len()).filter(is_first).map(|at| fields.len() + at))
+}
+
+impl MessageLayout {
+    /// `maps` list fields with the input that they feed, and `keep` is `None` for all fields. If a name is repeated, its
+    /// last field counts.
+    pub fn of(
+        names: &[&str],
+        schema: &RequestSchema,
+        maps: &[(Vec<String>, String)],
+        keep: Option<&[String]>,
+    ) -> Result<Self, String> {
+        let by_name: BTreeMap<&str, usize> = names.iter().copied().zip(0..).collect();
+        let (index, places) =
+            (NameIndex::from_iter(by_name.keys().copied()), Vec::from_iter(by_name.values().copied()));
+        let find = |name: &String| index.find(name).map(|at| places[at]);
+        let mut feeds = by_own_names(&by_name, schema);
+        let mut mapped = Vec::new();
+        for (fields, input) in maps {
+            let target = NameIndex::from_iter(names_in_messages(schema)).find(input);
+            let target = target.and_then(|at| targets(schema).nth(at)).ok_or_else(|| {
+                format!(
+                    "--map: the model has no input '{input}'; it has {}",
+                    listed(names_in_messages(schema))
+                )
+            })?;
+            let may_lack = |field: &RequestField| {
+                field.looked_up.is_some()
+                    || target >= schema.main.field_count && field.presence != Presence::Required
+            };
+            match fields.iter().map(|field| find(field).ok_or(field)).collect() {
+                Ok(sources) => feeds.insert(target, sources),
+                Err(_) if schema.fields.get(target).is_some_and(may_lack) => feeds.remove(&target),
+                Err(field) => {
+                    return Err(format!(
+                        "--map: there is no field '{field}'; there are {}",
+                        listed(by_name.keys().copied())
+                    ));
+                }
+            };
+            mapped.push(target);
+        }
+        let in_matrices = choose_forms(&mut feeds, schema, &mapped);
+        let is_missing = |(at, field): &(usize, &RequestField)| {
+            field.presence == Presence::Required && !feeds.contains_key(at) && !in_matrices.contains(at)
+        };
+        let missing: Vec<&str> =
+            schema.fields.iter().enumerate().filter(is_missing).map(|(_, it)| &*it.name).collect();
+        if let Some(first) = missing.first() {
+            return Err(format!(
+                "no fields of the message are called like these inputs of the model: {}. There are {}. --map COLUMN={first} says what feeds an input (`map:` in a job)",
+                listed(missing.iter().copied()),
+                listed(by_name.keys().copied())
+            ));
+        }
+        let wanted = keep.map(|keep| Vec::from_iter(keep.iter().filter_map(find)));
+        let kept =
+            places.iter().copied().filter(|at| wanted.as_ref().is_none_or(|wanted| wanted.contains(at)));
+        let feeds = feeds.into_iter().map(|(target, sources)| Feed { target, sources });
+        Ok(Self { feeds: feeds.collect(), kept: kept.collect() })
+    }
+}
+
+/// Matches names as in a request. Where a request would have a field twice, the nearest name counts.
+fn by_own_names(by_name: &BTreeMap<&str, usize>, schema: &RequestSchema) -> BTreeMap<usize, Vec<usize>> {
+    let matrices = Vec::from_iter(targets(schema).filter(|target| *target >= schema.fields.len()));
+    let matrix_names = NameIndex::from_iter(matrices.iter().map(|target| name_in(schema, *target)));
+    let mut candidates = HashMap::<usize, Vec<&str>>::new();
+    for name in by_name.keys() {
+        let matrix = matrix_names.find(name).map(|at| matrices[at]);
+        let is_matrix = matrix.is_some_and(|matrix| name_in(schema, matrix) == *name);
+        let field = schema.position(name).or_else(|| schema.position_of_similar(name).filter(|_| !is_matrix));
+        let matrix = matrix.filter(|_| is_matrix || field.is_none());
+        for target in field.filter(|at| may_be_sent(&schema.fields[*at])).into_iter().chain(matrix) {
+            candidates.entry(target).or_default().push(name);
+        }
+    }
+    let nearest = |(target, names): (usize, Vec<&str>)| {
+        let at = match names.len() {
+            1 => 0,
+            _ => NameIndex::from_iter(names.iter().copied()).find(name_in(schema, target))?,
+        };
+        Some((target, vec![by_name[names[at]]]))
+    };
+    candidates.into_iter().filter_map(nearest).collect()
+}
+
+/// Leaves either a matrix or its columns: the columns if the main version has all that it needs, unless the matrix is
+/// mapped. Returns the fields that a matrix stands for.
+fn choose_forms(
+    feeds: &mut BTreeMap<usize, Vec<usize>>,
+    schema: &RequestSchema,
+    mapped: &[usize],
+) -> Vec<usize> {
+    let mut in_matrices = Vec::new();
+    for (target, matrix) in (schema.fields.len()..).zip(&schema.matrices) {
+        if !feeds.contains_key(&target) {
+            continue;
+        }
+        let namesake = schema.position(&matrix.input.name);
+        let columns = Vec::from_iter(matrix.columns.iter().filter_map(|name| schema.position(name)));
+        let is_lacking = |at: &usize| {
+            *at < schema.main.field_count
+                && schema.fields[*at].presence != Presence::Optional
+                && !feeds.contains_key(at)
+        };
+        let is_of_main = schema.main.matrix.as_ref().is_some_and(|own| own.name == matrix.input.name);
+        let has_none = (is_of_main || namesake.is_none()) && !columns.iter().any(|at| feeds.contains_key(at));
+        if mapped.contains(&target) || has_none || columns.iter().any(is_lacking) {
+            columns.iter().chain(&namesake).for_each(|at| drop(feeds.remove(at)));
+            in_matrices.extend(columns);
+        } else {
+            feeds.remove(&target);
+        }
+    }
+    in_matrices
+}
+
+fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let names: Vec<&str> = names.map(shortened).collect();
+    let shown = names[..names.len().min(LISTED_MAX)].join(", ");
+    match names.len().saturating_sub(LISTED_MAX) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+/// Reads the `values` of a message's fields. The model and the version of the request are left empty.
+pub fn read_message(
+    values: &[Json<'_>],
+    layout: &MessageLayout,
+    schema: &RequestSchema,
+) -> Result<ModelInferRequest, String> {
+    let side_by_side = |feed: &Feed| match feed.sources.iter().map(|at| values[*at]) {
+        one if one.len() == 1 => Ok(None),
+        several if several.clone().any(|value| value.kind() == JsonKind::List) => {
+            Err(located(None, feed.name(schema), "is mapped from several fields, and one of them is a list"))
+        }
+        several => Ok(Some(format!("[{}]", Vec::from_iter(several.map(Json::text)).join(",")))),
+    };
+    let lists = layout.feeds.iter().map(side_by_side).collect::<Result<Vec<_>, _>>()?;
+    let fed =
+        layout.feeds.iter().zip(&lists).map(|(feed, list)| parsed(list).unwrap_or(values[feed.sources[0]]));
+    let read = |values: &mut dyn Iterator<Item = Json<'_>>, may_leave_out: bool| {
+        let (mut table, mut request) =
+            (JsonTable::new(schema, Dialect::Message), ModelInferRequest::default());
+        let fields = layout.feeds.iter().zip(values);
+        table.add_message(
+            fields.map(|(it, value)| (it.target, value, may_leave_out && !is_needed(schema, it.target))),
+        )?;
+        table.finish(&mut request).map(|_| request)
+    };
+    let is_whole =
+        |request: &ModelInferRequest| request.inputs.iter().all(|input| input.datatype != UNREAD_TYPE);
+    if let Some(request) = read(&mut fed.clone(), false).ok().filter(is_whole) {
+        return Ok(request);
+    }
+    let rewrite = |(feed, value): (&Feed, Json<'_>)| {
+        let (data_type, shape) = feed.input_type(schema)?;
+        let fits = |value: Json<'_>| JsonColumn::new(data_type, shape, false).push_row(value).is_ok();
+        let text = if fits(value) { None } else { lenient::rewritten(value, data_type, shape) };
+        // If both fail, the error is about the value that was sent.
+        parsed(&text).is_some_and(fits).then_some(text?)
+    };
+    let rewritten = Vec::from_iter(layout.feeds.iter().zip(fed.clone()).map(rewrite));
+    let request = read(&mut fed.zip(&rewritten).map(|(value, text)| parsed(text).unwrap_or(value)), true);
+    request.map_err(|why| why.strip_prefix("row 1, ").map_or_else(|| why.clone(), str::to_owned))
+}
+
+#[expect(clippy::ref_option, reason = "it borrows from the list of texts")]
+fn parsed(text: &Option<String>) -> Option<Json<'_>> {
+    Json::parse(text.as_ref()?.as_bytes()).ok()
+}

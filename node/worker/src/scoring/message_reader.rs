@@ -1,0 +1,456 @@
+//! Reads the messages of a batch. Those with the same fields share columns if their values need no conversion, which
+//! costs much less than a request for each. [`read_message`] reads all others.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use starling_api::json_rows::message::{MessageLayout, read_message};
+use starling_proto::inference::ModelInferRequest;
+use starling_rows::mapping::MapOptions;
+use starling_rows::messages;
+use starling_rows::model::{Element, Tensor};
+use starling_serving::request_schema::RequestSchema;
+use starling_tensors::element_count;
+use starling_tensors::json_text::Json;
+use starling_tensors::table_cells::row_axes;
+
+use super::{plain_values, table_request};
+
+/// Messages with yet other fields, or types of pass-through fields, get no table.
+const LAYOUTS_MAX: usize = 32;
+
+/// The fields of a message that are copied to its answer.
+pub(super) struct KeptFields {
+    /// In ascending order.
+    pub names: Arc<[String]>,
+    /// Their original text, so that numbers keep all their digits.
+    pub values: Vec<String>,
+}
+
+/// Messages that have the same fields in the same order.
+pub(super) struct MessageTable {
+    /// The index of each row's message.
+    pub places: Vec<usize>,
+    columns: Vec<Column>,
+    kept_names: Arc<[String]>,
+    /// The JSON of those fields, row by row, and where each value ends.
+    kept: (String, Vec<usize>),
+}
+
+struct Column {
+    name: String,
+    element: Element,
+    /// The shape of one row's value.
+    axes: Vec<i64>,
+    raw: Vec<u8>,
+    /// Where each row ends.
+    ends: Vec<usize>,
+}
+
+/// What is worked out once for each list of field names.
+struct KnownNames {
+    names: Vec<String>,
+    layout: Result<MessageLayout, String>,
+    kept_names: Arc<[String]>,
+    /// Indexes of the feeds that have the type of their value.
+    untyped: Vec<usize>,
+    /// One for each combination of those types.
+    tables: Vec<MessageTable>,
+}
+
+pub(super) struct MessageReader<'a> {
+    schema: &'a RequestSchema,
+    options: &'a MapOptions,
+    known: Vec<KnownNames>,
+}
+
+impl<'a> MessageReader<'a> {
+    pub(super) fn new(schema: &'a RequestSchema, options: &'a MapOptions) -> Self {
+        Self { schema, options, known: Vec::new() }
+    }
+
+    /// Returns the request of a message, unless it has become a row of a table. It can only if it has a `place`.
+    pub(super) fn read(
+        &mut self,
+        message: &[u8],
+        place: Option<usize>,
+    ) -> Result<Option<(ModelInferRequest, KeptFields)>, String> {
+        let (mut names, mut values) = (Vec::with_capacity(32), Vec::with_capacity(32));
+        for (name, value) in messages::object(message)?.entries() {
+            names.push(name);
+            values.push(value);
+        }
+        let (schema, mut spare) = (self.schema, None);
+        let new = || KnownNames::of(&Vec::from_iter(names.iter().map(AsRef::as_ref)), schema, self.options);
+        let at = self.known.iter().position(|known| known.names == names).unwrap_or(self.known.len());
+        if at == self.known.len() && at < LAYOUTS_MAX {
+            self.known.push(new());
+        }
+        let known = self.known.get_mut(at).unwrap_or_else(|| spare.insert(new()));
+        if place
+            .filter(|_| at < LAYOUTS_MAX)
+            .and_then(|place| known.add_row(place, &values, schema))
+            .is_some()
+        {
+            return Ok(None);
+        }
+        let layout = known.layout.as_ref().map_err(String::clone)?;
+        let kept = layout.kept.iter().map(|at| messages::kept_text(values[*at]).into_owned());
+        let kept = KeptFields { names: Arc::clone(&known.kept_names), values: kept.collect() };
+        Ok(Some((read_message(&values, layout, schema)?, kept)))
+    }
+
+    pub(super) fn into_tables(self) -> impl Iterator<Item = MessageTable> {
+        self.known.into_iter().flat_map(|known| known.tables).filter(|table| !table.places.is_empty())
+    }
+}
+
+impl KnownNames {
+    fn of(names: &[&str], schema: &RequestSchema, options: &MapOptions) -> Self {
+        let layout = MessageLayout::of(names, schema, &options.maps, options.keep.as_deref());
+        let feeds = layout.iter().flat_map(|layout| &layout.feeds).enumerate();
+        Self {
+            names: names.iter().map(|name| (*name).to_owned()).collect(),
+            kept_names: layout.iter().flat_map(|it| &it.kept).map(|at| names[*at].to_owned()).collect(),
+            untyped: feeds.filter(|(_, feed)| feed.input_type(schema).is_none()).map(|(at, _)| at).collect(),
+            layout,
+            tables: Vec::new(),
+        }
+    }
+
+    /// `None` if the message needs a conversion.
+    fn add_row(&mut self, place: usize, values: &[Json<'_>], schema: &RequestSchema) -> Option<()> {
+        let layout = self.layout.as_ref().ok()?;
+        let own_type = |at: usize| plain_values::own_type(values[layout.feeds[at].sources[0]]);
+        let has_types = |table: &MessageTable| {
+            self.untyped.iter().all(|at| Some(table.columns[*at].element) == own_type(*at))
+        };
+        if let Some(table) = self.tables.iter_mut().find(|table| has_types(table)) {
+            return table.add(place, values, layout);
+        }
+        let column = |at: usize| {
+            let feed = &layout.feeds[at];
+            let (element, shape) = feed.input_type(schema).or_else(|| Some((own_type(at)?, &[-1][..])))?;
+            let (name, axes) = (feed.name(schema).to_owned(), row_axes(shape).to_vec());
+            let has_rows = axes.len() < shape.len() && element_count(&axes).is_some_and(|count| count > 0);
+            has_rows.then_some(Column { name, element, axes, raw: Vec::new(), ends: Vec::new() })
+        };
+        let columns = (0..layout.feeds.len())
+            .map(column)
+            .collect::<Option<_>>()
+            .filter(|_| self.tables.len() < LAYOUTS_MAX)?;
+        let kept_names = Arc::clone(&self.kept_names);
+        self.tables.push(MessageTable { places: Vec::new(), columns, kept_names, kept: Default::default() });
+        self.tables.last_mut()?.add(place, values, layout)
+    }
+}
+
+fn span(ends: &[usize], at: usize) -> Range<usize> {
+    at.checked_sub(1).map_or(0, |before| ends[before])..ends[at]
+}
+
+impl MessageTable {
+    /// Changes nothing if a value needs a conversion.
+    fn add(&mut self, place: usize, values: &[Json<'_>], layout: &MessageLayout) -> Option<()> {
+        let fits = self.columns.iter_mut().zip(&layout.feeds).all(|(column, feed)| {
+            let append = |at: &usize| {
+                let is_allowed = feed.sources.len() == 1 || !values[*at].text().starts_with('[');
+                plain_values::append(&mut column.raw, column.element, values[*at]).filter(|_| is_allowed)
+            };
+            feed.sources.iter().map(append).sum::<Option<usize>>() == element_count(&column.axes)
+        });
+        for Column { raw, ends, .. } in &mut self.columns {
+            match fits {
+                true => ends.push(raw.len()),
+                false => raw.truncate(ends.last().copied().unwrap_or_default()),
+            }
+        }
+        fits.then(|| {
+            let (text, ends) = &mut self.kept;
+            for at in &layout.kept {
+                text.push_str(&messages::kept_text(values[*at]));
+                ends.push(text.len());
+            }
+            self.places.push(place);
+        })
+    }
+
+    /// The size of a row's inputs.
+    pub(super) fn bytes(&self, row: usize) -> usize {
+        self.columns.iter().map(|column| span(&column.ends, row).len()).sum()
+    }
+
+    /// The inputs of these rows, of which there must be at least one.
+    pub(super) fn request(&self, rows: Range<usize>) -> ModelInferRequest {
+        let tensor = |Column { name, element, axes, raw, ends }: &Column| Tensor {
+            name: name.clone(),
+            element: *element,
+            shape: [&[rows.len() as i64], &axes[..]].concat(),
+            raw: Bytes::copy_from_slice(&raw[span(ends, rows.start).start..ends[rows.end - 1]]),
+            classes: None,
+        };
+        table_request::request(self.columns.iter().map(tensor).collect())
+    }
+
+    pub(super) fn kept(&self, row: usize) -> KeptFields {
+        KeptFields {
+            names: Arc::clone(&self.kept_names),
+            values: self.kept_values(row).map(str::to_owned).collect(),
+        }
+    }
+
+    /// Builds the answer message for each of these rows. `outputs` have one row for each.
+    pub(super) fn write(&self, rows: &[usize], outputs: &[Tensor]) -> Result<Vec<Vec<u8>>, String> {
+        messages::write(&self.kept_names, rows.iter().map(|row| self.kept_values(*row)), outputs)
+    }
+
+    fn kept_values(&self, row: usize) -> impl Iterator<Item = &str> {
+        let ((text, ends), count) = (&self.kept, self.kept_names.len());
+        (row * count..(row + 1) * count).map(|at| &text[span(ends, at)])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_domain::Signature;
+    use starling_domain::models::{NamedMatrix, TensorSpec};
+
+    use super::*;
+
+    fn schema(inputs: &[(&str, Element, &[i64])], matrix: Option<NamedMatrix>) -> RequestSchema {
+        let spec = |(name, data_type, shape): &(&str, Element, &[i64])| TensorSpec {
+            name: (*name).to_owned(),
+            data_type: *data_type,
+            shape: shape.to_vec(),
+            optional: *name == "tip",
+        };
+        let inputs = inputs.iter().map(spec).collect();
+        RequestSchema::of_signature(&Signature { inputs, outputs: Vec::new(), batchable: true, matrix })
+    }
+
+    fn alone(
+        message: &str,
+        schema: &RequestSchema,
+        options: &MapOptions,
+    ) -> Result<(ModelInferRequest, KeptFields), String> {
+        Ok(MessageReader::new(schema, options).read(message.as_bytes(), None)?.unwrap())
+    }
+
+    /// A seeded generator of messages, most of which need no conversion.
+    struct Messages(u64);
+
+    impl Messages {
+        fn below(&mut self, end: usize) -> usize {
+            self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (self.0 >> 33) as usize % end
+        }
+
+        fn one_of(&mut self, values: &[&str]) -> String {
+            values[self.below(values.len())].to_owned()
+        }
+
+        fn digits(&mut self, most: usize) -> String {
+            (0..=self.below(most)).map(|_| self.below(10).to_string()).collect()
+        }
+
+        fn value(&mut self, element: Element) -> String {
+            let odd = [
+                "null",
+                "NaN",
+                "Infinity",
+                "-0",
+                "-0.0",
+                "1e39",
+                "1e400",
+                "2.0",
+                "true",
+                "\"3\"",
+                "\"1,2\"",
+                "[4]",
+                "[]",
+                "{}",
+                "[null]",
+                "[[1]]",
+                "16777217",
+                "9007199254740993",
+                "3000000000",
+                "123456789012345678901",
+                "1E-3",
+                "\"\"",
+            ];
+            let whole = format!("{}{}", self.one_of(&["", "-"]), self.digits(9).parse::<u64>().unwrap() + 1);
+            match element {
+                _ if self.below(12) == 0 => self.one_of(&odd),
+                Element::Bytes => {
+                    self.one_of(&["\"a \\u00e9\\n\"", "\"007\"", "\"2026-01-02\"", "\"NA\"", "null", &whole])
+                }
+                Element::Bool => self.one_of(&["true", "false"]),
+                Element::Fp32 | Element::Fp64 if self.below(8) == 0 => "null".to_owned(),
+                Element::Fp32 | Element::Fp64 if self.below(4) > 0 => format!("{whole}.{}", self.digits(12)),
+                _ => whole,
+            }
+        }
+
+        fn message(&mut self, fields: &[(&str, Element, usize)]) -> String {
+            let mut texts = Vec::new();
+            for (name, element, count) in fields {
+                let values = Vec::from_iter((0..*count).map(|_| self.value(*element))).join(" , ");
+                let value = if *count == 1 { values } else { format!("[ {values}]") };
+                texts.extend((self.below(80) > 0).then(|| format!("\"{name}\": {value}")));
+            }
+            format!("{{{}}}", texts.join(",\n"))
+        }
+    }
+
+    #[test]
+    fn a_table_has_what_the_reader_of_requests_makes_of_each_message() {
+        use Element::{Bool, Bytes, Fp32, Fp64, Int32, Int64};
+        let inputs: [(_, _, &[i64]); 9] = [
+            ("x", Fp64, &[-1]),
+            ("pair", Fp32, &[-1, 2]),
+            ("n", Int64, &[-1, 1]),
+            ("small", Int32, &[-1]),
+            ("flag", Bool, &[-1]),
+            ("text", Bytes, &[-1]),
+            ("tags", Bytes, &[-1, 2]),
+            ("tip", Fp64, &[-1]),
+            ("m", Fp32, &[-1, 2]),
+        ];
+        let mut wire = schema(&inputs, None).to_wire();
+        let mut passed = wire.fields[7].clone();
+        (passed.kept, passed.tensor.as_mut().unwrap().name) = (true, "customer_id".to_owned());
+        passed.tensor.as_mut().unwrap().datatype.clear();
+        wire.fields.push(passed);
+        let schema = RequestSchema::from_wire(wire);
+        let fields = [
+            ("X", Fp64, 1),
+            ("pair", Fp32, 2),
+            ("n", Int64, 1),
+            ("small", Int32, 1),
+            ("flag", Bool, 1),
+            ("text", Bytes, 1),
+            ("tags", Bytes, 2),
+            ("tip", Fp64, 1),
+            ("a", Fp32, 1),
+            ("b", Fp32, 1),
+            ("customerId", Bytes, 1),
+        ];
+        let mut random = Messages(1);
+        for keep in [None, Some(vec!["customer_id".to_owned(), "x".to_owned()])] {
+            let texts = Vec::from_iter((0..1_000).map(|_| random.message(&fields)));
+            let options =
+                MapOptions { maps: vec![(vec!["b".to_owned(), "a".to_owned()], "m".to_owned())], keep };
+            let mut reader = MessageReader::new(&schema, &options);
+            texts
+                .iter()
+                .enumerate()
+                .for_each(|(place, text)| drop(reader.read(text.as_bytes(), Some(place))));
+            let mut count = 0;
+            for table in reader.into_tables() {
+                let mut rows = Vec::new();
+                for (row, place) in table.places.iter().enumerate() {
+                    let text = &texts[*place];
+                    let (expected, kept) =
+                        alone(text, &schema, &options).unwrap_or_else(|why| panic!("{why}: {text}"));
+                    assert_eq!(
+                        (&table.request(row..row + 1), table.kept(row).values),
+                        (&expected, kept.values),
+                        "{text}"
+                    );
+                    rows.push(expected);
+                }
+                assert_eq!(
+                    table.request(0..rows.len()),
+                    starling_engine::row_batches::join(&Vec::from_iter(&rows))
+                );
+                count += rows.len();
+            }
+            assert!(count > 100, "{count}");
+        }
+    }
+
+    #[test]
+    fn a_value_that_only_a_table_could_have_is_read_like_its_form_in_a_request() {
+        use Element::{Bytes, Fp32, Int64, Uint8};
+        let cases: [(_, &[i64], _, _); 15] = [
+            (Fp32, &[-1], "\" NA \"", Some("null")),
+            (Int64, &[-1, 2], "[1, \"?\"]", Some("[1, null]")),
+            (Fp32, &[-1], "-1e999", Some("-Infinity")),
+            (Fp32, &[-1], "[4]", Some("4")),
+            (Fp32, &[-1, 2], "\"[1. 2.5]\"", Some("[1, 2.5]")),
+            (Fp32, &[-1, 2, 2], "[1, 2, 3, 4]", Some("[[1, 2], [3, 4]]")),
+            (Int64, &[-1, -1], "[[1], [2]]", Some("[1, 2]")),
+            (Uint8, &[-1, -1], "{\"b64\": \"AP8=\"}", Some("[0, 255]")),
+            (Bytes, &[-1], "1.50", Some("\"1.50\"")),
+            (Bytes, &[-1], "[\"a\", \"b\"]", None),
+            (Fp32, &[-1], "1e39", None),
+            (Fp32, &[-1, 2], "\"[1, 2\"", None),
+            (Fp32, &[-1, 3], "[[1], [2, 3]]", None),
+            (Fp32, &[-1, 2], "[1, [2]]", None),
+            (Int64, &[-1], "1e999", None),
+        ];
+        for (element, shape, value, same_as) in cases {
+            let schema = schema(&[("x", element, shape)], None);
+            let read = alone(&format!("{{\"x\": {value}}}"), &schema, &MapOptions::default());
+            let request = |value| {
+                let body = format!("{{\"x\": {value}}}");
+                let dialect = starling_api::json_rows::Dialect::Predict;
+                starling_api::json_rows::read(body.as_bytes(), &schema, dialect).unwrap().request
+            };
+            assert_eq!(
+                read.ok().map(|(request, _)| request),
+                same_as.map(request),
+                "{value} for {element:?} {shape:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_nearest_name_feeds_an_input_and_a_matrix_comes_in_one_form() {
+        let input = TensorSpec {
+            name: "m".to_owned(),
+            data_type: Element::Fp32,
+            shape: vec![-1, 2],
+            optional: false,
+        };
+        let matrix =
+            NamedMatrix { input, columns: vec!["monthly_fee".into(), "age".into()], is_renamed: false };
+        let schema = schema(&[("m", Element::Fp32, &[-1, 2])], Some(matrix));
+        let floats = |message: &str| {
+            let (request, _) = alone(message, &schema, &MapOptions::default())?;
+            let raw = request.raw_input_contents.concat();
+            Ok::<_, String>(Vec::from_iter(raw.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes))))
+        };
+        for message in [
+            r#"{"Age": 2, "monthlyFee": 1, "other": []}"#,
+            r#"{"AGE": 9, "age": 2, "Monthly Fee": 9, "MONTHLY_FEE": 1}"#,
+            r#"{"age": 9, "monthly_fee": 1, "age": 2, "m": "unused"}"#,
+            r#"{"M": [1, 2], "age": 9}"#,
+        ] {
+            assert_eq!(floats(message), Ok(vec![1.0, 2.0]), "{message}");
+        }
+        let unclear = floats(r#"{"AGE": 1, "Age": 2, "monthly_fee": 1}"#).unwrap_err();
+        assert!(
+            unclear.contains("these inputs of the model: age. There are AGE, Age, monthly_fee."),
+            "{unclear}"
+        );
+    }
+
+    #[test]
+    fn every_number_is_the_nearest_float() {
+        let mut random = Messages(2);
+        for _ in 0..50_000 {
+            let (whole, end) =
+                (random.digits(17).parse::<u64>().unwrap(), random.one_of(&["", "", "e-7", "E+2"]));
+            let text = format!("{}{whole}.{}{end}", random.one_of(&["", "-"]), random.digits(18));
+            let mut raw = Vec::new();
+            assert_eq!(
+                plain_values::append(&mut raw, Element::Fp64, Json::parse(text.as_bytes()).unwrap()),
+                Some(1),
+                "{text}"
+            );
+            assert_eq!(raw, text.parse::<f64>().unwrap().to_le_bytes(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! The calls in which a node gets messages. The form and the size of a message choose its call, and a failure never
+//! changes that: rows use `InferRows`, other requests `InferAll`, and large ones `ModelInfer`.
+
+use std::error::Error;
+use std::time::Duration;
+
+use prost::Message;
+use starling_api::client::connection::{Channel, MESSAGE_BYTES_MAX};
+use starling_api::protocol::{CALL_BYTES_MAX, CALL_REQUESTS_MAX, STREAM_STATUS_CODE};
+use starling_engine::row_batches::{RequestRows, ResponseRows};
+use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::{
+    InferParameter, ModelInferRequest, ModelInferResponse, ModelStreamInferResponse,
+};
+use starling_proto::messages::messages_client::MessagesClient;
+use starling_proto::messages::{InferAllRequest, InferRowsRequest, InferRowsResponse};
+use starling_serving::lookups::DEFAULTS_PARAMETER;
+use starling_serving::request::accounting::is_retried;
+use starling_timing::Backoff;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+/// A core of the node reads a call of `InferAll` as a whole, while others wait.
+const REQUESTS_BYTES: usize = 64 << 10;
+/// Most bytes of a request or a key in a call besides its own: the number of its field, and its length.
+const FIELD_BYTES: usize = 8;
+/// If nothing but refusals come for this long, the messages are given back and read again. A run has no limit here:
+/// the node ends it, and keepalive finds a node that is gone.
+const REFUSED_FOR_MAX: Duration = Duration::from_secs(20);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
+
+/// The answer to a message, or the reason why it will never have one.
+pub(super) type MessageResult = Result<ModelInferResponse, String>;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum CallError {
+    /// The node may have answered some of the messages, so none of their group may be counted.
+    #[error("{0}")]
+    Broken(String),
+    /// The node has kept refusing some of the messages.
+    #[error("{0}")]
+    Refused(String),
+}
+
+pub(super) struct Retries {
+    backoff: Backoff,
+    patience: Duration,
+    since: Option<Instant>,
+}
+
+impl Retries {
+    pub(super) fn new() -> Self {
+        Self {
+            backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
+            patience: REFUSED_FOR_MAX,
+            since: None,
+        }
+    }
+
+    /// Waits for the next attempt. Returns false if it is time to give up.
+    pub(super) async fn wait(&mut self) -> bool {
+        let may_retry = self.since.get_or_insert_with(Instant::now).elapsed() < self.patience;
+        if may_retry {
+            sleep(self.backoff.next_wait()).await;
+        }
+        may_retry
+    }
+}
+
+/// Repeats a call for those of `count` messages that it leaves open. An attempt gets their places, and returns those
+/// that are still open with the last reason.
+async fn until_answered(
+    count: usize,
+    mut retries: Retries,
+    mut attempt: impl AsyncFnMut(&[usize]) -> Result<(Vec<usize>, String), CallError>,
+) -> Result<(), CallError> {
+    let mut open = Vec::from_iter(0..count);
+    loop {
+        let (left, why) = attempt(&open).await?;
+        if left.is_empty() {
+            return Ok(());
+        }
+        if left.len() < open.len() {
+            retries = Retries { patience: retries.patience, ..Retries::new() };
+            sleep(RETRY_DELAY_MIN).await;
+        } else if !retries.wait().await {
+            return Err(CallError::Refused(why));
+        }
+        open = left;
+    }
+}
+
+/// An answer, or the reason for a refusal after which the message is sent again.
+type Attempt = Result<MessageResult, String>;
+
+fn attempt_of(answer: ModelStreamInferResponse) -> Attempt {
+    let ModelStreamInferResponse { error_message, infer_response } = answer;
+    let response = infer_response.unwrap_or_default();
+    match response.parameters.get(STREAM_STATUS_CODE).and_then(|code| code.parameter_choice.as_ref()) {
+        _ if error_message.is_empty() => Ok(Ok(response)),
+        Some(ParameterChoice::Int64Param(code)) if !is_retried(Code::from(*code as i32)) => {
+            Ok(Err(error_message))
+        }
+        _ => Err(error_message),
+    }
+}
+
+/// What the status of a whole call means for each of its messages. `is_of_one` says that it is a single message's own.
+fn attempt_of_call(status: &Status, has_answers: bool, is_of_one: bool) -> Result<Attempt, CallError> {
+    let why = status.message().to_owned();
+    match status.code() {
+        // A status with a source was made by this side's transport.
+        _ if has_answers || status.source().is_some() => Err(CallError::Broken(why)),
+        code if is_retried(code) => Ok(Err(why)),
+        code if is_of_one || code == Code::InvalidArgument => Ok(Ok(Err(why))),
+        _ => Err(CallError::Broken(why)),
+    }
+}
+
+/// Answers requests in their order.
+pub(super) async fn answer_requests(
+    connection: &Channel,
+    requests: &[ModelInferRequest],
+) -> Result<Vec<MessageResult>, CallError> {
+    let (mut answers, mut first) = (vec![None; requests.len()], 0);
+    for count in calls(requests.iter().map(Message::encoded_len), REQUESTS_BYTES) {
+        let (requests, answers) = (&requests[first..][..count], &mut answers[first..][..count]);
+        first += count;
+        until_answered(count, Retries::new(), async |open: &[usize]| {
+            let attempts = infer(connection, open.iter().map(|at| requests[*at].clone()).collect()).await?;
+            let (mut left, mut why) = (Vec::new(), String::new());
+            for (at, attempt) in open.iter().zip(attempts) {
+                match attempt {
+                    Ok(answer) => answers[*at] = Some(answer),
+                    Err(refusal) => (_, why) = (left.push(*at), refusal),
+                }
+            }
+            Ok((left, why))
+        })
+        .await?;
+    }
+    Ok(answers.into_iter().flatten().collect())
+}
+
+async fn infer(
+    connection: &Channel,
+    mut requests: Vec<ModelInferRequest>,
+) -> Result<Vec<Attempt>, CallError> {
+    if let Some(large) = requests.pop_if(|last| last.encoded_len() + FIELD_BYTES > CALL_BYTES_MAX) {
+        let client = GrpcInferenceServiceClient::new(connection.clone());
+        return Ok(vec![
+            match client.max_decoding_message_size(MESSAGE_BYTES_MAX).model_infer(large).await {
+                Ok(answer) => Ok(Ok(answer.into_inner())),
+                Err(status) => attempt_of_call(&status, false, true)?,
+            },
+        ]);
+    }
+    let (count, mut attempts) = (requests.len(), Vec::with_capacity(requests.len()));
+    let called = async {
+        let mut responses = client(connection).infer_all(InferAllRequest { requests }).await?.into_inner();
+        while let Some(ready) = responses.message().await? {
+            attempts.extend(ready.answers.into_iter().map(attempt_of));
+        }
+        Ok::<_, Status>(())
+    };
+    match called.await {
+        Err(status) => Ok(vec![attempt_of_call(&status, !attempts.is_empty(), false)?; count]),
+        Ok(()) if attempts.len() == count => Ok(attempts),
+        Ok(()) => Err(CallError::Broken("the node has left out some answers".to_owned())),
+    }
+}
+
+fn client(connection: &Channel) -> MessagesClient<Channel> {
+    MessagesClient::new(connection.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+/// The final result of some rows of a call.
+pub(super) struct RowAnswers {
+    pub rows: Vec<usize>,
+    /// A response has one row for each.
+    pub result: MessageResult,
+    /// Both are empty, or have a text for each row.
+    pub decisions: Vec<String>,
+    pub defaults: Vec<String>,
+}
+
+/// Passes the result of each row of `request` to `take`, once and in any order.
+pub(super) async fn answer_rows(
+    connection: &Channel,
+    request: &ModelInferRequest,
+    keys: &[String],
+    mut take: impl FnMut(RowAnswers),
+) -> Result<(), CallError> {
+    until_answered(keys.len(), Retries::new(), async |open: &[usize]| {
+        let request = match open.len() == keys.len() {
+            true => Some(request.clone()),
+            false => RequestRows::new(request.clone(), keys.len()).map(|rows| rows.take(open)),
+        };
+        let call = InferRowsRequest { request, keys: open.iter().map(|at| keys[*at].clone()).collect() };
+        // A node leaves out the rows beyond the rate limit of a token.
+        let (mut left, mut why) =
+            (Vec::from_iter(open.iter().copied().map(Some)), "the rate limit is reached".to_owned());
+        let mut has_answers = false;
+        let called = async {
+            let mut responses = client(connection).infer_rows(call).await?.into_inner();
+            while let Some(InferRowsResponse { rows, answer, decisions, defaults }) =
+                responses.message().await?
+            {
+                has_answers = true;
+                match attempt_of(answer.unwrap_or_default()) {
+                    Ok(result) => {
+                        let rows =
+                            rows.iter().map(|row| left.get_mut(*row as usize)?.take()).collect::<Option<_>>();
+                        let rows =
+                            rows.ok_or_else(|| Status::internal("the node has answered a row twice"))?;
+                        take(RowAnswers { rows, result, decisions, defaults });
+                    }
+                    Err(refusal) => why = refusal,
+                }
+            }
+            Ok::<_, Status>(())
+        };
+        if let Err(status) = called.await {
+            match attempt_of_call(&status, has_answers, false)? {
+                Ok(result) => {
+                    let rows = left.drain(..).flatten().collect();
+                    take(RowAnswers { rows, result, decisions: Vec::new(), defaults: Vec::new() });
+                }
+                Err(refusal) => why = refusal,
+            }
+        }
+        Ok((left.into_iter().flatten().collect(), why))
+    })
+    .await
+}
+
+impl RowAnswers {
+    /// The result of each row, as a request of its own would have it.
+    pub(super) fn by_row(self) -> impl Iterator<Item = (usize, MessageResult)> {
+        let Self { rows, result, decisions, defaults } = self;
+        let together = result.as_ref().ok().filter(|_| rows.len() > 1);
+        let together = together.map(|response| ResponseRows::new(response.clone(), rows.len()));
+        rows.into_iter().enumerate().map(move |(place, row)| {
+            let own = match &together {
+                None => result.clone(),
+                Some(Some(together)) => Ok(together.row(place)),
+                Some(None) => Err("the node's answer does not have its row".to_owned()),
+            };
+            let with_parameters = |mut response: ModelInferResponse| {
+                for (name, texts) in [("starling_decision", &decisions), (DEFAULTS_PARAMETER, &defaults)] {
+                    let text = texts.get(place).filter(|text| !text.is_empty());
+                    response
+                        .parameters
+                        .extend(text.map(|text| (name.to_owned(), InferParameter::text(text))));
+                }
+                response
+            };
+            (row, own.map(with_parameters))
+        })
+    }
+}
+
+/// The bytes that the rows of an `InferRows` call may take, if its request without any is like `one`.
+pub(super) fn room_for_rows(one: &ModelInferRequest) -> usize {
+    let contents: usize = one.raw_input_contents.iter().map(|raw| raw.len()).sum();
+    // Lengths take more digits, and any input may get the parameter for missing strings.
+    CALL_BYTES_MAX.saturating_sub(one.encoded_len() - contents + 48 * (one.inputs.len() + 1) + FIELD_BYTES)
+}
+
+/// Divides consecutive messages of these sizes among calls. Returns the number in each. One that exceeds `room` is alone.
+pub(super) fn calls(sizes: impl Iterator<Item = usize>, room: usize) -> Vec<usize> {
+    let (mut calls, mut bytes_left) = (Vec::new(), 0);
+    for size in sizes.map(|size| size + FIELD_BYTES) {
+        match calls.last_mut() {
+            Some(count) if *count < CALL_REQUESTS_MAX && size <= bytes_left => {
+                *count += 1;
+                bytes_left -= size;
+            }
+            _ => {
+                calls.push(1);
+                bytes_left = room.saturating_sub(size);
+            }
+        }
+    }
+    calls
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_requests_share_a_call_and_large_ones_have_their_own() {
+        const KIB: usize = 1 << 10;
+        for (sizes, expected) in [
+            (vec![], vec![]),
+            (vec![300; 500], vec![212, 212, 76]),
+            (vec![10; 2_500], vec![1_000, 1_000, 500]),
+            (vec![KIB, 300 * KIB, KIB, KIB, 60 * KIB, 2 * KIB], vec![1, 1, 3, 1]),
+        ] {
+            assert_eq!(calls(sizes.into_iter(), REQUESTS_BYTES), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_refused_messages_are_sent_again_and_patience_lasts_while_some_are_answered() {
+        let (mut sent, impatient) = (Vec::new(), || Retries { patience: Duration::ZERO, ..Retries::new() });
+        let answered = until_answered(3, impatient(), async |open: &[usize]| {
+            sent.push(open.to_vec());
+            Ok((open[1..].to_vec(), "busy".to_owned()))
+        });
+        assert_eq!(answered.await, Ok(()));
+        assert_eq!(sent, [vec![0, 1, 2], vec![1, 2], vec![2]]);
+
+        let refused =
+            until_answered(3, impatient(), async |open: &[usize]| Ok((open.to_vec(), "busy".to_owned())));
+        assert_eq!(refused.await, Err(CallError::Refused("busy".to_owned())));
+    }
+
+    #[test]
+    fn a_call_that_breaks_makes_no_dead_letters() {
+        let lost = Status::from_error(Box::new(std::io::Error::other("reset")));
+        let is_broken =
+            |status, has_answers, is_of_one| attempt_of_call(status, has_answers, is_of_one).is_err();
+        let (internal, busy) = (Status::internal("it failed"), Status::resource_exhausted("busy"));
+        assert!(
+            is_broken(&lost, false, true)
+                && is_broken(&internal, false, false)
+                && is_broken(&busy, true, false)
+        );
+        assert_eq!(attempt_of_call(&internal, false, true), Ok(Ok(Err("it failed".to_owned()))));
+        assert_eq!(attempt_of_call(&busy, false, false), Ok(Err("busy".to_owned())));
+    }
+}

@@ -1,0 +1,49 @@
+//! What tables and messages accept beyond requests, because their writers cannot be told to try again.
+
+/// Further words for a missing number: PostgreSQL, MySQL and Hive write `\N`, offices a dash, SAS a point.
+const MISSING_NUMBERS: [&str; 6] = ["\\N", "?", "-", ".", "n.a.", "#DIV/0!"];
+
+/// Whether the word stands for a missing number, although it makes its column one of text.
+pub fn is_missing_number(text: &str) -> bool {
+    MISSING_NUMBERS.contains(&text.trim())
+}
+
+/// Parses `[1, 2]`, NumPy's `[1 2]` and nested lists, into a flat list.
+pub fn written_list(text: &str) -> Option<Vec<f64>> {
+    let is_between = |c: char| matches!(c, '[' | ']' | '(' | ')' | ',') || c.is_whitespace();
+    // Some programs cut long texts off, also in the middle of a number.
+    let is_closed = text.matches(['[', '(']).count() == text.matches([']', ')']).count();
+    let numbers = text.split(is_between).filter(|word| !word.is_empty()).map(|word| word.parse().ok());
+    numbers.collect::<Option<_>>().filter(|_| is_closed)
+}
+
+/// Axes of the value for a single row of an input with this shape. A first axis of any other fixed length than 1
+/// belongs to the value.
+pub fn row_axes(shape: &[i64]) -> &[i64] {
+    match shape {
+        [-1 | 1, inner @ ..] => inner,
+        whole => whole,
+    }
+}
+
+/// Shape of a row's value that has `count` elements in lists of the lengths `nesting`, if it fits an input of this shape.
+pub fn row_shape(shape: &[i64], count: usize, nesting: &[usize]) -> Option<Vec<i64>> {
+    let axes = row_axes(shape);
+    let fixed: i64 = axes.iter().filter(|axis| **axis >= 0).product();
+    let open = axes.iter().filter(|axis| **axis < 0).count();
+    let count = count as i64;
+    let nested: Vec<i64> = nesting.iter().map(|length| *length as i64).collect();
+    match open {
+        _ if shape.is_empty() => Some(nested),
+        0 => (count == fixed).then(|| axes.to_vec()),
+        1 if fixed > 0 && count % fixed == 0 => {
+            Some(axes.iter().map(|axis| if *axis < 0 { count / fixed } else { *axis }).collect())
+        }
+        _ => {
+            let fits = nested.len() == axes.len()
+                && nested.iter().product::<i64>() == count
+                && axes.iter().zip(&nested).all(|(axis, length)| *axis < 0 || axis == length);
+            fits.then_some(nested)
+        }
+    }
+}
