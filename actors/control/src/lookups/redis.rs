@@ -7,11 +7,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use futures::future::{BoxFuture, try_join_all};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use redis::aio::{AsyncStream, ConnectionLike, MultiplexedConnection};
 use redis::cluster_async::ClusterConnection;
 use redis::cluster_routing::{RoutingInfo, SingleNodeRoutingInfo};
-use redis::{AsyncConnectionConfig, Cmd, ConnectionAddr, Pipeline, Value};
+use redis::{AsyncConnectionConfig, Cmd, ConnectionAddr, Pipeline, RedisError, Value};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use starling_serving::lookups::key_template::KeyTemplate;
@@ -21,13 +23,13 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant as Deadline, sleep, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 
 use super::redis_address::RedisAddress;
 use super::redis_topology::{open_cluster, primary};
 use super::spec::{Address, DEADLINE_MAX, RedisSpec, SentinelSpec, Tls};
-use super::store::{of_core, row_of, too_slow};
+use super::store::{ReadFailure, of_core, row_of, too_slow};
 use crate::http::client_config;
 
 /// A connection that does not answer within this time is closed. That also bounds its unanswered commands.
@@ -58,6 +60,8 @@ enum Link {
     Down(String),
 }
 
+type Reply = Result<Value, ReadFailure>;
+
 #[derive(Clone)]
 enum Connection {
     Server(MultiplexedConnection),
@@ -65,32 +69,43 @@ enum Connection {
 }
 
 impl Connection {
-    /// Returns the reply to each command. The error of a server is a reply too.
-    async fn send(self, commands: Vec<Cmd>) -> Result<Vec<Value>, String> {
-        let replies = match self {
+    /// Returns the reply to each command. The error of a server is a reply too. In a cluster, a node that fails or is
+    /// late costs only its own commands.
+    async fn send(self, commands: Vec<Cmd>, until: Deadline) -> Result<Vec<Reply>, ReadFailure> {
+        let failure = |error: RedisError| ReadFailure::from(describe(&error));
+        match self {
             Self::Server(mut server) => {
                 let (count, mut pipeline) = (commands.len(), Pipeline::with_capacity(commands.len()));
                 for command in commands {
                     pipeline.add_command(command);
                 }
-                server.send_packed_commands(&pipeline, 0, count).await
+                let replies = timeout_at(until, server.send_packed_commands(&pipeline, 0, count)).await?;
+                Ok(replies.map_err(failure)?.into_iter().map(Ok).collect())
             }
             // A pipeline could have the keys of only one slot. Commands for one node still share their writes.
             Self::Cluster(cluster) => {
-                let send = |command: Cmd| {
+                let mut replies = vec![Err(ReadFailure::Late); commands.len()];
+                let send = |(place, command): (usize, Cmd)| {
                     let mut cluster = cluster.clone();
-                    async move {
-                        cluster.req_packed_command(&command).await.or_else(|error| {
+                    async move { (place, cluster.req_packed_command(&command).await) }
+                };
+                let mut sent = FuturesUnordered::from_iter(commands.into_iter().enumerate().map(send));
+                let receive = async {
+                    while let Some((place, reply)) = sent.next().await {
+                        replies[place] = reply.or_else(|error| {
                             let of_server =
                                 error.clone().into_server_errors().and_then(|all| all.first().cloned());
-                            of_server.map(|(_, error)| Value::ServerError(error)).ok_or(error)
-                        })
+                            of_server
+                                .map(|(_, error)| Value::ServerError(error))
+                                .ok_or_else(|| failure(error))
+                        });
                     }
                 };
-                try_join_all(commands.into_iter().map(send)).await
+                // Replies that have not come stay late.
+                let _ = timeout_at(until, receive).await;
+                Ok(replies)
             }
-        };
-        replies.map_err(|error| describe(&error))
+        }
     }
 }
 
@@ -144,24 +159,25 @@ impl RedisClient {
         core: Option<usize>,
         ids: &[&EntityId],
         fields: &[String],
-    ) -> Result<Vec<StoredRow>, String> {
+        until: Deadline,
+    ) -> Result<Vec<Result<StoredRow, ReadFailure>>, ReadFailure> {
         let is_forbidden =
-            |reply: &Value| matches!(reply, Value::ServerError(error) if error.code() == "NOPERM");
-        let mut replies = self.replies(core, ids, fields).await?;
+            |reply: &Reply| matches!(reply, Ok(Value::ServerError(error)) if error.code() == "NOPERM");
+        let mut replies = self.replies(core, ids, fields, until).await?;
         if let Some(readable) = self.readable.get().filter(|_| replies.iter().all(is_forbidden)) {
-            replies = self.replies(core, &[ids, &[readable]].concat(), fields).await?;
+            replies = self.replies(core, &[ids, &[readable]].concat(), fields, until).await?;
         }
-        let read = replies.iter().position(|reply| matches!(reply, Value::Array(_)));
+        let read = replies.iter().position(|reply| matches!(reply, Ok(Value::Array(_))));
         if let Some(id) = read.and_then(|at| ids.get(at)) {
             self.readable.get_or_init(|| (*id).clone());
         }
-        let row = |reply: Value| match read {
+        let row = |reply: Reply| match read {
             Some(_) if is_forbidden(&reply) => {
                 Ok(StoredRow::Missing("the user may not read the key of this id"))
             }
-            _ => self.row(reply),
+            _ => Ok(self.row(reply?)?),
         };
-        replies.into_iter().take(ids.len()).map(row).collect()
+        Ok(replies.into_iter().take(ids.len()).map(row).collect())
     }
 
     /// Sends one `HMGET` for each id, all in one write.
@@ -170,8 +186,9 @@ impl RedisClient {
         core: Option<usize>,
         ids: &[&EntityId],
         fields: &[String],
-    ) -> Result<Vec<Value>, String> {
-        let connection = self.connection(core).await?;
+        until: Deadline,
+    ) -> Result<Vec<Reply>, ReadFailure> {
+        let connection = timeout_at(until, self.connection(core)).await??;
         let name_bytes: usize = fields.iter().chain(&self.timestamp_field).map(String::len).sum();
         let mut commands = Vec::with_capacity(ids.len());
         for id in ids {
@@ -183,14 +200,15 @@ impl RedisClient {
             }
             commands.push(command);
         }
-        connection.send(commands).await
+        connection.send(commands, until).await
     }
 
     pub(super) async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, String> {
         let mut command = redis::cmd("HGETALL");
         command.arg(self.template.key(id));
-        let pairs = match self.connection(None).await?.send(vec![command]).await?.pop().unwrap_or(Value::Nil)
-        {
+        let replies = self.connection(None).await?.send(vec![command], Deadline::now() + PATIENCE).await;
+        let reply = replies.and_then(|mut replies| replies.pop().unwrap_or(Ok(Value::Nil)));
+        let pairs = match reply.map_err(|failure| failure.text(PATIENCE).to_string())? {
             Value::Map(pairs) => pairs,
             Value::Array(items) => {
                 let mut items = items.into_iter();

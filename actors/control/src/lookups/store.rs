@@ -13,7 +13,8 @@ use starling_proto::peer::LookupReport;
 use starling_serving::lookups::{EntityId, FeatureStore, StoreQuery, StoredRow, StoredValue, ValueCounts};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::error::Elapsed;
+use tokio::time::{timeout, timeout_at};
 
 use super::Lookup;
 use super::cache::RowCache;
@@ -51,6 +52,34 @@ pub struct LookupStore {
 enum Backend {
     Redis(RedisClient),
     Feast(FeastClient),
+}
+
+/// The reason why the store has given nothing for an id.
+#[derive(Debug, Clone)]
+pub(super) enum ReadFailure {
+    Late,
+    Failed(Arc<str>),
+}
+
+impl ReadFailure {
+    pub(super) fn text(self, waited: Duration) -> Arc<str> {
+        match self {
+            Self::Late => too_slow(waited).into(),
+            Self::Failed(why) => why,
+        }
+    }
+}
+
+impl From<String> for ReadFailure {
+    fn from(why: String) -> Self {
+        Self::Failed(bounded(why).into())
+    }
+}
+
+impl From<Elapsed> for ReadFailure {
+    fn from(_: Elapsed) -> Self {
+        Self::Late
+    }
 }
 
 /// The reason why [`LookupStore::read_all`] has no result.
@@ -176,25 +205,32 @@ impl LookupStore {
         let half = query.deadline.map(|deadline| deadline.saturating_duration_since(began) / 2);
         let longest = if query.is_of_stream { DEADLINE_MAX } else { self.deadline };
         let wait = half.map_or(longest, |half| half.min(longest));
+        let until = tokio::time::Instant::now() + wait;
         let read = async {
             match &self.backend {
-                Backend::Redis(redis) => redis.read(query.core, ids, query.fields).await,
-                Backend::Feast(feast) => Box::pin(feast.read(query, ids)).await,
+                Backend::Redis(redis) => redis.read(query.core, ids, query.fields, until).await,
+                Backend::Feast(feast) => Ok(timeout_at(until, Box::pin(feast.read(query, ids)))
+                    .await??
+                    .into_iter()
+                    .map(Ok)
+                    .collect()),
             }
         };
-        let read = timeout(wait, read).await;
+        let rows = read.await.unwrap_or_else(|failure| vec![Err(failure); ids.len()]);
         self.metrics.duration.observe(began.elapsed().as_secs_f64());
-        let (why, counter) = match read {
-            Ok(Ok(rows)) => return rows,
-            Ok(Err(why)) => (bounded(why), Some(&self.metrics.errors)),
+        let first_failure = rows.iter().find_map(|row| row.as_ref().err());
+        let counter = first_failure.and_then(|failure| match failure {
+            ReadFailure::Failed(_) => Some(&self.metrics.errors),
             // An impatient caller says nothing about the store.
-            Err(_) => (too_slow(wait), (wait == longest).then_some(&self.metrics.timeouts)),
-        };
-        if let Some(counter) = counter {
+            ReadFailure::Late => (wait == longest).then_some(&self.metrics.timeouts),
+        });
+        if let Some((counter, failure)) = counter.zip(first_failure) {
             counter.inc();
-            self.last_failure.lock().clone_from(&why);
+            *self.last_failure.lock() = failure.clone().text(wait).to_string();
         }
-        vec![StoredRow::Failed(Arc::from(why)); ids.len()]
+        rows.into_iter()
+            .map(|row| row.unwrap_or_else(|failure| StoredRow::Failed(failure.text(wait))))
+            .collect()
     }
 }
 
