@@ -13,7 +13,7 @@ pub(crate) const ROWS_PARAMETER: &str = "starling_default_rows";
 /// The parameters also become headers. A longer list is cut, and ends with `...`.
 const LIST_BYTES_MAX: usize = 2_048;
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct UsedDefaults {
     /// Each with the rows in which it got its default.
     inputs: Vec<(String, Vec<usize>)>,

@@ -2,7 +2,7 @@
 //! version, shadows, a retry and the inference log share one round trip.
 
 use std::collections::HashSet;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
@@ -11,17 +11,17 @@ use starling_domain::models::{DataType, NamedMatrix};
 use starling_engine::InferError;
 use starling_engine::message_tensors::push_input;
 use starling_engine::tensor::feast_times::FEAST_PARAMETER;
-use starling_engine::tensor::gaps;
+use starling_engine::tensor::gaps::parameters as gap_parameters;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_tensors::stored_values::InputBuilder;
 
 use super::bindings::{BoundInput, BoundLookup};
 use super::defaults::UsedDefaults;
 use super::fetch::{ADDED_BYTES_MAX, Fetching, Task, Wanted, too_large};
+use super::gaps::{Gap, no_value, push};
 use super::ids::Form;
-use super::{
-    DEFAULT_ON_OUTAGE_PARAMETER, FeatureStores, StoredRow, StoredValue, ValueCounts, ids, overrides,
-};
+use super::tally::Tally;
+use super::{DEFAULT_ON_OUTAGE_PARAMETER, FeatureStores, StoredRow, ValueCounts, ids, overrides};
 use crate::request::decision_parameters::boolean_parameter;
 use crate::request_schema::RequestSchema;
 use crate::routing::router::Routed;
@@ -51,6 +51,9 @@ pub(crate) struct FilledRequest<'a> {
     pub(crate) lacking_shadows: Vec<LackingShadow>,
     /// False if the caller has sent every input itself.
     pub(crate) has_values: bool,
+    /// Whether each row has got what it would get alone. A gap in one row can change the type of its whole column, or
+    /// leave the column out.
+    pub(crate) is_by_row: bool,
     defaults: UsedDefaults,
     own_defaults: UsedDefaults,
 }
@@ -77,16 +80,8 @@ impl FilledRequest<'_> {
     }
 }
 
-/// The reason why a row has no usable value for an input.
-enum Gap<'a> {
-    NoRow(&'static str),
-    NoField,
-    Stale,
-    WrongType,
-    Failed(&'a str),
-}
-
 /// The state of one request while its inputs are added.
+#[derive(Clone)]
 struct Filling<'a> {
     routed: &'a Routed,
     defaults: UsedDefaults,
@@ -100,18 +95,60 @@ struct Filling<'a> {
     lacking_shadows: Vec<LackingShadow>,
     /// The stable version of the rollout lacks an input too.
     stable_lacks_input: bool,
+    is_by_row: bool,
+}
+
+/// The stored rows for the ids of a request, which are not among its inputs yet.
+pub(crate) struct Fetched<'a> {
+    filling: Filling<'a>,
+    tasks: Vec<Task<'a>>,
+    /// For each task.
+    rows: Vec<Vec<StoredRow>>,
+    took: Duration,
+}
+
+/// One row of a request whose stored rows are fetched already.
+#[derive(Clone, Copy)]
+pub(crate) struct FetchedRow<'a> {
+    pub(crate) fetched: &'a Fetched<'a>,
+    pub(crate) row: usize,
+    /// Whether its unusable values and defaults are in the metrics already.
+    pub(crate) is_counted: bool,
+}
+
+impl FetchedRow<'_> {
+    fn stored(&self, lookup: &BoundLookup) -> Option<StoredRow> {
+        let task = self.fetched.tasks.iter().position(|task| std::ptr::eq(task.lookup, lookup))?;
+        self.fetched.rows[task].get(self.row).cloned()
+    }
 }
 
 impl FeatureStores {
-    /// Fails if the request has an input that it may not send, or if the chosen version lacks an input without a
-    /// default, unless that is a candidate's error.
+    /// Fetches and adds the looked-up inputs of a request.
     pub(crate) async fn fill<'a>(
         &self,
         request: &mut ModelInferRequest,
-        routed: &Routed,
-        context: &RequestContext<'a>,
+        (routed, context): (&Routed, &RequestContext<'a>),
         permit: &mut AdmissionPermit,
+        known: Option<FetchedRow<'_>>,
     ) -> Result<Box<FilledRequest<'a>>, InferError> {
+        let fetched = self.fetch(request, (routed, context), permit, known).await?;
+        let (filled, tally) = fetched.add(request, context);
+        if known.is_none_or(|known| !known.is_counted) {
+            tally.count();
+        }
+        filled
+    }
+
+    /// Asks no store for what `known` has, if the request is that row. Fails if the request has an input that it may
+    /// not send, or lacks a key.
+    pub(crate) async fn fetch<'a>(
+        &self,
+        request: &ModelInferRequest,
+        (routed, context): (&'a Routed, &RequestContext<'_>),
+        permit: &mut AdmissionPermit,
+        known: Option<FetchedRow<'_>>,
+    ) -> Result<Fetched<'a>, InferError> {
         let (began, is_of_stream) = (Instant::now(), request.parameters.contains_key(COUNT_WITH));
         let mut filling = Filling {
             routed,
@@ -124,8 +161,8 @@ impl FeatureStores {
             has_outage: false,
             lacking_shadows: Vec::new(),
             stable_lacks_input: false,
+            is_by_row: true,
         };
-        request.parameters.remove(DEFAULT_ON_OUTAGE_PARAMETER);
         let tasks = filling.plan(self, request)?;
         let mut known_bytes = 0_usize;
         for task in &tasks {
@@ -135,45 +172,57 @@ impl FeatureStores {
             }
         }
         permit.grow(known_bytes as u64)?;
-        let fetching = Fetching { deadline: context.deadline, is_of_stream, permit: Mutex::new(permit) };
-        let fetched = try_join_all(tasks.iter().map(|task| task.fetch(&fetching))).await?;
-        for (task, rows) in tasks.iter().zip(&fetched) {
-            let mut counts = ValueCounts::default();
-            let added = task
-                .wanted
-                .iter()
-                .try_for_each(|wanted| filling.add(request, task, wanted, rows, &mut counts));
-            if let Some(store) = &task.store {
-                store.count(counts);
+        let fetching = &Fetching { deadline: context.deadline, is_of_stream, permit: Mutex::new(permit) };
+        let rows = try_join_all(tasks.iter().map(|task| async move {
+            match known.and_then(|known| known.stored(task.lookup)) {
+                Some(row) => Ok(vec![row]),
+                None => task.fetch(fetching).await,
             }
-            added?;
-        }
-        let Filling {
-            defaults,
-            own_defaults,
-            candidate_error,
-            has_outage,
-            lacking_shadows,
-            stable_lacks_input,
-            ..
-        } = filling;
-        let candidate_error = match candidate_error {
-            Some(error) if stable_lacks_input => return Err(error),
-            // The caller sees the same status, and the rollout an error of the version.
-            Some(InferError::InvalidArgument(why)) => Some(InferError::RefusedByModel(why)),
-            other => other,
-        };
-        defaults.write(&mut request.parameters);
-        let context = RequestContext { arrived: context.arrived + began.elapsed(), ..context.clone() };
-        Ok(Box::new(FilledRequest {
-            context,
-            candidate_error,
-            has_outage,
-            lacking_shadows,
-            has_values: !tasks.is_empty(),
-            defaults,
-            own_defaults,
         }))
+        .await?;
+        Ok(Fetched { filling, tasks, rows, took: began.elapsed() })
+    }
+}
+
+impl Fetched<'_> {
+    /// Adds the inputs to the request for which they were fetched. Fails if the chosen version lacks an input without
+    /// a default, unless that is a candidate's error.
+    pub(crate) fn add<'c>(
+        &self,
+        request: &mut ModelInferRequest,
+        context: &RequestContext<'c>,
+    ) -> (Result<Box<FilledRequest<'c>>, InferError>, Tally<'_>) {
+        let (began, mut filling, mut tally) = (Instant::now(), self.filling.clone(), Tally::default());
+        request.parameters.remove(DEFAULT_ON_OUTAGE_PARAMETER);
+        let added = self.tasks.iter().zip(&self.rows).try_for_each(|(task, rows)| {
+            let mut counts = ValueCounts::default();
+            let mut wanted = task.wanted.iter();
+            let added =
+                wanted.try_for_each(|it| filling.add(request, task, it, rows, (&mut counts, &mut tally)));
+            tally.add_values(task, counts);
+            added
+        });
+        let filled = added.and_then(|()| {
+            let candidate_error = match filling.candidate_error {
+                Some(error) if filling.stable_lacks_input => return Err(error),
+                // The caller sees the same status, and the rollout an error of the version.
+                Some(InferError::InvalidArgument(why)) => Some(InferError::RefusedByModel(why)),
+                other => other,
+            };
+            filling.defaults.write(&mut request.parameters);
+            let arrived = context.arrived + self.took + began.elapsed();
+            Ok(Box::new(FilledRequest {
+                context: RequestContext { arrived, ..context.clone() },
+                candidate_error,
+                has_outage: filling.has_outage,
+                lacking_shadows: filling.lacking_shadows,
+                has_values: !self.tasks.is_empty(),
+                is_by_row: filling.is_by_row,
+                defaults: filling.defaults,
+                own_defaults: filling.own_defaults,
+            }))
+        });
+        (filled, tally)
     }
 }
 
@@ -235,14 +284,15 @@ impl<'a> Filling<'a> {
         Ok(tasks)
     }
 
-    fn add(
+    fn add<'t>(
         &mut self,
         request: &mut ModelInferRequest,
-        Task { lookup, store, .. }: &Task<'_>,
+        task: &'t Task<'_>,
         wanted: &Wanted<'_>,
         rows: &[StoredRow],
-        counts: &mut ValueCounts,
+        (counts, tally): (&mut ValueCounts, &mut Tally<'t>),
     ) -> Result<(), InferError> {
+        let lookup = task.lookup;
         let BoundInput { name, default, defaults_to_gap, max_age, .. } = wanted.binding;
         let mut column = InputBuilder::new(wanted.data_type, wanted.shape);
         let (mut defaulted, mut has_failed) = (Vec::new(), false);
@@ -285,14 +335,8 @@ impl<'a> Filling<'a> {
         }
         if has_failed {
             self.withhold_from_shadows(name, true);
-        } else if let Some(store) =
-            store.as_ref().filter(|_| (default.is_some() || *defaults_to_gap) && wanted.sent.is_none())
-        {
-            store.count_defaults(
-                &lookup.fields[wanted.place],
-                defaulted.len() as u64,
-                defaulted.len() < rows.len(),
-            );
+        } else if (default.is_some() || *defaults_to_gap) && wanted.sent.is_none() {
+            tally.add_defaults(task, wanted.place, defaulted.len() as u64, defaulted.len() < rows.len());
         }
         counts.defaults += defaulted.len() as u64;
         self.defaults.add(name, &defaulted, rows.len());
@@ -301,7 +345,8 @@ impl<'a> Filling<'a> {
         }
         self.added_bytes += column.bytes();
         let (shape, contents) = column.finish();
-        let mut parameters = gaps::parameters(&contents, wanted.data_type);
+        let mut parameters = gap_parameters(&contents, wanted.data_type);
+        self.is_by_row &= parameters.is_empty();
         if lookup.request_data.is_some() && wanted.data_type == DataType::Bytes {
             parameters.push((FEAST_PARAMETER.to_owned(), InferParameter::TRUE));
         }
@@ -329,6 +374,7 @@ impl<'a> Filling<'a> {
         let stable = self.routed.rollout().map(|rollout| &rollout.stable);
         let is_of_stable = stable.is_none_or(|stable| takes(&model.schema, &stable.version, name));
         self.stable_lacks_input |= is_of_stable;
+        self.is_by_row = false;
         if takes(&model.schema, &version.version, name) {
             let has_stand_in = self.routed.rollout().is_some_and(|rollout| rollout.answers_in_outage);
             if is_of_stable || is_outage && !has_stand_in {
@@ -402,55 +448,4 @@ fn wanted<'a>(
 fn takes(schema: &RequestSchema, version: &Version, input: &str) -> bool {
     version.signature.knows_input(input)
         || schema.inputs_by_column(version).iter().any(|own| own.name == input)
-}
-
-/// Appends the stored value of one row.
-fn push<'a>(
-    column: &mut InputBuilder<'_>,
-    row: &'a StoredRow,
-    place: usize,
-    max_age: Option<Duration>,
-) -> Result<(), Gap<'a>> {
-    let StoredValue { text, updated } = match row {
-        StoredRow::Found(values) => values.get(place).and_then(Option::as_ref).ok_or(Gap::NoField)?,
-        StoredRow::Missing(why) => return Err(Gap::NoRow(why)),
-        StoredRow::Failed(why) => return Err(Gap::Failed(why)),
-    };
-    let age = |updated: SystemTime| updated.elapsed().unwrap_or_default();
-    if max_age.is_some_and(|max_age| updated.is_none_or(|updated| age(updated) > max_age)) {
-        return Err(Gap::Stale);
-    }
-    column.push(text).then_some(()).ok_or(Gap::WrongType)
-}
-
-/// The error contains neither the id nor a stored value. Only a failure of the store is worth a retry.
-fn no_value(
-    lookup: &BoundLookup,
-    wanted: &Wanted<'_>,
-    row: Option<usize>,
-    gap: &Gap<'_>,
-    expected: &str,
-    waits: bool,
-) -> InferError {
-    let (input, field) = (&wanted.binding.name, &lookup.fields[wanted.place]);
-    let why = match gap {
-        Gap::NoRow(why) => (*why).to_owned(),
-        Gap::NoField => format!("the field '{field}' has no value"),
-        Gap::Stale => format!("the field '{field}' is older than `maxAge`, or has no timestamp"),
-        Gap::WrongType => format!("the field '{field}' cannot be read as {expected}"),
-        Gap::Failed(why) => format!("the store failed ({why})"),
-    };
-    let row = row.map(|row| format!(", row {row}")).unwrap_or_default();
-    let default = match wanted.binding.default {
-        _ if waits && (wanted.binding.default.is_some() || wanted.binding.defaults_to_gap) => {
-            "a stream waits for it unless it has `onOutage: default`".to_owned()
-        }
-        Some(_) => format!("the default of input '{input}' cannot be read as {expected}"),
-        None => format!("input '{input}' has no default"),
-    };
-    let text = format!("lookup '{}'{row}: {why}, and {default}", lookup.name);
-    match gap {
-        Gap::Failed(_) => InferError::Unavailable(text),
-        _ => InferError::InvalidArgument(text),
-    }
 }

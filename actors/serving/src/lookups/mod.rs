@@ -8,9 +8,11 @@ pub mod bindings;
 mod defaults;
 mod fetch;
 mod fill;
+mod gaps;
 mod ids;
 pub mod key_template;
 mod overrides;
+mod tally;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +25,7 @@ use futures::future::BoxFuture;
 
 pub use defaults::DEFAULTS_PARAMETER;
 pub(crate) use defaults::ROWS_PARAMETER;
-pub(crate) use fill::{FilledRequest, LackingShadow};
+pub(crate) use fill::{Fetched, FetchedRow, FilledRequest, LackingShadow};
 
 /// A stream sets this parameter to true if its requests get their defaults while a store fails, instead of waiting.
 pub const DEFAULT_ON_OUTAGE_PARAMETER: &str = "starling_default_on_outage";

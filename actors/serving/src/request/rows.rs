@@ -1,17 +1,17 @@
 //! Serves many messages of a stream that came as the rows of one request. Each row is routed, counted and logged as a
 //! request of its own, but the rows of one version share their lookups and their runs.
 //!
-//! Only what succeeds is done together. If anything else happens, nothing has been counted yet, and each row takes the
-//! path of a single request with the version that it has drawn.
+//! Only what succeeds is done together. Any other row has not been counted yet, and takes the path of a single request,
+//! with the version that it has drawn and the stored rows that were fetched for it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use starling_engine::InferError;
-use starling_engine::row_batches::{RequestRows, ResponseRows};
-use starling_engine::tensor::feast_times::FEAST_PARAMETER;
+use starling_engine::row_batches::{RequestRows, ResponseRows, alike_rows, join};
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use tokio::sync::Semaphore;
 
@@ -21,8 +21,9 @@ use super::dispatch::NodeResponse;
 use super::pass_through::KeptFields;
 use super::recent_fields::SentFields;
 use super::serve::{Inference, Prediction};
-use crate::lookups::{DEFAULTS_PARAMETER, FilledRequest, ROWS_PARAMETER};
+use crate::lookups::{DEFAULTS_PARAMETER, Fetched, FetchedRow, FilledRequest, ROWS_PARAMETER};
 use crate::routing::router::Routed;
+use crate::scheduling::admission::AdmissionPermit;
 use crate::traffic::LookupOutcome;
 use crate::versions::request_timer::SHARED_RUN_PARAMETER;
 use crate::{RequestContext, RequestTimer, RoutingKey, explaining};
@@ -80,11 +81,28 @@ struct Call<'a> {
     emit: &'a (dyn Fn(RowsOutcome) + Sync),
 }
 
-/// The rows of one version, with their looked-up inputs.
-struct Group<'a> {
+/// Rows of one version that have all their inputs, in the same form.
+struct Ready {
+    /// Among the rows of that version.
+    places: Vec<usize>,
     request: RequestRows,
-    sent: SentFields,
-    filled: Option<Box<FilledRequest<'a>>>,
+    /// For each row, the inputs that got their default: those of the version, and those of all versions. Empty
+    /// without lookups.
+    defaults: Vec<(String, String)>,
+}
+
+impl Ready {
+    /// `None` if the request cannot be divided into these rows, or its pass-through fields are refused.
+    fn new(
+        mut request: ModelInferRequest,
+        routed: &Routed,
+        places: Vec<usize>,
+        defaults: Vec<(String, String)>,
+    ) -> Option<Self> {
+        request.parameters.retain(|name, _| name != DEFAULTS_PARAMETER && name != ROWS_PARAMETER);
+        KeptFields::of(&routed.model.schema, &routed.version.version.signature.outputs, &mut request).ok()?;
+        Some(Self { request: RequestRows::new(request, places.len())?, places, defaults })
+    }
 }
 
 fn key_of<'a>(context: &'a RequestContext<'_>) -> &'a str {
@@ -110,7 +128,7 @@ impl Inference {
                     groups.entry(key).or_default().push(Row { index, context, routed });
                 }
                 // It has to wait, or it fails.
-                _ => unrouted.push(call.answer_alone(index, context, None)),
+                _ => unrouted.push(call.answer_alone(index, context, None, None)),
             }
         }
         join_all(groups.values_mut().map(|rows| call.answer_timed_rows(rows))).await;
@@ -121,13 +139,19 @@ impl Inference {
 }
 
 impl<'a> Call<'a> {
-    async fn answer_alone(&self, index: usize, context: &RequestContext<'_>, routed: Option<&Routed>) {
+    async fn answer_alone(
+        &self,
+        index: usize,
+        context: &RequestContext<'_>,
+        routed: Option<&Routed>,
+        fetched: Option<FetchedRow<'_>>,
+    ) {
         let _turn = self.alone.acquire().await;
         let mut request = Box::new(self.request.take(&[index]));
         set_routing_key(&mut request.parameters, key_of(context));
         // The wait for its turn says nothing about its version.
         let context = RequestContext { arrived: Instant::now(), ..context.clone() };
-        let answer = Box::pin(self.inference.predict_as(request, &context, routed)).await;
+        let answer = Box::pin(self.inference.predict_as(request, &context, routed, fetched.as_ref())).await;
         (self.emit)(RowsOutcome::Alone(index, answer));
     }
 
@@ -140,63 +164,116 @@ impl<'a> Call<'a> {
         let (began, mut timed) = (Instant::now(), 0);
         while timed < rows.len().min(TIMED_ROWS_MAX) && (timed == 0 || began.elapsed() < TIMED_FOR_MAX) {
             let Row { index, context, routed } = &rows[timed];
-            self.answer_alone(*index, context, Some(routed)).await;
+            self.answer_alone(*index, context, Some(routed), None).await;
             timed += 1;
         }
         rows.drain(..timed);
         rows.iter_mut().for_each(|row| row.routed.is_crowded = true);
     }
 
-    async fn answer_each(&self, rows: &[Row<'_>]) {
-        join_all(rows.iter().map(|row| self.answer_alone(row.index, row.context, Some(&row.routed)))).await;
-    }
-
     async fn answer_group(&self, rows: &[Row<'a>]) {
-        let (inner, routed, frame) = (&*self.inference.inner, &rows[0].routed, self.request.frame());
-        let run_rows = inner.board.view().max_batch(routed.version.id).unwrap_or(1) as usize;
+        let (inner, Row { routed, context, .. }, frame) =
+            (&*self.inference.inner, &rows[0], self.request.frame());
+        let (schema, run_rows) =
+            (&routed.model.schema, inner.board.view().max_batch(routed.version.id).unwrap_or(1) as usize);
         let is_plain =
             frame.outputs.is_empty() && !explaining::is_wanted(frame) && routed.model.shadows.is_empty();
-        if run_rows < 2 || rows.len() < 2 || !is_plain {
-            return self.answer_each(rows).await;
-        }
         let mut request = self.request.take(&Vec::from_iter(rows.iter().map(|row| row.index)));
-        let Ok(mut admitted) = inner.admission.enter(&request) else { return self.answer_each(rows).await };
-        let schema = &routed.model.schema;
         schema.correct_names(&mut request);
-        let (sent, mut filled, mut is_whole) = (SentFields::of(schema, &request), None, true);
-        if schema.has_lookups() {
-            let before = request.inputs.clone();
-            filled =
-                inner.feature_stores.fill(&mut request, routed, rows[0].context, &mut admitted).await.ok();
-            // A gap in one row can change the type of its whole column.
-            let mut added = request.inputs.iter().filter(|input| !before.contains(input));
-            is_whole = filled.as_ref().is_some_and(|filled| filled.candidate_error.is_none())
-                && added.all(|input| input.parameters.keys().all(|name| name == FEAST_PARAMETER));
-            [DEFAULTS_PARAMETER, ROWS_PARAMETER]
-                .into_iter()
-                .for_each(|name| drop(request.parameters.remove(name)));
+        let sent = SentFields::of(schema, &request);
+        let (mut admitted, mut fetched) =
+            (inner.admission.enter(&request).ok().filter(|_| rows.len() > 1), None);
+        if let Some(permit) = admitted.as_mut().filter(|_| schema.has_lookups()) {
+            fetched = inner.feature_stores.fetch(&request, (routed, context), permit, None).await.ok();
         }
-        is_whole &= KeptFields::of(schema, &routed.version.version.signature.outputs, &mut request).is_ok();
-        let Some(request) = RequestRows::new(request, rows.len()).filter(|_| is_whole) else {
-            drop(admitted);
-            return self.answer_each(rows).await;
-        };
-        let group = &Group { request, sent, filled };
-        let run = |(number, rows)| async move {
-            match self.run(group, number * run_rows, rows).await {
-                Some(outcomes) => outcomes.into_iter().for_each(self.emit),
-                None => self.answer_each(rows).await,
+        let all_ready = match (admitted.as_mut().filter(|_| run_rows > 1 && is_plain), &fetched) {
+            (Some(permit), Some(fetched)) => self.fill_rows(request, rows, fetched, permit).await,
+            (Some(_), None) if !schema.has_lookups() => {
+                Vec::from_iter(Ready::new(request, routed, (0..rows.len()).collect(), Vec::new()))
             }
+            _ => Vec::new(),
         };
-        let runs: Vec<_> = rows.chunks(run_rows).enumerate().map(run).collect();
-        stream::iter(runs).buffer_unordered(RUNS_AT_ONCE).collect::<()>().await;
+        // For each row that has no outcome yet, whether its lookup is counted.
+        let mut left = vec![Some(false); rows.len()];
+        let runs = all_ready.iter().flat_map(|ready| {
+            let ends = (0..ready.places.len()).step_by(run_rows.max(1));
+            ends.map(move |first| (ready, first..ready.places.len().min(first + run_rows)))
+        });
+        let runs = runs.map(|(ready, range)| {
+            let (places, sent) = (&ready.places[range.clone()], &sent);
+            async move { (places, self.run(ready, range, rows, sent).await) }
+        });
+        let mut runs = stream::iter(Vec::from_iter(runs)).buffer_unordered(RUNS_AT_ONCE);
+        while let Some((places, outcomes)) = runs.next().await {
+            places.iter().for_each(|place| left[*place] = outcomes.is_none().then_some(true));
+            outcomes.into_iter().flatten().for_each(self.emit);
+        }
+        drop(admitted);
+        let alone = rows.iter().zip(left).enumerate().filter_map(|(place, (row, is_counted))| {
+            let is_counted = is_counted?;
+            let fetched = fetched.as_ref().map(|fetched| FetchedRow { fetched, row: place, is_counted });
+            Some(self.answer_alone(row.index, row.context, Some(&row.routed), fetched))
+        });
+        join_all(Vec::from_iter(alone)).await;
     }
 
-    /// Runs the rows from the place `first` of the group on. `None` if each of them must be answered alone.
-    async fn run(&self, group: &Group<'_>, first: usize, rows: &[Row<'_>]) -> Option<Vec<RowsOutcome>> {
-        let (inner, Row { routed, context, .. }) = (&*self.inference.inner, rows.get(1)?);
+    /// Adds the looked-up inputs. Leaves out the rows that cannot get them.
+    async fn fill_rows(
+        &self,
+        mut request: ModelInferRequest,
+        rows: &[Row<'_>],
+        fetched: &Fetched<'_>,
+        permit: &mut AdmissionPermit,
+    ) -> Vec<Ready> {
+        let Row { routed, context, .. } = &rows[0];
+        let (filled, tally) = fetched.add(&mut request, context);
+        if let Some(filled) = filled.ok().filter(|filled| filled.is_by_row) {
+            let defaults = (0..rows.len()).map(|row| filled.defaults_of_row(row)).collect();
+            let ready = Ready::new(request, routed, (0..rows.len()).collect(), defaults);
+            return Vec::from_iter(ready.inspect(|_| tally.count()));
+        }
+        // Each row is filled by itself, and those that end up alike are joined again.
+        let (mut requests, mut by_row) = (Vec::new(), Vec::new());
+        for (row, Row { index, .. }) in rows.iter().enumerate() {
+            let mut request = self.request.take(&[*index]);
+            routed.model.schema.correct_names(&mut request);
+            let known = Some(FetchedRow { fetched, row, is_counted: false });
+            let own =
+                self.inference.inner.feature_stores.fetch(&request, (routed, context), permit, known).await;
+            by_row.push(own.ok());
+            requests.push(request);
+        }
+        let fill = |(own, request)| {
+            let (filled, tally) = Fetched::add(Option::as_ref(own)?, request, context);
+            Some((filled.ok().filter(|filled| filled.candidate_error.is_none())?, tally))
+        };
+        let mut filled: Vec<Option<(Box<FilledRequest<'_>>, _)>> =
+            by_row.iter().zip(&mut requests).map(fill).collect();
+        let alike = alike_rows(&requests, (0..rows.len()).filter(|row| filled[*row].is_some()));
+        let ready = alike.into_iter().filter_map(|places| {
+            let request = join(&Vec::from_iter(places.iter().map(|place| &requests[*place])));
+            let own = places.iter().filter_map(|place| filled[*place].take());
+            let (defaults, tallies): (_, Vec<_>) =
+                own.map(|(it, tally)| (it.defaults_of_row(0), tally)).unzip();
+            Ready::new(request, routed, places, defaults)
+                .inspect(|_| tallies.into_iter().for_each(|it| it.count()))
+        });
+        ready.collect()
+    }
+
+    /// Runs this range of the ready rows. `None` if each of them must be answered alone.
+    async fn run(
+        &self,
+        ready: &Ready,
+        range: Range<usize>,
+        rows: &[Row<'_>],
+        sent: &SentFields,
+    ) -> Option<Vec<RowsOutcome>> {
+        let (first, rows) =
+            (range.start, Vec::from_iter(ready.places[range.clone()].iter().map(|at| &rows[*at])));
+        let (inner, Row { routed, context, .. }) = (&*self.inference.inner, *rows.get(1)?);
         let (arrived, version) = (Instant::now(), &routed.version);
-        let mut request = Box::new(group.request.take(&Vec::from_iter(first..first + rows.len())));
+        let mut request = Box::new(ready.request.take(&Vec::from_iter(range)));
         request.parameters.insert(SHARED_RUN_PARAMETER.to_owned(), InferParameter::TRUE);
         let of_run = RequestContext { arrived, ..(*context).clone() };
         let answer = inner.answer(request, version, &routed.decision, &of_run, Duration::ZERO).await.ok()?;
@@ -205,43 +282,47 @@ impl<'a> Call<'a> {
             answer.account.into_iter().for_each(RequestTimer::discard);
             return None;
         };
-        let mut frame = group.request.frame().clone();
+        let mut frame = ready.request.frame().clone();
         let contexts =
             Vec::from_iter(rows.iter().map(|row| RequestContext { arrived, ..row.context.clone() }));
-        let (mut defaults, mut accounts) = (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
+        let (mut defaults, mut logged_rows) =
+            (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
+        let mut audited = Vec::new();
         for (place, (Row { routed, .. }, context)) in rows.iter().zip(&contexts).enumerate() {
-            let (own, of_all) =
-                group.filled.as_ref().map(|it| it.defaults_of_row(first + place)).unwrap_or_default();
+            let (own, of_all) = ready.defaults.get(first + place).cloned().unwrap_or_default();
             let lookups = if own.is_empty() { LookupOutcome::Complete } else { LookupOutcome::Defaulted };
             defaults.push(own);
             set_text(&mut frame.parameters, DEFAULTS_PARAMETER, &of_all);
             // Only the inference log needs the values of a row.
-            let logged = inner.capturing.rules_for(&routed.decision).map(|_| {
+            let rules = inner.capturing.rules_for(&routed.decision);
+            let logged = rules.as_ref().map(|_| {
                 let parameters = frame.parameters.clone();
-                let request = ModelInferRequest { parameters, ..group.request.take(&[first + place]) };
-                (
-                    request,
-                    Box::new(NodeResponse {
-                        response: by_row.row(place),
-                        by,
-                        account: None,
-                        retried_on: None,
-                    }),
-                )
+                let request = ModelInferRequest { parameters, ..ready.request.take(&[first + place]) };
+                let answer =
+                    NodeResponse { response: by_row.row(place), by, account: None, retried_on: None };
+                (request, Box::new(answer))
             });
-            let arrived = Arrived { context, routed, counted: routed, lookups, sent: &group.sent };
+            let arrived = Arrived { context, routed, counted: routed, lookups, sent };
             let account =
                 inner.begin_account(logged.as_ref().map_or(&frame, |(request, _)| request), arrived);
             let (own, shared) = (logged.map(|(_, answer)| answer), &answer);
-            accounts.push(async move { account.finish(latency, Ok(own.as_deref().unwrap_or(shared))).await });
+            let finished =
+                async move { (place, account.finish(latency, Ok(own.as_deref().unwrap_or(shared))).await) };
+            // Only these wait for the disk, and they share its syncs.
+            match rules.is_some_and(|rules| rules.is_required) {
+                true => audited.push(finished),
+                false => logged_rows.push(finished.await),
+            }
         }
+        logged_rows.extend(join_all(audited).await);
         let (mut outcomes, mut answered) = (Vec::new(), Vec::with_capacity(rows.len()));
-        for (place, logged) in join_all(accounts).await.into_iter().enumerate() {
+        for (place, logged) in logged_rows {
             match logged {
                 Ok(()) => answered.push(place),
                 Err(error) => outcomes.push(RowsOutcome::Alone(rows[place].index, Err(error))),
             }
         }
+        answered.sort_unstable();
         let mut response = answer.response;
         if !outcomes.is_empty() {
             response = by_row.take(&answered);

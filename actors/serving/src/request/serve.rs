@@ -27,7 +27,7 @@ use crate::capturing::CaptureRecorder;
 use crate::explaining::{self, Explaining};
 use crate::fence::renewal::LeaseDeps as LeaseParts;
 use crate::fence::{self, LeaseManager};
-use crate::lookups::FeatureStores;
+use crate::lookups::{FeatureStores, FetchedRow};
 use crate::node_reports::NodeReports;
 use crate::peers::direct_forwarding::DirectPool;
 use crate::peers::forward::Forwarder;
@@ -282,15 +282,16 @@ impl Inference {
         request: Box<ModelInferRequest>,
         context: &'a RequestContext<'_>,
     ) -> impl Future<Output = Result<Prediction, InferError>> + Send + 'a {
-        self.predict_as(request, context, None)
+        self.predict_as(request, context, None, None)
     }
 
-    /// Like [`Self::predict`], for a request that may have been routed already.
+    /// Like [`Self::predict`], for a request that may have been routed already, and looked up.
     pub(super) async fn predict_as(
         &self,
         mut request: Box<ModelInferRequest>,
         context: &RequestContext<'_>,
         routed: Option<&Routed>,
+        fetched: Option<&FetchedRow<'_>>,
     ) -> Result<Prediction, InferError> {
         let inner = &*self.inner;
         let classification = Classification::of(&request)?;
@@ -308,7 +309,12 @@ impl Inference {
         let mut filled = None;
         if schema.has_lookups() && context.principal != Principal::node(inner.this_node) {
             // Boxed, because every request holds space for the largest of its futures.
-            let filling = Box::pin(inner.feature_stores.fill(&mut request, &routed, context, &mut admitted));
+            let filling = Box::pin(inner.feature_stores.fill(
+                &mut request,
+                (&routed, context),
+                &mut admitted,
+                fetched.copied(),
+            ));
             filled = Some(filling.await.inspect_err(refused)?);
         }
         let context = filled.as_ref().map_or(context, |filled| &filled.context);

@@ -1,0 +1,39 @@
+//! Holds back what the stores count about unusable values and defaults. The rows of a stream may be filled together
+//! and then one by one, and only the attempt that is used may count.
+
+use super::fetch::Task;
+use super::{FeatureStore, ValueCounts};
+
+#[derive(Default)]
+pub(crate) struct Tally<'a>(Vec<(&'a dyn FeatureStore, Count<'a>)>);
+
+enum Count<'a> {
+    Values(ValueCounts),
+    Defaults { field: &'a str, rows: u64, has_value: bool },
+}
+
+impl<'a> Tally<'a> {
+    pub(super) fn add_values(&mut self, task: &'a Task<'_>, counts: ValueCounts) {
+        if counts != ValueCounts::default() {
+            self.add(task, Count::Values(counts));
+        }
+    }
+
+    /// `place` is the index of a field of the lookup. `has_value` says whether another row had a value for it.
+    pub(super) fn add_defaults(&mut self, task: &'a Task<'_>, place: usize, rows: u64, has_value: bool) {
+        self.add(task, Count::Defaults { field: &task.lookup.fields[place], rows, has_value });
+    }
+
+    fn add(&mut self, task: &'a Task<'_>, count: Count<'a>) {
+        self.0.extend(task.store.as_deref().map(|store| (store, count)));
+    }
+
+    pub(crate) fn count(self) {
+        for (store, count) in self.0 {
+            match count {
+                Count::Values(counts) => store.count(counts),
+                Count::Defaults { field, rows, has_value } => store.count_defaults(field, rows, has_value),
+            }
+        }
+    }
+}
