@@ -13,6 +13,7 @@ mod looked_up_columns;
 mod metrics;
 mod redis;
 mod redis_address;
+mod redis_link;
 mod redis_topology;
 mod registry;
 mod signals;

@@ -1,69 +1,37 @@
-//! Reads hashes from Redis or Valkey. Each data-plane core has its own connection, which a task on that core opens,
-//! drives and checks. The commands of concurrent requests share it.
+//! Reads hashes from Redis or Valkey. The commands of concurrent requests share the connection of their core.
 
-use std::pin::Pin;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::StreamExt;
-use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use redis::aio::{AsyncStream, ConnectionLike, MultiplexedConnection};
+use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::cluster_async::ClusterConnection;
-use redis::cluster_routing::{RoutingInfo, SingleNodeRoutingInfo};
-use redis::{AsyncConnectionConfig, Cmd, ConnectionAddr, Pipeline, RedisError, Value};
-use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
+use redis::{Cmd, Pipeline, RedisError, Value};
 use starling_serving::lookups::key_template::KeyTemplate;
 use starling_serving::lookups::{EntityId, StoredRow, StoredValue};
-use starling_timing::Backoff;
-use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant as Deadline, sleep, timeout, timeout_at};
-use tokio_rustls::TlsConnector;
+use tokio::time::{Instant as Deadline, timeout_at};
 
-use super::redis_address::RedisAddress;
-use super::redis_topology::{open_cluster, primary};
-use super::spec::{Address, DEADLINE_MAX, RedisSpec, SentinelSpec, Tls};
-use super::store::{ReadFailure, of_core, row_of, too_slow};
-use crate::http::client_config;
-
-/// A connection that does not answer within this time is closed. That also bounds its unanswered commands.
-const PATIENCE: Duration = DEADLINE_MAX;
-const PING_EVERY: Duration = Duration::from_secs(2);
-const RECONNECT_AFTER_MIN: Duration = Duration::from_millis(20);
-const RECONNECT_AFTER_MAX: Duration = Duration::from_millis(500);
-/// Certificate files are read again for a connection after this time, so they can be renewed.
-const TLS_FILES_KEPT_FOR: Duration = Duration::from_secs(10);
-/// A cluster counts as down after this many checks in a row, because each asks only one of its nodes.
-const CLUSTER_FAILURES_MAX: u32 = 3;
-const CLOSED: &str = "the connection was closed";
+use super::redis_link::{CLOSED, Connector, Link, PATIENCE, stay_connected};
+use super::spec::{RedisSpec, Tls};
+use super::store::{ReadFailure, of_core, row_of};
 
 pub(super) struct RedisClient {
     template: KeyTemplate,
     timestamp_field: Option<String>,
     links: Vec<watch::Receiver<Link>>,
+    connector: Arc<Connector>,
     /// An id whose key could be read. It tells a key that is forbidden from a user who may read nothing.
     readable: OnceLock<EntityId>,
-}
-
-/// The state of one connection.
-enum Link {
-    /// The first attempt has not ended yet.
-    Connecting,
-    Up(Connection),
-    /// Requests fail at once with this reason, while the task tries again.
-    Down(String),
 }
 
 type Reply = Result<Value, ReadFailure>;
 
 #[derive(Clone)]
-enum Connection {
+pub(super) enum Connection {
     Server(MultiplexedConnection),
     Cluster(ClusterConnection),
 }
@@ -109,15 +77,6 @@ impl Connection {
     }
 }
 
-struct Connector {
-    url: Address,
-    sentinel: Option<SentinelSpec>,
-    /// Set once a proxy has closed the connection in response to cluster detection.
-    knows_no_cluster: AtomicBool,
-    tls: Option<Tls>,
-    tls_config: Mutex<Option<(Instant, Arc<ClientConfig>)>>,
-}
-
 impl RedisClient {
     pub(super) fn connect(
         spec: &RedisSpec,
@@ -126,13 +85,7 @@ impl RedisClient {
         tasks: &mut JoinSet<()>,
     ) -> Option<Self> {
         let template = KeyTemplate::parse(&spec.key)?;
-        let connector = Arc::new(Connector {
-            url: spec.url.clone(),
-            sentinel: spec.sentinel.clone(),
-            knows_no_cluster: AtomicBool::new(spec.sentinel.is_some()),
-            tls,
-            tls_config: Mutex::default(),
-        });
+        let connector = Arc::new(Connector::new(spec, tls));
         let start = |runtime: &Handle| {
             let (sender, link) = watch::channel(Link::Connecting);
             tasks.spawn_on(stay_connected(Arc::clone(&connector), sender), runtime);
@@ -142,6 +95,7 @@ impl RedisClient {
             template,
             timestamp_field: spec.timestamp_field.clone(),
             links: runtimes.iter().map(start).collect(),
+            connector,
             readable: OnceLock::new(),
         })
     }
@@ -244,190 +198,16 @@ impl RedisClient {
             Value::ServerError(error) if error.code() == "WRONGTYPE" => {
                 return Ok(StoredRow::Missing("the key of this id is not a hash"));
             }
+            Value::ServerError(ref error) if error.code() == "MOVED" => {
+                self.connector.note_redirection();
+                return Err(unexpected(&reply));
+            }
             other => return Err(unexpected(&other)),
         };
         let stamp = self.timestamp_field.as_ref().and_then(|_| bytes(values.pop()?));
         let updated = stamp.and_then(|text| timestamp(&text));
         Ok(row_of(values.into_iter().map(|value| Some(StoredValue { text: bytes(value)?, updated }))))
     }
-}
-
-async fn stay_connected(connector: Arc<Connector>, link: watch::Sender<Link>) {
-    let mut backoff = Backoff::new(RECONNECT_AFTER_MIN, RECONNECT_AFTER_MAX);
-    loop {
-        let why = match timeout(PATIENCE, Box::pin(connector.open())).await {
-            Ok(Ok((mut connection, mut driver, address))) => {
-                let is_cluster = tokio::select! {
-                    biased;
-                    is_cluster = connector.is_cluster(&mut connection) => Some(is_cluster),
-                    () = &mut driver => None,
-                };
-                match is_cluster {
-                    Some(true) => {
-                        drop((connection, driver));
-                        Box::pin(follow_cluster(&connector, &address, &link)).await
-                    }
-                    Some(false) => tokio::select! {
-                        biased;
-                        () = driver => CLOSED.to_owned(),
-                        why = check_until_it_fails(connection, address.client_name, &link) => why,
-                    },
-                    None if !connector.knows_no_cluster.swap(true, Relaxed) => continue,
-                    None => CLOSED.to_owned(),
-                }
-            }
-            Ok(Err(why)) => why,
-            Err(_) => too_slow(PATIENCE),
-        };
-        if matches!(link.send_replace(Link::Down(why)), Link::Up(_)) {
-            backoff.reset();
-        }
-        sleep(backoff.next_wait()).await;
-    }
-}
-
-/// Returns only if the cluster cannot be reached at first. Later, its client finds the other nodes by itself, also if the
-/// one in `url` is gone.
-async fn follow_cluster(connector: &Connector, address: &RedisAddress, link: &watch::Sender<Link>) -> String {
-    let mut cluster = match open_cluster(address, PATIENCE).await {
-        Ok(cluster) => cluster,
-        Err(why) => return why,
-    };
-    let mut failures = 0;
-    loop {
-        let any_node = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
-        match cluster.route_command(redis::cmd("PING"), any_node).await {
-            Err(error) if error.code() != Some("NOPERM") => {
-                failures += 1;
-                // The password may have changed.
-                if let Ok(address) = connector.address().await
-                    && let Ok(anew) = open_cluster(&address, PATIENCE).await
-                {
-                    cluster = anew;
-                } else if failures >= CLUSTER_FAILURES_MAX {
-                    link.send_replace(Link::Down(describe(&error)));
-                }
-            }
-            _ => failures = 0,
-        }
-        if failures < CLUSTER_FAILURES_MAX {
-            link.send_replace(Link::Up(Connection::Cluster(cluster.clone())));
-        }
-        sleep(PING_EVERY).await;
-    }
-}
-
-/// Publishes the connection after its first `PING`. Returns the reason why a later one has failed.
-async fn check_until_it_fails(
-    mut connection: MultiplexedConnection,
-    name: Option<String>,
-    link: &watch::Sender<Link>,
-) -> String {
-    if let Some(name) = name {
-        let mut command = redis::cmd("CLIENT");
-        command.arg("SETNAME").arg(name);
-        // Any other failure shows in the first `PING`.
-        if let Ok(Ok(Value::ServerError(error))) =
-            timeout(PATIENCE, connection.send_packed_command(&command)).await
-        {
-            return format!("it answered {} to the `client_name` of its `url`", error.code());
-        }
-    }
-    loop {
-        match timeout(PATIENCE, connection.send_packed_command(&redis::cmd("PING"))).await {
-            // A user that may only read hashes gets NOPERM.
-            Ok(Ok(Value::ServerError(error))) if error.code() != "NOPERM" => {
-                return unexpected(&Value::ServerError(error));
-            }
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => return describe(&error),
-            Err(_) => return too_slow(PATIENCE),
-        }
-        if !matches!(*link.borrow(), Link::Up(_)) {
-            link.send_replace(Link::Up(Connection::Server(connection.clone())));
-        }
-        sleep(PING_EVERY).await;
-    }
-}
-
-impl Connector {
-    /// The address is read each time, so a password in a file can be changed.
-    async fn address(&self) -> Result<RedisAddress, String> {
-        let mut address = RedisAddress::parse(self.url.read().await?, self.tls.clone())?;
-        if let Some(sentinel) = &self.sentinel {
-            let primary = primary(&address, sentinel).await?;
-            address.info = address.info.set_addr(primary);
-        }
-        Ok(address)
-    }
-
-    /// A server that is no cluster answers with an error.
-    async fn is_cluster(&self, connection: &mut MultiplexedConnection) -> bool {
-        if self.knows_no_cluster.load(Relaxed) {
-            return false;
-        }
-        let slots =
-            timeout(PATIENCE, connection.send_packed_command(redis::cmd("CLUSTER").arg("SLOTS"))).await;
-        self.knows_no_cluster.fetch_or(matches!(slots, Ok(Err(_))), Relaxed);
-        matches!(slots, Ok(Ok(Value::Array(_))))
-    }
-
-    /// Returns the connection, the future that does its reads and writes, and its address.
-    async fn open(&self) -> Result<(MultiplexedConnection, BoxFuture<'static, ()>, RedisAddress), String> {
-        let address = self.address().await?;
-        let (info, patience) = (&address.info, address.connect_timeout.unwrap_or(PATIENCE));
-        let stream = timeout(patience, self.stream(&address)).await.map_err(|_| too_slow(patience))??;
-        let config = AsyncConnectionConfig::new().set_response_timeout(address.response_timeout);
-        let opened = MultiplexedConnection::new_with_config(info.redis_settings(), stream, config).await;
-        let (connection, driver) = opened.map_err(|error| address.describe(&error))?;
-        Ok((connection, Box::pin(driver), address))
-    }
-
-    async fn stream(&self, address: &RedisAddress) -> Result<Pin<Box<dyn AsyncStream + Send>>, String> {
-        match address.info.addr() {
-            ConnectionAddr::TcpTls { insecure: true, .. } => {
-                Err("`#insecure` is not supported; name the server's authority in `tls.caFile`".to_owned())
-            }
-            ConnectionAddr::TcpTls { host, port, .. } => {
-                let name = ServerName::try_from(host.clone())
-                    .map_err(|_| "its host name is not valid".to_owned())?;
-                let connector = TlsConnector::from(self.tls_config(address).await?);
-                let stream = connector.connect(name, tcp(host, *port).await?).await;
-                Ok(Box::pin(stream.map_err(|error| format!("TLS: {error}"))?))
-            }
-            _ if address.tls.is_some() => {
-                Err("it has `tls`, but its `url` does not begin with rediss://".to_owned())
-            }
-            ConnectionAddr::Tcp(host, port) => Ok(Box::pin(tcp(host, *port).await?)),
-            ConnectionAddr::Unix(path) => {
-                Ok(Box::pin(UnixStream::connect(path).await.map_err(|error| error.to_string())?))
-            }
-            _ => Err("this kind of address is not supported".to_owned()),
-        }
-    }
-
-    async fn tls_config(&self, address: &RedisAddress) -> Result<Arc<ClientConfig>, String> {
-        let mut kept = self.tls_config.lock().await;
-        if let Some((_, config)) = kept.as_ref().filter(|(read_at, _)| read_at.elapsed() < TLS_FILES_KEPT_FOR)
-        {
-            return Ok(Arc::clone(config));
-        }
-        let tls = address.tls.clone().unwrap_or_default();
-        let certificate = tls.certificate(&address.url);
-        let read = tokio::task::spawn_blocking(move || {
-            client_config(true, tls.ca_file.as_deref(), certificate.as_ref())
-        });
-        let config =
-            Arc::new(read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?);
-        *kept = Some((Instant::now(), Arc::clone(&config)));
-        Ok(config)
-    }
-}
-
-async fn tcp(host: &str, port: u16) -> Result<TcpStream, String> {
-    let stream = TcpStream::connect((host, port)).await.map_err(|error| error.to_string())?;
-    stream.set_nodelay(true).map_err(|error| error.to_string())?;
-    Ok(stream)
 }
 
 fn bytes(value: Value) -> Option<Vec<u8>> {
@@ -442,7 +222,7 @@ pub(super) fn describe(error: &redis::RedisError) -> String {
 }
 
 /// Has only the code of an error, because its text may contain the key.
-fn unexpected(reply: &Value) -> String {
+pub(super) fn unexpected(reply: &Value) -> String {
     let Value::ServerError(error) = reply else { return "its response is not a hash".to_owned() };
     let advice = match error.code() {
         "NOAUTH" => ": its `url` needs a password",

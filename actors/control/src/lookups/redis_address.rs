@@ -4,11 +4,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use redis::{ConnectionInfo, IntoConnectionInfo};
+use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
 use url::Url;
 
 use super::spec::Tls;
 
+#[derive(Clone)]
 pub(super) struct RedisAddress {
     pub url: Url,
     pub info: ConnectionInfo,
@@ -25,6 +26,17 @@ impl RedisAddress {
         password
             .filter(|password| !password.is_empty())
             .map_or_else(|| text.clone(), |password| text.replace(password, "…"))
+    }
+
+    /// Another server, with the same credentials and options.
+    pub(super) fn at(&self, (host, port): (String, u16)) -> Self {
+        let address = match self.info.addr() {
+            ConnectionAddr::TcpTls { insecure, .. } => {
+                ConnectionAddr::TcpTls { host, port, insecure: *insecure, tls_params: None }
+            }
+            _ => ConnectionAddr::Tcp(host, port),
+        };
+        Self { info: self.info.clone().set_addr(address), ..self.clone() }
     }
 
     /// `tls` has the files of the manifest.

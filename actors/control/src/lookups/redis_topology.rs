@@ -6,7 +6,7 @@ use std::time::Duration;
 use redis::cluster::ClusterClient;
 use redis::cluster_async::ClusterConnection;
 use redis::sentinel::{SentinelClientBuilder, SentinelServerType};
-use redis::{ClientTlsConfig, ConnectionAddr, RedisError, TlsCertificates, TlsMode};
+use redis::{ClientTlsConfig, ConnectionAddr, RedisError, TlsCertificates, TlsMode, Value};
 
 use super::redis_address::RedisAddress;
 use super::spec::SentinelSpec;
@@ -35,8 +35,10 @@ async fn certificates(address: &RedisAddress) -> Result<Option<TlsCertificates>,
     Ok(Some(TlsCertificates { client_tls, root_cert: read(tls.ca_file.as_ref()).await? }))
 }
 
+/// One of the nodes must answer: that of `address`, or one of the `others`.
 pub(super) async fn open_cluster(
     address: &RedisAddress,
+    others: &[(String, u16)],
     patience: Duration,
 ) -> Result<ClusterConnection, String> {
     if address.client_name.is_some() {
@@ -44,7 +46,8 @@ pub(super) async fn open_cluster(
             "the option `client_name` in its `url` is not supported for Redis Cluster; remove it".to_owned()
         );
     }
-    let mut builder = ClusterClient::builder([address.info.clone()])
+    let others = others.iter().map(|other| address.at(other.clone()).info);
+    let mut builder = ClusterClient::builder([address.info.clone()].into_iter().chain(others))
         .retries(RETRIES)
         .min_retry_wait(RETRY_WAIT_MILLIS.0)
         .max_retry_wait(RETRY_WAIT_MILLIS.1)
@@ -57,19 +60,20 @@ pub(super) async fn open_cluster(
     builder.build().map_err(describe)?.get_async_connection().await.map_err(describe)
 }
 
+/// The first primary in the reply to `CLUSTER SLOTS`.
+pub(super) fn announced_node(slots: &Value) -> Option<(String, u16)> {
+    let [host, port, ..] = slots.as_sequence()?.first()?.as_sequence()?.get(2)?.as_sequence()? else {
+        return None;
+    };
+    redis::from_redis_value_ref(host).ok().zip(redis::from_redis_value_ref(port).ok())
+}
+
 /// Returns the host and the port of the primary. Each Sentinel is queried without the credentials of the address, which
 /// one without a password would refuse, and then with them.
 pub(super) async fn primary(address: &RedisAddress, spec: &SentinelSpec) -> Result<ConnectionAddr, String> {
     let (settings, certificates) = (address.info.redis_settings(), certificates(address).await?);
-    let like_url = |(host, port): (String, u16)| match address.info.addr() {
-        ConnectionAddr::TcpTls { insecure, .. } => {
-            ConnectionAddr::TcpTls { host, port, insecure: *insecure, tls_params: None }
-        }
-        _ => ConnectionAddr::Tcp(host, port),
-    };
-    let sentinels = Vec::from_iter(
-        [address.info.addr().clone()].into_iter().chain(spec.others().flatten().map(like_url)),
-    );
+    let others = spec.others().map(|other| address.at(other).info.addr().clone());
+    let sentinels = Vec::from_iter([address.info.addr().clone()].into_iter().chain(others));
     let ask = async |is_authenticated: bool| {
         let mut builder =
             SentinelClientBuilder::new(sentinels.clone(), spec.service.clone(), SentinelServerType::Master)?;

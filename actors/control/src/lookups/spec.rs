@@ -20,6 +20,7 @@ use crate::units::parse_bytes;
 pub(super) const LOOKUPS_SINCE: FeatureLevel = FeatureLevel::new(14);
 /// Older nodes know neither `requestData` nor `sentinel`.
 const MORE_FIELDS_SINCE: FeatureLevel = FeatureLevel::new(16);
+const ADDRESSES_SINCE: FeatureLevel = FeatureLevel::new(17);
 const REQUEST_DATA_MAX: usize = 100;
 pub(super) const DEADLINE_MAX: Duration = Duration::from_secs(5);
 const DEFAULT_DEADLINE: Duration = Duration::from_millis(100);
@@ -52,6 +53,8 @@ pub struct Lookup {
 pub(super) struct RedisSpec {
     /// Such as `redis://cache:6379/0`. An address with a password must be a secret.
     pub url: Address,
+    /// Further nodes of a Redis Cluster, as `HOST:PORT`, for when the one in `url` is down.
+    addresses: Option<Vec<String>>,
     /// The key of the hash, with request fields in braces, such as `customer:{customer_id}`.
     pub key: String,
     /// An id that contains this text is never looked up, so that callers cannot reach other keys. Default: `:`.
@@ -74,15 +77,20 @@ pub(super) struct SentinelSpec {
 }
 
 impl SentinelSpec {
-    /// `None` for an address that is not of that form.
-    pub(super) fn others(&self) -> impl Iterator<Item = Option<(String, u16)>> {
-        self.addresses.iter().map(|address| {
-            let (host, port) = address
-                .rsplit_once(':')
-                .filter(|(host, _)| !host.is_empty() && !host.contains(['/', '@']))?;
-            Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
-        })
+    pub(super) fn others(&self) -> impl Iterator<Item = (String, u16)> {
+        self.addresses.iter().filter_map(|address| host_and_port(address))
     }
+}
+
+fn host_and_port(address: &str) -> Option<(String, u16)> {
+    let (host, port) =
+        address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains(['/', '@']))?;
+    Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
+}
+
+fn check_addresses(path: &str, addresses: &[String]) -> Result<(), FieldError> {
+    let wrong = addresses.iter().position(|address| host_and_port(address).is_none());
+    wrong.map_or(Ok(()), |at| Err(FieldError::new(format!("{path}[{at}]"), "must be HOST:PORT")))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -184,12 +192,19 @@ impl FeastSpec {
 }
 
 impl RedisSpec {
+    pub(super) fn other_nodes(&self) -> Vec<(String, u16)> {
+        self.addresses.iter().flatten().filter_map(|address| host_and_port(address)).collect()
+    }
+
     fn check(&self) -> Result<(), FieldError> {
         self.url.check("spec.redis.url", &REDIS_SCHEMES)?;
-        if let Some(at) =
-            self.sentinel.iter().flat_map(SentinelSpec::others).position(|other| other.is_none())
-        {
-            return Err(FieldError::new(format!("spec.redis.sentinel.addresses[{at}]"), "must be HOST:PORT"));
+        check_addresses("spec.redis.addresses", self.addresses.as_deref().unwrap_or_default())?;
+        if let Some(sentinel) = &self.sentinel {
+            check_addresses("spec.redis.sentinel.addresses", &sentinel.addresses)?;
+            if self.addresses.is_some() {
+                let problem = "is for Redis Cluster; list further Sentinels in `sentinel.addresses`";
+                return Err(FieldError::new("spec.redis.addresses", problem));
+            }
         }
         let wrong = |problem: &str| FieldError::new("spec.redis.key", problem);
         let template = KeyTemplate::parse(&self.key).ok_or_else(|| {
@@ -302,6 +317,9 @@ impl Kind for Lookup {
     }
 
     fn needs(&self) -> FeatureLevel {
+        if self.redis.as_ref().is_some_and(|redis| redis.addresses.is_some()) {
+            return ADDRESSES_SINCE;
+        }
         let has_request_data = self.feast.as_ref().is_some_and(|feast| feast.request_data.is_some());
         let has_sentinel = self.redis.as_ref().is_some_and(|redis| redis.sentinel.is_some());
         if has_request_data || has_sentinel { MORE_FIELDS_SINCE } else { Self::SINCE }

@@ -1,0 +1,334 @@
+//! Keeps the connections to Redis open. Each data-plane core has its own, which a task on that core opens, drives and
+//! checks.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use redis::aio::{AsyncStream, MultiplexedConnection};
+use redis::cluster_async::ClusterConnection;
+use redis::cluster_routing::{RoutingInfo, SingleNodeRoutingInfo};
+use redis::{AsyncConnectionConfig, ConnectionAddr, Value};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use starling_timing::Backoff;
+use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::redis::{Connection, describe, unexpected};
+use super::redis_address::RedisAddress;
+use super::redis_topology::{announced_node, open_cluster, primary};
+use super::spec::{Address, DEADLINE_MAX, RedisSpec, SentinelSpec, Tls};
+use super::store::too_slow;
+use crate::http::client_config;
+
+/// A connection that does not answer within this time is closed. That also bounds its unanswered commands.
+pub(super) const PATIENCE: Duration = DEADLINE_MAX;
+const PING_EVERY: Duration = Duration::from_secs(2);
+const RECONNECT_AFTER_MIN: Duration = Duration::from_millis(20);
+const RECONNECT_AFTER_MAX: Duration = Duration::from_millis(500);
+/// Certificate files are read again for a connection after this time, so they can be renewed.
+const TLS_FILES_KEPT_FOR: Duration = Duration::from_secs(10);
+/// A cluster counts as down after this many checks in a row, because each asks only one of its nodes.
+const CLUSTER_FAILURES_MAX: u32 = 3;
+const TLS_FAILED: &str = "TLS";
+pub(super) const CLOSED: &str = "the connection was closed";
+
+/// The state of one connection.
+pub(super) enum Link {
+    /// The first attempt has not ended yet.
+    Connecting,
+    Up(Connection),
+    /// Requests fail at once with this reason, while the task tries again.
+    Down(String),
+}
+
+/// The reason why a cluster cannot be used.
+struct Diagnosis {
+    why: String,
+    is_of_certificate: bool,
+}
+
+pub(super) struct Connector {
+    url: Address,
+    /// If there are any, the store is a cluster.
+    other_nodes: Vec<(String, u16)>,
+    sentinel: Option<SentinelSpec>,
+    /// Set once a server has named another node for a key. From then on, each check asks whether it is a cluster.
+    has_redirected: AtomicBool,
+    /// Set once a proxy has closed the connection in response to cluster detection.
+    knows_no_cluster: AtomicBool,
+    tls: Option<Tls>,
+    tls_config: Mutex<Option<(Instant, Arc<ClientConfig>)>>,
+}
+
+pub(super) async fn stay_connected(connector: Arc<Connector>, link: watch::Sender<Link>) {
+    let mut backoff = Backoff::new(RECONNECT_AFTER_MIN, RECONNECT_AFTER_MAX);
+    loop {
+        let why = match connector.other_nodes.is_empty() {
+            true => Box::pin(follow_server(&connector, &link)).await,
+            false => Box::pin(follow_cluster(&connector, &link)).await,
+        };
+        if matches!(link.send_replace(Link::Down(why)), Link::Up(_)) {
+            backoff.reset();
+        }
+        sleep(backoff.next_wait()).await;
+    }
+}
+
+/// Uses the server in `url`, or the cluster that it belongs to. Returns the reason why that has ended.
+async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> String {
+    loop {
+        let (mut connection, mut driver, address) = match timeout(PATIENCE, Box::pin(connector.open())).await
+        {
+            Ok(Ok(opened)) => opened,
+            Ok(Err(why)) => return why,
+            Err(_) => return too_slow(PATIENCE),
+        };
+        let is_cluster = tokio::select! {
+            biased;
+            is_cluster = connector.is_cluster(&mut connection) => is_cluster,
+            () = &mut driver => match connector.knows_no_cluster.swap(true, Relaxed) {
+                true => return CLOSED.to_owned(),
+                false => continue,
+            },
+        };
+        if !is_cluster {
+            let ended = tokio::select! {
+                biased;
+                () = driver => Err(CLOSED.to_owned()),
+                ended = check_server(connector, connection, address.client_name, link) => ended,
+            };
+            if let Err(why) = ended {
+                return why;
+            }
+            link.send_replace(Link::Connecting);
+        }
+        break;
+    }
+    Box::pin(follow_cluster(connector, link)).await
+}
+
+/// Returns only if the cluster cannot be reached at first. Later, its client finds the other nodes by itself, also if the
+/// one in `url` is gone.
+async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> String {
+    let mut cluster = match connector.open_cluster().await {
+        Ok(cluster) => cluster,
+        Err(why) => return connector.diagnose().await.map_or(why, |found| found.why),
+    };
+    let (mut failures, mut has_answered) = (0, false);
+    loop {
+        let any_node = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
+        match cluster.route_command(redis::cmd("PING"), any_node).await {
+            Err(error) if error.code() != Some("NOPERM") => {
+                failures += 1;
+                // The password may have changed.
+                let is_open = connector.open_cluster().await.map(|anew| cluster = anew).is_ok();
+                // The client also opens if only the address in `url` fits its certificate.
+                let found = if has_answered && failures < CLUSTER_FAILURES_MAX {
+                    None
+                } else {
+                    connector.diagnose().await
+                };
+                if let Some(found) = found.filter(|found| found.is_of_certificate) {
+                    failures = CLUSTER_FAILURES_MAX;
+                    link.send_replace(Link::Down(found.why));
+                } else if !is_open && failures >= CLUSTER_FAILURES_MAX {
+                    link.send_replace(Link::Down(describe(&error)));
+                }
+            }
+            _ => (failures, has_answered) = (0, true),
+        }
+        if failures < CLUSTER_FAILURES_MAX {
+            link.send_replace(Link::Up(Connection::Cluster(cluster.clone())));
+        }
+        sleep(PING_EVERY).await;
+    }
+}
+
+/// Publishes the connection after its first `PING`. Returns once the server turns out to be part of a cluster, or with
+/// the reason why a later `PING` has failed.
+async fn check_server(
+    connector: &Connector,
+    mut connection: MultiplexedConnection,
+    name: Option<String>,
+    link: &watch::Sender<Link>,
+) -> Result<(), String> {
+    if let Some(name) = name {
+        let mut command = redis::cmd("CLIENT");
+        command.arg("SETNAME").arg(name);
+        // Any other failure shows in the first `PING`.
+        if let Ok(Ok(Value::ServerError(error))) =
+            timeout(PATIENCE, connection.send_packed_command(&command)).await
+        {
+            return Err(format!("it answered {} to the `client_name` of its `url`", error.code()));
+        }
+    }
+    loop {
+        match timeout(PATIENCE, connection.send_packed_command(&redis::cmd("PING"))).await {
+            // A user that may only read hashes gets NOPERM.
+            Ok(Ok(Value::ServerError(error))) if error.code() != "NOPERM" => {
+                return Err(unexpected(&Value::ServerError(error)));
+            }
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => return Err(describe(&error)),
+            Err(_) => return Err(too_slow(PATIENCE)),
+        }
+        if connector.has_redirected.load(Relaxed) && connector.is_cluster(&mut connection).await {
+            return Ok(());
+        }
+        if !matches!(*link.borrow(), Link::Up(_)) {
+            link.send_replace(Link::Up(Connection::Server(connection.clone())));
+        }
+        sleep(PING_EVERY).await;
+    }
+}
+
+impl Connector {
+    pub(super) fn new(spec: &RedisSpec, tls: Option<Tls>) -> Self {
+        Self {
+            url: spec.url.clone(),
+            other_nodes: spec.other_nodes(),
+            sentinel: spec.sentinel.clone(),
+            has_redirected: AtomicBool::new(false),
+            knows_no_cluster: AtomicBool::new(spec.sentinel.is_some()),
+            tls,
+            tls_config: Mutex::default(),
+        }
+    }
+
+    pub(super) fn note_redirection(&self) {
+        self.has_redirected.store(true, Relaxed);
+    }
+
+    /// The address is read each time, so a password in a file can be changed.
+    async fn address(&self) -> Result<RedisAddress, String> {
+        let mut address = RedisAddress::parse(self.url.read().await?, self.tls.clone())?;
+        match address.info.addr() {
+            ConnectionAddr::TcpTls { insecure: true, .. } => {
+                return Err(
+                    "`#insecure` is not supported; name the server's authority in `tls.caFile`".to_owned()
+                );
+            }
+            ConnectionAddr::TcpTls { .. } => {}
+            _ if address.tls.is_some() => {
+                return Err("it has `tls`, but its `url` does not begin with rediss://".to_owned());
+            }
+            _ => {}
+        }
+        if let Some(sentinel) = &self.sentinel {
+            let primary = primary(&address, sentinel).await?;
+            address.info = address.info.set_addr(primary);
+        }
+        Ok(address)
+    }
+
+    async fn open_cluster(&self) -> Result<ClusterConnection, String> {
+        open_cluster(&self.address().await?, &self.other_nodes, PATIENCE).await
+    }
+
+    /// The cluster's client only says that it has no connections. This repeats its steps to find the cause.
+    async fn diagnose(&self) -> Option<Diagnosis> {
+        timeout(PATIENCE, Box::pin(self.try_announced_node())).await.ok()?
+    }
+
+    async fn try_announced_node(&self) -> Option<Diagnosis> {
+        let other = |why| Some(Diagnosis { why, is_of_certificate: false });
+        let (mut connection, driver, address) = match self.open().await {
+            Ok(opened) => opened,
+            Err(why) => return other(why),
+        };
+        let command = redis::cmd("CLUSTER").arg("SLOTS").clone();
+        let slots = tokio::select! {
+            slots = connection.send_packed_command(&command) => slots.ok()?,
+            () = driver => return None,
+        };
+        if let Value::ServerError(error) = &slots {
+            return other(format!(
+                "it answered {} to CLUSTER SLOTS; `addresses` is only for Redis Cluster, whose user needs that command",
+                error.code()
+            ));
+        }
+        let (host, port) = announced_node(&slots).filter(|(host, _)| !host.is_empty())?;
+        let why = self.stream(&address.at((host.clone(), port))).await.err()?;
+        let is_of_certificate = why.starts_with(TLS_FAILED) && why.contains("certificate");
+        let cure = match is_of_certificate {
+            true => {
+                "; its certificate must name that address, or set cluster-announce-hostname and `cluster-preferred-endpoint-type hostname` in Redis"
+            }
+            false => "",
+        };
+        Some(Diagnosis {
+            why: format!("the cluster announces a node at {host}:{port}: {why}{cure}"),
+            is_of_certificate,
+        })
+    }
+
+    /// A server that is no cluster answers with an error.
+    async fn is_cluster(&self, connection: &mut MultiplexedConnection) -> bool {
+        let is_suspected = self.has_redirected.load(Relaxed) && self.sentinel.is_none();
+        if self.knows_no_cluster.load(Relaxed) && !is_suspected {
+            return false;
+        }
+        let slots =
+            timeout(PATIENCE, connection.send_packed_command(redis::cmd("CLUSTER").arg("SLOTS"))).await;
+        self.knows_no_cluster.fetch_or(matches!(slots, Ok(Err(_))), Relaxed);
+        matches!(slots, Ok(Ok(Value::Array(_))))
+    }
+
+    /// Returns the connection, the future that does its reads and writes, and its address.
+    async fn open(&self) -> Result<(MultiplexedConnection, BoxFuture<'static, ()>, RedisAddress), String> {
+        let address = self.address().await?;
+        let (info, patience) = (&address.info, address.connect_timeout.unwrap_or(PATIENCE));
+        let stream = timeout(patience, self.stream(&address)).await.map_err(|_| too_slow(patience))??;
+        let config = AsyncConnectionConfig::new().set_response_timeout(address.response_timeout);
+        let opened = MultiplexedConnection::new_with_config(info.redis_settings(), stream, config).await;
+        let (connection, driver) = opened.map_err(|error| address.describe(&error))?;
+        Ok((connection, Box::pin(driver), address))
+    }
+
+    async fn stream(&self, address: &RedisAddress) -> Result<Pin<Box<dyn AsyncStream + Send>>, String> {
+        match address.info.addr() {
+            ConnectionAddr::TcpTls { host, port, .. } => {
+                let name = ServerName::try_from(host.clone())
+                    .map_err(|_| "its host name is not valid".to_owned())?;
+                let connector = TlsConnector::from(self.tls_config(address).await?);
+                let stream = connector.connect(name, tcp(host, *port).await?).await;
+                Ok(Box::pin(stream.map_err(|error| format!("{TLS_FAILED}: {error}"))?))
+            }
+            ConnectionAddr::Tcp(host, port) => Ok(Box::pin(tcp(host, *port).await?)),
+            ConnectionAddr::Unix(path) => {
+                Ok(Box::pin(UnixStream::connect(path).await.map_err(|error| error.to_string())?))
+            }
+            _ => Err("this kind of address is not supported".to_owned()),
+        }
+    }
+
+    async fn tls_config(&self, address: &RedisAddress) -> Result<Arc<ClientConfig>, String> {
+        let mut kept = self.tls_config.lock().await;
+        if let Some((_, config)) = kept.as_ref().filter(|(read_at, _)| read_at.elapsed() < TLS_FILES_KEPT_FOR)
+        {
+            return Ok(Arc::clone(config));
+        }
+        let tls = address.tls.clone().unwrap_or_default();
+        let certificate = tls.certificate(&address.url);
+        let read = tokio::task::spawn_blocking(move || {
+            client_config(true, tls.ca_file.as_deref(), certificate.as_ref())
+        });
+        let config =
+            Arc::new(read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?);
+        *kept = Some((Instant::now(), Arc::clone(&config)));
+        Ok(config)
+    }
+}
+
+async fn tcp(host: &str, port: u16) -> Result<TcpStream, String> {
+    let stream = TcpStream::connect((host, port)).await.map_err(|error| error.to_string())?;
+    stream.set_nodelay(true).map_err(|error| error.to_string())?;
+    Ok(stream)
+}
