@@ -34,6 +34,9 @@ const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 const GROUP: &str = "group.id";
 /// Interval at which the reader looks for new partitions. The default of Kafka's client is 5 minutes.
 const PARTITIONS_EVERY: (&str, &str) = ("topic.metadata.refresh.interval.ms", "5000");
+/// A batch takes as long as the limits of its model allow. With the default of 5 minutes, a slow one would cost the
+/// partitions and never be committed.
+const POLL_INTERVAL_MAX: (&str, &str) = ("max.poll.interval.ms", "3600000");
 /// The default of Kafka's client. A member learns of a rebalance with its next heartbeat.
 const HEARTBEAT_EVERY: (&str, u32) = ("heartbeat.interval.ms", 3_000);
 /// Longest wait for the settings of a topic, which only serve a warning.
@@ -155,20 +158,30 @@ impl<'a> Setup<'a> {
         config
     }
 
-    /// Opens a reader for the topic, which shares the partitions with its group.
+    /// Opens a reader for the topic, which shares the partitions with its group. Also returns the name of that.
     pub(super) fn reader(
         &self,
         brokers: &str,
         topic: &str,
         watchdog: &ClientWatchdog,
-    ) -> Result<KafkaConsumer, KafkaError> {
-        let reader = self.member(brokers, self.group(brokers, topic, watchdog)?)?;
+    ) -> Result<(KafkaConsumer, &str), KafkaError> {
+        let group = self.group(brokers, topic, watchdog)?;
+        let reader = self.member(brokers, group)?;
         if self.stream.start != Start::Earliest {
             self.fetch_token(watchdog, || drop(reader.poll(TOKEN_TIMEOUT)))?;
             begin(&reader, topic, self.stream.start, watchdog)?;
         }
         reader.subscribe(&[topic])?;
-        Ok(reader)
+        Ok((reader, group))
+    }
+
+    /// Opens a client that sees the offsets of a group without joining it.
+    pub(super) fn observer(&self, brokers: &str, group: &str) -> Result<KafkaConsumer, KafkaError> {
+        let observer = self.member(brokers, group)?;
+        if self.tokens.are_configured() {
+            drop(observer.poll(TOKEN_TIMEOUT));
+        }
+        Ok(observer)
     }
 
     fn member(&self, brokers: &str, group: &str) -> Result<KafkaConsumer, KafkaError> {
@@ -182,13 +195,11 @@ impl<'a> Setup<'a> {
             // The start position was committed before. A partition that is added later holds only new
             // messages.
             .set("auto.offset.reset", "earliest");
-        let (name, value) = PARTITIONS_EVERY;
-        if !self.properties.contains_key(name) {
-            config.set(name, value);
-        }
-        let (name, default_ms) = HEARTBEAT_EVERY;
-        if !self.properties.contains_key(name) {
-            config.set(name, (default_ms / self.stream.speedup).to_string());
+        let heartbeat = (HEARTBEAT_EVERY.0, &*(HEARTBEAT_EVERY.1 / self.stream.speedup).to_string());
+        for (name, value) in [PARTITIONS_EVERY, POLL_INTERVAL_MAX, heartbeat] {
+            if !self.properties.contains_key(name) {
+                config.set(name, value);
+            }
         }
         config.create_with_context(Revoked(Arc::clone(&self.tokens), Mutex::default()))
     }
@@ -316,7 +327,7 @@ fn trusts_the_machine(properties: &BTreeMap<String, String>, is_set: impl Fn(&st
         && !["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| is_set(name))
 }
 
-fn partitions(
+pub(super) fn partitions(
     reader: &KafkaConsumer,
     topic: &str,
     timeout: Duration,

@@ -15,7 +15,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
 use super::panics::answer;
 use super::records::{is_its_own_fault, letter, send};
-use super::retention::Retention;
+use super::status::{Progress, StatusThread};
 use super::watchdog::ClientWatchdog;
 use super::{BeforeCommit, MessageScorer, Outgoing, Stream, StreamStatus, registry, topic};
 
@@ -30,7 +30,7 @@ const MESSAGES_AT_FIRST: usize = 64;
 const GATHER: Duration = Duration::from_millis(5);
 const IDLE: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// Longest wait for requests that only serve the status of the stream.
+/// Longest wait for the brokers to say whether they have a topic.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most messages remembered from failed attempts. Beyond this number all are forgotten, because other clients
 /// may own some of them by now.
@@ -49,14 +49,15 @@ pub(super) enum BatchError {
 pub(super) struct Exchange<'a> {
     stream: &'a Stream,
     setup: &'a Setup<'a>,
-    from: &'a str,
+    group: &'a str,
     to: &'a str,
     watchdog: &'a ClientWatchdog,
     reader: KafkaConsumer,
     writer: KafkaProducer,
     at_once: usize,
     tried: &'a mut SendAttempts,
-    retention: Retention,
+    /// The age of the oldest message since the status was last asked for.
+    oldest_ms: i64,
     /// Topics that the brokers were found to have, since the last failed write.
     existing_topics: Vec<&'a str>,
     /// Scored, and to be written while the next batch is scored.
@@ -113,21 +114,19 @@ impl<'a> Exchange<'a> {
         let writer = watchdog.watch(|| setup.writer(brokers_of_answers, watchdog));
         let writer = writer.map_err(|error| setup.describe(&error))?;
         let reader = watchdog.watch(|| setup.reader(brokers, from, watchdog));
-        let reader = reader.map_err(|error| setup.describe(&error))?;
-        let (at_once, retention) = (MESSAGES_AT_FIRST, Retention::default());
-        let existing_topics = Vec::new();
+        let (reader, group) = reader.map_err(|error| setup.describe(&error))?;
         Ok(Self {
             stream,
             setup,
-            from,
+            group,
             to,
             watchdog,
             reader,
             writer,
-            at_once,
+            at_once: MESSAGES_AT_FIRST,
             tried,
-            retention,
-            existing_topics,
+            oldest_ms: 0,
+            existing_topics: Vec::new(),
             pending: Mutex::default(),
         })
     }
@@ -165,10 +164,7 @@ impl<'a> Exchange<'a> {
         let (scored, took) = scored.map_err(|why| self.go_back(&messages, why))?;
         let has_backlog = messages.len() >= self.at_once;
         self.at_once = next_size(self.at_once, messages.len(), took);
-        self.retention.consider(self.to, age_ms(&messages), || {
-            let (brokers, to) = topic(&self.stream.to).ok()?;
-            self.watchdog.watch(|| self.setup.kept_ms(brokers, to))
-        });
+        self.oldest_ms = self.oldest_ms.max(age_ms(&messages));
         let dead = scored.dead;
         let targets = [(self.to, dead < messages.len()), (self.stream.dead_letters.as_str(), dead > 0)];
         for (topic, _) in targets.into_iter().filter(|(_, is_needed)| *is_needed) {
@@ -247,7 +243,7 @@ impl<'a> Exchange<'a> {
         }
         status.messages += messages.len() as u64;
         status.dead += dead as u64;
-        status.why = self.retention.warning();
+        status.why.clear();
     }
 
     /// If partitions are taken away, the rest of the pending batch is scored again, because its counts include their
@@ -449,44 +445,13 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Updates lag and partitions in the status, and clears a problem that is gone.
-    pub(super) fn update_status(&self, status: &mut StreamStatus) {
-        let Ok(position) = self.reader.position() else { return };
-        // A partition has no position before its first message.
-        let has_all = position.elements().iter().all(|one| matches!(one.offset(), Offset::Offset(_)));
-        let committed = match has_all {
-            true => Ok(TopicPartitionList::new()),
-            false => self.watchdog.watch(|| self.reader.committed_offsets(position.clone(), LOOK_TIMEOUT)),
-        };
-        let Ok(committed) = committed else { return };
-        // Requests of the reader wait behind its own long poll for messages, half a second each time. If both
-        // topics are in one cluster, the writer asks instead.
-        let is_one_cluster = topic(&self.stream.from).ok().zip(topic(&self.stream.to).ok());
-        let is_one_cluster = is_one_cluster.is_some_and(|((from, _), (to, _))| from == to);
-        let watermarks = |topic: &str, partition: i32| match is_one_cluster {
-            true => self.writer.client().fetch_watermarks(topic, partition, LOOK_TIMEOUT),
-            false => self.reader.fetch_watermarks(topic, partition, LOOK_TIMEOUT),
-        };
-        let (mut lag, mut partitions) = (0, Vec::new());
-        for one in position.elements() {
-            partitions.push(one.partition());
-            let ends = self.watchdog.watch(|| watermarks(one.topic(), one.partition()));
-            let Ok(ends) = ends else { return };
-            let committed = committed.find_partition(one.topic(), one.partition()).map(|one| one.offset());
-            lag += behind(one.offset(), committed, ends);
-        }
-        partitions.sort_unstable();
-        lag += self.pending.lock().as_ref().map_or(0, |(messages, _)| messages.len() as u64);
-        (status.lag, status.partitions) = (lag, partitions);
-        let metadata = self.watchdog.watch(|| match is_one_cluster {
-            true => self.writer.client().fetch_metadata(Some(self.from), LOOK_TIMEOUT),
-            false => self.reader.fetch_metadata(Some(self.from), LOOK_TIMEOUT),
-        });
-        let is_there = metadata.is_ok_and(|metadata| {
-            metadata.topics().iter().all(|topic| topic.error().is_none() && !topic.partitions().is_empty())
-        });
-        if is_there && lag == 0 {
-            status.why = self.retention.warning();
+    /// Has the lag measured. `why` is the problem that holds the stream up.
+    pub(super) fn ask_for_status(&mut self, thread: &StatusThread, why: &str) {
+        let Ok(positions) = self.reader.position() else { return };
+        let pending = self.pending.get_mut().as_ref().map_or(0, |(messages, _)| messages.len() as u64);
+        let (group, oldest_ms, why) = (self.group.to_owned(), self.oldest_ms, why.to_owned());
+        if thread.ask(Progress { group, positions, pending, oldest_ms, why }) {
+            self.oldest_ms = 0;
         }
     }
 }
@@ -505,17 +470,6 @@ fn offsets(of: HashMap<(&str, i32), i64>) -> Result<TopicPartitionList, KafkaErr
     Ok(offsets)
 }
 
-/// Number of messages in a partition that are still to be read. `ends` holds the offset of the oldest message
-/// that is kept, and of the next one to arrive.
-fn behind(position: Offset, committed: Option<Offset>, ends: (i64, i64)) -> u64 {
-    let (begin, end) = ends;
-    let at = match (position, committed) {
-        (Offset::Offset(at), _) | (_, Some(Offset::Offset(at))) => at.max(begin),
-        _ => begin,
-    };
-    end.saturating_sub(at).max(0).cast_unsigned()
-}
-
 /// Number of messages to take next, after `answered` messages took this long.
 fn next_size(at_once: usize, answered: usize, took: Duration) -> usize {
     if took > ANSWERED_WITHIN * 2 {
@@ -531,20 +485,6 @@ fn next_size(at_once: usize, answered: usize, took: Duration) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn what_was_committed_counts_until_a_partition_has_a_position() {
-        let at = Offset::Offset;
-        for (position, committed, expected) in [
-            (at(15), Some(at(12)), 5),
-            (Offset::Invalid, Some(at(20)), 0),
-            (Offset::Invalid, Some(at(3)), 10),
-            (Offset::Invalid, Some(Offset::Invalid), 10),
-            (Offset::Invalid, None, 10),
-        ] {
-            assert_eq!(behind(position, committed, (10, 20)), expected, "{position:?}, {committed:?}");
-        }
-    }
 
     #[test]
     fn slow_models_get_few_messages_at_once_and_fast_ones_many() {

@@ -9,6 +9,7 @@ mod records;
 mod registry;
 mod retention;
 mod schema_check;
+mod status;
 mod tokens;
 mod watchdog;
 
@@ -25,6 +26,7 @@ pub use self::properties::parse_properties;
 pub use self::registry::{OutputRanks, RowParts, SchemaCheck};
 use self::registry::{RegistrySettings, Translator};
 pub use self::schema_check::check_output_schemas;
+use self::status::StatusThread;
 use self::watchdog::ClientWatchdog;
 use crate::RowsError;
 use crate::model::Tensor;
@@ -191,11 +193,26 @@ pub fn run(
         None => scorer,
     };
     let watchdog = ClientWatchdog::start(hangs, setup.besides());
+    let to = topic(&stream.to)?;
+    std::thread::scope(|scope| {
+        let status_thread = StatusThread::start(scope, &setup, (brokers, from), to);
+        exchange_for_ever(stream, (&setup, &watchdog), &status_thread, scorer, say)
+    })
+}
+
+fn exchange_for_ever(
+    stream: &Stream,
+    (setup, watchdog): (&Setup<'_>, &ClientWatchdog),
+    status_thread: &StatusThread,
+    scorer: &mut dyn MessageScorer,
+    say: &mut dyn FnMut(&StreamStatus),
+) -> ! {
     let (mut status, mut tried) = (StreamStatus::default(), SendAttempts::new());
     let (mut backoff, mut said) = (Backoff::new(TRY_AGAIN_MIN, TRY_AGAIN_MAX), Instant::now());
+    let mut early_deletion = None;
     say(&status);
     loop {
-        let mut exchange = match Exchange::open(stream, &setup, &watchdog, &mut tried) {
+        let mut exchange = match Exchange::open(stream, setup, watchdog, &mut tried) {
             Ok(exchange) => exchange,
             Err(why) => {
                 wait(stream, &mut status, why, &mut backoff, say);
@@ -212,13 +229,26 @@ pub fn run(
                     break;
                 }
             }
-            if said.elapsed() >= SAY_EVERY / stream.speedup.get() {
-                exchange.update_status(&mut status);
-                said = Instant::now();
-                match scorer.warning().filter(|_| status.why.is_empty()) {
-                    Some(why) => say(&StreamStatus { why, is_warning: true, ..status.clone() }),
-                    None => say(&status),
+            if said.elapsed() < SAY_EVERY / stream.speedup.get() {
+                continue;
+            }
+            if let Some(measured) = status_thread.take() {
+                if let Some(lag) = measured.lag {
+                    (status.lag, status.partitions) = (lag, measured.partitions);
                 }
+                if measured.solved.is_some_and(|why| why == status.why) {
+                    status.why.clear();
+                }
+                early_deletion = measured.warning;
+            }
+            exchange.ask_for_status(status_thread, &status.why);
+            said = Instant::now();
+            let warnings = Vec::from_iter([early_deletion.clone(), scorer.warning()].into_iter().flatten());
+            match status.why.is_empty() && !warnings.is_empty() {
+                true => {
+                    say(&StreamStatus { why: warnings.join(". Also, "), is_warning: true, ..status.clone() })
+                }
+                false => say(&status),
             }
         }
         watchdog.watch(|| drop(exchange));

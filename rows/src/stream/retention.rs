@@ -39,10 +39,9 @@ impl Retention {
         }
     }
 
-    /// Empty if no answer is deleted early.
-    pub(super) fn warning(&self) -> String {
-        let warned = self.warned.as_ref().filter(|(at, _)| at.elapsed() < WARN_FOR);
-        warned.map(|(_, said)| said.clone()).unwrap_or_default()
+    /// `None` if no answer is deleted early.
+    pub(super) fn warning(&self) -> Option<String> {
+        self.warned.clone().filter(|(at, _)| at.elapsed() < WARN_FOR).map(|(_, said)| said)
     }
 }
 
@@ -102,14 +101,14 @@ mod tests {
     fn who_answers_old_messages_is_warned_with_both_figures() {
         let mut retention = Retention::default();
         retention.consider("scores", 30 * DAY_MS, || Some(7 * DAY_MS));
-        let said = retention.warning();
+        let said = retention.warning().unwrap();
         assert!(said.contains("up to 30 days ago, and the topic scores keeps 7 days."), "{said}");
 
         let mut retention = Retention::default();
         retention.consider("scores", 6 * DAY_MS, || Some(7 * DAY_MS));
-        assert_eq!(retention.warning(), "");
+        assert_eq!(retention.warning(), None);
         retention.consider("scores", 8 * DAY_MS, || None);
-        assert_ne!(retention.warning(), "", "it is not asked again so soon");
+        assert_ne!(retention.warning(), None, "it is not asked again so soon");
     }
 
     #[test]

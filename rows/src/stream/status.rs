@@ -1,0 +1,144 @@
+//! Asks the brokers for what only the status of a stream needs, on a thread of its own, so that scoring never waits
+//! for it.
+
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread::Scope;
+use std::time::Duration;
+
+use rdkafka::consumer::Consumer;
+use rdkafka::error::KafkaError;
+use rdkafka::{Offset, TopicPartitionList};
+
+use super::clients::{KafkaConsumer, Setup, partitions};
+use super::retention::Retention;
+
+const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Where a reader stands.
+pub(super) struct Progress {
+    pub group: String,
+    pub positions: TopicPartitionList,
+    /// Number of messages before these positions whose answers are not committed yet.
+    pub pending: u64,
+    /// The age of the oldest message since the last report.
+    pub oldest_ms: i64,
+    /// The problem that holds the stream up.
+    pub why: String,
+}
+
+pub(super) struct Measured {
+    /// `None` if the brokers have not answered.
+    pub lag: Option<u64>,
+    pub partitions: Vec<i32>,
+    /// The problem of [`Progress::why`], if nothing is left of it.
+    pub solved: Option<String>,
+    /// Set if the output topic deletes answers early.
+    pub warning: Option<String>,
+}
+
+pub(super) struct StatusThread {
+    progress: SyncSender<Progress>,
+    measured: Receiver<Measured>,
+}
+
+impl StatusThread {
+    /// `from` and `to` are the brokers and the name of each topic. The thread ends with this value.
+    pub(super) fn start<'s>(
+        scope: &'s Scope<'s, '_>,
+        setup: &'s Setup<'_>,
+        from: (&'s str, &'s str),
+        to: (&'s str, &'s str),
+    ) -> Self {
+        let ((progress, asked), (answers, measured)) = (sync_channel::<Progress>(1), sync_channel(2));
+        scope.spawn(move || {
+            let (mut retention, mut observer) = (Retention::default(), None);
+            for Progress { group, positions, pending, oldest_ms, why } in asked {
+                retention.consider(to.1, oldest_ms, || setup.kept_ms(to.0, to.1));
+                if observer.as_ref().is_none_or(|(known, _)| *known != group) {
+                    observer = setup.observer(from.0, &group).ok().map(|observer| (group, observer));
+                }
+                let lag = observer.as_ref().and_then(|(_, observer)| lag(observer, from.1, &positions).ok());
+                let lag = lag.map(|lag| lag + pending);
+                let mut partitions = Vec::from_iter(positions.elements().iter().map(|one| one.partition()));
+                partitions.sort_unstable();
+                let solved = (lag == Some(0)).then_some(why);
+                if answers.send(Measured { lag, partitions, solved, warning: retention.warning() }).is_err() {
+                    return;
+                }
+            }
+        });
+        Self { progress, measured }
+    }
+
+    /// Returns false if the thread is still busy with earlier requests.
+    pub(super) fn ask(&self, progress: Progress) -> bool {
+        self.progress.try_send(progress).is_ok()
+    }
+
+    /// The newest result since the last call.
+    pub(super) fn take(&self) -> Option<Measured> {
+        self.measured.try_iter().last()
+    }
+}
+
+/// Takes one request to each broker for all of its partitions. Fails if the topic does not exist.
+fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) -> Result<u64, KafkaError> {
+    // Polling renews a token, and discards the errors that the client recovers from.
+    while observer.poll(Duration::ZERO).is_some() {}
+    partitions(observer, topic, LOOK_TIMEOUT)?;
+    if positions.count() == 0 {
+        return Ok(0);
+    }
+    let offsets_of = |end: Offset| {
+        let mut wanted = positions.clone();
+        wanted.set_all_offsets(end)?;
+        observer.offsets_for_times(wanted, LOOK_TIMEOUT)
+    };
+    // A partition has no position before its first message.
+    let committed = match positions.elements().iter().all(|one| matches!(one.offset(), Offset::Offset(_))) {
+        true => TopicPartitionList::new(),
+        false => observer.committed_offsets(positions.clone(), LOOK_TIMEOUT)?,
+    };
+    let (ends, begins) = (offsets_of(Offset::End)?, offsets_of(Offset::Beginning)?);
+    let of_partition = |one: &rdkafka::topic_partition_list::TopicPartitionListElem<'_>| {
+        let find =
+            |list: &TopicPartitionList| list.find_partition(topic, one.partition()).map(|it| it.offset());
+        match (find(&begins), find(&ends)) {
+            (Some(Offset::Offset(begin)), Some(Offset::Offset(end))) => {
+                Ok(behind(one.offset(), find(&committed), (begin, end)))
+            }
+            _ => Err(KafkaError::NoMessageReceived),
+        }
+    };
+    positions.elements().iter().map(of_partition).sum()
+}
+
+/// Number of messages in a partition that are still to be read. `ends` holds the offset of the oldest message
+/// that is kept, and of the next one to arrive.
+fn behind(position: Offset, committed: Option<Offset>, ends: (i64, i64)) -> u64 {
+    let (begin, end) = ends;
+    let at = match (position, committed) {
+        (Offset::Offset(at), _) | (_, Some(Offset::Offset(at))) => at.max(begin),
+        _ => begin,
+    };
+    end.saturating_sub(at).max(0).cast_unsigned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_committed_counts_until_a_partition_has_a_position() {
+        let at = Offset::Offset;
+        for (position, committed, expected) in [
+            (at(15), Some(at(12)), 5),
+            (Offset::Invalid, Some(at(20)), 0),
+            (Offset::Invalid, Some(at(3)), 10),
+            (Offset::Invalid, Some(Offset::Invalid), 10),
+            (Offset::Invalid, None, 10),
+        ] {
+            assert_eq!(behind(position, committed, (10, 20)), expected, "{position:?}, {committed:?}");
+        }
+    }
+}
