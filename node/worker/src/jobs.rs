@@ -180,7 +180,14 @@ async fn consume(request: &WorkerRequest, node: u32) -> Result<TaskOutput, Failu
         parameters,
         has_left_out_fields: false.into(),
     };
-    let on_report = |report: StreamReport, _| emit(&WorkerEvent::StreamProgress(report));
+    let mut warned = String::new();
+    let on_report = move |report: StreamReport, is_warning| {
+        if is_warning && report.why != warned {
+            warned.clone_from(&report.why);
+            crate::log(&warned);
+        }
+        emit(&WorkerEvent::StreamProgress(report));
+    };
     Ok(stream::run(stream, answers, on_report, give_up).await.map(|()| TaskOutput::Committed)?)
 }
 

@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::{DefaultClientContext, OAuthToken};
+use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext, Rebalance};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, OwnedMessage};
 use rdkafka::producer::{BaseProducer, Producer, ProducerContext};
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 
+use super::retention::SkippedMessages;
 use super::tokens::{self, TokenProvider};
 use super::watchdog::ClientWatchdog;
 use super::{Start, Stream, registry, retention};
@@ -54,11 +56,19 @@ const SAMPLE_BYTES_MAX: usize = 16 << 20;
 pub(super) type KafkaConsumer = BaseConsumer<Revoked>;
 pub(super) type KafkaProducer = BaseProducer<Reports>;
 
-/// Collects the partitions that were revoked while messages were gathered.
-pub(super) struct Revoked(Arc<TokenProvider>, Mutex<Vec<(String, i32)>>);
+/// Collects the partitions that were revoked while messages were gathered, and notices skipped messages.
+pub(super) struct Revoked(Arc<TokenProvider>, Mutex<Vec<(String, i32)>>, Arc<SkippedMessages>);
 
 impl ClientContext for Revoked {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    /// Gaps between offsets would prove nothing, because transaction markers and compaction cause them too.
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
+        if facility == "OFFSET" && matches!(level, RDKafkaLogLevel::Warning) {
+            self.2.note(text);
+        }
+        DefaultClientContext.log(level, facility, text);
+    }
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
         self.0.fetch()
@@ -130,6 +140,7 @@ pub(super) struct Setup<'a> {
     properties: BTreeMap<String, String>,
     /// Whether a schema registry describes the values.
     pub(super) has_schemas: bool,
+    pub(super) skipped: Arc<SkippedMessages>,
 }
 
 impl<'a> Setup<'a> {
@@ -137,7 +148,7 @@ impl<'a> Setup<'a> {
     pub(super) fn of(stream: &'a Stream, has_schemas: bool) -> Result<Self, RowsError> {
         let (tokens, mut properties) = TokenProvider::take(&stream.properties)?;
         properties.retain(|name, _| !registry::is_of_registry(name));
-        Ok(Self { stream, tokens, properties, has_schemas })
+        Ok(Self { stream, tokens, properties, has_schemas, skipped: Arc::default() })
     }
 
     /// Extra time that calls of these clients may take, because they may fetch a token.
@@ -184,8 +195,15 @@ impl<'a> Setup<'a> {
         Ok(observer)
     }
 
+    fn reader_context(&self) -> Revoked {
+        Revoked(Arc::clone(&self.tokens), Mutex::default(), Arc::clone(&self.skipped))
+    }
+
     fn member(&self, brokers: &str, group: &str) -> Result<KafkaConsumer, KafkaError> {
         let mut config = self.config(brokers);
+        if (config.log_level as i32) < RDKafkaLogLevel::Warning as i32 {
+            config.set_log_level(RDKafkaLogLevel::Warning);
+        }
         config
             .set(GROUP, group)
             .set("enable.auto.commit", "false")
@@ -201,7 +219,7 @@ impl<'a> Setup<'a> {
                 config.set(name, value);
             }
         }
-        config.create_with_context(Revoked(Arc::clone(&self.tokens), Mutex::default()))
+        config.create_with_context(self.reader_context())
     }
 
     /// Reads the last messages of each partition, without joining a group or committing an offset.
@@ -217,8 +235,7 @@ impl<'a> Setup<'a> {
             .set("enable.auto.commit", "false")
             .set("enable.partition.eof", "true")
             .set("auto.offset.reset", "earliest");
-        let reader: KafkaConsumer =
-            config.create_with_context(Revoked(Arc::clone(&self.tokens), Mutex::default()))?;
+        let reader: KafkaConsumer = config.create_with_context(self.reader_context())?;
         // Closing a client can block for long if the brokers are down.
         let reader = std::mem::ManuallyDrop::new(reader);
         if self.tokens.are_configured() {

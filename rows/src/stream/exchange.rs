@@ -13,6 +13,7 @@ use rdkafka::producer::{Producer, PurgeConfig};
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
+use super::headers::without_own_headers;
 use super::panics::answer;
 use super::records::{is_its_own_fault, letter, send};
 use super::status::{Progress, StatusThread};
@@ -268,7 +269,7 @@ impl<'a> Exchange<'a> {
                 Some(Ok(message)) => {
                     first_came.get_or_insert_with(Instant::now);
                     bytes += message.payload_len() + message.key_len();
-                    messages.push(message.detach());
+                    messages.push(without_own_headers(message));
                 }
                 Some(Err(error @ KafkaError::MessageConsumptionFatal(_))) => {
                     return Err(BatchError::Reconnect(describe_error(&error)));

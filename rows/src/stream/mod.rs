@@ -3,6 +3,7 @@
 
 mod clients;
 mod exchange;
+mod headers;
 mod panics;
 mod properties;
 mod records;
@@ -243,7 +244,9 @@ fn exchange_for_ever(
             }
             exchange.ask_for_status(status_thread, &status.why);
             said = Instant::now();
-            let warnings = Vec::from_iter([early_deletion.clone(), scorer.warning()].into_iter().flatten());
+            let warnings = Vec::from_iter(
+                [setup.skipped.warning(), early_deletion.clone(), scorer.warning()].into_iter().flatten(),
+            );
             match status.why.is_empty() && !warnings.is_empty() {
                 true => {
                     say(&StreamStatus { why: warnings.join(". Also, "), is_warning: true, ..status.clone() })
