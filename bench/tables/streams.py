@@ -19,6 +19,7 @@ from sum_model import sum_of
 
 MODEL = "models/tiny/tiny.onnx"
 PARTITIONS = 4
+MANY_PARTITIONS = 120
 TRANSACTION_MAX = 5_000
 PER_SECOND = 100
 FEATURES = [f"f{number}" for number in range(20)]
@@ -171,6 +172,12 @@ def main(starling, is_quick):
             for who in names if number % 2 == 0 else reversed(names):
                 rates[who].append(rate(contestants, who, "rows", total))
                 latencies[who].append(latency(contestants, who, seconds))
+        kafka.topic("spread", MANY_PARTITIONS)
+        kafka.write("spread", messages(0, total))
+        spread = {"copy": [], "a node": []}
+        for number in range(rounds):
+            for who in spread if number % 2 == 0 else reversed(spread):
+                spread[who].append(rate(contestants, who, "spread", total))
         lookups = with_and_without_lookup(contestants, redis, rounds, total)
     finally:
         if node:
@@ -186,6 +193,7 @@ def main(starling, is_quick):
             f" {statistics.median(latencies[who]):8.0f} {ratios[1]:7.2f}"
         )
     print(f"streams through a node: messages/s / the copy loop: {beside_copy(rates, 'a node'):.2f}")
+    print(f"the same with {MANY_PARTITIONS} partitions: {beside_copy(spread, 'a node'):.2f} ({statistics.median(spread['a node']):,.0f} messages/s)")
     sent, stored = (statistics.median(lookups[who]) for who in ("sent", "stored"))
     ratio = statistics.median(a / b for a, b in zip(lookups["stored"], lookups["sent"]))
     print(f"20 features from Redis / in the message: {ratio:.2f} ({stored:,.0f} and {sent:,.0f} messages/s)")

@@ -68,6 +68,22 @@ class Streams(unittest.TestCase):
         self.start("mixed", "mixed-scores")
         self.assertEqual(scores("mixed-scores", 3), [501, 1, 501])
 
+    def test_unknown_ids_cost_only_their_own_rows_and_no_id_is_fetched_twice(self):
+        asked = []
+
+        def known_incomes(entities):
+            asked.extend(entities["customer_id"])
+            return {"derived__income": [None if one.startswith("new") else 500 for one in entities["customer_id"]]}
+
+        deploy("strict", feast=Feast(self, known_incomes).spec())
+        node.apply("Model", "strict", {"inputs": {"income": {"lookup": "strict"}}})
+        ids = [f"{'new' if number % 20 == 7 else 'old'}-{number}" for number in range(200)]
+        lines = "".join(json.dumps({"customer_id": one, "age": 1}) + "\n" for one in ids)
+        done = node.attempt("run", "strict", "--from", "-", "--to", "-", "--format", "ndjson", text=lines)
+        self.assertEqual([json.loads(line)["score"] for line in done.stdout.splitlines()], [501] * 190)
+        self.assertEqual(done.stderr.count("input 'income' has no default"), 10)
+        self.assertEqual(sorted(one for one in asked if one != "c-17"), sorted(ids))
+
     def test_a_stream_waits_for_its_store_unless_it_asks_for_defaults(self):
         store = Redis()
         self.addCleanup(store.stop)

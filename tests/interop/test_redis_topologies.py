@@ -18,14 +18,15 @@ class Topologies(unittest.TestCase):
         self.addCleanup(server.stop)
         return server
 
-    def serve(self, **redis):
+    def serve(self, binding=None, **redis):
         self.node = self.started(Node())
         folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
         (folder / "m.onnx").write_bytes(sum_of("income"))
         (folder / "url").write_text(redis["url"])
         redis |= {"url": {"file": folder / "url"}, "key": "customer:{id}"}
         self.node.apply("Lookup", "store", {"redis": redis, "deadline": "5s"})
-        spec = {"versions": {"v1": {"artifact": folder / "m.onnx"}}, "inputs": {"income": {"lookup": "store"}}}
+        inputs = {"income": {"lookup": "store", **(binding or {})}}
+        spec = {"versions": {"v1": {"artifact": folder / "m.onnx"}}, "inputs": inputs}
         self.node.apply("Model", "m", spec | {"route": {"v1": 100}})
 
     def has_all_values(self):
@@ -45,6 +46,32 @@ class Topologies(unittest.TestCase):
         eventually("the replicas have everything", cluster.is_replicated, 60)
         cluster.nodes[0].process.kill()
         eventually("its replica answers", self.has_all_values, 120)
+
+    def test_a_cluster_is_found_later_or_by_another_address_and_a_failed_shard_costs_only_its_ids(self):
+        cluster = self.started(RedisCluster())
+        for number in IDS:
+            cluster.put(f"customer:{number}", income=number * 2)
+        cluster.nodes[0].call("ACL", "SETUSER", "default", "-cluster|slots")
+        self.serve(url=cluster.url)
+        refusal = lambda: self.node.post("/v1/models/m:predict", [{"id": number} for number in IDS])[2]
+        eventually("it says what is missing", lambda: "needs the command CLUSTER SLOTS" in refusal())
+        cluster.nodes[0].call("ACL", "SETUSER", "default", "+cluster|slots")
+        eventually("all shards answer", self.has_all_values, 60)
+
+        self.serve({"default": -1}, url=f"redis://127.0.0.1:{free_port()}", addresses=[cluster.nodes[1].url[8:]])
+        shards = [int(cluster.nodes[0].call("CLUSTER", "KEYSLOT", f"customer:{number}")) // 5462 for number in IDS]
+
+        def scores():
+            answer = self.node.post("/v1/models/m:predict", [{"id": number} for number in IDS])[2]
+            return [row["score"] for row in json.loads(answer)]
+
+        eventually("the other address is used", lambda: scores() == [number * 2 for number in IDS], 60)
+        for node in cluster.nodes:
+            node.call("CONFIG", "SET", "cluster-require-full-coverage", "no")
+        cluster.nodes[5].process.kill()
+        cluster.nodes[2].process.kill()
+        expected = [-1 if shard == 2 else number * 2 for number, shard in zip(IDS, shards, strict=True)]
+        eventually("only the ids of that shard get the default", lambda: scores() == expected, 60)
 
     def test_sentinels_name_the_new_primary(self):
         primary = self.started(Redis("--repl-diskless-sync-delay", 0, password="secret"))

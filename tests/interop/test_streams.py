@@ -161,19 +161,13 @@ class Streams(unittest.TestCase):
             file.flush()
             first.run("apply", "-f", file.name, "--force")
         topic, answers = kafka.topic("wider"), kafka.topic("wider-scores")
-        kafka.write("wider", [(f"c-{n}", json.dumps({"id": n, "age": 1, "tenure": 2}), {}) for n in range(40)])
+        kafka.write("wider", [(f"c-{n}", json.dumps({"ID": n, "age": 1, "Tenure": 2}), {}) for n in range(40)])
         declare("wider", topic, answers, model="wider", keep=["id"])
         read = [json.loads(message.value()) for message in kafka.read("wider-scores", 40)]
-        self.assertEqual({tuple(row) for row in read}, {("id", "score")})
+        self.assertEqual({tuple(row) for row in read}, {("ID", "score")})
         self.assertEqual({row["score"] for row in read}, {1, 3})
-        logged = lambda: json.loads(first.run("query", "SELECT count(DISTINCT kept.id) AS ids FROM wider", "-o", "json"))
-
-        def has_all_ids():
-            # The query fails until the first row is logged.
-            with contextlib.suppress(AssertionError):
-                return logged() == [{"ids": 40}]
-
-        eventually("every id is logged", has_all_ids)
+        # They were logged before their commit.
+        self.assertEqual(first.query("SELECT count(DISTINCT kept.id) AS ids FROM wider"), [{"ids": 40}])
 
     def test_whoever_dies_nothing_is_lost_and_nothing_is_doubled(self):
         topic, answers = kafka.topic("shaky", 4), kafka.topic("shaky-scores", 4)
@@ -279,12 +273,15 @@ class Streams(unittest.TestCase):
         start("changes", topic, answers)
         kafka.write("changes", [("ada", image(0), {}), ("ada", None, {})])
         write_with_header("changes", b"eve", image(1).encode(), b"caf\xe9")
-        kafka.write("changes", [("bob", image(2), {}), ("bob", "no JSON", {})])
+        earlier = {f"starling-{name}": "old" for name in ("decision", "defaults", "error", "outputs", "team")}
+        kafka.write("changes", [("bob", image(2), earlier), ("bob", "no JSON", earlier)])
         read = kafka.read("changes-scores", 4)
         self.assertEqual([message.key() for message in read], [b"ada", b"ada", b"eve", b"bob"])
         self.assertIsNone(read[1].value())
         (dead,) = kafka.read("changes-scores.dead-letters", 1)
         self.assertEqual((dead.key(), dead.value()), (b"bob", b"no JSON"))
+        for output in (read[3], dead):
+            self.assertEqual([name for name, value in output.headers() if value == b"old"], ["starling-team"])
 
     def test_answers_that_the_topic_deletes_at_once_are_warned_of(self):
         topic, answers = kafka.topic("old", retention_ms=-1), kafka.topic("old-scores", retention_ms=7 * DAY_MS)
@@ -294,6 +291,19 @@ class Streams(unittest.TestCase):
         start("old", topic, answers)
         warned = "up to 30 days ago, and the topic old-scores keeps 7 days"
         eventually("it is said", lambda: warned in first.run("describe", "job", "old"), 60)
+
+    def test_messages_that_were_deleted_unread_are_reported(self):
+        topic, answers = kafka.topic("expired"), kafka.topic("expired-scores")
+        kafka.write("expired", messages(10))
+        group = Consumer({"bootstrap.servers": kafka.address, "group.id": "starling-expired"})
+        group.commit(offsets=[TopicPartition("expired", 0, 3)], asynchronous=False)
+        group.close()
+        for deleted in kafka.admin.delete_records([TopicPartition("expired", 0, 8)]).values():
+            deleted.result(30)
+        start("expired", topic, answers)
+        warned = "messages were skipped, because the topic had deleted them before they were read: partition 0 from offset 3"
+        eventually("it is said", lambda: warned in " ".join(first.run("describe", "job", "expired").split()), 60)
+        eventually("it is logged", lambda: warned in first.log() + second.log())
 
     def test_a_stream_that_begins_again_is_not_behind_by_what_it_has_answered(self):
         start("rested", kafka.topic("rested"), kafka.topic("rested-scores"))

@@ -1,4 +1,4 @@
-"""A stream with lookups in a Redis Cluster, while a node, the broker and a Redis primary are killed in turn."""
+"""Streams under a backlog, while nodes, the broker and a Redis primary are killed."""
 
 import json
 import tempfile
@@ -55,6 +55,24 @@ class StreamFailures(unittest.TestCase):
         )
         self.assertEqual(len(scored), total)
         self.assertEqual([row for number, row in enumerate(scored) if row != (number, number % CUSTOMERS + 1)], [])
+
+    def test_every_committed_prediction_is_in_the_log_after_kills_under_a_backlog(self):
+        kafka = self.started(Kafka())
+        node = self.started(Node("--job-places", f"kafka://{kafka.address}"))
+        node.serve("m", "v1", sum_of("age"))
+        node.apply("Model", "m", {"capture": {}})
+        topics = {"from": kafka.topic("in", 120), "to": kafka.topic("out")}
+        total = 10 * BURST
+        kafka.write("in", ((str(number), json.dumps({"age": number}), {}) for number in range(total)))
+        node.apply("Job", "scores", {"model": "m", **topics})
+        for _ in range(2):
+            counted = lambda: node.metric('starling_inference_requests_total{code="OK",model="m",version="v1"}') or 0
+            eventually("it has scored some", lambda counted=counted: counted() > BURST, 120)
+            node.kill()
+            node.start_again()
+        committed = {dict(it.headers())["starling-decision"].decode() for it in kafka.read("out", total, 400)}
+        logged = node.run("query", "SELECT decision FROM m", "-o", "csv").split()
+        self.assertEqual((len(committed), committed - set(logged)), (total, set()))
 
 
 if __name__ == "__main__":
