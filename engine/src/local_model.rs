@@ -73,7 +73,7 @@ const REQUESTS_TOGETHER_MAX: usize = 64;
 /// Size of the inputs of a run on the CPU. Intermediate results of this size stay in the cache of a core.
 const CPU_RUN_BYTES: usize = 128 << 10;
 /// A call of a library from Python costs milliseconds, whatever the number of rows.
-const SAVED_MODEL_RUN_BYTES: usize = 2 << 20;
+const SAVED_MODEL_RUN_BYTES: usize = 8 << 20;
 /// Most threads in the process of a saved model. Its threads wait while it converts rows, so more processes follow.
 const SAVED_MODEL_THREADS_MAX: usize = 4;
 /// Other devices are faster with large runs.
@@ -243,6 +243,11 @@ impl LocalModel {
     /// Size of the inputs with which a run is fastest, if the rows may run together.
     pub fn run_bytes(&self) -> usize {
         self.run_bytes
+    }
+
+    /// Whether each run has a fixed cost of milliseconds.
+    pub fn has_costly_runs(&self) -> bool {
+        self.run_bytes == SAVED_MODEL_RUN_BYTES
     }
 
     /// Returns the first row of the model's own sample or else made-up values, to try the model without real

@@ -102,6 +102,11 @@ pub trait RowModel: Send + Sync + 'static {
     /// Size of the inputs with which a run of many rows is fastest.
     fn run_bytes(&self) -> usize;
 
+    /// Whether each run has such a fixed cost that rows should be read in large batches.
+    fn has_costly_runs(&self) -> bool {
+        false
+    }
+
     /// Scores the rows on the first axis of the tensors. Blocks the thread. Several threads may call this at
     /// the same time.
     fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure>;

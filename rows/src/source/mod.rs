@@ -62,6 +62,7 @@ pub const TABLE: &str = "input";
 
 /// Most rows in a batch. A model receives one batch at a time, or a smaller piece of it.
 pub const BATCH_ROWS: usize = 8192;
+pub const LARGE_BATCH_ROWS: usize = 4 * BATCH_ROWS;
 
 /// The rows to read.
 #[derive(Debug, Clone, Default)]
@@ -81,6 +82,8 @@ pub struct Selection {
     /// Columns that are copied to the output keep the text of the file instead of being converted to their
     /// types.
     pub keeps_texts: bool,
+    /// Parquet files are read in batches of up to [`LARGE_BATCH_ROWS`].
+    pub has_large_batches: bool,
 }
 
 impl Selection {
@@ -208,7 +211,8 @@ impl Source {
         let CatalogTable { table, origins, bucket, mut known_rows, bytes, bytes_read, folder } = opened;
         // Filters gather rows until a batch is full, which would be gigabytes of images.
         let has_images = table.schema().fields().iter().any(|field| holds_images(field));
-        let context = context(if has_images { images::BATCH_ROWS } else { BATCH_ROWS })?;
+        let rows = if selection.has_large_batches { LARGE_BATCH_ROWS } else { BATCH_ROWS };
+        let context = context(if has_images { images::BATCH_ROWS } else { rows })?;
         if let Some(bucket) = bucket {
             context.register_object_store(&bucket.url, bucket.store);
         }

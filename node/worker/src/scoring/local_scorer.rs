@@ -339,6 +339,10 @@ impl RowModel for LocalScorer {
         self.model.run_bytes()
     }
 
+    fn has_costly_runs(&self) -> bool {
+        self.model.has_costly_runs()
+    }
+
     fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
         let is_plain = self.other_form.is_none() && self.parameters.is_empty();
         match is_plain && inputs.iter().all(|tensor| self.takes_as_it_is(tensor)) {

@@ -24,7 +24,7 @@ impl Pipeline {
     pub fn selection(&self, from: Vec<String>, text: &[String]) -> Selection {
         let mut texts = plan::texts(self.model.inputs(), &self.options);
         texts.extend(text.iter().map(|column| column.to_lowercase()));
-        Selection { from, texts, ..Selection::default() }
+        Selection { from, texts, has_large_batches: self.model.has_costly_runs(), ..Selection::default() }
     }
 
     /// Maps the columns of the table to the inputs. If the table lacks one of `looked_up`, the error suggests a join.

@@ -25,13 +25,13 @@ use datafusion::scalar::ScalarValue;
 use futures::{StreamExt, TryStreamExt};
 
 use crate::RowsError;
-use crate::source::BATCH_ROWS;
 use crate::source::files::InputFile;
 use crate::source::parquet::merged_schema::merged;
 use crate::source::parquet::row_count::{self, CountingReaders};
 use crate::source::partition::PartitionColumn;
 use crate::source::row_origins::{self, RowOrigins};
 use crate::source::slices::Slice;
+use crate::source::{BATCH_ROWS, LARGE_BATCH_ROWS};
 use crate::storage::ObjectBucket;
 
 /// Uncompressed size of a batch. Small ones stay in the caches, and take the memory of those before them.
@@ -64,6 +64,8 @@ pub(in crate::source) struct ParquetTable {
     schema: TableSchema,
     /// Rows per batch: [`BATCH_ROWS`], or fewer if the rows are large, such as images.
     batch_rows: usize,
+    /// The same if the session asks for more than [`BATCH_ROWS`].
+    large_batch_rows: usize,
 }
 
 /// Reads the metadata at the end of each file.
@@ -140,11 +142,15 @@ impl ParquetTable {
         let names = files.iter().map(|file| file.name.clone()).collect();
         let origins = RowOrigins { files: Arc::new(names), are_lines: false };
         let batch_rows = rows_of_batch(found.schema.fields().len(), found.row_bytes);
+        // A value takes 8 bytes in memory even if a dictionary stores it in fewer.
+        let row_bytes = found.row_bytes.max(8 * found.schema.fields().len() as u64).max(1);
+        let large_batch_rows =
+            1 << ((BATCH_BYTES.end() / row_bytes) as usize).clamp(1, LARGE_BATCH_ROWS).ilog2();
         let store = match &common {
             Some(bucket) => ObjectStoreUrl::parse(&bucket.url)?,
             None => ObjectStoreUrl::local_filesystem(),
         };
-        let table = Self { store, files: partitioned, schema, batch_rows };
+        let table = Self { store, files: partitioned, schema, batch_rows, large_batch_rows };
         Ok((table, origins, common))
     }
 }
@@ -181,11 +187,12 @@ impl TableProvider for ParquetTable {
             .with_table_parquet_options(options)
             .with_parquet_file_reader_factory(Arc::new(readers));
         let source = Arc::new(source);
+        let is_large = state.config().batch_size() > BATCH_ROWS;
         let config = FileScanConfigBuilder::new(self.store.clone(), source)
             .with_file_group(FileGroup::new(self.files.clone()))
             .with_projection_indices(projection.cloned())?
             .with_limit(limit)
-            .with_batch_size(Some(self.batch_rows))
+            .with_batch_size(Some(if is_large { self.large_batch_rows } else { self.batch_rows }))
             .build();
         Ok(DataSourceExec::from_data_source(config))
     }

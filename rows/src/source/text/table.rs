@@ -372,7 +372,7 @@ impl PartitionStream for Scan {
     fn execute(&self, context: Arc<TaskContext>) -> SendableRecordBatchStream {
         let mut builder = RecordBatchReceiverStream::builder(Arc::clone(&self.schema), BATCHES_AHEAD);
         let (sender, scan) = (builder.tx(), self.clone());
-        let rows_max = context.session_config().batch_size();
+        let rows_max = context.session_config().batch_size().min(crate::source::BATCH_ROWS);
         builder.spawn_blocking(move || {
             // The reader may stop early, for example at a limit. That is not an error.
             scan.read(rows_max, &mut |batch| sender.blocking_send(Ok(batch)).is_ok()).map_err(Into::into)
