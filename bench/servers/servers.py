@@ -201,9 +201,9 @@ class Launcher:
 
 
 def cpu_seconds(process_id: int) -> float:
-    """The CPU time that a process and its running descendants have used."""
+    """The CPU time that a process and its descendants have used, also those that have ended."""
     process = psutil.Process(process_id)
-    return float(sum(sum(member.cpu_times()[:2]) for member in [process, *process.children(recursive=True)]))
+    return float(sum(sum(member.cpu_times()[:4]) for member in [process, *process.children(recursive=True)]))
 
 
 def library_versions(environment: dict[str, str]) -> str:
