@@ -114,6 +114,23 @@ class LogNames(unittest.TestCase):
         found = self.node.query('SELECT inputs.tags FROM basket ORDER BY decision, "row" LIMIT 2')
         self.assertEqual(found, body["dataframe_records"])
 
+    def test_a_rejected_first_request_takes_no_column(self):
+        self.node.serve("first", "v1", onnx_file.identity([("amount", "y", "FP64", [-1]), ("note", "z", "BYTES", [-1])]))
+        self.node.apply("Capture", "first", {})
+        amount = {"name": "amount", "datatype": "FP64", "shape": [1, 2], "data": [1, 2]}
+        note = {"name": "note", "datatype": "BYTES", "shape": [1], "parameters": {"binary_data_size": 5}}
+        head = json.dumps({"inputs": [amount, note]}).encode()
+
+        def is_logged():
+            headers = {"Inference-Header-Content-Length": str(len(head))}
+            self.assertEqual(self.node.ask("POST", "/v2/models/first/infer", head + b"\1\0\0\0\xff", headers)[0], 400)
+            return "INVALID" in self.node.attempt("query", "SELECT outcome FROM first").stdout
+
+        eventually("the mistake is logged", is_logged)
+        self.send("/v1/models/first:predict", {"amount": 1.5, "note": "a"})
+        found = self.node.query("SELECT inputs FROM first WHERE outcome = 'OK'")
+        self.assertEqual(found, [{"inputs": {"amount": 1.5, "note": "a"}}])
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -13,6 +13,7 @@ use datafusion::arrow::buffer::OffsetBuffer;
 use datafusion::arrow::compute::{cast, nullif, take};
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema};
 use indexmap::IndexMap;
+use starling_tensors::bytes_elements;
 
 use super::column_names;
 use crate::RowsError;
@@ -155,6 +156,33 @@ impl RecordRows {
             });
         }
         left_out
+    }
+
+    /// Leaves out the inputs of failed requests that are not UTF-8, unless that input is known to be binary. They would
+    /// make the column of their neighbours binary.
+    pub(super) fn leave_out_stray_bytes(&mut self, table: &Schema) {
+        let Self::Predictions(requests) = self else { return };
+        let is_binary = |value: &RecordedValue| {
+            value.element == Element::Bytes
+                && bytes_elements::slices(&value.raw).any(|it| str::from_utf8(it).is_err())
+        };
+        let is_ok = |request: &LoggedRequest| request.outcome == "OK";
+        if requests.iter().all(|request| is_ok(request) || !request.inputs.iter().any(is_binary)) {
+            return;
+        }
+        let accepted = requests.iter().filter(|request| is_ok(request)).flat_map(|request| &request.inputs);
+        let of_table =
+            fields_of(table, "inputs").iter().filter(|it| type_name(it.data_type()).starts_with("binary"));
+        let known: HashSet<String> =
+            (accepted.filter(|value| is_binary(value)).map(|value| value.name.as_str()))
+                .chain(of_table.map(|field| field.name().as_str()))
+                .map(column_names::folded)
+                .collect();
+        for request in requests.iter_mut().filter(|request| !is_ok(request)) {
+            request
+                .inputs
+                .retain(|value| !is_binary(value) || known.contains(&column_names::folded(&value.name)));
+        }
     }
 
     /// Converts the rows for a table that already has these columns.

@@ -145,6 +145,7 @@ impl RecordTable {
         }
         let known = table.as_ref().map(schema_of).transpose().map_err(wrong)?;
         let known = known.unwrap_or_else(|| Arc::new(Schema::empty()));
+        rows.leave_out_stray_bytes(&known);
         *left_out += rows.limit_parameters(&known);
         let rows = rows.batch(&known)?;
         let mut table = match table {

@@ -176,10 +176,16 @@ impl Redactor<'_> {
         tensors.retain(|(name, tensor)| {
             !self.rules.hidden_matrices.iter().any(|matrix| matrix.is(name, tensor.shape))
         });
+        if response.is_none() {
+            let form = |name: &str| self.rules.inputs.get(name);
+            tensors.retain(|(name, it)| {
+                form(name).is_none_or(|form| form.fits(it.shape, rows, gaps.has_lists(name)))
+            });
+        }
         let mut logged_inputs = self.all(tensors, &self.rules.inputs, response.is_some());
-        logged_inputs.extend(
-            of_others.into_iter().filter_map(|(name, tensor)| self.other_input(schema, name, tensor)),
-        );
+        logged_inputs.extend(of_others.into_iter().filter_map(|(name, tensor)| {
+            self.other_input(schema, name, tensor, (rows, gaps.has_lists(name)))
+        }));
         gaps.mark(&mut logged_inputs);
         let mut logged_outputs = self.all(answered, &self.rules.outputs, false);
         if let Some(response) = response {
@@ -220,9 +226,11 @@ impl Redactor<'_> {
         schema: &RequestSchema,
         name: &str,
         tensor: MessageTensor<'_>,
+        (rows, has_lists): (u32, bool),
     ) -> Option<WireTensor> {
         let field = schema.field(name)?;
-        self.tensor(name, tensor, self.rules.other_form(name, field.data_type?, &field.shape))
+        let form = self.rules.other_form(name, field.data_type?, &field.shape);
+        form.fits(tensor.shape, rows, has_lists).then(|| self.tensor(name, tensor, form))?
     }
 
     /// Redacts a pass-through field or a lookup key. Whole numbers become INT64, so that they share a column whichever

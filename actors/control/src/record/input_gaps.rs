@@ -68,6 +68,10 @@ impl<'a> InputGaps<'a> {
         Self { positions, lengths: HashMap::new() }
     }
 
+    pub(super) fn has_lists(&self, name: &str) -> bool {
+        self.lengths.contains_key(name)
+    }
+
     /// The most rows that an input with packed lists has.
     pub(super) fn list_rows(&self) -> usize {
         self.lengths.values().map(Vec::len).max().unwrap_or_default()

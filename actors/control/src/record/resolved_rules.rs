@@ -19,6 +19,19 @@ pub(super) struct LoggedForm {
     pub(super) is_hashed: bool,
 }
 
+impl LoggedForm {
+    /// Whether a tensor that no version has accepted would go into the column that the signature describes. Otherwise
+    /// a caller's mistake could make a column of another type, and take the input's name for good.
+    pub(super) fn fits(self, shape: &[i64], rows: u32, has_packed_lists: bool) -> bool {
+        match (self.depth, shape.first()) {
+            (depth, _) if has_packed_lists => depth == 1,
+            (depth, None) => depth == 0,
+            (0, _) => starling_tensors::element_count(shape) == Some(rows as usize),
+            _ => true,
+        }
+    }
+}
+
 pub(super) type LoggedForms = HashMap<String, LoggedForm>;
 
 pub(super) struct ResolvedRules {
