@@ -18,8 +18,6 @@ impl<'a> FromIterator<&'a str> for NameIndex {
                 known.entry(form).and_modify(|only| *only = None).or_insert(Some(place));
             }
         }
-        // Names of punctuation alone are not alike.
-        index.by_form[2].remove("");
         index
     }
 }
@@ -32,10 +30,32 @@ impl NameIndex {
     }
 }
 
-fn forms(name: &str) -> [String; 3] {
-    let lower = name.to_lowercase();
-    let letters = lower.chars().filter(|letter| letter.is_alphanumeric()).collect();
-    [name.to_owned(), lower, letters]
+/// The forms in which names are compared, the strictest first.
+pub fn forms(name: &str) -> [String; 3] {
+    [name.to_owned(), folded(name).collect(), letters(name)]
+}
+
+/// The letters and digits of a name. A name without any keeps its punctuation.
+pub fn letters(name: &str) -> String {
+    let letters: String = folded(name).filter(|letter| letter.is_alphanumeric()).collect();
+    if letters.is_empty() { folded(name).collect() } else { letters }
+}
+
+/// Whether two names are spellings of one.
+pub fn are_one(name: &str, other: &str) -> bool {
+    fn of_ascii(name: &str) -> impl Iterator<Item = u8> {
+        name.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase())
+    }
+    // Wide tables compare many names, and this needs no memory.
+    match name.is_ascii() && other.is_ascii() && of_ascii(name).next().is_some() {
+        true => of_ascii(name).eq(of_ascii(other)),
+        false => letters(name) == letters(other),
+    }
+}
+
+/// Converts to upper case first, because some letters have fewer forms there.
+fn folded(name: &str) -> impl Iterator<Item = char> {
+    name.chars().flat_map(char::to_uppercase).flat_map(char::to_lowercase)
 }
 
 #[cfg(test)]
@@ -48,5 +68,14 @@ mod tests {
         let found =
             ["t", "monthly_fee", "PLAN=PRO", "plan pro", "%", "#", "fee"].map(|name| index.find(name));
         assert_eq!(found, [Some(1), Some(2), Some(3), None, Some(5), None, None]);
+    }
+
+    #[test]
+    fn two_names_are_one_if_their_letters_are() {
+        let names = ["customerId", "Customer ID", "customer", "Straße", "STRASSE", "%", "#", ""];
+        for (one, other) in names.iter().flat_map(|one| names.map(|other| (*one, other))) {
+            assert_eq!(are_one(one, other), letters(one) == letters(other), "{one}, {other}");
+        }
+        assert!(are_one("customerId", "Customer ID") && are_one("Straße", "STRASSE") && !are_one("%", "#"));
     }
 }

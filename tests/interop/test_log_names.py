@@ -131,6 +131,19 @@ class LogNames(unittest.TestCase):
         found = self.node.query("SELECT inputs FROM first WHERE outcome = 'OK'")
         self.assertEqual(found, [{"inputs": {"amount": 1.5, "note": "a"}}])
 
+    def test_forget_finds_the_rows_from_before_a_field_was_respelled(self):
+        self.node.serve("shop", "v1", onnx_file.identity([("x", "y", "FP32", [-1])]))
+        for name in ("customerId", "customer_id"):
+            self.node.apply("Model", "shop", {"passThrough": [name]})
+            self.capture("shop", "/v1/models/shop:predict", {"x": 1, "customer_id": "other"})
+            self.send("/v1/models/shop:predict", {"x": 2, "customer_id": "C17"})
+        logged = lambda: self.node.run("query", "SELECT kept FROM shop", "-o", "csv")
+        self.assertEqual(logged().count("C17"), 2)
+        refused = self.node.attempt("forget", "shop", "--where", "kept.customer_id LIKE 'C%'")
+        self.assertIn("kept.customerId", refused.stderr)
+        self.node.run("forget", "shop", "--where", "kept.customer_id = 'C17'")
+        self.assertEqual((logged().count("C17"), "other" in logged()), (0, True))
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 use starling_domain::decision::Decision;
+use starling_tensors::names::are_one;
 
 /// It travels between nodes and waits on disk, as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,8 +70,7 @@ impl ErasedRequests<'_> {
     /// The values that the condition names for a field, such as `customer` of `inputs`.
     pub fn ids_of<'s>(&'s self, of: &'s [&str], field: &'s str) -> impl Iterator<Item = &'s str> {
         let is_meant = move |path: &str| {
-            path.split_once('.')
-                .is_some_and(|(column, name)| of.contains(&column) && name.eq_ignore_ascii_case(field))
+            path.split_once('.').is_some_and(|(column, name)| of.contains(&column) && are_one(name, field))
         };
         self.erasure
             .ids

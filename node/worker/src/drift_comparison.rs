@@ -15,6 +15,7 @@ use starling_statistics::drift::shares::BinShares;
 use starling_statistics::drift::summary::Summary;
 use starling_statistics::drift::{ColumnValues, Drift, DriftMethod};
 use starling_statistics::quality::Period;
+use starling_tensors::names::are_one;
 use tempfile::NamedTempFile;
 
 use crate::ScoringError;
@@ -282,25 +283,24 @@ fn failed(column: &str, error: &InferenceError) -> ScoringError {
     ScoringError::Setup(format!("{column}: {error}"))
 }
 
-/// Finds a column of the reference in the inference log. The log replaces some characters of names, ignores their
-/// case, and appends the type if an earlier version had an input of the same name with another type.
+/// Finds a column of the reference in the inference log. The log may spell its name differently, and
+/// appends the type if an earlier version had an input of the same name with another type.
 fn logged_feature<'a>(logged: &'a FeatureSet, name: &str, reference: &DriftReference) -> Option<&'a Feature> {
     let has_values = |feature: &&Feature| count(&feature.values) > 0;
     let same = logged.by_name.get(name);
     if same.filter(has_values).is_some() {
         return same;
     }
-    let plain = |name: &str| name.to_lowercase().replace(|letter: char| !letter.is_alphanumeric(), "_");
     let (input, element) = split_element(name);
-    let input = plain(input);
     let is_type =
         |word: &str| ["text", "boolean", "int", "float"].iter().any(|start| word.starts_with(start));
     let matches = |(other, _): &(&String, &Feature)| {
         let (other_input, other_element) = split_element(other);
-        let rest = plain(other_input).strip_prefix(&input).map(str::to_owned);
+        let without_type =
+            other_input.rsplit_once('_').filter(|(_, word)| is_type(word)).map(|(name, _)| name);
         other_element == element
             && !reference.columns.contains_key(*other)
-            && rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('_').is_some_and(is_type))
+            && [other_input].into_iter().chain(without_type).any(|other| are_one(other, input))
     };
     let others = || logged.by_name.iter().filter(matches).map(|(_, feature)| feature);
     others().find(has_values).or(same).or_else(|| others().next())

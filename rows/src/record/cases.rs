@@ -14,7 +14,7 @@ use datafusion::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use datafusion::parquet::errors::ParquetError;
 use indexmap::IndexMap;
 
-use super::column_names::own_name;
+use super::column_names::{Holding, folded, holding, own_name};
 use super::condition::RowCondition;
 use super::search::matches;
 use crate::RowsError;
@@ -54,7 +54,7 @@ pub async fn take(
     // The model has defaults for these.
     let optional: HashSet<&str> =
         inputs.iter().filter(|input| input.optional).map(|input| input.name.as_str()).collect();
-    let (fields, columns): (Vec<FieldRef>, Vec<ArrayRef>) = by_own_names(given)?
+    let (fields, columns): (Vec<FieldRef>, Vec<ArrayRef>) = by_own_names(given, inputs)?
         .into_iter()
         .filter(|(name, values)| values.null_count() < rows.num_rows() || !optional.contains(name.as_str()))
         .map(|(name, values)| (Arc::new(Field::new(name, values.data_type().clone(), true)), values))
@@ -87,16 +87,30 @@ pub async fn take(
     Ok(Cases { unfit, ..Cases::default() })
 }
 
-/// Rows from before a collision of names have their values in the plain column.
-fn by_own_names(given: &StructArray) -> Result<IndexMap<String, ArrayRef>, RowsError> {
-    let mut columns: IndexMap<String, ArrayRef> = IndexMap::new();
-    for (field, values) in given.fields().iter().zip(given.columns()) {
-        let name = own_name(field.name()).unwrap_or_else(|| field.name().clone());
-        let values = match columns.get(&name) {
-            Some(old) if old.data_type() == values.data_type() => zip(&is_not_null(values)?, values, old)?,
-            _ => Arc::clone(values),
-        };
-        columns.insert(name, values);
+/// Gives each input one column, from all that have held its name. The logged columns that feed none keep their names.
+fn by_own_names(given: &StructArray, inputs: &[ColumnSpec]) -> Result<IndexMap<String, ArrayRef>, RowsError> {
+    let named = given.fields().iter().map(|field| field.name().clone());
+    let (mut others, mut columns) =
+        (named.zip(given.columns().iter().cloned()).collect::<IndexMap<_, _>>(), IndexMap::new());
+    for input in inputs {
+        let Holding { own, respelled } = holding(given.fields(), &input.name);
+        // Another spelling may be another input.
+        let respelled = respelled
+            .into_iter()
+            .filter(|it| inputs.iter().all(|other| folded(&other.name) != folded(it.name())));
+        let held = Vec::from_iter(own.into_iter().chain(respelled));
+        held.iter().for_each(|field| drop(others.shift_remove(field.name())));
+        let mut held = Vec::from_iter(held.iter().filter_map(|field| given.column_by_name(field.name())));
+        held.sort_by_key(|values| values.null_count() == values.len());
+        let Some((first, later)) = held.split_first() else { continue };
+        let mut all = Arc::clone(first);
+        for values in later.iter().filter(|values| values.data_type() == first.data_type()) {
+            all = zip(&is_not_null(&all)?, &all, values)?;
+        }
+        columns.insert(input.name.clone(), all);
+    }
+    for (column, values) in others {
+        columns.entry(own_name(&column).unwrap_or(column)).or_insert(values);
     }
     Ok(columns)
 }

@@ -5,7 +5,10 @@ use std::collections::{HashMap, HashSet};
 
 use datafusion::arrow::datatypes::FieldRef;
 use indexmap::{IndexMap, IndexSet};
-use starling_tensors::names::NameIndex;
+use starling_tensors::names::{NameIndex, are_one};
+
+use super::requests::type_name;
+use crate::sink::delta::storable;
 
 /// Characters that are not allowed in column names of Delta tables.
 const NOT_IN_NAMES: &[char] = &[' ', ',', ';', '{', '}', '(', ')', '\n', '\t', '='];
@@ -78,6 +81,62 @@ pub(super) fn of_name<'a>(fields: &'a [FieldRef], name: &str) -> Vec<&'a FieldRe
     }
 }
 
+/// The columns that hold the values of a name, in all their types.
+#[derive(Debug, Default)]
+pub(super) struct Holding<'a> {
+    pub own: Vec<&'a FieldRef>,
+    /// Those of other spellings. They count only in rows where all of `own` are NULL, so that two fields which a
+    /// request has side by side stay distinct.
+    pub respelled: Vec<&'a FieldRef>,
+}
+
+pub(super) fn holding<'a>(fields: &'a [FieldRef], name: &str) -> Holding<'a> {
+    // Without a column of exactly this name, all that collide with it are meant.
+    let (own, wanted, mut found) = (suffixed(name), folded(name), Holding::default());
+    let has_own = fields.iter().any(|field| *field.name() == own);
+    let first_letter = |name: &str| name.chars().find(|it| it.is_alphanumeric()).filter(char::is_ascii);
+    let first = first_letter(name);
+    for field in fields {
+        if first.zip(first_letter(field.name())).is_some_and(|(one, other)| !one.eq_ignore_ascii_case(&other))
+        {
+            continue;
+        }
+        for column in [field.name().as_str()].into_iter().chain(first_of_types(field, fields)) {
+            let collided = own_name(column);
+            let logged = collided.as_deref().unwrap_or(column);
+            if column == name || are_one(logged, name) {
+                match (
+                    column == name || folded(logged) == wanted,
+                    collided.is_some() && has_own && column != own,
+                ) {
+                    (true, true) => {}
+                    (true, false) => found.own.push(field),
+                    (false, _) => found.respelled.push(field),
+                }
+                break;
+            }
+        }
+    }
+    found
+}
+
+/// `customer` for the column `customer_text`, which has the texts if the first values of that name had another type.
+fn first_of_types<'a>(field: &'a FieldRef, fields: &[FieldRef]) -> Option<&'a str> {
+    let mut name = field.name().as_str();
+    // Few names end with a type, and all types begin with a letter.
+    name.rsplit_once('_').filter(|(_, end)| end.starts_with(char::is_alphabetic))?;
+    let suffix = format!("_{}", type_name(&storable(field.data_type())));
+    loop {
+        name = name.strip_suffix(&suffix)?;
+        let is_it = |other: &FieldRef| {
+            other.name().eq_ignore_ascii_case(name) && other.data_type() != field.data_type()
+        };
+        if fields.iter().any(is_it) {
+            return Some(name);
+        }
+    }
+}
+
 /// Finds logged columns by the names of their values.
 pub struct ColumnIndex<'a> {
     pub columns: Vec<&'a str>,
@@ -96,7 +155,10 @@ impl<'a> ColumnIndex<'a> {
     }
 
     pub fn find(&self, name: &str) -> Option<&'a str> {
-        self.names.find(name).map(|place| self.columns[place])
+        // Any of several spellings leads to all of them.
+        let is_spelling = |column: &&str| are_one(own_name(column).as_deref().unwrap_or(column), name);
+        let found = self.names.find(name).map(|place| self.columns[place]);
+        found.or_else(|| self.columns.iter().copied().filter(|it| own_name(it).is_none()).find(is_spelling))
     }
 }
 
@@ -118,5 +180,31 @@ mod tests {
         assert_eq!(assign(std::iter::once(std::iter::once("t")), &table)["t"], "t__74");
         assert_eq!(own_name(&suffixed("größe = ")).as_deref(), Some("größe = "));
         assert_eq!(["lag__12", "__", "a__é1"].map(own_name), [None, None, None]);
+    }
+
+    #[test]
+    fn a_name_is_held_by_all_its_spellings_and_types_and_by_no_other_field() {
+        use DataType::{Int64, Utf8};
+        let columns = [
+            ("customerId", Int64),
+            ("customerId_text", Utf8),
+            ("customer_id", Utf8),
+            ("review", Utf8),
+            ("review_text", Utf8),
+            ("T", Int64),
+            ("T__54", Int64),
+            ("t__74", Int64),
+        ];
+        let fields = columns.map(|(name, data_type)| Arc::new(Field::new(name, data_type, true)));
+        let held = |name: &str| {
+            let Holding { own, respelled } = holding(&fields, name);
+            [own, respelled]
+                .map(|all| Vec::from_iter(all.iter().map(|field| field.name().as_str())).join(" "))
+        };
+        assert_eq!(held("Customer ID"), ["customer_id", "customerId customerId_text"]);
+        assert_eq!(held("customerid"), ["customerId customerId_text", "customer_id"]);
+        assert_eq!(held("customerId_text"), ["customerId_text", ""]);
+        assert_eq!(held("review"), ["review", ""]);
+        assert_eq!(held("T"), ["T T__54", ""]);
     }
 }

@@ -13,8 +13,8 @@ use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::parser::Parser;
 use datafusion::sql::sqlparser::tokenizer::{Token, Tokenizer};
 
-use super::column_names::{folded, own_name, plain, suffixed};
-use super::requests::type_name;
+use super::column_names::{Holding, holding};
+use super::requests::fields_of;
 use crate::RowsError;
 use crate::sink::delta::storable;
 
@@ -142,8 +142,9 @@ impl RowCondition {
                 if columns.is_empty() {
                     meant.missing.insert(named(path));
                 }
-                let of_column = |(sql, field): &(String, &FieldRef)| {
-                    equal(sql, &storable(field.data_type()), &values, &*self.hash)
+                let of_column = |Column { sql, field, unless }: &Column<'_>| {
+                    let equal = equal(sql, &storable(field.data_type()), &values, &*self.hash)?;
+                    Some(unless.iter().fold(equal, |sql, own| format!("(({sql}) AND {own} IS NULL)")))
                 };
                 let all: Vec<String> = columns.iter().filter_map(of_column).collect();
                 Ok(if all.is_empty() { "FALSE".to_owned() } else { format!("({})", all.join(" OR ")) })
@@ -269,50 +270,31 @@ fn twin(path: &[Ident]) -> Option<[Ident; 2]> {
     Some([Ident::new(other), name.clone()])
 }
 
-/// The columns that hold this value, one for each of its types, with their SQL. Upper and lower case may
-/// differ between versions and nodes.
-fn columns<'a>(table: &'a Schema, path: &[Ident]) -> Vec<(String, &'a FieldRef)> {
+#[derive(Clone)]
+struct Column<'a> {
+    sql: String,
+    field: &'a FieldRef,
+    /// For another spelling, the columns in SQL that must be NULL for it to count.
+    unless: Vec<String>,
+}
+
+/// The columns that hold this value, one for each of its types and spellings.
+fn columns<'a>(table: &'a Schema, path: &[Ident]) -> Vec<Column<'a>> {
     match path {
         [name] => {
             let found = table.fields().iter().filter(|field| *field.name() == name.value);
-            found.map(|field| (quoted(field.name()), field)).collect()
+            found.map(|field| Column { sql: quoted(field.name()), field, unless: Vec::new() }).collect()
         }
-        [of, name] => match table.field_with_name(&of.value).map(Field::data_type) {
-            Ok(DataType::Struct(fields)) => {
-                // Without a column of exactly this name, all that collide with it are meant.
-                let (own, wanted) = (suffixed(&name.value), folded(&name.value));
-                let has_own = fields.iter().any(|field| *field.name() == own);
-                let collides = |column: &&String| {
-                    !has_own && own_name(column).is_some_and(|other| folded(&other) == wanted)
-                };
-                let mut meant = vec![plain(&name.value)];
-                meant.extend(fields.iter().map(|field| field.name()).filter(collides).cloned());
-                meant.push(own);
-                let is_meant = |field: &&FieldRef| {
-                    meant
-                        .iter()
-                        .any(|column| field.name().eq_ignore_ascii_case(column) || is_beside(field, column))
-                };
-                let sql = |field: &FieldRef| format!("{}.{}", quoted(&of.value), quoted(field.name()));
-                fields.iter().filter(is_meant).map(|field| (sql(field), field)).collect()
-            }
-            _ => Vec::new(),
-        },
+        [of, name] => {
+            let Holding { own, respelled } = holding(fields_of(table, &of.value), &name.value);
+            let sql = |field: &FieldRef| format!("{}.{}", quoted(&of.value), quoted(field.name()));
+            let unless: Vec<String> = own.iter().map(|field| sql(field)).collect();
+            let own = own.into_iter().map(|field| (field, Vec::new()));
+            let all = own.chain(respelled.into_iter().map(|field| (field, unless.clone())));
+            all.map(|(field, unless)| Column { sql: sql(field), field, unless }).collect()
+        }
         _ => Vec::new(),
     }
-}
-
-/// Whether the column is named after the value and its own type, such as `customer_text`.
-fn is_beside(field: &FieldRef, name: &str) -> bool {
-    let kind = format!("_{}", type_name(&storable(field.data_type())));
-    let mut rest = field.name().as_str();
-    while let Some(shorter) = rest.strip_suffix(&kind) {
-        if shorter.eq_ignore_ascii_case(name) {
-            return true;
-        }
-        rest = shorter;
-    }
-    false
 }
 
 fn quoted(name: &str) -> String {
@@ -466,10 +448,15 @@ impl Others<'_> {
     fn look(&mut self, path: &[Ident]) -> Result<(), RowsError> {
         let columns = columns(self.table, path);
         if columns.len() > 1 {
-            let all: Vec<String> = columns.iter().map(|(sql, _)| sql.replace('"', "")).collect();
-            return Err(refusal(&named(path), &format!("has values of several types ({})", all.join(", "))));
+            let all: Vec<String> = columns.iter().map(|column| column.sql.replace('"', "")).collect();
+            let kinds =
+                if columns.iter().all(|column| column.unless.is_empty()) { "types" } else { "spellings" };
+            return Err(refusal(
+                &named(path),
+                &format!("has values of several {kinds} ({})", all.join(", ")),
+            ));
         }
-        for (sql, field) in columns {
+        for Column { sql, field, .. } in columns {
             let (mut kind, mut texts) = (storable(field.data_type()), sql);
             if matches!(kind, DataType::List(_)) {
                 texts = format!("array_to_string({texts}, ' ')");
@@ -504,8 +491,8 @@ impl Others<'_> {
                     *expr = Expr::value(Value::Null);
                 }
                 found => {
-                    // The table may spell the name with other capitals.
-                    if let ([of, _], [(_, field)]) = (&path[..], found) {
+                    // The table may spell the name differently.
+                    if let ([of, _], [Column { field, .. }]) = (&path[..], found) {
                         let name = Ident::with_quote('"', field.name());
                         *expr = Expr::CompoundIdentifier(vec![of.clone(), name]);
                     }

@@ -26,7 +26,7 @@ use object_store::path::Path as StorePath;
 use object_store::{ObjectStore, ObjectStoreExt};
 use url::Url;
 
-use super::column_names::{ColumnIndex, own_name};
+use super::column_names::{ColumnIndex, Holding, holding, own_name};
 use super::query::{self, Recording};
 use super::requests::fields_of;
 use super::table::RecordTable;
@@ -48,11 +48,13 @@ pub(crate) struct LogField {
     columns: Vec<String>,
     name: Option<String>,
     is_dictionary: bool,
+    /// Other spellings of the name are other fields.
+    is_exact: bool,
 }
 
 impl LogField {
     pub(crate) fn column(column: &str) -> Self {
-        Self { columns: vec![column.to_owned()], name: None, is_dictionary: false }
+        Self { columns: vec![column.to_owned()], name: None, is_dictionary: false, is_exact: false }
     }
 
     pub(crate) fn named(column: &str, name: &str) -> Self {
@@ -64,24 +66,22 @@ impl LogField {
         Self { is_dictionary: true, ..self }
     }
 
-    /// The stored fields that hold the values, with their types. A value that was logged with several types has one
-    /// for each.
+    pub(crate) fn spelled_exactly(self, is_exact: bool) -> Self {
+        Self { is_exact, ..self }
+    }
+
+    /// The stored fields that hold the values, with their types: one for each type and spelling, its own spelling first.
     fn stored<'a>(&self, schema: &'a Schema) -> Vec<(FieldPath, &'a DataType)> {
         let mut stored = Vec::new();
         for column in &self.columns {
             let Ok(field) = schema.field_with_name(column) else { continue };
             let Some(name) = &self.name else { return vec![((column.clone(), None), field.data_type())] };
-            // Only a field whose name begins like this one can hold the value, or be the first of its types.
-            let is_related = |field: &&FieldRef| {
-                field.name().bytes().zip(name.bytes()).all(|(one, other)| one.eq_ignore_ascii_case(&other))
-            };
-            let related: Vec<&FieldRef> = fields_of(schema, column).iter().filter(is_related).collect();
-            let own = own_name(name);
-            for ((logged, data_type), field) in layout::held_among(&related) {
-                if logged.eq_ignore_ascii_case(name) || own.as_deref() == Some(logged) {
-                    stored.push(((column.clone(), Some(field.to_owned())), data_type));
-                }
-            }
+            let own_name = own_name(name);
+            let Holding { own, respelled } =
+                holding(fields_of(schema, column), own_name.as_ref().unwrap_or(name));
+            let held = own.into_iter().chain(respelled.into_iter().filter(|_| !self.is_exact));
+            stored
+                .extend(held.map(|field| ((column.clone(), Some(field.name().clone())), field.data_type())));
         }
         stored
     }

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 
 use starling_domain::models::NamedMatrix;
+use starling_tensors::names::{forms, letters};
 
 /// SQL tables that are not those of a model. A model with one of these names is queried in double quotes.
 pub const BUILT_IN_TABLES: [&str; 4] = ["predictions", "feedback", "shadows", "events"];
@@ -60,22 +61,6 @@ impl NameSet {
     pub fn has(&self, name: &str) -> bool {
         !self.0.is_empty() && self.0.contains(&letters(name))
     }
-}
-
-/// The forms in which names are compared, the strictest first.
-fn forms(name: &str) -> [String; 3] {
-    [name.to_owned(), folded(name).collect(), letters(name)]
-}
-
-/// The letters and digits of a name. A name without any keeps its punctuation.
-fn letters(name: &str) -> String {
-    let letters: String = folded(name).filter(|letter| letter.is_alphanumeric()).collect();
-    if letters.is_empty() { folded(name).collect() } else { letters }
-}
-
-/// Converts to upper case first, because some letters have fewer forms there.
-fn folded(name: &str) -> impl Iterator<Item = char> {
-    name.chars().flat_map(char::to_uppercase).flat_map(char::to_lowercase)
 }
 
 #[cfg(test)]

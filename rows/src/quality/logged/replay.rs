@@ -12,6 +12,7 @@ use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type};
 use datafusion::parquet::arrow::ArrowWriter;
 use datafusion::parquet::errors::ParquetError;
 use indexmap::IndexSet;
+use starling_tensors::names::letters;
 
 use super::QualityMeasurement;
 use super::codes::Dictionary;
@@ -215,21 +216,31 @@ fn feeds<'a>(
             }
         }
     }
-    Ok((feeds, read.into_iter().map(|column| LogField::named("inputs", column)).collect()))
+    // If the model takes two spellings of a name, a gap in one must not be filled from the other.
+    let mut spellings = HashMap::<String, usize>::new();
+    inputs.iter().for_each(|input| *spellings.entry(letters(&input.name)).or_default() += 1);
+    let is_shared = |column: &str| spellings.get(&letters(column)).is_some_and(|count| *count > 1);
+    let field = |column| LogField::named("inputs", column).spelled_exactly(is_shared(column));
+    Ok((feeds, read.into_iter().map(field).collect()))
 }
 
-/// Makes one array of an input that was logged with several types.
+/// Makes one array of an input that was logged with several types or spellings. The first that fits the input counts.
 fn merged(types: &[ArrayRef], input: &ColumnSpec) -> Result<Option<ArrayRef>, RowsError> {
     let is_text = |values: &&ArrayRef| values.as_string_opt::<i32>().is_some();
     let mut used: Vec<&ArrayRef> = types.iter().filter(|values| values.null_count() < values.len()).collect();
-    used.sort_by_key(|values| (is_text(values) != (input.element == Element::Bytes), values.null_count()));
+    let takes_lists = input.row_axes().iter().any(|length| *length != 1);
+    used.sort_by_key(|it| {
+        (is_text(it) != (input.element == Element::Bytes), it.data_type().is_nested() != takes_lists)
+    });
     let Some((first, others)) = used.split_first() else { return Ok(None) };
     let mut all = Arc::clone(first);
     for other in others {
         let common = match (all.data_type(), other.data_type()) {
             (one, other) if one.is_integer() && other.is_integer() => DataType::Int64,
             (one, other) if one.is_numeric() && other.is_numeric() => DataType::Float64,
-            (DataType::List(_), DataType::List(_)) => all.data_type().clone(),
+            (DataType::Utf8, DataType::Utf8)
+            | (DataType::Boolean, DataType::Boolean)
+            | (DataType::List(_), DataType::List(_)) => all.data_type().clone(),
             _ => continue,
         };
         all = zip(&is_not_null(&all)?, &cast(&all, &common)?, &cast(other, &common)?)?;
