@@ -144,6 +144,27 @@ class LogNames(unittest.TestCase):
         self.node.run("forget", "shop", "--where", "kept.customer_id = 'C17'")
         self.assertEqual((logged().count("C17"), "other" in logged()), (0, True))
 
+    def test_versions_that_spell_an_input_differently_share_it(self):
+        self.node.serve("fees", "old", onnx_file.identity([("Monthly Fee", "y", "FP32", [-1])]))
+        self.node.serve("fees", "new", onnx_file.identity([("monthly_fee", "y", "FP64", [-1])]))
+        self.capture("fees", "/v1/models/fees:predict", {"monthly_fee": 1})
+
+        def answers(row):
+            found = set()
+            for _ in range(40):
+                status, _, text = self.node.post("/v1/models/fees:predict", row)
+                self.assertEqual(status, 200, text)
+                found.add(json.loads(text)["y"])
+            lines = f"{json.dumps(row)}\n" * 40
+            done = self.node.attempt("run", "fees", "--from", "-", "--to", "-", "--format", "ndjson", text=lines)
+            self.assertEqual({json.loads(line)["y"] for line in done.stdout.splitlines()}, found, done.stderr)
+            return found
+
+        self.assertEqual(answers({"monthly_fee": 16777217}), {16777216})
+        self.node.run("route", "set", "fees", "old=51", "new=49", "--force")
+        self.assertEqual(answers({"monthly_fee": 16777217}), {16777216, 16777217})
+        self.assertEqual(answers({"monthly_fee": 2, "Monthly Fee": 3}), {2, 3})
+
 
 if __name__ == "__main__":
     unittest.main()

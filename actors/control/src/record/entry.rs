@@ -153,7 +153,8 @@ impl Redactor<'_> {
         response: Option<&ModelInferResponse>,
     ) -> Prediction {
         let (schema, signature) = (&*version.schema, &version.version.signature);
-        let listed = to_listed_form(request, signature, schema.matrices_for(&version.version));
+        let respelled = schema.respelled(request, &version.version);
+        let listed = to_listed_form(&respelled, signature, schema.matrices_for(&version.version));
         let is_own = |name: &str| self.rules.inputs.contains_key(name) || !schema.knows(name);
         let own_type = |name: &str| Some(self.rules.inputs.get(name)?.data_type);
         let (gaps, mut all) =

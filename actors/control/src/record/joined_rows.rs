@@ -103,7 +103,10 @@ fn needs_no_conversion(one: &Captured, inputs: &[Column], rules: &ResolvedRules)
         declared.map_or(is_extra, |declared| declared == input.data_type)
             && !(is_extra && input.data_type == DataType::Uint64)
     };
-    rules.has_rows && !inputs.is_empty() && inputs.iter().all(is_as_logged)
+    rules.has_rows
+        && !one.version.schema.has_respelled_inputs()
+        && !inputs.is_empty()
+        && inputs.iter().all(is_as_logged)
 }
 
 /// Divides a joined entry into one for each request. Any other entry stays as it is.

@@ -43,7 +43,10 @@ impl SentFields {
         }
         let mut places = Vec::with_capacity(request.inputs.len().min(schema.fields.len()));
         for input in &request.inputs {
-            places.extend(schema.position(&input.name));
+            if let Some(place) = schema.position(&input.name) {
+                places.push(place);
+                places.extend(schema.spellings_of(place));
+            }
             if let Some(index) = schema.matrices.iter().position(|one| one.is(&input.name, &input.shape)) {
                 places.push(schema.fields.len() + index);
                 places.extend(schema.matrices[index].columns.iter().filter_map(|name| schema.position(name)));

@@ -7,17 +7,28 @@ use starling_domain::{Signature, Version};
 use starling_engine::message_tensors::{cast_input, retain_inputs};
 use starling_engine::{InferError, named_columns};
 use starling_proto::inference::ModelInferRequest;
+use starling_proto::inference::model_infer_request::InferInputTensor;
 
 use super::RequestSchema;
 
 impl RequestSchema {
-    /// Gives each tensor that the model does not know the name of the field that it means.
+    /// Gives each tensor the name of the field that it means. If the request has that field already, another
+    /// version's spelling stays.
     pub(crate) fn correct_names(&self, request: &mut ModelInferRequest) {
-        for (place, input) in request.inputs.iter_mut().enumerate() {
-            let is_known =
-                self.fields.get(place).is_some_and(|it| it.name == input.name) || self.knows(&input.name);
-            if let Some(meant) = (!is_known).then(|| self.position_of_similar(&input.name)).flatten() {
-                input.name.clone_from(&self.fields[meant].name);
+        for place in 0..request.inputs.len() {
+            let name = &request.inputs[place].name;
+            let is_next =
+                place < self.main.field_count && self.fields.get(place).is_some_and(|it| it.name == *name);
+            let is_known = is_next || self.knows(name);
+            if is_next || is_known && (!self.has_rival_spellings || self.position(name).is_none()) {
+                continue;
+            }
+            let Some(meant) = self.meant_by(name) else { continue };
+            let means_it = |(at, other): (usize, &InferInputTensor)| {
+                at != place && self.meant_by(&other.name) == Some(meant)
+            };
+            if !is_known || !request.inputs.iter().enumerate().any(means_it) {
+                request.inputs[place].name.clone_from(&self.fields[meant].name);
             }
         }
     }
@@ -29,6 +40,7 @@ impl RequestSchema {
             return Ok(());
         }
         let signature = &version.signature;
+        self.respell(request, version);
         named_columns::adapt(request, signature, self.matrices_for(version))?;
         match self.versions_differ {
             true => {

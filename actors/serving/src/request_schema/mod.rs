@@ -4,6 +4,7 @@
 pub mod declared;
 mod fitting;
 mod main_inputs;
+mod spellings;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -89,6 +90,12 @@ pub struct RequestSchema {
     by_name: HashMap<String, usize>,
     /// Has an empty name for each field that only idle versions take, so that a push does not change what a name means.
     similar: NameIndex,
+    /// The same for the inputs of the main version and the declared fields, which have the first claim on a name.
+    of_main: NameIndex,
+    /// Whether the name of some field means another one, by that claim.
+    has_rival_spellings: bool,
+    /// For an input that other versions spell differently, the indexes of those fields.
+    spellings: HashMap<usize, Vec<usize>>,
     /// Pairs of a version without names and the index of a matrix whose names it must not use.
     rejected_names: HashSet<(Ordinal, usize)>,
     /// For each numeric input that versions take in several types, these types.
@@ -203,6 +210,9 @@ impl RequestSchema {
         schema.main = MainInputs::of(main, &schema, others, &declared);
         schema.declare(declared);
         schema.index();
+        if schema.versions_differ {
+            schema.join_spellings(versions);
+        }
         schema
     }
 
@@ -284,6 +294,14 @@ impl RequestSchema {
         let is_in_use = |field: &RequestField| field.is_used || field.is_kept || field.is_lookup_key;
         self.similar =
             self.fields.iter().map(|it| if is_in_use(it) { it.name.as_str() } else { "" }).collect();
+        let is_of_main = |(place, it): &(usize, &RequestField)| {
+            *place < self.main.field_count || it.is_kept || it.is_lookup_key
+        };
+        let names =
+            self.fields.iter().enumerate().map(|it| if is_of_main(&it) { it.1.name.as_str() } else { "" });
+        self.of_main = names.collect();
+        let mut others = self.fields.iter().enumerate().skip(self.main.field_count);
+        self.has_rival_spellings = others.any(|(place, field)| self.meant_by(&field.name) != Some(place));
         self.has_lookups = self.fields.iter().any(|field| field.looked_up.is_some());
         self.has_extra_fields = self.fields.iter().any(|field| field.is_kept || field.is_lookup_key);
     }
@@ -293,9 +311,19 @@ impl RequestSchema {
         self.by_name.get(name).copied()
     }
 
-    /// Index of the only field in use whose name differs only in case and punctuation.
-    pub fn position_of_similar(&self, name: &str) -> Option<usize> {
-        self.similar.find(name).filter(|_| !name.is_empty())
+    /// Index of the field that a name in a request means. Its spelling may differ in case and punctuation. The main
+    /// version has the first claim, so that no push changes how its callers are read.
+    pub fn meant_by(&self, name: &str) -> Option<usize> {
+        let exact = self.position(name);
+        if name.is_empty() || exact.is_some_and(|place| place < self.main.field_count) {
+            return exact;
+        }
+        self.of_main.find(name).or(exact).or_else(|| self.similar.find(name))
+    }
+
+    /// Whether a request may have two spellings of a name, each for its own version.
+    pub fn has_rival_spellings(&self) -> bool {
+        self.has_rival_spellings
     }
 
     pub fn field(&self, name: &str) -> Option<&RequestField> {

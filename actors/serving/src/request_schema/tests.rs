@@ -139,3 +139,35 @@ fn counts_outlast_a_change_of_the_schema_and_end_with_their_window() {
         [(2, Some(2), Some(1)), (1, Some(1), Some(1)), (0, None, None)]
     );
 }
+
+#[test]
+fn each_version_gets_a_respelled_input_under_its_own_name() {
+    let (old, new) = (version(&["Monthly Fee", "age"]), version(&["monthly_fee", "age"]));
+    for role in [Role::Idle, Role::Shadow, Role::Routed] {
+        for (main, other) in [(&old, &new), (&new, &old)] {
+            let schema = RequestSchema::new(&[(Role::Main, main), (role, other)], DeclaredFields::default());
+            // The name of each input, and the one under which it was sent.
+            let fed = |sent: &[&str], version: &Version| {
+                let mut sent = request(sent);
+                schema.correct_names(&mut sent);
+                let fitted = schema.fitted(&sent, version).unwrap();
+                (
+                    fitted.inputs[0].name.clone(),
+                    String::from_utf8(fitted.raw_input_contents[0].to_vec()).unwrap(),
+                )
+            };
+            for version in [main, other] {
+                let own = version.signature.inputs[0].name.clone();
+                for sent in ["Monthly Fee", "monthly_fee", "monthlyFee"] {
+                    assert_eq!(schema.meant_by(sent), Some(0));
+                    assert_eq!(fed(&[sent, "age"], version), (own.clone(), sent.to_owned()), "{role:?}");
+                }
+                assert_eq!(
+                    fed(&["monthly_fee", "Monthly Fee", "age"], version),
+                    (own.clone(), own),
+                    "{role:?}"
+                );
+            }
+        }
+    }
+}

@@ -138,9 +138,11 @@ fn by_own_names(by_name: &BTreeMap<&str, usize>, schema: &RequestSchema) -> BTre
     for name in by_name.keys() {
         let matrix = matrix_names.find(name).map(|at| matrices[at]);
         let is_matrix = matrix.is_some_and(|matrix| name_in(schema, matrix) == *name);
-        let field = schema.position(name).or_else(|| schema.position_of_similar(name).filter(|_| !is_matrix));
+        let exact = schema.position(name);
+        let field = schema.meant_by(name).filter(|_| exact.is_some() || !is_matrix);
         let matrix = matrix.filter(|_| is_matrix || field.is_none());
-        for target in field.filter(|at| may_be_sent(&schema.fields[*at])).into_iter().chain(matrix) {
+        let fields = field.into_iter().chain(exact.filter(|_| exact != field));
+        for target in fields.filter(|at| may_be_sent(&schema.fields[*at])).chain(matrix) {
             candidates.entry(target).or_default().push(name);
         }
     }
@@ -151,7 +153,15 @@ fn by_own_names(by_name: &BTreeMap<&str, usize>, schema: &RequestSchema) -> BTre
         };
         Some((target, vec![by_name[names[at]]]))
     };
-    candidates.into_iter().filter_map(nearest).collect()
+    let mut feeds: BTreeMap<usize, Vec<usize>> = candidates.into_iter().filter_map(nearest).collect();
+    // Another version's spelling feeds that version alone only if the main one has a field of its own.
+    for (place, field) in schema.fields.iter().enumerate().skip(schema.main.field_count) {
+        let meant = schema.meant_by(&field.name).filter(|meant| *meant != place);
+        if meant.is_some_and(|meant| feeds.get(&meant) == feeds.get(&place)) {
+            feeds.remove(&place);
+        }
+    }
+    feeds
 }
 
 /// Leaves either a matrix or its columns: the columns if the main version has all that it needs, unless the matrix is

@@ -98,7 +98,24 @@ type Entry<'j> = (Cow<'j, str>, Json<'j>);
 /// Reads a body for a model with this schema. An error names the row and the field, and never repeats a value.
 pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, RequestError> {
     let body = Json::parse(body).map_err(|error| error.to_string())?;
-    let mut table = JsonTable::new(schema, dialect);
+    read_json(body, JsonTable::new(schema, dialect), schema, dialect).or_else(|error| {
+        // The request may have a name in two spellings, one for each version.
+        let mut table = JsonTable::new(schema, dialect);
+        table.prefers_exact_names = true;
+        schema
+            .has_rival_spellings()
+            .then(|| read_json(body, table, schema, dialect).ok())
+            .flatten()
+            .ok_or(error)
+    })
+}
+
+fn read_json<'j>(
+    body: Json<'j>,
+    mut table: JsonTable<'_, 'j>,
+    schema: &RequestSchema,
+    dialect: Dialect,
+) -> Result<RowsRequest, RequestError> {
     let mut request = ModelInferRequest::default();
     let form = match (body.kind(), dialect) {
         (_, Dialect::CommandLine) => {

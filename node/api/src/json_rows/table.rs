@@ -32,6 +32,8 @@ pub(super) struct JsonTable<'s, 'j> {
     values_in_row: usize,
     /// Whether `add_as_matrix` took the rows.
     pub(super) has_joined_columns: bool,
+    /// Whether a name feeds the field that is spelled so, even if the main version has a claim on it.
+    pub(super) prefers_exact_names: bool,
     /// Number of values that rows have left out.
     gaps: usize,
 }
@@ -47,6 +49,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             rows: 0,
             values_in_row: 0,
             has_joined_columns: false,
+            prefers_exact_names: false,
             gaps: 0,
         }
     }
@@ -413,8 +416,12 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let RequestSchema { fields, matrices, .. } = self.schema;
         let of_matrix = || Some(fields.len() + matrices.iter().position(|matrix| matrix.input.name == name)?);
         let is_of_main = self.schema.main.matrix.as_ref().is_some_and(|matrix| matrix.name == name);
-        let exact = self.schema.position(name).filter(|_| !is_of_main).or_else(of_matrix);
-        exact.or_else(|| self.schema.position_of_similar(name))
+        let exact = self.schema.position(name).filter(|_| !is_of_main);
+        match exact {
+            Some(_) if self.prefers_exact_names => exact,
+            Some(_) => self.schema.meant_by(name),
+            None => of_matrix().or_else(|| self.schema.meant_by(name)),
+        }
     }
 
     /// Finds the field for values that come without a name. The order of several inputs is never guessed.

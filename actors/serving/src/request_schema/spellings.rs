@@ -1,0 +1,91 @@
+//! Lets versions that spell an input differently share it. A request has it once, and the version that answers gets it
+//! in its own spelling.
+
+use std::borrow::Cow;
+use std::collections::{HashMap, HashSet};
+
+use starling_domain::Version;
+use starling_domain::models::DataType;
+use starling_proto::inference::ModelInferRequest;
+use starling_tensors::names::letters;
+
+use super::{RequestSchema, Role};
+
+impl RequestSchema {
+    /// Two names that one version takes side by side are different inputs.
+    pub(super) fn join_spellings(&mut self, versions: &[(Role, &Version)]) {
+        let mut by_letters = HashMap::<String, Vec<usize>>::new();
+        for (place, field) in self.fields.iter().enumerate().filter(|(_, field)| field.is_input()) {
+            by_letters.entry(letters(&field.name)).or_default().push(place);
+        }
+        by_letters.retain(|_, places| places.len() > 1);
+        if by_letters.is_empty() {
+            return;
+        }
+        let takes = Vec::from_iter(versions.iter().map(|(_, version)| version.signature.known_inputs()));
+        for places in by_letters.values() {
+            for &one in places {
+                let name = |place: usize| self.fields[place].name.as_str();
+                let is_apart =
+                    |other: &usize| !takes.iter().any(|takes| takes(name(one)) && takes(name(*other)));
+                let others =
+                    Vec::from_iter(places.iter().copied().filter(|other| *other != one).filter(is_apart));
+                self.spellings.extend((!others.is_empty()).then_some((one, others)));
+            }
+        }
+        let declared = Vec::from_iter(self.fields.iter().map(|field| (field.data_type, field.is_used)));
+        for (&one, others) in &self.spellings {
+            // JSON must not be rounded for a version that takes all its digits.
+            let is_wider = |other: &usize| declared[*other] == (Some(DataType::Fp64), true);
+            if declared[one].0 == Some(DataType::Fp32) && others.iter().any(is_wider) {
+                self.fields[one].data_type = Some(DataType::Fp64);
+            }
+            let numbers = others.iter().chain([&one]).filter_map(|place| declared[*place].0);
+            let numbers: HashSet<_> =
+                numbers.filter(|it| !matches!(it, DataType::Bytes | DataType::Bool)).collect();
+            if numbers.len() > 1 {
+                self.number_types.entry(self.fields[one].name.clone()).or_default().extend(numbers);
+            }
+        }
+    }
+
+    /// The indexes of the fields that are other spellings of this one.
+    pub(crate) fn spellings_of(&self, place: usize) -> &[usize] {
+        self.spellings.get(&place).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn has_respelled_inputs(&self) -> bool {
+        !self.spellings.is_empty()
+    }
+
+    /// Gives the inputs of a request the names that this version has for them.
+    pub(super) fn respell(&self, request: &mut ModelInferRequest, version: &Version) {
+        if self.spellings.is_empty() {
+            return;
+        }
+        let takes = version.signature.known_inputs();
+        for index in 0..request.inputs.len() {
+            let sent = &request.inputs[index].name;
+            let others =
+                self.position(sent).filter(|_| !takes(sent)).map_or(&[][..], |it| self.spellings_of(it));
+            let is_lacking =
+                |name: &&String| takes(name) && request.inputs.iter().all(|it| it.name != **name);
+            if let Some(own) = others.iter().map(|place| &self.fields[*place].name).find(is_lacking) {
+                request.inputs[index].name.clone_from(own);
+            }
+        }
+    }
+
+    /// The request with the names that this version has for its inputs.
+    pub fn respelled<'r>(
+        &self,
+        request: &'r ModelInferRequest,
+        version: &Version,
+    ) -> Cow<'r, ModelInferRequest> {
+        let mut request = Cow::Borrowed(request);
+        if self.has_respelled_inputs() {
+            self.respell(request.to_mut(), version);
+        }
+        request
+    }
+}
