@@ -165,6 +165,17 @@ class LogNames(unittest.TestCase):
         self.assertEqual(answers({"monthly_fee": 16777217}), {16777216, 16777217})
         self.assertEqual(answers({"monthly_fee": 2, "Monthly Fee": 3}), {2, 3})
 
+    def test_names_that_a_model_makes_from_a_dropped_input_are_not_logged(self):
+        code = "sample = {'ssn': ['']}\ndef predict(rows):\n    ssn = rows['ssn'][0]\n"
+        code += "    return {'a': {ssn: [1]}, 'b': {'y': [1], ssn: 1}, 'c': {'y': [1], ssn: [1, 2]}}.get(ssn[:1], {'y': [1] * len(rows['ssn'])})\n"
+        self.node.serve("keys", "v1", self.write("keys/model.py", code).parent)
+        self.capture("keys", "/v1/models/keys:predict", {"ssn": "fine"}, drop=["ssn"])
+        for kind in "abc":
+            status, _, text = self.node.post("/v1/models/keys:predict", {"ssn": f"{kind}-000-12-3456"})
+            self.assertEqual((status, "000-12-3456" in text), (500, True), "its caller may read it")
+        errors = [row["error"] for row in self.node.query("SELECT error FROM keys WHERE outcome <> 'OK'")]
+        self.assertEqual([("predict" in error, "3456" in error) for error in errors], [(True, False)] * 3)
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -115,8 +115,13 @@ def extra_texts(fields: dict[str, Any], rows: int) -> dict[str, list[str | None]
             f"predict gave more than {EXTRAS_MAX} fields that it did not give for the sample, or one whose name has "
             f"more than {NAME_CHARACTERS_MAX} characters; put them into one field with a dict for each row"
         )
-    texts = {name: as_json_texts(name, values, keeps_strings=True) for name, values in fields.items()}
+    # A model may make the names of these fields from the request.
+    description = "predict gave a field that it did not give for the sample, and that has no JSON value for each row"
+    try:
+        texts = {name: as_json_texts(name, values, keeps_strings=True) for name, values in fields.items()}
+    except NotServable as error:
+        raise NotServable(str(error), description) from error
     for name, values in texts.items():
         if len(values) != rows:
-            raise NotServable(f"predict gave '{name}' with {len(values)} entries for {rows} rows")
+            raise NotServable(f"predict gave '{name}' with {len(values)} entries for {rows} rows", description)
     return texts

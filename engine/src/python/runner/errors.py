@@ -16,7 +16,11 @@ OF_THE_REQUEST = (ValueError, KeyError, IndexError)
 
 
 class NotServable(Exception):
-    """The text says what is wrong with a model, and what to do."""
+    """The text says what is wrong with a model, and what to do. One that may quote data needs a `description`."""
+
+    def __init__(self, text, description=None):
+        super().__init__(text)
+        self.description = description
 
 
 class WrongInput(Exception):
@@ -45,7 +49,7 @@ def reply(error, prefix=""):
         whole = str(error)[:CHARACTERS_MAX]
         cause = str(error.__cause__ or "")
         # Our own messages end with the text of their cause, if they have it at all.
-        description = str(error).removesuffix(f": {cause}")[:CHARACTERS_MAX]
+        description = getattr(error, "description", None) or str(error).removesuffix(f": {cause}")[:CHARACTERS_MAX]
     else:
         whole, description = words(error), type(error).__name__ + place(error)
     return f"{prefix}{description}\0{prefix}{whole}".encode(errors="backslashreplace")

@@ -203,7 +203,11 @@ class Runs:
 
     def require(self, names, fields):
         if lacking := next((name for name in names if name not in fields), None):
-            raise NotServable(f"predict gave {', '.join(fields)}, and not '{lacking}' as for the sample")
+            # A model may make the names of its results from the request.
+            raise NotServable(
+                f"predict gave {', '.join(fields)}, and not '{lacking}' as for the sample",
+                f"predict did not give '{lacking}', as it did for the sample",
+            )
 
     def read(self, run, extras):
         """Number of rows, and what `predict` gets."""
