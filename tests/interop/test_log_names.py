@@ -7,7 +7,14 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+import joblib
+import numpy as np
 import onnx_file
+import pandas as pd
+from sklearn.impute import SimpleImputer
+from sklearn.linear_model import LinearRegression
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder
 
 from node import Node, eventually
 
@@ -115,7 +122,9 @@ class LogNames(unittest.TestCase):
         self.assertEqual(found, body["dataframe_records"])
 
     def test_a_rejected_first_request_takes_no_column(self):
-        self.node.serve("first", "v1", onnx_file.identity([("amount", "y", "FP64", [-1]), ("note", "z", "BYTES", [-1])]))
+        self.node.serve(
+            "first", "v1", onnx_file.identity([("amount", "y", "FP64", [-1]), ("note", "z", "BYTES", [-1])])
+        )
         self.node.apply("Capture", "first", {})
         amount = {"name": "amount", "datatype": "FP64", "shape": [1, 2], "data": [1, 2]}
         note = {"name": "note", "datatype": "BYTES", "shape": [1], "parameters": {"binary_data_size": 5}}
@@ -147,6 +156,7 @@ class LogNames(unittest.TestCase):
     def test_versions_that_spell_an_input_differently_share_it(self):
         self.node.serve("fees", "old", onnx_file.identity([("Monthly Fee", "y", "FP32", [-1])]))
         self.node.serve("fees", "new", onnx_file.identity([("monthly_fee", "y", "FP64", [-1])]))
+        self.node.run("route", "set", "fees", "old=100", "--force")
         self.capture("fees", "/v1/models/fees:predict", {"monthly_fee": 1})
 
         def answers(row):
@@ -175,6 +185,19 @@ class LogNames(unittest.TestCase):
             self.assertEqual((status, "000-12-3456" in text), (500, True), "its caller may read it")
         errors = [row["error"] for row in self.node.query("SELECT error FROM keys WHERE outcome <> 'OK'")]
         self.assertEqual([("predict" in error, "3456" in error) for error in errors], [(True, False)] * 3)
+
+    def test_cells_of_a_file_are_logged_as_the_model_got_them(self):
+        table = pd.DataFrame({"plan": ["basic", "basic", "pro", np.nan]})
+        steps = SimpleImputer(strategy="most_frequent"), OneHotEncoder(handle_unknown="ignore"), LinearRegression()
+        joblib.dump(make_pipeline(*steps).fit(table, [1, 1, 9, 1]), self.folder / "plans.joblib")
+        self.node.serve("plans", "v1", self.folder / "plans.joblib")
+        self.capture("plans", "/v1/models/plans:predict", {"plan": "basic"})
+        printed = self.node.run(
+            "predict", "plans", "--input", self.write("plans.csv", "id,plan\n1,NA\n2, pro\n3,new\n")
+        )
+        self.assertNotIn("starling_resolved", printed)
+        found = self.node.query('SELECT inputs.plan FROM plans ORDER BY time DESC, "row" LIMIT 3')
+        self.assertEqual([row.get("plan") for row in found], [None, "pro", "new"])
 
 
 if __name__ == "__main__":

@@ -73,15 +73,7 @@ impl InputRules {
         signature: &Signature,
         mut request: ModelInferRequest,
     ) -> Result<CheckedRequest, InferError> {
-        let with_cells = request.inputs.iter().filter_map(|input| {
-            let is_of_workbook = input.parameters.get(CELLS_PARAMETER)?.as_text() == Some(OF_WORKBOOK);
-            Some((input.name.as_str(), if is_of_workbook { Cells::OfWorkbook } else { Cells::OfText }))
-        });
-        let with_cells: BTreeMap<&str, Cells> = with_cells.collect();
-        let cells = self.categories.iter().filter_map(|(place, known)| {
-            Some((place, known, *with_cells.get(signature.inputs.get(*place)?.name.as_str())?))
-        });
-        let cells: Vec<_> = cells.collect();
+        let cells = self.inputs_with_cells(signature, &request);
         let is_raw = request.inputs.iter().all(|input| input.contents.is_none());
         self.remove_ignored(signature, &mut request);
         if let Some(error) =
@@ -104,6 +96,23 @@ impl InputRules {
             }
         }
         Ok(checked)
+    }
+
+    /// The places of the inputs with categories whose values are the cells of a file.
+    pub(super) fn inputs_with_cells(
+        &self,
+        signature: &Signature,
+        request: &ModelInferRequest,
+    ) -> Vec<(&usize, &Arc<KnownCategories>, Cells)> {
+        let with_cells = request.inputs.iter().filter_map(|input| {
+            let is_of_workbook = input.parameters.get(CELLS_PARAMETER)?.as_text() == Some(OF_WORKBOOK);
+            Some((input.name.as_str(), if is_of_workbook { Cells::OfWorkbook } else { Cells::OfText }))
+        });
+        let with_cells: BTreeMap<&str, Cells> = with_cells.collect();
+        let cells = self.categories.iter().filter_map(|(place, known)| {
+            Some((place, known, *with_cells.get(signature.inputs.get(*place)?.name.as_str())?))
+        });
+        cells.collect()
     }
 
     /// Counts the unknown categories of a request. Yields the place of each input that has some, and their number.

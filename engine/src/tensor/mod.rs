@@ -14,6 +14,7 @@ pub mod feast_times;
 pub mod gaps;
 pub mod input_rules;
 mod packed_inputs;
+pub mod resolved_cells;
 pub mod respond;
 pub mod scores;
 pub(crate) mod string_tensor;

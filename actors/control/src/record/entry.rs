@@ -157,10 +157,11 @@ impl Redactor<'_> {
         let listed = to_listed_form(&respelled, signature, schema.matrices_for(&version.version));
         let is_own = |name: &str| self.rules.inputs.contains_key(name) || !schema.knows(name);
         let own_type = |name: &str| Some(self.rules.inputs.get(name)?.data_type);
-        let (gaps, mut all) =
+        let (mut gaps, mut all) =
             InputGaps::of(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
         if let Some(response) = response {
             input_gaps::decode(&mut all, &listed, response);
+            gaps.resolve_cells(&mut all, response);
         }
         let (mut tensors, of_others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, _)| is_own(name));
         let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use starling_domain::models::DataType;
 use starling_engine::message_tensors::{self, MessageTensor};
 use starling_engine::tensor::input_rules::missing_positions;
-use starling_engine::tensor::{feast_times, gaps, respond};
+use starling_engine::tensor::{feast_times, gaps, resolved_cells, respond};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_proto::record::Tensor;
 use starling_tensors::bytes_elements;
@@ -66,6 +66,29 @@ impl<'a> InputGaps<'a> {
             }
         }
         Self { positions, lengths: HashMap::new() }
+    }
+
+    /// Gives the cells of a file the categories that the model got for them.
+    pub(super) fn resolve_cells(
+        &mut self,
+        tensors: &mut [(&'a str, MessageTensor<'a>)],
+        response: &ModelInferResponse,
+    ) {
+        let resolved = resolved_cells::of_response(response);
+        for (name, tensor) in tensors {
+            let Some((replaced, raw)) = resolved.get(*name).zip(tensor.raw.as_mut()) else { continue };
+            let (gaps, mut cells) = (self.positions.entry(name).or_default(), Vec::with_capacity(raw.len()));
+            for (position, cell) in bytes_elements::slices(raw).enumerate() {
+                let meant = str::from_utf8(cell).ok().and_then(|cell| replaced.get(cell));
+                gaps.extend((meant == Some(&None)).then_some(position));
+                bytes_elements::push(
+                    &mut cells,
+                    meant.map_or(cell, |it| it.as_deref().unwrap_or_default().as_bytes()),
+                );
+            }
+            gaps.sort_unstable();
+            *raw = cells.into();
+        }
     }
 
     pub(super) fn has_lists(&self, name: &str) -> bool {

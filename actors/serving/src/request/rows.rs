@@ -12,6 +12,7 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 use starling_engine::InferError;
 use starling_engine::row_batches::{RequestRows, ResponseRows, alike_rows, join};
+use starling_engine::tensor::resolved_cells::RESOLVED_PARAMETER;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use tokio::sync::Semaphore;
 
@@ -329,6 +330,7 @@ impl<'a> Call<'a> {
             defaults = answered.iter().map(|place| std::mem::take(&mut defaults[*place])).collect();
         }
         let rows = answered.iter().map(|place| &rows[*place]);
+        response.parameters.remove(RESOLVED_PARAMETER);
         response.model_version.clone_from(&version.ordinal_text);
         let mut decisions = Vec::new();
         if !context.quiet && !version.version.settings.quiet {

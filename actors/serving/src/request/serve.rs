@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_domain::{NodeId, Ordinal, Principal};
+use starling_engine::tensor::resolved_cells::RESOLVED_PARAMETER;
 use starling_engine::{InferError, OnnxRuntime};
 use starling_proto::admin::Route;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
@@ -357,6 +358,7 @@ impl Inference {
         let log = |error: &InferError| inner.error_texts.log(&routed, context.request_id, &id, error);
         let NodeResponse { mut response, by, account, retried_on } =
             answer.map_err(for_caller).inspect_err(log)?;
+        response.parameters.retain(|name, _| name != RESOLVED_PARAMETER);
         let version = retried_on.as_ref().unwrap_or(&routed.version);
         let copies = shadowed.map(|of| of.answered(&response, version, routed.decision, latency));
         classification.apply(is_batched(&version.version), &mut response)?;

@@ -21,6 +21,7 @@ use starling_engine::session_options::SessionOptions;
 use starling_engine::tensor::check::CheckedRequest;
 use starling_engine::tensor::feast_times;
 use starling_engine::tensor::input_rules::InputRules;
+use starling_engine::tensor::resolved_cells;
 use starling_engine::tensor::respond::{keep_lists, note_binary_inputs, note_mlflow_form};
 use starling_engine::version_key::VersionKey;
 use starling_engine::{ExceptionLog, InferError, LoadError, OnnxRuntime};
@@ -350,6 +351,7 @@ impl ServedVersion {
     ) -> impl Future<Output = Result<TimedResponse, ServeError>> + Send {
         let mut in_flight = InFlight::enter(self, arrived);
         let times = feast_times::marked(&self.plan.input_rules.times, &request);
+        let resolved = resolved_cells::of_request(&self.plan.input_rules, &self.effective, &request);
         let is_shared = request.parameters.contains_key(SHARED_RUN_PARAMETER);
         let checked = self.check(request, arrived, deadline);
         async move {
@@ -369,6 +371,7 @@ impl ServedVersion {
             }
             if let Ok(answer) = &mut outcome {
                 feast_times::note(times, &mut answer.response);
+                resolved_cells::note(&resolved, &mut answer.response);
             }
             match (&outcome, &checked) {
                 (Ok(_), Ok(arrival)) if !self.is_oversize(&arrival.request, self.max_batch) => {

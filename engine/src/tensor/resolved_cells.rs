@@ -1,0 +1,53 @@
+//! Tells the inference log which cells of a file a version has replaced by its categories, such as `NA` by a gap. Only
+//! the loaded model knows them.
+
+use std::collections::BTreeMap;
+
+use starling_domain::Signature;
+use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_tensors::bytes_elements;
+use starling_tensors::missing::MISSING_TEXT;
+
+use super::input_rules::InputRules;
+use crate::message_tensors;
+
+/// Parameter of a response, which its caller does not get.
+pub const RESOLVED_PARAMETER: &str = "starling_resolved_cells";
+
+/// By the name of an input, each cell that was replaced, with its category or `None` for a gap.
+pub type ResolvedCells = BTreeMap<String, BTreeMap<String, Option<String>>>;
+
+pub fn of_request(rules: &InputRules, signature: &Signature, request: &ModelInferRequest) -> ResolvedCells {
+    let mut resolved = ResolvedCells::new();
+    if rules.categories.is_empty() {
+        return resolved;
+    }
+    for (place, known, cells) in rules.inputs_with_cells(signature, request) {
+        let name = &signature.inputs[*place].name;
+        let sent = request.inputs.iter().position(|input| input.name == *name);
+        let raw = sent.and_then(|at| message_tensors::input(request, at).raw).unwrap_or_default();
+        for cell in bytes_elements::slices(&raw) {
+            let (meant, text) =
+                (known.resolve(cell, cells, rules.is_table), |it| String::from_utf8_lossy(it).into_owned());
+            if meant != cell {
+                resolved
+                    .entry(name.clone())
+                    .or_default()
+                    .insert(text(cell), (meant != MISSING_TEXT).then(|| text(meant)));
+            }
+        }
+    }
+    resolved
+}
+
+pub fn note(resolved: &ResolvedCells, response: &mut ModelInferResponse) {
+    if !resolved.is_empty() {
+        let text = serde_json::to_string(resolved).unwrap_or_default();
+        response.parameters.insert(RESOLVED_PARAMETER.to_owned(), InferParameter::text(text));
+    }
+}
+
+pub fn of_response(response: &ModelInferResponse) -> ResolvedCells {
+    let text = response.parameters.get(RESOLVED_PARAMETER).and_then(InferParameter::as_text);
+    text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
