@@ -9,6 +9,7 @@ use datafusion::arrow::array::{Array, ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
 use starling_statistics::drift::ColumnValues;
+use starling_statistics::drift::summary::CATEGORY_BYTES_MAX;
 
 use crate::RowsError;
 use crate::quarantine::Quarantine;
@@ -19,6 +20,7 @@ const ELEMENTS_MAX: usize = 256;
 /// Most different words of a feature. A column with more holds names, such as ids, which are new in every
 /// file.
 const WORDS_MAX: usize = 1_000;
+const LONG_TEXTS: &str = "(long texts)";
 
 /// A column, or one element of its lists.
 #[derive(Debug, Clone, PartialEq)]
@@ -35,13 +37,25 @@ pub struct FeatureSet {
     pub by_name: BTreeMap<String, Feature>,
     /// Columns that are ignored as a whole or in part, each with the reason.
     pub left_out: BTreeMap<String, String>,
+    is_current: bool,
 }
 
-pub async fn read(path: String) -> Result<FeatureSet, RowsError> {
+/// Reads rows that others are compared with. Only they can show that a column holds names.
+pub async fn read_baseline(path: String) -> Result<FeatureSet, RowsError> {
+    let mut features = read_into(FeatureSet::default(), path).await?;
+    features.leave_names_out();
+    Ok(features)
+}
+
+/// Reads a limited number of rows, and counts all their categories, since any may be one of the baseline's.
+pub async fn read_current(path: String) -> Result<FeatureSet, RowsError> {
+    read_into(FeatureSet { is_current: true, ..FeatureSet::default() }, path).await
+}
+
+async fn read_into(mut features: FeatureSet, path: String) -> Result<FeatureSet, RowsError> {
     let nobody = Arc::new(Quarantine::new(None, u64::MAX));
     let source = Source::open(&Selection { from: vec![path], ..Selection::default() }, nobody).await?;
     let names: Vec<String> = source.columns().iter().map(|column| column.name().clone()).collect();
-    let mut features = FeatureSet::default();
     let mut rows = source.read(&[], &names).await?;
     while let Some(batch) = rows.next().await {
         let batch = batch?.kept()?;
@@ -49,7 +63,6 @@ pub async fn read(path: String) -> Result<FeatureSet, RowsError> {
             features.add(name, column)?;
         }
     }
-    features.leave_names_out();
     Ok(features)
 }
 
@@ -93,9 +106,14 @@ impl FeatureSet {
         known.missing += (texts.len() - present().count()) as u64;
         if let ColumnValues::Words(words) = &mut known.values {
             for text in present() {
-                if words.len() <= WORDS_MAX {
-                    *words.entry(text.to_owned()).or_default() += 1;
-                }
+                let word = match text {
+                    _ if words.len() <= WORDS_MAX => text,
+                    _ if !self.is_current => break,
+                    // No baseline names such a text.
+                    _ if text.len() > CATEGORY_BYTES_MAX => LONG_TEXTS,
+                    _ => text,
+                };
+                *words.entry(word.to_owned()).or_default() += 1;
             }
         }
         Ok(())

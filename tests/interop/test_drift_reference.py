@@ -112,6 +112,15 @@ class DriftReferenceTest(unittest.TestCase):
         self.assertEqual(periods.returncode, 1)
         self.assertIn("0 logged rows between 30d and 1d ago", periods.stderr)
 
+    def test_few_categories_that_turn_into_thousands_of_ids_have_drifted(self):
+        serve("ids", {"city": "BYTES"})
+        for first in (0, 750):
+            send("ids", pd.DataFrame({"city": [f"id-{row}" for row in range(first, first + 750)]}))
+        refused = attempt("drift", "ids", "--last", "30d", "--every", "day")
+        self.assertIn("--reference FILE", refused.stderr)
+        cities = table(pd.DataFrame({"city": ["Bonn", "Kiel", "Ulm"] * 700}), "cities.csv")
+        self.assertEqual(drifted(drift("ids", "--reference", cities)), {"city"})
+
     def test_a_few_outliers_in_the_training_data_do_not_hide_a_shift(self):
         serve("amounts", {"amount": "FP64"})
         random = np.random.default_rng(1)

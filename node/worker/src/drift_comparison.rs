@@ -128,7 +128,8 @@ where
         categorical: &[String],
     ) -> Result<DriftReport, Error> {
         const COLUMNS: &str = "inputs.*, outputs.*";
-        let (before, baseline_rows) = self.read_enough(COLUMNS, before, None).await?;
+        let (before, baseline_rows) =
+            self.read_enough(COLUMNS, before, None, features::read_baseline).await?;
         require_columns(categorical, before.by_name.keys().map(String::as_str))?;
         let summarize = |(name, earlier): (&String, &Feature)| {
             let summary = summary(&earlier.values, BINS_MAX, categorical.contains(name));
@@ -195,10 +196,11 @@ where
         parts: &[Period],
         compare: impl Fn(&FeatureSet) -> Result<DriftReport, ScoringError>,
     ) -> Result<DriftReport, Error> {
-        let (features, rows) = self.read_enough(columns, now, version).await?;
+        let (features, rows) = self.read_enough(columns, now, version, features::read_current).await?;
         let mut report = DriftReport { rows, ..compare(&features)?.beyond_chance() };
         for part in parts {
-            let (features, rows) = self.read(columns, &SqlPeriod::absolute(*part), version).await?;
+            let (features, rows) =
+                self.read(columns, &SqlPeriod::absolute(*part), version, features::read_current).await?;
             let compared =
                 features.map(|features| compare(&features)).transpose()?.unwrap_or_default().beyond_chance();
             let columns = compared
@@ -220,8 +222,9 @@ where
         columns: &str,
         period: &SqlPeriod,
         version: Option<&str>,
+        read: impl AsyncFn(String) -> Result<FeatureSet, RowsError>,
     ) -> Result<(FeatureSet, u64), Error> {
-        let (features, rows) = self.read(columns, period, version).await?;
+        let (features, rows) = self.read(columns, period, version, read).await?;
         let features = features.ok_or_else(|| {
             let of_version = version.map(|version| format!(" for version {version}")).unwrap_or_default();
             ScoringError::TooFewRows(format!(
@@ -238,12 +241,13 @@ where
         columns: &str,
         period: &SqlPeriod,
         version: Option<&str>,
+        read: impl AsyncFn(String) -> Result<FeatureSet, RowsError>,
     ) -> Result<(Option<FeatureSet>, u64), Error> {
         let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.condition);
         table.extend(version.map(|version| format!(" AND version = '{}'", version.replace('\'', "''"))));
         table.extend(self.condition.map(|condition| format!(" AND ({condition})")));
         let counted = (self.query)(format!("SELECT count(*) AS rows FROM {table}")).await?;
-        let counted = features::read(counted.path().display().to_string()).await?;
+        let counted = features::read_current(counted.path().display().to_string()).await?;
         let rows = match counted.by_name.get("rows") {
             Some(Feature { values: ColumnValues::Numbers(numbers), .. }) => {
                 numbers.first().copied().unwrap_or_default()
@@ -257,7 +261,7 @@ where
             table.push_str(&format!(" AND random() < {}", ROWS_MAX as f64 / rows));
         }
         let file = (self.query)(format!("SELECT {columns} FROM {table}")).await?;
-        Ok((Some(features::read(file.path().display().to_string()).await?), rows as u64))
+        Ok((Some(read(file.path().display().to_string()).await?), rows as u64))
     }
 }
 
@@ -352,8 +356,9 @@ impl DriftReport {
             }));
             Ok::<_, ScoringError>(found.is_some())
         };
-        let present = count(&current.values);
-        if !compare(column.to_owned(), &baseline.summary, baseline.present, &current.values)? && present > 0 {
+        let (present, values) =
+            (count(&current.values), baseline.summary.in_common_precision(&current.values));
+        if !compare(column.to_owned(), &baseline.summary, baseline.present, &values)? && present > 0 {
             let reason = match baseline.summary {
                 Summary::Numbers(_) => "the reference has numbers, and the inference log has strings",
                 Summary::Categories { .. } => "no value is frequent enough in the reference",

@@ -5,8 +5,9 @@
 //! their edges. So the Kolmogorov–Smirnov distance that is computed here is a lower bound of that of the raw values,
 //! and summarizing causes no false alarm.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use super::{
     ColumnValues, Drift, DriftMethod, EXPECTED_MIN, IMPROBABLE, SMALL_MAX, WORDS_MAX, deviation,
@@ -17,7 +18,7 @@ use crate::InferenceError;
 /// Every bin and every named category stands for at least this many rows.
 pub const GROUP_ROWS_MIN: u64 = 5;
 /// Longer values are free text, and are not named.
-const CATEGORY_BYTES_MAX: usize = 100;
+pub const CATEGORY_BYTES_MAX: usize = 100;
 /// A category takes less room than a bin, so a summary may have this many for each bin that it may have.
 const CATEGORIES_PER_BIN: usize = 4;
 /// If the unnamed categories hold at most this share of the rows, the choice of the named ones biases no test.
@@ -62,6 +63,31 @@ impl Summary {
     /// Like [`Self::of`], for values that are categories even if they are many numbers, such as postal codes.
     pub fn of_categories(values: &ColumnValues, bins: usize) -> Self {
         in_categories(&category_counts(values), bins * CATEGORIES_PER_BIN)
+    }
+
+    /// If one side has only numbers of single precision, replaces each current number by the value of the reference
+    /// that it equals in that precision. Otherwise 0.1 as FP32 and as FP64 would be two values. Integers stay.
+    pub fn in_common_precision<'a>(&self, current: &'a ColumnValues) -> Cow<'a, ColumnValues> {
+        let ColumnValues::Numbers(numbers) = current else { return Cow::Borrowed(current) };
+        let mut known: Vec<f64> = match self {
+            Self::Numbers(bins) => {
+                bins.iter().filter(|bin| bin.deviation == 0.0).map(|bin| bin.mean).collect()
+            }
+            Self::Categories { named, .. } => named.keys().filter_map(|name| name.parse().ok()).collect(),
+        };
+        known.retain(|number| number.fract() != 0.0);
+        // Reading a summary from JSON may change the last digit.
+        let is_single = |it: &f64| {
+            it.fract() == 0.0 || (f64::from(*it as f32) - it).abs() <= it.abs() * 4.0 * f64::EPSILON
+        };
+        if known.is_empty() || !(known.iter().all(is_single) || numbers.iter().all(is_single)) {
+            return Cow::Borrowed(current);
+        }
+        let by_single: HashMap<u32, f64> = known.into_iter().map(|it| ((it as f32).to_bits(), it)).collect();
+        let common = |it: &f64| {
+            by_single.get(&(*it as f32).to_bits()).filter(|_| it.fract() != 0.0).copied().unwrap_or(*it)
+        };
+        Cow::Owned(ColumnValues::Numbers(numbers.iter().map(common).collect()))
     }
 
     /// Compares values with the summary of a reference of `rows` rows. `None` if either has no values to compare, or
@@ -360,5 +386,28 @@ mod tests {
             Summary::of(&ColumnValues::Words(counts.into()), 64),
             Summary::Categories { named, other: 9 }
         );
+    }
+
+    #[test]
+    fn the_same_values_in_another_precision_have_not_drifted_but_other_values_have() {
+        // Few values are categories, and more of them are bins of one value each.
+        for distinct in [3, 40] {
+            let double = Vec::from_iter((0..4_000).map(|row| f64::from(row % distinct) * 0.1 + 0.03));
+            let single = Vec::from_iter(double.iter().map(|it| f64::from(*it as f32)));
+            let shifted = Vec::from_iter(double.iter().map(|it| it + 0.7));
+            for (reference, current, has_drifted) in
+                [(&double, &single, false), (&single, &double, false), (&single, &shifted, true)]
+            {
+                let summary = Summary::of(&ColumnValues::Numbers(reference.clone()), 64);
+                let current = ColumnValues::Numbers(current.clone());
+                let current = summary.in_common_precision(&current);
+                assert_eq!(
+                    summary.drift(4_000, &current).unwrap().unwrap().has_drifted,
+                    has_drifted,
+                    "{distinct}"
+                );
+                assert_eq!(summary.psi(&current).unwrap() > 1e-6, has_drifted, "{distinct}");
+            }
+        }
     }
 }

@@ -57,8 +57,8 @@ pub struct DriftArgs {
     /// The version whose inputs are compared with its reference [default: the one with the most traffic]
     #[arg(long, conflicts_with = "against")]
     version: Option<String>,
-    /// Compare with an earlier period, which starts this long ago and ends where --last begins [default: 30d,
-    /// unless a reference is stored]
+    /// Compare with an earlier period, which starts this long ago and ends where --last begins [default: 30d
+    /// or twice --last, whichever is longer, unless a reference is stored]
     #[arg(long, value_name = "DURATION", value_parser = duration::past)]
     against: Option<Duration>,
     /// The recent period that is compared with the reference
@@ -105,14 +105,14 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
                 if args.version.is_none()
                     && matches!(status.code(), Code::NotFound | Code::Unimplemented) =>
             {
-                with_earlier_period(server, AGAINST_DEFAULT, &args, periods).await.map_err(|error| {
-                    match error {
+                with_earlier_period(server, AGAINST_DEFAULT.max(args.last.saturating_mul(2)), &args, periods)
+                    .await
+                    .map_err(|error| match error {
                         CliError::No(why) => CliError::No(format!(
                             "{why}, or compare with the training data with --reference FILE"
                         )),
                         other => other,
-                    }
-                })?
+                    })?
             }
             found => found?,
         },
