@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use starling_statistics::quality::{LabelCounts, Pick};
 
 use super::keys::FastMap;
-use super::label_times::LabelTime;
+use super::label_times::{LabelTime, MINUTE_US};
 
 pub(super) const DAY_US: i64 = 86_400_000_000;
 /// The value of labels that contradict each other.
@@ -18,7 +18,7 @@ pub(super) struct Entry {
     key: u64,
     /// Microseconds since 1970; 0 if the labels have no time.
     time: i64,
-    is_date: bool,
+    day_minutes: u16,
     /// Index into the values.
     value: u32,
     /// The labels of the key from this one up to the present one have the same value.
@@ -31,7 +31,7 @@ pub(super) struct Entry {
 
 impl Entry {
     pub(super) fn new(key: u64, time: LabelTime, value: u32) -> Self {
-        Self { key, time: time.micros, is_date: time.is_date, value, ..Self::default() }
+        Self { key, time: time.micros, day_minutes: time.day_minutes, value, ..Self::default() }
     }
 }
 
@@ -131,7 +131,9 @@ impl LabelEntries {
     fn following(&self, entries: &[Entry], predicted_at: i64) -> Range<usize> {
         let Some(after) = self.after else { return 0..entries.len() };
         let later = entries.partition_point(|entry| entry.time <= predicted_at);
-        let is_same_day = |entry: &&Entry| entry.is_date && entry.time.saturating_add(DAY_US) > predicted_at;
+        let is_same_day = |entry: &&Entry| {
+            entry.time.saturating_add(i64::from(entry.day_minutes) * MINUTE_US) > predicted_at
+        };
         let start = later - entries[..later].iter().rev().take_while(is_same_day).count();
         start..entries.partition_point(|entry| entry.time <= predicted_at.saturating_add(after))
     }
@@ -175,7 +177,7 @@ mod tests {
                 (0..6).map(|at| (drawn(200 + at, 5), drawn(300 + at, 30).cast_signed())).collect();
             let entries = labels
                 .iter()
-                .map(|&(key, micros, value)| Entry::new(key, LabelTime { micros, is_date: false }, value));
+                .map(|&(key, micros, value)| Entry::new(key, LabelTime { micros, day_minutes: 0 }, value));
             let entries =
                 LabelEntries::new(entries.collect(), Some(AFTER), Some(pick), |one, other| one == other);
             for &(key, time) in &predictions {

@@ -10,12 +10,14 @@ use starling_reason::Reason;
 
 use crate::RowsError;
 
+pub(super) const MINUTE_US: i64 = 60_000_000;
+
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct LabelTime {
     /// Microseconds since 1970.
     pub micros: i64,
-    /// The time is a date, so the outcome happened at any time of that day.
-    pub is_date: bool,
+    /// For a date, the length of that day in its zone; the outcome happened at any time of it. Otherwise 0.
+    pub day_minutes: u16,
 }
 
 /// Reads times, and remembers what could explain labels that come too early.
@@ -70,15 +72,21 @@ impl TimeReader {
     fn time(&mut self, micros: i64, is_date: bool, has_zone: bool) -> LabelTime {
         let Ok(written) = Timestamp::from_microsecond(micros).map(|time| Offset::UTC.to_datetime(time))
         else {
-            return LabelTime { micros, is_date };
+            return LabelTime { micros, day_minutes: 0 };
         };
         let is_midnight = written.time() == Time::midnight();
         self.has_midnights |= is_midnight && !is_date;
         self.has_other_times |= !is_midnight;
         self.has_times_without_zone |= !has_zone;
-        let in_zone =
-            self.zone.as_ref().filter(|_| !has_zone).and_then(|zone| zone.to_timestamp(written).ok());
-        LabelTime { micros: in_zone.map_or(micros, Timestamp::as_microsecond), is_date }
+        let zone = self.zone.as_ref().filter(|_| !has_zone);
+        let in_zone = |time| {
+            zone.map_or_else(|| Offset::UTC.to_timestamp(time), |zone| zone.to_timestamp(time))
+                .ok()
+                .map(Timestamp::as_microsecond)
+        };
+        let begin = in_zone(written).unwrap_or(micros);
+        let end = is_date.then(|| in_zone(written.tomorrow().ok()?)).flatten().unwrap_or(begin);
+        LabelTime { micros: begin, day_minutes: ((end - begin) / MINUTE_US) as u16 }
     }
 
     /// A likely reason why labels seem to be older than their predictions, as a sentence.
@@ -129,6 +137,16 @@ mod tests {
                 expected,
                 "{text}"
             );
+        }
+    }
+
+    #[test]
+    fn a_date_lasts_as_long_as_its_day_in_the_zone() {
+        let texts = ["2025-03-30", "2025-10-26", "2025-10-27", "2025-10-26 12:00:00"];
+        let texts: ArrayRef = Arc::new(StringArray::from_iter_values(texts));
+        for (zone, hours) in [(Some("Europe/Berlin"), [23, 25, 24, 0]), (None, [24, 24, 24, 0])] {
+            let times = TimeReader::new(zone).unwrap().read(&texts).unwrap();
+            assert_eq!(Vec::from_iter(times.iter().flatten().map(|time| time.day_minutes / 60)), hours);
         }
     }
 }

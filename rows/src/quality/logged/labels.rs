@@ -261,7 +261,8 @@ impl LabelIndex {
         let (keys, rows, before) =
             (self.fingerprints(keys)?, rows.map(integers).transpose()?, self.unsorted.len());
         let JoinRules { times: predicted, after, .. } = &self.rules;
-        let useful = predicted.start.saturating_sub(DAY_US)..predicted.end.saturating_add(*after);
+        // A date lasts longer than 24 hours when the clocks are put back.
+        let useful = predicted.start.saturating_sub(2 * DAY_US)..predicted.end.saturating_add(*after);
         for (index, (key, value)) in keys.into_iter().zip(values).enumerate() {
             let Some(value) = *value else { continue };
             let key = match &rows {
