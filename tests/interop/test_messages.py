@@ -15,6 +15,7 @@ from onnx_file import identity
 from node import BINARY, Node
 
 MESSAGES = 150
+PIPED = ["--from", "-", "--to", "-", "--format", "ndjson"]
 MODEL = """
 import json
 import pandas as pd
@@ -54,7 +55,7 @@ class Lines:
     """A running `starling run` that gets one batch after the other."""
 
     def __init__(self, test, model, *flags):
-        command = [BINARY, "--server", node.server, "run", model, "--from", "-", "--to", "-", "--format", "ndjson"]
+        command = [BINARY, "--server", node.server, "run", model, *PIPED]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         self.process = test.enterContext(subprocess.Popen([*command, *flags], **pipes, text=True))
 
@@ -135,6 +136,14 @@ class Messages(unittest.TestCase):
         lines.score([{"time": 0}])
         node.run("route", "set", "times", "double=100", "--force")
         self.assertEqual([answer["y"] for answer in lines.score([{"time": 1767000123}] * 3)], [1767000123] * 3)
+
+    def test_messages_wait_for_the_rate_limit_of_their_token_and_count_once(self):
+        node.serve("paced", "v1", identity([("x", "y", "FP32", [-1])]))
+        token = node.run("token", "create", "paced", "--role", "predictor", "--requests-per-second", 20).strip()
+        rows = "".join(f'{{"x": {number}}}\n' for number in range(50))
+        done = node.attempt("run", "paced", *PIPED, token=token, text=rows)
+        self.assertEqual([json.loads(line)["y"] for line in done.stdout.splitlines()], list(range(50)), done.stderr)
+        self.assertEqual(node.metric('starling_inference_requests_total{code="OK",model="paced",version="v1"}'), 50)
 
     def test_a_message_may_be_as_large_as_a_request(self):
         node.serve("long", "v1", identity([("text", "y", "BYTES", [-1])]))

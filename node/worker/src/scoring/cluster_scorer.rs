@@ -23,7 +23,7 @@ use starling_serving::COUNT_WITH;
 use starling_serving::lookups::DEFAULT_ON_OUTAGE_PARAMETER;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 
-use super::node_calls::MessageResult;
+use super::node_calls::{MessageResult, when_admitted};
 use super::table_request;
 use crate::ScoringError;
 
@@ -95,9 +95,12 @@ impl ClusterScorer {
     async fn fetch_schema(&mut self) -> Result<bool, ScoringError> {
         self.schema_fetched = Instant::now();
         let request = RequestSchemaRequest { model: self.model.clone(), version: self.version.clone() };
-        let mut client = AdminClient::new(self.connections[0].clone());
-        let (metadata, schema) = tokio::join!(self.metadata(&self.version), client.request_schema(request));
-        let (listed, schema) = (metadata?.inputs, schema.map_err(ClientError::from)?.into_inner());
+        let connection = &self.connections[0];
+        let schema = when_admitted(|| async {
+            AdminClient::new(connection.clone()).request_schema(request.clone()).await
+        });
+        let (metadata, schema) = tokio::join!(self.metadata(&self.version), schema);
+        let (listed, schema) = (metadata?.inputs, schema.map_err(ClientError::from)?);
         let schema = RequestSchema::from_wire(schema);
         let (tensors, known) = (tensor_inputs(listed, &schema), &self.schema);
         let has_changed = (&schema.fields, &schema.matrices, &schema.main, &tensors)
@@ -146,8 +149,9 @@ impl ClusterScorer {
     /// Fetches the inputs and the outputs of a version; of the one with the most traffic if `version` is empty.
     async fn metadata(&self, version: &str) -> Result<ModelMetadataResponse, ScoringError> {
         let request = ModelMetadataRequest { name: self.model.clone(), version: version.to_owned() };
-        let mut client = GrpcInferenceServiceClient::new(self.connections[0].clone());
-        Ok(client.model_metadata(request).await.map_err(ClientError::from)?.into_inner())
+        let client = GrpcInferenceServiceClient::new(self.connections[0].clone());
+        let metadata = when_admitted(|| async { client.clone().model_metadata(request.clone()).await });
+        Ok(metadata.await.map_err(ClientError::from)?)
     }
 
     /// Returns the ranks of a version's outputs. Its signature is fetched once.
@@ -171,8 +175,8 @@ impl ClusterScorer {
     pub(super) fn count_group(&mut self) -> impl Future<Output = Result<(), String>> + Send + use<> {
         let request = CountRequest { group: std::mem::take(&mut self.group) };
         let count = |connection: &Channel| {
-            let (mut client, request) = (FeedbackClient::new(connection.clone()), request.clone());
-            async move { client.count(request).await }
+            let (client, request) = (FeedbackClient::new(connection.clone()), request.clone());
+            async move { when_admitted(|| async { client.clone().count(request.clone()).await }).await }
         };
         let counts = futures::future::try_join_all(Vec::from_iter(self.connections.iter().map(count)));
         async move {

@@ -39,7 +39,7 @@ pub(super) enum CallError {
     /// The node may have answered some of the messages, so none of their group may be counted.
     #[error("{0}")]
     Broken(String),
-    /// The node has kept refusing some of the messages.
+    /// The node refuses the caller, or has kept refusing some of the messages.
     #[error("{0}")]
     Refused(String),
 }
@@ -92,6 +92,24 @@ async fn until_answered(
     }
 }
 
+/// Repeats a call that has no messages while the node is overloaded, or the token's rate limit is used up.
+pub(super) async fn when_admitted<T, F>(mut call: impl FnMut() -> F) -> Result<T, Status>
+where
+    F: Future<Output = Result<tonic::Response<T>, Status>>,
+{
+    let mut retries = Retries::new();
+    loop {
+        match call().await {
+            Err(status) if status.code() == Code::ResourceExhausted => {
+                if !retries.wait().await {
+                    return Err(status);
+                }
+            }
+            answer => return answer.map(tonic::Response::into_inner),
+        }
+    }
+}
+
 /// An answer, or the reason for a refusal after which the message is sent again.
 type Attempt = Result<MessageResult, String>;
 
@@ -113,6 +131,7 @@ fn attempt_of_call(status: &Status, has_answers: bool, is_of_one: bool) -> Resul
     match status.code() {
         // A status with a source was made by this side's transport.
         _ if has_answers || status.source().is_some() => Err(CallError::Broken(why)),
+        Code::PermissionDenied | Code::Unauthenticated => Err(CallError::Refused(why)),
         code if is_retried(code) => Ok(Err(why)),
         code if is_of_one || code == Code::InvalidArgument => Ok(Ok(Err(why))),
         _ => Err(CallError::Broken(why)),
