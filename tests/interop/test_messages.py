@@ -116,7 +116,7 @@ class Messages(unittest.TestCase):
         self.assertEqual(found["requests"][1][0], len(found["requests"][0]))
 
         def logged(way):
-            sql = f"SELECT outcome, inputs, outputs, kept FROM untidy WHERE kept.way = '{way}' ORDER BY kept.number"
+            sql = f"SELECT outcome, inputs, outputs, kept, parameters FROM untidy WHERE kept.way = '{way}' ORDER BY kept.number"
             return [row | {"kept": row["kept"] | {"way": None}} for row in node.query(sql)]
 
         requests = logged("requests")
@@ -144,6 +144,16 @@ class Messages(unittest.TestCase):
         done = node.attempt("run", "paced", *PIPED, token=token, text=rows)
         self.assertEqual([json.loads(line)["y"] for line in done.stdout.splitlines()], list(range(50)), done.stderr)
         self.assertEqual(node.metric('starling_inference_requests_total{code="OK",model="paced",version="v1"}'), 50)
+
+    def test_an_input_that_is_mapped_from_a_dropped_or_hashed_field_is_not_logged(self):
+        inputs = [("a", "y", "FP32", [-1]), ("b", "z", "BYTES", [-1]), ("c", "w", "FP32", [-1])]
+        node.serve("mapped", "v1", identity(inputs))
+        node.apply("Model", "mapped", {"capture": {"drop": ["ssn", "y", "z"], "hash": ["email"]}})
+        lines = Lines(self, "mapped", "--map", "ssn=a", "--map", "email=b", "--map", "age=c")
+        for count in (1, 40):
+            lines.score([{"ssn": 123456, "email": "ann@example.com", "age": 41}] * count)
+        logged = [row["inputs"] for row in node.query("SELECT inputs FROM mapped")]
+        self.assertEqual([{name: it for name, it in row.items() if it is not None} for row in logged], [{"c": 41}] * 41)
 
     def test_a_message_may_be_as_large_as_a_request(self):
         node.serve("long", "v1", identity([("text", "y", "BYTES", [-1])]))

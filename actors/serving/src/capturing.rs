@@ -26,6 +26,9 @@ use super::routing::router::Routed;
 use super::routing::routing_table::RoutedVersion;
 use super::traffic::request_metrics::code_of;
 
+/// Request parameter in which a stream says from which fields it has made inputs, as a JSON list of
+/// `[[field, ...], input]`. What the log hides of a field, it then hides of the input.
+pub const MAPPED_PARAMETER: &str = "starling_mapped";
 const SALT: &[u8] = b"capture";
 /// Approximate size of a request and an answer without their tensors.
 const ENVELOPE_BYTES: u64 = 1_024;
@@ -55,7 +58,11 @@ impl CaptureRules {
     /// Whether a text that quotes values may be logged with a request of this many rows. It could quote a dropped or
     /// hashed value, and it is repeated in every row, where erasing the row that it quotes would not reach it.
     pub fn allows_quotation(&self, rows: u32) -> bool {
-        self.drop.is_empty() && self.hash.is_empty() && rows <= 1
+        !self.hides_values() && rows <= 1
+    }
+
+    pub fn hides_values(&self) -> bool {
+        !self.drop.is_empty() || !self.hash.is_empty()
     }
 
     /// Whether the decision is in the sample. The result is the same on every node.

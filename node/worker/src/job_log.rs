@@ -51,9 +51,8 @@ impl JobLog {
         let (to_drop, to_hash) = (names::NameSet::new(&capture.drop), names::NameSet::new(&capture.hash));
         let hides = |(input, feed): &(&ColumnSpec, &InputColumns)| {
             let matrix = signature.matrix.as_ref().filter(|matrix| matrix.input.name == input.name);
-            let mut parts = feed.columns().iter().chain(matrix.iter().flat_map(|matrix| &matrix.columns));
-            !to_hash.has(&input.name)
-                && parts.any(|part| *part != input.name && (to_drop.has(part) || to_hash.has(part)))
+            let parts = feed.columns().iter().chain(matrix.iter().flat_map(|matrix| &matrix.columns));
+            names::reveals(&input.name, parts, (&to_drop, &to_hash))
         };
         let hidden_inputs =
             inputs.iter().zip(&mapping.feeds).filter(hides).map(|(input, _)| input.name.clone());

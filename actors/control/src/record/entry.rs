@@ -20,8 +20,9 @@ use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferRes
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
 use starling_reason::Reason;
+use starling_serving::COUNT_WITH;
 use starling_serving::capturing::{
-    CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MessageCopy,
+    CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MAPPED_PARAMETER, MessageCopy,
 };
 use starling_serving::request_schema::RequestSchema;
 use starling_serving::routing::routing_table::RoutedVersion;
@@ -30,12 +31,13 @@ use starling_tensors::elements::{Elements, integer, text};
 use starling_tensors::missing::MISSING_PARAMETER;
 
 use super::input_gaps::{self, InputGaps};
+use super::names::{self, NameSet};
 use super::resolved_rules::{LoggedForm, LoggedForms, ResolvedRules, RulesCache};
 
 const HASH_BYTES: usize = 16;
 /// Parameters that only say how to answer, and contain nothing about the case.
-const OF_THE_PROTOCOL: [&str; 4] =
-    ["routing_key", "binary_data_output", "triton_enable_empty_final_response", "starling_quiet"];
+const OF_THE_PROTOCOL: [&str; 5] =
+    ["routing_key", "binary_data_output", "triton_enable_empty_final_response", "starling_quiet", COUNT_WITH];
 
 /// Makes hashes that only this cluster can make.
 #[derive(Clone)]
@@ -100,7 +102,7 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
         (captured.request.take_inputs(), captured.response.take().map(MessageCopy::into_response));
     let redactor = Redactor { rules: cache.get(&captured.rules, &captured.version), hasher };
     let Prediction { rows, inputs, outputs, kept, .. } =
-        redactor.values(&captured.version, &request, response.as_ref());
+        redactor.without_mapped(&captured, redactor.values(&captured.version, &request, response.as_ref()));
     Prediction { inputs, outputs, kept, ..without_values(&captured, rows, &redactor) }
 }
 
@@ -109,6 +111,8 @@ pub(super) fn without_values(captured: &Captured, rows: u32, redactor: &Redactor
     let Captured { request, rules, decision, version, rollout, .. } = captured;
     let parameters = request.parameters.iter().filter(|(name, _)| {
         !OF_THE_PROTOCOL.contains(&name.as_str())
+            // It is logged where it may be the reason for a missing input.
+            && (*name != MAPPED_PARAMETER || rules.hides_values())
             && !written_parameters::is_redundant(&request.parameters, name)
     });
     let (rollout, arm) = rollout.clone().unwrap_or_default();
@@ -199,6 +203,30 @@ impl Redactor<'_> {
         let extra = extra.into_iter().zip(&request.inputs).filter(|((name, _), _)| is_extra(name));
         let kept = extra.filter_map(|((_, tensor), input)| self.pass_through(input, tensor)).collect();
         Prediction { rows, inputs: logged_inputs, outputs: logged_outputs, kept, ..Prediction::default() }
+    }
+
+    /// Leaves out the `values` that a stream has made from fields that are dropped or hashed.
+    pub(super) fn without_mapped(&self, captured: &Captured, mut values: Prediction) -> Prediction {
+        let mapped =
+            captured.request.parameters.get(MAPPED_PARAMETER).filter(|_| captured.rules.hides_values());
+        let maps =
+            mapped.and_then(|it| serde_json::from_str::<Vec<(Vec<String>, String)>>(it.as_text()?).ok());
+        let Some(mut maps) = maps else { return values };
+        maps.retain(|(fields, input)| {
+            names::reveals(input, fields, (&self.rules.dropped, &self.rules.hashed))
+        });
+        let (inputs, matrices) =
+            (Vec::from_iter(maps.into_iter().map(|(_, input)| input)), &captured.version.schema.matrices);
+        let hidden = NameSet::new(&names::with_columns(&inputs, matrices));
+        let has_hidden_column = |name: &str| {
+            matrices
+                .iter()
+                .any(|it| it.input.name == name && it.columns.iter().any(|column| hidden.has(column)))
+        };
+        for tensors in [&mut values.inputs, &mut values.kept] {
+            tensors.retain(|tensor| !hidden.has(&tensor.name) && !has_hidden_column(&tensor.name));
+        }
+        values
     }
 
     /// Leaves out the tensors that are dropped or have no form. `is_accepted` also keeps those of other types than

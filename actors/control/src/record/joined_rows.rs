@@ -8,7 +8,7 @@ use starling_domain::models::DataType;
 use starling_engine::tensor::{feast_times, respond};
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, JoinedPredictions, Prediction, Tensor};
-use starling_serving::capturing::{CaptureEntry, Captured, Column, MessageCopy};
+use starling_serving::capturing::{CaptureEntry, Captured, Column, MAPPED_PARAMETER, MessageCopy};
 use starling_tensors::bytes_elements;
 
 use super::entry::{Hasher, Redactor, entry, without_values};
@@ -63,6 +63,7 @@ impl Run {
         let is_same = |one: &[Column], other: &[Column]| std::ptr::eq(one, other) || one == other;
         Arc::ptr_eq(&first.version, &next.version)
             && Arc::ptr_eq(&first.rules, &next.rules)
+            && first.request.parameters.get(MAPPED_PARAMETER) == next.request.parameters.get(MAPPED_PARAMETER)
             && self.bytes + bytes <= JOINED_BYTES_MAX
             && own.into_iter().zip(other).all(|(own, other)| is_same(own, other))
             && (self.requests.len() > 1
@@ -77,8 +78,8 @@ impl Run {
         let redactor = Redactor { rules: cache.get(rules, version), hasher };
         let request = MessageCopy::join(self.requests.iter().map(|one| &one.request)).take_inputs();
         let response = MessageCopy::join(self.requests.iter().filter_map(|one| one.response.as_ref()));
-        let Prediction { inputs, outputs, kept, .. } =
-            redactor.values(version, &request, Some(&response.into_response()));
+        let values = redactor.values(version, &request, Some(&response.into_response()));
+        let Prediction { inputs, outputs, kept, .. } = redactor.without_mapped(&self.requests[0], values);
         let requests = self.requests.iter().map(|one| without_values(one, 1, &redactor)).collect();
         let joined = JoinedPredictions { requests, inputs, outputs, kept };
         (Entry { entry: Some(OneOf::Joined(joined)) }, self.requests.len() as u64)

@@ -63,6 +63,16 @@ impl NameSet {
     }
 }
 
+/// Whether `input` must stay out of the log, because it is made from a field that is dropped or hashed.
+pub fn reveals<'a>(
+    input: &str,
+    fields: impl IntoIterator<Item = &'a String>,
+    (dropped, hashed): (&NameSet, &NameSet),
+) -> bool {
+    let is_hidden = |field: &String| field != input && (dropped.has(field) || hashed.has(field));
+    !hashed.has(input) && fields.into_iter().any(is_hidden)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -21,6 +21,7 @@ use starling_rows::mapping::MapOptions;
 use starling_rows::messages;
 use starling_rows::model::RowModel;
 use starling_rows::stream::{BeforeCommit, Incoming, MessageScorer, Outgoing, OutputRanks};
+use starling_serving::capturing::MAPPED_PARAMETER;
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::missing::MISSING_PARAMETER;
 use tokio::runtime::Handle;
@@ -148,6 +149,11 @@ impl MessageScorer for StreamScorer {
 
 impl StreamScorer {
     fn score_all(&mut self, incoming: &[Incoming<'_>]) -> Result<Vec<Outgoing>, String> {
+        let maps = &self.options.maps;
+        if matches!(self.model, ModelLocation::Cluster(_)) && !maps.is_empty() {
+            let mapped = InferParameter::text(serde_json::json!(maps).to_string());
+            self.parameters.insert(MAPPED_PARAMETER.to_owned(), mapped);
+        }
         let mut retries = Retries::new();
         loop {
             if let ModelLocation::Cluster(cluster) = &mut self.model {
