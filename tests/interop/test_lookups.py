@@ -201,6 +201,9 @@ class Requests(LookupTest):
         versions = {"v1": ["age", "income"], "v2": ["age", "income", "tenure"]}
         inputs = {**BINDINGS, "tenure": {"lookup": "customers"}}
         succeed(apply(model("churn", inputs, versions, capture={}, placement={"replicas": 1})))
+        # The first id that a node logs gives `kept.customer_id` its type, and the messages of a batch have no order.
+        logged = lambda: first.attempt("query", "SELECT kept.customer_id FROM churn").stdout
+        eventually("an id is logged as text", lambda: predict("churn", "c-17") and "c-17" in logged())
 
     def test_describe_openapi_and_the_web_ui_ask_for_the_id_alone(self):
         self.assertRegex(first.run("describe", "model", "churn"), r"""churn:predict -d '{"customer_id": "[^"]*"}'""")

@@ -294,13 +294,20 @@ class Streams(unittest.TestCase):
 
     def test_messages_that_were_deleted_unread_are_reported(self):
         topic, answers = kafka.topic("expired"), kafka.topic("expired-scores")
-        kafka.write("expired", messages(10))
-        group = Consumer({"bootstrap.servers": kafka.address, "group.id": "starling-expired"})
-        group.commit(offsets=[TopicPartition("expired", 0, 3)], asynchronous=False)
-        group.close()
+        groups = lambda: {one.group_id for one in kafka.admin.list_consumer_groups().result(30).valid}
+        others = groups()
+        kafka.write("expired", messages(3))
+        start("expired", topic, answers)
+        kafka.read("expired-scores", 3)
+        own = [name for name in groups() - others if name.startswith("starling-")]
+        self.assertTrue(own)
+        first.run("job", "cancel", "expired")
+        has_members = lambda: any(it.result(30).members for it in kafka.admin.describe_consumer_groups(own).values())
+        eventually("it has stopped reading", lambda: not has_members(), 60)
+        kafka.write("expired", messages(7))
         for deleted in kafka.admin.delete_records([TopicPartition("expired", 0, 8)]).values():
             deleted.result(30)
-        start("expired", topic, answers)
+        first.run("job", "resume", "expired")
         warned = "messages were skipped, because the topic had deleted them before they were read: partition 0 from offset 3"
         eventually("it is said", lambda: warned in " ".join(first.run("describe", "job", "expired").split()), 60)
         eventually("it is logged", lambda: warned in first.log() + second.log())
