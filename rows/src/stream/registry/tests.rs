@@ -550,6 +550,8 @@ fn the_output_for_a_change_event_has_the_fields_of_its_row() {
     let deleted = [&changed[..5], b"\x00\x00"].concat();
     let outputs = scene.outputs(&[("v1", &changed), ("v1", &deleted)]);
     assert_eq!(scene.model.rows, [json!({ "photo": { "b64": "AQI=" }, "note": 5 })]);
-    scene.registry.assert_holds(&outputs[0], &json!({ "id": 7, "photo": [1, 2], "note": 5, "score": 0.5 }));
+    scene
+        .registry
+        .assert_holds(&outputs[0], &json!({ "id": 7, "photo": { "b64": "AQI=" }, "note": 5, "score": 0.5 }));
     assert!(outputs[1].is_empty());
 }
