@@ -1,5 +1,7 @@
 //! Plots of series over time, as SVG. `page.js` reads their values under the pointer from the attributes.
 
+use std::ops::RangeInclusive;
+
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
 
@@ -8,6 +10,8 @@ use super::view::PageContext;
 
 /// Mantissas at which an axis may end. Their halves are short numbers too.
 const ROUND: [f64; 7] = [1.0, 1.2, 1.6, 2.0, 4.0, 6.0, 8.0];
+/// The range of a quantity that may have any value.
+pub(crate) const UNBOUNDED: RangeInclusive<f64> = f64::NEG_INFINITY..=f64::INFINITY;
 /// Values of a sparkline are drawn in this height.
 const SPARK_HEIGHT: f64 = 16.0;
 /// Classes of lines that `page.css` gives colours of their own.
@@ -56,7 +60,8 @@ struct Axis {
 }
 
 impl Axis {
-    fn of(values: impl Iterator<Item = f64>, is_from_zero: bool) -> Self {
+    /// The axis ends at round numbers, or where the `range` of possible values does.
+    fn of(values: impl Iterator<Item = f64>, is_from_zero: bool, range: &RangeInclusive<f64>) -> Self {
         let (low, high) =
             values.fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)));
         let (low, high) = if low > high {
@@ -67,13 +72,27 @@ impl Axis {
             let step = round_up((high - low) / 2.0);
             ((low / step).floor() * step, (high / step).ceil() * step)
         };
-        let high = if high > low { high } else { low + 1.0 };
+        let (low, high) = (low.max(*range.start()), high.min(*range.end()));
+        let high = if high > low { high } else { (low + 1.0).min(*range.end()) };
+        let low = if high > low { low } else { (high - 1.0).max(*range.start()) };
         let digits = match high - low {
             1_000.0.. => 0,
             1.0.. => 1,
             span => (2.0 - span.log10().floor()).min(6.0) as usize,
         };
         Self { low, high, digits }
+    }
+
+    /// A value with the digits of the axis, and more if it needs them to have three significant ones.
+    fn number(self, value: f64) -> String {
+        let significant = (2.0 - value.abs().log10().floor()).clamp(0.0, 6.0) as usize;
+        let needed = shortest(value, significant).split_once('.').map_or(0, |(_, digits)| digits.len());
+        format!("{value:.*}", self.digits.max(needed))
+    }
+
+    /// Digits for the values under the pointer, which are known to a thousandth of the axis.
+    fn pointer_digits(self) -> usize {
+        self.digits.max(if self.high - self.low < 10.0 { 2 } else { 0 })
     }
 
     /// Distance of a value from the top, in percent.
@@ -136,19 +155,28 @@ fn area(axis: Axis, band: &[(f64, f64)]) -> String {
 impl Plot<'_> {
     /// The legend shows the last value of each line.
     pub(crate) fn show(&self, view: &PageContext) -> Markup {
-        self.show_with_legend(&[], view)
+        self.show_within(&UNBOUNDED, view)
+    }
+
+    /// The axis stays within this range of possible values.
+    pub(crate) fn show_within(&self, range: &RangeInclusive<f64>, view: &PageContext) -> Markup {
+        self.draw(&[], range, view)
     }
 
     /// The legend shows these texts, one for each line, in place of the last values.
     pub(crate) fn show_with_legend(&self, legend: &[String], view: &PageContext) -> Markup {
+        self.draw(legend, &UNBOUNDED, view)
+    }
+
+    fn draw(&self, legend: &[String], range: &RangeInclusive<f64>, view: &PageContext) -> Markup {
         let last =
             self.lines.iter().map(|line| line.values.len()).max().unwrap_or(0).saturating_sub(1).max(1);
         let values = self.lines.iter().flat_map(|line| line.values.iter().flatten().copied());
         let bounds =
             self.lines.iter().flat_map(|line| line.band.iter().flat_map(|(low, high)| [*low, *high]));
         let limit = self.limit.map(|(limit, _)| limit);
-        let axis = Axis::of(values.chain(bounds).chain(limit), self.is_from_zero);
-        let number = |value: f64| format!("{value:.*}{}", axis.digits, self.unit);
+        let axis = Axis::of(values.chain(bounds).chain(limit), self.is_from_zero, range);
+        let number = |value: f64| format!("{}{}", axis.number(value), self.unit);
         let label = |value: f64| format!("{}{}", shortest(value, axis.digits), self.unit);
         let seconds = self.step.as_secs_f64();
         let x = |at: Timestamp| 100.0 * at.duration_since(self.from).as_secs_f64() / seconds / last as f64;
@@ -183,7 +211,7 @@ impl Plot<'_> {
                 }
                 svg.area role="img" aria-label=(self.sentence) data-from=(self.from.to_string())
                     data-step=(seconds) data-last=(last) data-low=(axis.low) data-high=(axis.high)
-                    data-digits=(axis.digits) data-unit=(self.unit) {
+                    data-digits=(axis.pointer_digits()) data-unit=(self.unit) {
                     @for y in ["0%", "50%", "100%"] { line.grid x2="100%" y1=(y) y2=(y) {} }
                     @for (at, words) in self.changes {
                         line.event x1=(percent(x(*at))) x2=(percent(x(*at))) y2="100%" {
@@ -251,7 +279,7 @@ fn percent(share: f64) -> String {
 /// A small line without numbers, for tables. Unknown values are NaN and leave a gap. Whole steps from value to
 /// value keep long lists small.
 pub(crate) fn sparkline(values: &[f64]) -> Markup {
-    let axis = Axis::of(values.iter().copied().filter(|value| value.is_finite()), true);
+    let axis = Axis::of(values.iter().copied().filter(|value| value.is_finite()), true, &UNBOUNDED);
     let (mut path, mut before) = (String::new(), None);
     for (index, value) in values.iter().enumerate() {
         let y = value.is_finite().then(|| (axis.y(*value) * SPARK_HEIGHT / 100.0).round() as i64);
@@ -285,9 +313,26 @@ mod tests {
             (&[-5.0, 3.0], false, (-8.0, 4.0, 1)),
             (&[7.0, 7.0], false, (7.0, 8.0, 1)),
         ] {
-            let Axis { low, high, digits } = Axis::of(values.iter().copied(), is_from_zero);
+            let Axis { low, high, digits } = Axis::of(values.iter().copied(), is_from_zero, &UNBOUNDED);
             assert_eq!((low, high, digits), expected, "{values:?}");
         }
+    }
+
+    #[test]
+    fn an_axis_stays_within_the_range_of_its_metric() {
+        for (values, expected) in
+            [(&[0.3, 1.0][..], (0.0, 1.0)), (&[1.0, 1.0], (0.0, 1.0)), (&[0.0], (0.0, 1.0))]
+        {
+            let Axis { low, high, .. } = Axis::of(values.iter().copied(), false, &(0.0..=1.0));
+            assert_eq!((low, high), expected, "{values:?}");
+        }
+    }
+
+    #[test]
+    fn a_legend_has_three_significant_digits() {
+        let axis = Axis { low: 0.0, high: 1.0, digits: 1 };
+        let shown = [0.9137, 0.004_21, 0.5, 0.0, 131.0, -2.345_6].map(|value| axis.number(value));
+        assert_eq!(shown, ["0.914", "0.00421", "0.5", "0.0", "131.0", "-2.35"]);
     }
 
     #[test]
@@ -323,7 +368,7 @@ mod tests {
         for part in [
             "aria-label=\"Failed requests of &lt;b&gt;&amp;&quot;\"",
             "data-from=\"2026-12-22T13:32:00Z\" data-step=\"900\" data-last=\"4\"",
-            "data-low=\"0\" data-high=\"4\" data-digits=\"1\" data-unit=\"%\"",
+            "data-low=\"0\" data-high=\"4\" data-digits=\"2\" data-unit=\"%\"",
             "<span class=\"now\">–</span>",
             "<span class=\"now\">2.3%</span>",
             "<text y=\"0%\" dy=\"12\">4%</text><text y=\"50%\" dy=\"-4\">2%</text>",

@@ -105,6 +105,16 @@ pub(super) fn title(metric: &str) -> &str {
     Metric::named(metric).map_or(metric, |known| known.title())
 }
 
+/// The values that a metric can have, multiplied by `times`.
+fn range(metric: &str, times: f64) -> std::ops::RangeInclusive<f64> {
+    match Metric::named(metric) {
+        None | Some(Metric::Bias) => crate::plot::UNBOUNDED,
+        Some(Metric::R2) => f64::NEG_INFINITY..=times,
+        Some(known) if known.is_share() => 0.0..=times,
+        Some(_) => 0.0..=f64::INFINITY,
+    }
+}
+
 /// A value with the ends of its 95% interval.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Estimate {

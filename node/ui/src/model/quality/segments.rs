@@ -72,7 +72,7 @@ fn histories(worst: &[&Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageCo
             limit: None,
             changes: &changes,
         };
-        plot.show(view)
+        plot.show_within(&super::range(metric, 1.0), view)
     };
     let drawn: Vec<&&Ranked<'_>> =
         worst.iter().filter(|ranked| ranked.history.iter().flatten().count() > 1).collect();
