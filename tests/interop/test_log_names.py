@@ -104,6 +104,8 @@ class LogNames(unittest.TestCase):
         self.assertEqual(found, [{"x": 0}])
         compared = self.node.run("compare", "scale", "v1", "v2", "--trust-code")
         self.assertRegex(compared, r"(?m)^y +0 \(0\.0%\)")
+        none = self.node.attempt("compare", "scale", "v1", "v2", "--trust-code", "--where", "inputs.x < 0")
+        self.assertEqual((none.returncode, "no rows were compared" in none.stderr), (1, True), none.stderr)
 
         self.node.apply("Capture", "scale", {"drop": ["factor"]})
         refused = self.node.attempt("compare", "scale", "v1", "v2", "--trust-code")

@@ -82,13 +82,17 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let mut found = Differences::default();
     let options = MapOptions { keep: Some(vec![DECISION.to_owned()]), ..MapOptions::default() };
     let quarantine = score_file(both, recorded.path(), &options, &mut found).await?;
-    show(&found, &model, &one, &other)?;
-    if let Some(first) = quarantine.first() {
-        output::remark(&format!(
-            "{} rows could not be asked of both. The first: {first}",
-            quarantine.count()
-        ));
+    let failures = quarantine
+        .first()
+        .map(|first| format!("{} rows could not be asked of both. The first: {first}", quarantine.count()));
+    if found.rows == 0 {
+        let why = failures.unwrap_or_else(|| {
+            "the inference log has no answered request that matches --last and --where".to_owned()
+        });
+        return Err(CliError::No(format!("no rows were compared: {why}")));
     }
+    show(&found, &model, &one, &other)?;
+    failures.iter().for_each(|failures| output::remark(failures));
     Ok(())
 }
 
@@ -176,9 +180,6 @@ pub(super) async fn require_no_hashes(
 fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), CliError> {
     let rows = HumanCount(found.rows);
     output::print_line(&format!("{model} {one} and {other}, asked the same {rows} rows"))?;
-    if found.rows == 0 {
-        return Ok(());
-    }
     let line = |(name, of): (&String, &OutputDifferences)| {
         let part = of.rows as f64 / found.rows as f64 * 100.0;
         let mean = of.sum / found.rows as f64;
