@@ -157,6 +157,12 @@ impl Quarantine {
         self.taken.lock().first.as_ref().map(|(_, said)| said.clone())
     }
 
+    /// Like [`Self::first`], without the position.
+    pub(crate) fn first_reason(&self) -> Option<String> {
+        let (origin, said) = self.taken.lock().first.clone()?;
+        Some(said.strip_prefix(&origin.to_string())?.trim_start_matches([':', ',', ' ']).to_owned())
+    }
+
     /// Adds a bad row. Fails if there are more than the maximum, which ends the run.
     pub fn take(&self, row: BadRow) -> Result<(), RowsError> {
         let mut taken = self.taken.lock();

@@ -16,7 +16,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::RowsError;
-use crate::mapping::{Mapping, from_tensors, to_tensors};
+use crate::mapping::to_tensors::{self, InputValues};
+use crate::mapping::{Mapping, from_tensors};
 use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
 use crate::quarantine::{BadRow, Quarantine};
 use crate::record::scored_runs::{RunLog, log_run};
@@ -43,6 +44,13 @@ pub struct RowScorer {
     pub watch: Option<BatchHook>,
     /// Receives each successful run for the inference log.
     pub log: Option<Arc<dyn RunLog>>,
+}
+
+/// Reasons why the rows of a request were not scored.
+pub(crate) enum RequestFailure {
+    Refused(String),
+    /// Its rows cannot share their tensors.
+    Ragged,
 }
 
 /// Receives the scored rows in their order.
@@ -142,7 +150,7 @@ pub async fn quarantine_all(
 
 impl RowScorer {
     /// Scores a batch; `None` if none of its rows could be scored. Blocks the thread.
-    fn answer(&self, placed: &PlacedBatch) -> Result<Option<RecordBatch>, RowsError> {
+    pub(crate) fn answer(&self, placed: &PlacedBatch) -> Result<Option<RecordBatch>, RowsError> {
         // Indexes of the rows that are not rejected.
         let mut left: Vec<u32> = (0..placed.len() as u32).collect();
         let mut current = placed.fed()?;
@@ -232,6 +240,39 @@ impl RowScorer {
         answers.beside(kept).map(Some)
     }
 
+    /// Scores the rows of one request in a single run, and returns the answers alone. Blocks the thread.
+    pub(crate) fn answer_request(
+        &self,
+        rows: &RecordBatch,
+    ) -> Result<Result<RecordBatch, RequestFailure>, RowsError> {
+        let (count, refused) = (rows.num_rows(), |reason| Ok(Err(RequestFailure::Refused(reason))));
+        let converted = match to_tensors::convert(rows, self.model.inputs(), &self.mapping.feeds, &mut 0)? {
+            Ok(converted) => converted,
+            Err(wrong) => {
+                let (column, reason) = wrong.into_values().next().unwrap_or_default();
+                return refused(format!("column '{column}': {reason}"));
+            }
+        };
+        if converted.iter().any(|values| values.alike_from(0, count) < count) {
+            return Ok(Err(RequestFailure::Ragged));
+        }
+        // The log repeats a value of the whole request in each row.
+        let tensor = |values: &InputValues<'_>| {
+            let first = values.tensor(0..1);
+            let is_shared = values.spec.shape.first() != Some(&-1)
+                && (1..count).all(|row| values.tensor(row..row + 1).raw == first.raw);
+            if is_shared { first } else { values.tensor(0..count) }
+        };
+        let outputs = match self.model.run(converted.iter().map(tensor).collect()) {
+            Ok(outputs) => Vec::from_iter(outputs.into_iter().map(|output| for_each_row(output, count))),
+            Err(RunFailure::Rows(reason)) => return refused(reason),
+            Err(RunFailure::Model(reason)) => return Err(RowsError::Model(reason)),
+        };
+        let mut answers = Answers::new(&self.mapping.kept, self.lists());
+        answers.add(&outputs, count)?;
+        answers.beside(RecordBatch::new_empty(Arc::new(Schema::empty()))).map(Ok)
+    }
+
     /// Number of rows for a run, if each has this size. The runtime plans its memory once for each number, so
     /// that there are few: all are powers of two, or the model's own limit.
     fn rows_at_once(&self, row_bytes: usize) -> usize {
@@ -282,6 +323,15 @@ impl RowScorer {
             values: placed.values(row),
         })
     }
+}
+
+/// Repeats an output that belongs to a whole request, unless the copies would be too large.
+fn for_each_row(output: Tensor, rows: usize) -> Tensor {
+    if rows == 1 || output.shape.first() == Some(&(rows as i64)) || output.raw.len() * rows > RUN_BYTES_MAX {
+        return output;
+    }
+    let axes = output.shape.strip_prefix(&[1]).unwrap_or(&output.shape);
+    Tensor { shape: [&[rows as i64], axes].concat(), raw: output.raw.repeat(rows).into(), ..output }
 }
 
 /// Collects the answers of several runs.

@@ -10,7 +10,7 @@ use starling_tensors::categories::Cells;
 
 use crate::RowsError;
 use crate::column::cells_of;
-use crate::mapping::{MapOptions, plan, to_tensors};
+use crate::mapping::{InputColumns, MapOptions, plan, to_tensors};
 use crate::model::{ColumnSpec, Tensor};
 use crate::quarantine::Quarantine;
 use crate::source::{Selection, Source};
@@ -40,11 +40,20 @@ pub async fn each_alone(
     let mut rows = source.read(&mapping.fed(inputs), &[]).await?;
     let mut requests = Vec::new();
     while let Some(batch) = rows.next().await {
-        let batch = batch?.fed()?;
-        for row in 0..batch.num_rows() {
-            if let Ok(values) = to_tensors::convert(&batch.slice(row, 1), inputs, &mapping.feeds, &mut 0)? {
-                requests.push(values.iter().map(|values| values.tensor(0..1)).collect());
-            }
+        requests.extend(rows_alone(&batch?.fed()?, inputs, &mapping.feeds)?);
+    }
+    Ok(requests)
+}
+
+pub(crate) fn rows_alone(
+    rows: &RecordBatch,
+    inputs: &[ColumnSpec],
+    feeds: &[InputColumns],
+) -> Result<Vec<Vec<Tensor>>, RowsError> {
+    let mut requests = Vec::new();
+    for row in 0..rows.num_rows() {
+        if let Ok(values) = to_tensors::convert(&rows.slice(row, 1), inputs, feeds, &mut 0)? {
+            requests.push(values.iter().map(|values| values.tensor(0..1)).collect());
         }
     }
     Ok(requests)

@@ -26,6 +26,12 @@ params = {"factor": DEFAULT}
 def predict(rows, params):
     return {"y": [x * params["factor"] for x in rows["x"]], "note": [None if x == 0 else "ok" for x in rows["x"]]}
 """
+RANK = """
+sample = {"x": [0.2, 0.9, 0.4]}
+
+def predict(rows):
+    return {"rank": (SIGN * rows["x"]).argsort().argsort() + 1.0}
+"""
 COUNT_TAGS = """
 class Count:
     def predict(self, rows, params=None):
@@ -111,6 +117,33 @@ class LogNames(unittest.TestCase):
         refused = self.node.attempt("compare", "scale", "v1", "v2", "--trust-code")
         self.assertNotEqual(refused.returncode, 0)
         self.assertIn("'factor'", refused.stderr)
+
+    def test_the_rows_of_a_rankers_request_are_replayed_together(self):
+        for label, sign in [("v1", "1"), ("v2", "-1")]:
+            self.node.serve("ranker", label, self.write(f"rank-{label}/model.py", RANK.replace("SIGN", sign)).parent)
+        self.node.run("route", "set", "ranker", "v1=100%")
+        path = "/v1/models/ranker:predict"
+        self.capture("ranker", path, [{"x": -1.0}])
+        body = {"id": "ranked", "inputs": [{"name": "x", "datatype": "FP64", "shape": [4], "data": [1, 2, 3, 4]}]}
+        self.send("/v2/models/ranker/versions/v1/infer", body)
+
+        def compare(*flags):
+            return self.node.run("compare", "ranker", "v1", "v2", "--trust-code", *flags)
+
+        self.assertRegex(compare("--where", "inputs.x > 0"), r"(?m)^rank +4 \(100\.0%\) +2\.0000 +3\.0000")
+        self.assertRegex(compare("--limit", "1"), r"(?m)^rank +1 \(100\.0%\) +3\.0000")
+
+        # Every second row has a label, which is its rank in v2.
+        body["inputs"][0] |= {"shape": [50], "data": list(range(100, 150))}
+        decision = self.node.post("/v2/models/ranker/versions/v1/infer", body)[1]["x-starling-decision"]
+        self.send("/v1/feedback", [{"decision": decision, "row": row, "value": 50 - row} for row in range(0, 50, 2)])
+        self.node.apply("Quality", "ranker", {"labels": "feedback", "task": "regression"})
+        measured = self.node.run("quality", "ranker", "v1", "v2")
+        self.assertRegex(measured, r"(?m)^mae +25\.\d+ \(.*?\) +0(\.0+)? ")
+
+        self.node.run("forget", "ranker", "--where", "inputs.x = 1")
+        erased = self.node.attempt("compare", "ranker", "v1", "v2", "--trust-code", "--where", "inputs.x = 4")
+        self.assertEqual(erased.returncode, 1, erased.stdout)
 
     def test_lists_keep_their_lengths(self):
         self.write("tags/code/count_tags.py", COUNT_TAGS)

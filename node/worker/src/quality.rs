@@ -10,8 +10,9 @@ use starling_control::record::{Hasher, names};
 use starling_domain::Signature;
 use starling_engine::factors::{is_label, is_probability, score_rank};
 use starling_engine::{OrtOptions, preload};
-use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement, ReplayedModel};
+use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement};
 use starling_rows::record::query::Recording;
+use starling_rows::record::replay::ReplayedModel;
 use starling_rows::record::scan::LogFiles;
 use starling_rows::{RowsError, database, storage};
 
@@ -102,6 +103,7 @@ impl ModelLoader for Versions {
         let required = required.map(|input| (input.name.clone(), i64::MIN));
         let mut sent_inputs = Vec::from_iter(required.chain(self.comparison.new_inputs.iter().cloned()));
         sent_inputs.retain(|(name, _)| !names::is_match(&self.dropped, name));
-        Ok(ReplayedModel { model: Arc::new(model).for_replay(), named_matrix, sent_inputs })
+        let (model, named_matrices) = (Arc::new(model).for_replay(), Vec::from_iter(named_matrix));
+        Ok(ReplayedModel { versions: vec![Arc::clone(&model)], model, named_matrices, sent_inputs })
     }
 }

@@ -115,7 +115,7 @@ fn by_own_names(given: &StructArray, inputs: &[ColumnSpec]) -> Result<IndexMap<S
     Ok(columns)
 }
 
-pub(super) fn read(file: &Path) -> Result<RecordBatch, RowsError> {
+fn read(file: &Path) -> Result<RecordBatch, RowsError> {
     let wrong = |error: ParquetError| RowsError::rejected(file.display(), error);
     let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(file)?).map_err(wrong)?;
     let schema = Arc::clone(reader.schema());
@@ -134,7 +134,7 @@ fn texts(rows: &RecordBatch, name: &str) -> Result<Vec<String>, RowsError> {
     Ok(column.as_string::<i32>().iter().map(|text| text.unwrap_or_default().to_owned()).collect())
 }
 
-pub(super) fn as_parquet(rows: &RecordBatch) -> Result<Vec<u8>, RowsError> {
+fn as_parquet(rows: &RecordBatch) -> Result<Vec<u8>, RowsError> {
     let wrong = |error: ParquetError| RowsError::unusable(error);
     let mut parquet = Vec::new();
     let mut writer = ArrowWriter::try_new(&mut parquet, rows.schema(), None).map_err(wrong)?;

@@ -12,6 +12,7 @@ mod layout;
 pub mod outcomes;
 pub mod parameters;
 pub mod query;
+pub mod replay;
 mod requests;
 pub mod scan;
 pub mod scored_runs;

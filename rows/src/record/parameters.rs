@@ -3,17 +3,15 @@
 
 use std::iter::successors;
 use std::ops::Range;
-use std::path::Path;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch, StringArray};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, StringArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type};
 use serde_json::{Map, Value};
 use starling_tensors::bytes_elements;
 
 use super::column_names::{folded, own_name};
-use super::{cases, layout};
 use crate::RowsError;
 use crate::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 
@@ -46,20 +44,6 @@ pub(crate) fn as_input<'a>(
         }
     }
     Ok(Arc::new(StringArray::from_iter_values(objects.into_iter().map(|it| Value::Object(it).to_string()))))
-}
-
-/// Rewrites a Parquet file whose column [`PARAMETERS_INPUT`] is the log's `parameters`. Blocking.
-pub fn convert_file(file: &Path) -> Result<(), RowsError> {
-    let rows = cases::read(file)?;
-    let schema = rows.schema();
-    let logged = rows.column_by_name(PARAMETERS_INPUT).and_then(|column| column.as_struct_opt());
-    let held = layout::held(&schema, PARAMETERS_INPUT);
-    let columns = held.iter().filter_map(|((name, _), field)| Some((*name, logged?.column_by_name(field)?)));
-    let input = as_input(columns, rows.num_rows())?;
-    let columns = schema.fields().iter().zip(rows.columns()).map(|(field, values)| {
-        (field.name(), Arc::clone(if field.name() == PARAMETERS_INPUT { &input } else { values }), true)
-    });
-    Ok(std::fs::write(file, cases::as_parquet(&RecordBatch::try_from_iter_with_nullable(columns)?)?)?)
 }
 
 /// Runs a model with the given parameters, and leaves out those that it does not take.

@@ -4,6 +4,7 @@
 //! chosen rows.
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -97,6 +98,14 @@ impl LogFile {
     fn unreadable(&self, error: impl ToString) -> RowsError {
         RowsError::storage(&self.path, error)
     }
+
+    async fn with_footer(mut self) -> Result<(Self, ArrowReaderMetadata), RowsError> {
+        let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
+        match ArrowReaderMetadata::load_async(&mut self, options).await {
+            Ok(metadata) => Ok((self, metadata)),
+            Err(error) => Err(self.unreadable(error)),
+        }
+    }
 }
 
 fn external(error: object_store::Error) -> ParquetError {
@@ -157,6 +166,15 @@ impl LogFiles {
         Ok(found)
     }
 
+    /// A local Parquet file with columns of the log.
+    pub(crate) async fn of_file(path: &Path) -> Result<Self, RowsError> {
+        let path = StorePath::from_filesystem_path(path)
+            .map_err(|error| RowsError::storage(path.display(), error))?;
+        let (file, metadata) =
+            LogFile { store: Arc::new(LocalFileSystem::new()), path }.with_footer().await?;
+        Ok(Self { files: vec![file], schemas: vec![Arc::clone(metadata.schema())] })
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.schemas.is_empty()
     }
@@ -210,14 +228,8 @@ impl LogFiles {
 
     /// The row groups that may have rows of these times, in microseconds since 1970.
     pub(crate) async fn row_groups(&self, times: Range<i64>) -> Result<Vec<RowGroup>, RowsError> {
-        let footer = |mut file: LogFile| async move {
-            let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-            match ArrowReaderMetadata::load_async(&mut file, options).await {
-                Ok(metadata) => Ok((file, metadata)),
-                Err(error) => Err(file.unreadable(error)),
-            }
-        };
-        let footers = stream::iter(self.files.iter().cloned()).map(footer).buffered(FOOTERS_AT_ONCE);
+        let footers =
+            stream::iter(self.files.iter().cloned()).map(LogFile::with_footer).buffered(FOOTERS_AT_ONCE);
         let mut groups = Vec::new();
         for (file, metadata) in footers.try_collect::<Vec<_>>().await? {
             let columns = metadata.parquet_schema().columns();

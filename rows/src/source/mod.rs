@@ -397,6 +397,15 @@ impl RowStream {
 }
 
 impl PlacedBatch {
+    /// Rows that come from no file.
+    pub(crate) fn of(fed: &RecordBatch, kept: &RecordBatch) -> Result<Self, RowsError> {
+        let fields = |rows: &RecordBatch| rows.schema_ref().fields().to_vec();
+        let schema = Arc::new(Schema::new([fields(fed), fields(kept)].concat()));
+        let batch = RecordBatch::try_new(schema, [fed.columns(), kept.columns()].concat())?;
+        let layout = Arc::new(Layout { fed: fields(fed), kept: fields(kept) });
+        Ok(Self { batch, layout, origins: RowOrigins::default(), passed: 0 })
+    }
+
     /// Columns that feed the model.
     pub fn fed(&self) -> Result<RecordBatch, RowsError> {
         self.part(0, &self.layout.fed)

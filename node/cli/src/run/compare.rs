@@ -1,37 +1,27 @@
 //! `starling compare`: sends recorded requests to two versions, and compares their answers.
 
 use std::io::Write;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use indicatif::HumanCount;
 use starling_control::duration;
-use starling_control::lookups::LookedUpColumns;
 use starling_control::record::{Capture, names};
 use starling_control::resources::Kind;
 use starling_engine::devices::Device;
 use starling_proto::admin::{AnswerFormat, GetResourceRequest};
-use starling_rows::RowsError;
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
-use starling_rows::mapping::MapOptions;
 use starling_rows::model::{ColumnSpec, RowModel};
-use starling_rows::quarantine::Quarantine;
-use starling_rows::record::parameters::{self, PARAMETERS_INPUT};
-use starling_rows::scoring::{RowReceiver, score};
-use starling_rows::source::{Selection, Source};
 use starling_worker::scoring::local_scorer::LocalScorer;
-use starling_worker::scoring::pipeline::{Pipeline, threads};
 use tempfile::NamedTempFile;
 
 use super::super::resource::resources;
 use super::super::{CliError, output, query};
+use super::logged_rows::{LoggedRows, left_out, refused};
 use super::open_model::{self, ClusterModelOptions};
-use super::{logged_forms, runtime_options};
+use super::runtime_options;
 
-/// Column with the id under which a request was recorded.
-pub(super) const DECISION: &str = "decision";
 /// Longest time for an answer from the record.
 const RECORD_TIMEOUT: Duration = Duration::from_mins(10);
 
@@ -74,77 +64,24 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     };
     let (first, second) = (open(&one).await?, open(&other).await?);
     let (first, second) = (Arc::new(first.in_form_of(&second)), Arc::new(second));
-    let versions = [&*first, &*second];
-    let recorded = requests(server, &model, &versions, last, r#where.as_deref(), limit).await?;
     let both = ModelPair::overlapping(Arc::clone(&first).for_replay(), Arc::clone(&second).for_replay())?;
     let both: Arc<dyn RowModel> = Arc::new(both);
+    let versions = [first, second];
+    let logged = LoggedRows::fetch(server, &model, &versions, last, r#where.as_deref(), limit).await?;
     require_no_hashes(server, &model, both.inputs(), &versions).await?;
     let mut found = Differences::default();
-    let options = MapOptions { keep: Some(vec![DECISION.to_owned()]), ..MapOptions::default() };
-    let quarantine = score_file(both, recorded.path(), &options, &mut found).await?;
-    let failures = quarantine
-        .first()
-        .map(|first| format!("{} rows could not be asked of both. The first: {first}", quarantine.count()));
+    let skipped = logged.replay(both, &mut found).await?;
+    let notes = Vec::from_iter(refused(&skipped).into_iter().chain(left_out(&skipped)));
     if found.rows == 0 {
-        let why = failures.unwrap_or_else(|| {
-            "the inference log has no answered request that matches --last and --where".to_owned()
-        });
+        let why = match notes.is_empty() {
+            true => "the inference log has no answered request that matches --last and --where".to_owned(),
+            false => notes.join("; "),
+        };
         return Err(CliError::No(format!("no rows were compared: {why}")));
     }
     show(&found, &model, &one, &other)?;
-    failures.iter().for_each(|failures| output::remark(failures));
+    notes.iter().for_each(|note| output::remark(note));
     Ok(())
-}
-
-/// Returns a model's logged requests, newest first, in a temporary file. Each row has the id of its decision,
-/// and the inputs in the forms that these versions take, with the parameters if one takes any.
-pub(super) async fn requests(
-    server: &str,
-    model: &str,
-    versions: &[&LocalScorer],
-    last: Duration,
-    condition: Option<&str>,
-    limit: usize,
-) -> Result<NamedTempFile, CliError> {
-    let condition = condition.map(|condition| format!(" AND ({condition})")).unwrap_or_default();
-    let has_parameters = versions.iter().any(|version| version.model().input_rules().takes_parameters());
-    let added =
-        if has_parameters { format!(", \"parameters\" AS {PARAMETERS_INPUT}") } else { String::new() };
-    let sql = format!(
-        "SELECT {DECISION}, inputs.*{added} FROM \"{model}\" WHERE outcome = 'OK' AND time > now() - interval '{} seconds'{condition} ORDER BY time DESC LIMIT {limit}",
-        last.as_secs()
-    );
-    let mut rows = recorded(server, sql.clone()).await?;
-    let signatures: Vec<_> = versions.iter().map(|version| version.signature()).collect();
-    if signatures.iter().any(|signature| signature.matrix.is_some()) {
-        let selection = Selection { from: vec![rows.path().display().to_string()], ..Selection::default() };
-        let source = Source::open(&selection, Arc::new(Quarantine::new(None, u64::MAX))).await?;
-        let logged: Vec<String> = source.columns().iter().map(|column| column.name().clone()).collect();
-        if let Some(list) = logged_forms::select_list(&logged, &signatures) {
-            rows = recorded(server, format!("SELECT {list} FROM ({sql})")).await?;
-        }
-    }
-    if has_parameters {
-        parameters::convert_file(rows.path())?;
-    }
-    Ok(rows)
-}
-
-/// Has a model answer the rows of a file. The columns to keep are none of its inputs, and stand before the answers.
-/// Returns the rows that could not be answered.
-pub(super) async fn score_file(
-    model: Arc<dyn RowModel>,
-    rows: &Path,
-    options: &MapOptions,
-    receiver: &mut impl RowReceiver,
-) -> Result<Arc<Quarantine>, RowsError> {
-    let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
-    let pipeline = Pipeline { model, options: options.clone() };
-    let selection = pipeline.selection(vec![rows.display().to_string()], &[]);
-    let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
-    let scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
-    score(source, scorer, threads(), receiver).await?;
-    Ok(quarantine)
 }
 
 /// Refuses inputs that were recorded as hashes, because a model would answer something else to a hash, and
@@ -153,7 +90,7 @@ pub(super) async fn require_no_hashes(
     server: &str,
     model: &str,
     inputs: &[ColumnSpec],
-    versions: &[&LocalScorer],
+    versions: &[Arc<LocalScorer>],
 ) -> Result<bool, CliError> {
     let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale: false };
     // Requests may still be in the record after their capture was deleted.

@@ -7,7 +7,7 @@ pub mod drift;
 mod explained;
 mod group;
 mod lines;
-mod logged_forms;
+mod logged_rows;
 mod on_cluster;
 mod open_model;
 mod progress;

@@ -14,9 +14,10 @@ use super::keys::FastMap;
 use super::labels::LabelIndex;
 use super::outputs::{ChosenOutputs, Predictions};
 use super::reading::QueryReader;
-use super::replay::{ReplayedModel, Skipped, replay};
+use super::replay::replay;
 use super::{NO_LABELS, QualityMeasurement, add_unusable, integers};
 use crate::RowsError;
+use crate::record::replay::{ChosenRow, ReplayedModel, Skipped};
 use crate::record::scan::{LogField, LogFiles, RowGroup, for_each_batch};
 
 /// Loads the baseline (0) or the candidate (1), or says why it cannot be replayed.
@@ -77,23 +78,28 @@ pub(super) async fn add_to(
         if wanted.is_empty() {
             continue;
         }
-        wanted.sort_unstable_by_key(|case| (case.origin.group, case.origin.position));
-        let is_of_other =
-            |case: &Case| matches!(case.predictions[1 - side], Some((Source::Served | Source::Shadow, _)));
-        let origins = Vec::from_iter(wanted.iter().map(|case| (case.origin, is_of_other(case))));
+        let chosen = Vec::from_iter(wanted.iter().map(|case| {
+            let is_of_other =
+                matches!(case.predictions[1 - side], Some((Source::Served | Source::Shadow, _)));
+            let LogPosition { group, position, time, .. } = case.origin;
+            ChosenRow { group, position, sent_at: is_of_other.then_some(time) }
+        }));
         let replayed = async {
             let model = pair.loader.load(side).await?;
             let keep = |at: usize, score: (&str, &[f64]), class: u16| {
                 wanted[at].predictions[side] = Some((Source::Replay, found[side].push(score, class)));
             };
-            let replayed = replay(measurement, &model, groups, &origins, &mut joined.classes, keep);
+            let replayed = replay(measurement, model, groups, &chosen, &mut joined.classes, keep);
             Box::pin(replayed).await.map_err(|error| error.to_string())
         };
         match replayed.await {
-            Ok(Skipped { incomplete, lacks, refuses }) => {
-                let [lacks, refuses] =
-                    [lacks, refuses].map(|rest| Some(format!("version {version} {}", rest?)));
-                problems.extend(lacks);
+            Ok(Skipped { left_out, causes, refused, refusal: first }) => {
+                problems.extend(causes.iter().map(|cause| format!("version {version} {cause}")));
+                let refuses = first.map(|reason| {
+                    format!(
+                        "version {version} refuses {refused} logged rows, the first because of this: {reason}"
+                    )
+                });
                 if side == 0 {
                     problems.extend(refuses);
                     continue;
@@ -101,7 +107,7 @@ pub(super) async fn add_to(
                 refusal = refuses;
                 for (at, case) in wanted.iter_mut().enumerate() {
                     case.is_refused =
-                        case.predictions[side].is_none() && incomplete.binary_search(&at).is_err();
+                        case.predictions[side].is_none() && left_out.binary_search(&at).is_err();
                 }
             }
             Err(reason) => problems.push(format!("version {version} cannot be replayed: {reason}")),

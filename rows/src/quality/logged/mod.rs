@@ -43,7 +43,6 @@ use self::join::{Join, JoinedRows};
 use self::labels::{JoinRules, LabelIndex};
 use self::outputs::ChosenOutputs;
 use self::reading::QueryReader;
-pub use self::replay::ReplayedModel;
 use crate::record::query::Recording;
 use crate::record::scan::{LogField, LogFiles};
 use crate::{RowsError, memory};

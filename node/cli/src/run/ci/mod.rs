@@ -15,6 +15,7 @@ use indicatif::HumanCount;
 use starling_api::signature_diff::incompatibility;
 use starling_api::version_settings::ModelOptions;
 use starling_control::duration;
+use starling_control::lookups::LookedUpColumns;
 use starling_control::percent::Percent;
 use starling_engine::devices::Device;
 use starling_engine::{OnnxRuntime, OrtOptions};
@@ -22,9 +23,12 @@ use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::{MapOptions, plan};
 use starling_rows::model::{RowModel, Tensor};
 use starling_rows::quality::ScoreCollector;
+use starling_rows::quarantine::Quarantine;
+use starling_rows::scoring::{RowReceiver, score};
+use starling_rows::source::Source;
 use starling_rows::{RowsError, single_request};
 use starling_worker::scoring::local_scorer::{LocalScorer, ModelFile};
-use starling_worker::scoring::pipeline;
+use starling_worker::scoring::pipeline::{self, Pipeline};
 use tempfile::NamedTempFile;
 use tonic::Code;
 
@@ -34,7 +38,8 @@ use self::report::{Check, Report};
 use super::super::artefact::LocalArtefact;
 use super::super::output::{self, OutputFormat};
 use super::super::push_from::{self, LocalCopy};
-use super::compare::{self, DECISION};
+use super::compare;
+use super::logged_rows::{self, LoggedRows};
 use super::open_model::{self, ClusterModelOptions};
 use super::{CliError, runtime_options};
 
@@ -207,22 +212,22 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
             (None, None)
         }
     };
-    let recorded = match &args.requests {
-        None if live.is_some() => recorded_requests(server, name, args, &candidate, live.as_deref()).await?,
+    let logged = match (&args.requests, &live) {
+        (None, Some(live)) => logged_requests(server, name, args, [live, &candidate].map(Arc::clone)).await?,
         _ => None,
     };
-    let rows = Rows::of(args, recorded.as_ref());
+    let rows = Rows::given(args);
     let labelled = Rows::labelled(args);
     if args.max_latency.is_some() || (args.slower_than_live.is_some() && live.is_some()) {
-        let rows = timed_rows(&candidate, rows.as_ref()).await?;
+        let rows = timed_rows(&candidate, rows.as_ref(), logged.as_ref()).await?;
         speed::check(&candidate, live.as_ref(), rows, args, report).await?;
     }
     if let Some(pair) = pair {
-        report.add(beside(Arc::new(pair), rows.iter().chain(&labelled)).await?);
+        report.add(beside(Arc::new(pair), logged.as_ref(), rows.iter().chain(&labelled)).await?);
     }
-    if let Some(Rows { file, options, .. }) = &labelled {
+    if let Some(Rows { file, options }) = &labelled {
         let (model, mut quality) = ScoreCollector::of(inspected.clone(), measured);
-        let refused = compare::score_file(model, file, options, &mut quality).await;
+        let refused = score_file(model, file, options, &mut quality).await;
         let refused = refused.map_err(about_labels)?;
         let wanted = args.min.iter().chain(&args.max);
         wanted.for_each(|limit| report.add(limit.check(&quality, refused.first().as_deref())));
@@ -232,7 +237,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         if args.requests.is_none() {
             tried = "its sample, or a made-up row; --labels, or --requests with --max-latency, gives it real rows";
         }
-        let rows = timed_rows(&candidate, rows.as_ref()).await?;
+        let rows = timed_rows(&candidate, rows.as_ref(), logged.as_ref()).await?;
         // A model may refuse a made-up row. That is no fault.
         tokio::task::block_in_place(|| rows.into_iter().for_each(|row| drop(inspected.run(row))));
     }
@@ -272,19 +277,34 @@ fn live_version(
 }
 
 /// Returns `None` if the model has no inference log.
-async fn recorded_requests(
+async fn logged_requests(
     server: &str,
     model: &str,
     args: &CiArgs,
-    candidate: &LocalScorer,
-    live: Option<&LocalScorer>,
-) -> Result<Option<NamedTempFile>, CliError> {
-    let versions: Vec<&LocalScorer> = live.into_iter().chain([candidate]).collect();
-    let is_captured = compare::require_no_hashes(server, model, candidate.inputs(), &versions).await?;
-    match compare::requests(server, model, &versions, args.last, None, REQUESTS_MAX).await {
+    versions: [Arc<LocalScorer>; 2],
+) -> Result<Option<LoggedRows>, CliError> {
+    let is_captured = compare::require_no_hashes(server, model, versions[1].inputs(), &versions).await?;
+    match LoggedRows::fetch(server, model, &versions, args.last, None, REQUESTS_MAX).await {
         Err(CliError::Refused(_)) if !is_captured => Ok(None),
-        recorded => recorded.map(Some),
+        logged => logged.map(Some),
     }
+}
+
+/// Has a model answer the rows of a file. The columns to keep are none of its inputs, and stand before the answers.
+/// Returns the rows that could not be answered.
+async fn score_file(
+    model: Arc<dyn RowModel>,
+    rows: &Path,
+    options: &MapOptions,
+    receiver: &mut impl RowReceiver,
+) -> Result<Arc<Quarantine>, RowsError> {
+    let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
+    let pipeline = Pipeline { model, options: options.clone() };
+    let selection = pipeline.selection(vec![rows.display().to_string()], &[]);
+    let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
+    let scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
+    score(source, scorer, pipeline::threads(), receiver).await?;
+    Ok(quarantine)
 }
 
 /// Explains why the rows with labels cannot be read. Their columns are kept for the user, who may not have typed
@@ -338,34 +358,33 @@ fn place<'a>(server: &'a str, against: &'a str) -> (&'a str, &'a str) {
 struct Rows<'a> {
     file: &'a Path,
     options: MapOptions,
-    is_recorded: bool,
 }
 
 impl<'a> Rows<'a> {
-    fn of(args: &'a CiArgs, recorded: Option<&'a NamedTempFile>) -> Option<Self> {
-        let recorded = recorded.map(NamedTempFile::path);
-        let file = args.requests.as_deref().or(recorded)?;
-        let is_recorded = args.requests.is_none();
-        let options = match is_recorded {
-            true => MapOptions { keep: Some(vec![DECISION.to_owned()]), ..MapOptions::default() },
-            false => MapOptions { maps: args.map.clone(), keep: Some(args.keep.clone()) },
-        };
-        Some(Self { file, options, is_recorded })
+    fn given(args: &'a CiArgs) -> Option<Self> {
+        let options = MapOptions { maps: args.map.clone(), keep: Some(args.keep.clone()) };
+        Some(Self { file: args.requests.as_deref()?, options })
     }
 
     /// The truth is the first kept column.
     fn labelled(args: &'a CiArgs) -> Option<Self> {
         let keep = [std::slice::from_ref(&args.label_column), &args.keep].concat();
         let options = MapOptions { maps: args.map.clone(), keep: Some(keep) };
-        Some(Self { file: args.labels.as_deref()?, options, is_recorded: false })
+        Some(Self { file: args.labels.as_deref()?, options })
     }
 }
 
 /// Returns single rows to measure with: made-up ones if there are no others.
-async fn timed_rows(model: &LocalScorer, rows: Option<&Rows<'_>>) -> Result<Vec<Vec<Tensor>>, CliError> {
+async fn timed_rows(
+    model: &Arc<LocalScorer>,
+    rows: Option<&Rows<'_>>,
+    logged: Option<&LoggedRows>,
+) -> Result<Vec<Vec<Tensor>>, CliError> {
     let mut found = Vec::new();
-    if let Some(Rows { file, options, .. }) = rows {
+    if let Some(Rows { file, options }) = rows {
         found = single_request::each_alone(file, model.inputs(), options, ROWS_TIMED_MAX).await?;
+    } else if let Some(logged) = logged {
+        found = logged.each_alone(Arc::clone(model) as _, ROWS_TIMED_MAX).await?;
     }
     if found.is_empty() {
         found.extend(model.synthetic_row());
@@ -373,25 +392,40 @@ async fn timed_rows(model: &LocalScorer, rows: Option<&Rows<'_>>) -> Result<Vec<
     Ok(found)
 }
 
-/// Compares the predictions of both models on the first of the `tables` that has rows.
+/// Compares the predictions of both models on the logged rows, or else on the first of the `tables` that has rows.
 async fn beside<'a>(
     pair: Arc<dyn RowModel>,
+    logged: Option<&LoggedRows>,
     tables: impl Iterator<Item = &'a Rows<'a>>,
 ) -> Result<Check, CliError> {
+    let failed = |count: u64, first: &str| {
+        Check::failed(
+            ANSWERS,
+            format!("{} rows cannot be asked of both. The first: {first}", HumanCount(count)),
+        )
+    };
+    let (mut found, mut note) = (Differences::default(), String::new());
+    if let Some(logged) = logged {
+        let skipped = logged.replay(Arc::clone(&pair), &mut found).await?;
+        if let Some(first) = &skipped.refusal {
+            return Ok(failed(skipped.refused, first));
+        }
+        note.extend(logged_rows::left_out(&skipped).map(|note| format!("; {note}")));
+        if found.rows > 0 {
+            return Ok(Check::informational(ANSWERS, differences(&found, "recorded rows") + &note));
+        }
+    }
     for rows in tables {
-        let mut found = Differences::default();
-        let refused = compare::score_file(Arc::clone(&pair), rows.file, &rows.options, &mut found).await?;
+        let refused = score_file(Arc::clone(&pair), rows.file, &rows.options, &mut found).await?;
         if let Some(first) = refused.first() {
-            let count = HumanCount(refused.count());
-            return Ok(Check::failed(
-                ANSWERS,
-                format!("{count} rows cannot be asked of both. The first: {first}"),
-            ));
+            return Ok(failed(refused.count(), &first));
         }
         if found.rows > 0 {
-            let whose = if rows.is_recorded { "recorded rows" } else { "rows" };
-            return Ok(Check::informational(ANSWERS, differences(&found, whose)));
+            return Ok(Check::informational(ANSWERS, differences(&found, "rows") + &note));
         }
+    }
+    if !note.is_empty() {
+        return Ok(Check::informational(ANSWERS, format!("nothing was compared{note}")));
     }
     let advice = "turn on the model's inference log (`capture`), or give rows with --requests";
     Ok(Check::informational(

@@ -1,0 +1,195 @@
+//! Runs a model on rows of the inference log. `quality` reads them from the log's files, and `compare` and `ci` from
+//! the result of a query ([`FetchedLog`]).
+//!
+//! ```text
+//! chosen rows ──► requests ──► windows of logged fields ──► model inputs ──► predictions
+//! ```
+
+mod feeds;
+mod fetched;
+mod requests;
+mod windows;
+
+use std::sync::Arc;
+
+use datafusion::arrow::array::{ArrayRef, Int64Array, RecordBatch, UInt32Array};
+use datafusion::arrow::compute::take_record_batch;
+use datafusion::arrow::datatypes::{DataType, Field, Schema};
+use futures::StreamExt;
+
+pub use self::fetched::FetchedLog;
+
+use self::feeds::{AlikeRows, Feeds};
+use self::requests::Request;
+use self::windows::Windows;
+use super::parameters::PARAMETERS_INPUT;
+use super::scan::{LogFiles, RowGroup};
+use crate::mapping::Mapping;
+use crate::model::{ColumnSpec, RowModel};
+use crate::quarantine::Quarantine;
+use crate::scoring::{RequestFailure, RowReceiver, RowScorer};
+use crate::source::PlacedBatch;
+use crate::{RowsError, cores};
+
+/// The first column of a replay's results, with each row's index among the chosen rows.
+pub(crate) const INDEX: &str = "starling_replayed_row";
+/// Most independent rows that one thread scores at a time.
+const PART_ROWS_MAX: usize = 1_024;
+
+#[derive(Clone)]
+pub struct ReplayedModel {
+    pub model: Arc<dyn RowModel>,
+    /// The versions that `model` runs: itself, or the two of a pair.
+    pub versions: Vec<Arc<dyn RowModel>>,
+    /// The names of matrices and of their columns. The log may have one form, and the model take the other.
+    pub named_matrices: Vec<(String, Vec<String>)>,
+    /// Inputs that requests have had from a time on. In those requests NULL is a missing value, and in others an input
+    /// that was not sent.
+    pub sent_inputs: Vec<(String, i64)>,
+}
+
+impl ReplayedModel {
+    /// Whether a version takes several rows in a request, and may answer one differently beside the others.
+    fn needs_whole_requests(&self) -> bool {
+        let has_rows =
+            |input: &ColumnSpec| input.name != PARAMETERS_INPUT && input.shape.first() == Some(&-1);
+        self.versions
+            .iter()
+            .any(|version| !version.takes_many_rows() && version.inputs().iter().any(has_rows))
+    }
+}
+
+/// A row whose prediction is wanted.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ChosenRow {
+    pub group: u32,
+    pub position: u32,
+    /// The time of the request, if [`ReplayedModel::sent_inputs`] apply to it.
+    pub sent_at: Option<i64>,
+}
+
+/// The chosen rows that a replay has not scored.
+#[derive(Debug, Default)]
+pub struct Skipped {
+    /// The indexes of the rows that could not be sent to the model, in ascending order.
+    pub left_out: Vec<usize>,
+    /// The first reason of each kind, as the rest of a sentence about the version.
+    pub causes: Vec<String>,
+    /// The number of rows that the model has refused, and the first reason.
+    pub refused: u64,
+    pub refusal: Option<String>,
+}
+
+impl Skipped {
+    fn leave_out(&mut self, request: &Request, cause: &LeftOut) {
+        self.left_out.extend(request.chosen.iter().map(|(_, index)| *index));
+        let cause = cause.to_string();
+        let is_of_kind = |known: &String| known.split('\'').next() == cause.split('\'').next();
+        if !self.causes.iter().any(is_of_kind) {
+            self.causes.push(cause);
+        }
+    }
+}
+
+/// Reasons why a request cannot be replayed.
+#[derive(Debug, thiserror::Error)]
+enum LeftOut {
+    #[error("needs the input '{0}', for which logged requests have no value")]
+    Input(String),
+    #[error("needs all rows of a request, and some have been erased from the inference log")]
+    ErasedRows,
+    #[error("needs all rows of a request, and a replay reads at most {} rows", requests::ROWS_MAX)]
+    TooManyRows,
+    #[error(
+        "needs all rows of a request, and a replay cannot send lists of different lengths together; if its rows are independent, push it with --max-batch"
+    )]
+    Ragged,
+}
+
+/// Gives the `receiver` the column [`INDEX`] and the predictions of the chosen rows, in no fixed order.
+pub(crate) async fn replay(
+    replayed: &ReplayedModel,
+    (log, groups): (&LogFiles, &[RowGroup]),
+    chosen: &[ChosenRow],
+    receiver: &mut impl RowReceiver,
+) -> Result<Skipped, RowsError> {
+    let (feeds, is_whole, mut skipped) =
+        (Feeds::of(log, replayed)?, replayed.needs_whole_requests(), Skipped::default());
+    let requests = match is_whole {
+        true => requests::whole(groups, chosen, &mut skipped).await?,
+        false => requests::each_alone(chosen),
+    };
+    let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
+    let mut windows = Windows::new(groups, &feeds.fields, &requests);
+    while let Some(window) = windows.next().await? {
+        let mut parts = Vec::new();
+        for alike in feeds.inputs(&window, &mut skipped)? {
+            let mapping = Mapping { feeds: alike.feeds.clone(), kept: vec![INDEX.to_owned()] };
+            let (model, quarantine) = (Arc::clone(&replayed.model), Arc::clone(&quarantine));
+            let scorer = Arc::new(RowScorer { model, mapping, quarantine, watch: None, log: None });
+            parts.extend(parts_of(&alike, is_whole).map(|part| (Arc::clone(&scorer), part)));
+        }
+        let scored = futures::stream::iter(parts).map(|(scorer, (requests, rows))| async move {
+            let chosen = Vec::from_iter(requests.iter().flat_map(|request| request.chosen.iter().copied()));
+            let scored = tokio::task::spawn_blocking(move || score(&scorer, &rows, &chosen, is_whole)).await;
+            (requests, scored.unwrap_or_else(|error| Err(RowsError::Model(error.to_string()))))
+        });
+        let mut scored = std::pin::pin!(scored.buffered(cores::count()));
+        while let Some((requests, scored)) = scored.next().await {
+            match scored? {
+                Ok(None) => {}
+                Ok(Some(rows)) => receiver.receive(rows).await?,
+                Err(RequestFailure::Ragged) => skipped.leave_out(requests[0], &LeftOut::Ragged),
+                Err(RequestFailure::Refused(reason)) => {
+                    skipped.refused += requests[0].chosen.len() as u64;
+                    skipped.refusal.get_or_insert(reason);
+                }
+            }
+        }
+    }
+    skipped.refused += quarantine.count();
+    skipped.refusal = skipped.refusal.or_else(|| quarantine.first_reason());
+    skipped.left_out.sort_unstable();
+    Ok(skipped)
+}
+
+/// Cuts rows into whole requests, or into runs of independent rows.
+fn parts_of<'a>(
+    alike: &AlikeRows<'a>,
+    is_whole: bool,
+) -> impl Iterator<Item = (Vec<&'a Request>, RecordBatch)> {
+    let mut first = 0;
+    alike.requests.chunks(if is_whole { 1 } else { PART_ROWS_MAX }).map(move |requests| {
+        let count = requests.iter().map(|request| request.rows.len()).sum();
+        first += count;
+        (requests.to_vec(), alike.rows.slice(first - count, count))
+    })
+}
+
+/// Blocking.
+fn score(
+    scorer: &RowScorer,
+    rows: &RecordBatch,
+    chosen: &[(u32, usize)],
+    is_whole: bool,
+) -> Result<Result<Option<RecordBatch>, RequestFailure>, RowsError> {
+    let indexes: ArrayRef =
+        Arc::new(Int64Array::from_iter_values(chosen.iter().map(|(_, index)| *index as i64)));
+    let index = Arc::new(Field::new(INDEX, DataType::Int64, true));
+    if !is_whole {
+        let kept = RecordBatch::try_new(Arc::new(Schema::new([index])), vec![indexes])?;
+        return scorer.answer(&PlacedBatch::of(rows, &kept)?).map(Ok);
+    }
+    let answers = match scorer.answer_request(rows)? {
+        Ok(answers) => answers,
+        Err(failure) => return Ok(Err(failure)),
+    };
+    let answers =
+        take_record_batch(&answers, &UInt32Array::from_iter_values(chosen.iter().map(|(row, _)| *row)))?;
+    let fields = Vec::from_iter([index].into_iter().chain(answers.schema_ref().fields().iter().cloned()));
+    let columns = [indexes].into_iter().chain(answers.columns().iter().cloned()).collect();
+    Ok(Ok(Some(RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?)))
+}
+
+#[cfg(test)]
+mod tests;
