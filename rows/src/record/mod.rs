@@ -18,6 +18,7 @@ pub mod scan;
 pub mod scored_runs;
 mod search;
 mod shadowed;
+mod spoiled_columns;
 pub mod table;
 mod wildcards;
 
@@ -32,7 +33,7 @@ mod tests {
     use super::query::{ExtraTables, Recording, answer};
     use super::requests::tests::{one, singles, text};
     use super::table::{Expired, RecordTable, Writers};
-    use super::{RecordRows, RowCondition, SearchResult, find};
+    use super::{LoggedRequest, RecordRows, RowCondition, SearchResult, find};
     use crate::sink::{RunKey, SinkFormat};
 
     fn piece(number: i64) -> RunKey {
@@ -92,6 +93,26 @@ mod tests {
         let condition = condition(&format!("CAST(\"time\" AS BIGINT) < {before}"));
         table.compact(Some(&Expired { condition, before })).await.unwrap();
         assert_eq!(asked(&folder, "SELECT count(*) AS count FROM churn").await, "count\n0\n");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_input_whose_column_a_rejected_request_has_taken_is_read_by_its_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = folder.path().join("churn");
+        let table = RecordTable::at(folder.to_str().unwrap()).unwrap();
+        let list = |name| singles(name, 1, &[1, 2], &[1.0, 2.0]);
+        let rejected =
+            LoggedRequest { outcome: "INVALID_ARGUMENT".into(), ..one("A", 1, vec![list("amount")]) };
+        // A version has really taken `size` as a list.
+        let earlier = one("B", 1, vec![singles("amount", 0, &[1], &[3.0]), list("size")]);
+        let later = one("C", 1, vec![singles("amount", 0, &[1], &[5.0]), singles("size", 0, &[1], &[7.0])]);
+        for (number, request) in (1..).zip([rejected, earlier, later]) {
+            table.append(&piece(number), RecordRows::Predictions(vec![request])).await.unwrap();
+        }
+        let sql = "SELECT inputs.amount, c.inputs.amount_float32 FROM churn c WHERE c.inputs.amount > 4";
+        assert_eq!(asked(&folder, sql).await, "amount,amount_float32\n5.0,5.0\n");
+        let all = asked(&folder, "SELECT inputs.* FROM churn WHERE decision = 'C'").await;
+        assert_eq!(all, "amount,size,size_float32\n5.0,,7.0\n");
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -31,6 +31,7 @@ use super::labels;
 use super::layout;
 use super::requests::RecordRows;
 use super::shadowed;
+use super::spoiled_columns;
 use super::table::RecordTable;
 use super::wildcards;
 use crate::RowsError;
@@ -141,7 +142,12 @@ pub async fn answer(
             .map(|(name, _)| name.as_str());
         let by_row = by_row.chain([PREDICTIONS, labels_name]).map(str::to_owned).collect();
         label_joins::match_rows(statement.as_mut(), labels_name, by_row);
-        wildcards::write_out(statement.as_mut(), &schemas);
+        let mut spoiled = HashMap::new();
+        for name in schemas.keys().filter(|name| sql.contains("inputs") && sql.contains(name.as_str())) {
+            let table = context.table_provider(quoted(name)).await?;
+            spoiled.insert(name.as_str(), Box::pin(spoiled_columns::find(&context, table)).await?);
+        }
+        wildcards::write_out(statement.as_mut(), &schemas, &spoiled);
     }
     let plan = state.statement_to_plan(statement).await.map_err(|error| {
         let missing = unknown_names::table(&context, sql);

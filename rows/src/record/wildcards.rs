@@ -17,14 +17,39 @@ use indexmap::IndexMap;
 
 use super::column_names;
 use super::requests::type_name;
+use super::spoiled_columns::Replacements;
 
 /// Expands the stars in queries of any depth. `tables` holds the columns of each table.
-pub(super) fn write_out(statement: &mut impl VisitMut, tables: &HashMap<String, SchemaRef>) {
-    let _ = statement.visit(&mut Stars { tables });
+pub(super) fn write_out(
+    statement: &mut impl VisitMut,
+    tables: &HashMap<String, SchemaRef>,
+    spoiled: &HashMap<&str, Replacements>,
+) {
+    let _ = statement.visit(&mut Stars { tables, spoiled });
 }
 
 struct Stars<'a> {
     tables: &'a HashMap<String, SchemaRef>,
+    spoiled: &'a HashMap<&'a str, Replacements>,
+}
+
+/// The fields of a struct column.
+struct StructColumn<'a> {
+    fields: &'a Fields,
+    spoiled: Option<&'a Replacements>,
+}
+
+impl<'a> StructColumn<'a> {
+    /// The fields that stand in for a spoiled one; `None` for any other.
+    fn replacements(&self, field: &FieldRef) -> Option<Vec<&'a FieldRef>> {
+        let names = self.spoiled?.get(field.name())?;
+        Some(self.fields.iter().filter(|field| names.contains(field.name())).collect())
+    }
+
+    fn of_name(&self, name: &str) -> Vec<&'a FieldRef> {
+        let fields = column_names::of_name(self.fields, name).into_iter();
+        fields.flat_map(|field| self.replacements(field).unwrap_or_else(|| vec![field])).collect()
+    }
 }
 
 impl VisitorMut for Stars<'_> {
@@ -82,7 +107,7 @@ impl Stars<'_> {
             if let Expr::CompoundIdentifier(parts) = &*expr
                 && let Some((name, of)) = parts.split_last()
                 && let Some(fields) = self.fields(scope, of)
-                && let columns = column_names::of_name(fields, &name.value)
+                && let columns = fields.of_name(&name.value)
                 && columns.iter().any(|column| *column.name() != name.value)
                 && let Some(stored) = first_value(of, &columns)
             {
@@ -99,7 +124,7 @@ impl Stars<'_> {
             SelectItem::UnnamedExpr(Expr::Identifier(name)) => Some(name.value.clone()),
             SelectItem::UnnamedExpr(Expr::CompoundIdentifier(parts)) => {
                 let (field, of) = parts.split_last()?;
-                let is_known = !column_names::of_name(self.fields(select, of)?, &field.value).is_empty();
+                let is_known = !self.fields(select, of)?.of_name(&field.value).is_empty();
                 is_known.then(|| field.value.clone())
             }
             _ => None,
@@ -114,7 +139,7 @@ impl Stars<'_> {
             return None;
         };
         let parts: Vec<Ident> = parts.iter().filter_map(|part| part.as_ident().cloned()).collect();
-        let fields = self.fields(select, &parts)?;
+        let column @ StructColumn { fields, .. } = self.fields(select, &parts)?;
         let by_name: HashMap<&str, &FieldRef> =
             fields.iter().map(|field| (field.name().as_str(), field)).collect();
         let mut groups: IndexMap<&str, Vec<&FieldRef>> = IndexMap::new();
@@ -122,6 +147,11 @@ impl Stars<'_> {
             let main = successors(Some(field), |field| main_column(field, &by_name)).last().unwrap_or(field);
             let group = groups.entry(main.name().as_str()).or_insert_with(|| vec![main]);
             group.extend((main.name() != field.name()).then_some(field));
+        }
+        for field in fields {
+            let Some(replacements) = column.replacements(field) else { continue };
+            groups.retain(|name, _| replacements.iter().all(|other| other.name() != name));
+            groups.insert(field.name(), replacements);
         }
         let item = |(column, group): (&str, Vec<&FieldRef>)| {
             let is_free = |own: &String| {
@@ -135,29 +165,33 @@ impl Stars<'_> {
     }
 
     /// Fields of a struct column, which `parts` names with or without its table.
-    fn fields(&self, select: &Select, parts: &[Ident]) -> Option<&Fields> {
+    fn fields(&self, select: &Select, parts: &[Ident]) -> Option<StructColumn<'_>> {
         let (column, of) = parts.split_last()?;
         let joined = select.from.iter().flat_map(|from| {
             std::iter::once(&from.relation).chain(from.joins.iter().map(|join| &join.relation))
         });
-        let named: Vec<(String, &SchemaRef)> = joined.filter_map(|table| self.named(table)).collect();
+        let named: Vec<(String, &String, &SchemaRef)> =
+            joined.filter_map(|table| self.named(table)).collect();
         // This is the star of a table.
-        if of.is_empty() && named.iter().any(|(name, _)| *name == column.value) {
+        if of.is_empty() && named.iter().any(|(name, ..)| *name == column.value) {
             return None;
         }
-        let mut meant = named.iter().filter(|(name, _)| of.last().is_none_or(|of| of.value == *name));
-        meant.find_map(|(_, schema)| match schema.field_with_name(&column.value).ok()?.data_type() {
-            DataType::Struct(fields) => Some(fields),
+        let mut meant = named.iter().filter(|(name, ..)| of.last().is_none_or(|of| of.value == *name));
+        meant.find_map(|(_, table, schema)| match schema.field_with_name(&column.value).ok()?.data_type() {
+            DataType::Struct(fields) => Some(StructColumn {
+                fields,
+                spoiled: self.spoiled.get(table.as_str()).filter(|_| column.value == "inputs"),
+            }),
             _ => None,
         })
     }
 
-    /// Name of a table in this query, and its columns.
-    fn named(&self, table: &TableFactor) -> Option<(String, &SchemaRef)> {
+    /// Name of a table in this query, its own name, and its columns.
+    fn named(&self, table: &TableFactor) -> Option<(String, &String, &SchemaRef)> {
         let TableFactor::Table { name, alias, .. } = table else { return None };
         let own = &name.0.last()?.as_ident()?.value;
         let name = alias.as_ref().map_or_else(|| own.clone(), |alias| alias.name.value.clone());
-        Some((name, self.tables.get(own)?))
+        self.tables.get_key_value(own).map(|(own, schema)| (name, own, schema))
     }
 }
 

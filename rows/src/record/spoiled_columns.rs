@@ -1,0 +1,62 @@
+//! In logs of earlier releases, a rejected request could take an input's column with a value of the wrong shape. The
+//! answered rows then went into a column such as `amount_float64`, to which queries for `inputs.amount` are led.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, SchemaRef};
+use datafusion::catalog::TableProvider;
+use datafusion::functions::expr_fn::get_field;
+use datafusion::logical_expr::{ident, lit};
+use datafusion::prelude::SessionContext;
+
+use super::layout;
+use crate::RowsError;
+
+/// For each spoiled field of `inputs`, the fields that have its values.
+pub(super) type Replacements = HashMap<String, Vec<String>>;
+
+/// A field is spoiled if no answered row has it, while one has the same input in another shape.
+pub(super) async fn find(
+    context: &SessionContext,
+    table: Arc<dyn TableProvider>,
+) -> Result<Replacements, RowsError> {
+    let (schema, mut found): (SchemaRef, _) = (table.schema(), Replacements::new());
+    let held = layout::held(&schema, "inputs");
+    let mut others = HashMap::<&str, Vec<(&str, &DataType)>>::new();
+    for ((name, data_type), field) in held.iter().filter(|((name, _), field)| name != *field) {
+        others.entry(name).or_default().push((field, data_type));
+    }
+    let is_answered = async |field: &str| -> Result<bool, RowsError> {
+        let wanted = ident("outcome").eq(lit("OK")).and(get_field(ident("inputs"), field).is_not_null());
+        Ok(context.read_table(Arc::clone(&table))?.filter(wanted)?.limit(0, Some(1))?.count().await? > 0)
+    };
+    for (&(name, own), _) in held.iter().filter(|((name, _), field)| name == *field) {
+        let mut others = others.remove(name).unwrap_or_default();
+        others.retain(|(_, other)| shape(other) != shape(own));
+        if others.is_empty() || is_answered(name).await? {
+            continue;
+        }
+        for (field, data_type) in &others {
+            if is_answered(field).await? {
+                let alike = others
+                    .iter()
+                    .filter(|(it, other)| it == field || data_type.is_numeric() && other.is_numeric());
+                found.insert(name.to_owned(), alike.map(|(field, _)| (*field).to_owned()).collect());
+                break;
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// The depth of the lists, and whether the elements are bytes that are not text.
+fn shape(data_type: &DataType) -> (usize, bool) {
+    match data_type {
+        DataType::List(element) => {
+            let (depth, is_binary) = shape(element.data_type());
+            (depth + 1, is_binary)
+        }
+        other => (0, other.is_binary()),
+    }
+}
