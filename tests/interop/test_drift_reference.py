@@ -5,6 +5,7 @@ import os
 import subprocess
 import tempfile
 import unittest
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import numpy as np
@@ -106,11 +107,24 @@ class DriftReferenceTest(unittest.TestCase):
         apply("Alert", "moved", {"when": {"signal": "drift", "only": "churn", "above": "20%"}})
         status = eventually("the alert fires", lambda: "drift is" in (said := node.run("status")) and said, 120)
         self.assertIn("drift is 50%, of 800 rows: country, income", " ".join(status.split()))
+        self.assertEqual(found["alert"], {"columns": 4, "drifted": ["country", "income"]})
+        self.assertIn("0 logged rows between 30d and 1d ago", found["other_columns_problem"])
 
         # An explicit period ignores the reference.
         periods = attempt("drift", "churn", "--against", "30d")
         self.assertEqual(periods.returncode, 1)
         self.assertIn("0 logged rows between 30d and 1d ago", periods.stderr)
+
+    def test_the_report_compares_outputs_with_the_earlier_period(self):
+        serve("moving", {"x": "FP64"})
+        before, now = (pd.DataFrame({"x": np.linspace(0, 1, 200) + shift}) for shift in (0, 5))
+        send("moving", before)
+        period = ["--last", "1h", "--until", (datetime.now(UTC) + timedelta(hours=1)).isoformat()]
+        send("moving", now)
+        found = drift("moving", "--reference", table(now), *period)
+        self.assertEqual([(column["column"], column["alarming"]) for column in found["columns"]], [("x", False)])
+        self.assertEqual([(column["column"], column["alarming"]) for column in found["other_columns"]], [("y0", True)])
+        self.assertIn("drift is 50% (1 of 2 inputs and outputs): y0", node.run("drift", "moving", *period))
 
     def test_few_categories_that_turn_into_thousands_of_ids_have_drifted(self):
         serve("ids", {"city": "BYTES"})

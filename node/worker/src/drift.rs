@@ -1,22 +1,20 @@
 //! Compares the logged rows of a model with a reference or with an earlier period, for alerts and the admin API.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use prost::Message;
 use starling_control::record::drift_reference::DriftReference;
 use starling_control::record::worker_protocol::{Baseline, DriftQuestion, DriftResult, RecordReply};
+use starling_proto::admin::{DriftResponse, DriftVerdict};
 use starling_rows::RowsError;
 use starling_rows::record::query::{ExtraTables, Recording, answer};
 use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 
 use crate::ScoringError;
-use crate::drift_comparison::{DriftReport, LoggedRows, SqlPeriod};
+use crate::drift_comparison::{DriftReport, LoggedRows, SqlPeriod, default_reach};
 
-/// An alert compares the last day with the rest of this time.
-const ALERT_AGAINST: Duration = Duration::from_hours(30 * 24);
 const ALERT_LAST: Duration = Duration::from_hours(24);
 
 /// Returns the columns that have drifted enough for an alert. The reference decides about its columns. The others,
@@ -27,30 +25,19 @@ pub(super) async fn for_alerts(
 ) -> Result<DriftResult, RowsError> {
     let query = async |sql| run_query(&recording, sql).await;
     let logged = LoggedRows { model: &recording.model, condition: None, query };
-    let (before, now) = (SqlPeriod::between(ALERT_AGAINST, ALERT_LAST), SqlPeriod::last(ALERT_LAST));
-    let mut reports = vec![logged.against_period(&before, &now, &[], &[]).await];
-    if let Some(reference) = reference {
-        reports.push(logged.against_reference(&parse(reference)?, &now, &[]).await);
-    }
-    let (mut rows, mut verdicts) = (0, BTreeMap::new());
-    for report in reports {
-        let DriftReport { columns, rows: of_report, .. } = match report {
-            Ok(report) => report,
-            // There are too few rows for a result.
-            Err(ScoringError::TooFewRows(_)) => continue,
-            Err(error) => return Err(RowsError::Refused(error.to_string())),
-        };
-        let mut by_column = BTreeMap::new();
-        for column in &columns {
-            *by_column.entry(column.column.clone()).or_insert(false) |=
-                column.drift.is_alarming(columns.len());
-        }
-        verdicts.extend(by_column);
-        rows = rows.max(of_report);
-    }
-    let columns = verdicts.len() as u32;
-    let drifted =
-        verdicts.into_iter().filter_map(|(name, has_drifted)| has_drifted.then_some(name)).collect();
+    let (before, now) =
+        (SqlPeriod::between(default_reach(ALERT_LAST), ALERT_LAST), SqlPeriod::last(ALERT_LAST));
+    let or_empty = |report| match report {
+        Err(ScoringError::TooFewRows(_)) => Ok(DriftReport::default()),
+        other => other.map_err(|error| RowsError::Refused(error.to_string())),
+    };
+    let earlier = or_empty(logged.against_period(&before, &now, &[], &[]).await)?;
+    let report = match reference {
+        Some(reference) => or_empty(logged.against_reference(&parse(reference)?, &now, &[]).await)?,
+        None => DriftReport::default(),
+    };
+    let rows = report.rows.max(earlier.rows);
+    let DriftVerdict { columns, drifted } = report.with_other_columns(earlier).verdict();
     Ok(DriftResult { rows, columns, drifted })
 }
 
@@ -65,20 +52,27 @@ pub(super) async fn compare(
     let logged = LoggedRows { model: &recording.model, condition: condition.as_deref(), query };
     let period = |start: Duration, end: Duration| SqlPeriod::before(until_unix_us, start, end);
     let now = period(last, Duration::ZERO);
-    let report = match baseline {
-        Baseline::Reference(reference) => logged.against_reference(&parse(&reference)?, &now, &parts).await,
+    let report = match &baseline {
+        Baseline::Reference(reference) => logged.against_reference(&parse(reference)?, &now, &parts).await,
         Baseline::Earlier(length) => {
-            logged.against_period(&period(last + length, last), &now, &parts, &[]).await
+            logged.against_period(&period(last + *length, last), &now, &parts, &[]).await
         }
     };
-    match report {
-        Ok(report) => {
-            std::fs::write(out, report.into_response().encode_to_vec())?;
-            Ok(RecordReply::Done { rows: 0, columns: Vec::new() })
+    let response = match (report, baseline) {
+        (Ok(report), Baseline::Earlier(_)) => report.into_response(),
+        (Ok(report), Baseline::Reference(_)) => {
+            match logged.against_period(&period(default_reach(last), last), &now, &[], &[]).await {
+                Ok(earlier) => report.with_other_columns(earlier).into_response(),
+                Err(error) => {
+                    DriftResponse { other_columns_problem: error.to_string(), ..report.into_response() }
+                }
+            }
         }
-        Err(ScoringError::TooFewRows(why)) => Ok(RecordReply::NothingRecorded { why }),
-        Err(error) => Err(RowsError::Refused(error.to_string())),
-    }
+        (Err(ScoringError::TooFewRows(why)), _) => return Ok(RecordReply::NothingRecorded { why }),
+        (Err(error), _) => return Err(RowsError::Refused(error.to_string())),
+    };
+    std::fs::write(out, response.encode_to_vec())?;
+    Ok(RecordReply::Done { rows: 0, columns: Vec::new() })
 }
 
 fn parse(reference: &str) -> Result<DriftReference, RowsError> {

@@ -1,12 +1,12 @@
 //! Compares logged rows with a reference or with an earlier period, for the command and for the node's worker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
 use starling_control::duration;
 use starling_control::record::drift_reference::{DriftReference, split_element};
-use starling_proto::admin::{ColumnDrift, DriftPeriod, DriftResponse, DriftShare};
+use starling_proto::admin::{ColumnDrift, DriftPeriod, DriftResponse, DriftShare, DriftVerdict};
 use starling_rows::RowsError;
 use starling_rows::features::{self, Feature, FeatureSet};
 use starling_rows::mapping::plan::listed;
@@ -28,6 +28,14 @@ pub const ROWS_MIN: u64 = 50;
 pub const BINS_MAX: usize = 64;
 /// Added to the name of a column when its share of missing values is compared.
 const IS_MISSING: &str = " is missing";
+
+/// Without a stated period, the current one is compared with the rest of this time.
+const EARLIER_DEFAULT: Duration = Duration::from_hours(30 * 24);
+
+/// The time from the start of the default earlier period to the end of the current one.
+pub fn default_reach(last: Duration) -> Duration {
+    EARLIER_DEFAULT.max(last.saturating_mul(2))
+}
 
 /// A time range, as an SQL condition and in words.
 #[derive(Debug, Clone)]
@@ -84,11 +92,12 @@ impl SqlPeriod {
 }
 
 #[derive(Debug)]
-pub struct ComparedColumn {
+struct ComparedColumn {
     /// The input or output that was compared, by its values or by its share of missing ones.
-    pub column: String,
+    column: String,
     name: String,
-    pub drift: Drift,
+    drift: Drift,
+    is_alarming: bool,
     psi: f64,
     source: String,
     shares: Option<BinShares>,
@@ -96,7 +105,9 @@ pub struct ComparedColumn {
 
 #[derive(Debug, Default)]
 pub struct DriftReport {
-    pub columns: Vec<ComparedColumn>,
+    columns: Vec<ComparedColumn>,
+    /// The columns that only an earlier period covers, beside those of a reference.
+    other_columns: Vec<ComparedColumn>,
     /// Number of rows in the current period.
     pub rows: u64,
     baseline_rows: u64,
@@ -350,6 +361,7 @@ impl DriftReport {
                 column,
                 name,
                 drift,
+                is_alarming: false,
                 psi,
                 source,
                 shares,
@@ -380,21 +392,51 @@ impl DriftReport {
         let tests = self.columns.len();
         for column in &mut self.columns {
             column.drift = column.drift.beyond_chance(tests);
+            column.is_alarming = column.drift.is_alarming(tests);
         }
         self
     }
 
+    /// Adds the columns that this report lacks.
+    pub fn with_other_columns(mut self, of: Self) -> Self {
+        let known: BTreeSet<&String> = self.columns.iter().map(|compared| &compared.column).collect();
+        self.other_columns = of.columns.into_iter().filter(|other| !known.contains(&other.column)).collect();
+        self
+    }
+
+    pub fn verdict(&self) -> DriftVerdict {
+        let mut by_column = BTreeMap::new();
+        for compared in self.columns.iter().chain(&self.other_columns) {
+            *by_column.entry(&compared.column).or_insert(false) |= compared.is_alarming;
+        }
+        let drifted =
+            by_column.iter().filter(|(_, is_alarming)| **is_alarming).map(|(name, _)| (*name).clone());
+        DriftVerdict { columns: by_column.len() as u32, drifted: drifted.collect() }
+    }
+
     pub fn into_response(self) -> DriftResponse {
-        let Self { mut columns, rows, baseline_rows, left_out, periods } = self;
-        columns.sort_by_key(|column| !column.drift.has_drifted);
-        let columns = columns.into_iter().map(ComparedColumn::into_wire).collect();
-        DriftResponse { columns, rows, baseline_rows, left_out, periods, ..DriftResponse::default() }
+        let alert = Some(self.verdict());
+        let Self { columns, other_columns, rows, baseline_rows, left_out, periods } = self;
+        let [columns, other_columns] = [columns, other_columns].map(|mut columns| {
+            columns.sort_by_key(|column| !column.drift.has_drifted);
+            columns.into_iter().map(ComparedColumn::into_wire).collect()
+        });
+        DriftResponse {
+            columns,
+            other_columns,
+            alert,
+            rows,
+            baseline_rows,
+            left_out,
+            periods,
+            ..DriftResponse::default()
+        }
     }
 }
 
 impl ComparedColumn {
     fn into_wire(self) -> ColumnDrift {
-        let Self { name, drift, psi, source, shares, .. } = self;
+        let Self { name, drift, is_alarming, psi, source, shares, .. } = self;
         let measure = match drift.measure {
             DriftMethod::KolmogorovSmirnov => "Kolmogorov-Smirnov p",
             DriftMethod::KolmogorovSmirnovDistance => "Kolmogorov-Smirnov distance",
@@ -412,6 +454,7 @@ impl ComparedColumn {
             p_value,
             threshold: drift.threshold,
             psi,
+            alarming: is_alarming,
             ..ColumnDrift::default()
         };
         let share = |category, [baseline, current]: [f64; 2]| DriftShare { category, baseline, current };

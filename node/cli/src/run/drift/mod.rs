@@ -13,7 +13,7 @@ use starling_control::duration;
 use starling_control::periods::Every;
 use starling_control::record::drift_reference::DriftReference;
 use starling_proto::admin::{DriftRequest, DriftResponse};
-use starling_worker::drift_comparison::{LoggedRows, SqlPeriod};
+use starling_worker::drift_comparison::{LoggedRows, SqlPeriod, default_reach};
 use tonic::Code;
 
 use self::reference::TableArgs;
@@ -22,8 +22,6 @@ use super::super::output;
 use super::super::report_options::{PeriodArgs, ReportFormat, ReportPeriods, too_old};
 use super::super::{CliError, on_runtime};
 use super::compare::recorded;
-
-const AGAINST_DEFAULT: Duration = Duration::from_hours(30 * 24);
 
 #[derive(Debug, Args)]
 // `--version` names the model's version here.
@@ -105,14 +103,14 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
                 if args.version.is_none()
                     && matches!(status.code(), Code::NotFound | Code::Unimplemented) =>
             {
-                with_earlier_period(server, AGAINST_DEFAULT.max(args.last.saturating_mul(2)), &args, periods)
-                    .await
-                    .map_err(|error| match error {
+                with_earlier_period(server, default_reach(args.last), &args, periods).await.map_err(
+                    |error| match error {
                         CliError::No(why) => CliError::No(format!(
                             "{why}, or compare with the training data with --reference FILE"
                         )),
                         other => other,
-                    })?
+                    },
+                )?
             }
             found => found?,
         },

@@ -1,7 +1,8 @@
 //! Prints the result of `starling drift`.
 
 use serde_json::{Value, json};
-use starling_proto::admin::{ColumnDrift, DriftPeriod, DriftResponse};
+use starling_proto::admin::{ColumnDrift, DriftPeriod, DriftResponse, DriftVerdict};
+use starling_rows::mapping::plan::listed;
 
 use crate::report_options::{ReportFormat, ReportPeriods, print_csv};
 use crate::{CliError, output};
@@ -49,6 +50,9 @@ fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
         if has_reference {
             shown["p_value"] = json!(p_value);
         }
+        if found.alert.is_some() {
+            shown["alarming"] = json!(column.alarming);
+        }
         if !source.is_empty() {
             shown["source"] = json!(source);
         }
@@ -64,6 +68,14 @@ fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
         answer["rows"] = json!(found.rows);
         answer["reference"] =
             json!({ "version": found.version, "from": found.reference, "rows": found.baseline_rows });
+    }
+    if let Some(DriftVerdict { columns, drifted }) = &found.alert {
+        answer["alert"] = json!({ "columns": columns, "drifted": drifted });
+        if has_reference {
+            answer["other_columns"] = found.other_columns.iter().map(column).collect();
+            answer["other_columns_problem"] =
+                json!(Some(&found.other_columns_problem).filter(|it| !it.is_empty()));
+        }
     }
     if !found.periods.is_empty() {
         let period = |period: &DriftPeriod| {
@@ -133,10 +145,13 @@ fn table(found: &DriftResponse, model: &str) -> Vec<String> {
         let psi = psi.map_or_else(|| "-".to_owned(), |psi| format!("{psi:.3}"));
         vec![name, said.to_owned(), format!("{:.4}", column.score), threshold, psi, column.measure.clone()]
     };
-    let mut lines = output::table_lines(
-        &["column", "drifted", "score", "threshold", "psi", "by"],
-        columns.iter().map(row).collect(),
-    );
+    let table = |columns: &[ColumnDrift]| {
+        output::table_lines(
+            &["column", "drifted", "score", "threshold", "psi", "by"],
+            columns.iter().map(row).collect(),
+        )
+    };
+    let mut lines = table(columns);
     lines.push(format!("\n{} of {} columns have drifted", drifted(columns), columns.len()));
     if columns.iter().any(|column| {
         is_distance(column) && !column.drifted && column.threshold > 0.0 && column.score >= column.threshold
@@ -150,6 +165,28 @@ fn table(found: &DriftResponse, model: &str) -> Vec<String> {
         lines.push(format!(
             "compared: {rows} logged rows of {model} {version} with {baseline_rows} rows of {reference}"
         ));
+    }
+    if !found.other_columns.is_empty() {
+        lines.push(
+            "\nOutputs and other columns that the reference lacks, compared with the earlier period:"
+                .to_owned(),
+        );
+        lines.extend(table(&found.other_columns));
+        lines.push(String::new());
+    } else if !found.other_columns_problem.is_empty() {
+        lines.push(format!(
+            "outputs were not compared with an earlier period: {}",
+            found.other_columns_problem
+        ));
+    }
+    if let Some(DriftVerdict { columns, drifted }) = found.alert.as_ref().filter(|alert| alert.columns > 0) {
+        let (count, share) = (drifted.len(), drifted.len() as f64 / f64::from(*columns) * 100.0);
+        let named = if drifted.is_empty() {
+            String::new()
+        } else {
+            format!(": {}", listed(drifted.iter().map(String::as_str)))
+        };
+        lines.push(format!("by the stricter threshold of alerts, drift is {share:.0}% ({count} of {columns} inputs and outputs){named}"));
     }
     lines
 }

@@ -166,12 +166,31 @@ fn distributions(found: &DriftResponse, every: Every, view: &PageContext) -> Mar
                     "of version " (found.version) " are compared with " (count(found.baseline_rows)) " rows of " (found.reference) "."
                 }
             }
+            @if let Some(alert) = found.alert.as_ref().filter(|alert| alert.columns > 0) {
+                p.soft.long {
+                    "By the stricter threshold of alerts, drift is " (percent(alert.drifted.len() as f64 / f64::from(alert.columns)))
+                    ": " (alert.drifted.len()) " of " (alert.columns) " inputs and outputs. The model's page has this figure for the last day, "
+                    "against the training data and the rest of the last 30 days."
+                }
+            }
             (report::notes(&found.notes))
             div.plots.distributions.after {
                 @for column in found.columns.iter().take(PLOTS_MAX) { (distribution(column, baseline)) }
             }
             @if found.columns.len() > PLOTS_MAX {
                 p.more.soft { "The first " (PLOTS_MAX) " columns are drawn. " code { "starling drift" } " lists all of them." }
+            }
+        }
+        @if !found.other_columns.is_empty() || !found.other_columns_problem.is_empty() {
+            section {
+                header { h2 { "Outputs and other columns" } }
+                p.soft.long {
+                    "The training data lacks these, so the rows of all versions are compared with an earlier period."
+                    @if !found.other_columns_problem.is_empty() { " That is not possible now: " (found.other_columns_problem) "." }
+                }
+                div.plots.distributions.after {
+                    @for column in found.other_columns.iter().take(PLOTS_MAX) { (distribution(column, "before")) }
+                }
             }
         }
         @if !found.left_out.is_empty() {
@@ -189,6 +208,7 @@ fn distribution(column: &ColumnDrift, baseline: &str) -> Markup {
             figcaption {
                 b.long { (column.name) @if !column.source.is_empty() { " (" (column.source) ")" } }
                 @if column.drifted { (state(Tone::Waits, "drifted")) }
+                @if column.alarming { (state(Tone::Waits, "counts for alerts")) }
                 span.score { (column.measure) " " (format!("{:.3}", column.score)) }
             }
             @if column.bins.is_empty() { (categories(&column.categories, baseline)) } @else { (histogram(column, baseline)) }
