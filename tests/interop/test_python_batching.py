@@ -138,6 +138,13 @@ class Lengths(unittest.TestCase):
 
         self.assertEqual(eventually("the requests are counted", counts), (0, requests))
 
+    def test_a_job_runs_a_model_whose_sample_is_a_table(self):
+        doubling = written("sampled", 'def predict(rows):\n    return {"twice": rows["day"] * 2}\n')
+        (doubling / "sample.csv").write_text("day\n1\n2\n")
+        node.run("model", "push", "sampled", doubling)
+        starling("run", "sampled", "--from", folder / "days.csv", "--to", f"{folder}/twice/", "--on-cluster")
+        self.assertEqual(pd.read_parquet(folder / "twice")["twice"].tolist(), [2 * day for day in DAYS])
+
     def test_a_short_column_is_refused_and_not_filled_from_an_earlier_request(self):
         node.serve("pay", "v1", written("pay", PAY))
         hours = tensor("hours", "FP64", [1, 1, 1])

@@ -49,8 +49,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 pub fn run() -> Result<(), ScoringError> {
     crate::prepare_locale().map_err(ScoringError::setup)?;
     let request = read_request(|request: &WorkerRequest| matches!(request.task, WorkerTask::Consume { .. }))?;
-    let folders = request.config.places.iter().filter(|location| location.starts_with('/'));
-    storage::allow_only(&folders.map(PathBuf::from).collect::<Vec<_>>());
+    crate::allow_places(&request.config.places);
     database::configure(request.config.databases.clone());
     crate::limit_memory();
     for library in &request.config.preload_libraries {

@@ -59,6 +59,13 @@ pub fn limit_memory() {
     starling_engine::memory::memory_bytes().into_iter().for_each(starling_rows::memory::set_limit);
 }
 
+/// Restricts the files that this process may read as tables to the node's job places, and to its own temporary folder,
+/// where a model is unpacked with its sample.
+fn allow_places(places: &[String]) {
+    let folders = places.iter().filter(|place| place.starts_with('/')).map(std::path::PathBuf::from);
+    starling_rows::storage::allow_only(&Vec::from_iter(folders.chain([std::env::temp_dir()])));
+}
+
 /// Prepares a process that works for a node: reads its request, and makes it end with the node. The process
 /// leaves the cores to requests, unless somebody waits for its result.
 fn read_request<Request: DeserializeOwned>(
