@@ -128,6 +128,22 @@ def traffic(model, fields):
 
 
 class DifferentInputs(unittest.TestCase):
+    def test_a_version_that_respells_an_input_is_released_under_the_old_requests(self):
+        create("respelled", {"v1": ["monthly_fee"]})
+        self.assertEqual(predict(first, "respelled", {"monthly_fee": 3}), (200, {"score": [3]}))
+        self.assertEqual(apply("Template", "at-once", strategy={"canary": {"steps": [{"weight": 100}]}})[0], 0)
+
+        def release(name, content):
+            (folder / name).write_bytes(content)
+            return command("release", "respelled", folder / name, "--template", "at-once", "--wait")
+
+        code, said = release("text.onnx", identity([("monthlyFee", "y", "BYTES", [-1]), ("x", "score", "FP32", [-1])]))
+        self.assertIn("--new-inputs monthlyFee,x", said)
+        with traffic("respelled", {"monthly_fee": 3}) as caller:
+            code, said = release("camel.onnx", sum_of("monthlyFee", bonus=1))
+        self.assertEqual((code, caller.failures), (0, []), said)
+        self.assertEqual(predict(first, "respelled", {"monthly_fee": 3}), (200, {"score": [4]}))
+
     def refused(self, result, code, text):
         self.assertEqual(result[0], code, result[1])
         self.assertIn(text, result[1])

@@ -2,7 +2,8 @@
 
 use starling_domain::Signature;
 use starling_domain::models::{NameFinder, TensorSpec};
-use starling_domain::rollouts::first_difference;
+use starling_domain::rollouts::{NUMBER_TYPES_SINCE, difference_at, newly_required};
+use starling_tensors::names::are_one;
 
 /// Most differences that are described in full.
 const SPELT_OUT_MAX: usize = 4;
@@ -12,7 +13,29 @@ const NAME_CHARACTERS_MAX: usize = 60;
 /// Describes the differences if callers of `stable` would notice `candidate`. A rollout is then refused, and
 /// `starling ci` fails.
 pub fn incompatibility(stable: &Signature, candidate: &Signature) -> Option<String> {
-    first_difference(stable, candidate).map(|_| differences(stable, candidate))
+    let is_new = |name: &String| earlier_spelling(stable, candidate, name).is_none();
+    let is_noticed = difference_at(NUMBER_TYPES_SINCE)(stable, candidate).is_some()
+        || newly_required(stable, candidate).iter().any(is_new);
+    is_noticed.then(|| differences(stable, candidate))
+}
+
+/// The name under which `old` requires the input that `new` calls `name`, if its values suit `new` too.
+pub fn earlier_spelling(old: &Signature, new: &Signature, name: &str) -> Option<String> {
+    let (old, new) = (old.by_column(), new.by_column());
+    let is_replaced = |input: &&TensorSpec| {
+        !input.optional
+            && are_one(&input.name, name)
+            && new.inputs.iter().all(|other| other.name != input.name)
+    };
+    let before = old.inputs.iter().find(is_replaced)?;
+    let now = new.inputs.iter().find(|input| input.name == name)?;
+    let alone = |input: &TensorSpec| Signature {
+        inputs: vec![TensorSpec { name: name.to_owned(), ..input.clone() }],
+        outputs: Vec::new(),
+        batchable: true,
+        matrix: None,
+    };
+    difference_at(NUMBER_TYPES_SINCE)(&alone(before), &alone(now)).is_none().then(|| before.name.clone())
 }
 
 /// Describes how `new` differs from `old`. Empty if they are equal.

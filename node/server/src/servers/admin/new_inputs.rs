@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use starling_api::signature_diff::earlier_spelling;
 use starling_domain::rollouts::{NEW_INPUTS_SINCE, RolloutSpec, newly_required};
 use starling_domain::{
     Command, Model, ModelCommand, Ordinal, RolloutCommand, RolloutName, State, Version, VersionRef,
@@ -22,6 +23,8 @@ pub(super) struct CallerChanges<'a> {
     version: &'a Version,
     /// New required inputs that callers must send.
     pub(super) sent: Vec<String>,
+    /// Inputs of the stable version that this one spells differently. Callers need not change for them.
+    respelled: Vec<String>,
     /// New required inputs that lookups provide.
     looked_up: Vec<String>,
     /// The keys for those lookups.
@@ -35,11 +38,17 @@ impl<'a> CallerChanges<'a> {
         let is_looked_up = |name: &String| schema.field(name).is_some_and(|field| field.looked_up.is_some());
         let (looked_up, sent): (Vec<_>, Vec<_>) =
             newly_required(&stable.signature, &version.signature).into_iter().partition(is_looked_up);
+        let is_respelled = |name: &String| {
+            earlier_spelling(&stable.signature, &version.signature, name)
+                .is_some_and(|old| !is_looked_up(&old))
+        };
+        let (respelled, sent): (Vec<_>, Vec<_>) = sent.into_iter().partition(is_respelled);
         let keys = schema.fields.iter().filter(|field| field.is_lookup_key && !looked_up.is_empty());
         let keys = keys.map(|field| field.name.clone()).filter(|key| !sent.contains(key)).collect();
         Self {
             version,
             sent,
+            respelled,
             looked_up,
             keys,
             reordered: stable.signature.reordered_matrix(&version.signature),
@@ -175,8 +184,11 @@ impl<'a> Plan<'a> {
                 ));
             }
         }
-        let is_new =
-            |name: &String| changes.iter().any(|one| one.sent.contains(name) || one.looked_up.contains(name));
+        let is_new = |name: &String| {
+            changes.iter().any(|one| {
+                [&one.sent, &one.respelled, &one.looked_up].iter().any(|names| names.contains(name))
+            })
+        };
         match self.new_inputs.iter().find(|name| self.is_start && !is_new(name)) {
             None => Ok(()),
             Some(name) => Err(format!(
