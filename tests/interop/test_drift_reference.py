@@ -126,6 +126,12 @@ class DriftReferenceTest(unittest.TestCase):
         self.assertEqual([(column["column"], column["alarming"]) for column in found["other_columns"]], [("y0", True)])
         self.assertIn("drift is 50% (1 of 2 inputs and outputs): y0", node.run("drift", "moving", *period))
 
+    def test_a_training_table_in_half_precision_is_no_drift(self):
+        serve("halves", {"rate": "FP32"})
+        rows = pd.DataFrame({"rate": [0.1, 0.2, 0.3, 1.7] * 400})
+        send("halves", rows.head(600))
+        self.assertEqual(drifted(drift("halves", "--reference", table(rows.astype("float16")), "--no-save")), set())
+
     def test_few_categories_that_turn_into_thousands_of_ids_have_drifted(self):
         serve("ids", {"city": "BYTES"})
         for first in (0, 750):

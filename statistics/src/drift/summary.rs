@@ -65,7 +65,7 @@ impl Summary {
         in_categories(&category_counts(values), bins * CATEGORIES_PER_BIN)
     }
 
-    /// If one side has only numbers of single precision, replaces each current number by the value of the reference
+    /// If one side has only numbers of half or single precision, replaces each current number by the value of the reference
     /// that it equals in that precision. Otherwise 0.1 as FP32 and as FP64 would be two values. Integers stay.
     pub fn in_common_precision<'a>(&self, current: &'a ColumnValues) -> Cow<'a, ColumnValues> {
         let ColumnValues::Numbers(numbers) = current else { return Cow::Borrowed(current) };
@@ -76,16 +76,19 @@ impl Summary {
             Self::Categories { named, .. } => named.keys().filter_map(|name| name.parse().ok()).collect(),
         };
         known.retain(|number| number.fract() != 0.0);
-        // Reading a summary from JSON may change the last digit.
-        let is_single = |it: &f64| {
-            it.fract() == 0.0 || (f64::from(*it as f32) - it).abs() <= it.abs() * 4.0 * f64::EPSILON
+        let is_of_one_side = |round: &fn(f64) -> f64| {
+            // Reading a summary from JSON may change the last digit.
+            let fits =
+                |it: &f64| it.fract() == 0.0 || (round(*it) - it).abs() <= it.abs() * 4.0 * f64::EPSILON;
+            known.iter().all(fits) || numbers.iter().all(fits)
         };
-        if known.is_empty() || !(known.iter().all(is_single) || numbers.iter().all(is_single)) {
+        let precisions: [fn(f64) -> f64; 2] = [|it| half::f16::from_f64(it).into(), |it| (it as f32).into()];
+        let Some(round) = precisions.into_iter().find(is_of_one_side).filter(|_| !known.is_empty()) else {
             return Cow::Borrowed(current);
-        }
-        let by_single: HashMap<u32, f64> = known.into_iter().map(|it| ((it as f32).to_bits(), it)).collect();
+        };
+        let by_rounded: HashMap<u64, f64> = known.into_iter().map(|it| (round(it).to_bits(), it)).collect();
         let common = |it: &f64| {
-            by_single.get(&(*it as f32).to_bits()).filter(|_| it.fract() != 0.0).copied().unwrap_or(*it)
+            by_rounded.get(&round(*it).to_bits()).filter(|_| it.fract() != 0.0).copied().unwrap_or(*it)
         };
         Cow::Owned(ColumnValues::Numbers(numbers.iter().map(common).collect()))
     }
