@@ -229,7 +229,7 @@ impl CaptureRecorder {
         let written = async {
             let turn = Arc::clone(&self.group_turns).acquire_owned().await;
             let held = self.held.take(group);
-            // Predictions for which there was no room to be held may still be in the sink's queue.
+            // Predictions that did not fit into the buffer may still be in the sink's queue.
             if !held.is_empty() || !self.rules.load().is_empty() {
                 let written = sink.take_group(held);
                 // The group keeps its turn if the caller leaves. The sink counts what it cannot write.

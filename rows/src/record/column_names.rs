@@ -85,7 +85,7 @@ pub(super) fn of_name<'a>(fields: &'a [FieldRef], name: &str) -> Vec<&'a FieldRe
 #[derive(Debug, Default)]
 pub(super) struct Holding<'a> {
     pub own: Vec<&'a FieldRef>,
-    /// Those of other spellings. They count only in rows where all of `own` are NULL, so that two fields which a
+    /// Columns of other spellings. They count only in rows where all of `own` are NULL, so that two fields which a
     /// request has side by side stay distinct.
     pub respelled: Vec<&'a FieldRef>,
 }

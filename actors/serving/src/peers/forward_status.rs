@@ -10,6 +10,8 @@ use starling_timing::as_millis as millis;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
+use crate::traffic::request_metrics::grpc_code;
+
 /// Metadata key that marks an answer of the peer's inference, as opposed to an error of the transport.
 const ANSWERED_KEY: &str = "x-starling-answered";
 const DECLINED_KEY: &str = "x-starling-declined";
@@ -59,17 +61,9 @@ pub fn to_refusal(error: &InferError) -> ForwardRefusal {
 
 pub(crate) fn code(error: &InferError) -> Code {
     match error {
-        InferError::InvalidArgument(_)
-        | InferError::Quoted(RunFault::WrongInput | RunFault::Declined(_), _) => Code::InvalidArgument,
         // This code is used only between peers. Callers get an invalid argument.
         InferError::RefusedByModel(_) | InferError::Quoted(RunFault::Refused, _) => Code::FailedPrecondition,
-        InferError::NotFound(_) => Code::NotFound,
-        InferError::Overloaded { .. } => Code::ResourceExhausted,
-        InferError::DeadlineExceeded(_) => Code::DeadlineExceeded,
-        InferError::Unavailable(_) | InferError::CutOff { .. } => Code::Unavailable,
-        InferError::Cancelled => Code::Cancelled,
-        InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => Code::Internal,
-        InferError::Unimplemented(_) => Code::Unimplemented,
+        other => grpc_code(other),
     }
 }
 

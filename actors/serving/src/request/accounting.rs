@@ -25,7 +25,7 @@ pub fn is_retried(code: Code) -> bool {
     !matches!(code, InvalidArgument | FailedPrecondition | OutOfRange | Internal | Unknown | Unimplemented)
 }
 
-/// What is known about a request before it runs.
+/// A request that has been received and has not run yet.
 pub(super) struct Arrived<'a> {
     pub context: &'a RequestContext<'a>,
     pub routed: &'a Routed,

@@ -18,7 +18,7 @@ use super::{Dialect, lenient, shortened};
 /// Most names that an error lists.
 const LISTED_MAX: usize = 40;
 
-/// What becomes of the fields of those messages that have the same names in the same order.
+/// Assigns the fields of a message to inputs and copies. Messages with the same names in the same order share it.
 #[derive(Debug)]
 pub struct MessageLayout {
     /// In the order of the schema.

@@ -18,7 +18,7 @@ pub struct RequestBody {
     on_drop: Option<oneshot::Sender<Incoming>>,
 }
 
-/// What a handler leaves of a body.
+/// The part of a request body that the handler has not read.
 pub(crate) struct UnreadBody {
     rest: oneshot::Receiver<Incoming>,
     expects_continue: bool,

@@ -48,7 +48,7 @@ pub struct ClusterScorer {
     pub(super) tensors: Vec<TensorMetadata>,
     /// Ordinals of the versions for which the schema is known to be right.
     confirmed: HashSet<String>,
-    /// Those of the other versions that have answered in this group.
+    /// Ordinals of the other versions that have answered in this group.
     unconfirmed: Mutex<HashSet<String>>,
     /// By the ordinal of a version.
     ranks: HashMap<String, Arc<OutputRanks>>,

@@ -48,7 +48,7 @@ struct Column {
     ends: Vec<usize>,
 }
 
-/// What is worked out once for each list of field names.
+/// The layout and the tables for one list of field names.
 struct KnownNames {
     names: Vec<String>,
     layout: Result<MessageLayout, String>,

@@ -125,7 +125,7 @@ fn attempt_of(answer: ModelStreamInferResponse) -> Attempt {
     }
 }
 
-/// What the status of a whole call means for each of its messages. `is_of_one` says that it is a single message's own.
+/// Derives each message's outcome from the status of a call. `is_of_one` says that the call had a single message.
 fn attempt_of_call(status: &Status, has_answers: bool, is_of_one: bool) -> Result<Attempt, CallError> {
     let why = status.message().to_owned();
     match status.code() {
