@@ -1,21 +1,24 @@
 //! Compares the answers of two models to the same rows: how often they differ, by how much, and in which rows
 //! most.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
+use starling_tensors::names::letters;
 
 use crate::RowsError;
-use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
+use crate::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 use crate::record::parameters::PARAMETERS_INPUT;
 use crate::scoring::RowReceiver;
 use crate::sink::as_json;
 
 const ONE: &str = "one_";
 const OTHER: &str = "other_";
+/// Follows the name of an input that only the second model of a pair gets.
+const OF_OTHER: &str = " of the second version";
 /// Smaller differences are rounding, which depends on the batch size.
 const TOLERANCE: f64 = 1e-5;
 /// Most rows that are listed by name.
@@ -29,6 +32,13 @@ pub struct ModelPair {
     other: Model,
     inputs: Vec<ColumnSpec>,
     outputs: Vec<ColumnSpec>,
+    /// Each model has inputs of its own.
+    is_apart: bool,
+}
+
+/// The name that a model has for an input of [`ModelPair::apart`].
+pub(crate) fn own_input_name(name: &str) -> &str {
+    name.strip_suffix(OF_OTHER).unwrap_or(name)
 }
 
 impl ModelPair {
@@ -42,8 +52,27 @@ impl ModelPair {
         Self::overlapping(one, other)
     }
 
+    /// For a replay, which reads each model's inputs from the log in its own spellings and types.
+    pub fn apart(one: Model, other: Model) -> Self {
+        let of_other = other.inputs().iter().filter_map(|input| match input.name == PARAMETERS_INPUT {
+            true => (!by_name(&one).contains_key(PARAMETERS_INPUT)).then(|| input.clone()),
+            false => Some(ColumnSpec { name: format!("{}{OF_OTHER}", input.name), ..input.clone() }),
+        });
+        let inputs = one.inputs().iter().cloned().chain(of_other).collect();
+        Self { outputs: outputs_of(&one, &other), one, other, inputs, is_apart: true }
+    }
+
+    /// Whether the models need the same inputs, apart from spellings and types of numbers.
+    pub fn are_alike(one: &Model, other: &Model) -> bool {
+        let needs = |model: &Model| {
+            let required = model.inputs().iter().filter(|input| !input.optional);
+            BTreeSet::from_iter(required.map(|input| (letters(&input.name), input.element == Element::Bytes)))
+        };
+        needs(one) == needs(other)
+    }
+
     /// Each model gets the inputs that it takes. Fails if they share none, or one with different types.
-    pub fn overlapping(one: Model, other: Model) -> Result<Self, RowsError> {
+    fn overlapping(one: Model, other: Model) -> Result<Self, RowsError> {
         let (of_one, of_other) = (by_name(&one), by_name(&other));
         let has_same_type = |ours: &ColumnSpec| {
             let theirs = of_other.get(ours.name.as_str())?;
@@ -58,12 +87,6 @@ impl ModelPair {
         if shared.contains(&false) || (shared.is_empty() && !one.inputs().is_empty()) {
             return Err(different_inputs(&one, &other));
         }
-        let named = |model: &Model, prefix: &str| {
-            let named =
-                |spec: &ColumnSpec| ColumnSpec { name: format!("{prefix}{}", spec.name), ..spec.clone() };
-            model.outputs().iter().map(named).collect::<Vec<_>>()
-        };
-        let outputs = [named(&one, ONE), named(&other, OTHER)].concat();
         let of_both = |ours: &ColumnSpec| {
             let Some(theirs) = of_other.get(ours.name.as_str()).copied() else {
                 return ours.clone();
@@ -87,8 +110,16 @@ impl ModelPair {
             .filter(|input| !input.optional || input.name == PARAMETERS_INPUT)
             .filter(|input| !of_one.contains_key(input.name.as_str()));
         let inputs = one.inputs().iter().map(of_both).chain(added.cloned()).collect();
-        Ok(Self { one, other, inputs, outputs })
+        Ok(Self { outputs: outputs_of(&one, &other), one, other, inputs, is_apart: false })
     }
+}
+
+fn outputs_of(one: &Model, other: &Model) -> Vec<ColumnSpec> {
+    let named = |model: &Model, prefix: &str| {
+        let named = |spec: &ColumnSpec| ColumnSpec { name: format!("{prefix}{}", spec.name), ..spec.clone() };
+        model.outputs().iter().map(named).collect::<Vec<_>>()
+    };
+    [named(one, ONE), named(other, OTHER)].concat()
 }
 
 fn by_name(model: &Model) -> HashMap<&str, &ColumnSpec> {
@@ -135,12 +166,17 @@ impl RowModel for ModelPair {
                 |answer: Tensor| Tensor { name: format!("{prefix}{}", answer.name), classes: None, ..answer };
             answers.into_iter().map(named).collect::<Vec<_>>()
         };
-        let run = |model: &Model| {
+        let run = |model: &Model, suffix: &str| {
             let taken = by_name(model);
-            model
-                .run(inputs.iter().filter(|input| taken.contains_key(input.name.as_str())).cloned().collect())
+            let own = |input: &Tensor| {
+                let name =
+                    input.name.strip_suffix(if input.name == PARAMETERS_INPUT { "" } else { suffix })?;
+                taken.contains_key(name).then(|| Tensor { name: name.to_owned(), ..input.clone() })
+            };
+            model.run(inputs.iter().filter_map(own).collect())
         };
-        Ok([named(run(&self.one)?, ONE), named(run(&self.other)?, OTHER)].concat())
+        let suffix = if self.is_apart { OF_OTHER } else { "" };
+        Ok([named(run(&self.one, "")?, ONE), named(run(&self.other, suffix)?, OTHER)].concat())
     }
 }
 

@@ -10,14 +10,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use datafusion::arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch, UInt32Array};
 use datafusion::arrow::compute::{concat, filter_record_batch, take_record_batch};
-use datafusion::arrow::datatypes::{FieldRef, Schema};
+use datafusion::arrow::datatypes::{DataType, FieldRef, Schema};
 use futures::StreamExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::RowsError;
 use crate::mapping::to_tensors::{self, InputValues};
-use crate::mapping::{Mapping, from_tensors};
+use crate::mapping::{InputColumns, Mapping, from_tensors};
 use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
 use crate::quarantine::{BadRow, Quarantine};
 use crate::record::scored_runs::{RunLog, log_run};
@@ -246,7 +246,18 @@ impl RowScorer {
         rows: &RecordBatch,
     ) -> Result<Result<RecordBatch, RequestFailure>, RowsError> {
         let (count, refused) = (rows.num_rows(), |reason| Ok(Err(RequestFailure::Refused(reason))));
-        let converted = match to_tensors::convert(rows, self.model.inputs(), &self.mapping.feeds, &mut 0)? {
+        // If the inputs of a request differ in length, the log has each of them whole in a single row.
+        let is_whole = |(input, feed): (&ColumnSpec, &InputColumns)| {
+            let column = feed.columns().first().and_then(|name| rows.column_by_name(name));
+            count == 1
+                && input.shape.first() == Some(&-1)
+                && column.is_some_and(|it| depth(it.data_type()) == input.shape.len())
+        };
+        let are_whole = Vec::from_iter(self.model.inputs().iter().zip(&self.mapping.feeds).map(is_whole));
+        let inputs = Vec::from_iter(self.model.inputs().iter().zip(&are_whole).map(|(input, is_whole)| {
+            ColumnSpec { shape: [&[1][..usize::from(*is_whole)], &input.shape].concat(), ..input.clone() }
+        }));
+        let converted = match to_tensors::convert(rows, &inputs, &self.mapping.feeds, &mut 0)? {
             Ok(converted) => converted,
             Err(wrong) => {
                 let (column, reason) = wrong.into_values().next().unwrap_or_default();
@@ -258,7 +269,10 @@ impl RowScorer {
         }
         // The log repeats a value of the whole request in each row.
         let tensor = |values: &InputValues<'_>| {
-            let first = values.tensor(0..1);
+            let mut first = values.tensor(0..1);
+            if inputs.iter().zip(&are_whole).any(|(input, is_whole)| *is_whole && input.name == first.name) {
+                first.shape.remove(0);
+            }
             let is_shared = values.spec.shape.first() != Some(&-1)
                 && (1..count).all(|row| values.tensor(row..row + 1).raw == first.raw);
             if is_shared { first } else { values.tensor(0..count) }
@@ -323,6 +337,11 @@ impl RowScorer {
             values: placed.values(row),
         })
     }
+}
+
+/// The number of lists around each element.
+fn depth(data_type: &DataType) -> usize {
+    if let DataType::List(element) = data_type { 1 + depth(element.data_type()) } else { 0 }
 }
 
 /// Repeats an output that belongs to a whole request, unless the copies would be too large.

@@ -1,5 +1,6 @@
 """The inference log keeps names, gaps, lists and parameters, so that queries, erasure and replays find them."""
 
+import contextlib
 import json
 import os
 import tempfile
@@ -15,6 +16,7 @@ from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LinearRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
+from sum_model import sum_of
 
 from node import Node, eventually
 
@@ -31,6 +33,20 @@ sample = {"x": [0.2, 0.9, 0.4]}
 
 def predict(rows):
     return {"rank": (SIGN * rows["x"]).argsort().argsort() + 1.0}
+"""
+SEARCH = """
+sample = {"q": ["a", "b"], "d": ["x", "yy"]}
+
+def predict(rows):
+    return {"score": [SIGN * 1.0 * len(rows["q"][0]) * len(text) for text in rows["d"]]}
+"""
+GAPS = """
+import pandas as pd
+
+sample = pd.DataFrame({"visits": [NUMBER, 2]})
+
+def predict(rows):
+    return {"y": rows["visits"].astype(float).fillna(-1)}
 """
 COUNT_TAGS = """
 class Count:
@@ -144,6 +160,48 @@ class LogNames(unittest.TestCase):
         self.node.run("forget", "ranker", "--where", "inputs.x = 1")
         erased = self.node.attempt("compare", "ranker", "v1", "v2", "--trust-code", "--where", "inputs.x = 4")
         self.assertEqual(erased.returncode, 1, erased.stdout)
+
+    def test_versions_that_respell_and_widen_an_input_are_compared_on_all_its_rows(self):
+        inputs = {"v1": ("Monthly Fee", "INT64", "Identity"), "v2": ("monthly_fee", "FP32", "Neg")}
+        path = "/v1/models/widened:predict"
+        for first, (label, (name, kind, operator)) in enumerate(inputs.items()):
+            self.node.serve("widened", label, onnx_file.identity([(name, "y", kind, [-1])], operator))
+            if first == 0:
+                self.capture("widened", path, {name: 0})
+            rows = [{name: 10 * first + fee} for fee in (1, 2, 3)]
+            self.send(f"/v1/models/widened/versions/{label}:predict", rows)
+        # A folder with the model's name is not what the command means.
+        self.write("widened/model.py", "raise SystemExit")
+        with contextlib.chdir(self.folder):
+            compared = self.node.run("compare", "widened", "v1", "v2", "--where", "inputs.monthly_fee >= 3")
+        self.assertRegex(compared, r"(?m)^y +4 \(100\.0%\) +19\.5000 +26\.0000")
+        (self.folder / "double.onnx").write_bytes(onnx_file.identity([("monthlyFee", "y", "FP64", [-1])], "Neg"))
+        checked = self.node.run("ci", self.folder / "double.onnx", "--against", "widened")
+        self.assertIn("the same as those of the live version", " ".join(checked.split()))
+
+    def test_the_gaps_of_an_integer_are_replayed_for_a_version_that_takes_floats(self):
+        for label, number in [("v2", "1.5"), ("v1", "1")]:
+            self.node.serve("gaps", label, self.write(f"gaps-{label}/model.py", GAPS.replace("NUMBER", number)).parent)
+        self.capture("gaps", "/v1/models/gaps/versions/v1:predict", [{"visits": 3}, {"visits": None}])
+        (logged,) = self.node.query("SELECT count(*) AS count FROM gaps")
+        self.assertIn(f"the same {logged['count']} rows", self.node.run("compare", "gaps", "v1", "v2", "--trust-code"))
+
+    def test_a_dropped_optional_input_is_not_replayed_with_its_default(self):
+        for label, default in [("v1", 10), ("v2", 100)]:
+            self.node.serve("bonus", label, sum_of("a", b=default))
+        self.capture("bonus", "/v1/models/bonus:predict", {"a": 1, "b": 2}, drop=["b"])
+        refused = self.node.attempt("compare", "bonus", "v1", "v2")
+        self.assertIn("its input 'b', which `capture` drops", refused.stderr)
+        self.assertNotEqual(refused.returncode, 0)
+
+    def test_one_query_with_many_documents_is_replayed_as_it_was_sent(self):
+        for label, sign in [("v1", "1"), ("v2", "-1")]:
+            self.node.serve(
+                "search", label, self.write(f"search-{label}/model.py", SEARCH.replace("SIGN", sign)).parent
+            )
+        self.capture("search", "/v1/models/search:predict", {"inputs": {"q": ["ab"], "d": ["x", "yy", "zzz"]}})
+        compared = self.node.run("compare", "search", "v1", "v2", "--trust-code")
+        self.assertRegex(compared, r"(?m)^score +\d+ \(100\.0%\) +12\.0000")
 
     def test_lists_keep_their_lengths(self):
         self.write("tags/code/count_tags.py", COUNT_TAGS)

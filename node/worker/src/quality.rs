@@ -2,11 +2,10 @@
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
-use std::path::PathBuf;
 use std::sync::Arc;
 
+use starling_control::record::Hasher;
 use starling_control::record::quality::{ComparisonRequest, QualityWork, why_not_replayed};
-use starling_control::record::{Hasher, names};
 use starling_domain::Signature;
 use starling_engine::factors::{is_label, is_probability, score_rank};
 use starling_engine::{OrtOptions, preload};
@@ -14,7 +13,7 @@ use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeas
 use starling_rows::record::query::Recording;
 use starling_rows::record::replay::ReplayedModel;
 use starling_rows::record::scan::LogFiles;
-use starling_rows::{RowsError, database, storage};
+use starling_rows::{RowsError, database};
 
 use crate::scoring::local_scorer::{LocalScorer, ModelFile};
 use crate::scoring::pipeline;
@@ -33,9 +32,8 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         }),
     };
     if request.query.labels.is_some() {
-        // The inference log is open by now. The temporary folder is this process's own, and a replay needs it.
-        let folders = request.places.iter().filter(|location| location.starts_with('/')).map(PathBuf::from);
-        storage::allow_only(&folders.chain([std::env::temp_dir()]).collect::<Vec<_>>());
+        // The inference log is open by now.
+        crate::allow_places(&request.places);
         database::configure(request.databases);
     }
     let hasher =
@@ -101,9 +99,14 @@ impl ModelLoader for Versions {
         model.require_logged_parameters(&[&self.hashed[..], &self.dropped[..]].concat())?;
         let required = other.iter().flat_map(|other| &other.inputs).filter(|input| !input.optional);
         let required = required.map(|input| (input.name.clone(), i64::MIN));
-        let mut sent_inputs = Vec::from_iter(required.chain(self.comparison.new_inputs.iter().cloned()));
-        sent_inputs.retain(|(name, _)| !names::is_match(&self.dropped, name));
+        let sent_inputs = Vec::from_iter(required.chain(self.comparison.new_inputs.iter().cloned()));
         let (model, named_matrices) = (Arc::new(model).for_replay(), Vec::from_iter(named_matrix));
-        Ok(ReplayedModel { versions: vec![Arc::clone(&model)], model, named_matrices, sent_inputs })
+        Ok(ReplayedModel {
+            versions: vec![Arc::clone(&model)],
+            model,
+            named_matrices,
+            sent_inputs,
+            dropped: self.dropped.clone(),
+        })
     }
 }

@@ -175,6 +175,10 @@ impl LogFiles {
         Ok(Self { files: vec![file], schemas: vec![Arc::clone(metadata.schema())] })
     }
 
+    pub(crate) fn schemas(&self) -> &[SchemaRef] {
+        &self.schemas
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.schemas.is_empty()
     }

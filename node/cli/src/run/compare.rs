@@ -12,7 +12,7 @@ use starling_control::resources::Kind;
 use starling_engine::devices::Device;
 use starling_proto::admin::{AnswerFormat, GetResourceRequest};
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
-use starling_rows::model::{ColumnSpec, RowModel};
+use starling_rows::model::RowModel;
 use starling_worker::scoring::local_scorer::LocalScorer;
 use tempfile::NamedTempFile;
 
@@ -60,15 +60,15 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     let runtime_options = runtime_options(Device::Cpu)?;
     let open = async |version: &str| {
         let of_cluster = ClusterModelOptions { server, version, trusts_code: trust_code, max_batch: None };
-        open_model::open(&model, of_cluster, runtime_options.clone()).await
+        open_model::download(&model, of_cluster, runtime_options.clone()).await
     };
     let (first, second) = (open(&one).await?, open(&other).await?);
     let (first, second) = (Arc::new(first.in_form_of(&second)), Arc::new(second));
-    let both = ModelPair::overlapping(Arc::clone(&first).for_replay(), Arc::clone(&second).for_replay())?;
-    let both: Arc<dyn RowModel> = Arc::new(both);
+    let both = Arc::new(ModelPair::apart(Arc::clone(&first).for_replay(), Arc::clone(&second).for_replay()));
     let versions = [first, second];
-    let logged = LoggedRows::fetch(server, &model, &versions, last, r#where.as_deref(), limit).await?;
-    require_no_hashes(server, &model, both.inputs(), &versions).await?;
+    let dropped = dropped_names(server, &model, &versions).await?.unwrap_or_default();
+    let logged =
+        LoggedRows::fetch(server, &model, &versions, last, r#where.as_deref(), limit, dropped).await?;
     let mut found = Differences::default();
     let skipped = logged.replay(both, &mut found).await?;
     let notes = Vec::from_iter(refused(&skipped).into_iter().chain(left_out(&skipped)));
@@ -85,16 +85,16 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
 }
 
 /// Refuses inputs that were recorded as hashes, because a model would answer something else to a hash, and
-/// parameters of the `versions` that were hashed or dropped. Returns whether the model declares `capture`.
-pub(super) async fn require_no_hashes(
+/// parameters of the `versions` that were hashed or dropped. Returns the names that `capture` drops; `None` if the model
+/// has no `capture`.
+pub(super) async fn dropped_names(
     server: &str,
     model: &str,
-    inputs: &[ColumnSpec],
     versions: &[Arc<LocalScorer>],
-) -> Result<bool, CliError> {
+) -> Result<Option<Vec<String>>, CliError> {
     let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale: false };
     // Requests may still be in the record after their capture was deleted.
-    let Ok(capture) = resources(server).await?.get_resource(request).await else { return Ok(false) };
+    let Ok(capture) = resources(server).await?.get_resource(request).await else { return Ok(None) };
     let document: serde_json::Value =
         serde_json::from_str(&capture.into_inner().document).unwrap_or_default();
     let [hashed, dropped] = ["hash", "drop"].map(|rule| {
@@ -104,9 +104,10 @@ pub(super) async fn require_no_hashes(
     let hidden = [&hashed[..], &dropped[..]].concat();
     let checked = versions.iter().try_for_each(|version| version.require_logged_parameters(&hidden));
     checked.map_err(|why| CliError::No(format!("a version of {model} cannot be replayed: {why}")))?;
-    let hashed = names::matching(&hashed, inputs.iter().map(|input| input.name.as_str()));
-    match inputs.iter().find(|input| hashed.contains(input.name.as_str())) {
-        None => Ok(true),
+    let mut inputs = versions.iter().flat_map(|version| version.inputs());
+    let hashed = names::matching(&hashed, inputs.clone().map(|input| input.name.as_str()));
+    match inputs.find(|input| hashed.contains(input.name.as_str())) {
+        None => Ok(Some(dropped)),
         Some(input) => Err(CliError::No(format!(
             "the input '{}' is recorded as a hash only, so that nothing can be asked again",
             input.name

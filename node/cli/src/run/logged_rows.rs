@@ -30,6 +30,7 @@ impl LoggedRows {
         last: Duration,
         condition: Option<&str>,
         limit: usize,
+        dropped: Vec<String>,
     ) -> Result<Self, CliError> {
         let matrices = scorers.iter().filter_map(|version| version.signature().matrix.as_ref());
         let mut versions = ReplayedModel {
@@ -39,8 +40,17 @@ impl LoggedRows {
                 .map(|matrix| (matrix.input.name.clone(), matrix.columns.clone()))
                 .collect(),
             sent_inputs: Vec::new(),
+            dropped,
         };
-        let file = recorded(server, FetchedLog::query(&versions, model, last, condition, limit)).await?;
+        let condition = match condition {
+            None => None,
+            Some(condition) => {
+                let columns = recorded(server, FetchedLog::columns_query(model)).await?;
+                Some(FetchedLog::condition(condition, columns.path()).await?)
+            }
+        };
+        let file =
+            recorded(server, FetchedLog::query(&versions, model, last, condition.as_deref(), limit)).await?;
         let log = FetchedLog::open(file.path()).await?;
         versions.sent_inputs = log.sent_inputs(&versions.versions).await?;
         Ok(Self { log, versions, _file: file })

@@ -20,8 +20,9 @@ use super::requests::Request;
 use super::windows::Window;
 use super::{LeftOut, ReplayedModel, Skipped};
 use crate::RowsError;
+use crate::compare::own_input_name;
 use crate::mapping::InputColumns;
-use crate::model::{ColumnSpec, Element};
+use crate::model::{ColumnSpec, Element, RowModel};
 use crate::record::parameters::{self, PARAMETERS_INPUT};
 use crate::record::scan::{LogBatch, LogField, LogFiles};
 
@@ -43,6 +44,8 @@ struct Feed<'a> {
     columns: Option<Vec<usize>>,
     /// From this time on, NULL is a missing value.
     has_gaps_since: Option<i64>,
+    /// NULL means that the caller has left the input to its default.
+    has_default: bool,
 }
 
 /// The source of an input in one request.
@@ -78,30 +81,40 @@ impl<'a> Feeds<'a> {
         }
         let sent: HashMap<&str, i64> =
             replayed.sent_inputs.iter().rev().map(|(name, since)| (name.as_str(), *since)).collect();
+        let dropped: HashSet<String> = replayed.dropped.iter().map(|name| letters(name)).collect();
+        let own_inputs = |version: &Arc<dyn RowModel>| {
+            version.inputs().iter().filter(|input| input.name != PARAMETERS_INPUT).count()
+        };
+        let is_only = replayed.versions.iter().all(|version| own_inputs(version) == 1);
         for &input in wanted.iter().filter(|input| !input.is_ignored) {
-            let in_matrices = places.get(input.name.as_str()).into_iter().flatten();
+            let name = own_input_name(&input.name);
+            let in_matrices = places.get(name).into_iter().flatten();
             let in_matrices =
                 in_matrices.filter_map(|&(matrix, place, width)| Some((find(matrix)?, place, width)));
             let in_matrices = Vec::from_iter(in_matrices);
-            let mut matrices = replayed.named_matrices.iter().filter(|(matrix, _)| *matrix == input.name);
+            let mut matrices = replayed.named_matrices.iter().filter(|(matrix, _)| matrix == name);
             let columns =
                 matrices.find_map(|(_, columns)| columns.iter().map(|column| find(column)).collect());
+            let is_dropped = dropped.contains(&letters(name));
             // A missing float is logged as NaN. Other missing values are NULL, like an input that was not sent.
-            let has_gaps_since = sent
-                .get(input.name.as_str())
-                .copied()
-                .filter(|_| input.takes_gaps && !input.element.is_float());
-            let feed = Feed { input, own: find(&input.name), in_matrices, columns, has_gaps_since };
+            let was_no_float = || {
+                let own = logged.find(name).map(|column| log.types_of(&LogField::named("inputs", column)));
+                own.into_iter().flatten().any(|logged| logged.is_integer() || *logged == DataType::Boolean)
+            };
+            let has_gaps = input.takes_gaps && !is_dropped && (!input.element.is_float() || was_no_float());
+            let (has_gaps_since, has_default) =
+                (sent.get(name).copied().filter(|_| has_gaps), input.optional && !is_dropped);
+            let feed = Feed { input, own: find(name), in_matrices, columns, has_gaps_since, has_default };
             let is_found = feed.own.is_some() || !feed.in_matrices.is_empty() || feed.columns.is_some();
             match &logged.columns[..] {
                 _ if is_found => feeds.push(feed),
                 // Exporters name a model's only input as they like.
-                [only] if wanted.len() == 1 => feeds.push(Feed { own: find(only), ..feed }),
-                _ if input.optional => {}
+                [only] if is_only && !is_dropped => feeds.push(Feed { own: find(only), ..feed }),
+                _ if has_default => {}
                 _ => {
-                    let name = &input.name;
+                    let why = if is_dropped { ", which `capture` drops" } else { "" };
                     return Err(RowsError::Refused(format!(
-                        "the inference log does not have its input '{name}'"
+                        "the inference log does not have its input '{name}'{why}"
                     )));
                 }
             }
@@ -239,8 +252,8 @@ impl Feed<'_> {
             None if was_sent && self.own.is_some() => {
                 Ok(if kinds.is_empty() { Form::Gaps } else { Form::Kind(0) })
             }
-            None if self.input.optional => Ok(Form::Default),
-            Some(_) | None => Err(LeftOut::Input(self.input.name.clone())),
+            None if self.has_default => Ok(Form::Default),
+            Some(_) | None => Err(LeftOut::Input(own_input_name(&self.input.name).to_owned())),
         }
     }
 }

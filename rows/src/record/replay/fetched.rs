@@ -1,5 +1,6 @@
 //! Replays rows that a query has fetched from a cluster. The query needs only SQL that all releases have.
 
+use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,10 +8,11 @@ use std::time::Duration;
 use datafusion::arrow::array::{Array, AsArray, RecordBatch, StringArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Int64Type};
+use starling_tensors::names::letters;
 
 use super::feeds::Feeds;
 use super::windows::Windows;
-use super::{ChosenRow, ReplayedModel, Skipped, replay, requests};
+use super::{ChosenRow, ReplayedModel, Skipped, condition, replay, requests};
 use crate::model::{RowModel, Tensor};
 use crate::record::scan::{LogField, LogFiles, RowGroup};
 use crate::scoring::RowReceiver;
@@ -51,6 +53,16 @@ impl FetchedLog {
         )
     }
 
+    /// The query whose result [`Self::condition`] needs.
+    pub fn columns_query(table: &str) -> String {
+        format!(r#"SELECT * FROM "{table}" LIMIT 0"#)
+    }
+
+    /// Makes a user's condition read each field under all its spellings and number types.
+    pub async fn condition(condition: &str, columns: &Path) -> Result<String, RowsError> {
+        condition::over_all_fields(condition, &LogFiles::of_file(columns).await?.schemas()[0])
+    }
+
     /// Opens the result of [`Self::query`], as Parquet.
     pub async fn open(file: &Path) -> Result<Self, RowsError> {
         let log = LogFiles::of_file(file).await?;
@@ -78,12 +90,15 @@ impl FetchedLog {
     /// The inputs that every version requires have always been sent. Others count from their first logged value.
     pub async fn sent_inputs(&self, versions: &[Arc<dyn RowModel>]) -> Result<Vec<(String, i64)>, RowsError> {
         let required = versions.iter().flat_map(|version| version.inputs()).filter(|input| !input.optional);
-        let mut counts = indexmap::IndexMap::<&str, usize>::new();
-        required.for_each(|input| *counts.entry(&input.name).or_default() += 1);
+        let mut counts = HashMap::<String, usize>::new();
+        required.clone().for_each(|input| *counts.entry(letters(&input.name)).or_default() += 1);
         let mut sent = Vec::new();
-        for (name, count) in counts {
-            let since =
-                if count == versions.len() { Some(i64::MIN) } else { self.first_time_of(name).await? };
+        for name in required.map(|input| input.name.as_str()) {
+            let since = if counts[&letters(name)] >= versions.len() {
+                Some(i64::MIN)
+            } else {
+                self.first_time_of(name).await?
+            };
             sent.extend(since.map(|since| (name.to_owned(), since)));
         }
         Ok(sent)

@@ -5,6 +5,7 @@
 //! chosen rows ──► requests ──► windows of logged fields ──► model inputs ──► predictions
 //! ```
 
+mod condition;
 mod feeds;
 mod fetched;
 mod requests;
@@ -46,6 +47,8 @@ pub struct ReplayedModel {
     /// Inputs that requests have had from a time on. In those requests NULL is a missing value, and in others an input
     /// that was not sent.
     pub sent_inputs: Vec<(String, i64)>,
+    /// The names that `capture` drops. A row without such an input may have had it, so it gets no default and no gap.
+    pub dropped: Vec<String>,
 }
 
 impl ReplayedModel {

@@ -68,6 +68,7 @@ fn totals_model() -> ReplayedModel {
         model,
         named_matrices: Vec::new(),
         sent_inputs: Vec::new(),
+        dropped: Vec::new(),
     }
 }
 

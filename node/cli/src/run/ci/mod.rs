@@ -204,8 +204,15 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
             report,
         )?,
     };
-    let pair = live.clone().map(|live| ModelPair::new(live.for_replay(), inspected.clone())).transpose();
-    let (live, pair) = match pair {
+    let pair = live.clone().map(|live| {
+        let (live, candidate) = (live.for_replay(), inspected.clone());
+        let is_replayed = args.requests.is_none() && ModelPair::are_alike(&live, &candidate);
+        match ModelPair::new(Arc::clone(&live), Arc::clone(&candidate)) {
+            Err(refused) if !is_replayed => Err(refused),
+            for_files => Ok(Pair { for_log: ModelPair::apart(live, candidate), for_files }),
+        }
+    });
+    let (live, pair) = match pair.transpose() {
         Ok(pair) => (live, pair),
         Err(refused) => {
             report.add(Check::failed(ANSWERS, refused.to_string()));
@@ -223,7 +230,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         speed::check(&candidate, live.as_ref(), rows, args, report).await?;
     }
     if let Some(pair) = pair {
-        report.add(beside(Arc::new(pair), logged.as_ref(), rows.iter().chain(&labelled)).await?);
+        report.add(beside(pair, logged.as_ref(), rows.iter().chain(&labelled)).await?);
     }
     if let Some(Rows { file, options }) = &labelled {
         let (model, mut quality) = ScoreCollector::of(inspected.clone(), measured);
@@ -283,8 +290,19 @@ async fn logged_requests(
     args: &CiArgs,
     versions: [Arc<LocalScorer>; 2],
 ) -> Result<Option<LoggedRows>, CliError> {
-    let is_captured = compare::require_no_hashes(server, model, versions[1].inputs(), &versions).await?;
-    match LoggedRows::fetch(server, model, &versions, args.last, None, REQUESTS_MAX).await {
+    let dropped = compare::dropped_names(server, model, &versions).await?;
+    let is_captured = dropped.is_some();
+    match LoggedRows::fetch(
+        server,
+        model,
+        &versions,
+        args.last,
+        None,
+        REQUESTS_MAX,
+        dropped.unwrap_or_default(),
+    )
+    .await
+    {
         Err(CliError::Refused(_)) if !is_captured => Ok(None),
         logged => logged.map(Some),
     }
@@ -392,9 +410,16 @@ async fn timed_rows(
     Ok(found)
 }
 
+/// The live version and the candidate.
+struct Pair {
+    for_log: ModelPair,
+    /// A table's columns are read once for both, so their inputs must have the same names and types.
+    for_files: Result<ModelPair, RowsError>,
+}
+
 /// Compares the predictions of both models on the logged rows, or else on the first of the `tables` that has rows.
 async fn beside<'a>(
-    pair: Arc<dyn RowModel>,
+    Pair { for_log, for_files }: Pair,
     logged: Option<&LoggedRows>,
     tables: impl Iterator<Item = &'a Rows<'a>>,
 ) -> Result<Check, CliError> {
@@ -406,7 +431,7 @@ async fn beside<'a>(
     };
     let (mut found, mut note) = (Differences::default(), String::new());
     if let Some(logged) = logged {
-        let skipped = logged.replay(Arc::clone(&pair), &mut found).await?;
+        let skipped = logged.replay(Arc::new(for_log), &mut found).await?;
         if let Some(first) = &skipped.refusal {
             return Ok(failed(skipped.refused, first));
         }
@@ -415,8 +440,13 @@ async fn beside<'a>(
             return Ok(Check::informational(ANSWERS, differences(&found, "recorded rows") + &note));
         }
     }
+    let for_files = for_files.map(Arc::new);
     for rows in tables {
-        let refused = score_file(Arc::clone(&pair), rows.file, &rows.options, &mut found).await?;
+        let pair = match &for_files {
+            Ok(pair) => Arc::clone(pair),
+            Err(refused) => return Ok(Check::failed(ANSWERS, refused.to_string())),
+        };
+        let refused = score_file(pair, rows.file, &rows.options, &mut found).await?;
         if let Some(first) = refused.first() {
             return Ok(failed(refused.count(), &first));
         }
