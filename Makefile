@@ -274,6 +274,12 @@ MINUTES ?= 20
 soak: build packages-interop $(REDIS) ## Check that memory, threads, files and journals level off under a steady load (MINUTES=20)
 	$(TEST_ENVIRONMENT) python3 tests/interop/soak.py --minutes $(MINUTES)
 
+.PHONY: life
+life: build packages-interop $(REDIS) ## Check every answer through seeded releases, restarts and erasures (SEEDS=1-10 EVENTS=2,5 SHRINK=1)
+	@tests/interop/kafka.sh fetch
+	cd tests/interop && $(TEST_ENVIRONMENT) python3 -m life --seeds $(if $(filter file,$(origin SEEDS)),1-10,$(SEEDS)) $(if $(EVENTS),--events $(EVENTS)) \
+	    $(if $(filter-out 0,$(SHRINK)),--shrink)
+
 .PHONY: interop
 interop: ## Run only the Python suites: official clients, browsers, brokers, bad input
 	@$(MAKE) check P='test_*'

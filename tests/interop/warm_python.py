@@ -1,6 +1,7 @@
 """An interpreter for tests that load many Python models. Importing the libraries takes seconds, so one process imports
 them once, and forks for each model. The node starts a small program that hands its files to that process."""
 
+import gc
 import importlib
 import json
 import os
@@ -80,4 +81,6 @@ def run(files, arguments, folder, variables):
 if __name__ == "__main__":
     for module in sys.argv[2:]:
         importlib.import_module(module)
+    # Otherwise each child's first collection of garbage would copy all pages.
+    gc.freeze()
     serve(socket.socket(fileno=int(sys.argv[1])))

@@ -1,0 +1,260 @@
+"""Carries out the events of a plan while callers go on, and changes what the world expects.
+
+Each function takes the world, a model and a generator, and says what it has done; None if there was nothing to do.
+"""
+
+import json
+import random
+import time
+from contextlib import contextmanager
+
+from life import checks, traffic
+from life.models import SPELLINGS, changed_inputs
+from life.world import require, side_by_side
+from node import eventually
+
+NODES_MAX = 4
+TEMPLATE = {
+    "interval": "100ms",
+    "strategy": {"canary": {"steps": [{"weight": "50%", "pause": "500ms"}, {"weight": "100%"}]}},
+}
+# The manual lets a kill lose the log rows of the last 10 ms. A busy machine stretches those.
+LOSS_SECONDS = 1
+REJECTED, ROLLED_BACK = 5, 7
+
+
+def create(world, model, draw):
+    node = draw.choice(world.nodes)
+    world.apply("Model", model.name, model.manifest(), node)
+    if model.settings.begins_with_mistake:
+        for node in world.nodes:
+            world.routes(node)
+            traffic.mistake(world, model, node, draw)
+
+
+@contextmanager
+def under_traffic(world, models, draw, nodes=None, may_repeat=False):
+    has_stream = world.stream.model in models
+    if has_stream:
+        world.stream.send(draw, is_calm=False)
+    with traffic.Caller(world, models, nodes or list(world.nodes), random.Random(draw.random())):
+        yield
+    if has_stream:
+        world.stream.receive(may_repeat)
+
+
+@contextmanager
+def changing_route(world, model, draw, *outcomes):
+    """While the block runs, the old and the new versions may answer. Afterwards the route is one of `outcomes`."""
+    model.set_route({label: 0 for route in outcomes for label in route} | model.route)
+    with under_traffic(world, [model], draw):
+        yield
+    route = world.routes(draw.choice(world.nodes))[model.name]
+    require(route in outcomes, "the route is the one that was asked for", model.name, route, outcomes)
+    model.set_route(route)
+
+
+def changed_by_hand(model):
+    model.since_apply = model.since_apply and "promoted and changed"
+
+
+def sample_of(version):
+    return ["--sample", version.sample] if version.sample else []
+
+
+def push(world, model, draw):
+    inputs, change = changed_inputs(model.made[draw.choice(sorted(model.labels))].inputs, draw, may_add=True)
+    version, engine = model.make(inputs, draw), ["--engine", "python"] * (model.name == "pickled")
+    arguments = [model.name, version.path, "--label", version.label, *sample_of(version), *engine]
+    with under_traffic(world, [model], draw):
+        world.run("model", "push", *arguments, node=draw.choice(world.nodes))
+    model.labels.add(version.label)
+    return f"{version.label} with {change}"
+
+
+def release_command(model, version, live):
+    new = [name for name in version.inputs if name not in live.inputs]
+    flags = ["--label", version.label, *sample_of(version), *(["--new-inputs", ",".join(new)] if new else [])]
+    return ["release", model.name, version.path, "--template", "quick", "--wait", *flags]
+
+
+def release(world, model, draw, is_plain=False):
+    if len(model.route) > 1:
+        route(world, model, draw, {model.main().label: 100})
+    live = model.main()
+    inputs, change = changed_inputs(live.inputs, draw, may_add=model.settings.sends_early)
+    version = model.make(live.inputs if is_plain else inputs, draw)
+    command = release_command(model, version, live)
+    with changing_route(world, model, draw, {version.label: 100}):
+        world.run(*command, node=draw.choice(world.nodes))
+    model.labels.add(version.label)
+    model.promotions.append((f"{model.name}-{version.label}", live, version))
+    model.since_apply = "promoted"
+    if not is_plain and draw.random() < 0.3:
+        # A pipeline that runs again changes nothing.
+        world.run(*command, node=draw.choice(world.nodes))
+    return f"{version.label} with {change}"
+
+
+def apply(world, model, draw):
+    first = {"v1": 100}
+    outcomes = {None: [first], "promoted": [model.route], "promoted and changed": [first, model.route]}
+    with changing_route(world, model, draw, *outcomes[model.since_apply]):
+        world.apply("Model", model.name, model.manifest(), draw.choice(world.nodes))
+    model.labels.add("v1")
+    if model.route == first:
+        changed_by_hand(model)
+    return f"the first manifest, which leaves {model.route}"
+
+
+def route(world, model, draw, shares=None):
+    if shares is None:
+        if len(model.labels) == 1:
+            push(world, model, draw)
+        labels = draw.sample(sorted(model.labels), draw.choice([1, 2, 2]))
+        shares = dict(zip(labels, [100] if len(labels) == 1 else [60, 40], strict=True))
+    words = [f"{label}={share}" for label, share in shares.items()]
+    if shares != model.route:
+        changed_by_hand(model)
+    with changing_route(world, model, draw, shares):
+        world.run("route", "set", model.name, *words, "--force", node=draw.choice(world.nodes))
+    return " ".join(words)
+
+
+def rollback(world, model, draw):
+    def can_undo(rollout, stable, candidate):
+        return model.route == {candidate.label: 100} and stable.label in model.labels and rollout not in model.undone
+
+    if not (model.promotions and can_undo(*model.promotions[-1])):
+        release(world, model, draw)
+    rollout, stable, candidate = model.promotions[-1]
+    with changing_route(world, model, draw, {stable.label: 100}):
+        world.run("rollout", "undo", rollout, node=draw.choice(world.nodes))
+        # The next run of the pipeline must not bring the model back.
+        world.run(*release_command(model, candidate, stable), node=draw.choice(world.nodes), codes=[ROLLED_BACK])
+    model.undone.add(rollout)
+    changed_by_hand(model)
+    return f"from {candidate.label} to {stable.label}"
+
+
+def delete(world, model, draw):
+    """Callers still send `tenure`, so the last version that takes it has to stay."""
+    taking = [label for label in model.labels if "tenure" in model.made[label].inputs]
+    needed = taking if len(taking) == 1 and not model.settings.sends_early else []
+    if not (unused := sorted(model.labels - set(model.route) - set(needed))):
+        return None
+    label = draw.choice(unused)
+    with under_traffic(world, [model], draw):
+        world.run("model", "delete", model.name, "--version", label, node=draw.choice(world.nodes))
+    model.labels.remove(label)
+    return label
+
+
+def recreate(world, model, draw):
+    """Deletes the model, and applies its first manifest. The log keeps its rows."""
+    world.run("model", "delete", model.name, node=draw.choice(world.nodes))
+    model.labels, model.promotions, model.since_apply = {"v1"}, [], None
+    model.set_route({"v1": 100})
+    create(world, model, draw)
+    return "the whole model"
+
+
+def forget(world, model, draw):
+    chosen = draw.choice([it.row for it in model.answered.values() if it.row["monthly_fee"] in traffic.FEES] or [None])
+    if chosen is None:
+        return None
+    field = draw.choice(["ref", "email", "monthly_fee", "monthly_fee"][:: 1 if model.settings.hash else 2])
+    name = f'inputs."{draw.choice(SPELLINGS[field])}"' if field in SPELLINGS else f"kept.{field}"
+    condition, node = f"{name} = {chosen[field]!r}", draw.choice(world.nodes)
+
+    def is_done():
+        done = node.attempt("forget", model.name, "--where", condition)
+        # A node that has just come back may still count as down.
+        require(done.returncode in (0, 3), "`forget` works", condition, done.stderr)
+        return done.returncode == 0
+
+    eventually("`forget` reaches all nodes", is_done, 60)
+    erased = [ref for ref, answered in model.answered.items() if answered.row[field] == chosen[field]]
+    for ref in erased:
+        del model.answered[ref]
+    model.forgotten.update(erased)
+    return f"{condition}, {len(erased)} rows"
+
+
+def restart(world, _, draw, is_kill=False):
+    node = world.nodes.pop(draw.randrange(len(world.nodes)))
+    models = list(world.models.values())
+    with under_traffic(world, models, draw, may_repeat=True):
+        began = time.monotonic()
+        if is_kill:
+            node.kill()
+            for answered in [answered for model in models for answered in list(model.answered.values())]:
+                if answered.node is node and answered.at > began - LOSS_SECONDS:
+                    answered.copies_min = 0
+        else:
+            node.end()
+            require(node.exit_code() == 0, "a node stops in order", node.log())
+        world.stream.send(draw, is_calm=False)
+        for model in models:
+            traffic.by_json(world, model, draw.choice(world.nodes), draw, is_calm=False)
+        world.start_node(node.data)
+    return node.data.name
+
+
+def kill(world, model, draw):
+    return restart(world, model, draw, is_kill=True)
+
+
+def join(world, _, draw):
+    if len(world.nodes) == NODES_MAX:
+        return None
+    with under_traffic(world, list(world.models.values()), draw, may_repeat=True):
+        world.start_node()
+    return world.nodes[-1].data.name
+
+
+def job(world, model, draw):
+    return traffic.by_job(world, model, draw.choice(world.nodes), draw)
+
+
+def audit(world, model, draw):
+    return checks.inference_log(world, model, draw) + "; " + checks.privacy(world, draw)
+
+
+def weeks(world, *_):
+    """Weekly releases must leave nothing behind: no process of a Python model, and no memory of an ONNX file."""
+
+    def series(of):
+        name, growth = of
+        model, own = world.models[name], world.plan.generator(f"weeks of {name}")
+        # The previous version stays loaded, and the first release may unload many.
+        for _ in range(2):
+            release(world, model, own, is_plain=True)
+        before = growth.measure(world)
+        for _ in range(growth.releases):
+            release(world, model, own, is_plain=True)
+        growth.require_none(world, before)
+
+    side_by_side(series, [("coded", checks.processes), ("onnx", checks.memory)])
+    return "of releases"
+
+
+EVENTS = {it.__name__: it for it in (push, release, apply, route, rollback, delete, recreate, forget)}
+EVENTS |= {it.__name__: it for it in (restart, kill, join, job, audit, weeks)}
+
+
+def between_events(world, event, draw):
+    """Every node has the expected routes, and answers by them. A node that has just started gets all models."""
+    expected = {name: model.route for name, model in world.models.items()}
+    for node in world.nodes:
+        routes = world.routes(node)
+        require(routes == expected, "a route changes only when it is asked to", json.dumps(routes), expected)
+    is_about_nodes = event is None or event.kind in ("restart", "kill", "join")
+    names = list(world.models) if is_about_nodes else [event.model, draw.choice(list(world.models))]
+    for model in [world.models[name] for name in names]:
+        for way in (traffic.by_json, traffic.by_grpc, traffic.by_json):
+            way(world, model, world.nodes[-1] if is_about_nodes else draw.choice(world.nodes), draw)
+        if draw.random() < 0.2:
+            traffic.mistake(world, model, draw.choice(world.nodes), draw)
+    world.stream.send(draw)
+    world.stream.receive(may_repeat=is_about_nodes)
