@@ -33,7 +33,8 @@ mod tests {
     use super::query::{ExtraTables, Recording, answer};
     use super::requests::tests::{one, singles, text};
     use super::table::{Expired, RecordTable, Writers};
-    use super::{LoggedRequest, RecordRows, RowCondition, SearchResult, find};
+    use super::{LoggedRequest, RecordRows, RecordedValue, RowCondition, SearchResult, find};
+    use crate::model::Element;
     use crate::sink::{RunKey, SinkFormat};
 
     fn piece(number: i64) -> RunKey {
@@ -113,6 +114,23 @@ mod tests {
         assert_eq!(asked(&folder, sql).await, "amount,amount_float32\n5.0,5.0\n");
         let all = asked(&folder, "SELECT inputs.* FROM churn WHERE decision = 'C'").await;
         assert_eq!(all, "amount,size,size_float32\n5.0,,7.0\n");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_star_merges_the_number_types_of_an_input_whatever_their_case() {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = folder.path().join("churn");
+        let table = RecordTable::at(folder.to_str().unwrap()).unwrap();
+        let raw = 2.0_f64.to_le_bytes().to_vec().into();
+        let wide = RecordedValue { element: Element::Fp64, raw, ..singles("Monthly Fee", 0, &[1], &[]) };
+        for (number, fee) in (1..).zip([singles("monthly_fee", 0, &[1], &[1.0]), wide]) {
+            let request = one(&number.to_string(), 1, vec![fee]);
+            table.append(&piece(number), RecordRows::Predictions(vec![request])).await.unwrap();
+        }
+        assert_eq!(
+            asked(&folder, "SELECT inputs.* FROM churn ORDER BY decision").await,
+            "monthly_fee\n1.0\n2.0\n"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -142,9 +142,13 @@ impl Stars<'_> {
         let column @ StructColumn { fields, .. } = self.fields(select, &parts)?;
         let by_name: HashMap<&str, &FieldRef> =
             fields.iter().map(|field| (field.name().as_str(), field)).collect();
+        let by_lower_case: HashMap<String, &FieldRef> =
+            fields.iter().map(|field| (field.name().to_ascii_lowercase(), field)).collect();
         let mut groups: IndexMap<&str, Vec<&FieldRef>> = IndexMap::new();
         for field in fields {
-            let main = successors(Some(field), |field| main_column(field, &by_name)).last().unwrap_or(field);
+            let main = successors(Some(field), |field| main_column(field, &by_name, &by_lower_case))
+                .last()
+                .unwrap_or(field);
             let group = groups.entry(main.name().as_str()).or_insert_with(|| vec![main]);
             group.extend((main.name() != field.name()).then_some(field));
         }
@@ -197,9 +201,15 @@ impl Stars<'_> {
 
 /// The column that this one continues or precedes. It may hold the numbers that another version takes under the same
 /// name, and then ends with its type (see [`type_name`]), or the values from before a collision of names.
-fn main_column<'a>(field: &FieldRef, by_name: &HashMap<&str, &'a FieldRef>) -> Option<&'a FieldRef> {
+fn main_column<'a>(
+    field: &FieldRef,
+    by_name: &HashMap<&str, &'a FieldRef>,
+    by_lower_case: &HashMap<String, &'a FieldRef>,
+) -> Option<&'a FieldRef> {
     let (name, data_type) = (field.name(), field.data_type());
-    let first = name.strip_suffix(&format!("_{}", type_name(data_type))).and_then(|first| by_name.get(first));
+    let first = name.strip_suffix(&format!("_{}", type_name(data_type)));
+    let first =
+        first.and_then(|first| by_name.get(first).or_else(|| by_lower_case.get(&first.to_ascii_lowercase())));
     let first = first.filter(|first| first.data_type().is_numeric() && data_type.is_numeric());
     let suffixed = by_name.get(column_names::suffixed(name).as_str());
     suffixed.filter(|suffixed| suffixed.data_type() == data_type).or(first).copied()
