@@ -5,7 +5,8 @@ import unittest
 from life.plan import draw_plan
 from life.run import live
 
-SEED = 3
+# Its events include an `apply` after a release, and a `forget` by another spelling.
+SEED = 39
 
 
 class Life(unittest.TestCase):

@@ -33,11 +33,13 @@ def create(world, model, draw):
 
 
 @contextmanager
-def under_traffic(world, models, draw, nodes=None, may_repeat=False):
+def under_traffic(world, models, draw, may_repeat=False):
     has_stream = world.stream.model in models
+    # The amount of traffic depends on timing, and must not change what the event draws next.
+    own = random.Random(draw.random())
     if has_stream:
-        world.stream.send(draw, is_calm=False)
-    with traffic.Caller(world, models, nodes or list(world.nodes), random.Random(draw.random())):
+        world.stream.send(own, is_calm=False)
+    with traffic.Caller(world, models, list(world.nodes), own):
         yield
     if has_stream:
         world.stream.receive(may_repeat)
@@ -160,12 +162,11 @@ def recreate(world, model, draw):
 
 
 def forget(world, model, draw):
-    chosen = draw.choice([it.row for it in model.answered.values() if it.row["monthly_fee"] in traffic.FEES] or [None])
-    if chosen is None:
-        return None
-    field = draw.choice(["ref", "email", "monthly_fee", "monthly_fee"][:: 1 if model.settings.hash else 2])
+    field = draw.choice(["ref", "email" if model.settings.hash else "ref", "monthly_fee", "monthly_fee"])
     name = f'inputs."{draw.choice(SPELLINGS[field])}"' if field in SPELLINGS else f"kept.{field}"
-    condition, node = f"{name} = {chosen[field]!r}", draw.choice(world.nodes)
+    node = draw.choice(world.nodes)
+    chosen = draw.choice([it.row for it in model.answered.values() if it.row["monthly_fee"] in traffic.FEES])
+    condition = f"{name} = {chosen[field]!r}"
 
     def is_done():
         done = node.attempt("forget", model.name, "--where", condition)

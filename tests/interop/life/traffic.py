@@ -43,7 +43,6 @@ def draw_rows(world, model, draw, count, is_calm=True):
             row |= {"plan": draw.choice([*PLANS, "unknown", None])}
             row |= {"visits": None} if draw.random() < 0.15 else {}
         row |= {"account": account} if model.settings.has_lookup else {}
-        # While an event runs, the last version that takes it may go.
         has_tenure = model.settings.sends_early or model.takes("tenure")
         row |= {"tenure": draw.randrange(80) / 2} if has_tenure else {}
         rows.append(row | {name: f"life-{name}-{number}-end" for name in PASS_THROUGH})
