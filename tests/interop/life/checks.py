@@ -133,7 +133,7 @@ def clean_status(world):
 
 @dataclass
 class Growth:
-    """A measure of each node that further releases must not raise by more than the allowance."""
+    """A measure of the nodes that further releases must not raise by more than the allowance."""
 
     name: str
     of_node: object
@@ -146,7 +146,8 @@ class Growth:
     def require_none(self, world, before):
         def check():
             now = self.measure(world)
-            is_level = all(one <= other + self.allowance for one, other in zip(now, before, strict=True))
+            # A node that has started lately may still be loading what the others have.
+            is_level = max(now) <= max(before) + self.allowance
             return is_level, f"{self.name} do not grow with the releases", before, now
 
         until_kept(check)
