@@ -186,6 +186,16 @@ class LogNames(unittest.TestCase):
         (logged,) = self.node.query("SELECT count(*) AS count FROM gaps")
         self.assertIn(f"the same {logged['count']} rows", self.node.run("compare", "gaps", "v1", "v2", "--trust-code"))
 
+    def test_a_condition_finds_an_id_that_callers_send_as_a_string_and_as_a_number(self):
+        self.node.serve("mixed", "v1", sum_of("a"))
+        self.node.apply("Model", "mixed", {"passThrough": ["id"]})
+        self.capture("mixed", "/v1/models/mixed:predict", {"a": 1, "id": "first"})
+        for value in (9, "9", 10, "100"):
+            self.send("/v1/models/mixed:predict", {"a": 1, "id": value})
+        for condition, count in [("= '9'", 2), ("= 9", 2), ("> 9", 2), ("IN (10, 9)", 3), ("LIKE '10%'", 2)]:
+            compared = self.node.run("compare", "mixed", "v1", "v1", "--where", f"kept.id {condition}")
+            self.assertIn(f"the same {count} rows", compared, condition)
+
     def test_a_dropped_optional_input_is_not_replayed_with_its_default(self):
         for label, default in [("v1", 10), ("v2", 100)]:
             self.node.serve("bonus", label, sum_of("a", b=default))

@@ -28,7 +28,7 @@ from sklearn.decomposition import NMF, PCA
 from sklearn.dummy import DummyClassifier
 from sklearn.feature_selection import SelectKBest
 from sklearn.impute import SimpleImputer
-from sklearn.linear_model import LogisticRegression, Ridge
+from sklearn.linear_model import LinearRegression, LogisticRegression, Ridge
 from sklearn.model_selection import GridSearchCV
 from sklearn.neighbors import KNeighborsClassifier
 from sklearn.pipeline import make_pipeline, make_union
@@ -139,11 +139,21 @@ class Lengths(unittest.TestCase):
         self.assertEqual(eventually("the requests are counted", counts), (0, requests))
 
     def test_a_job_runs_a_model_whose_sample_is_a_table(self):
-        doubling = written("sampled", 'def predict(rows):\n    return {"twice": rows["day"] * 2}\n')
-        (doubling / "sample.csv").write_text("day\n1\n2\n")
-        node.run("model", "push", "sampled", doubling)
+        days = pd.read_csv(folder / "days.csv")
+        days.to_parquet(folder / "sample.parquet")
+        joblib.dump(LinearRegression().fit(days, 2 * days["day"]), folder / "sampled.joblib")
+        node.run(
+            "model",
+            "push",
+            "sampled",
+            folder / "sampled.joblib",
+            "--sample",
+            folder / "sample.parquet",
+            "--engine",
+            "python",
+        )
         starling("run", "sampled", "--from", folder / "days.csv", "--to", f"{folder}/twice/", "--on-cluster")
-        self.assertEqual(pd.read_parquet(folder / "twice")["twice"].tolist(), [2 * day for day in DAYS])
+        np.testing.assert_allclose(pd.read_parquet(folder / "twice")["output"], 2 * days["day"])
 
     def test_a_short_column_is_refused_and_not_filled_from_an_earlier_request(self):
         node.serve("pay", "v1", written("pay", PAY))

@@ -60,7 +60,7 @@ impl FetchedLog {
 
     /// Makes a user's condition read each field under all its spellings and number types.
     pub async fn condition(condition: &str, columns: &Path) -> Result<String, RowsError> {
-        condition::over_all_fields(condition, &LogFiles::of_file(columns).await?.schemas()[0])
+        Ok(condition::over_all_fields(condition, &LogFiles::of_file(columns).await?.schemas()[0]))
     }
 
     /// Opens the result of [`Self::query`], as Parquet.
