@@ -13,7 +13,7 @@ SERVICES = [f"starling.admin.v1.{name}" for name in ("Admin", "Resources", "Roll
 # Every other method is called, so a new one is searched without a change here.
 CHANGING = re.compile(
     "Push|Delete|Set|Configure|Drain|Undrain|Remove|Forget|Put|Steer|Start|Pause|Resume|Promote|Abort|Undo|Drop"
-    "|TestContact|OpenPage|Backup|Query"
+    "|TestContact|OpenPage|Backup|Query|Declare"
 )
 PAGES_MAX = 150
 
