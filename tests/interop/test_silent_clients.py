@@ -197,7 +197,8 @@ class Vanished(unittest.TestCase):
         connection.setsockopt(sockets.SOL_SOCKET, sockets.SO_RCVBUF, 4096)
         ask(h2.Connection(connection), streams=10)
         self.assertGivenUp("grpc", connection)
-        self.assertEqual(unsent_bytes(), 0)
+        # The gauge also counts the previous page of metrics, until the node has noticed that it was sent.
+        eventually("what it held to be given back", lambda: unsent_bytes() == 0)
 
 
 if __name__ == "__main__":
