@@ -43,12 +43,16 @@ ODD_VALUES = {
     "INT64": [None, 0, 77, 2.5, np.inf],
     "FP64": [None, 0, -999, 1e39, -np.inf],
 }
+FURTHER_SCORES = ("decision_function", "score_samples")
 
 
 def outputs_of(model, rows):
     if not hasattr(model, "predict_proba"):
         return {"output": model.predict(rows)}
-    return {"label": model.predict(rows), "probabilities": model.predict_proba(rows)}
+    labels, shares = model.predict(rows), model.predict_proba(rows)
+    if isinstance(shares, list) and len({one.shape for one in shares}) > 1:
+        return {"label": labels} | {f"probabilities_{target}": one for target, one in enumerate(shares)}
+    return {"label": labels, "probabilities": np.stack(shares, axis=1) if isinstance(shares, list) else shares}
 
 
 def odd_rows(table):
@@ -146,7 +150,7 @@ class NativeTest(python_matrix.WarmNode):
         for name in (native, python):
             self.node.run("model", "delete", name)
 
-    def assert_equals_library(self, model, table, must_compile=True):
+    def assert_equals_library(self, model, table, must_compile=True, compares_python=True):
         """Both engines must answer and refuse as the library does for the original table, also with odd values. The
         sample has the table's types. Returns whether the model was compiled."""
         folder = self.saved(model)
@@ -157,7 +161,7 @@ class NativeTest(python_matrix.WarmNode):
         self.assertTrue(is_compiled or not must_compile and "is ready" in said, said)
         self.assertNotIn("warning", said)
         names = [folder.name]
-        if is_compiled:
+        if is_compiled and compares_python:
             names.append(f"{folder.name}-python")
             self.push(names[1], folder, "--engine", "python")
         for rows, changed in [(table, None), *odd_rows(table)]:
@@ -169,7 +173,10 @@ class NativeTest(python_matrix.WarmNode):
                 with self.subTest(name, row=changed and repr(rows[changed].iloc[0]), column=changed):
                     found = self.answer(name, as_written(rows))
                     self.assertEqual(found, 400) if expected is None else self.assert_close(found, expected)
+        scores = {name: getattr(model, name)(table) for name in FURTHER_SCORES if hasattr(model, name)}
         for name in names:
+            if scores:
+                self.assert_close(self.answer(name, as_written(table), starling_scores=",".join(scores)), scores)
             self.node.run("model", "delete", name)
         return is_compiled
 
@@ -184,7 +191,7 @@ class NativeTest(python_matrix.WarmNode):
         by_name = {str(label).replace(" ", "_"): values for label, values in cells.items()}
         return pd.DataFrame({spec["name"]: by_name.get(spec["name"].replace(" ", "_"), "extra") for spec in inputs})
 
-    def answer(self, name, rows, node=None):
+    def answer(self, name, rows, node=None, **parameters):
         """The outputs, or the status of a refusal."""
         inputs = self.metadata(name, node)["inputs"]
         cells = self.columns(inputs, rows)
@@ -192,7 +199,7 @@ class NativeTest(python_matrix.WarmNode):
             tensors = [python_matrix.tensor("input", inputs[0]["datatype"], cells.to_numpy().ravel(), cells.shape)]
         else:
             tensors = [python_matrix.tensor(spec["name"], spec["datatype"], cells[spec["name"]]) for spec in inputs]
-        status, answer = (node or self.node).infer(name, {"inputs": tensors})
+        status, answer = (node or self.node).infer(name, {"inputs": tensors, "parameters": parameters})
         if status != 200:
             return status
         return {output["name"]: np.reshape(output["data"], output["shape"]) for output in answer["outputs"]}

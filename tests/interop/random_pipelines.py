@@ -1,18 +1,33 @@
 """Generates pipelines of the steps that the native engine supports, and tables with drawn column types."""
 
 import random
+from typing import Any, NamedTuple
 
 import lightgbm
 import numpy as np
 import pandas as pd
+import random_texts
 import xgboost
-from native_cases import BINARY, CLASSES, MIXED
-from sklearn import ensemble
+from imblearn import over_sampling
+from imblearn.pipeline import Pipeline as SamplingPipeline
+from native_cases import BINARY, CLASSES, COUNT, MIXED, NAMES, NUMBER, POSITIVE
+from sklearn import (
+    decomposition,
+    ensemble,
+    feature_selection,
+    linear_model,
+    multioutput,
+    naive_bayes,
+    neighbors,
+    svm,
+    tree,
+)
 from sklearn.base import clone
 from sklearn.compose import ColumnTransformer
 from sklearn.impute import SimpleImputer
-from sklearn.pipeline import Pipeline
+from sklearn.pipeline import FeatureUnion, Pipeline, make_pipeline
 from sklearn.preprocessing import (
+    FunctionTransformer,
     MaxAbsScaler,
     MinMaxScaler,
     OneHotEncoder,
@@ -93,3 +108,86 @@ def pipeline(seed, estimator, takes_gaps, takes_sparse):
     rescale = chance.choice([StandardScaler(with_mean=False), "passthrough"])
     model = Pipeline([("columns", columns), ("rescale", rescale), ("predict", estimator)])
     return model.set_output(transform="pandas") if not is_sparse and chance.random() < 0.5 else model
+
+
+class Kind(NamedTuple):
+    """An estimator for `fitted_kind`, and the features that it can take."""
+
+    estimator: Any
+    target: Any = NAMES
+    takes_sparse: bool = True
+    takes_negative: bool = True
+    takes_texts: bool = True
+
+
+LINEAR = linear_model.LogisticRegression(max_iter=500)
+BOOSTERS = [ESTIMATORS[0][0], ESTIMATORS[3][0]]
+VOTERS = [("linear", LINEAR), ("left out", "drop"), *zip(("xgboost", "lightgbm"), BOOSTERS, strict=True)]
+KINDS = [
+    Kind(naive_bayes.MultinomialNB(), takes_negative=False),
+    Kind(svm.SVC(probability=True, random_state=1)),
+    Kind(neighbors.KNeighborsClassifier(algorithm="kd_tree", leaf_size=5), takes_sparse=False, takes_texts=False),
+    Kind(ensemble.VotingClassifier(VOTERS, voting="soft", weights=[2, 9, 1, 0.5])),
+    Kind(BOOSTERS[0], CLASSES),
+    Kind(naive_bayes.GaussianNB(), takes_sparse=False, takes_texts=False),
+    Kind(svm.SVC(kernel="poly", coef0=1, probability=True, random_state=1), BINARY),
+    Kind(multioutput.MultiOutputClassifier(LINEAR), np.c_[BINARY, CLASSES * 10]),
+    Kind(naive_bayes.BernoulliNB(binarize=0.25), BINARY),
+    Kind(neighbors.KNeighborsRegressor(algorithm="brute"), NUMBER, takes_texts=False),
+    Kind(ensemble.RandomForestClassifier(n_estimators=4, max_depth=12, random_state=1)),
+    Kind(multioutput.MultiOutputRegressor(svm.SVR(kernel="sigmoid")), np.c_[NUMBER, POSITIVE]),
+    # Only `make test-outside` gets to these.
+    Kind(naive_bayes.ComplementNB(), takes_negative=False),
+    Kind(svm.NuSVC(kernel="linear", nu=0.4, break_ties=True)),
+    Kind(svm.SVC(kernel="linear", probability=True, random_state=1), BINARY),
+    Kind(svm.SVC(decision_function_shape="ovo")),
+    Kind(svm.OneClassSVM()),
+    Kind(neighbors.KNeighborsClassifier(weights="distance", p=1), takes_sparse=False, takes_texts=False),
+    Kind(neighbors.KNeighborsClassifier(algorithm="brute"), takes_texts=False),
+    Kind(ensemble.VotingClassifier([("linear", LINEAR), ("tree", tree.DecisionTreeClassifier()), ("svm", svm.SVC())])),
+    Kind(ensemble.VotingRegressor([("ridge", linear_model.Ridge()), ("svm", svm.NuSVR())], weights=[3, 1]), NUMBER),
+    Kind(multioutput.MultiOutputClassifier(BOOSTERS[1]), np.c_[BINARY, CLASSES == 1]),
+    Kind(
+        neighbors.KNeighborsRegressor(weights="distance", algorithm="kd_tree"),
+        NUMBER,
+        takes_sparse=False,
+        takes_texts=False,
+    ),
+    Kind(linear_model.SGDClassifier(random_state=1)),
+]
+NOTES = [f"{text} {name}" for text, name in zip(random_texts.texts(0, COUNT), NAMES, strict=True)]
+FUNCTIONS = [np.log1p, np.sqrt, np.square, np.expm1, np.abs, np.exp]
+
+
+def fitted_kind(seed):
+    """A fitted pipeline with texts, functions, selectors, projections and samplers before one of `KINDS`, and its table."""
+    chance, kind = random.Random(seed), KINDS[seed % len(KINDS)]
+    is_sparse = kind.takes_sparse and chance.random() < 0.7
+    table = MIXED.assign(note=NOTES)
+    function = make_pipeline(MinMaxScaler(clip=True), FunctionTransformer(FUNCTIONS[seed % len(FUNCTIONS)]))
+    scaler = StandardScaler() if kind.takes_negative else MinMaxScaler(clip=True)
+    both = FeatureUnion([("function", function), ("scale", scaler)])
+    encoder = OneHotEncoder(handle_unknown=chance.choice(["ignore", "error"]), sparse_output=is_sparse)
+    branches = [
+        ("numbers", make_pipeline(SimpleImputer(), both), ["age", "net income"]),
+        ("log", make_pipeline(FunctionTransformer(np.log1p), MinMaxScaler(clip=True)), ["visits"]),
+        ("categories", encoder, ["plan", "branch", "member"]),
+    ]
+    if kind.takes_texts:
+        branches.insert(chance.randint(0, 3), ("text", random_texts.vectorizer(seed), "note"))
+    steps = [("columns", ColumnTransformer(branches, sparse_threshold=float(is_sparse)))]
+    has_one_target = np.ndim(kind.target) == 1
+    selectors = [feature_selection.VarianceThreshold(0.001)]
+    if has_one_target and kind.target is not NUMBER:
+        selectors += [feature_selection.SelectPercentile(percentile=80), feature_selection.SelectFromModel(LINEAR)]
+    if seed % 2:
+        steps.append(("select", clone(chance.choice(selectors))))
+    if seed % 3 == 2 and kind.takes_negative:
+        projection = decomposition.TruncatedSVD(3) if is_sparse else decomposition.PCA(3, whiten=chance.random() < 0.5)
+        steps.append(("project", projection.set_params(random_state=1)))
+    elif chance.random() < 0.3:
+        steps.append(("rescale", MaxAbsScaler()))
+    if seed % 4 == 0 and len(selectors) > 1:
+        steps.append(("sample", over_sampling.RandomOverSampler(random_state=1)))
+    container = SamplingPipeline if "sample" in dict(steps) else Pipeline
+    return container([*steps, ("predict", clone(kind.estimator))]).fit(table, kind.target), table

@@ -11,7 +11,7 @@ import numpy as np
 import pandas as pd
 from native_cases import BINARY as TARGET
 from native_cases import MIXED, NativeTest, outputs_of
-from sklearn import compose, ensemble, impute, pipeline, preprocessing, svm
+from sklearn import compose, ensemble, impute, neural_network, pipeline, preprocessing
 
 from node import BINARY, FETCHED_RUNTIME, Node, eventually
 
@@ -92,10 +92,13 @@ class CompiledFiles(NativeTest):
         np.testing.assert_allclose(values, self.model.decision_function(ROWS[:20]), atol=1e-5)
 
     def test_a_model_that_does_not_compile_writes_no_file_and_says_why(self):
-        joblib.dump(fitted(svm.SVC()), self.folder / "svc.joblib")
-        done = self.starling("model", "compile", "svc.joblib", "-o", "svc.starling")
-        self.assertIn("svc.joblib is not compiled: its step 'svc' is of the class SVC", " ".join(done.stderr.split()))
-        self.assertEqual((done.returncode != 0, (self.folder / "svc.starling").exists()), (True, False))
+        joblib.dump(
+            fitted(neural_network.MLPClassifier(hidden_layer_sizes=(2,), max_iter=5)), self.folder / "mlp.joblib"
+        )
+        done = self.starling("model", "compile", "mlp.joblib", "-o", "mlp.starling")
+        reason = "mlp.joblib is not compiled: its step 'mlpclassifier' is of the class MLPClassifier"
+        self.assertIn(reason, " ".join(done.stderr.split()))
+        self.assertEqual((done.returncode != 0, (self.folder / "mlp.starling").exists()), (True, False))
 
     def test_a_damaged_file_and_another_engine_are_refused(self):
         damaged = self.folder / "damaged.starling"

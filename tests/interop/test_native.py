@@ -34,6 +34,7 @@ from sklearn import (
     frozen,
     linear_model,
     model_selection,
+    neural_network,
     pipeline,
     preprocessing,
     svm,
@@ -255,8 +256,9 @@ class Native(NativeTest):
 
     def test_other_models_stay_in_python_and_say_why(self):
         started = ensemble.GradientBoostingRegressor(init=tree.DecisionTreeRegressor(max_depth=1), **FOREST)
+        network = neural_network.MLPRegressor(hidden_layer_sizes=(2,), max_iter=5)
         for model, reason in [
-            (model_selection.GridSearchCV(svm.SVR(), {"C": [1]}, cv=2), "its best estimator is of the class SVR"),
+            (model_selection.GridSearchCV(network, {"alpha": [1]}, cv=2), "its best estimator is of the class MLP"),
             (started, "it has a custom `init` estimator"),
             (lightgbm.LGBMRegressor(linear_tree=True, **LIGHTGBM), "it has linear models in its leaves"),
         ]:

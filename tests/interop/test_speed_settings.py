@@ -109,7 +109,8 @@ class Measured(unittest.TestCase):
         known = np.random.default_rng(4).normal(size=(100_000, 4))
         model = KNeighborsRegressor(algorithm="brute").fit(known, known.sum(axis=1))
         joblib.dump(model, self.folder / "near.joblib")
-        self.node.serve("near", "v1", self.folder / "near.joblib", "--max-batch", 50, "--max-queue", 20)
+        flags = ["--engine", "python", "--max-batch", 50, "--max-queue", 20]
+        self.node.serve("near", "v1", self.folder / "near.joblib", *flags)
 
         with self.callers("near", NUMBERS[:50], model.predict(NUMBERS[:50])):
             changes = eventually("an instance is added", lambda: self.logged("instances changes", "near"), 120)

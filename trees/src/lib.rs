@@ -2,10 +2,11 @@
 //!
 //! An [`Ensemble`] is the one representation of trees: [`formats`] reads it from the files of XGBoost and LightGBM,
 //! a [`Scorer`] compiles it for prediction, and SHAP values are computed from it. A [`plan`] adds the steps
-//! that a Python library puts before and after its trees. This crate does no I/O.
+//! that a Python library puts before and after its trees, and other kinds of models. This crate does no I/O.
 
 mod ensemble;
 pub mod formats;
+mod groups;
 mod heap;
 mod kernels;
 mod link;

@@ -25,7 +25,7 @@ use crate::session_options::SessionOptions;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::tensor::columns_in::SyntheticRow;
 use crate::tensor::columns_out::OutputColumn;
-use crate::tensor::scores::{self, SCORES};
+use crate::tensor::scores;
 use crate::{OnnxRuntime, message_tensors};
 
 /// One model. Call `fill` first, then `run`.
@@ -118,10 +118,10 @@ impl PythonSession {
         &mut self,
         request: &Arc<CheckedRequest>,
         stop: &RunStop,
-    ) -> Result<Vec<OutputColumn>, RunError> {
+    ) -> Result<RunOutput, RunError> {
         self.fill(std::slice::from_ref(request));
         (self.extras.is_quiet, self.only_request) = (true, None);
-        self.run(stop).map(|ran| ran.columns)
+        self.run(stop)
     }
 
     /// Reason why the process has ended; `None` while it lives.
@@ -148,9 +148,7 @@ impl PythonSession {
         // Requests share a run only if they agree in all of this.
         self.extras =
             requests.first().map(|first| RunExtras::of(self.inputs.len(), first)).unwrap_or_default();
-        let is_wanted =
-            |name: &&str| requests.iter().any(|it| scores::wanted(declared, it).any(|one| one == *name));
-        self.extras.scores = SCORES.into_iter().filter(is_wanted).collect();
+        self.extras.scores = scores::wanted_by_any(declared, requests);
         self.only_request = if let [only] = requests { Some(only.id.clone()) } else { None };
         for (index, input) in self.inputs.iter_mut().enumerate() {
             input.clear();

@@ -42,6 +42,9 @@ pub struct InputRules {
     /// The shapes of the model's further scores, by name.
     #[serde(default)]
     pub scores: BTreeMap<String, Vec<i64>>,
+    /// Those of the scores that a file of an earlier release cannot compute.
+    #[serde(skip)]
+    pub lacking_scores: BTreeSet<String>,
     /// Whether the native engine runs a Python model.
     #[serde(skip)]
     pub is_compiled: bool,

@@ -1,6 +1,8 @@
 //! Further scores of a scikit-learn model, which are computed only for requests that name them. They are not in the
 //! signature. In [`CheckedRequest::wanted`], their indexes follow those of the signature's outputs.
 
+use std::sync::Arc;
+
 use starling_domain::Signature;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
@@ -28,6 +30,19 @@ pub(crate) fn wanted<'a>(
 ) -> impl Iterator<Item = &'a str> {
     let scores = request.wanted.iter().flatten().filter(|index| **index >= signature.outputs.len());
     scores.map(|index| output_name(signature, *index))
+}
+
+/// The scores that any of the requests of a run wants.
+pub(crate) fn wanted_by_any(signature: &Signature, requests: &[Arc<CheckedRequest>]) -> Vec<&'static str> {
+    let is_wanted = |name: &&str| requests.iter().any(|it| wanted(signature, it).any(|one| one == *name));
+    SCORES.into_iter().filter(is_wanted).collect()
+}
+
+/// [`CheckedRequest::wanted`] for all outputs and all scores of a model.
+pub(crate) fn with_all_scores(signature: &Signature, rules: &InputRules) -> Option<Vec<usize>> {
+    let count = signature.outputs.len();
+    let scores = (0..SCORES.len()).filter(|index| rules.scores.contains_key(SCORES[*index]));
+    (!rules.scores.is_empty()).then(|| (0..count).chain(scores.map(|index| count + index)).collect())
 }
 
 /// Removes the scores from a request. If it had some, returns all the outputs that it wants.
@@ -65,21 +80,20 @@ pub(super) fn take(
 impl InputRules {
     /// Returns the index of a score in [`SCORES`], or the reason why the model does not compute it.
     pub fn score(&self, name: &str) -> Result<usize, InferError> {
-        let found = match SCORES
-            .iter()
-            .position(|known| *known == name)
-            .filter(|_| self.scores.contains_key(name))
-        {
-            Some(_) if self.is_compiled => Err(format!(
-                "the native engine does not compute the score '{name}'; push the pickle with `engine: python` (--engine python)"
-            )),
-            Some(index) => Ok(index),
-            None if self.scores.is_empty() => Err(format!("the model has no score '{name}', and no other")),
-            None => {
-                let known: Vec<&str> = self.scores.keys().map(String::as_str).collect();
-                Err(format!("the model has no score '{name}'; it has {}", known.join(", ")))
-            }
-        };
+        let found =
+            match SCORES.iter().position(|known| *known == name).filter(|_| self.scores.contains_key(name)) {
+                Some(_) if self.lacking_scores.contains(name) => Err(format!(
+                    "the compiled model lacks the score '{name}'; compile its pickle again with this release"
+                )),
+                Some(index) => Ok(index),
+                None if self.scores.is_empty() => {
+                    Err(format!("the model has no score '{name}', and no other"))
+                }
+                None => {
+                    let known: Vec<&str> = self.scores.keys().map(String::as_str).collect();
+                    Err(format!("the model has no score '{name}'; it has {}", known.join(", ")))
+                }
+            };
         found.map_err(InferError::InvalidArgument)
     }
 }

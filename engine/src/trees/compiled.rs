@@ -18,9 +18,10 @@ use crate::bundle::PythonForm;
 use crate::python::{Export, OpenError, PythonSession, Starting};
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
+use crate::session::RunOutput;
 use crate::session_options::SessionOptions;
-use crate::tensor::check::{CheckedInput, InputData};
-use crate::tensor::columns_out::OutputColumn;
+use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use crate::tensor::scores;
 use crate::time_limit::with_time_limit;
 
 const TOLERANCE: f64 = 1e-6;
@@ -97,6 +98,7 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     let drawn = test_rows::draw(&declared.inputs, &read.probes(), is_table);
     let TestRows { mut accepted, mut refused } = drawn.ok_or("no test rows can be made for it")?;
     let test_rows = accepted.iter().map(|request| request.rows).sum::<usize>().try_into().unwrap_or(u16::MAX);
+    let drawn = accepted.len();
     accepted.push(python.whole_sample());
     let reference = test_rows::of_reference(&declared.inputs, reference_rows);
     accepted.extend(reference.ok_or("its reference rows are damaged")?);
@@ -112,9 +114,18 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     // The model that is checked is the one that later loads read.
     let model = compiled_file::read(compiled_file::write(&python.description.json, &sample, plan, check));
     let mut session = TreeSession::new(model.map_err(|error| error.to_string())?, 1);
-    for request in accepted.into_iter().chain(refused).map(Arc::new) {
+    if let Some(name) = session.input_rules().lacking_scores.first() {
+        return Err(format!("it has a `{name}` that only Python computes"));
+    }
+    let wanted = scores::with_all_scores(&declared, session.input_rules());
+    for (index, request) in accepted.into_iter().chain(refused).enumerate() {
+        let request = Arc::new(CheckedRequest { wanted: wanted.clone(), ..request });
         session.fill(std::slice::from_ref(&request));
-        let found = session.run(stop).map(|ran| ran.columns);
+        let found = session.run(stop);
+        if found.is_err() && index < drawn {
+            // If the library refused them too, nothing would have been compared.
+            return Err("no test rows can be made for it".to_owned());
+        }
         if let Some(difference) = difference(&session, found, python.try_rows(&request, stop)) {
             return Err(format!("{} {difference}", read.library));
         }
@@ -122,20 +133,22 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     Ok(session)
 }
 
-type Answer = Result<Vec<OutputColumn>, RunError>;
+type Answer = Result<RunOutput, RunError>;
 
 /// Says what the library does otherwise than the plan.
 fn difference(session: &TreeSession, found: Answer, expected: Answer) -> Option<String> {
     match (found, expected) {
         (Ok(found), Ok(expected)) => {
-            let differs = found
+            let names = session.declared().outputs.iter().map(|spec| &spec.name);
+            let outputs = names.zip(found.columns.iter().zip(&expected.columns));
+            let further = found
+                .extras
                 .iter()
-                .zip(&expected)
-                .position(|(found, expected)| !agree(found, expected, TOLERANCE))?;
-            Some(format!(
-                "gives other values for '{}' on the test rows",
-                session.declared().outputs[differs].name
-            ))
+                .zip(&expected.extras)
+                .map(|((name, one), (_, other))| (name, (one, other)));
+            let (name, _) =
+                outputs.chain(further).find(|(_, (found, expected))| !agree(found, expected, TOLERANCE))?;
+            Some(format!("gives other values for '{name}' on the test rows"))
         }
         (Err(found), Err(expected))
             if std::mem::discriminant(&found) == std::mem::discriminant(&expected) =>

@@ -24,7 +24,7 @@ use crate::tensor::input_rules::InputRules;
 /// Feature level from which every node reads such files.
 pub(crate) const COMPILED_FILES_SINCE: FeatureLevel = FeatureLevel::new(16);
 /// Feature level from which every node reads plans of format 2.
-const SINGLE_LOOKUPS_SINCE: FeatureLevel = FeatureLevel::new(17);
+const FORMAT_2_SINCE: FeatureLevel = FeatureLevel::new(17);
 const COMPILED: Container = Container { magic: b"STARLING", format: 1 };
 
 /// The data is the description, the sample's raw contents for each input, and then the plan.
@@ -106,6 +106,9 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
     let note =
         bounded(format!("native engine (equal to {library} on {} test rows)", with_commas(check.test_rows)));
     let needs_rows = check.needs_rows;
+    let further_scores = plan_scoring::further_scores(&plan, &input_rules);
+    let is_lacking = |name: &&String| further_scores.iter().all(|spec| spec.name != **name);
+    let lacking_scores = input_rules.scores.keys().filter(is_lacking).cloned().collect();
     Ok(TreeModel {
         scoring: Scoring::Plan(Box::new(PlanScoring {
             plan,
@@ -115,16 +118,17 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
             warnings,
             environment,
             classes,
+            further_scores,
             mlflow_form,
             needs_rows,
         })),
         output_kinds: vec![OutputKind::Tensor; declared.outputs.len()],
         declared,
-        input_rules: InputRules { is_compiled: true, ..input_rules },
+        input_rules: InputRules { is_compiled: true, lacking_scores, ..input_rules },
         feature_names,
         sample,
         correction,
-        since: if format > 1 { SINGLE_LOOKUPS_SINCE } else { COMPILED_FILES_SINCE },
+        since: if format > 1 { FORMAT_2_SINCE } else { COMPILED_FILES_SINCE },
     })
 }
 

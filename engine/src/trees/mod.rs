@@ -11,6 +11,7 @@ mod plan_cache;
 mod plan_scoring;
 mod session;
 mod test_rows;
+mod test_texts;
 
 use std::path::Path;
 

@@ -101,16 +101,17 @@ pub(super) fn width(input: &TensorSpec) -> usize {
 }
 
 impl TreeModel {
-    /// The inputs must have `rows` rows each.
+    /// Returns the outputs, and then the `further` scores. The inputs must have `rows` rows each.
     pub(super) fn predict(
         &self,
         inputs: &[Input],
         rows: usize,
+        further: &[&str],
         crew: Crew<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         let trees = match &self.scoring {
             Scoring::Trees(trees) => trees,
-            Scoring::Plan(plan) => return plan.predict(&self.declared, inputs, rows, crew),
+            Scoring::Plan(plan) => return plan.predict(&self.declared, inputs, rows, further, crew),
         };
         let specs = &self.declared.inputs;
         let floats = inputs
@@ -140,7 +141,7 @@ impl TreeModel {
             }
             Scoring::Plan(plan) => {
                 let columns: Vec<Column<'_>> = columns.iter().copied().map(Column::Numbers).collect();
-                plan.predict_columns(&self.declared, &columns, rows, crew)
+                plan.predict_columns(&self.declared, &columns, rows, &[], crew)
             }
         }
     }

@@ -12,6 +12,7 @@ use starling_trees::plan::{Column, Output, Plan, Refusal};
 use super::model::{Crew, Input, encode, float_column, refusal, width};
 use crate::run_error::RunError;
 use crate::tensor::columns_out::OutputColumn;
+use crate::tensor::input_rules::InputRules;
 
 pub(super) struct PlanScoring {
     pub plan: Plan,
@@ -26,6 +27,8 @@ pub(super) struct PlanScoring {
     pub environment: Option<String>,
     /// For each output, the JSON list of the classes that its columns stand for.
     pub classes: Vec<Option<Arc<str>>>,
+    /// Describes each of the plan's further scores.
+    pub further_scores: Vec<TensorSpec>,
     pub mlflow_form: Option<String>,
     /// Whether the library refuses a request without rows.
     pub needs_rows: bool,
@@ -43,21 +46,34 @@ pub(super) fn fits(plan: &Plan, signature: &Signature) -> bool {
     }
     let is_text =
         signature.inputs.iter().flat_map(|spec| vec![spec.data_type == DataType::Bytes; width(spec)]);
-    let gives = |(output, spec): (&Output, &TensorSpec)| {
-        let is_element = |label: &Vec<u8>| elements::count(spec.data_type, label) == Some(1);
-        let has_its_type = match &output.labels {
-            Some(labels) => labels.iter().all(is_element),
-            None => {
-                matches!(spec.data_type, DataType::Fp32 | DataType::Fp64 | DataType::Int32 | DataType::Int64)
-            }
-        };
-        has_its_type
-            && spec.shape.first() == Some(&-1)
-            && spec.shape.get(1..).and_then(element_count) == Some(output.width)
-    };
     plan.takes(&is_text.collect::<Vec<_>>())
         && plan.outputs.len() == signature.outputs.len()
-        && plan.outputs.iter().zip(&signature.outputs).all(gives)
+        && plan.outputs.iter().zip(&signature.outputs).all(|(output, spec)| gives(output, spec))
+}
+
+/// Describes those of the model's further scores that the plan computes.
+pub(super) fn further_scores(plan: &Plan, rules: &InputRules) -> Vec<TensorSpec> {
+    let spec = |(name, shape): (&String, &Vec<i64>)| {
+        let spec = TensorSpec {
+            name: name.clone(),
+            data_type: DataType::Fp64,
+            shape: shape.clone(),
+            optional: false,
+        };
+        gives(plan.further_scores.get(name)?, &spec).then_some(spec)
+    };
+    rules.scores.iter().filter_map(spec).collect()
+}
+
+fn gives(output: &Output, spec: &TensorSpec) -> bool {
+    let is_element = |label: &Vec<u8>| elements::count(spec.data_type, label) == Some(1);
+    let has_its_type = match &output.labels {
+        Some(labels) => labels.iter().all(is_element),
+        None => matches!(spec.data_type, DataType::Fp32 | DataType::Fp64 | DataType::Int32 | DataType::Int64),
+    };
+    has_its_type
+        && spec.shape.first() == Some(&-1)
+        && spec.shape.get(1..).and_then(element_count) == Some(output.width)
 }
 
 impl PlanScoring {
@@ -67,6 +83,7 @@ impl PlanScoring {
         signature: &Signature,
         inputs: &[Input],
         rows: usize,
+        further: &[&str],
         crew: Crew<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         let floats: Vec<_> =
@@ -85,7 +102,7 @@ impl PlanScoring {
                 });
             }
         }
-        self.predict_columns(signature, &columns, rows, crew)
+        self.predict_columns(signature, &columns, rows, further, crew)
     }
 
     pub(super) fn predict_columns(
@@ -93,6 +110,7 @@ impl PlanScoring {
         signature: &Signature,
         columns: &[Column<'_>],
         rows: usize,
+        further: &[&str],
         crew: Crew<'_>,
     ) -> Result<Vec<OutputColumn>, RunError> {
         if rows == 0 && self.needs_rows {
@@ -124,7 +142,17 @@ impl PlanScoring {
             let starts = (spec.data_type == DataType::Bytes).then(|| bytes_elements::starts(&raw));
             Ok(OutputColumn { data_type: spec.data_type, shape, raw, starts, classes: classes.clone() })
         };
-        self.plan.outputs.iter().zip(&signature.outputs).zip(&self.classes).map(column).collect()
+        let further =
+            further.iter().filter_map(|name| self.further_scores.iter().find(|spec| spec.name == *name));
+        let further = further.map(|spec| ((&self.plan.further_scores[&spec.name], spec), &None));
+        self.plan
+            .outputs
+            .iter()
+            .zip(&signature.outputs)
+            .zip(&self.classes)
+            .chain(further)
+            .map(column)
+            .collect()
     }
 }
 

@@ -20,6 +20,7 @@ use crate::session::RunOutput;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::input_rules::InputRules;
+use crate::tensor::scores;
 
 /// Call `fill` first, then `run`.
 #[derive(Clone)]
@@ -189,8 +190,12 @@ impl TreeSession {
             false => self.joined_input(index),
         };
         let inputs: Vec<Input> = (0..specs.len()).map(input).collect();
-        let columns = self.model.predict(&inputs, rows, Crew { threads: self.threads, stop })?;
-        Ok(RunOutput { columns, extras: Vec::new(), began, ended: Instant::now() })
+        let further = scores::wanted_by_any(&self.model.declared, &self.requests);
+        let mut columns =
+            self.model.predict(&inputs, rows, &further, Crew { threads: self.threads, stop })?;
+        let of_further = columns.split_off(self.model.declared.outputs.len());
+        let extras = further.into_iter().map(str::to_owned).zip(of_further).collect();
+        Ok(RunOutput { columns, extras, began, ended: Instant::now() })
     }
 
     /// Requests share a run only if they agree in the types of their contents.

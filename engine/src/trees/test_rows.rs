@@ -11,6 +11,7 @@ use starling_tensors::{bytes_elements, cast};
 use starling_trees::plan::{Probes, Value};
 
 use super::model::{encode, width};
+use super::test_texts;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 
 const ROWS: usize = 4_096;
@@ -23,6 +24,8 @@ const REFUSED_ROWS_MAX: usize = 64;
 const UNKNOWN_TEXT: &str = "not one of the categories";
 /// 1e39 is finite only in double precision.
 const RARE_NUMBERS: [f64; 8] = [f64::INFINITY, f64::NEG_INFINITY, 1e39, -1e39, -0.0, -1.0, 0.5, 987_654.0];
+/// One in so many rows is like a row of the training, if the model has stored any.
+const TYPICAL_EVERY: usize = 8;
 
 #[derive(Default)]
 pub(super) struct TestRows {
@@ -37,6 +40,8 @@ struct Choices<'a> {
     categories: Vec<Value<'a>>,
     /// Thresholds and their neighbours. There is at least one category or such a value.
     usual: Vec<Value<'a>>,
+    /// Its value in each row that is like one of the training; `None` if a request cannot hold it.
+    typical: Vec<Option<Value<'a>>>,
     gap: Option<Value<'a>>,
     rare: Vec<Value<'a>>,
     refused: Vec<Value<'a>>,
@@ -48,11 +53,14 @@ pub(super) fn draw(inputs: &[TensorSpec], probes: &[Probes<'_>], is_table: bool)
     let mut random = SmallRng::seed_from_u64(0);
     let categories_max = probes.iter().map(|probes| probes.categories.len()).max().unwrap_or(0);
     let rows = categories_max.clamp(ROWS, ROWS_MAX).min(VALUES_MAX / probes.len().max(1)).div_ceil(2);
+    let texts: Vec<Vec<String>> = probes.iter().map(|probes| test_texts::draw(probes, &mut random)).collect();
     let mut drawn = TestRows::default();
     for (half, as_floats) in [false, is_table].into_iter().enumerate() {
         let types = inputs.iter().flat_map(|spec| std::iter::repeat_n(spec.data_type, width(spec)));
-        let columns =
-            types.zip(probes).map(|(data_type, probes)| Choices::of(probes, data_type, as_floats, is_table));
+        let columns = types
+            .zip(probes)
+            .zip(&texts)
+            .map(|((data_type, probes), texts)| Choices::of(probes, texts, data_type, as_floats, is_table));
         let columns: Vec<Choices<'_>> = columns.collect::<Option<_>>()?;
         let mut row =
             |row: usize| columns.iter().map(|it| it.draw(row, columns.len(), &mut random)).collect();
@@ -96,16 +104,26 @@ pub(super) fn of_reference(inputs: &[TensorSpec], json: &[u8]) -> Option<Vec<Che
 }
 
 impl<'a> Choices<'a> {
-    fn of(probes: &Probes<'a>, data_type: DataType, as_floats: bool, is_table: bool) -> Option<Self> {
+    fn of(
+        probes: &Probes<'a>,
+        texts: &'a [String],
+        data_type: DataType,
+        as_floats: bool,
+        is_table: bool,
+    ) -> Option<Self> {
         let (gap, rare, mut usual) = match data_type {
-            DataType::Bytes => {
-                (Value::Text(None), ["", UNKNOWN_TEXT].map(|it| Value::Text(Some(it))).to_vec(), Vec::new())
-            }
+            DataType::Bytes => (
+                Value::Text(None),
+                ["", UNKNOWN_TEXT].map(|it| Value::Text(Some(it))).to_vec(),
+                texts.iter().map(|it| Value::Text(Some(it))).collect::<Vec<_>>(),
+            ),
             _ => {
                 let near = probes.numbers.iter().flat_map(|number| neighbours(*number));
+                let is_comparable =
+                    |number: &f64| !probes.is_mixed || number.is_infinite() || number.abs() <= 1.0;
                 (
                     Value::Number(f64::NAN),
-                    RARE_NUMBERS.map(Value::Number).to_vec(),
+                    RARE_NUMBERS.into_iter().filter(is_comparable).map(Value::Number).collect(),
                     near.map(Value::Number).collect(),
                 )
             }
@@ -135,8 +153,13 @@ impl<'a> Choices<'a> {
         let ((mut gap, mut refused), (rare, refused_rare)) = (split(vec![gap]), split(rare));
         let ((categories, refused_keys), (usual, _)) = (split(probes.categories.clone()), split(usual));
         refused.extend(refused_rare.into_iter().chain(refused_keys.into_iter().take(2)));
+        let typical = |number: &f64| {
+            let value = sendable(Value::Number(*number)).or_else(|| sendable(Value::Number(number.round())));
+            value.filter(|value| !probes.refuses(*value))
+        };
+        let typical = probes.typical.iter().map(typical).collect();
         let has_values = !categories.is_empty() || !usual.is_empty();
-        has_values.then(|| Self { categories, usual, gap: gap.pop(), rare, refused })
+        has_values.then(|| Self { categories, usual, typical, gap: gap.pop(), rare, refused })
     }
 
     /// The first rows have each category once. Most rows have no rare value in any column, because a huge one hides the
@@ -144,6 +167,9 @@ impl<'a> Choices<'a> {
     fn draw(&self, row: usize, columns: usize, random: &mut SmallRng) -> Value<'a> {
         let chosen = match self.categories.get(row) {
             Some(category) => Some(category),
+            None if !self.typical.is_empty() && row.is_multiple_of(TYPICAL_EVERY) => {
+                self.typical[row / TYPICAL_EVERY % self.typical.len()].as_ref()
+            }
             None if random.random_ratio(1, 10) => self.gap.as_ref(),
             None if random.random_ratio(1, 4 * columns as u32 + 8) => self.rare.choose(random),
             None if random.random_ratio(1, 2) => self.categories.choose(random),

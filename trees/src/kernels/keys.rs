@@ -113,7 +113,16 @@ impl KeySource {
     /// Writes the keys of the rows from `first_row` on.
     #[inline(always)]
     pub(super) fn read<F: Float>(&self, columns: &[FeatureBytes<'_>], first_row: usize, keys: &mut [F::Key]) {
-        let column = columns[self.feature];
+        self.read_column::<F>(columns[self.feature], first_row, keys);
+    }
+
+    #[inline(always)]
+    pub(super) fn read_column<F: Float>(
+        &self,
+        column: FeatureBytes<'_>,
+        first_row: usize,
+        keys: &mut [F::Key],
+    ) {
         let member = |value: f64, is_member: bool| {
             F::Key::from(if value.is_nan() { 0 } else { BELOW_ALL + u8::from(is_member) })
         };

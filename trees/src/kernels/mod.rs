@@ -2,10 +2,12 @@
 //! add a row's leaves in the order of the trees, so a score does not depend on the batch that it is in.
 
 mod blocks;
+pub(crate) mod distances;
 mod flatten;
 mod keys;
 mod set_tables;
 mod sets;
+mod sparse_rows;
 mod walk;
 
 use std::ops::Range;
@@ -14,8 +16,10 @@ use blocks::{BLOCK_ROWS, Blocks, Bytes};
 use flatten::{Flat, Leaves, flatten};
 pub use keys::FeatureBytes;
 use keys::{Float, KeySource};
+use sparse_rows::Baseline;
 use walk::WalkKernel;
 
+use crate::groups::Groups;
 use crate::heap::{bytes_of, bytes_with};
 use crate::{Ensemble, Precision, Score, TreeError};
 
@@ -73,6 +77,7 @@ struct Kernels<F: Float> {
     block_rows_min: usize,
     initial_sums: Vec<F>,
     scores: Vec<Score>,
+    baseline: Baseline<F>,
 }
 
 impl Scorer {
@@ -120,6 +125,22 @@ impl Scorer {
             ByPrecision::Double(kernels) => kernels.score(self.instruction_set, columns, rows, scores),
         }
     }
+
+    /// Sets the value of each column for [`Self::score_sparse`].
+    pub(crate) fn set_baseline(&mut self, values: &[f64]) {
+        match &mut self.kernels {
+            ByPrecision::Single(kernels) => kernels.set_baseline(values),
+            ByPrecision::Double(kernels) => kernels.set_baseline(values),
+        }
+    }
+
+    /// Like [`Self::score`], for rows that list the columns in which they differ from the baseline.
+    pub(crate) fn score_sparse(&self, rows: &Groups<(u32, f64)>, scores: &mut Vec<f64>) {
+        match &self.kernels {
+            ByPrecision::Single(kernels) => kernels.score_sparse(rows, scores),
+            ByPrecision::Double(kernels) => kernels.score_sparse(rows, scores),
+        }
+    }
 }
 
 impl<F: Float> Kernels<F> {
@@ -131,6 +152,7 @@ impl<F: Float> Kernels<F> {
             + self.blocks.as_ref().map_or(0, Blocks::heap_bytes)
             + bytes_of(&self.initial_sums)
             + bytes_of(&self.scores)
+            + self.baseline.heap_bytes()
     }
 
     fn new(ensemble: &Ensemble) -> Result<Self, TreeError> {
@@ -143,6 +165,7 @@ impl<F: Float> Kernels<F> {
             block_rows_min: 8 + 2 * splits / levels.max(1),
             initial_sums: ensemble.initial_sums.iter().map(|sum| F::round(*sum)).collect(),
             scores: ensemble.scores.clone(),
+            baseline: Baseline::empty(),
             sources,
             leaves,
         })
@@ -181,13 +204,14 @@ impl<F: Float> Kernels<F> {
                 }
                 None => self.walk.add(&self.sources, &self.leaves, columns, block, &mut sums),
             }
-            for row in 0..count {
-                let sum = |score: &Score| sums[score.sum * stride + row].into();
-                scores.extend(
-                    self.scores.iter().map(|score| F::round(score.base + score.factor * sum(score)).into()),
-                );
-            }
+            (0..count).for_each(|row| self.push_scores(|sum| sums[sum * stride + row], scores));
         }
+    }
+
+    #[inline(always)]
+    fn push_scores(&self, sum: impl Fn(usize) -> F, scores: &mut Vec<f64>) {
+        let score = |score: &Score| F::round(score.base + score.factor * sum(score.sum).into()).into();
+        scores.extend(self.scores.iter().map(score));
     }
 
     #[cfg_attr(

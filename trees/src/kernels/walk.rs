@@ -109,8 +109,12 @@ impl<F: Float> WalkKernel<F> {
         rows: Range<usize>,
         sums: &mut [F],
     ) {
-        let keys = row_keys::<F>(sources, columns, rows.clone());
-        let (width, rows) = (2 * sources.len(), rows.len());
+        self.add_keys(leaves, &row_keys::<F>(sources, columns, rows.clone()), rows.len(), sums);
+    }
+
+    /// The same for keys as [`row_keys`] gives them.
+    pub(super) fn add_keys(&self, leaves: &Leaves<F>, keys: &[F::Key], rows: usize, sums: &mut [F]) {
+        let width = keys.len() / rows.max(1);
         let add_leaf = |tree: usize, row: usize, node: u32| {
             let leaf = self.leaf_numbers[node as usize] as usize;
             for (sum, start) in &leaves.tables[tree] {
@@ -119,10 +123,10 @@ impl<F: Float> WalkKernel<F> {
             }
         };
         match (rows >= MANY_ROWS, self.sets.is_empty()) {
-            (true, true) => self.by_tree::<false>(leaves, &keys, width, rows, add_leaf),
-            (true, false) => self.by_tree::<true>(leaves, &keys, width, rows, add_leaf),
-            (false, true) => self.in_lanes::<false>(&keys, width, rows, add_leaf),
-            (false, false) => self.in_lanes::<true>(&keys, width, rows, add_leaf),
+            (true, true) => self.by_tree::<false>(leaves, keys, width, rows, add_leaf),
+            (true, false) => self.by_tree::<true>(leaves, keys, width, rows, add_leaf),
+            (false, true) => self.in_lanes::<false>(keys, width, rows, add_leaf),
+            (false, false) => self.in_lanes::<true>(keys, width, rows, add_leaf),
         }
     }
 
@@ -234,7 +238,12 @@ fn packed(sets: &[KeySet<'_>]) -> (Vec<SetBits>, Vec<u64>) {
     (places, bits)
 }
 
-/// Returns the keys row by row, each twice: with a missing value as the smallest key and as the largest.
+/// A key twice: with a missing value as the smallest key and as the largest.
+pub(super) fn both_keys<F: Float>(key: F::Key) -> [F::Key; 2] {
+    [key, if key == F::Key::default() { F::KEY_MAX } else { key }]
+}
+
+/// Returns both keys of each source, row by row.
 fn row_keys<F: Float>(
     sources: &[KeySource],
     columns: &[FeatureBytes<'_>],
@@ -246,7 +255,7 @@ fn row_keys<F: Float>(
     for (index, source) in sources.iter().enumerate() {
         source.read::<F>(columns, rows.start, &mut column);
         for (row, key) in column.iter().enumerate() {
-            keys[row * sources.len() + index] = [*key, if *key == missing { F::KEY_MAX } else { *key }];
+            keys[row * sources.len() + index] = both_keys::<F>(*key);
         }
     }
     keys.into_flattened()

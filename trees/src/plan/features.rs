@@ -1,12 +1,11 @@
 //! Makes the features of a model from its input columns, as its imputers, scalers and encoders do.
 
-use std::collections::HashMap;
-use std::ops::Range;
 use std::ops::RangeInclusive;
 
-use serde::Deserialize;
+use foldhash::HashMap;
 
-use super::file::Number;
+use super::chunk::Chunk;
+use super::operations::Op;
 use crate::FeatureBytes;
 use crate::heap::bytes_of;
 
@@ -47,6 +46,7 @@ pub enum RefusalKind {
 pub(super) struct Lookup {
     pub column: usize,
     pub keys: Keys,
+    pub slots: usize,
     /// `None` refuses such values.
     pub gap: Option<u32>,
     pub unknown: Option<u32>,
@@ -64,12 +64,22 @@ pub(super) enum Keys {
     Numbers(HashMap<u64, u32>),
 }
 
+/// Neighbouring features that are made from one column by the same operations.
 #[derive(Debug)]
-pub(super) struct Feature {
+pub(super) struct Block {
     pub column: usize,
-    /// `None` for the number in the column.
-    pub table: Option<Table>,
+    pub source: Source,
     pub ops: Vec<Op>,
+}
+
+#[derive(Debug)]
+pub(super) enum Source {
+    /// One feature: the number in the column.
+    Number,
+    /// One feature.
+    Table(Table),
+    /// A feature for each of these terms.
+    Terms { vectorizer: usize, terms: Vec<u32> },
 }
 
 /// The value of a feature for each slot of a lookup.
@@ -79,23 +89,6 @@ pub(super) struct Table {
     pub usual: f64,
     /// Sorted by slot.
     pub others: Vec<(u32, f64)>,
-}
-
-#[derive(Debug, Clone, Copy, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Op {
-    /// Replaces NaN.
-    Fill(Number),
-    IsGap,
-    /// Turns this value into NaN.
-    GapIf(Number),
-    Add(Number),
-    Multiply(Number),
-    Divide(Number),
-    Clip(Number, Number),
-    ToSingle,
-    RefuseGap,
-    RefuseInfinite,
 }
 
 impl<'a> Column<'a> {
@@ -179,43 +172,38 @@ impl Table {
     }
 }
 
-impl Feature {
+impl Block {
     pub(super) fn heap_bytes(&self) -> usize {
-        bytes_of(&self.ops) + self.table.as_ref().map_or(0, |table| bytes_of(&table.others))
+        let of_source = match &self.source {
+            Source::Number => 0,
+            Source::Table(table) => bytes_of(&table.others),
+            Source::Terms { terms, .. } => bytes_of(terms),
+        };
+        bytes_of(&self.ops) + of_source
     }
 
     pub(super) fn number_column(&self) -> Option<usize> {
-        self.table.is_none().then_some(self.column)
+        matches!(self.source, Source::Number).then_some(self.column)
     }
 
     pub(super) fn may_refuse(&self) -> bool {
-        self.ops.iter().any(|op| matches!(op, Op::RefuseGap | Op::RefuseInfinite))
+        self.ops.iter().any(|op| op.is_refusal())
     }
 
-    /// The input column, if the feature has exactly its values.
-    pub(super) fn as_it_is<'a>(&self, columns: &[Column<'a>]) -> Option<FeatureBytes<'a>> {
-        let only_refuses = self.ops.iter().all(|op| matches!(op, Op::RefuseGap | Op::RefuseInfinite));
-        match &columns[self.number_column().filter(|_| only_refuses)?] {
-            Column::Numbers(bytes) => Some(*bytes),
-            Column::Texts(_) => None,
-        }
+    /// The column, if the feature has exactly its values.
+    pub(super) fn as_it_is<'a>(&self, chunk: &'a Chunk<'_>) -> Option<FeatureBytes<'a>> {
+        chunk.numbers(self.number_column().filter(|_| self.ops.iter().all(|op| op.is_refusal()))?)
     }
 
-    /// Replaces `values` by the feature of these rows. `slots` has those of all rows for one lookup after the other.
-    pub(super) fn compute(
-        &self,
-        columns: &[Column<'_>],
-        slots: &[u32],
-        rows: &Range<usize>,
-        values: &mut Vec<f64>,
-    ) -> Result<(), Refusal> {
+    /// Replaces `values` by the feature of each row. The block must not have terms.
+    pub(super) fn compute(&self, chunk: &Chunk<'_>, values: &mut Vec<f64>) -> Result<(), Refusal> {
         values.clear();
-        match &self.table {
-            Some(table) => {
-                let slots = &slots[table.lookup * rows.len()..][..rows.len()];
-                values.extend(slots.iter().map(|slot| table.value(*slot)));
+        match (&self.source, chunk.numbers(self.column)) {
+            (Source::Table(table), _) => {
+                values.extend(chunk.slots(table.lookup).iter().map(|it| table.value(*it)))
             }
-            None => values.extend(rows.clone().map(|row| columns[self.column].value(row).number())),
+            (_, Some(numbers)) => values.extend((0..chunk.len()).map(|row| numbers.get(row))),
+            (_, None) => values.resize(chunk.len(), f64::NAN),
         }
         self.ops
             .iter()
@@ -223,49 +211,18 @@ impl Feature {
             .map_err(|kind| Refusal { column: self.column, kind })
     }
 
-    /// The feature of a single value; `None` if it is refused.
+    /// Applies the operations to one number.
+    pub(super) fn finish(&self, number: f64) -> Result<f64, RefusalKind> {
+        let mut number = [number];
+        self.ops.iter().try_for_each(|op| op.apply(&mut number)).map(|()| number[0])
+    }
+
+    /// The feature of a single value; `None` if it is refused. The block must not have terms.
     pub(super) fn of_value(&self, value: Value<'_>, slot: impl Fn(usize) -> Option<u32>) -> Option<f64> {
-        let mut number = match &self.table {
-            Some(table) => [table.value(slot(table.lookup)?)],
-            None => [value.number()],
+        let number = match &self.source {
+            Source::Table(table) => table.value(slot(table.lookup)?),
+            _ => value.number(),
         };
-        self.ops.iter().try_for_each(|op| op.apply(&mut number)).ok()?;
-        Some(number[0])
-    }
-}
-
-impl Op {
-    fn apply(self, values: &mut [f64]) -> Result<(), RefusalKind> {
-        fn each(values: &mut [f64], change: impl Fn(f64) -> f64) {
-            values.iter_mut().for_each(|value| *value = change(*value));
-        }
-        match self {
-            Self::Fill(Number(filling)) => each(values, |x| if x.is_nan() { filling } else { x }),
-            Self::IsGap => each(values, |x| x.is_nan().into()),
-            Self::GapIf(Number(gap)) => each(values, |x| if x == gap { f64::NAN } else { x }),
-            Self::Add(Number(term)) => each(values, |x| x + term),
-            Self::Multiply(Number(factor)) => each(values, |x| x * factor),
-            Self::Divide(Number(divisor)) => each(values, |x| x / divisor),
-            Self::Clip(Number(low), Number(high)) => {
-                each(values, |x| if x.is_nan() { x } else { x.max(low).min(high) })
-            }
-            Self::ToSingle => each(values, |x| (x as f32).into()),
-            Self::RefuseGap if values.iter().any(|x| x.is_nan()) => return Err(RefusalKind::Gap),
-            Self::RefuseInfinite if values.iter().any(|x| x.is_infinite()) => {
-                return Err(RefusalKind::Infinite);
-            }
-            Self::RefuseGap | Self::RefuseInfinite => {}
-        }
-        Ok(())
-    }
-
-    /// A value of which the operation makes this one, or nearly.
-    pub(super) fn undo(self, value: f64) -> f64 {
-        match self {
-            Self::Add(Number(term)) => value - term,
-            Self::Multiply(Number(factor)) => value / factor,
-            Self::Divide(Number(divisor)) => value * divisor,
-            _ => value,
-        }
+        self.finish(number).ok()
     }
 }

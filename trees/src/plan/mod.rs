@@ -1,28 +1,44 @@
 //! A plan is a fitted Python model as data. The Python runner writes it, and this module reads and runs it.
 //!
 //! ```text
-//! input columns ─► lookups ─► features ─► predictor ─► steps ─► mean of the members ─► steps of each output
+//! columns ─► lookups and vectorizers ─► features ─► predictor ─► steps ─► join of the members ─► steps of each output
+//!    ▲                                     │
+//!    └──────────── projections ◄───────────┘
 //! ```
 //!
-//! Each feature is made from one input column, so a plan needs no graph.
+//! Each feature is made from one column, and a projection reads only earlier columns, so a plan needs no graph.
 
+mod chunk;
+mod class_pairs;
 mod container;
+mod data;
 mod features;
 mod file;
+mod operations;
+mod outputs;
+mod predictors;
 mod probes;
+mod sparse;
 mod steps;
+mod text;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
+use chunk::Chunk;
 pub use container::Container;
+use features::{Block, Lookup};
 pub use features::{Column, Refusal, RefusalKind, Value};
-use features::{Feature, Lookup};
 pub use file::PlanFile;
+pub use outputs::Output;
+use predictors::{Linear, Predictor};
 pub use probes::Probes;
+use sparse::Features;
 use steps::Step;
+use text::Vectorizer;
 
-use crate::heap::{bytes_of, bytes_with};
-use crate::{Ensemble, FeatureBytes, Link, Scorer};
+use crate::heap::bytes_with;
+use crate::{Ensemble, Link};
 
 /// The features of this many rows stay in the cache of a core.
 const CHUNK_ROWS: usize = 256;
@@ -32,61 +48,60 @@ pub struct Plan {
     /// Number of input columns: the elements of a row of each input, side by side.
     pub columns: usize,
     pub outputs: Vec<Output>,
+    /// The outputs that only some requests ask for, such as `decision_function`.
+    pub further_scores: BTreeMap<String, Output>,
     lookups: Vec<Lookup>,
+    vectorizers: Vec<Vectorizer>,
+    projections: Vec<Projection>,
+    /// Features that a step drops after it has checked their values.
+    checked: Features,
     /// There is at least one. A calibrated classifier has one for each fold.
     members: Vec<Member>,
-    /// Number of scores that the members give each row.
+    /// Whether a row has the scores of all members, and not their mean.
+    is_side_by_side: bool,
+    /// Number of scores of a row.
     width: usize,
 }
 
 #[derive(Debug)]
+struct Projection {
+    features: Features,
+    linear: Linear,
+    /// The columns that it makes.
+    columns: Range<usize>,
+}
+
+#[derive(Debug)]
 struct Member {
-    features: Vec<Feature>,
+    features: Features,
     predictor: Predictor,
-    /// Number of raw scores that the predictor gives each row.
-    raw_width: usize,
     steps: Vec<Step>,
-}
-
-#[derive(Debug)]
-enum Predictor {
-    Trees {
-        scorer: Box<Scorer>,
-        /// Whether some split tests each feature.
-        is_tested: Vec<bool>,
-    },
-    /// `weights` has a row for each score.
-    Linear { weights: Vec<f64>, bases: Vec<f64> },
-}
-
-#[derive(Debug)]
-pub struct Output {
-    steps: Vec<Step>,
-    /// Number of values in each row.
-    pub width: usize,
-    /// If set, each value is the index of a label, which is given as raw contents.
-    pub labels: Option<Vec<Vec<u8>>>,
+    /// Number of scores of a row after the steps.
+    width: usize,
 }
 
 impl Plan {
-    /// The memory of its lookups, features and predictors.
+    /// The memory of its lookups, vocabularies, features and predictors.
     pub fn heap_bytes(&self) -> usize {
-        let of_member = |member: &Member| {
-            let of_predictor = match &member.predictor {
-                Predictor::Trees { scorer, is_tested } => scorer.heap_bytes() + bytes_of(is_tested),
-                Predictor::Linear { weights, bases } => bytes_of(weights) + bytes_of(bases),
-            };
-            bytes_with(&member.features, Feature::heap_bytes) + of_predictor
-        };
-        bytes_with(&self.lookups, Lookup::heap_bytes) + bytes_with(&self.members, of_member)
+        bytes_with(&self.lookups, Lookup::heap_bytes)
+            + bytes_with(&self.vectorizers, Vectorizer::heap_bytes)
+            + bytes_with(&self.projections, |projection| projection.linear.heap_bytes())
+            + bytes_with(&self.members, |member| member.predictor.heap_bytes())
+            + self.all_features().map(Features::heap_bytes).sum::<usize>()
+    }
+
+    fn all_features(&self) -> impl Iterator<Item = &Features> {
+        let of_projections = self.projections.iter().map(|projection| &projection.features);
+        of_projections.chain([&self.checked]).chain(self.members.iter().map(|member| &member.features))
     }
 
     /// Whether the plan reads each column in its own kind. `is_text` has an entry for each.
     pub fn takes(&self, is_text: &[bool]) -> bool {
-        let mut features = self.members.iter().flat_map(|member| &member.features);
+        let mut numbers = self.all_features().flat_map(|it| &it.blocks).filter_map(Block::number_column);
         is_text.len() == self.columns
             && self.lookups.iter().all(|lookup| lookup.has_text_keys() == is_text[lookup.column])
-            && features.all(|feature| feature.number_column().is_none_or(|column| !is_text[column]))
+            && self.vectorizers.iter().all(|vectorizer| is_text[vectorizer.column])
+            && numbers.all(|column| is_text.get(column) != Some(&true))
     }
 
     /// Appends the scores of some rows, from which [`Self::output`] makes the outputs.
@@ -102,59 +117,88 @@ impl Plan {
         rows: Range<usize>,
         scores: &mut Vec<f64>,
     ) -> Result<(), Refusal> {
-        let chunk_rows = match &self.members[0].predictor {
-            Predictor::Trees { scorer, .. } => scorer.block_rows().max(CHUNK_ROWS),
-            Predictor::Linear { .. } => CHUNK_ROWS,
-        };
+        let chunk_rows = self.members[0].predictor.block_rows().max(CHUNK_ROWS);
         for first in rows.clone().step_by(chunk_rows) {
-            let rows = first..rows.end.min(first + chunk_rows);
-            let mut slots = Vec::with_capacity(self.lookups.len() * rows.len());
-            for lookup in &self.lookups {
-                for row in rows.clone() {
-                    slots.push(lookup.slot(columns[lookup.column].value(row))?);
-                }
-            }
-            let start = scores.len();
-            for (index, member) in self.members.iter().enumerate() {
-                let own =
-                    steps::apply(&member.steps, member.raw_scores(columns, &slots, &rows)?, member.raw_width);
-                match index {
-                    0 => scores.extend(own),
-                    _ => scores[start..].iter_mut().zip(own).for_each(|(sum, score)| *sum += score),
-                }
-            }
-            if self.members.len() > 1 {
-                scores[start..].iter_mut().for_each(|sum| *sum /= self.members.len() as f64);
-            }
+            let mut chunk =
+                Chunk::new(self, &columns[..self.columns], first..rows.end.min(first + chunk_rows))?;
+            self.score_chunk(&mut chunk, scores).map_err(|refusal| self.of_input(refusal, &chunk))?;
         }
         Ok(())
     }
 
+    fn score_chunk(&self, chunk: &mut Chunk<'_>, scores: &mut Vec<f64>) -> Result<(), Refusal> {
+        for Projection { features, linear, columns } in &self.projections {
+            let mut values = Vec::new();
+            linear.score(features, chunk, &mut values)?;
+            chunk.add_columns(&values, columns.len());
+        }
+        if self.checked.len() > 0 {
+            self.checked.for_each_row(chunk, |_| {})?;
+        }
+        let of_member = |Member { features, predictor, steps, .. }: &Member| {
+            Ok(steps::apply(steps, predictor.score(features, chunk)?, predictor.width()))
+        };
+        let start = scores.len();
+        if self.is_side_by_side {
+            scores.resize(start + chunk.len() * self.width, 0.0);
+            let mut first = 0;
+            for member in &self.members {
+                for (row, own) in
+                    scores[start..].chunks_mut(self.width).zip(of_member(member)?.chunks(member.width))
+                {
+                    row[first..][..member.width].copy_from_slice(own);
+                }
+                first += member.width;
+            }
+            return Ok(());
+        }
+        scores.extend(of_member(&self.members[0])?);
+        for member in &self.members[1..] {
+            scores[start..].iter_mut().zip(of_member(member)?).for_each(|(sum, score)| *sum += score);
+        }
+        if self.members.len() > 1 {
+            scores[start..].iter_mut().for_each(|sum| *sum /= self.members.len() as f64);
+        }
+        Ok(())
+    }
+
+    /// Follows the refusal of a projected column back to an input.
+    fn of_input(&self, refusal: Refusal, chunk: &Chunk<'_>) -> Refusal {
+        let back = |column: usize, projection: &Projection| match projection.columns.contains(&column) {
+            true => projection.features.largest_column(chunk),
+            false => column,
+        };
+        Refusal { column: self.projections.iter().rev().fold(refusal.column, back), ..refusal }
+    }
+
     /// Returns the values of one output, row by row.
     pub fn output(&self, output: &Output, scores: &[f64]) -> Vec<f64> {
-        steps::apply(&output.steps, scores.to_vec(), self.width)
+        output.values(scores, self.width)
     }
 
-    /// The input column of each feature of the first member.
+    /// The input column of each feature of the first member. The plan must have neither texts nor projections.
     pub fn feature_columns(&self) -> Vec<usize> {
-        self.members[0].features.iter().map(|feature| feature.column).collect()
+        self.members[0].features.blocks.iter().map(|block| block.column).collect()
     }
 
-    /// The features that the first member makes of one row. Those of a refused value are NaN.
+    /// The features that the first member of such a plan makes of one row. Those of a refused value are NaN.
     pub fn features_of(&self, row: &[Value<'_>]) -> Vec<f64> {
         let slots: Vec<_> = self.lookups.iter().map(|lookup| lookup.slot(row[lookup.column]).ok()).collect();
-        let number = |feature: &Feature| feature.of_value(row[feature.column], |lookup| slots[lookup]);
-        self.members[0].features.iter().map(|feature| number(feature).unwrap_or(f64::NAN)).collect()
+        let number = |block: &Block| block.of_value(row[block.column], |lookup| slots[lookup]);
+        self.members[0].features.blocks.iter().map(|block| number(block).unwrap_or(f64::NAN)).collect()
     }
 }
 
 impl PlanFile {
     /// Returns the trees that predict this output, if it is a sum of trees, perhaps followed by a link function. Their
-    /// columns are those of [`Plan::features_of`].
+    /// columns are those of [`Plan::features_of`]. A plan with texts or projections gives none.
     pub fn take_trees(&mut self, output: usize) -> Option<Ensemble> {
         let ([member], output) = (&self.plan.members[..], self.plan.outputs.get(output)?) else {
             return None;
         };
+        if !self.plan.vectorizers.is_empty() || !self.plan.projections.is_empty() || output.join.is_some() {
+            return None;
+        }
         let (mut factor, mut link) = (1.0, Link::Identity);
         for step in member.steps.iter().chain(&output.steps) {
             match (step, link) {
@@ -172,58 +216,5 @@ impl PlanFile {
         }
         trees.link = link;
         Some(trees)
-    }
-}
-
-impl Member {
-    /// `slots` has those of all rows for one lookup after the other.
-    fn raw_scores(
-        &self,
-        columns: &[Column<'_>],
-        slots: &[u32],
-        rows: &Range<usize>,
-    ) -> Result<Vec<f64>, Refusal> {
-        let (count, mut values) = (rows.len(), Vec::with_capacity(rows.len()));
-        let mut scores = Vec::with_capacity(count * self.raw_width);
-        match &self.predictor {
-            Predictor::Trees { scorer, is_tested } => {
-                let is_computed = |(feature, is_tested): (&Feature, &bool)| {
-                    *is_tested && feature.as_it_is(columns).is_none()
-                };
-                let mut computed: Vec<[u8; 8]> = Vec::new();
-                for (feature, is_tested) in self.features.iter().zip(is_tested) {
-                    let is_computed = is_computed((feature, is_tested));
-                    if is_computed || feature.may_refuse() {
-                        feature.compute(columns, slots, rows, &mut values)?;
-                    }
-                    if is_computed {
-                        computed.extend(values.iter().map(|value| value.to_le_bytes()));
-                    }
-                }
-                let mut computed = computed.chunks(count);
-                let bytes = |(feature, is_tested): (&Feature, &bool)| match feature.as_it_is(columns) {
-                    Some(bytes) => bytes.without_first(rows.start),
-                    None => {
-                        let values = if *is_tested { computed.next() } else { None };
-                        FeatureBytes::Double { values: values.unwrap_or_default(), stride: 1 }
-                    }
-                };
-                let features: Vec<FeatureBytes<'_>> =
-                    self.features.iter().zip(is_tested).map(bytes).collect();
-                scorer.score(&features, 0..count, &mut scores);
-            }
-            Predictor::Linear { weights, bases } => {
-                scores.resize(count * bases.len(), 0.0);
-                for (index, feature) in self.features.iter().enumerate() {
-                    feature.compute(columns, slots, rows, &mut values)?;
-                    for (row, value) in scores.chunks_mut(bases.len()).zip(&values) {
-                        let weights = weights[index..].iter().step_by(self.features.len());
-                        row.iter_mut().zip(weights).for_each(|(score, weight)| *score += weight * value);
-                    }
-                }
-                scores.iter_mut().zip(bases.iter().cycle()).for_each(|(score, base)| *score += base);
-            }
-        }
-        Ok(scores)
     }
 }

@@ -1,7 +1,9 @@
 //! Finds the input values at which a plan is most likely to differ from its library.
 
-use super::features::{Feature, Keys, Lookup, Op};
-use super::file::Number;
+use super::data::Number;
+use super::features::{Block, Keys, Lookup};
+use super::operations::Op;
+use super::sparse::{Features, InvertedTables};
 use super::{PlanFile, Value};
 use crate::SplitTest;
 
@@ -9,6 +11,10 @@ use crate::SplitTest;
 const THRESHOLDS_MAX: usize = 128;
 /// Values of a feature that are tried besides its thresholds, of which a linear model has none.
 const USUAL_VALUES: [f64; 7] = [-2.3, -1.0, -0.4, 0.0, 0.3, 1.0, 1.7];
+/// Most rows like those of the training that are tried.
+const TYPICAL_ROWS_MAX: usize = 256;
+/// Most terms of a vocabulary that are tried.
+const TERMS_MAX: usize = 4_096;
 
 /// What a plan does with one input column.
 #[derive(Debug, Default)]
@@ -17,15 +23,25 @@ pub struct Probes<'a> {
     pub numbers: Vec<f64>,
     /// The categories, in the order of their slots.
     pub categories: Vec<Value<'a>>,
+    /// Its numbers in rows like those of the training, if the model has stored such rows.
+    pub typical: Vec<f64>,
+    /// Terms and stop words, if it is read as free text.
+    pub words: Vec<&'a str>,
+    /// Characters that are treated differently in such a text.
+    pub characters: Vec<char>,
+    /// Whether it is mixed with other columns in such a way that a huge number gives no comparable answer.
+    pub is_mixed: bool,
     lookups: Vec<(usize, &'a Lookup)>,
-    refusing: Vec<&'a Feature>,
+    refusing: Vec<&'a Block>,
+    tables: Vec<&'a InvertedTables>,
 }
 
 impl Probes<'_> {
     pub fn refuses(&self, value: Value<'_>) -> bool {
         let slot = |index: usize| self.lookups.iter().find(|(own, _)| *own == index)?.1.slot(value).ok();
         self.lookups.iter().any(|(_, lookup)| lookup.slot(value).is_err())
-            || self.refusing.iter().any(|feature| feature.of_value(value, slot).is_none())
+            || self.refusing.iter().any(|block| block.of_value(value, slot).is_none())
+            || self.tables.iter().any(|tables| slot(tables.lookup).is_some_and(|slot| tables.refuses(slot)))
     }
 }
 
@@ -50,24 +66,57 @@ impl PlanFile {
             let is_new = |key: &Value<'_>| !earlier.iter().any(|(_, other)| other.has_key(*key));
             probes.categories.extend(keys.into_iter().map(|(_, key)| key).filter(is_new));
         }
+        for vectorizer in &self.plan.vectorizers {
+            let (words, characters) = vectorizer.examples(TERMS_MAX);
+            columns[vectorizer.column].words.extend(words);
+            columns[vectorizer.column].characters.extend(characters);
+        }
+        for projection in &self.plan.projections {
+            add_features(&mut columns, &projection.features, true, |_| Vec::new(), |_| Vec::new());
+        }
+        add_features(&mut columns, &self.plan.checked, false, |_| Vec::new(), |_| Vec::new());
         for (member, trees) in self.plan.members.iter().zip(&self.trees) {
-            let mut thresholds = vec![Vec::new(); member.features.len()];
+            let mut thresholds = vec![Vec::new(); if trees.is_some() { member.features.len() } else { 0 }];
             for split in trees.iter().flat_map(|trees| &trees.splits) {
                 thresholds[split.column].extend(notable_values(&split.test));
             }
-            for (feature, mut thresholds) in member.features.iter().zip(thresholds) {
-                let probes = &mut columns[feature.column];
-                probes.refusing.extend(feature.may_refuse().then_some(feature));
-                if feature.table.is_none() {
-                    thresholds.sort_by(f64::total_cmp);
-                    thresholds.dedup();
-                    let spread =
-                        thresholds.iter().copied().step_by(thresholds.len().div_ceil(THRESHOLDS_MAX).max(1));
-                    probes.numbers.extend(inputs_for(feature, spread.chain(USUAL_VALUES).collect()));
-                }
-            }
+            let thresholds =
+                |feature: usize| thresholds.get_mut(feature).map(std::mem::take).unwrap_or_default();
+            let typical = |feature: usize| member.predictor.typical_values(feature, TYPICAL_ROWS_MAX);
+            let is_mixed = member.predictor.is_swamped_by_huge_numbers();
+            add_features(&mut columns, &member.features, is_mixed, thresholds, typical);
         }
         columns
+    }
+}
+
+/// The functions give the thresholds and the typical values of a feature.
+fn add_features<'a>(
+    columns: &mut [Probes<'a>],
+    features: &'a Features,
+    is_mixed: bool,
+    mut thresholds: impl FnMut(usize) -> Vec<f64>,
+    typical: impl Fn(usize) -> Vec<f64>,
+) {
+    features.tables.iter().for_each(|tables| columns[tables.column].tables.push(tables));
+    for (feature, block) in features.computed() {
+        // A projected column has no probes.
+        let Some(probes) = columns.get_mut(block.column) else { continue };
+        probes.refusing.extend(block.may_refuse().then_some(block));
+        if block.number_column().is_none() {
+            continue;
+        }
+        let (mut thresholds, typical) = (thresholds(feature), typical(feature));
+        thresholds.extend(&typical);
+        thresholds.sort_by(f64::total_cmp);
+        thresholds.dedup();
+        let spread = thresholds.iter().copied().step_by(thresholds.len().div_ceil(THRESHOLDS_MAX).max(1));
+        probes.numbers.extend(inputs_for(block, spread.chain(USUAL_VALUES).collect()));
+        probes.is_mixed |= is_mixed;
+        if probes.typical.is_empty() {
+            let undo = |value: f64| block.ops.iter().rev().fold(value, |value, op| op.undo(value));
+            probes.typical = typical.into_iter().map(undo).collect();
+        }
     }
 }
 
@@ -89,11 +138,11 @@ fn notable_values(test: &SplitTest) -> Vec<f64> {
 }
 
 /// Follows values of a feature back to its input, and adds the numbers that its operations treat specially.
-fn inputs_for(feature: &Feature, mut values: Vec<f64>) -> impl Iterator<Item = f64> {
-    for op in feature.ops.iter().rev() {
+fn inputs_for(block: &Block, mut values: Vec<f64>) -> impl Iterator<Item = f64> {
+    for op in block.ops.iter().rev() {
         values.iter_mut().for_each(|value| *value = op.undo(*value));
         match op {
-            Op::GapIf(Number(gap)) => values.push(*gap),
+            Op::GapIf(Number(special)) | Op::Above(Number(special)) => values.push(*special),
             Op::Clip(Number(low), Number(high)) => values.extend([low, high]),
             _ => {}
         }

@@ -2,8 +2,10 @@
 
 use serde::Deserialize;
 
-use super::file::{Array, Number};
-use crate::{Link, best_class};
+use super::class_pairs::{self, classes_of};
+use super::data::{Data, Number, Section, require};
+use super::predictors::SCORES_MAX;
+use crate::{Link, TreeError, best_class, invalid};
 
 /// Changes the numbers of each row.
 #[derive(Debug, Deserialize)]
@@ -34,6 +36,30 @@ pub(super) enum Step {
     AtLeast(Number),
     /// The index of the first largest number.
     Best,
+    Add(Number),
+    /// Turns the index of a class into this many numbers, of which its own is 1.
+    OneHot(usize),
+    /// Like [`Self::Softmax`], but rounds as naive Bayes does, which subtracts the logarithm of the sum.
+    Posterior,
+    /// These three turn a score for each pair of classes into a number for each class.
+    Votes,
+    OneVersusRest,
+    /// With the slope and the offset of a sigmoid for each pair.
+    Couple(Vec<[Number; 2]>),
+}
+
+/// An array of floats. It is empty until [`complete`] has read it.
+#[derive(Debug, Deserialize)]
+#[serde(from = "Section")]
+pub(super) struct Array {
+    section: Section,
+    values: Vec<f64>,
+}
+
+impl From<Section> for Array {
+    fn from(section: Section) -> Self {
+        Self { section, values: Vec::new() }
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -47,7 +73,31 @@ pub(super) enum Calibrator {
     },
 }
 
-/// Applies the steps to rows of `width` numbers. [`Step::width_after`] must have accepted them.
+/// Reads the arrays of the steps, and returns the number of values that they make of `width` scores.
+pub(super) fn complete(
+    steps: &mut [Step],
+    mut width: usize,
+    link: Option<Link>,
+    data: &Data<'_>,
+) -> Result<usize, TreeError> {
+    for step in steps {
+        if let (Step::Link, Some(link)) = (&step, link) {
+            *step = Step::Linked(link);
+        }
+        let calibrators =
+            if let Step::Calibrate(calibrators) = step { &mut calibrators[..] } else { &mut [] };
+        for calibrator in calibrators {
+            let Calibrator::Isotonic { x, y } = calibrator else { continue };
+            x.values = data.floats(x.section)?;
+            y.values = data.floats(y.section)?;
+            require(x.values.len() == y.values.len() && !x.values.is_empty(), "a calibrator lacks points")?;
+        }
+        width = step.width_after(width).ok_or_else(|| invalid("a step does not fit its scores"))?;
+    }
+    Ok(width)
+}
+
+/// Applies the steps to rows of `width` numbers. [`complete`] must have accepted them.
 pub(super) fn apply(steps: &[Step], mut numbers: Vec<f64>, mut width: usize) -> Vec<f64> {
     for step in steps {
         step.apply(&mut numbers, width);
@@ -58,13 +108,16 @@ pub(super) fn apply(steps: &[Step], mut numbers: Vec<f64>, mut width: usize) -> 
 
 impl Step {
     /// `None` if the step cannot take rows of this many numbers.
-    pub(super) fn width_after(&self, width: usize) -> Option<usize> {
+    fn width_after(&self, width: usize) -> Option<usize> {
         match self {
             Self::Link => None,
             Self::WithComplement => (width == 1).then_some(2),
             Self::Calibrate(calibrators) => (calibrators.len() == width).then_some(width),
             Self::Take(index) => (*index < width).then_some(1),
             Self::Best => Some(1),
+            Self::OneHot(classes) => (width == 1 && (1..=SCORES_MAX).contains(classes)).then_some(*classes),
+            Self::Votes | Self::OneVersusRest => classes_of(width),
+            Self::Couple(sigmoids) => classes_of(width).filter(|_| sigmoids.len() == width),
             _ => Some(width),
         }
     }
@@ -119,7 +172,32 @@ impl Step {
             Self::Above(Number(limit)) => each(numbers, |x| (x > *limit).into()),
             Self::AtLeast(Number(limit)) => each(numbers, |x| (x >= *limit).into()),
             Self::Best => *numbers = numbers.chunks(width).map(|row| best_class(row) as f64).collect(),
+            Self::Add(Number(term)) => each(numbers, |x| x + term),
+            Self::OneHot(_) => self.replace_rows(numbers, width, |index, classes| {
+                classes.get_mut(index[0] as usize).into_iter().for_each(|own| *own = 1.0);
+            }),
+            Self::Posterior => numbers.chunks_mut(width).for_each(|row| {
+                let largest = row.iter().copied().fold(f64::NEG_INFINITY, f64::max);
+                let total = row.iter().map(|x| (x - largest).exp()).sum::<f64>().ln() + largest;
+                each(row, |x| (x - total).exp());
+            }),
+            Self::Votes => self.replace_rows(numbers, width, class_pairs::vote),
+            Self::OneVersusRest => self.replace_rows(numbers, width, class_pairs::one_versus_rest),
+            Self::Couple(sigmoids) => {
+                let mut scratch = Vec::new();
+                self.replace_rows(numbers, width, |row, shares| {
+                    class_pairs::couple(row, sigmoids, shares, &mut scratch)
+                });
+            }
         }
+    }
+
+    /// `fill` gets a row, and zeros in the place of the new one.
+    fn replace_rows(&self, numbers: &mut Vec<f64>, width: usize, mut fill: impl FnMut(&[f64], &mut [f64])) {
+        let new_width = self.width_after(width).unwrap_or(width);
+        let mut new = vec![0.0; numbers.len() / width * new_width];
+        numbers.chunks(width).zip(new.chunks_mut(new_width)).for_each(|(row, new)| fill(row, new));
+        *numbers = new;
     }
 }
 

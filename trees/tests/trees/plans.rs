@@ -124,7 +124,7 @@ fn a_small_file_cannot_stand_for_a_huge_one() {
     assert!(refused.to_string().contains("its arrays overlap"), "{refused}");
 }
 
-fn integers_in(value: &mut Json) -> Vec<&mut Json> {
+pub(crate) fn integers_in(value: &mut Json) -> Vec<&mut Json> {
     match value {
         Json::Array(items) => items.iter_mut().flat_map(integers_in).collect(),
         Json::Object(fields) => fields.values_mut().flat_map(integers_in).collect(),

@@ -14,11 +14,24 @@ from typing import Any
 
 import numpy
 
-from . import arrays, export_boosters, export_catboost, export_linear, export_trees, plan_file
+from . import (
+    arrays,
+    export_bayes,
+    export_boosters,
+    export_catboost,
+    export_linear,
+    export_neighbours,
+    export_svm,
+    export_trees,
+    plan_file,
+)
 from .export_calibration import export_calibrated
 from .export_columns import through_steps
-from .export_inputs import Exporter, Inputs, Rows
+from .export_inputs import Inputs
 from .export_mlflow import add_signature
+from .export_rows import Exporter, Rows
+from .export_wrappers import export_multi_output, export_voting
+from .independence import predicting_steps
 from .plan_file import Exported, Output, Prevented, exact_class, other_class, part
 from .wire import MISSING_TEXT
 
@@ -29,10 +42,19 @@ SEARCHES = {f"sklearn.{name}SearchCV" for name in ("Grid", "Randomized", "Halvin
 
 # By the class of a pickled object.
 EXPORTERS: dict[str, Exporter] = {
+    **export_bayes.EXPORTERS,
     **export_boosters.EXPORTERS,
     **export_catboost.EXPORTERS,
     **export_linear.EXPORTERS,
+    **export_neighbours.EXPORTERS,
+    **export_svm.EXPORTERS,
     **export_trees.EXPORTERS,
+}
+# The same for the classes that hold other estimators. These also get the function that exports one.
+WRAPPERS = {
+    "sklearn.CalibratedClassifierCV": export_calibrated,
+    **{f"sklearn.MultiOutput{task}": export_multi_output for task in ("Classifier", "Regressor")},
+    **{f"sklearn.Voting{task}": export_voting for task in ("Classifier", "Regressor")},
 }
 # By the kind of a library's own file.
 FILE_EXPORTERS: dict[str, Exporter] = {
@@ -86,17 +108,20 @@ def plan_of(runs: Any, kind: str) -> dict[str, Any]:
     for label in runs.loaded.misread:
         raise Prevented(f"its input '{label}' does not reach the categories that it has learned")
     inputs = Inputs(runs, call)
-    exported = FILE_EXPORTERS.get(kind, export_estimator)(call.model, inputs.rows())
+    exported = FILE_EXPORTERS.get(kind, export_estimator)(call.model, Rows.of(inputs))
     if call.is_through_mlflow:
         add_signature(runs, inputs)
     methods = {} if kind in FILE_EXPORTERS else METHODS | {"output": call.method}
     ignored = [place for place, spec in enumerate(runs.inputs) if spec["name"] in runs.loaded.ignored]
+    further = {
+        name: typed(exported.outputs[name], spec) for name, spec in runs.scores.items() if name in exported.outputs
+    }
     return {
         "library": exported.library,
-        "columns": len(inputs.first_row),
-        "lookups": inputs.all_lookups(),
+        **inputs.shared_parts(),
         "members": exported.members,
         "outputs": [typed(exported.outputs[methods.get(spec["name"], spec["name"])], spec) for spec in runs.outputs],
+        "further_scores": further,
         **({"ignored_inputs": ignored} if ignored else {}),
     }
 
@@ -107,12 +132,12 @@ def export_estimator(model: Any, rows: Rows) -> Exported:
         with part("its best estimator"):
             return export_estimator(model.best_estimator_, rows)
     if name == "sklearn.Pipeline":
-        *steps, (last_name, last) = model.steps
+        *steps, (last_name, last) = predicting_steps(model)
         rows = through_steps(steps, rows)
         with part(f"its step '{last_name}'"):
             return export_estimator(last, rows)
-    if name == "sklearn.CalibratedClassifierCV":
-        return export_calibrated(model, rows, export_estimator)
+    if name in WRAPPERS:
+        return WRAPPERS[name](model, rows, export_estimator)
     if name == "sklearn.FrozenEstimator":
         return export_estimator(model.estimator, rows)
     if name not in EXPORTERS:
@@ -123,11 +148,12 @@ def export_estimator(model: Any, rows: Rows) -> Exported:
 def typed(output: Output, spec: dict[str, Any]) -> dict[str, Any]:
     """An output in the datatype of its description, which for a stored version is the registered one."""
     datatype = spec["datatype"]
+    stored = {"steps": output.steps, **({"join": output.join} if output.join else {})}
     if output.labels is not None:
         labels = arrays.tensor(output.labels)
         raw = [bytes(arrays.raw(labels[place : place + 1], datatype)) for place in range(len(labels))]
-        return {"steps": output.steps, "labels": raw}
+        return stored | {"labels": raw}
     is_whole = any(step == "best" or isinstance(step, dict) and "above" in step for step in output.steps[-1:])
     if datatype not in ("FP32", "FP64") and not (is_whole and datatype in ("INT32", "INT64")):
         raise Prevented(f"its output '{spec['name']}' has the type {datatype}")
-    return {"steps": output.steps, "labels": None}
+    return stored | {"labels": None}

@@ -9,7 +9,7 @@ from typing import Any
 import numpy
 
 from .boosters import XGBOOST_3_4, installed_xgboost
-from .export_inputs import Exporter, Rows, dtype_of
+from .export_rows import Exporter, Rows, dtype_of
 from .plan_file import Exported, Output, Prevented, Step, exact_class, part
 
 # The steps from a margin to the result of `Booster.predict`, by objective.
@@ -144,8 +144,10 @@ def export_lightgbm_estimator(model: Any, rows: Rows) -> Exported:
     outputs = {"predict": Output([*steps, "best"], model.classes_), "predict_proba": Output(steps)}
     # The engine's scores include the factor `sigmoid` and the averaging of a forest, and LightGBM's raw ones do not.
     header = exported.members[0]["predictor"]["lightgbm"].partition(b"\nTree=")[0]
-    if not re.search(rb"^average_output|sigmoid:(?!1\s)", header, re.MULTILINE):
-        outputs["decision_function"] = Output()
+    sigmoid = re.search(rb"^objective=.* sigmoid:(\S+)", header, re.MULTILINE)
+    rounds = model.booster_.best_iteration or model.booster_.current_iteration()
+    factor = (rounds if b"\naverage_output" in header else 1) / (float(sigmoid[1]) if sigmoid else 1.0)
+    outputs["decision_function"] = Output([] if factor == 1 else [{"multiply": factor}])
     return replace(exported, outputs=outputs)
 
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from .export_inputs import Exporter, Rows
+from .export_rows import Exporter, Rows
 from .export_trees import LIBRARY
 from .plan_file import Exported, Output, Prevented, Step, part
 
@@ -29,9 +29,10 @@ def export_calibrated(model: Any, rows: Rows, export_estimator: Exporter) -> Exp
 def scores_of(classifier: Any, exported: Exported) -> list[Step]:
     """The steps that give the numbers that are calibrated."""
     method = "decision_function" if hasattr(classifier, "decision_function") else "predict_proba"
-    if len(exported.members) > 1 or method not in exported.outputs or "link" in exported.outputs[method].steps:
+    output = exported.outputs.get(method)
+    if len(exported.members) > 1 or output is None or output.join or "link" in output.steps:
         raise Prevented(f"it has a `{method}` that only Python computes")
-    steps = list(exported.outputs[method].steps)
+    steps = list(output.steps)
     return [*steps, {"take": 1}] if method == "predict_proba" and len(classifier.classes_) == 2 else steps
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy
 
 from .boosters import CATBOOST_CLASSIFIERS, CATBOOST_LINKS, catboost_loss, catboost_threshold
-from .export_inputs import Rows
+from .export_rows import Rows
 from .export_trees import Tree, tree_arrays
 from .loaded import class_names
 from .plan_file import Exported, Output, Prevented, Step

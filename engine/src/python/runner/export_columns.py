@@ -1,8 +1,6 @@
-"""Exports the steps that prepare the columns in a pipeline of scikit-learn.
+"""Exports the steps that prepare the columns in a pipeline of scikit-learn."""
 
-Each step that is supported makes every feature from a single input column, so a plan needs no graph.
-"""
-
+import copy
 import itertools
 import math
 import numbers
@@ -12,10 +10,16 @@ from typing import Any
 
 import numpy
 
-from .export_inputs import Rows, Value, dtype_of
+from . import export_reductions, export_text
+from .export_inputs import Value
+from .export_rows import FINITE, Rows, dtype_of
 from .export_scalers import scaled
+from .independence import predicting_steps
 from .plan_file import Prevented, Step, exact_class, other_class, part
 from .wire import is_missing
+
+# The operation for each function of numpy that a FunctionTransformer may have.
+FUNCTIONS = {getattr(numpy, name): name for name in ("abs", "exp", "expm1", "log", "log1p", "sqrt", "square")}
 
 
 def transformed(step: Any, rows: Rows) -> Rows:
@@ -24,7 +28,7 @@ def transformed(step: Any, rows: Rows) -> Rows:
         return rows
     name = exact_class(step)
     if name == "sklearn.Pipeline":
-        return through_steps(step.steps, rows)
+        return through_steps(predicting_steps(step), rows)
     if name not in TRANSFORMERS:
         raise other_class(step)
     if not getattr(step, "copy", True):
@@ -47,24 +51,43 @@ def branches(transformer: Any, rows: Rows) -> Sequence[Value]:
     by_label = {label: place for place, label in enumerate(rows.labels)}
     values: list[Value] = []
     unused = set(range(len(rows.values)))
-    for name, branch, _ in transformer.transformers_:
+    for name, branch, chosen in transformer.transformers_:
         places = transformer._transformer_to_input_indices[name]
         if isinstance(branch, str) and branch == "drop" or not places:
             continue
         if names is not None and by_label:
             places = [by_label[names[place]] for place in places]
         unused -= set(places)
-        values += through_steps([(name, branch)], rows.select(places)).values
+        # A column that is not named in a list has one axis, as a vectorizer needs it.
+        selected = rows.select(places).as_series() if numpy.isscalar(chosen) else rows.select(places)
+        values += through_steps([(name, branch)], selected).values
     for place in sorted(unused):
         rows.inputs.drop(rows.values[place])
     return values
 
 
-def unchanged(transformer: Any, rows: Rows) -> Sequence[Value]:
+def united(union: Any, rows: Rows) -> Sequence[Value]:
+    if union.transformer_weights:
+        raise Prevented("it has `transformer_weights`")
+    kept = [(name, step) for name, step in union.transformer_list if not (isinstance(step, str) and step == "drop")]
+    return [value for step in kept for value in through_steps([step], rows).values]
+
+
+def mapped(transformer: Any, rows: Rows) -> Sequence[Value]:
     """A fitted ColumnTransformer has a FunctionTransformer without a function in the place of "passthrough"."""
-    if transformer.func is not None or transformer.validate:
-        raise other_class(transformer)
-    return rows.values
+    function = transformer.func
+    if function is None and not transformer.validate:
+        return rows.values
+    if function is not None and (not isinstance(function, numpy.ufunc) or function not in FUNCTIONS):
+        raise Prevented(f"it calls the function {getattr(function, '__name__', type(function).__name__)}")
+    if transformer.kw_args:
+        raise Prevented("it has `kw_args`")
+    values, result = rows.numbers(len(rows.values)), transformer.transform(rows.example)
+    for dtype in result.dtypes if hasattr(result, "columns") else [result.dtype]:
+        if function is not None and dtype != "float64":
+            raise Prevented(f"it computes in {dtype}")
+    ops = [*(FINITE if transformer.validate else ()), *([] if function is None else [FUNCTIONS[function]])]
+    return [value.then(*ops) for value in values]
 
 
 def imputed(imputer: Any, rows: Rows) -> Sequence[Value]:
@@ -92,43 +115,44 @@ def imputed(imputer: Any, rows: Rows) -> Sequence[Value]:
             rows.inputs.drop(value)
         elif isinstance(fill, (numbers.Real, numpy.bool_)):
             fill = numpy.array(fill).astype(getattr(imputer, "_fill_dtype", float)).astype("f4" if is_single else "f8")
-            values.append(value.then({"fill": float(fill)}))
+            values.append(replace(value.then({"fill": float(fill)}), fills=(*value.fills, float(fill))))
         else:
-            values.append(replace(value, may_be_text=True))
-    for place in imputer.indicator_.features_ if imputer.add_indicator else ():
-        if rows.holds_numbers(marked[place]):
-            values.append(marked[place].then("is_gap"))
-        else:
-            values += rows.encoded(place, [marker], columns_of(imputer, len(values), len(values) + 1))
-    return values
+            values.append(replace(value, fills=(*value.fills, fill), may_be_text=True))
+    flagged = imputer.indicator_.features_ if imputer.add_indicator else ()
+    spans = {place: range(at, at + 1) for at, place in enumerate(flagged, len(values))}
+    read = [(place, [marker], span) for place, span in spans.items() if not rows.holds_numbers(marked[place])]
+
+    def indicators(given: Any) -> Any:
+        """The filled columns may hold texts."""
+        matrix = numpy.array(imputer.transform(given), object)
+        matrix[:, : len(values)] = 0
+        return matrix
+
+    looked_up = {place: flag for (place, _, _), [flag] in zip(read, rows.encoded(read, indicators), strict=True)}
+    return values + [looked_up.get(place) or marked[place].then("is_gap") for place in flagged]
 
 
 def encoded(encoder: Any, rows: Rows) -> Sequence[Value]:
     widths = [1] * len(rows.values)
     if type(encoder).__name__ == "OneHotEncoder":
         widths = encoder._n_features_outs
+        # A dense result would grow with the square of the categories.
+        encoder = copy.copy(encoder)
+        encoder.sparse_output, encoder._sklearn_output_config = True, {"transform": "default"}
     elif getattr(encoder, "target_type_", None) == "multiclass":
         widths = [len(encoder.classes_)] * len(rows.values)
-    spans = itertools.pairwise(itertools.accumulate(widths, initial=0))
-    return [
-        value
-        for place, (categories, span) in enumerate(zip(encoder.categories_, spans, strict=True))
-        for value in rows.encoded(place, categories, columns_of(encoder, *span))
-    ]
-
-
-def columns_of(transformer: Any, start: int, end: int) -> Callable[[Any], Any]:
-    def transform(given: Any) -> Any:
-        matrix = transformer.transform(given)
-        return matrix[:, start:end].toarray() if hasattr(matrix, "toarray") else numpy.asarray(matrix)[:, start:end]
-
-    return transform
+    spans = itertools.starmap(range, itertools.pairwise(itertools.accumulate(widths, initial=0)))
+    read = list(zip(range(len(widths)), encoder.categories_, spans, strict=True))
+    return [value for values in rows.encoded(read, encoder.transform) for value in values]
 
 
 TRANSFORMERS: dict[str, Callable[[Any, Rows], Sequence[Value]]] = {
     "sklearn.ColumnTransformer": branches,
-    "sklearn.FunctionTransformer": unchanged,
+    "sklearn.FeatureUnion": united,
+    "sklearn.FunctionTransformer": mapped,
     "sklearn.SimpleImputer": imputed,
     **{f"sklearn.{name}Scaler": scaled for name in ("Standard", "MinMax", "MaxAbs", "Robust")},
     **{f"sklearn.{name}Encoder": encoded for name in ("OneHot", "Ordinal", "Target")},
+    **export_reductions.TRANSFORMERS,
+    **export_text.TRANSFORMERS,
 }

@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy
 
-from .export_inputs import Exporter, Rows, dtype_of
+from .export_rows import FINITE, Exporter, Rows
 from .export_trees import LIBRARY, LINKS
 from .plan_file import Exported, Output, Prevented, Step
 
@@ -35,11 +35,15 @@ def export_classifier(model: Any, rows: Rows) -> Exported:
 
 
 def linear(model: Any, rows: Rows, outputs: dict[str, Output]) -> Exported:
-    weights = numpy.atleast_2d(model.coef_.toarray() if hasattr(model.coef_, "toarray") else model.coef_)
-    if numpy.result_type(dtype_of(rows.example), weights.dtype) == "float32":
-        raise Prevented("it computes in float32")
-    bases = list(numpy.broadcast_to(model.intercept_, len(weights)).astype(float))
-    features = rows.features(weights.shape[1], "refuse_infinite", "refuse_gap")
+    return weighted_sums(model.coef_, model.intercept_, rows, outputs)
+
+
+def weighted_sums(weights: Any, bases: Any, rows: Rows, outputs: dict[str, Output], *ops: Step) -> Exported:
+    """`weights` has a row for each score. `ops` are applied to the features first."""
+    weights = numpy.atleast_2d(weights.toarray() if hasattr(weights, "toarray") else weights)
+    rows.require_double(weights)
+    bases = list(numpy.broadcast_to(bases, len(weights)).astype(float))
+    features = rows.features(weights.shape[1], *FINITE, *ops)
     return Exported.of(LIBRARY, features, {"linear": {"weights": weights.astype("f8"), "bases": bases}}, outputs)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy
 
-from .export_inputs import Rows
+from .export_rows import Rows
 from .plan_file import Exported, Output, Prevented, Step, exact_class, other_class, part
 
 LIBRARY = "scikit-learn"
@@ -134,13 +134,8 @@ def categories_first(model: Any, rows: Rows) -> Rows:
         raise Prevented(f"it has {model.n_features_in_} features and gets {len(rows.values)} columns")
     encoder = model._preprocessor.named_transformers_["encoder"]
     categorical = rows.select(numpy.flatnonzero(model.is_categorical_))
-
-    def codes(place: int) -> Any:
-        return categorical.encoded(
-            place, encoder.categories_[place], lambda given: encoder.transform(given)[:, [place]]
-        )
-
-    values = [value for place in range(len(categorical.values)) for value in codes(place)]
+    read = [(place, known, range(place, place + 1)) for place, known in enumerate(encoder.categories_)]
+    values = [codes for [codes] in categorical.encoded(read, encoder.transform)]
     return replace(rows, values=[*values, *rows.select(numpy.flatnonzero(~model.is_categorical_)).values])
 
 

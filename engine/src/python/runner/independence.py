@@ -119,7 +119,7 @@ def is_row_wise(part: Any) -> bool:
     if isinstance(part, type):
         # A type of numbers, as in `dtype=numpy.float32`.
         return part in (bool, int, float, str, object, list, dict) or issubclass(part, numpy_scalar())
-    if kind is functools.partial:
+    if kind is functools.partial or is_sampling_pipeline(part):
         return True
     if kind.__name__ == "ufunc":
         # Functions such as numpy.log1p work element by element. `frompyfunc` makes others from any code.
@@ -148,6 +148,8 @@ def parts_of(part: Any) -> Iterable[object]:
         yield from part
     elif isinstance(part, functools.partial):
         yield from (part.func, part.args, part.keywords)
+    elif is_sampling_pipeline(part):
+        yield from predicting_steps(part)
     elif package_of(type(part)) == "numpy":
         # Ensembles keep their estimators in arrays of objects.
         if type(part).__name__ == "ndarray" and part.dtype.kind == "O":
@@ -156,6 +158,17 @@ def parts_of(part: Any) -> Iterable[object]:
         for name, value in getattr(part, "__dict__", {}).items():
             if name not in CANDIDATES and not (name in SCORE_FUNCTIONS and package_of(value) in LIBRARIES):
                 yield value
+
+
+def is_sampling_pipeline(part: object) -> bool:
+    """Whether it is the pipeline of imbalanced-learn."""
+    return (type(part).__module__, type(part).__name__) == ("imblearn.pipeline", "Pipeline")
+
+
+def predicting_steps(pipeline: Any) -> list[tuple[str, Any]]:
+    """The steps of a pipeline with their names. The samplers of imbalanced-learn run only in training."""
+    skips_samplers = is_sampling_pipeline(pipeline)
+    return [(name, step) for name, step in pipeline.steps if not (skips_samplers and hasattr(step, "fit_resample"))]
 
 
 def numpy_scalar() -> Any:

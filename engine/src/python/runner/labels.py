@@ -7,6 +7,7 @@ from typing import Any
 import numpy
 
 from .boosters import catboost_loss, catboost_threshold
+from .independence import predicting_steps
 from .plan_file import Prevented, exact_class
 
 # The `predict` of these classes takes the first largest value of `predict_proba`.
@@ -56,7 +57,7 @@ def library_step(model: Any, place: int) -> tuple[str, Any]:
     except Prevented:
         return "", model
     if name == "sklearn.Pipeline":
-        return library_step(model.steps[place][1], place)
+        return library_step(predicting_steps(model)[place][1], place)
     if name.endswith("SearchCV") and hasattr(model, "best_estimator_"):
         return library_step(model.best_estimator_, place)
     return name, model

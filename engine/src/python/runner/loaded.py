@@ -11,6 +11,7 @@ from .errors import NotServable
 REGISTERED_SIGNATURES_SINCE = 13
 TRAINING_TYPES_SINCE = 17
 PACKAGE_LISTS_SINCE = 17
+STEPS_SINCE = 17
 # The node writes this file beside the model's folder.
 VERSION_FILE = "../version.json"
 SAMPLE_NEEDED = (
@@ -70,6 +71,8 @@ class Call:
     enforced: Sequence[Any] = ()
     # Whether MLflow checks the rows before the estimator gets them.
     is_through_mlflow: bool = False
+    # Whether it gets its only column as a list of texts, and not as a table.
+    takes_texts: bool = False
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from . import encoders, independence, samples
 from .errors import NotServable
 from .features import Estimator, Feature, listed, made_up_rows, same_name
 from .labels import library_step
-from .loaded import SAMPLE_NEEDED, Loaded, Version
+from .loaded import SAMPLE_NEEDED, Call, Loaded, Version
 from .matching import calling, for_rows, text_places, two_rows_at_least, works
 
 # Most keys of a DictVectorizer that become inputs without a sample. Beyond that they are words, and no columns.
@@ -64,7 +64,8 @@ def new_ways(
         return for_rows(advised, one, version, made_up_rows(features), tries)
 
     if estimator.takes == "texts":
-        yield lambda: for_one_column(base, text_sample(), as_list=begins_with_vectorizer(estimator.model))
+        with_call = replace(base, call=Call(estimator.model, takes_texts=True))
+        yield lambda: for_one_column(with_call, text_sample(), as_list=begins_with_vectorizer(estimator.model))
         return
     yield lambda: for_sample(estimator)
     yield lambda: for_sample(estimator, with_dates)

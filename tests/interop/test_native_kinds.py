@@ -1,0 +1,88 @@
+"""Texts, naive Bayes, SVMs, neighbours and the steps around them run on the native engine as they do in their library."""
+
+import unittest
+
+import numpy as np
+import pandas as pd
+import random_pipelines
+import random_texts
+from native_cases import COMPLETE, COUNT, NAMES, NUMBER, NativeTest, outputs_of
+from sklearn import linear_model, neighbors, pipeline, preprocessing
+from sklearn.feature_extraction.text import CountVectorizer
+
+NATIVE = "native engine (equal to scikit-learn on "
+
+
+class KindTest(NativeTest):
+    libraries = ("sklearn", "xgboost", "lightgbm", "sklearn.svm", "sklearn.neighbors", "imblearn.pipeline")
+
+    def assert_terms_are_equal(self, vectorizer, texts, tried=None):
+        """Each term has a weight of its own, so one that is missed, or counted once too often, changes the answer."""
+        model = pipeline.make_pipeline(vectorizer, linear_model.Ridge()).fit(texts[:COUNT], np.resize(NUMBER, COUNT))
+        model[-1].coef_ = np.random.default_rng(0).uniform(1, 2, model[-1].coef_.shape)
+        folder, tried = self.saved(model), tried or texts
+        self.assert_pushed(folder, NATIVE)
+        self.assert_close(self.answer(folder.name, pd.DataFrame({"text": tried})), outputs_of(model, tried))
+        self.assert_close(self.answer(folder.name, pd.DataFrame({"text": [None]})), outputs_of(model, [""]))
+        self.node.run("model", "delete", folder.name)
+
+
+class Kinds(KindTest):
+    def test_random_pipelines(self):
+        for seed in range(12):
+            model, table = random_pipelines.fitted_kind(seed)
+            with self.subTest(seed=seed, model=model):
+                self.assert_equals_library(model, table, compares_python=False)
+
+    def test_a_list_of_texts(self):
+        texts = random_texts.texts(1, 2 * COUNT)
+        # The terms of the last text are counted in several parts.
+        self.assert_terms_are_equal(random_texts.vectorizer(3), texts, [*texts, " ".join(texts) * 4])
+
+    def test_text_that_only_python_can_split_stays_there(self):
+        texts = random_texts.texts(2, COUNT)
+        for settings, reason in [
+            ({"tokenizer": str.split}, "has a function as its `tokenizer`"),
+            ({"token_pattern": r"(?<!-)\w+"}, "has a `token_pattern` with lookaround"),
+        ]:
+            model = pipeline.make_pipeline(CountVectorizer(**settings), linear_model.Ridge()).fit(texts, NUMBER)
+            note = f"Python and not the native engine, because its step 'countvectorizer' {reason}"
+            self.assert_pushed(self.saved(model), note)
+
+    def test_neighbours_at_the_same_distance(self):
+        """A grid with duplicates is full of ties. Only the order of a k-d tree can be repeated."""
+        grid = np.random.default_rng(0).integers(0, 4, (COUNT, 3)).astype(float)
+        tried = np.r_[grid, grid + 0.5, grid * [1, 0.5, 2]]
+        model = neighbors.KNeighborsClassifier(6, leaf_size=4).fit(grid, NAMES)
+        self.assert_compiles("scikit-learn", model, tried)
+        model.set_params(algorithm="brute").fit(grid, NAMES)
+        reason = "Python and not the native engine, because it searches by brute force, and rounding decides"
+        self.assert_pushed(self.saved(model), f"{reason} between rows")
+        model.set_params(weights="distance").fit(COMPLETE, NAMES)
+        self.assert_pushed(self.saved(model), f"{reason} the weight")
+
+    def test_a_model_with_a_sampler_shares_its_calls_also_in_python(self):
+        model, table = random_pipelines.fitted_kind(0)
+        folder = self.saved(model, table.head())
+        said = self.node.attempt("model", "push", folder.name, folder, "--engine", "python")
+        self.assertEqual(said.returncode, 0, said.stderr)
+        self.assertNotIn("independently", said.stdout + said.stderr)
+
+    def test_many_columns_that_refuse_different_values(self):
+        """Columns of one kind share their trials, so each of these differs from the one before in one way."""
+        plans = np.resize(["a", "b", "c"], COUNT).astype(object)
+        table = COMPLETE[["age"]].assign(
+            plain=plans,
+            gaps=pd.Series(plans).mask(COMPLETE.index % 5 == 4),
+            empty=pd.Series(plans).mask(COMPLETE.index % 5 == 4, ""),
+            again=plans[::-1],
+        )
+        columns = random_pipelines.ColumnTransformer(
+            [("encode", preprocessing.OneHotEncoder(), list(table)[1:])], remainder="passthrough"
+        )
+        model = pipeline.make_pipeline(columns, linear_model.Ridge()).fit(table, NUMBER)
+        self.assert_compiles("scikit-learn", model, table)
+
+
+if __name__ == "__main__":
+    unittest.main()

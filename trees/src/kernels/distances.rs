@@ -1,0 +1,82 @@
+//! Compares a few rows with many stored ones. Each sum has the order of the features, so a result depends neither on
+//! the other rows nor on the processor.
+
+use serde::Deserialize;
+
+/// Stored rows that are compared in step.
+pub(crate) const LANES: usize = 8;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Measure {
+    #[serde(skip)]
+    DotProduct,
+    SquaredDistance,
+    Manhattan,
+}
+
+/// `rows` has the values of one feature after the other, and so has each group of stored rows. `found` gets the results of
+/// each row, group by group.
+#[cfg_attr(target_arch = "x86_64", expect(unsafe_code, reason = "calls code for a detected instruction set"))]
+pub(crate) fn compare<const ROWS: usize>(
+    measure: Measure,
+    rows: &[[f64; ROWS]],
+    groups: &[[f64; LANES]],
+    found: &mut [Vec<[f64; LANES]>; ROWS],
+) {
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx2") {
+        // SAFETY: the processor has AVX2.
+        return unsafe { with_avx2(measure, rows, groups, found) };
+    }
+    by_measure(measure, rows, groups, found);
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+fn with_avx2<const ROWS: usize>(
+    measure: Measure,
+    rows: &[[f64; ROWS]],
+    groups: &[[f64; LANES]],
+    found: &mut [Vec<[f64; LANES]>; ROWS],
+) {
+    by_measure(measure, rows, groups, found);
+}
+
+#[inline(always)]
+fn by_measure<const ROWS: usize>(
+    measure: Measure,
+    rows: &[[f64; ROWS]],
+    groups: &[[f64; LANES]],
+    found: &mut [Vec<[f64; LANES]>; ROWS],
+) {
+    match measure {
+        Measure::DotProduct => add_up(rows, groups, found, |own, stored| own * stored),
+        Measure::SquaredDistance => {
+            add_up(rows, groups, found, |own, stored| (own - stored) * (own - stored))
+        }
+        Measure::Manhattan => add_up(rows, groups, found, |own, stored| (own - stored).abs()),
+    }
+}
+
+#[inline(always)]
+fn add_up<const ROWS: usize>(
+    rows: &[[f64; ROWS]],
+    groups: &[[f64; LANES]],
+    found: &mut [Vec<[f64; LANES]>; ROWS],
+    term: impl Fn(f64, f64) -> f64,
+) {
+    for (index, group) in groups.chunks_exact(rows.len()).enumerate() {
+        let mut sums = [[0.0; LANES]; ROWS];
+        for (own, stored) in rows.iter().zip(group) {
+            for row in 0..ROWS {
+                for lane in 0..LANES {
+                    sums[row][lane] += term(own[row], stored[lane]);
+                }
+            }
+        }
+        for row in 0..ROWS {
+            found[row][index] = sums[row];
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The rows that are scored together, with the work that all members of a plan share.
+
+use std::ops::Range;
+
+use super::Plan;
+use super::features::{Column, Refusal, Value};
+use crate::FeatureBytes;
+use crate::groups::Groups;
+
+/// The index of a feature or a term, and its value.
+pub(super) type Entry = (u32, f64);
+
+/// Its methods count rows from its first one.
+pub(super) struct Chunk<'a> {
+    inputs: &'a [Column<'a>],
+    rows: Range<usize>,
+    /// The slots of all rows, for one lookup after the other.
+    slots: Vec<u32>,
+    /// For each vectorizer, the terms of each row.
+    terms: Vec<Groups<Entry>>,
+    /// The columns that projections have made. They are numbered after the inputs.
+    projected: Vec<Vec<[u8; 8]>>,
+}
+
+impl<'a> Chunk<'a> {
+    pub(super) fn new(plan: &Plan, inputs: &'a [Column<'a>], rows: Range<usize>) -> Result<Self, Refusal> {
+        let mut slots = Vec::with_capacity(plan.lookups.len() * rows.len());
+        for lookup in &plan.lookups {
+            for row in rows.clone() {
+                slots.push(lookup.slot(inputs[lookup.column].value(row))?);
+            }
+        }
+        let terms = plan.vectorizers.iter().map(|vectorizer| {
+            vectorizer.terms(rows.clone().map(|row| match inputs[vectorizer.column].value(row) {
+                Value::Text(Some(text)) => text,
+                _ => "",
+            }))
+        });
+        Ok(Self { inputs, slots, terms: terms.collect(), rows, projected: Vec::new() })
+    }
+
+    /// Adds columns. `values` has `width` of them for each row.
+    pub(super) fn add_columns(&mut self, values: &[f64], width: usize) {
+        let column =
+            |first: usize| values[first..].iter().step_by(width).map(|it| it.to_le_bytes()).collect();
+        self.projected.extend((0..width).map(column));
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// `None` for a column of texts.
+    pub(super) fn numbers(&self, column: usize) -> Option<FeatureBytes<'_>> {
+        match self.inputs.get(column) {
+            Some(Column::Numbers(numbers)) => Some(numbers.without_first(self.rows.start)),
+            Some(Column::Texts(_)) => None,
+            None => {
+                Some(FeatureBytes::Double { values: &self.projected[column - self.inputs.len()], stride: 1 })
+            }
+        }
+    }
+
+    pub(super) fn slots(&self, lookup: usize) -> &[u32] {
+        &self.slots[lookup * self.len()..][..self.len()]
+    }
+
+    pub(super) fn terms(&self, vectorizer: usize, row: usize) -> &[Entry] {
+        self.terms[vectorizer].get(row)
+    }
+}

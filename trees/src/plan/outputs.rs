@@ -1,0 +1,49 @@
+//! Makes the outputs of a model from the scores of its members.
+
+use std::ops::Range;
+
+use super::steps::{self, Step};
+
+#[derive(Debug)]
+pub struct Output {
+    /// Set if the scores of the members lie side by side, and not in their mean.
+    pub(super) join: Option<Join>,
+    pub(super) steps: Vec<Step>,
+    /// Number of values in each row.
+    pub width: usize,
+    /// If set, each value is the index of a label, which is given as raw contents.
+    pub labels: Option<Vec<Vec<u8>>>,
+}
+
+/// Takes some members through steps of their own, and then adds up their numbers or puts them side by side.
+#[derive(Debug)]
+pub(super) struct Join {
+    pub parts: Vec<Part>,
+    /// Number of values in each row afterwards.
+    pub width: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Part {
+    /// The places of the member's scores in a row.
+    pub from: Range<usize>,
+    pub steps: Vec<Step>,
+    /// The places in a joined row to which the results are added.
+    pub to: Range<usize>,
+}
+
+impl Output {
+    /// `scores` has `width` numbers for each row.
+    pub(super) fn values(&self, scores: &[f64], width: usize) -> Vec<f64> {
+        let Some(join) = &self.join else { return steps::apply(&self.steps, scores.to_vec(), width) };
+        let mut joined = vec![0.0; scores.len() / width * join.width];
+        for Part { from, steps, to } in &join.parts {
+            let own = scores.chunks(width).flat_map(|row| &row[from.clone()]).copied().collect();
+            let own = steps::apply(steps, own, from.len());
+            for (row, own) in joined.chunks_mut(join.width).zip(own.chunks(to.len())) {
+                row[to.clone()].iter_mut().zip(own).for_each(|(sum, number)| *sum += number);
+            }
+        }
+        steps::apply(&self.steps, joined, join.width)
+    }
+}

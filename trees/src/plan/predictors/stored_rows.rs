@@ -1,0 +1,175 @@
+//! Rows of the training data, with each of which a model compares the row that it scores.
+
+use serde::Deserialize;
+
+use crate::groups::Groups;
+use crate::heap::bytes_of;
+use crate::kernels::distances::{LANES, Measure, compare};
+use crate::plan::chunk::Chunk;
+use crate::plan::data::{Data, Section, require};
+use crate::plan::features::Refusal;
+use crate::plan::sparse::Features;
+use crate::{TreeError, invalid};
+
+/// Rows that share one pass over the stored rows.
+const TOGETHER: usize = 4;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(super) enum RowArrays {
+    Dense(Section),
+    /// The entries of each row follow each other, up to its end.
+    Sparse {
+        ends: Section,
+        features: Section,
+        values: Section,
+    },
+}
+
+#[derive(Debug)]
+pub(super) enum StoredRows {
+    Dense {
+        count: usize,
+        /// For each group of [`LANES`] rows, their values of one feature after the other.
+        groups: Vec<[f64; LANES]>,
+    },
+    Sparse {
+        /// The rows that have each feature, in their order, with its value.
+        by_feature: Groups<(u32, f64)>,
+        /// The square of the length of each row.
+        squares: Vec<f64>,
+    },
+}
+
+/// Returns a matrix with at least one row, and its number of rows.
+pub(super) fn dense_rows(
+    section: Section,
+    width: usize,
+    data: &Data<'_>,
+) -> Result<(Vec<f64>, usize), TreeError> {
+    let values = data.floats(section)?;
+    let count = values.len().checked_div(width).filter(|count| *count > 0 && count * width == values.len());
+    data.reserve(values.len() + LANES * width)?;
+    Ok((values, count.ok_or_else(|| invalid("its stored rows do not fit its features"))?))
+}
+
+impl StoredRows {
+    pub(super) fn read(
+        arrays: &RowArrays,
+        measure: Measure,
+        features: &Features,
+        data: &Data<'_>,
+    ) -> Result<Self, TreeError> {
+        let width = features.len();
+        let (ends, columns, values) = match *arrays {
+            RowArrays::Dense(section) => {
+                let (values, count) = dense_rows(section, width, data)?;
+                let mut groups = vec![[0.0; LANES]; count.div_ceil(LANES) * width];
+                for (row, values) in values.chunks(width).enumerate() {
+                    let group = groups[row / LANES * width..].iter_mut();
+                    group.zip(values).for_each(|(lanes, value)| lanes[row % LANES] = *value);
+                }
+                return Ok(Self::Dense { count, groups });
+            }
+            RowArrays::Sparse { ends, features, values } => {
+                (data.indexes(ends)?, data.indexes(features)?, data.floats(values)?)
+            }
+        };
+        let fits = ends.is_sorted()
+            && ends.last().is_some_and(|last| [columns.len(), values.len()] == [*last as usize; 2])
+            && columns.iter().all(|column| (*column as usize) < width)
+            && features.baseline.iter().all(|usual| *usual == 0.0)
+            && measure != Measure::Manhattan;
+        require(fits, "its sparse rows do not fit its features")?;
+        data.reserve(2 * values.len() + ends.len() + width)?;
+        let (mut keyed, mut squares, mut start) = (Vec::with_capacity(values.len()), Vec::new(), 0);
+        for (end, row) in ends.into_iter().zip(0..) {
+            let entries = std::mem::replace(&mut start, end as usize)..end as usize;
+            squares.push(values[entries.clone()].iter().map(|value| value * value).sum());
+            keyed.extend(entries.map(|at| (columns[at], (row, values[at]))));
+        }
+        Ok(Self::Sparse { by_feature: Groups::by_key(keyed), squares })
+    }
+
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Self::Dense { count, .. } => *count,
+            Self::Sparse { squares, .. } => squares.len(),
+        }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Dense { groups, .. } => bytes_of(groups),
+            Self::Sparse { by_feature, squares } => by_feature.heap_bytes() + bytes_of(squares),
+        }
+    }
+
+    pub(super) fn value(&self, row: usize, feature: usize) -> f64 {
+        match self {
+            Self::Dense { count, groups } => {
+                groups[row / LANES * (groups.len() / count.div_ceil(LANES)) + feature][row % LANES]
+            }
+            Self::Sparse { by_feature, .. } => {
+                let rows = by_feature.get(feature);
+                rows.binary_search_by_key(&row, |(row, _)| *row as usize).map_or(0.0, |at| rows[at].1)
+            }
+        }
+    }
+
+    /// Gives each row of the chunk its measure with each stored row.
+    pub(super) fn for_each_row(
+        &self,
+        measure: Measure,
+        features: &Features,
+        chunk: &Chunk<'_>,
+        mut take: impl FnMut(&mut [f64]),
+    ) -> Result<(), Refusal> {
+        let (by_feature, squares) = match self {
+            Self::Dense { count, groups } if chunk.len() < TOGETHER => {
+                return in_passes::<1>(groups, *count, measure, features, chunk, take);
+            }
+            Self::Dense { count, groups } => {
+                return in_passes::<TOGETHER>(groups, *count, measure, features, chunk, take);
+            }
+            Self::Sparse { by_feature, squares } => (by_feature, squares),
+        };
+        let mut found = vec![0.0; squares.len()];
+        features.for_each_row(chunk, |entries| {
+            found.fill(0.0);
+            for (feature, value) in entries.iter().filter(|(_, value)| *value != 0.0) {
+                let rows = by_feature.get(*feature as usize);
+                rows.iter().for_each(|(row, stored)| found[*row as usize] += value * stored);
+            }
+            if measure == Measure::SquaredDistance {
+                let own: f64 = entries.iter().map(|(_, value)| value * value).sum();
+                let pairs = found.iter_mut().zip(squares);
+                pairs.for_each(|(product, square)| *product = (own - 2.0 * *product + square).max(0.0));
+            }
+            take(&mut found);
+        })
+    }
+}
+
+fn in_passes<const ROWS: usize>(
+    groups: &[[f64; LANES]],
+    count: usize,
+    measure: Measure,
+    features: &Features,
+    chunk: &Chunk<'_>,
+    mut take: impl FnMut(&mut [f64]),
+) -> Result<(), Refusal> {
+    let mut rows = vec![[0.0; ROWS]; features.len()];
+    let mut found: [Vec<[f64; LANES]>; ROWS] =
+        std::array::from_fn(|_| vec![[0.0; LANES]; count.div_ceil(LANES)]);
+    let mut seen = 0;
+    features.for_each_dense_row(chunk, |row| {
+        let place = seen % ROWS;
+        rows.iter_mut().zip(row).for_each(|(values, value)| values[place] = *value);
+        seen += 1;
+        if place + 1 == ROWS || seen == chunk.len() {
+            compare(measure, &rows, groups, &mut found);
+            found[..=place].iter_mut().for_each(|found| take(&mut found.as_flattened_mut()[..count]));
+        }
+    })
+}

@@ -1,0 +1,78 @@
+//! Reads trees that are stored as arrays of nodes, as those of scikit-learn and CatBoost are.
+
+use serde::Deserialize;
+
+use crate::plan::data::{Data, Number, Section, floats, require};
+use crate::{Branch, Categories, Ensemble, Link, Score, Split, SplitTest, TreeError, Weight, invalid};
+
+/// A branch is the index of a split, or the complement of the index of a leaf. A split goes left if the value is at most
+/// its threshold, or is in its set of categories. A leaf adds its values to the sums from its `leaf_scores` on.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::plan) struct TreeArrays {
+    roots: Section,
+    features: Section,
+    thresholds: Section,
+    gap_goes_left: Section,
+    left: Section,
+    right: Section,
+    category_splits: Section,
+    category_bits: Section,
+    category_words: usize,
+    leaf_width: usize,
+    leaf_scores: Section,
+    leaf_values: Section,
+    initial: Vec<Number>,
+    factors: Vec<Number>,
+    bases: Vec<Number>,
+}
+
+impl TreeArrays {
+    pub(super) fn read(&self, data: &Data<'_>) -> Result<Ensemble, TreeError> {
+        let branch = |bytes| match i32::from_le_bytes(bytes) {
+            split @ 0.. => Branch::Split(split as usize),
+            leaf => Branch::Leaf(!leaf as usize),
+        };
+        let index = |bytes| u32::from_le_bytes(bytes) as usize;
+        let (columns, gaps) = (data.array(self.features, index)?, data.bytes(self.gap_goes_left)?);
+        let (left, right) = (data.array(self.left, branch)?, data.array(self.right, branch)?);
+        let thresholds = data.array(self.thresholds, f64::from_le_bytes)?;
+        let lengths = [gaps.len(), left.len(), right.len(), thresholds.len()];
+        require(lengths == [columns.len(); 4], "the arrays of its splits differ in length")?;
+        let split = |at: usize| Split {
+            test: SplitTest::AtMost(thresholds[at]),
+            column: columns[at],
+            missing_passes: gaps[at] != 0,
+            passed: left[at],
+            failed: right[at],
+        };
+        let mut splits: Vec<Split> = (0..columns.len()).map(split).collect();
+        let (with_sets, bits) =
+            (data.array(self.category_splits, index)?, data.array(self.category_bits, u32::from_le_bytes)?);
+        require(with_sets.len().checked_mul(self.category_words) == Some(bits.len()), "it lacks categories")?;
+        for (at, bits) in with_sets.into_iter().zip(bits.chunks(self.category_words.max(1))) {
+            let set = Categories { bits: bits.to_vec(), truncates_negative: false };
+            splits.get_mut(at).ok_or_else(|| invalid("categories belong to no split"))?.test =
+                SplitTest::Category(set);
+        }
+
+        let (firsts, values) =
+            (data.array(self.leaf_scores, index)?, data.array(self.leaf_values, f64::from_le_bytes)?);
+        let (width, count) = (self.leaf_width, self.initial.len());
+        let fits = firsts.len().checked_mul(width) == Some(values.len())
+            && firsts.iter().all(|first| first + width <= count)
+            && [self.factors.len(), self.bases.len()] == [count; 2];
+        require(fits, "its leaves do not fit its scores")?;
+        let weight = |(at, value): (usize, f64)| Weight {
+            leaf: at / width,
+            sum: firsts[at / width] + at % width,
+            value,
+        };
+        let weights = values.into_iter().enumerate().filter(|(_, value)| *value != 0.0).map(weight).collect();
+        let score = |sum: usize| Score { base: self.bases[sum].0, sum, factor: self.factors[sum].0 };
+        let (roots, scores) = (data.array(self.roots, branch)?, (0..count).map(score).collect());
+        let mut trees = Ensemble::new(roots, splits, firsts.len(), weights, scores, Link::Identity)?;
+        trees.initial_sums = floats(&self.initial);
+        Ok(trees)
+    }
+}

@@ -1,0 +1,134 @@
+//! Gives trees the features that they test, and no others.
+
+use crate::groups::Groups;
+use crate::heap::bytes_of;
+use crate::plan::chunk::Chunk;
+use crate::plan::data::{Data, require};
+use crate::plan::features::Refusal;
+use crate::plan::sparse::Features;
+use crate::{Ensemble, FeatureBytes, Scorer, Split, SplitTest, TreeError, unsupported};
+
+/// Each takes up to 4 KiB during a call.
+const TESTED_MAX: usize = 1 << 18;
+/// Trees that test more categories and terms than they have levels, within these limits, score row by row.
+const SPARSE_COLUMNS: (usize, usize) = (64, 1_024);
+
+#[derive(Debug)]
+pub(in crate::plan) struct Trees {
+    /// Its columns are the tested features: first the computed ones, and then the sparse ones.
+    scorer: Scorer,
+    pub(super) width: usize,
+    /// The scorer's column for each feature.
+    columns: Vec<Option<u32>>,
+    /// Number of tested features that are computed.
+    computed: usize,
+    /// The baseline of the sparse ones.
+    baseline: Vec<f64>,
+    is_by_row: bool,
+}
+
+impl Trees {
+    /// The trees are the same afterwards.
+    pub(super) fn new(trees: &mut Ensemble, features: &Features, data: &Data<'_>) -> Result<Self, TreeError> {
+        require(trees.splits.iter().all(|split| split.column < features.len()), "a split tests no feature")?;
+        let (mut is_tested, mut tested) = (vec![false; features.len()], Vec::new());
+        trees.splits.iter().for_each(|split| is_tested[split.column] = true);
+        tested.extend(features.computed().map(|(at, _)| at).filter(|at| std::mem::take(&mut is_tested[*at])));
+        let computed = tested.len();
+        tested.extend((0..features.len()).filter(|at| is_tested[*at]));
+        if tested.len() > TESTED_MAX {
+            return Err(unsupported(format!("its trees test more than {TESTED_MAX} features")));
+        }
+        let mut columns = vec![None; features.len()];
+        tested.iter().zip(0..).for_each(|(feature, column)| columns[*feature] = Some(column));
+
+        trees.splits.iter_mut().for_each(|split| split.column = columns[split.column].unwrap_or(0) as usize);
+        let mut scorer = Scorer::new(trees)?;
+        trees.splits.iter_mut().for_each(|split| split.column = tested[split.column]);
+        let words =
+            |split: &Split| if let SplitTest::Category(set) = &split.test { set.bits.len() } else { 0 };
+        data.reserve(scorer.leaf_values() + trees.splits.iter().map(words).sum::<usize>())?;
+
+        let mut baseline: Vec<f64> = tested.iter().map(|feature| features.baseline[*feature]).collect();
+        let (few, many) = SPARSE_COLUMNS;
+        let is_by_row = tested.len() - computed > (trees.roots.len() * trees.depth).clamp(few, many);
+        if is_by_row {
+            scorer.set_baseline(&baseline);
+        }
+        let baseline = baseline.split_off(computed);
+        Ok(Self { scorer, width: trees.scores.len(), columns, computed, baseline, is_by_row })
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.scorer.heap_bytes() + bytes_of(&self.columns) + bytes_of(&self.baseline)
+    }
+
+    pub(super) fn block_rows(&self) -> usize {
+        self.scorer.block_rows()
+    }
+
+    pub(super) fn score(
+        &self,
+        features: &Features,
+        chunk: &Chunk<'_>,
+        scores: &mut Vec<f64>,
+    ) -> Result<(), Refusal> {
+        if !self.is_by_row {
+            return self.score_columns(features, chunk, scores);
+        }
+        let mut rows = Groups::new();
+        features.for_each_row(chunk, |entries| {
+            rows.push(
+                entries
+                    .iter()
+                    .filter_map(|(feature, value)| Some((self.columns[*feature as usize]?, *value))),
+            );
+        })?;
+        self.scorer.score_sparse(&rows, scores);
+        Ok(())
+    }
+
+    fn score_columns(
+        &self,
+        features: &Features,
+        chunk: &Chunk<'_>,
+        scores: &mut Vec<f64>,
+    ) -> Result<(), Refusal> {
+        let count = chunk.len();
+        // An input column that needs no change is read where it is.
+        let (mut unchanged, mut changed) = (Vec::with_capacity(self.computed), Vec::new());
+        let mut values = Vec::with_capacity(count);
+        for (feature, block) in features.computed() {
+            let (is_tested, as_it_is) = (self.columns[feature].is_some(), block.as_it_is(chunk));
+            let is_changed = is_tested && as_it_is.is_none();
+            if is_changed || block.may_refuse() {
+                block.compute(chunk, &mut values)?;
+            }
+            if is_changed {
+                changed.extend(values.iter().map(|value| value.to_le_bytes()));
+            }
+            unchanged.extend(is_tested.then_some(as_it_is));
+        }
+        let first_sparse = changed.len();
+        changed.reserve(self.baseline.len() * count);
+        self.baseline
+            .iter()
+            .for_each(|usual| changed.extend(std::iter::repeat_n(usual.to_le_bytes(), count)));
+        let mut entries = Vec::new();
+        for row in 0..count {
+            features.push_sparse(chunk, row, &mut entries)?;
+            for (feature, value) in entries.drain(..) {
+                if let Some(column) = self.columns[feature as usize] {
+                    changed[first_sparse + (column as usize - self.computed) * count + row] =
+                        value.to_le_bytes();
+                }
+            }
+        }
+        let mut changed = changed.chunks(count).map(|values| FeatureBytes::Double { values, stride: 1 });
+        let mut columns = Vec::with_capacity(self.computed + self.baseline.len());
+        columns.extend(unchanged.into_iter().filter_map(|column| column.or_else(|| changed.next())));
+        columns.extend(changed);
+        self.scorer.score(&columns, 0..count, scores);
+        Ok(())
+    }
+}

@@ -1,0 +1,213 @@
+//! Splits a text into terms, which are n-grams of its words or characters, as scikit-learn's vectorizers do.
+
+use std::ops::{Range, RangeInclusive};
+
+use foldhash::HashSet;
+use regex::bytes::{Regex, RegexBuilder};
+use serde::Deserialize;
+
+use super::characters::{Classes, Replacements, StoredClasses, StoredReplacements};
+use crate::plan::data::{Data, Texts, require};
+use crate::{TreeError, unsupported};
+
+const NGRAM_LENGTH_MAX: usize = 32;
+const PATTERN_BYTES_MAX: usize = 1 << 16;
+const COMPILED_PATTERN_BYTES_MAX: usize = 1 << 18;
+/// The class of white space.
+const SPACE: u8 = 1;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StoredAnalyzer {
+    replacements: StoredReplacements,
+    classes: StoredClasses,
+    units: StoredUnits,
+    /// The shortest and the longest n-gram.
+    lengths: [usize; 2],
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+enum StoredUnits {
+    Words { pattern: String, stop_words: Texts },
+    Characters,
+    CharactersOfWords,
+}
+
+#[derive(Debug)]
+pub(super) struct Analyzer {
+    replacements: Replacements,
+    classes: Classes,
+    units: Units,
+    lengths: RangeInclusive<usize>,
+}
+
+#[derive(Debug)]
+enum Units {
+    Words {
+        /// It matches the classes of the characters. Only those of word characters are ASCII letters, digits or `_`, so
+        /// its `\b` is Python's.
+        pattern: Regex,
+        stop_words: HashSet<Box<[u8]>>,
+    },
+    Characters,
+    /// Each word is padded with spaces, and no n-gram goes beyond it.
+    CharactersOfWords,
+}
+
+/// Buffers that serve one text after the other.
+#[derive(Default)]
+pub(super) struct Scratch {
+    replaced: Vec<u8>,
+    classes: Vec<u8>,
+    /// The offset of each character, and of the end; empty for ASCII.
+    offsets: Vec<usize>,
+    units: Joined,
+}
+
+/// Units that follow each other, so that each n-gram is a slice.
+#[derive(Default)]
+struct Joined {
+    bytes: Vec<u8>,
+    /// The offset of each unit.
+    starts: Vec<usize>,
+}
+
+impl Joined {
+    fn clear(&mut self) {
+        self.bytes.clear();
+        self.starts.clear();
+    }
+
+    fn push(&mut self, unit: &[u8]) {
+        self.starts.push(self.bytes.len());
+        self.bytes.extend_from_slice(unit);
+    }
+
+    fn push_character(&mut self, character: char) {
+        self.push(character.encode_utf8(&mut [0; 4]).as_bytes());
+    }
+
+    /// `gap` bytes follow each unit, and belong to none. Only [`Self::clear`] may come next.
+    fn ngrams(&mut self, lengths: RangeInclusive<usize>, gap: usize, take: &mut impl FnMut(&[u8])) {
+        self.starts.push(self.bytes.len());
+        for length in lengths {
+            let spans = self.starts.iter().zip(self.starts.iter().skip(length));
+            spans.for_each(|(start, next)| take(&self.bytes[*start..next - gap]));
+        }
+    }
+}
+
+impl Analyzer {
+    pub(super) fn read(stored: StoredAnalyzer, data: &Data<'_>) -> Result<Self, TreeError> {
+        let StoredAnalyzer { replacements, classes, units, lengths: [shortest, longest] } = stored;
+        if shortest == 0 || shortest > longest || longest > NGRAM_LENGTH_MAX {
+            return Err(unsupported(format!("its n-grams do not have lengths from 1 to {NGRAM_LENGTH_MAX}")));
+        }
+        let units = match units {
+            StoredUnits::Words { pattern, stop_words } => {
+                let compile = || {
+                    RegexBuilder::new(&pattern).unicode(false).size_limit(COMPILED_PATTERN_BYTES_MAX).build()
+                };
+                let pattern = (pattern.len() <= PATTERN_BYTES_MAX).then(compile).and_then(Result::ok);
+                let pattern =
+                    pattern.ok_or_else(|| unsupported("its token pattern is too large, or damaged"))?;
+                require(pattern.captures_len() <= 2, "its token pattern has several groups")?;
+                Units::Words {
+                    pattern,
+                    stop_words: data.texts(&stop_words)?.into_iter().map(Box::from).collect(),
+                }
+            }
+            StoredUnits::Characters => Units::Characters,
+            StoredUnits::CharactersOfWords => Units::CharactersOfWords,
+        };
+        let (replacements, classes) =
+            (Replacements::read(replacements, data)?, Classes::read(&classes, data)?);
+        Ok(Self { replacements, classes, units, lengths: shortest..=longest })
+    }
+
+    pub(super) fn for_each_term(&self, text: &str, scratch: &mut Scratch, mut take: impl FnMut(&[u8])) {
+        self.replacements.apply(text, &mut scratch.replaced);
+        scratch.units.clear();
+        let is_space = |character: char| self.classes.of(character) == SPACE;
+        match &self.units {
+            Units::Words { pattern, stop_words } => {
+                self.find_words(pattern, stop_words, scratch);
+                scratch.units.ngrams(self.lengths.clone(), 1, &mut take);
+            }
+            Units::Characters => {
+                let mut characters = as_text(&scratch.replaced).chars().peekable();
+                while let Some(mut character) = characters.next() {
+                    // Several spaces become one, and a single one stays what it is.
+                    while is_space(character) && characters.next_if(|next| is_space(*next)).is_some() {
+                        character = ' ';
+                    }
+                    scratch.units.push_character(character);
+                }
+                scratch.units.ngrams(self.lengths.clone(), 0, &mut take);
+            }
+            Units::CharactersOfWords => {
+                let units = &mut scratch.units;
+                for word in as_text(&scratch.replaced).split(is_space).filter(|word| !word.is_empty()) {
+                    units.clear();
+                    [' ']
+                        .into_iter()
+                        .chain(word.chars())
+                        .chain([' '])
+                        .for_each(|it| units.push_character(it));
+                    // A word that is shorter than the shortest n-gram counts once.
+                    let shortest = units.starts.len().min(*self.lengths.start());
+                    units.ngrams(shortest..=*self.lengths.end(), 0, &mut take);
+                }
+            }
+        }
+    }
+
+    fn find_words(&self, pattern: &Regex, stop_words: &HashSet<Box<[u8]>>, scratch: &mut Scratch) {
+        let Scratch { replaced, classes, offsets, units } = scratch;
+        classes.clear();
+        offsets.clear();
+        if replaced.is_ascii() {
+            classes.extend(replaced.iter().map(|byte| self.classes.of_ascii[usize::from(byte & 127)]));
+        } else {
+            for (offset, character) in as_text(replaced).char_indices() {
+                classes.push(self.classes.of(character));
+                offsets.push(offset);
+            }
+            offsets.push(replaced.len());
+        }
+        let mut add = |Range { start, end }| {
+            let word = &replaced[if offsets.is_empty() { start..end } else { offsets[start]..offsets[end] }];
+            if !stop_words.contains(word) {
+                units.push(word);
+                units.bytes.push(b' ');
+            }
+        };
+        match pattern.captures_len() {
+            1 => pattern.find_iter(classes).for_each(|found| add(found.range())),
+            _ => pattern
+                .captures_iter(classes)
+                .for_each(|found| add(found.get(1).map_or(0..0, |it| it.range()))),
+        }
+    }
+
+    /// Up to about `count` characters that it treats in different ways.
+    pub(super) fn characters(&self, count: usize) -> Vec<char> {
+        self.classes.examples().chain(self.replacements.examples(count)).collect()
+    }
+
+    pub(super) fn stop_words(&self) -> impl Iterator<Item = &[u8]> {
+        let all = if let Units::Words { stop_words, .. } = &self.units { Some(stop_words) } else { None };
+        all.into_iter().flatten().map(|word| &**word)
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        let of_stop_words: usize = self.stop_words().map(|word| size_of::<Box<[u8]>>() + word.len()).sum();
+        self.replacements.heap_bytes() + self.classes.heap_bytes() + of_stop_words
+    }
+}
+
+/// The result of [`Replacements::apply`] is always UTF-8.
+fn as_text(replaced: &[u8]) -> &str {
+    str::from_utf8(replaced).unwrap_or_default()
+}

@@ -1,0 +1,152 @@
+//! The tables about characters that Python has exported. Rust's own follow another version of Unicode.
+
+use foldhash::HashMap;
+use serde::Deserialize;
+
+use crate::heap::bytes_of;
+use crate::plan::data::{Data, Section, Texts, require};
+use crate::{TreeError, invalid};
+
+/// The longest decomposition of a character has 33 bytes.
+const REPLACEMENT_BYTES_MAX: usize = 64;
+/// The only character whose lower case depends on its neighbours.
+const SIGMA: char = 'Σ';
+const CASED: u8 = 1;
+const CASE_IGNORABLE: u8 = 2;
+
+/// Ranges of code points, each from its start up to the next one.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StoredClasses {
+    starts: Section,
+    classes: Section,
+}
+
+/// Gives each character a byte.
+#[derive(Debug)]
+pub(super) struct Classes {
+    starts: Vec<u32>,
+    classes: Vec<u8>,
+    pub of_ascii: [u8; 128],
+}
+
+impl Classes {
+    pub(super) fn read(stored: &StoredClasses, data: &Data<'_>) -> Result<Self, TreeError> {
+        let (starts, classes) = (data.indexes(stored.starts)?, data.bytes(stored.classes)?.to_vec());
+        let fits = starts.first() == Some(&0) && starts.is_sorted() && starts.len() == classes.len();
+        require(fits, "its classes of characters are damaged")?;
+        let of_ascii =
+            std::array::from_fn(|code| classes[starts.partition_point(|start| *start <= code as u32) - 1]);
+        Ok(Self { starts, classes, of_ascii })
+    }
+
+    pub(super) fn of(&self, character: char) -> u8 {
+        let search = || self.classes[self.starts.partition_point(|start| *start <= character.into()) - 1];
+        self.of_ascii.get(character as usize).copied().unwrap_or_else(search)
+    }
+
+    /// The first and the last character of each class.
+    pub(super) fn examples(&self) -> impl Iterator<Item = char> {
+        let mut found = [None; 256];
+        for (start, class) in self.starts.iter().zip(&self.classes) {
+            found[*class as usize].get_or_insert([*start; 2])[1] = *start;
+        }
+        found.into_iter().flatten().flatten().filter_map(char::from_u32)
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        bytes_of(&self.starts) + bytes_of(&self.classes)
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct StoredReplacements {
+    characters: Section,
+    texts: Texts,
+    /// Whether the characters beyond ASCII that are not listed are dropped, and not kept.
+    drops_others: bool,
+    /// The text for a sigma at the end of a word, and the classes by which that end is found.
+    final_sigma: Option<(String, StoredClasses)>,
+}
+
+/// Lowers the case of a text, and strips its accents.
+#[derive(Debug)]
+pub(super) struct Replacements {
+    of_ascii: [u8; 128],
+    others: HashMap<char, Box<str>>,
+    drops_others: bool,
+    final_sigma: Option<(String, Classes)>,
+}
+
+impl Replacements {
+    pub(super) fn read(stored: StoredReplacements, data: &Data<'_>) -> Result<Self, TreeError> {
+        let damaged = || invalid("its replacements of characters are damaged");
+        let (mut of_ascii, mut others) = (std::array::from_fn(|code| code as u8), HashMap::default());
+        for (code, text) in data.indexes(stored.characters)?.into_iter().zip(data.texts(&stored.texts)?) {
+            match (char::from_u32(code).ok_or_else(damaged)?, text) {
+                (character, [byte]) if character.is_ascii() && byte.is_ascii() => {
+                    of_ascii[code as usize] = *byte
+                }
+                (character, _) if !character.is_ascii() && text.len() <= REPLACEMENT_BYTES_MAX => {
+                    others.insert(character, str::from_utf8(text).map_err(|_| damaged())?.into());
+                }
+                _ => return Err(damaged()),
+            }
+        }
+        let read = |(text, classes): (String, StoredClasses)| {
+            let classes = Classes::read(&classes, data)?;
+            let is_bounded = text.len() <= REPLACEMENT_BYTES_MAX && classes.of(SIGMA) == CASED;
+            if is_bounded { Ok((text, classes)) } else { Err(damaged()) }
+        };
+        let final_sigma = stored.final_sigma.map(read).transpose()?;
+        Ok(Self { of_ascii, others, drops_others: stored.drops_others, final_sigma })
+    }
+
+    /// `replaced` becomes UTF-8 again.
+    pub(super) fn apply(&self, text: &str, replaced: &mut Vec<u8>) {
+        replaced.clear();
+        if text.is_ascii() {
+            return replaced.extend(text.bytes().map(|byte| self.of_ascii[usize::from(byte & 127)]));
+        }
+        for (at, character) in text.char_indices() {
+            if let Some(byte) = self.of_ascii.get(character as usize) {
+                replaced.push(*byte);
+                continue;
+            }
+            let end = at + character.len_utf8();
+            let replacement = match &self.final_sigma {
+                Some((last, cases))
+                    if character == SIGMA
+                        && is_cased_next(cases, text[..at].chars().rev())
+                        && !is_cased_next(cases, text[end..].chars()) =>
+                {
+                    last
+                }
+                _ => self
+                    .others
+                    .get(&character)
+                    .map_or(if self.drops_others { "" } else { &text[at..end] }, |it| it),
+            };
+            replaced.extend_from_slice(replacement.as_bytes());
+        }
+    }
+
+    /// Up to `count` of the characters that are replaced, and some that decide about a sigma.
+    pub(super) fn examples(&self, count: usize) -> Vec<char> {
+        let mut listed: Vec<char> = self.others.keys().copied().collect();
+        listed.sort_unstable();
+        let spread = listed.iter().copied().step_by(listed.len().div_ceil(count).max(1));
+        spread.chain(self.final_sigma.iter().flat_map(|(_, cases)| cases.examples())).collect()
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.others.capacity() * size_of::<(char, Box<str>)>()
+            + self.others.values().map(|text| text.len()).sum::<usize>()
+            + self.final_sigma.as_ref().map_or(0, |(_, cases)| cases.heap_bytes())
+    }
+}
+
+fn is_cased_next(cases: &Classes, characters: impl Iterator<Item = char>) -> bool {
+    characters.map(|character| cases.of(character)).find(|class| *class != CASE_IGNORABLE) == Some(CASED)
+}
