@@ -103,7 +103,8 @@ impl LocalModel {
         let begun = Instant::now();
         let python = runtime.python().filter(|_| matches!(ModelKind::of(path), Ok(ModelKind::Python)));
         let declared = max_batch.or_else(|| python?.declared_rows);
-        let is_saved = python.is_some() && matches!(PythonForm::of(path), Ok(Some(PythonForm::File(..))));
+        let is_saved = python.is_some()
+            && matches!(PythonForm::of(path), Ok(Some(PythonForm::File(..) | PythonForm::Steps(_))));
         let threads = if is_saved { runs.clamp(1, SAVED_MODEL_THREADS_MAX) } else { 1 };
         let settings = VersionSettings {
             max_batch: declared.unwrap_or(0),

@@ -32,7 +32,7 @@ impl ModelKind {
         }
         // Folders for texts may also have pickles, with the settings of the training.
         Ok(match PythonForm::of(path)? {
-            Some(PythonForm::Code | PythonForm::MlFlow) => Self::Python,
+            Some(PythonForm::Code | PythonForm::MlFlow | PythonForm::Steps(_)) => Self::Python,
             _ if text_files::is_text_model(path) => Self::Text,
             Some(_) => Self::Python,
             None if compiled_file_at(path)?.is_some() => Self::Trees,

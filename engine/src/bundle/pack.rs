@@ -41,6 +41,11 @@ impl Contents {
         Self::of_kind(if is_text { ModelKind::Text } else { kind }, path, golden)
     }
 
+    /// Like [`Self::of`], for pickles whose order an option will state.
+    pub fn of_steps(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
+        Self::of_kind(ModelKind::Python, path, golden)
+    }
+
     fn of_kind(kind: ModelKind, path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
         let ignored = IgnoreRules::of(path)?;
         let (model, mut members, own_golden) = match kind {

@@ -5,6 +5,7 @@ use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use super::foreign_format::{HEAD_BYTES, is_pytorch};
+use super::steps::{self, Step};
 use super::{BundleError, CODE, IgnoreRules, MODEL, files_in, files_with_extension};
 
 /// Most bytes of `model.py` that are searched for its function.
@@ -19,6 +20,8 @@ pub(crate) enum PythonForm {
     MlFlow,
     /// A file that one of these libraries has written.
     File(Library, PathBuf),
+    /// A folder whose options list the pickles of a pipeline.
+    Steps(Vec<Step>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,11 +37,13 @@ impl PythonForm {
     /// Returns `None` if the file or folder is no model of Python. Blocking.
     pub(crate) fn of(path: &Path) -> Result<Option<Self>, BundleError> {
         if !path.is_dir() {
-            let is_other_pickle = || is_compressed_pickle(path) || is_skops(path);
-            let library = library_of(path)?.or_else(|| is_other_pickle().then_some(Library::Joblib));
+            let library = library_of_any(path)?;
             return Ok(library.map(|library| Self::File(library, path.to_owned())));
         }
         let ignored = IgnoreRules::of(path)?;
+        if let Some(steps) = steps::of_folder(path, &ignored)? {
+            return Ok(Some(Self::Steps(steps)));
+        }
         // Folders with this name were pushed before any code was run. They stay what they were.
         if ignored.keeps(path, &path.join(MODEL)) {
             return Ok(None);
@@ -71,6 +76,12 @@ pub fn unused_code(folder: &Path) -> Option<&'static str> {
 
 /// Finds the model in a folder that has one file of a library, perhaps with a sample and requirements.
 fn only_file(folder: &Path) -> Result<Option<PythonForm>, BundleError> {
+    let mut found = saved_files(folder)?;
+    if found.len() > 1 { Err(steps::order_is_needed(&found)) } else { Ok(found.pop()) }
+}
+
+/// The files of a folder that may be its model.
+pub(super) fn saved_files(folder: &Path) -> Result<Vec<PythonForm>, BundleError> {
     let mut found = Vec::new();
     for path in files_in(folder)? {
         found.extend(library_of(&path)?.map(|library| PythonForm::File(library, path)));
@@ -82,12 +93,7 @@ fn only_file(folder: &Path) -> Result<Option<PythonForm>, BundleError> {
         let files = files_in(folder)?.into_iter().filter(|file| is_skops(file));
         found = files.map(|file| PythonForm::File(Library::Joblib, file)).collect();
     }
-    match found.len() {
-        0 | 1 => Ok(found.pop()),
-        count => Err(BundleError::NoModel(format!(
-            "the folder has {count} files that may be the model; a model.py beside them says how they work together"
-        ))),
-    }
+    Ok(found)
 }
 
 fn compressed_pickles(folder: &Path) -> Result<Vec<PythonForm>, BundleError> {
@@ -122,6 +128,16 @@ fn is_skops(file: &Path) -> bool {
         Ok(magic == *b"PK\x03\x04" && end.windows(57).any(is_schema))
     };
     read().unwrap_or(false)
+}
+
+pub(super) fn is_pickle(file: &Path) -> Result<bool, BundleError> {
+    Ok(library_of_any(file)? == Some(Library::Joblib))
+}
+
+/// Like [`library_of`], and also knows the pickles that their first bytes do not show.
+fn library_of_any(file: &Path) -> Result<Option<Library>, BundleError> {
+    Ok(library_of(file)?
+        .or_else(|| (is_compressed_pickle(file) || is_skops(file)).then_some(Library::Joblib)))
 }
 
 fn library_of(file: &Path) -> Result<Option<Library>, BundleError> {

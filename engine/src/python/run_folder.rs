@@ -91,6 +91,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "signature.py",
     "specifiers.py",
     "stats_models.py",
+    "steps.py",
     "training_types.py",
     "trials.py",
     "type_trial.py",

@@ -44,6 +44,24 @@ enum Source {
     InCluster,
 }
 
+/// The kind of model that the options show, where the files alone may not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Declared {
+    Nothing,
+    Text,
+    Steps,
+}
+
+impl Declared {
+    pub fn by(options: &ModelOptions) -> Self {
+        match options.added_to(Map::new()).contains_key("task") {
+            _ if options.has_steps() => Self::Steps,
+            true => Self::Text,
+            false => Self::Nothing,
+        }
+    }
+}
+
 impl LocalArtefact {
     /// `path` is a model file, a folder with a model, or a tar of such a folder. `golden` are golden samples.
     /// Reads everything once, for digest and size.
@@ -54,8 +72,7 @@ impl LocalArtefact {
     /// Reads a model like [`Self::read`]. `sample` is a file with a request, for a Python model that does not
     /// say itself what its requests look like.
     pub fn with_sample(path: &Path, golden: &[PathBuf], sample: Option<&Path>) -> Result<Self, CliError> {
-        let artefact = Self::of(source_of(path, golden, sample)?)?;
-        Ok(Self { unused: bundle::unused_code(path), ..artefact })
+        Self::read_as(path, golden, sample, Declared::Nothing)
     }
 
     /// Reads the model at `path` with the samples and options of a version, whose files are relative to `folder`.
@@ -65,31 +82,31 @@ impl LocalArtefact {
         Self::read_with_options(path, &golden, sample.as_deref(), &spec.all_options())
     }
 
-    /// Reads a model like [`Self::with_sample`], and adds the options. A task declares it to be a text model.
+    /// Reads a model like [`Self::with_sample`], and adds the options.
     pub fn read_with_options(
         path: &Path,
         golden: &[PathBuf],
         sample: Option<&Path>,
         options: &ModelOptions,
     ) -> Result<Self, CliError> {
-        let is_text = options.added_to(Map::new()).contains_key("task");
-        Self::read_as(path, golden, sample, is_text)?.with_options(options)
+        Self::read_as(path, golden, sample, Declared::by(options))?.with_options(options)
     }
 
-    /// Reads a model like [`Self::with_sample`]. `is_text` declares it to be a text model.
+    /// Reads a model like [`Self::with_sample`].
     pub fn read_as(
         path: &Path,
         golden: &[PathBuf],
         sample: Option<&Path>,
-        is_text: bool,
+        declared: Declared,
     ) -> Result<Self, CliError> {
-        if is_text && sample.is_none() {
+        if declared == Declared::Text && sample.is_none() {
             let contents = Contents::of_text_model(path, golden);
             let contents =
                 contents.map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
             return Self::of(Source::Bundle(contents));
         }
-        Self::with_sample(path, golden, sample)
+        let artefact = Self::of(source_of(path, golden, sample, declared == Declared::Steps)?)?;
+        Ok(Self { unused: bundle::unused_code(path).filter(|_| declared != Declared::Steps), ..artefact })
     }
 
     /// Adds the options to the `starling.json` of the model's folder.
@@ -209,7 +226,12 @@ impl Source {
     }
 }
 
-fn source_of(path: &Path, golden: &[PathBuf], sample: Option<&Path>) -> Result<Source, CliError> {
+fn source_of(
+    path: &Path,
+    golden: &[PathBuf],
+    sample: Option<&Path>,
+    has_steps: bool,
+) -> Result<Source, CliError> {
     let wrong = |error: BundleError| CliError::Local(format!("{}: {error}", path.display()));
     let file = || Source::File(path.to_owned());
     if path.is_file() && bundle::is_bundle(path).map_err(wrong)? {
@@ -219,7 +241,8 @@ fn source_of(path: &Path, golden: &[PathBuf], sample: Option<&Path>) -> Result<S
         let reason = "is a bundle already; put the samples into it, or push the folder it was made of";
         return Err(CliError::Local(format!("{} {reason}", path.display())));
     }
-    let mut contents = match Contents::of(path, golden) {
+    let read = if has_steps && path.is_dir() { Contents::of_steps } else { Contents::of };
+    let mut contents = match read(path, golden) {
         Ok(contents) => contents,
         Err(BundleError::Io { path: missing, source }) => {
             let advice = if path == missing { where_it_may_be(path) } else { String::new() };
@@ -228,9 +251,9 @@ fn source_of(path: &Path, golden: &[PathBuf], sample: Option<&Path>) -> Result<S
         Err(error) => return Err(wrong(error)),
     };
     if let Some(sample) = sample {
-        let is_of_python = matches!(ModelKind::of(path).map_err(wrong)?, ModelKind::Python);
+        let is_of_python = has_steps || matches!(ModelKind::of(path).map_err(wrong)?, ModelKind::Python);
         // The code of an MLflow model is called like that too.
-        let has_own = path.join("model.py").is_file() && !path.join("MLmodel").is_file();
+        let has_own = !has_steps && path.join("model.py").is_file() && !path.join("MLmodel").is_file();
         if !is_of_python || has_own {
             let reason = "says itself what its requests look like; leave the sample out";
             return Err(CliError::Local(format!("{} {reason}", path.display())));

@@ -60,6 +60,7 @@ pub mod run;
 mod schema;
 mod secret;
 mod status;
+mod step_files;
 mod text_input;
 mod token;
 mod ui;

@@ -29,6 +29,7 @@ use super::import_triton::{self, ImportTritonArgs};
 use super::interruption::unless_interrupted;
 use super::pull::{self, PullArgs};
 use super::push_from::{self, LocalCopy};
+use super::step_files::StepFiles;
 use super::wait_ready::wait_until_ready;
 use super::{CliError, CompileArgs, duration, output};
 
@@ -64,6 +65,7 @@ traffic; a later one gets none until you route traffic to it.
 Examples:
   starling model push digits ./digits-v1.onnx --label v1
   starling model push churn ./churn/
+  starling model push churn scaler.pkl model.pkl
   starling model push churn churn.onnx --columns age,income,tenure
   starling model push search ./all-MiniLM-L6-v2/
   starling model push fraud model.ubj --sample rows.csv
@@ -72,9 +74,10 @@ Examples:
 pub struct PushArgs {
     /// Name of the model. It is created if it does not exist
     model: String,
-    /// The model file or folder, or a source as for --from. In a folder, golden/*.json are golden samples
+    /// The model file or folder, or a source as for --from. In a folder, golden/*.json are golden samples. Several
+    /// pickles run in this order, as a pipeline
     #[arg(required_unless_present = "from")]
-    file: Option<PathBuf>,
+    file: Vec<PathBuf>,
     /// Fetch the model from MLflow, Hugging Face, object storage or a web server: mlflow:MODEL@ALIAS,
     /// hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…, az://… or https://…
     #[arg(long, value_name = "SOURCE", conflicts_with = "file")]
@@ -122,7 +125,11 @@ pub async fn run(server: &str, command: ModelSubcommand) -> Result<(), CliError>
 }
 
 async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
-    let source = match (&args.file, &args.from) {
+    if let Some(steps) = StepFiles::of(&args.file, args.version.all_options().has_steps())? {
+        let copy = LocalCopy::of_steps(steps);
+        return push_file(server, args, &copy).await.map_err(|error| copy.name_source(error));
+    }
+    let source = match (args.file.first(), &args.from) {
         (Some(file), _) => match push_from::source_in(file)? {
             Some(source) => source,
             None => return push_file(server, args, &LocalCopy::at(file)).await,

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::HumanBytes;
+use starling_api::version_settings::ModelOptions;
 use starling_api::{model_sources, version_settings};
 use starling_control::sources::{ModelSource, Poller, ResolvedSource, SourceError};
 use starling_engine::bundle::ModelKind;
@@ -14,6 +15,7 @@ use tempfile::TempDir;
 use tonic::{Code, Status};
 
 use super::progress::with_progress;
+use super::step_files::StepFiles;
 use super::{CliError, output};
 
 /// A model of several files in a bucket or on a web server must stay the same for this long.
@@ -25,12 +27,19 @@ pub struct LocalCopy {
     pub path: PathBuf,
     /// `None` if the model was here already.
     pub source: Option<ResolvedSource>,
+    /// Set if `path` is a folder that stands for several arguments.
+    pub steps: Option<StepFiles>,
     _folders: Vec<TempDir>,
 }
 
 impl LocalCopy {
     pub fn at(path: &Path) -> Self {
-        Self { path: path.to_owned(), source: None, _folders: Vec::new() }
+        Self { path: path.to_owned(), source: None, steps: None, _folders: Vec::new() }
+    }
+
+    pub fn of_steps(steps: StepFiles) -> Self {
+        let at = Self::at(steps.folder.path());
+        Self { steps: Some(steps), ..at }
     }
 
     /// Names the source in an error, because the temporary files are gone when the user reads it.
@@ -46,9 +55,10 @@ impl LocalCopy {
 
 impl fmt::Display for LocalCopy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.source {
-            Some(resolved) => f.write_str(&resolved.source),
-            None => write!(f, "{}", self.path.display()),
+        match (&self.source, &self.steps) {
+            (Some(resolved), _) => f.write_str(&resolved.source),
+            (None, Some(steps)) => f.write_str(&steps.name),
+            (None, None) => write!(f, "{}", self.path.display()),
         }
     }
 }
@@ -68,6 +78,18 @@ pub async fn local_model(argument: &Path, trust_code: bool) -> Result<LocalCopy,
     match source_in(argument)? {
         Some(source) => fetch(&source, resolve(&source).await?, trust_code).await,
         None => Ok(LocalCopy::at(argument)),
+    }
+}
+
+/// Like [`local_model`], for at least one argument. Several are the steps of a pipeline.
+pub async fn local_model_or_steps(
+    arguments: &[PathBuf],
+    options: &ModelOptions,
+    trust_code: bool,
+) -> Result<LocalCopy, CliError> {
+    match StepFiles::of(arguments, options.has_steps())? {
+        Some(steps) => Ok(LocalCopy::of_steps(steps)),
+        None => local_model(&arguments[0], trust_code).await,
     }
 }
 
@@ -99,7 +121,7 @@ pub async fn fetch(
     let fetched = with_progress(source.fetch(&resolved, &config, folder.path()), so_far).await?;
     let path = model_sources::unpack_compressed(&fetched, scratch.path())?;
     require_trust(source, &path, trust_code)?;
-    Ok(LocalCopy { path, source: Some(resolved), _folders: vec![folder, scratch] })
+    Ok(LocalCopy { path, source: Some(resolved), steps: None, _folders: vec![folder, scratch] })
 }
 
 fn bytes_in(folder: &Path) -> u64 {

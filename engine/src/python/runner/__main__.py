@@ -37,7 +37,7 @@ def main():
         byte_code.keep(order["byte_code"])
         versions.heed_warnings()
         sys.path[0] = os.getcwd()
-        writers.check(order["file"])
+        writers.check(order["file"], [step["file"] for step in order["steps"]])
         thresholds = gc.get_threshold()
         # The user's own code may leave large garbage, or set a threshold itself.
         is_saved = order["kind"] not in ("code", "mlflow")
@@ -89,7 +89,7 @@ def load(wire, order):
     """Uses the first way to call the model that answers its sample. If none does, the first error is the reason."""
     version = Version.read()
     first_error = None
-    for prepare in models.ways_to_call(order["kind"], order["file"], version):
+    for prepare in models.ways_to_call(order["kind"], order["file"], order["steps"], version):
         loaded = None
         try:
             loaded = prepare()

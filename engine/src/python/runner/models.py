@@ -8,7 +8,7 @@ from .loaded import Loaded
 from .parameters import with_parameters
 
 
-def ways_to_call(kind, file, version):
+def ways_to_call(kind, file, steps, version):
     """Loads the model, and yields functions that each prepare one way to call it, the best one first."""
     if kind == "code":
         return [load_code]
@@ -19,7 +19,10 @@ def ways_to_call(kind, file, version):
     from . import boosters, estimators, features
 
     if kind == "joblib":
-        model = estimators.read_object(file)
+        from .steps import assembled, refuse_collection
+
+        model = assembled(steps, version) if steps else estimators.read_object(file)
+        refuse_collection(model, steps[0]["file"] if steps else "")
         if estimators.is_time_series(model):
             from . import forecasters
 

@@ -6,7 +6,7 @@ import importlib
 import os
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from . import declared, pickled_code, versions
 from .errors import NotServable
@@ -39,13 +39,13 @@ PIECE_BYTES = 1 << 20
 OVERLAP_BYTES = 1 << 12
 
 
-def check(file: str | None) -> None:
+def check(file: str | None, steps: Sequence[str]) -> None:
     """Notes the versions that differ, and refuses a new model whose pickle has the bytecode of another Python. `file`
-    is None for a folder with code or an MLflow model."""
+    is None for a folder with code, an MLflow model, or the files of `steps`."""
     if logged := declared.logged_version("python_version"):
         versions.note_writer("Python", logged, versions.PYTHON)
     left = BYTES_MAX
-    for path in [file] if file else sorted(saved_files(), key=os.path.getsize):
+    for path in [file] if file else sorted(set(steps) or saved_files(), key=os.path.getsize):
         # A single file has no name of the user's on a node.
         left -= scan(path, "the file" if file else os.path.relpath(path), left)
     for library, key in LOGGED.items():

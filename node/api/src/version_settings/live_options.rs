@@ -6,7 +6,8 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use serde_json::{Map, Value};
-use starling_engine::bundle::OPTIONS_FILE;
+use starling_engine::bundle::{OPTIONS_FILE, STEPS_OPTION};
+
 const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone)]
@@ -18,7 +19,8 @@ pub struct LiveOptions {
 }
 
 impl LiveOptions {
-    /// Reads the options from the tar of a version; `None` if it has none. Blocking.
+    /// Reads the options from the tar of a version; `None` if it has none. The steps are left out, because only the
+    /// user knows the order of new files. Blocking.
     pub fn read(bundle: &Path, is_from_source: bool) -> io::Result<Option<Self>> {
         let mut archive = tar::Archive::new(File::open(bundle)?);
         for member in archive.entries_with_seek()? {
@@ -30,7 +32,7 @@ impl LiveOptions {
                 .eq(Path::new(OPTIONS_FILE).components())
             {
                 let text = io::read_to_string(member.take(OPTIONS_BYTES_MAX))?;
-                return Ok(Some(Self { text, is_from_source }));
+                return Ok(Self { text, is_from_source }.without(STEPS_OPTION));
             }
         }
         Ok(None)

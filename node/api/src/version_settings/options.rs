@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use starling_control::manifest::values::{Size, Word, Words};
+use starling_engine::bundle::STEPS_OPTION;
 use starling_engine::gpu_options::GPU_OPTIONS_KEY;
 use starling_engine::tensorrt::ShapeRange;
 
@@ -40,6 +41,10 @@ pub struct ModelOptions {
     #[arg(long, value_parser = word::<Engine>())]
     #[serde(skip)]
     pub(super) engine: Option<Word<Engine>>,
+    /// For preprocessing and a model that were pickled separately: their files in the model's folder, in the order in
+    /// which they run, such as scaler.pkl,model.pkl. FILE#KEY names an entry of a dict or tuple
+    #[arg(long, value_name = "FILES", value_delimiter = ',', value_parser = column)]
+    steps: Option<Vec<String>>,
     /// For a model that takes one matrix: names for its columns, in order, such as age,income,tenure
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = column)]
     #[serde(skip)]
@@ -140,6 +145,15 @@ impl ModelOptions {
         self.added_to(Map::new()).is_empty()
     }
 
+    /// No other options than these steps.
+    pub fn of_steps(steps: Option<Vec<String>>) -> Self {
+        Self { steps, ..Self::default() }
+    }
+
+    pub fn has_steps(&self) -> bool {
+        self.steps.is_some()
+    }
+
     pub fn has_text_options(&self) -> bool {
         let has_prompts = !self.prompt.is_empty() || self.prompts.as_ref().is_some_and(|all| !all.is_empty());
         has_prompts || self.task.is_some() || self.pooling.is_some() || self.max_tokens.is_some()
@@ -152,6 +166,7 @@ impl ModelOptions {
             ("pooling", self.pooling.map(|word| Value::from(word.0.0))),
             ("engine", self.engine.map(|word| Value::from(word.0.0))),
             ("columns", self.columns.clone().map(Value::from)),
+            (STEPS_OPTION, self.steps.clone().map(Value::from)),
             ("max_tokens", self.max_tokens.map(Value::from)),
         ];
         file.extend(values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));

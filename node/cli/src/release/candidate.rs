@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use serde_json::Map;
 use starling_api::client::connection::admin;
 use starling_api::model_sources;
 use starling_api::version_settings::facts::{CATEGORIES, COLUMNS, categories_are_needed, keep_names};
@@ -15,7 +14,7 @@ use starling_proto::admin::{InspectVersionResponse, Version, VersionSettings};
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-use super::super::artefact::LocalArtefact;
+use super::super::artefact::{Declared, LocalArtefact};
 use super::super::push_from::{self, LocalCopy};
 use super::super::{CliError, model, output, pull};
 use super::ReleaseArgs;
@@ -84,7 +83,9 @@ impl Candidate {
         let checked =
             version_settings::check(&settings).and_then(|()| version_settings::check_new(&settings));
         checked.map_err(|refused| CliError::Local(refused.to_string()))?;
-        let copy = push_from::local_model(&args.source, args.trust_code).await?;
+        let copy =
+            push_from::local_model_or_steps(&args.source, &args.version.all_options(), args.trust_code)
+                .await?;
         let folder = tempfile::tempdir().map_err(local)?;
         let maker = Maker { server, args, settings, copy: &copy, folder: folder.path() };
         let (mut heritage, mut live_files, mut lacks_sample) = (Heritage::default(), None, false);
@@ -143,7 +144,8 @@ impl Maker<'_> {
         if args.default_settings || copy.path.is_file() && is_bundle(&copy.path).unwrap_or(false) {
             return Ok((files, Heritage::default()));
         }
-        let is_pickle = copy.path.is_file() && matches!(ModelKind::of(&copy.path), Ok(ModelKind::Python));
+        let is_pickle = copy.steps.is_some()
+            || copy.path.is_file() && matches!(ModelKind::of(&copy.path), Ok(ModelKind::Python));
         let sample =
             sample.filter(|_| is_pickle && args.version.sample.is_none()).map(|name| self.folder.join(name));
         let own_file_wins =
@@ -227,10 +229,13 @@ impl Maker<'_> {
 
     fn artefact(&self, heritage: &Heritage) -> Result<LocalArtefact, CliError> {
         let (version, copy, flags) = (&self.args.version, self.copy, self.args.version.all_options());
-        let is_text = flags.added_to(Map::new()).contains_key("task") || heritage.has("task");
+        let declared = match Declared::by(&flags) {
+            Declared::Nothing if heritage.has("task") => Declared::Text,
+            declared => declared,
+        };
         let sample = version.sample.as_deref().or(heritage.sample.as_deref());
         let read =
-            LocalArtefact::read_as(&copy.path, &version.golden.clone().unwrap_or_default(), sample, is_text);
+            LocalArtefact::read_as(&copy.path, &version.golden.clone().unwrap_or_default(), sample, declared);
         let mut artefact = read
             .and_then(|read| read.with_options_over(&flags, heritage.options.as_ref()))
             .map_err(|error| copy.name_source(error))?;

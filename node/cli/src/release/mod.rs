@@ -46,8 +46,10 @@ Examples:
 pub struct ReleaseArgs {
     /// Name of the model. It is created if it does not exist
     model: String,
-    /// The model file or folder, or a source such as mlflow:MODEL@ALIAS, hf:OWNER/NAME or s3://…
-    source: PathBuf,
+    /// The model file or folder, or a source such as mlflow:MODEL@ALIAS, hf:OWNER/NAME or s3://…. Several pickles run
+    /// in this order, as a pipeline
+    #[arg(required = true)]
+    source: Vec<PathBuf>,
     /// The steps and gates: the name of a Template in the cluster, or a .yaml file with one
     #[arg(long, value_name = "NAME")]
     template: Option<String>,

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use starling_api::version_settings::ModelOptions;
 use starling_engine::devices::Device;
 use starling_worker::scoring::local_scorer::ModelFile;
 
@@ -24,14 +25,19 @@ Examples:
   starling model compile churn.joblib -o churn.starling
   starling model compile mlflow:churn@champion -o churn.starling")]
 pub struct CompileArgs {
-    /// A pickle, a CatBoost file, an MLflow folder, or a source such as mlflow:MODEL@ALIAS
-    model: PathBuf,
+    /// A pickle, a CatBoost file, an MLflow folder, or a source such as mlflow:MODEL@ALIAS. Several pickles run in this
+    /// order, as a pipeline
+    #[arg(required = true)]
+    model: Vec<PathBuf>,
     /// The file to write
     #[arg(short, long, value_name = "FILE")]
     output: PathBuf,
     /// Rows like those that the model was trained on, as for `starling model push`
     #[arg(long, value_name = "FILE")]
     sample: Option<PathBuf>,
+    /// The steps of a pipeline that were pickled separately, as for `starling model push`
+    #[arg(long, value_name = "FILES", value_delimiter = ',')]
+    steps: Option<Vec<String>>,
     /// Allow a Python model from Hugging Face or a web server to run its code on this machine
     #[arg(long)]
     trust_code: bool,
@@ -39,18 +45,25 @@ pub struct CompileArgs {
 
 pub async fn run(args: CompileArgs) -> Result<(), CliError> {
     output::require_replaceable(&args.output)?;
-    if args.output.canonicalize().is_ok_and(|output| args.model.canonicalize().is_ok_and(|it| it == output)) {
-        return Err(CliError::Local("--output names the model itself; choose another file".to_owned()));
-    }
     unless_interrupted("nothing was written", Box::pin(compile(&args))).await
 }
 
 async fn compile(args: &CompileArgs) -> Result<(), CliError> {
-    let model = Box::pin(push_from::local_model(&args.model, args.trust_code)).await?;
+    let options = ModelOptions::of_steps(args.steps.clone());
+    let model = Box::pin(push_from::local_model_or_steps(&args.model, &options, args.trust_code)).await?;
+    let mut read =
+        model.steps.iter().flat_map(|steps| &steps.files).map(Path::new).chain([model.path.as_path()]);
+    if args
+        .output
+        .canonicalize()
+        .is_ok_and(|output| read.any(|it| it.canonicalize().is_ok_and(|it| it == output)))
+    {
+        return Err(CliError::Local("--output names the model itself; choose another file".to_owned()));
+    }
     let folder =
         tempfile::tempdir().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
     let (name, path) = (model.to_string(), folder.path().join("model"));
-    let artefact = LocalArtefact::with_sample(&model.path, &[], args.sample.as_deref());
+    let artefact = LocalArtefact::read_with_options(&model.path, &[], args.sample.as_deref(), &options);
     artefact.map_err(|error| model.name_source(error))?.save(&path)?;
     let file = ModelFile { name: name.clone(), ..ModelFile::at(&path) };
     let scorer = open_model::load(file, runtime_options(Device::Cpu)?).await?;

@@ -53,7 +53,9 @@ use super::enum_arg::enum_parser;
 use super::interruption::unless_interrupted;
 use super::parameter_arg::{ParameterArg, name_and_value};
 use super::{CliError, output};
+use crate::push_from::LocalCopy;
 use crate::run::open_model::ClusterModelOptions;
+use crate::step_files::StepFiles;
 
 /// Most rows that a dry run scores and shows.
 const ROWS_SHOWN: usize = 5;
@@ -78,6 +80,9 @@ Examples:
 pub struct RunArgs {
     /// A model file or folder, or the name of a deployed model
     model: String,
+    /// Further pickles, which run after the first in this order, as a pipeline
+    #[arg(value_name = "FILE")]
+    later_steps: Vec<String>,
     /// Input files, patterns or folders (Parquet, Avro, CSV, JSON Lines or images); - reads standard input
     #[arg(long, value_name = "FILE", required_unless_present = "query", num_args = 1..)]
     from: Vec<String>,
@@ -127,6 +132,9 @@ pub struct RunArgs {
     max_batch: Option<u32>,
     #[command(flatten)]
     options: ModelOptions,
+    /// The files of the steps besides `model`
+    #[arg(skip)]
+    other_files: Vec<String>,
     /// The model together with its options, if it has any
     #[arg(skip)]
     bundle: Option<String>,
@@ -183,6 +191,19 @@ fn pair(text: &str) -> Result<(String, String), String> {
 
 /// Scores rows. If it is interrupted, it leaves no files behind.
 pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
+    let arguments: Vec<PathBuf> =
+        [&args.model].into_iter().chain(&args.later_steps).map(PathBuf::from).collect();
+    let steps = StepFiles::of(&arguments, args.options.has_steps())?.map(LocalCopy::of_steps);
+    if let Some([earlier @ .., last]) = steps.as_ref().and_then(|copy| Some(&copy.steps.as_ref()?.files[..]))
+    {
+        if args.on_cluster {
+            return Err(CliError::Local(
+                "--on-cluster needs a deployed model; push the steps first".to_owned(),
+            ));
+        }
+        // The predictor names the model.
+        (args.model, args.other_files) = (last.clone(), earlier.to_vec());
+    }
     if !args.options.is_empty() && (args.on_cluster || !args.is_of_file()) {
         let why =
             "a deployed model keeps the options that it was pushed with; give them to `starling model push`";
@@ -212,10 +233,11 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     if let Some(unused) = bundle::unused_code(Path::new(&args.model)) {
         output::remark(&format!("{}: {unused}", args.model));
     }
-    if !args.options.is_empty() {
-        let model = Path::new(&args.model);
+    if !args.options.is_empty() || steps.is_some() {
+        let model = steps.unwrap_or_else(|| LocalCopy::at(Path::new(&args.model)));
         let bundle = scratch.join("model.tar");
-        LocalArtefact::read_with_options(model, &[], None, &args.options)?.save(&bundle)?;
+        let artefact = LocalArtefact::read_with_options(&model.path, &[], None, &args.options);
+        artefact.map_err(|error| model.name_source(error))?.save(&bundle)?;
         args.bundle = Some(bundle.display().to_string());
     }
     let target = target(&args)?;
@@ -377,7 +399,7 @@ async fn run_to_the_end(
     let keeps_texts = target.as_ref().is_some_and(SinkTarget::is_of_texts);
     let all = pipeline.selection(args.from, &args.text);
     let selection = Selection { filter: args.r#where, query: args.query, limit, csv, keeps_texts, ..all };
-    for read in [&selection.from[..], std::slice::from_ref(&args.model)] {
+    for read in [&selection.from[..], std::slice::from_ref(&args.model), &args.other_files] {
         require_apart(read, target.as_ref(), &quarantine).await?;
     }
     let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
