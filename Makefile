@@ -198,6 +198,8 @@ bench-trees: release packages-interop packages-trees ## Measure the tree engine 
 	    python3 bench/trees/end_to_end.py $(CACHE)/tree-models $(if $(filter-out 0,$(QUICK)),--quick)
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/trees:tests/interop \
 	    python3 bench/trees/saved_models.py $(CACHE)/tree-models $(if $(filter-out 0,$(QUICK)),--quick)
+	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/trees:tests/interop \
+	    python3 bench/trees/other_kinds.py $(CACHE)/tree-models $(if $(filter-out 0,$(QUICK)),--quick)
 
 .PHONY: bench-failover
 bench-failover: release ## Measure the time from a killed leader to the next acknowledged write, over 30 kills

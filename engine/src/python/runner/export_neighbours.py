@@ -12,7 +12,7 @@ MEASURES = {
     **dict.fromkeys(("euclidean", "l2"), "squared_distance"),
     **dict.fromkeys(("manhattan", "cityblock", "l1"), "manhattan"),
 }
-# With more stored numbers than these, the library's matrix products search a batch about as fast as the engine.
+# With more stored numbers than these, the engine has little lead over the library's matrix products in a batch.
 SEARCHED_NUMBERS_MAX = 1 << 18
 # So many training rows are searched for ties.
 TRIED_ROWS = 256
@@ -72,7 +72,7 @@ def brute_force(model: Any) -> dict[str, Any]:
     if model.weights == "distance" and MEASURES[model.effective_metric_] != "manhattan":
         raise Prevented("it searches by brute force, and rounding decides the weight of a very near row")
     if stored.size > SEARCHED_NUMBERS_MAX:
-        raise Prevented(f"it compares each row with more than {SEARCHED_NUMBERS_MAX:,} numbers, which it does as fast")
+        raise Prevented(f"it compares each row with more than {SEARCHED_NUMBERS_MAX:,} numbers")
     if count < rows:
         distances, _ = model.kneighbors(stored[:: -(-rows // TRIED_ROWS)], count + 1)
         if numpy.isclose(distances[:, -2], distances[:, -1], rtol=ROUNDING, atol=ROUNDING).any():
