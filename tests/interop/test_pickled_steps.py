@@ -6,6 +6,7 @@ import unittest
 
 import joblib
 import pandas as pd
+import xgboost
 from native_cases import COMPLETE, NAMES, NUMBER, NativeTest, outputs_of
 from sklearn import linear_model, naive_bayes, preprocessing
 from sklearn.feature_extraction.text import TfidfVectorizer
@@ -17,7 +18,7 @@ EXPECTED = outputs_of(MODEL, SCALER.transform(ROWS))
 
 
 class Steps(NativeTest):
-    libraries = ("sklearn",)
+    libraries = ("sklearn", "xgboost")
 
     def files(self, **objects):
         folder = self.folder / f"m{next(self.numbers)}"
@@ -73,6 +74,22 @@ class Steps(NativeTest):
         self.push("of-tuple", f"{file}#1", f"{file}#0")
         expected = outputs_of(model, vectorizer.transform(texts))
         self.assert_close(self.answer("of-tuple", pd.DataFrame({"text": texts})), expected)
+
+    def test_the_form_of_a_matrix_is_stated_where_it_changes_predictions(self):
+        texts = pd.DataFrame({"text": [f"{name} words" for name in NAMES]})
+        vectorizer = TfidfVectorizer().fit(texts.text)
+        matrix = vectorizer.transform(texts.text)
+        for form, trained_on in [("dense", matrix.toarray()), ("sparse", matrix)]:
+            model = xgboost.XGBClassifier(n_estimators=3).fit(trained_on, pd.factorize(NAMES)[0])
+            _, first, last = self.files(vectorizer=vectorizer, model=model)
+            self.assertIn("is ready: native engine", self.node.run("model", "push", form, first, form, last))
+            self.assert_close(self.answer(form, texts), outputs_of(model, trained_on))
+        self.assertIn("put the step `dense` before it", self.refusal(first, last))
+        self.assertIn("between two saved steps", self.refusal(first, last, "dense"))
+
+        model = naive_bayes.GaussianNB().fit(matrix.toarray(), NAMES)
+        self.push("only-dense", *self.files(vectorizer=vectorizer, model=model)[1:])
+        self.assert_close(self.answer("only-dense", texts), outputs_of(model, matrix.toarray()))
 
     def test_steps_that_were_not_trained_together_are_refused(self):
         scaled = pd.DataFrame(SCALER.transform(ROWS), columns=ROWS.columns)

@@ -9,13 +9,15 @@ use super::python_form::{PythonForm, is_pickle, saved_files};
 use super::{BundleError, IgnoreRules, Library, OPTIONS_FILE};
 
 pub const STEPS_OPTION: &str = "steps";
+/// Steps without a file, which say in which form the next step was trained.
+pub const FORM_STEPS: [&str; 2] = ["dense", "sparse"];
 const STEPS_MAX: usize = 64;
 /// Most files that a refusal lists.
 const LISTED_MAX: usize = 12;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Step {
-    /// Its name in the model's folder.
+    /// Its name in the model's folder. Empty for one of [`FORM_STEPS`], which is the key then.
     file: String,
     /// The key or the index of the estimator, if the file holds a dict or a tuple.
     key: Option<String>,
@@ -54,6 +56,9 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<Step, Bundle
             [only] => (only.clone(), Some(key)),
             _ => return Err(refuse("needs the name of its file, because the model has no single pickle")),
         },
+        (None, None) if FORM_STEPS.contains(&step) => {
+            return Ok(Step { file: String::new(), key: Some(step.to_owned()) });
+        }
         (None, None) => return Err(refuse("names no file in the model's folder")),
     };
     if !is_pickle(&folder.join(&file))? {

@@ -71,6 +71,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "lists.py",
     "loaded.py",
     "matching.py",
+    "matrix_forms.py",
     "mlflow_estimators.py",
     "mlflow_models.py",
     "models.py",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use starling_engine::bundle::{OPTIONS_FILE, STEPS_OPTION, split_step};
+use starling_engine::bundle::{FORM_STEPS, OPTIONS_FILE, STEPS_OPTION, split_step};
 use tempfile::TempDir;
 
 use super::CliError;
@@ -37,6 +37,10 @@ impl StepFiles {
             |error: std::io::Error| CliError::Local(format!("the steps cannot be put together: {error}"));
         let (mut by_name, mut steps, mut files) = (BTreeMap::new(), Vec::new(), Vec::new());
         for (text, split) in texts.iter().zip(split) {
+            if split.is_none() && FORM_STEPS.contains(&&**text) {
+                steps.push(text.to_string());
+                continue;
+            }
             let (file, key) = split.ok_or_else(|| {
                 CliError::Local(format!(
                     "{text} is no file; several arguments are the pickles of a pipeline's steps"

@@ -37,7 +37,7 @@ def main():
         byte_code.keep(order["byte_code"])
         versions.heed_warnings()
         sys.path[0] = os.getcwd()
-        writers.check(order["file"], [step["file"] for step in order["steps"]])
+        writers.check(order["file"], [step["file"] for step in order["steps"] if step["file"]])
         thresholds = gc.get_threshold()
         # The user's own code may leave large garbage, or set a threshold itself.
         is_saved = order["kind"] not in ("code", "mlflow")

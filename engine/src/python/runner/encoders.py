@@ -16,6 +16,7 @@ from .categories import all_request_values
 from .errors import NotServable
 from .features import Feature, Reading
 from .independence import LIBRARIES, package_of
+from .matrix_forms import is_form
 from .wire import is_missing
 
 ENCODERS = {"OneHotEncoder", "OrdinalEncoder", "TargetEncoder"}
@@ -115,7 +116,12 @@ def follow_step(step: Any, sources: Sources, features: list[Feature]) -> Sources
             if part != "drop":
                 note_all(follow(part, sources, features), Feature(None), features)
         return ()
-    if kind == "FunctionTransformer" and is_of_sklearn and step.func is None and not step.validate:
+    if (
+        kind == "FunctionTransformer"
+        and is_of_sklearn
+        and (step.func is None or is_form(step.func))
+        and not step.validate
+    ):
         return sources
     read = Feature(None, readings=(training_types.reading_by(step, is_whole=all(sources)),))
     note_training_values(step, sources, features)

@@ -15,6 +15,7 @@ from .export_inputs import Value
 from .export_rows import FINITE, Rows, dtype_of
 from .export_scalers import scaled
 from .independence import predicting_steps
+from .matrix_forms import is_form
 from .plan_file import Prevented, Step, exact_class, other_class, part
 from .wire import is_missing
 
@@ -76,7 +77,7 @@ def united(union: Any, rows: Rows) -> Sequence[Value]:
 def mapped(transformer: Any, rows: Rows) -> Sequence[Value]:
     """A fitted ColumnTransformer has a FunctionTransformer without a function in the place of "passthrough"."""
     function = transformer.func
-    if function is None and not transformer.validate:
+    if (function is None or is_form(function)) and not transformer.validate:
         return rows.values
     if function is not None and (not isinstance(function, numpy.ufunc) or function not in FUNCTIONS):
         raise Prevented(f"it calls the function {getattr(function, '__name__', type(function).__name__)}")

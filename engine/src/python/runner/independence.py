@@ -10,6 +10,8 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
+from .matrix_forms import is_form
+
 # Modules in which every estimator treats rows independently.
 ROW_WISE_MODULES = (
     "catboost.core",
@@ -119,7 +121,7 @@ def is_row_wise(part: Any) -> bool:
     if isinstance(part, type):
         # A type of numbers, as in `dtype=numpy.float32`.
         return part in (bool, int, float, str, object, list, dict) or issubclass(part, numpy_scalar())
-    if kind is functools.partial or is_sampling_pipeline(part):
+    if kind is functools.partial or is_sampling_pipeline(part) or is_form(part):
         return True
     if kind.__name__ == "ufunc":
         # Functions such as numpy.log1p work element by element. `frompyfunc` makes others from any code.

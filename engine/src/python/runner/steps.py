@@ -5,25 +5,37 @@ import functools
 import itertools
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from . import encoders, estimators
+from . import encoders, estimators, matrix_forms
 from .errors import NotServable
 from .features import LISTED_MAX, listed, same_name
+from .independence import package_of
 from .loaded import STEPS_SINCE, Version
 
 # The libraries make up such names for the columns of a matrix.
 MADE_UP_NAME = re.compile(r"(x|f|Column_)?\d+")
 OF_LABELS = ("LabelEncoder", "LabelBinarizer", "MultiLabelBinarizer")
+ONLY_DENSE = (
+    "GaussianNB",
+    "HistGradientBoostingClassifier",
+    "HistGradientBoostingRegressor",
+    "LinearDiscriminantAnalysis",
+)
 USE_CODE = "combine them in a model.py"
 
 
 def assembled(steps: Sequence[dict[str, Any]], version: Version) -> Any:
-    """Each step has a `file`, and a `key` that may be None."""
+    """Each step has a `file`, and a `key` that may be None. One without a file is `dense` or `sparse`."""
     version.require_level(STEPS_SINCE, "a model with `steps`")
     read = functools.cache(estimators.read_object)
-    named = [estimator_in(read(step["file"]), step["file"], step["key"]) for step in steps]
+    named = [estimator_in(read(step["file"]), step["file"], step["key"]) for step in steps if step["file"]]
+    if not (steps[0]["file"] and steps[-1]["file"]) or any(
+        not (a["file"] or b["file"]) for a, b in itertools.pairwise(steps)
+    ):
+        raise NotServable("`dense` and `sparse` must each stand between two saved steps")
+    forms = [None, *(None if a["file"] else a["key"] for a, b in itertools.pairwise(steps) if b["file"])]
     for name, step in named:
         if type(step).__name__ in OF_LABELS:
             raise NotServable(
@@ -44,8 +56,31 @@ def assembled(steps: Sequence[dict[str, Any]], version: Version) -> Any:
     for before, after in itertools.pairwise(named):
         connect(*before, *after)
     from sklearn.pipeline import Pipeline
+    from sklearn.preprocessing import FunctionTransformer
 
-    return Pipeline(named)
+    pipeline: list[tuple[str, Any]] = []
+    for (name, step), form in zip(named, forms, strict=True):
+        function = matrix_forms.BY_NAME[form] if form else form_for(step, [earlier for _, earlier in pipeline])
+        if function:
+            pipeline.append((f"before {name}", FunctionTransformer(function)))
+        pipeline.append((name, step))
+    return Pipeline(pipeline)
+
+
+def form_for(step: Any, earlier: list[Any]) -> Callable[[Any], Any] | None:
+    """The function before a step for which the user has stated no form."""
+    flags = ("sparse", "sparse_output", "sparse_output_")
+    if not any(
+        encoders.reads_texts(part) or any(getattr(part, flag, False) is True for flag in flags)
+        for part in encoders.objects_within(earlier)
+    ):
+        return None
+    if any(package_of(type(part)) == "xgboost" for part in encoders.objects_within(step)):
+        return matrix_forms.undeclared
+    first = encoders.first_step(estimators.best_of_search(step))
+    # A support vector machine notes the form in which it was trained.
+    takes_dense = getattr(first, "_sparse", True) is False or type(first).__name__ in ONLY_DENSE
+    return matrix_forms.dense if takes_dense else None
 
 
 def estimator_in(saved: Any, file: str, key: str | None) -> tuple[str, Any]:
@@ -84,7 +119,7 @@ def refuse_collection(saved: Any, file: str) -> None:
     option = shlex.quote(",".join(f"{file}#{key}" for key in keys))
     raise NotServable(
         f"{file or 'it'} holds a {type(saved).__name__} of estimators; name those that predict, in the order in which "
-        f"they run, such as by `--steps {option}`. This list has the order of the file"
+        f"they run, such as by `--steps {option}`, which only lists them as they were saved"
     )
 
 
