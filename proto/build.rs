@@ -10,6 +10,7 @@ const PROTO_FILES: &[&str] = &[
     "starling/admin/v1/admin.proto",
     "starling/admin/v1/rollouts.proto",
     "starling/admin/v1/resources.proto",
+    "starling/admin/v1/remotes.proto",
     "starling/admin/v1/request_schema.proto",
     "starling/admin/v1/quality.proto",
     "starling/admin/v1/drift.proto",

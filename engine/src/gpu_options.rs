@@ -75,7 +75,9 @@ impl GpuOptions {
             "gpus is empty; for the CPU, set device: cpu"
         } else if self.memory_bytes == Some(0) {
             "gpuMemory is 0; leave it out for no limit"
-        } else if !self.is_empty() && (device == DeviceKind::Cpu || kind == ModelKind::Trees) {
+        } else if !self.is_empty()
+            && (device == DeviceKind::Cpu || matches!(kind, ModelKind::Trees | ModelKind::Remote))
+        {
             WITHOUT_EFFECT
         } else if kind != ModelKind::Onnx && self.needs_tensorrt() {
             "fp16 and shapes are for ONNX models on TensorRT"

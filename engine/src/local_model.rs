@@ -33,6 +33,7 @@ use super::tensor::scores;
 use super::trees::TreeSession;
 use super::{probe_request, signature, trial};
 use crate::factors::{Attribution, Explainer, ModelRunner};
+use crate::remote::REMOTE_ROWS;
 use crate::row_batching::row_ranges;
 use crate::{InferError, Inspection, LoadError, OnnxRuntime};
 
@@ -59,6 +60,8 @@ pub struct LocalModel {
     sessions_per_batch: usize,
     /// Set if the tree engine runs the model.
     trees: Option<TreeSession>,
+    /// Whether the version has the option `outputs`, of which `trees` knows nothing.
+    pub maps_outputs: bool,
     engine_note: Option<String>,
     warnings: Vec<String>,
     /// See [`Self::left_out_notice`].
@@ -114,6 +117,7 @@ impl LocalModel {
         let (Inspection { mut signature, .. }, inspected) = runtime.inspect_and_keep(path, &settings)?;
         let runtime = &runtime.like(&inspected);
         let may_mix_rows = inspected.may_mix_rows().filter(|_| signature.batchable);
+        let max_batch = max_batch.or_else(|| inspected.remote().map(|_| REMOTE_ROWS));
         let rows_max = if may_mix_rows.is_some() { declared.or(Some(1)) } else { max_batch };
         let undeclared = may_mix_rows.filter(|_| declared.is_none()).map(str::to_owned);
         signature.batchable &= rows_max != Some(1);
@@ -144,11 +148,15 @@ impl LocalModel {
                 (options, first, None)
             }
         };
-        let may_run_together = signature::declares_one_answer(&first)
+        let may_run_together = first.remote().is_none()
+            && signature::declares_one_answer(&first)
             && trial::run(&mut first, &[], false).influence == RowInfluence::Absent;
         let mut idle: Vec<ModelSession> = (1..runs).filter_map(|_| first.another()).collect();
-        let sessions_per_batch =
-            if first.is_fully_declared() { SESSIONS_PER_BATCH_MAX.min(idle.len() + 1) } else { 1 };
+        let sessions_per_batch = if first.is_fully_declared() && first.remote().is_none() {
+            SESSIONS_PER_BATCH_MAX.min(idle.len() + 1)
+        } else {
+            1
+        };
         let run_bytes = match options.device {
             Device::Cpu if is_saved && processes.is_some() => SAVED_MODEL_RUN_BYTES,
             Device::Cpu if sessions_per_batch == 1 => CPU_RUN_BYTES,
@@ -156,7 +164,7 @@ impl LocalModel {
         };
         let input_rules = first.input_rules_with_categories(path);
         let sample = first.sample().map(|sample| checked::to_listed(&signature, sample));
-        let trees = first.trees().cloned();
+        let (trees, maps_outputs) = (first.trees().cloned(), first.maps_outputs());
         let (engine_note, mut warnings) = (first.engine_note().map(str::to_owned), first.warnings().to_vec());
         if !options.device.is_gpu() && GpuOptions::read(path).is_ok_and(|options| !options.is_empty()) {
             warnings.push(WITHOUT_EFFECT.to_owned());
@@ -175,6 +183,7 @@ impl LocalModel {
             rows_together: may_run_together.then(RowBatching::untried),
             sessions_per_batch,
             trees,
+            maps_outputs,
             engine_note,
             warnings,
             left_out: Mutex::default(),
@@ -281,7 +290,11 @@ impl LocalModel {
         data_type: DataType,
         columns: &[Bytes],
     ) -> Option<Result<Vec<OutputColumn>, InferError>> {
-        let outputs = self.trees.as_ref()?.run_columns(data_type, columns, &self.stop)?;
+        let outputs = self
+            .trees
+            .as_ref()
+            .filter(|_| !self.maps_outputs)?
+            .run_columns(data_type, columns, &self.stop)?;
         Some(outputs.map(|outputs| self.with_declared_shapes(outputs)).map_err(as_answer))
     }
 
@@ -467,6 +480,7 @@ fn as_answer(error: RunError) -> InferError {
     match error {
         RunError::Invalid(_) => InferError::RefusedByModel(text),
         RunError::WrongInput(_) | RunError::Declined(..) => InferError::InvalidArgument(text),
-        RunError::Failed(_) => InferError::Internal(text),
+        RunError::Failed(_) | RunError::Overloaded(_) => InferError::Internal(text),
+        RunError::DeadlineExceeded => InferError::DeadlineExceeded(text),
     }
 }

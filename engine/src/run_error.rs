@@ -1,6 +1,8 @@
 //! Decides whether the request caused the error of a run, and removes source locations from the runtime's
 //! reason. Pure.
 
+use std::time::Duration;
+
 use ort::ErrorCode;
 use starling_reason::Reason;
 
@@ -21,6 +23,11 @@ pub enum RunError {
     /// Any other error, including termination.
     #[error("{}", .0.with_quotation())]
     Failed(Reason),
+    /// A remote service has too much work, and asks for a pause of this length.
+    #[error("the remote service is overloaded")]
+    Overloaded(Duration),
+    #[error("the deadline of the request has passed while its remote service was called")]
+    DeadlineExceeded,
 }
 
 impl From<ort::Error> for RunError {
@@ -45,15 +52,18 @@ impl RunError {
             | Self::WrongInput(reason)
             | Self::Declined(_, reason)
             | Self::Failed(reason) => reason,
+            Self::Overloaded(_) | Self::DeadlineExceeded => self.to_string().into(),
         }
     }
 
     pub(crate) fn with_traceback(mut self, traceback: &str) -> Self {
-        let (Self::Invalid(reason)
+        if let Self::Invalid(reason)
         | Self::WrongInput(reason)
         | Self::Declined(_, reason)
-        | Self::Failed(reason)) = &mut self;
-        *reason = reason.clone().with_traceback(traceback);
+        | Self::Failed(reason) = &mut self
+        {
+            *reason = reason.clone().with_traceback(traceback);
+        }
         self
     }
 

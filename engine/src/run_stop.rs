@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ort::logging::LogLevel;
 use ort::session::RunOptions;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::python::ModelProcess;
 
@@ -13,6 +14,7 @@ pub struct RunStop {
     runtime: RunOptions,
     freeing_runtime: RunOptions,
     processes: Mutex<Processes>,
+    ended: Notify,
 }
 
 #[derive(Default)]
@@ -29,7 +31,7 @@ impl RunStop {
         let mut freeing_runtime = RunOptions::new()?;
         freeing_runtime.set_log_level(LogLevel::Fatal)?;
         freeing_runtime.set("memory.enable_memory_arena_shrinkage", "cpu:0")?;
-        Ok(Self { runtime, freeing_runtime, processes: Mutex::default() })
+        Ok(Self { runtime, freeing_runtime, processes: Mutex::default(), ended: Notify::new() })
     }
 
     /// Ends the current run and all later ones with an error. A process that is in a run ends with it.
@@ -38,7 +40,16 @@ impl RunStop {
         processes.are_ended = true;
         processes.running.iter().for_each(|process| process.kill());
         drop(processes);
+        self.ended.notify_waiters();
         self.terminate()
+    }
+
+    /// Returns once [`Self::end`] has been called.
+    pub async fn until_ended(&self) {
+        let ended = self.ended.notified();
+        if !self.has_ended() {
+            ended.await;
+        }
     }
 
     fn terminate(&self) -> ort::Result<()> {

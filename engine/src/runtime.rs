@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::Read;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use ort::environment::Environment;
 use ort::logging::LogLevel;
@@ -27,6 +27,7 @@ use super::signature::{self, Inspection};
 use super::trees::TREE_ENGINE_SINCE;
 use crate::gpu_options::GpuOptions;
 use crate::process_groups::ProcessGroups;
+use crate::remote::RemoteServices;
 use crate::tensorrt::{EnginePlan, RunRows};
 use crate::{LoadError, VersionKey};
 
@@ -55,6 +56,10 @@ pub struct OnnxRuntime {
     pub run_rows: Option<RunRows>,
     /// That of the session that is being opened.
     pub(super) engine_plan: Option<Arc<EnginePlan>>,
+    /// Only a node sets them. All clones share them.
+    pub(super) remote_services: Arc<OnceLock<Arc<dyn RemoteServices>>>,
+    /// The name of the model that a node opens. It decides which remote services the model may call.
+    pub(super) model: Option<String>,
 }
 
 /// Devices and libraries that the sessions of a node may use.
@@ -151,8 +156,18 @@ impl OnnxRuntime {
     /// Returns the same library for the sessions of one version. Messages that the runtime logs about them
     /// carry the name of the version.
     pub fn for_version(&self, version: VersionKey, texts_cut: IntCounter) -> Self {
-        let log = Arc::new(RuntimeLog::about(version));
-        Self { log, texts_cut: Some(texts_cut), processes: ProcessGroups::default(), ..self.clone() }
+        let (model, log) = (Some(version.model.to_string()), Arc::new(RuntimeLog::about(version)));
+        Self { model, log, texts_cut: Some(texts_cut), processes: ProcessGroups::default(), ..self.clone() }
+    }
+
+    /// Returns the same library for inspecting a push to this model.
+    pub fn for_model(self, model: Option<&str>) -> Self {
+        Self { model: model.map(str::to_owned), ..self }
+    }
+
+    /// Lets the remote versions of this process call these services. Only the first call counts.
+    pub fn use_remote_services(&self, services: Arc<dyn RemoteServices>) {
+        let _ = self.remote_services.set(services);
     }
 
     /// Returns the same library for opening a version that was registered with this signature, perhaps by an
@@ -226,7 +241,7 @@ impl OnnxRuntime {
     pub fn devices_for(&self, kind: ModelKind) -> &[Device] {
         match (kind, self.python()) {
             (ModelKind::Python, Some(python)) => &python.devices,
-            (ModelKind::Trees, _) => &[Device::Cpu],
+            (ModelKind::Trees | ModelKind::Remote, _) => &[Device::Cpu],
             _ => self.devices(),
         }
     }
@@ -335,6 +350,8 @@ fn load(path: &Path) -> Result<OnnxRuntime, String> {
         gpu_options: None,
         run_rows: None,
         engine_plan: None,
+        remote_services: Arc::default(),
+        model: None,
     })
 }
 

@@ -13,7 +13,9 @@ use super::gpu_context::GpuContext;
 use super::gpu_options::GpuOptions;
 use super::onnx_session::{OnnxSession, without_path};
 use super::output_kind::OutputKind;
+use super::output_map::{self, OUTPUT_MAP_SINCE, OutputMap};
 use super::python::PythonSession;
+use super::remote::{CallTerms, RemoteLink, RemoteSession};
 use super::run_error::RunError;
 use super::run_stop::RunStop;
 use super::session_options::SessionOptions;
@@ -21,6 +23,7 @@ use super::tensor::check::CheckedRequest;
 use super::tensor::columns_in::SyntheticRow;
 use super::tensor::columns_out::OutputColumn;
 use super::tensor::input_rules::InputRules;
+use super::tensor::scores;
 use super::tensorrt::EnginePlan;
 use super::text::TextSession;
 use super::trees::compiled::{self, Opened};
@@ -43,6 +46,16 @@ pub struct ModelSession {
     engine_note: Option<String>,
     /// Set if ONNX Runtime runs the model on a GPU.
     gpu: Option<Box<GpuContext>>,
+    /// Set if the version has the option `outputs`. A remote session applies that itself.
+    mapped: Option<Arc<MappedOutputs>>,
+}
+
+struct MappedOutputs {
+    map: OutputMap,
+    /// The place of each source among the engine's outputs.
+    places: Vec<usize>,
+    declared: Signature,
+    kinds: Vec<OutputKind>,
 }
 
 /// The outcome of trying to compile a Python model.
@@ -54,6 +67,7 @@ pub(crate) struct Compilation {
 enum Engine {
     Onnx(OnnxSession),
     Python(Box<PythonSession>),
+    Remote(RemoteSession),
     Text(TextSession),
     Trees(TreeSession),
 }
@@ -62,6 +76,33 @@ impl ModelSession {
     /// Loads a model from its file or folder. Blocking. Errors are the engine's own reasons, without the
     /// path.
     pub fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, LoadError> {
+        let map = OutputMap::of(path, runtime.registered())?;
+        if map.is_some() && runtime.lowest_level < OUTPUT_MAP_SINCE {
+            return Err("some nodes run a release without the option outputs; upgrade all nodes first"
+                .to_owned()
+                .into());
+        }
+        if matches!(ModelKind::of(path), Ok(ModelKind::Remote)) {
+            trees::check_requested_engine(path, ModelKind::Remote)?;
+            let session = RemoteSession::open(runtime, path, map)?;
+            let engine_note = Some(session.engine_name());
+            return Ok(Self { engine: Engine::Remote(session), engine_note, gpu: None, mapped: None });
+        }
+        let Some(map) = map else { return Self::open_engine(runtime, path, options) };
+        let of_engine = match runtime.registered() {
+            Some(registered) => runtime
+                .clone()
+                .with_registered(Arc::new(output_map::for_engine(path, registered).into_owned())),
+            None => runtime.clone(),
+        };
+        let session = Self::open_engine(&of_engine, path, options)?;
+        let (places, outputs) = map.specs(&session.declared().outputs)?;
+        let kinds = places.iter().map(|place| session.output_kinds()[*place]).collect();
+        let declared = Signature { outputs, ..session.declared().clone() };
+        Ok(Self { mapped: Some(Arc::new(MappedOutputs { map, places, declared, kinds })), ..session })
+    }
+
+    fn open_engine(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, LoadError> {
         let gpu_options =
             if options.device.is_gpu() { GpuOptions::read(path)? } else { GpuOptions::default() };
         gpu_options.allows(options.device)?;
@@ -73,7 +114,7 @@ impl ModelSession {
                     Engine::Python(Box::new(session.map_err(LoadError::Code)?))
                 }
             };
-            return Ok(Self { engine, engine_note: engine_note.clone(), gpu: None });
+            return Ok(Self { engine, engine_note: engine_note.clone(), gpu: None, mapped: None });
         }
         let kind = ModelKind::of(path).map_err(|error| without_path(&error.to_string(), path))?;
         if runtime.registered().is_none() {
@@ -83,7 +124,7 @@ impl ModelSession {
             let is_on_gpu = options.device.is_gpu() && matches!(engine, Engine::Onnx(_) | Engine::Text(_));
             let gpu =
                 is_on_gpu.then(|| Box::new(GpuContext { runtime: runtime.clone(), device: options.device }));
-            Self { engine, engine_note, gpu }
+            Self { engine, engine_note, gpu, mapped: None }
         };
         let with_trees =
             |session: TreeSession| with(Engine::Trees(session.clone()), Some(session.engine_name()));
@@ -102,7 +143,7 @@ impl ModelSession {
                 Ok(session) => Ok(with(Engine::Onnx(session), None)),
                 Err(reason) if gpu_options.needs_tensorrt() => Err(reason.into()),
                 Err(reason) => {
-                    let on_cuda = Self::open(
+                    let on_cuda = Self::open_engine(
                         runtime,
                         path,
                         &SessionOptions { device: Device::Cuda(number), ..*options },
@@ -115,6 +156,7 @@ impl ModelSession {
             };
         }
         match kind {
+            ModelKind::Remote => Self::open(runtime, path, options),
             ModelKind::Text => Ok(with(Engine::Text(TextSession::open(runtime, path, options)?), None)),
             ModelKind::Onnx => {
                 let mut session = OnnxSession::open(runtime, path, options)?;
@@ -191,9 +233,11 @@ impl ModelSession {
             Engine::Onnx(session) => session.another().map(Engine::Onnx),
             Engine::Text(session) => session.another().map(Engine::Text),
             Engine::Trees(session) => session.runs_on_one_thread().then(|| Engine::Trees(session.clone())),
+            Engine::Remote(session) => Some(Engine::Remote(session.clone())),
             Engine::Python(_) => None,
         };
-        another.map(|engine| Self { engine, engine_note: self.engine_note.clone(), gpu: self.gpu.clone() })
+        let (engine_note, gpu, mapped) = (self.engine_note.clone(), self.gpu.clone(), self.mapped.clone());
+        another.map(|engine| Self { engine, engine_note, gpu, mapped })
     }
 
     /// Whether a run uses only the thread that calls it.
@@ -202,12 +246,42 @@ impl ModelSession {
             Engine::Onnx(session) => session.runs_on_one_thread(),
             Engine::Text(session) => session.runs_on_one_thread(),
             Engine::Trees(session) => session.runs_on_one_thread(),
-            Engine::Python(_) => false,
+            Engine::Python(_) | Engine::Remote(_) => false,
+        }
+    }
+
+    /// Whether the version has the option `outputs`, and runs here.
+    pub(crate) fn maps_outputs(&self) -> bool {
+        self.mapped.is_some()
+    }
+
+    /// Set for a remote version.
+    pub fn remote(&self) -> Option<&RemoteLink> {
+        if let Engine::Remote(session) = &self.engine { Some(session.link()) } else { None }
+    }
+
+    /// Says what the next run of a remote version passes on to its service.
+    pub fn set_terms(&mut self, terms: impl FnOnce() -> CallTerms) {
+        if let Engine::Remote(session) = &mut self.engine {
+            session.terms = terms();
+        }
+    }
+
+    /// Whether a node may run the model on rows of its own choice, to check that it still works.
+    pub fn takes_probes(&self) -> bool {
+        match &self.engine {
+            Engine::Python(session) => !session.description.refuses_probes,
+            Engine::Remote(_) => false,
+            Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => true,
         }
     }
 
     pub fn declared(&self) -> &Signature {
+        if let Some(mapped) = &self.mapped {
+            return &mapped.declared;
+        }
         match &self.engine {
+            Engine::Remote(session) => session.declared(),
             Engine::Onnx(session) => session.declared(),
             Engine::Python(session) => &session.description.declared,
             Engine::Trees(session) => session.declared(),
@@ -221,7 +295,7 @@ impl ModelSession {
             Engine::Onnx(session) => session.feature_names(),
             Engine::Python(session) => session.description.feature_names.clone(),
             Engine::Trees(session) => session.feature_names().to_vec(),
-            Engine::Text(_) => Vec::new(),
+            Engine::Text(_) | Engine::Remote(_) => Vec::new(),
         }
     }
 
@@ -229,7 +303,7 @@ impl ModelSession {
     pub(crate) fn is_fully_declared(&self) -> bool {
         match &self.engine {
             Engine::Onnx(_) | Engine::Python(_) | Engine::Trees(_) => false,
-            Engine::Text(_) => true,
+            Engine::Text(_) | Engine::Remote(_) => true,
         }
     }
 
@@ -237,14 +311,14 @@ impl ModelSession {
     pub(crate) fn takes_any_number_of_rows(&self) -> bool {
         match &self.engine {
             Engine::Onnx(session) => session.takes_any_number_of_rows(),
-            Engine::Text(_) | Engine::Python(_) | Engine::Trees(_) => true,
+            Engine::Text(_) | Engine::Python(_) | Engine::Remote(_) | Engine::Trees(_) => true,
         }
     }
 
     /// Reason why rows may change each other's answers whatever a trial shows, as in arbitrary code.
     pub fn may_mix_rows(&self) -> Option<&str> {
         match &self.engine {
-            Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => None,
+            Engine::Onnx(_) | Engine::Remote(_) | Engine::Text(_) | Engine::Trees(_) => None,
             Engine::Python(session) => session.description.may_mix_rows.as_deref(),
         }
     }
@@ -262,6 +336,8 @@ impl ModelSession {
     /// See [`super::tensor::respond::MLFLOW_FORM_PARAMETER`].
     pub fn mlflow_form(&self) -> Option<&str> {
         match &self.engine {
+            // The form is that of the model's own outputs.
+            _ if self.maps_outputs() => None,
             Engine::Python(session) => session.description.mlflow_form.as_deref(),
             Engine::Trees(session) => session.mlflow_form(),
             _ => None,
@@ -284,6 +360,7 @@ impl ModelSession {
         match &self.engine {
             Engine::Python(session) => &session.description.warnings,
             Engine::Trees(session) => session.warnings(),
+            Engine::Remote(session) => session.warnings(),
             Engine::Onnx(_) | Engine::Text(_) => &[],
         }
     }
@@ -299,7 +376,7 @@ impl ModelSession {
         match &self.engine {
             Engine::Python(session) => session.description.environment.as_deref(),
             Engine::Trees(session) => session.environment(),
-            Engine::Onnx(_) | Engine::Text(_) => None,
+            Engine::Onnx(_) | Engine::Remote(_) | Engine::Text(_) => None,
         }
     }
 
@@ -308,6 +385,7 @@ impl ModelSession {
         match &self.engine {
             Engine::Python(session) => session.description.input_rules.clone(),
             Engine::Trees(session) => session.input_rules().clone(),
+            Engine::Remote(session) => session.input_rules(),
             _ => InputRules::default(),
         }
     }
@@ -328,7 +406,11 @@ impl ModelSession {
 
     /// Kinds of the outputs, in the model's order.
     pub(crate) fn output_kinds(&self) -> &[OutputKind] {
+        if let Some(mapped) = &self.mapped {
+            return &mapped.kinds;
+        }
         match &self.engine {
+            Engine::Remote(session) => session.output_kinds(),
             Engine::Onnx(session) => session.output_kinds(),
             Engine::Text(session) => session.output_kinds(),
             Engine::Python(session) => session.output_kinds(),
@@ -341,7 +423,7 @@ impl ModelSession {
     pub fn disagreement(&self, request: &CheckedRequest) -> Option<String> {
         match &self.engine {
             Engine::Onnx(session) => session.disagreement(request),
-            Engine::Text(_) | Engine::Python(_) | Engine::Trees(_) => None,
+            Engine::Text(_) | Engine::Python(_) | Engine::Remote(_) | Engine::Trees(_) => None,
         }
     }
 
@@ -351,7 +433,15 @@ impl ModelSession {
             Engine::Onnx(session) => session.fill(requests),
             Engine::Text(session) => session.fill(requests),
             Engine::Python(session) => session.fill(requests),
+            Engine::Remote(session) => session.fill(requests),
             Engine::Trees(session) => session.fill(requests),
+        }
+        // The indexes of further scores follow those of the mapped outputs.
+        let scores = self.mapped.as_ref().map(|mapped| scores::wanted_by_any(&mapped.declared, requests));
+        match (&mut self.engine, scores) {
+            (Engine::Python(session), Some(scores)) => session.want_scores(scores),
+            (Engine::Trees(session), Some(scores)) => session.scores = scores,
+            _ => {}
         }
     }
 
@@ -360,6 +450,7 @@ impl ModelSession {
         match &self.engine {
             Engine::Onnx(_) | Engine::Text(_) => None,
             Engine::Python(session) => Some(session.sample()),
+            Engine::Remote(session) => session.sample(),
             Engine::Trees(session) => session.sample(),
         }
     }
@@ -367,7 +458,7 @@ impl ModelSession {
     /// Reason why the session can run no more, because its process has ended; `None` while it can.
     pub fn loss(&self) -> Option<String> {
         match &self.engine {
-            Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => None,
+            Engine::Onnx(_) | Engine::Remote(_) | Engine::Text(_) | Engine::Trees(_) => None,
             Engine::Python(session) => session.loss(),
         }
     }
@@ -384,7 +475,7 @@ impl ModelSession {
     /// Memory that the session's own processes take; `None` if it runs in this process.
     pub fn process_bytes(&self) -> Option<u64> {
         match &self.engine {
-            Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => None,
+            Engine::Onnx(_) | Engine::Remote(_) | Engine::Text(_) | Engine::Trees(_) => None,
             Engine::Python(session) => Some(session.process_bytes()),
         }
     }
@@ -397,13 +488,14 @@ impl ModelSession {
     /// Has `act` called with the reason if the session is lost before it is dropped.
     pub fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
         match &self.engine {
-            Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => {}
+            Engine::Onnx(_) | Engine::Remote(_) | Engine::Text(_) | Engine::Trees(_) => {}
             Engine::Python(session) => session.when_lost(act),
         }
     }
 
     /// Fills the buffers for the next run with made-up rows, one for each item of `kinds`. Other dynamic axes
-    /// have length 1. If the model has a sample, the rows are taken from there.
+    /// have length 1. If the model has a sample, the rows are taken from there. A remote version fails such a run without
+    /// a call.
     pub fn fill_with_samples<R: Into<SyntheticRow>>(
         &mut self,
         kinds: impl ExactSizeIterator<Item = R> + Clone,
@@ -412,6 +504,7 @@ impl ModelSession {
             Engine::Onnx(session) => session.fill_with_samples(kinds),
             Engine::Text(session) => session.fill_with_samples(kinds.len()),
             Engine::Python(session) => session.fill_with_samples(kinds),
+            Engine::Remote(session) => session.fill(&[]),
             Engine::Trees(session) => session.fill_with_samples(kinds.len()),
         }
     }
@@ -422,8 +515,18 @@ impl ModelSession {
             Engine::Onnx(session) => session.run(stop),
             Engine::Text(session) => session.run(stop),
             Engine::Python(session) => session.run(stop),
+            Engine::Remote(session) => session.run(stop),
             Engine::Trees(session) => session.run(stop),
         };
-        ran.inspect_err(|error| self.gpu.iter().for_each(|gpu| gpu.check_after(error)))
+        let ran = ran.inspect_err(|error| self.gpu.iter().for_each(|gpu| gpu.check_after(error)))?;
+        let Some(mapped) = &self.mapped else { return Ok(ran) };
+        let columns =
+            mapped.map.0.iter().zip(&mapped.places).map(|(output, place)| output.apply(&ran.columns[*place]));
+        let columns =
+            columns.collect::<Result<_, _>>().map_err(|problem| RunError::Failed(problem.into()))?;
+        // The option lists all outputs, so the fields that a sample did not produce are left out.
+        let extras =
+            ran.extras.into_iter().filter(|(name, _)| scores::SCORES.contains(&name.as_str())).collect();
+        Ok(RunOutput { columns, extras, ..ran })
     }
 }

@@ -19,6 +19,7 @@ use super::session_options::SessionOptions;
 use super::tensor::data_type::from_runtime;
 use super::trial::{self, TrialResult};
 use super::{category_rows, declared_batching, golden, trees, unused_settings};
+use crate::remote::RemoteLink;
 use crate::{LoadError, OnnxRuntime};
 
 /// If a model has more inputs with defaults than this, they are its weights.
@@ -40,6 +41,19 @@ pub struct Inspection {
     pub packages: Option<String>,
 }
 
+fn check_remote(link: &RemoteLink, path: &Path, settings: &VersionSettings) -> Result<(), String> {
+    if naming::option(path)?.is_some() {
+        return Err(
+            "columns (--columns): the service or the sample names the inputs of a remote version".to_owned()
+        );
+    }
+    match (settings.max_batch, settings.max_queue_delay_micros) {
+        (0 | 1, 0) => Ok(()),
+        (0 | 1, _) => Err("maxQueueDelay needs a maxBatch for a remote version".to_owned()),
+        _ => link.check_repeatable().map_err(|reason| format!("maxBatch: {reason}")),
+    }
+}
+
 /// Loads the model from its file or folder, reads the declaration, completes it by trials, and runs its
 /// golden samples. Returns the session as well.
 pub(crate) fn read(
@@ -51,10 +65,14 @@ pub(crate) fn read(
         check_gpu_options(runtime, path, settings)?;
     }
     let (options, mut session) = open_to_inspect(runtime, path, settings)?;
+    if let Some(link) = session.remote().filter(|_| runtime.registered().is_none()) {
+        check_remote(link, path, settings)?;
+    }
     if session.is_fully_declared() {
         let signature = session.declared().clone();
         golden::try_on(runtime, &mut session, &signature, path)?;
-        let notice = unused_settings::notice(settings, signature.batchable);
+        let of_service = session.remote().and_then(|_| session.warnings().first().cloned());
+        let notice = unused_settings::notice(settings, signature.batchable).or(of_service);
         return Ok((
             Inspection {
                 notice,

@@ -21,6 +21,7 @@ pub mod periods;
 pub mod quality;
 pub mod record;
 pub mod release;
+pub mod remotes;
 pub mod resources;
 pub mod rollout;
 pub mod scaling;

@@ -7,6 +7,7 @@ use starling_trees::TreeError;
 
 use super::python_form::PythonForm;
 use super::{BundleError, files_in, files_with_extension, is_bundle, text_files};
+use crate::remote::REMOTE_FILE;
 use crate::trees::{self, compiled_file::is_compiled_file};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +20,8 @@ pub enum ModelKind {
     Text,
     /// The native engine, for a compiled model. [`Self::running`] also returns it for an XGBoost or LightGBM file.
     Trees,
+    /// Another service, which the folder names.
+    Remote,
 }
 
 impl ModelKind {
@@ -36,6 +39,9 @@ impl ModelKind {
             _ if text_files::is_text_model(path) => Self::Text,
             Some(_) => Self::Python,
             None if compiled_file_at(path)?.is_some() => Self::Trees,
+            None if path.join(REMOTE_FILE).is_file() && files_with_extension(path, "onnx")?.is_empty() => {
+                Self::Remote
+            }
             None => Self::Onnx,
         })
     }

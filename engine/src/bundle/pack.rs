@@ -13,6 +13,7 @@ use super::{
     ModelKind, TextFiles, golden_in, golden_samples, python_files,
 };
 use crate::named_columns::naming;
+use crate::output_map::OutputMap;
 use crate::{SAMPLE_TABLES, text, trees};
 
 /// Files that are sent as one artefact.
@@ -52,7 +53,9 @@ impl Contents {
             ModelKind::Onnx => {
                 let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::beside(path)? };
                 let mut members = members_of_graph(&files)?;
-                let has_options = trees::requested_engine(path).is_some() || naming::option(path) != Ok(None);
+                let has_options = trees::requested_engine(path).is_some()
+                    || naming::option(path) != Ok(None)
+                    || OutputMap::of(path, None) != Ok(None);
                 let options = has_options.then(|| path.join(super::OPTIONS_FILE));
                 members.extend(options.map(|file| (super::OPTIONS_FILE.to_owned(), file)));
                 (files.model, members, files.golden)
@@ -67,13 +70,13 @@ impl Contents {
                 let golden = golden_in(&files.folder)?;
                 (files.folder, members, golden)
             }
-            ModelKind::Python | ModelKind::Trees if path.is_dir() => {
+            ModelKind::Python | ModelKind::Trees | ModelKind::Remote if path.is_dir() => {
                 let own_golden = golden_samples(path)?;
                 let mut members = python_files(path, &ignored)?;
                 members.retain(|_, file| !own_golden.contains(file));
                 (path.join(CODE), members, own_golden)
             }
-            ModelKind::Python | ModelKind::Trees => {
+            ModelKind::Python | ModelKind::Trees | ModelKind::Remote => {
                 let name = utf8_name(path.file_name().map(Path::new).unwrap_or(path))?;
                 (path.to_owned(), BTreeMap::from([(name, path.to_owned())]), Vec::new())
             }

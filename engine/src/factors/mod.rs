@@ -46,6 +46,7 @@ use trees::PreparedTrees;
 use crate::bundle::ModelKind;
 use crate::named_columns::checked;
 use crate::oversize::SplitRequest;
+use crate::remote::RemoteLink;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::{InferError, OnnxRuntime, message_tensors};
 
@@ -201,6 +202,10 @@ impl Explainer {
         let kind = ModelKind::of(path).map_err(|error| ExplainerError::Model(error.to_string()))?;
         if kind == ModelKind::Text {
             return Err(ExplainerError::Texts);
+        }
+        if kind == ModelKind::Remote {
+            let link = RemoteLink::of_version(runtime, path);
+            link.and_then(|link| link.check_repeatable()).map_err(ExplainerError::Model)?;
         }
         let choice = match &options.output {
             Some(output) => find_output(&signature.outputs, output)

@@ -39,6 +39,8 @@ pub(crate) struct Description {
     pub has_own_threads: bool,
     /// Whether the model is known to keep nothing between calls.
     pub is_stateless: bool,
+    /// Whether its `model.py` has switched health probes off.
+    pub refuses_probes: bool,
     /// `None` if no export was tried.
     pub(super) plan: Option<DescribedPlan>,
 }
@@ -68,6 +70,8 @@ struct Described {
     has_own_threads: bool,
     #[serde(default)]
     is_stateless: bool,
+    #[serde(default)]
+    refuses_probes: bool,
     plan: Option<DescribedPlan>,
 }
 
@@ -102,6 +106,7 @@ impl Description {
             environment: read.environment.map(|packages| packages.join("\n")),
             has_own_threads: read.has_own_threads,
             is_stateless: read.is_stateless,
+            refuses_probes: read.refuses_probes,
             plan: read.plan,
         })
     }

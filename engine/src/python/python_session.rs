@@ -176,6 +176,11 @@ impl PythonSession {
         }
     }
 
+    /// Replaces the further scores that [`Self::fill`] has found in the requests.
+    pub(crate) fn want_scores(&mut self, scores: Vec<&'static str>) {
+        self.extras.scores = scores;
+    }
+
     /// Takes rows of the sample for the next run, one for each item of `kinds`.
     pub(crate) fn fill_with_samples<R: Into<SyntheticRow>>(
         &mut self,

@@ -22,14 +22,18 @@ pub fn set_sample_reader(reader: SampleReader) {
     let _ = READER.set(reader);
 }
 
+/// The name and the columns of the table that is the sample in this folder; `None` if there is none. Blocking.
+pub(crate) fn read_table(model: &Path) -> Option<(&'static str, Result<serde_json::Value, String>)> {
+    let name = SAMPLE_TABLES.into_iter().find(|name| model.join(name).is_file())?;
+    Some((name, READER.get()?(&model.join(name))))
+}
+
 /// Writes the columns of the model's sample for the runner, or the reason why they cannot be read.
 pub(super) fn convert(folder: &RunFolder) -> Result<(), String> {
-    let model = folder.model();
-    let name = SAMPLE_TABLES.into_iter().find(|name| model.join(name).is_file());
-    let (Some(name), Some(read)) = (name, READER.get()) else { return Ok(()) };
-    let converted = match read(&model.join(name)) {
-        Ok(columns) => serde_json::json!({ "file": name, "columns": columns }),
-        Err(reason) => serde_json::json!({ "file": name, "error": reason }),
+    let converted = match read_table(&folder.model()) {
+        None => return Ok(()),
+        Some((name, Ok(columns))) => serde_json::json!({ "file": name, "columns": columns }),
+        Some((name, Err(reason))) => serde_json::json!({ "file": name, "error": reason }),
     };
     folder.write(CONVERTED, &converted)
 }

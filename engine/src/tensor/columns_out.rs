@@ -25,6 +25,12 @@ pub struct OutputColumn {
 }
 
 impl OutputColumn {
+    /// `raw` must fit the type and the shape.
+    pub fn of_raw(data_type: DataType, shape: Vec<i64>, raw: Bytes) -> Self {
+        let starts = (data_type == DataType::Bytes).then(|| bytes_elements::starts(&raw));
+        Self { data_type, shape, raw, starts, classes: None }
+    }
+
     /// Copies a tensor out of the runtime. Fails if the value is not a tensor, or if the protocol does not
     /// have its type.
     pub(crate) fn from_tensor(value: &DynValue) -> ort::Result<Self> {

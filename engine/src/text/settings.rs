@@ -22,6 +22,9 @@ pub(super) struct TextSettings {
     /// See [`crate::gpu_options`].
     #[serde(rename = "gpu_options")]
     _gpu_options: Option<serde::de::IgnoredAny>,
+    /// See [`crate::output_map`].
+    #[serde(rename = "output_map")]
+    _output_map: Option<serde::de::IgnoredAny>,
 }
 
 impl TextSettings {

@@ -153,16 +153,16 @@ impl BoosterFile {
         let inputs = inputs(&booster)?;
         let mut outputs = outputs(&booster, if self.is_xgboost { DataType::Fp32 } else { DataType::Fp64 })?;
         // Earlier releases gave classifiers only the first output.
-        outputs.truncate(registered.map_or(usize::MAX, |registered| registered.outputs.len()));
+        let registered_outputs = registered.map(|it| &it.outputs).filter(|outputs| !outputs.is_empty());
+        outputs.truncate(registered_outputs.map_or(usize::MAX, Vec::len));
         let spec = |(name, output): &(&str, Output)| {
             let shape = [-1].into_iter().chain(output.row_shape.iter().copied()).collect();
             tensor(name, output.data_type, shape)
         };
         let declared =
             Signature { inputs, outputs: outputs.iter().map(spec).collect(), batchable: true, matrix: None };
-        if registered
-            .map(Signature::native)
-            .is_some_and(|known| (&known.inputs, &known.outputs) != (&declared.inputs, &declared.outputs))
+        if registered.map(Signature::native).is_some_and(|known| known.inputs != declared.inputs)
+            || registered_outputs.is_some_and(|known| *known != declared.outputs)
         {
             return Err(unsupported("it was registered with another signature; push it again"));
         }

@@ -26,8 +26,8 @@ pub(super) use model::TreeModel;
 pub(super) use session::TreeSession;
 
 use super::bundle::{ModelKind, OPTIONS_FILE, compiled_file_at};
-use crate::OnnxRuntime;
 use crate::tensor::columns_out::OutputColumn;
+use crate::{OnnxRuntime, output_map};
 
 /// Feature level from which every node has the tree engine.
 pub const TREE_ENGINE_SINCE: FeatureLevel = FeatureLevel::new(13);
@@ -50,6 +50,9 @@ pub(super) fn check_requested_engine(path: &Path, kind: ModelKind) -> Result<(),
     match requested_engine(path) {
         Some(engine) if kind == ModelKind::Trees => {
             Err(format!("engine is '{engine}', and a compiled model runs only in the native engine"))
+        }
+        Some(engine) if kind == ModelKind::Remote => {
+            Err(format!("engine is '{engine}', and a remote version has none"))
         }
         Some(engine) if engine != own => {
             Err(format!("engine is '{engine}', and this model runs only in '{own}'"))
@@ -81,7 +84,8 @@ pub(super) fn open_booster(
     is_enabled: bool,
 ) -> Option<Result<TreeModel, TreeError>> {
     let file = booster::BoosterFile::at(path)?;
-    let model = check_is_wanted(path, is_enabled).and_then(|()| file.compile(path, registered));
+    let of_engine = registered.map(|registered| output_map::for_engine(path, registered));
+    let model = check_is_wanted(path, is_enabled).and_then(|()| file.compile(path, of_engine.as_deref()));
     Some(model.map_err(|error| match error {
         TreeError::Invalid(reason) if registered.is_some() => TreeError::Unsupported(reason),
         other => other,

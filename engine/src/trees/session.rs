@@ -28,11 +28,13 @@ pub(crate) struct TreeSession {
     model: Arc<TreeModel>,
     threads: usize,
     requests: Vec<Arc<CheckedRequest>>,
+    /// The further scores of the next run.
+    pub scores: Vec<&'static str>,
 }
 
 impl TreeSession {
     pub(crate) fn new(model: TreeModel, threads: usize) -> Self {
-        Self { model: Arc::new(model), threads, requests: Vec::new() }
+        Self { model: Arc::new(model), threads, requests: Vec::new(), scores: Vec::new() }
     }
 
     /// The same model for runs on this many threads.
@@ -121,10 +123,12 @@ impl TreeSession {
 
     pub(crate) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
         requests.clone_into(&mut self.requests);
+        self.scores = scores::wanted_by_any(&self.model.declared, requests);
     }
 
     pub(crate) fn fill_with_samples(&mut self, rows: usize) {
         self.requests = vec![Arc::clone(&self.model.sample); rows];
+        self.scores.clear();
     }
 
     pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
@@ -190,11 +194,10 @@ impl TreeSession {
             false => self.joined_input(index),
         };
         let inputs: Vec<Input> = (0..specs.len()).map(input).collect();
-        let further = scores::wanted_by_any(&self.model.declared, &self.requests);
         let mut columns =
-            self.model.predict(&inputs, rows, &further, Crew { threads: self.threads, stop })?;
+            self.model.predict(&inputs, rows, &self.scores, Crew { threads: self.threads, stop })?;
         let of_further = columns.split_off(self.model.declared.outputs.len());
-        let extras = further.into_iter().map(str::to_owned).zip(of_further).collect();
+        let extras = self.scores.iter().map(|name| (*name).to_owned()).zip(of_further).collect();
         Ok(RunOutput { columns, extras, began, ended: Instant::now() })
     }
 

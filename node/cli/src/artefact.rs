@@ -11,8 +11,10 @@ use starling_api::version_settings::{LiveOptions, ModelOptions, VersionSpec};
 use starling_control::sources;
 use starling_engine::SAMPLE_TABLES;
 use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
+use starling_engine::output_map::OUTPUT_MAP_OPTION;
+use starling_engine::remote::{REMOTE_FILE, RemoteFile};
 use starling_proto::admin::Origin;
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempDir};
 
 use super::{CliError, text_input};
 
@@ -32,7 +34,10 @@ pub struct LocalArtefact {
     pub origin: Option<Origin>,
     /// Whether the options name its columns, which a node of an earlier release would ignore.
     pub names_columns: bool,
+    /// The same for the option `outputs`.
+    pub maps_outputs: bool,
     _options_file: Option<Arc<NamedTempFile>>,
+    _folder: Option<Arc<TempDir>>,
 }
 
 #[derive(Clone)]
@@ -80,6 +85,17 @@ impl LocalArtefact {
         let golden: Vec<PathBuf> = spec.golden.iter().flatten().map(|sample| folder.join(sample)).collect();
         let sample = spec.sample.as_ref().map(|sample| folder.join(sample));
         Self::read_with_options(path, &golden, sample.as_deref(), &spec.all_options())
+    }
+
+    /// The files of a version that the service with this name answers.
+    pub fn of_remote(name: &str, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
+        let unwritten =
+            |error: io::Error| CliError::Local(format!("no temporary file can be written: {error}"));
+        let own = TempDir::new().map_err(unwritten)?;
+        let text = serde_json::json!(RemoteFile { remote: name.to_owned() }).to_string();
+        std::fs::write(own.path().join(REMOTE_FILE), text).map_err(unwritten)?;
+        let artefact = Self::of_version(own.path(), spec, folder)?;
+        Ok(Self { _folder: Some(Arc::new(own)), ..artefact })
     }
 
     /// Reads a model like [`Self::with_sample`], and adds the options.
@@ -142,6 +158,7 @@ impl LocalArtefact {
         let inherited = inherited
             .map_err(|error| CliError::Local(format!("the live version's {OPTIONS_FILE}: {error}")))?;
         let merged = options.added_to(inherited.unwrap_or(known));
+        let maps_outputs = merged.contains_key(OUTPUT_MAP_OPTION);
         let (names_columns, text) = (merged.contains_key("columns"), Value::Object(merged).to_string());
         let file = NamedTempFile::new()
             .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file))
@@ -150,6 +167,7 @@ impl LocalArtefact {
         Ok(Self {
             unused: self.unused,
             names_columns,
+            maps_outputs,
             _options_file: Some(Arc::new(file)),
             ..Self::of(Source::Bundle(contents))?
         })
@@ -175,7 +193,9 @@ impl LocalArtefact {
             unused: None,
             origin: None,
             names_columns: false,
+            maps_outputs: false,
             _options_file: None,
+            _folder: None,
         }
     }
 
@@ -251,10 +271,11 @@ fn source_of(
         Err(error) => return Err(wrong(error)),
     };
     if let Some(sample) = sample {
-        let is_of_python = has_steps || matches!(ModelKind::of(path).map_err(wrong)?, ModelKind::Python);
+        let takes_one =
+            has_steps || matches!(ModelKind::of(path).map_err(wrong)?, ModelKind::Python | ModelKind::Remote);
         // The code of an MLflow model is called like that too.
         let has_own = !has_steps && path.join("model.py").is_file() && !path.join("MLmodel").is_file();
-        if !is_of_python || has_own {
+        if !takes_one || has_own {
             let reason = "says itself what its requests look like; leave the sample out";
             return Err(CliError::Local(format!("{} {reason}", path.display())));
         }

@@ -11,6 +11,9 @@ use starling_api::client::connection::{Channel, admin, new_request_id};
 use starling_api::model_sources;
 use starling_api::version_settings::VersionSpec;
 use starling_control::sources::ModelSource;
+use starling_domain::FeatureLevel;
+use starling_domain::models::NAMED_COLUMNS_SINCE;
+use starling_engine::output_map::OUTPUT_MAP_SINCE;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::push_version_request::{self, Part};
 use starling_proto::admin::{
@@ -76,13 +79,16 @@ pub struct PushArgs {
     model: String,
     /// The model file or folder, or a source as for --from. In a folder, golden/*.json are golden samples. Several
     /// pickles run in this order, as a pipeline
-    #[arg(required_unless_present = "from")]
+    #[arg(required_unless_present_any = ["from", "remote"])]
     file: Vec<PathBuf>,
     /// Fetch the model from MLflow, Hugging Face, object storage or a web server: mlflow:MODEL@ALIAS,
     /// hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…, az://… or https://…
     #[arg(long, value_name = "SOURCE", conflicts_with = "file")]
     // Parsed later, because the error of clap would repeat an address with its password.
     from: Option<String>,
+    /// Push a version that another service answers. This is the name of the service's `Remote` document
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["file", "from"])]
+    remote: Option<String>,
     /// Allow a Python model from Hugging Face or a web server to run its code on the nodes
     #[arg(long)]
     trust_code: bool,
@@ -125,6 +131,9 @@ pub async fn run(server: &str, command: ModelSubcommand) -> Result<(), CliError>
 }
 
 async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
+    if args.remote.is_some() {
+        return push_file(server, args, &LocalCopy::at(Path::new(""))).await;
+    }
     if let Some(steps) = StepFiles::of(&args.file, args.version.all_options().has_steps())? {
         let copy = LocalCopy::of_steps(steps);
         return push_file(server, args, &copy).await.map_err(|error| copy.name_source(error));
@@ -159,7 +168,10 @@ async fn push_source(server: &str, args: &PushArgs, source: &ModelSource) -> Res
 }
 
 async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(), CliError> {
-    let mut file = LocalArtefact::of_version(&local.path, &args.version, Path::new(""))?;
+    let mut file = match &args.remote {
+        Some(name) => LocalArtefact::of_remote(name, &args.version, Path::new(""))?,
+        None => LocalArtefact::of_version(&local.path, &args.version, Path::new(""))?,
+    };
     file.origin =
         local.source.as_ref().map(|source| model_sources::origin(source, args.version.adds_files()));
     let settings = args.version.checked_settings().map_err(|refused| CliError::Local(refused.to_string()))?;
@@ -282,7 +294,10 @@ pub async fn upload(
     artefact: &LocalArtefact,
 ) -> Result<PushVersionResponse, CliError> {
     if artefact.names_columns {
-        require_named_columns(client).await?;
+        require_level(client, NAMED_COLUMNS_SINCE, "columns (--columns)", "named columns").await?;
+    }
+    if artefact.maps_outputs {
+        require_level(client, OUTPUT_MAP_SINCE, "outputs (--map-output)", "this option").await?;
     }
     artefact.remarks().iter().for_each(|line| output::remark(line));
     let answer = send(model, label, settings, artefact, |parts| client.push_version(parts)).await?;
@@ -326,14 +341,16 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
     Ok(answer?.into_inner())
 }
 
-async fn require_named_columns(client: &mut AdminClient<Channel>) -> Result<(), CliError> {
+async fn require_level(
+    client: &mut AdminClient<Channel>,
+    level: FeatureLevel,
+    option: &str,
+    feature: &str,
+) -> Result<(), CliError> {
     let nodes = client.list_nodes(ListRequest::default()).await?.into_inner().nodes;
-    match nodes
-        .iter()
-        .find(|node| node.max_feature_level < starling_domain::models::NAMED_COLUMNS_SINCE.get())
-    {
+    match nodes.iter().find(|node| node.max_feature_level < level.get()) {
         Some(node) => Err(CliError::No(format!(
-            "columns (--columns): node {} runs a release without named columns; upgrade all nodes first",
+            "{option}: node {} runs a release without {feature}; upgrade all nodes first",
             node.node_id
         ))),
         None => Ok(()),

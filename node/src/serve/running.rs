@@ -11,6 +11,7 @@ use starling_control::contacts::cluster_link::node_url;
 use starling_control::feedback::{FeedbackHandle, NodeCounts, PeerFeedbackService};
 use starling_control::jobs::JobsConfig;
 use starling_control::record::{InferenceLog, PeerRecordService};
+use starling_control::remotes::Remotes;
 use starling_control::rollout::RolloutTasks;
 use starling_domain::Addresses;
 use starling_engine::{OnnxRuntime, gpu_context};
@@ -91,6 +92,7 @@ pub(super) async fn run(
         })?;
 
     let runner = runner_config(&node, host, &addresses, tls.secret_file.clone());
+    let _ = node.own_address.set((runner.server.clone(), runner.secret_file.clone()));
     let announcer = Announcer { file: settings.ready_file.clone(), addresses };
     announcer.check_writable()?;
     let service = PeerInferenceService::default();
@@ -229,6 +231,8 @@ async fn join(
         onnx_runtime = %onnx_runtime.display(),
         "this node is part of a cluster"
     );
+    let remotes = Remotes::new(&cluster.consensus, node.settings.max_request_bytes as usize);
+    node.onnx.use_remote_services(remotes.clone());
     let config = inference_config(node);
     let started =
         Inference::start(node.onnx.clone(), &cluster, peer_service, config, &node.metrics.registry).await;
@@ -240,6 +244,7 @@ async fn join(
             return Err(Ok(exit::FAILED));
         }
     };
+    remotes.report_to(inference.reports());
     inference.reports().add_section(move |report| gpus.fill(report));
     inference.reports().add_section(move |report| report.certificate = Some(certificate.report()));
     let (deciding, answering) = (inference.clone(), inference.clone());

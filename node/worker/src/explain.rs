@@ -16,6 +16,7 @@ use starling_serving::explaining::to_wire;
 
 use super::{emit, read_request};
 use crate::ScoringError;
+use crate::scoring::remote_calls;
 
 /// Reads a task, carries it out and reports the result.
 pub fn run() -> Result<(), ScoringError> {
@@ -37,6 +38,10 @@ fn execute(task: ExplainTask) -> Result<(), Box<dyn Error>> {
     let registered = Some(Arc::new(signature));
     let runtime_options = OrtOptions { custom_op_libraries, python, registered, ..OrtOptions::default() };
     let runtime = runtime.with_options(runtime_options)?;
+    let runtime = match task.remote {
+        Some(access) => remote_calls::prepare(runtime, access, &task.model)?,
+        None => runtime,
+    };
     let model = LocalModel::open(&runtime, &task.model, Device::Cpu, 1)?;
     let signature = model.signature();
     let background =

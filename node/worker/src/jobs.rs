@@ -14,6 +14,7 @@ use starling_control::jobs::protocol::{
 use starling_control::jobs::run::{PARTITIONS_MAX, UnknownCategories};
 use starling_control::jobs::{Delivery, Job, OnOutage, dead_letters};
 use starling_control::lookups::LookedUpColumns;
+use starling_control::remotes::through_node::RemoteAccess;
 use starling_domain::models::DeviceKind;
 use starling_engine::devices::Device;
 use starling_engine::{OrtOptions, PythonSettings, preload};
@@ -219,8 +220,17 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<LocalScor
             registered: request.signature.clone().map(Arc::new),
             ..OrtOptions::default()
         };
-        match LocalScorer::open(ModelFile::at(&request.model), runtime_options, threads).await {
+        let (model, server) = (job_of(request)?.model, request.config.server.clone());
+        let remote = Some(RemoteAccess { model, server, secret_file: None });
+        match LocalScorer::open(
+            ModelFile { remote, ..ModelFile::at(&request.model) },
+            runtime_options,
+            threads,
+        )
+        .await
+        {
             Ok(model) => return Ok(model),
+            Err(ScoringError::Refused(why)) => return Err(Failure(Permanent(why))),
             Err(error) => {
                 refused = Failure(Transient(logged(&Reason::quoting("the model cannot be loaded", error))))
             }

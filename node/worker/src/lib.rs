@@ -31,6 +31,9 @@ pub enum ScoringError {
     /// A file, a setting or the model cannot be used.
     #[error("{0}")]
     Setup(String),
+    /// The node does not let a remote version do this work.
+    #[error("{0}")]
+    Refused(String),
     #[error("the answers cannot be explained: {0}")]
     Unexplainable(#[from] ExplainerError),
     /// The inference log has too few rows for a comparison.

@@ -94,7 +94,8 @@ impl ModelLoader for Versions {
             registered: Some(Arc::new(signature.clone())),
             ..OrtOptions::default()
         };
-        let model = Box::pin(LocalScorer::open(ModelFile::at(path), options, pipeline::threads())).await;
+        let file = ModelFile { remote: version.remote.clone(), ..ModelFile::at(path) };
+        let model = Box::pin(LocalScorer::open(file, options, pipeline::threads())).await;
         let model = model.map_err(|error| error.to_string())?;
         model.require_logged_parameters(&[&self.hashed[..], &self.dropped[..]].concat())?;
         let required = other.iter().flat_map(|other| &other.inputs).filter(|input| !input.optional);

@@ -16,6 +16,7 @@ use crate::pass_through::PassThrough;
 use crate::quality::Quality;
 use crate::record::Capture;
 use crate::record::drift_reference::DriftReference;
+use crate::remotes::Remote;
 use crate::resources::{KindInfo, Subject};
 use crate::tokens::Token;
 
@@ -35,6 +36,7 @@ pub const KINDS: &[KindInfo] = &[
     KindInfo::of::<DriftReference>(),
     KindInfo::of::<Lookup>(),
     KindInfo::of::<Inputs>(),
+    KindInfo::of::<Remote>(),
 ];
 
 /// Finds a kind by a name such as `Contact`, `contact` or `contacts`.
@@ -133,7 +135,7 @@ mod tests {
         for (refused, expected) in [
             (
                 refusal(|document| document["kind"] = json!("Contract")),
-                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs; did you mean 'Contact'?",
+                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote; did you mean 'Contact'?",
             ),
             (
                 refusal(|document| document["apiVersion"] = json!("v1")),

@@ -12,6 +12,7 @@ use starling_engine::factors::FactorOptions;
 use starling_proto::admin::AnswerFactors;
 use starling_proto::inference::ModelInferRequest;
 
+use crate::remotes::through_node::RemoteAccess;
 use crate::worker_process;
 
 /// Argument that starts this program as that process.
@@ -41,6 +42,7 @@ pub struct ExplainTask {
     pub python: Option<PythonSettings>,
     /// The signature that the version was registered with.
     pub signature: Signature,
+    pub remote: Option<RemoteAccess>,
 }
 
 /// Reply of the process.
@@ -64,7 +66,8 @@ pub async fn explain(
     }
     let mut said = None;
     let hear = |line: &str| said = serde_json::from_str(line).ok();
-    let ended = worker_process::run(COMMAND, None, &task, None, SILENT_MAX, hear).await;
+    let secret_file = task.remote.as_ref().and_then(|remote| remote.secret_file.as_deref());
+    let ended = worker_process::run(COMMAND, None, &task, secret_file, SILENT_MAX, hear).await;
     ended.map_err(|lost| format!("the process that explains answers has failed: {lost}"))?;
     match said {
         Some(ExplainReply::Explained) => {}

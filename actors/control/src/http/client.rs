@@ -41,6 +41,8 @@ pub struct ClientOptions {
     pub http2_only: bool,
     /// The number of connections to each server that stay open between calls. The default suits occasional calls.
     pub idle_connections: Option<usize>,
+    /// How long they stay open. Default: 90 seconds.
+    pub idle_timeout: Option<Duration>,
 }
 
 /// Cheap to create and to clone. Clones share their connections. Files are read at the first call that needs

@@ -20,6 +20,7 @@ const PLAIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default for each host.
 const IDLE_CONNECTIONS: usize = 2;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A pool of connections that share a proxy and a TLS configuration. Cheap to clone.
 #[derive(Clone)]
@@ -44,6 +45,7 @@ impl Transport {
         options: &ClientOptions,
     ) -> Result<Self, ErrorKind> {
         let (http2_only, idle) = (options.http2_only, options.idle_connections.unwrap_or(IDLE_CONNECTIONS));
+        let idle_timeout = options.idle_timeout.unwrap_or(IDLE_TIMEOUT);
         if http2_only {
             tls.alpn_protocols = vec![b"h2".to_vec()];
         }
@@ -54,11 +56,11 @@ impl Transport {
             Some(proxy) if proxy.uri().scheme_str().is_some_and(|scheme| scheme.starts_with("socks")) => {
                 let connector = HttpsConnector::from((SocksConnector(proxy), tls));
                 let mut builder = legacy::Client::builder(TokioExecutor::new());
-                builder.http2_only(http2_only).pool_max_idle_per_host(idle);
+                builder.http2_only(http2_only).pool_max_idle_per_host(idle).pool_idle_timeout(idle_timeout);
                 Pool::Socks(Box::new(builder.build(connector)))
             }
             proxy => Pool::Reqwest(
-                reqwest_client(proxy.as_ref(), tls, connect_timeout, http2_only, idle)
+                reqwest_client(proxy.as_ref(), tls, connect_timeout, http2_only, idle, idle_timeout)
                     .map_err(|error| ErrorKind::Configuration(innermost(&error.without_url()).to_string()))?,
             ),
         };
@@ -122,6 +124,7 @@ fn reqwest_client(
     connect_timeout: Duration,
     http2_only: bool,
     idle: usize,
+    idle_timeout: Duration,
 ) -> reqwest::Result<reqwest::Client> {
     let mut builder = reqwest::Client::builder()
         .use_preconfigured_tls(tls)
@@ -129,7 +132,8 @@ fn reqwest_client(
         // `Client` follows redirects, because each hop may need other credentials and another transport.
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(connect_timeout)
-        .pool_max_idle_per_host(idle);
+        .pool_max_idle_per_host(idle)
+        .pool_idle_timeout(idle_timeout);
     if http2_only {
         builder = builder.http2_prior_knowledge();
     }

@@ -17,9 +17,10 @@ use tokio::task::JoinSet;
 use url::Url;
 
 use super::failing_ids::{self, CallFailure, Entity};
-use super::spec::{DEADLINE_MAX, FeastSpec, Tls, read_secret};
+use super::spec::{DEADLINE_MAX, FeastSpec};
 use super::store::{of_core, row_of};
 use crate::http::{Client, ClientOptions, Credentials, ErrorKind, Request, Retry};
+use crate::resources::connection::{Tls, read_secret};
 
 /// Most calls of one core at a time. Further requests wait, within their deadline.
 const CALLS_MAX: usize = 64;

@@ -16,8 +16,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant as Deadline, timeout_at};
 
 use super::redis_link::{CLOSED, Connector, Link, PATIENCE, stay_connected};
-use super::spec::{RedisSpec, Tls};
+use super::spec::RedisSpec;
 use super::store::{ReadFailure, of_core, row_of};
+use crate::resources::connection::Tls;
 
 pub(super) struct RedisClient {
     template: KeyTemplate,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
 use url::Url;
 
-use super::spec::Tls;
+use crate::resources::connection::Tls;
 
 #[derive(Clone)]
 pub(super) struct RedisAddress {

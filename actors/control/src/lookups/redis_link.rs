@@ -23,9 +23,10 @@ use tokio_rustls::TlsConnector;
 use super::redis::{Connection, describe, unexpected};
 use super::redis_address::RedisAddress;
 use super::redis_topology::{announced_node, open_cluster, primary};
-use super::spec::{Address, DEADLINE_MAX, RedisSpec, SentinelSpec, Tls};
+use super::spec::{DEADLINE_MAX, RedisSpec, SentinelSpec};
 use super::store::too_slow;
 use crate::http::client_config;
+use crate::resources::connection::{Address, Tls};
 
 /// A connection that does not answer within this time is closed. That also bounds its unanswered commands.
 pub(super) const PATIENCE: Duration = DEADLINE_MAX;

@@ -426,7 +426,7 @@ pub(super) async fn work(order: &RecordRequest) -> Result<u64, RecordError> {
 pub(super) async fn call_worker(order: &RecordRequest) -> Result<RecordReply, RecordError> {
     let mut said = None;
     let hear = |line: &str| said = serde_json::from_str(line).ok();
-    worker_process::run(COMMAND, order.model(), order, None, SILENT_MAX, hear).await?;
+    worker_process::run(COMMAND, order.model(), order, order.secret_file(), SILENT_MAX, hear).await?;
     match said {
         Some(RecordReply::NothingRecorded { why }) => Err(RecordError::NothingRecorded(why)),
         Some(RecordReply::Failed { why, is_mistake: true }) => Err(RecordError::Mistake(why)),

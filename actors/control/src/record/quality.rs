@@ -11,6 +11,7 @@ use starling_statistics::quality::{QualityQuery, QualityReport};
 use super::inference_log::{InferenceLog, RecordError, captures, hash_key, table, work};
 use super::names;
 use super::worker_protocol::{RecordRequest, SHADOWS};
+use crate::remotes::through_node::RemoteAccess;
 
 /// The input of [`InferenceLog::quality`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -55,6 +56,7 @@ pub struct VersionToCompare {
     pub model: Result<(PathBuf, Signature), String>,
     /// The settings for this version; `None` if this node runs no Python models.
     pub python: Option<PythonSettings>,
+    pub remote: Option<RemoteAccess>,
 }
 
 /// A request together with everything that only the inference log knows.

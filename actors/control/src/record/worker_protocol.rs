@@ -109,6 +109,15 @@ impl RecordRequest {
         }
     }
 
+    /// Only a process that replays a remote version calls the node.
+    pub fn secret_file(&self) -> Option<&std::path::Path> {
+        let Self::Quality(task) = self else { return None };
+        let versions = task.request.comparison.iter().flat_map(|both| [&both.baseline, &both.candidate]);
+        versions
+            .filter_map(|version| version.remote.as_ref())
+            .find_map(|remote| remote.secret_file.as_deref())
+    }
+
     /// Whether somebody waits for the result. Otherwise the process runs only on idle cores.
     pub fn is_waited_for(&self) -> bool {
         match self {

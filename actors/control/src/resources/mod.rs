@@ -2,6 +2,7 @@
 //! and looked after in the same way. See `design/internals/adding-a-resource-kind.md`.
 
 pub mod aliases;
+pub(crate) mod connection;
 pub mod controller;
 pub mod document;
 mod field_error;

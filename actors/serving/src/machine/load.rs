@@ -96,7 +96,8 @@ impl Meter {
         let mut changes = Vec::new();
         for (id, version) in versions {
             let runs = version.runs();
-            if runs == 0 {
+            // More nodes do not help a version that waits for a service.
+            if runs == 0 || version.is_remote() {
                 continue;
             }
             // The counters of a version that was unloaded and loaded again start from zero.

@@ -143,8 +143,9 @@ impl Backend {
         tracing::debug!(decision = %forwarded.decision, principal = %forwarded.principal, "running for a peer");
         let to_explain = self.explaining.begin(&request, id)?;
         // The error keeps its quotation apart, because the sender decides who may read that.
+        let trace = version.is_remote().then(|| Traceparent::read(&forwarded.traceparent)).flatten();
         let (mut answer, account) =
-            version.infer_timed(request, &forwarded.request_id, Instant::now(), deadline).await?;
+            version.infer_timed(request, &forwarded.request_id, Instant::now(), deadline, trace).await?;
         drop(account);
         if let Some(span) = span {
             span.add_run(&answer);

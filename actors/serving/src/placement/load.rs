@@ -45,6 +45,8 @@ pub(super) async fn load(
         has_tree_engine,
     };
     match tokio::time::timeout(timeout, host.load_as(request)).await {
+        // A remote version must load during an outage of its service too.
+        Ok(Ok(loaded)) if loaded.is_remote() => Ok(loaded),
         // A version counts as ready only if an inference through its queue has worked.
         Ok(Ok(loaded)) => match loaded.probe().await {
             Ok(()) => Ok(loaded),

@@ -186,8 +186,10 @@ impl InferenceInner {
             && let Some(loaded) = self.local.get(version.id)
             && loaded.is_healthy()
         {
-            let here =
-                loaded.infer_timed(*request, context.request_id, context.arrived, context.deadline).await;
+            let trace = loaded.is_remote().then(|| context.trace()).flatten();
+            let here = loaded
+                .infer_timed(*request, context.request_id, context.arrived, context.deadline, trace)
+                .await;
             return match here {
                 Ok((answer, account)) => Ok(self.own_answer(answer, account, context)),
                 // The version was given up or unloaded while the request waited.
@@ -219,8 +221,10 @@ impl InferenceInner {
         request: Box<ModelInferRequest>,
         context: &RequestContext<'_>,
     ) -> Result<NodeResponse, InferError> {
-        let (answer, account) =
-            version.infer_timed(*request, context.request_id, context.arrived, context.deadline).await?;
+        let trace = version.is_remote().then(|| context.trace()).flatten();
+        let (answer, account) = version
+            .infer_timed(*request, context.request_id, context.arrived, context.deadline, trace)
+            .await?;
         Ok(self.own_answer(answer, account, context))
     }
 

@@ -45,7 +45,7 @@ impl ServedVersion {
                 self.model()
             )));
         }
-        let Arrival { ref request, check, terms, deadline, kind } = *arrival;
+        let Arrival { ref request, check, terms, deadline, kind, .. } = *arrival;
         let began = Instant::now();
         let part_rows = part_rows(request.rows, max_rows);
         if part_rows.len() > PARTS_MAX {
@@ -65,7 +65,7 @@ impl ServedVersion {
                 ArrivalKind::Copy => (Duration::ZERO, kind),
                 _ => (Duration::ZERO, ArrivalKind::Part),
             };
-            let arrival = Arrival { request: Arc::new(part), check, terms, deadline, kind };
+            let arrival = Arrival { request: Arc::new(part), check, terms, deadline, trace: None, kind };
             async move { self.answer_whole(&arrival).await }
         };
         let answers: Vec<TimedResponse> = stream::iter(oversize.parts(max_rows).enumerate())

@@ -6,6 +6,7 @@ use http::HeaderMap;
 use starling_domain::Principal;
 
 use crate::spans::OpenSpan;
+use crate::traceparent::Traceparent;
 
 /// The routing key with its origin. Requests with equal keys get the same version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,4 +47,12 @@ pub struct RequestContext<'a> {
     pub request_id: &'a str,
     /// Whether the caller sent all fields by name, and the node joined them into the request's matrix.
     pub has_joined_columns: bool,
+}
+
+impl RequestContext<'_> {
+    /// The request's own span if it is traced here, or else the caller's.
+    pub(crate) fn trace(&self) -> Option<Traceparent> {
+        let of_caller = || Traceparent::read(self.metadata?.get("traceparent")?.to_str().ok()?);
+        self.traced.map(OpenSpan::traceparent).or_else(of_caller)
+    }
 }

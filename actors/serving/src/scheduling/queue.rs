@@ -28,6 +28,7 @@ use super::wait_estimator::{Backlog, Parallelism, WaitEstimator};
 use super::worker::TimingScope;
 use crate::queue_policy::QueuePolicy;
 use crate::timed_response::TimedResponse;
+use crate::traceparent::Traceparent;
 
 /// Every 16th batch begins with the request that has waited longest, whatever its class, so that the least
 /// urgent requests never starve. Copies may starve.
@@ -46,6 +47,8 @@ pub(crate) struct Arrival {
     pub check: Duration,
     pub terms: QueuePolicy,
     pub deadline: Option<Instant>,
+    /// Only for a remote version, which passes it on.
+    pub trace: Option<Box<Traceparent>>,
     pub kind: ArrivalKind,
 }
 
@@ -82,7 +85,8 @@ pub(crate) struct QueuedRequest {
     pub queued_at: Instant,
     pub kind: ArrivalKind,
     class: u32,
-    limits: TimeLimits,
+    pub limits: TimeLimits,
+    pub trace: Option<Box<Traceparent>>,
     /// Number of instances that were lost while they held the request.
     pub lost_instances: u32,
     /// A shared run with this request had to be ended, so it runs alone next time.
@@ -155,6 +159,7 @@ pub(crate) struct RequestQueue {
     max_requests: usize,
     /// Rows per run that the limit on waiting time assumes if requests are not batched; otherwise 1.
     assumed_rows: u32,
+    wakes_at_once: bool,
     state: Mutex<State>,
     arrived: Condvar,
     /// Number of requests with a ticket: they wait, run, or have just been answered.
@@ -229,6 +234,7 @@ impl RequestQueue {
             model,
             max_requests: max_requests.max(1),
             assumed_rows: 1,
+            wakes_at_once: false,
             state: Mutex::new(state),
             arrived: Condvar::new(),
             ticketed: AtomicUsize::new(0),
@@ -242,6 +248,11 @@ impl RequestQueue {
             self.assumed_rows = u32::try_from(rows.max(1)).unwrap_or(u32::MAX);
         }
         self
+    }
+
+    /// For instances that only wait: a request does not first give a busy one the time to become free.
+    pub(crate) fn waking_at_once(self, wakes_at_once: bool) -> Self {
+        Self { wakes_at_once, ..self }
     }
 
     /// Waits for the answer to a checked request. Refuses like `enter`. Calls an instance only after the
@@ -307,12 +318,16 @@ impl RequestQueue {
             kind: arrival.kind,
             class,
             limits,
+            trace: arrival.trace.clone(),
             lost_instances: 0,
             alone: false,
         });
         state.present.record(self.ticketed.load(Relaxed) + 1);
         let free = state.idle + state.parked.len();
-        let call = state.present.call(state.waiting.len(), free, state.parallelism.instances);
+        let call = match state.present.call(state.waiting.len(), free, state.parallelism.instances) {
+            Wakeup::Later if self.wakes_at_once => Wakeup::Now,
+            call => call,
+        };
         let needs_thread = state.idle == 0;
         let retry_after = displaced.is_some().then(|| self.retry_after(&state, queued_at));
         drop(state);

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use starling_engine::error::RunFault;
+use starling_engine::InferError;
+use starling_engine::error::{Overload, RunFault};
 use starling_engine::input_lengths;
+use starling_engine::remote::CallTerms;
 use starling_engine::run_error::RunError;
 use starling_engine::session::{ModelSession, RunOutput};
 use starling_engine::tensor::check::CheckedRequest;
@@ -105,6 +107,7 @@ impl BatchWorker<'_> {
     pub(crate) fn serve(&mut self, jobs: Vec<QueuedRequest>) -> BatchOutcome {
         let taken = Instant::now();
         let requests: Vec<Arc<CheckedRequest>> = jobs.iter().map(|job| Arc::clone(&job.request)).collect();
+        self.session.set_terms(|| terms_of(&jobs, taken, self.version.plan.max_run_time()));
         if let Err(jobs) = self.slot.begin(jobs) {
             return BatchOutcome::NotBegun(jobs);
         }
@@ -136,7 +139,9 @@ impl BatchWorker<'_> {
             _ => self.run_together(requests),
         };
         let succeeded = outcome.is_ok();
-        let is_over = requests.len() == 1 || self.session.loss().is_some();
+        // An overloaded service must not get more calls.
+        let is_final = matches!(outcome, Err(RunError::Overloaded(_) | RunError::DeadlineExceeded));
+        let is_over = requests.len() == 1 || is_final || self.session.loss().is_some();
         if is_over || (succeeded && self.outputs_have_all_rows(requests, &outcome)) {
             return vec![Group { jobs: 0..requests.len(), began_input: taken, outcome }];
         }
@@ -176,7 +181,10 @@ impl BatchWorker<'_> {
     fn mistake_of_caller(&mut self, request: &CheckedRequest, error: &RunError) -> Option<String> {
         let specs = &self.version.effective.inputs;
         let evident = match error {
+            // A call of a service is never repeated.
+            _ if self.session.remote().is_some() => return None,
             RunError::WrongInput(_) | RunError::Declined(..) => return None,
+            RunError::Overloaded(_) | RunError::DeadlineExceeded => return None,
             RunError::Invalid(_) => {
                 self.session.disagreement(request).or_else(|| input_lengths::empty_input(specs, request))
             }
@@ -286,15 +294,33 @@ impl BatchWorker<'_> {
             reason = reason.map(|text| format!("model '{model}' cannot be run with this request: {text}"));
         }
         for job in jobs {
-            let fault = match error {
-                RunError::WrongInput(_) => RunFault::WrongInput,
-                RunError::Invalid(_) => RunFault::Refused,
-                RunError::Declined(status, _) => RunFault::Declined(*status),
+            let because = |fault: RunFault| fault.because(reason.clone());
+            let refusal = match error {
+                RunError::WrongInput(_) => because(RunFault::WrongInput),
+                RunError::Invalid(_) => because(RunFault::Refused),
+                RunError::Declined(status, _) => because(RunFault::Declined(*status)),
                 // The generated input may be invalid in any way. The instance itself works.
-                RunError::Failed(_) if job.kind == ArrivalKind::Probe => RunFault::Refused,
-                RunError::Failed(_) => RunFault::Failed,
+                RunError::Failed(_) if job.kind == ArrivalKind::Probe => because(RunFault::Refused),
+                RunError::Failed(_) => because(RunFault::Failed),
+                RunError::Overloaded(retry_after) => InferError::Overloaded {
+                    reason: Overload::QueueFull,
+                    text: reason.to_string(),
+                    retry_after: *retry_after,
+                },
+                RunError::DeadlineExceeded => InferError::DeadlineExceeded(reason.to_string()),
             };
-            let _ = job.reply.send(Err(fault.because(reason.clone())));
+            let _ = job.reply.send(Err(refusal));
         }
+    }
+}
+
+/// A shared call lasts as long as one of its callers waits, and belongs to no trace.
+fn terms_of(jobs: &[QueuedRequest], taken: Instant, max_run_time: Duration) -> CallTerms {
+    let deadlines: Option<Vec<Instant>> = jobs.iter().map(|job| job.limits.deadline).collect();
+    let trace = if let [only] = jobs { only.trace.as_ref() } else { None };
+    CallTerms {
+        deadline: deadlines.and_then(|all| all.into_iter().max()),
+        run_ends: Some(taken + max_run_time.mul_f64(0.9)),
+        traceparent: trace.map(ToString::to_string),
     }
 }

@@ -14,6 +14,10 @@ pub(crate) async fn reproduce(
     version: &Arc<ServedVersion>,
     correction: Option<&str>,
 ) -> Result<(), GoldenError> {
+    // A service gets them only at the push.
+    if version.plan.remote.is_some() {
+        return Ok(());
+    }
     let path = version.plan.file.clone();
     let read = tokio::task::spawn_blocking(move || read_all(&path)).await;
     let samples = read.unwrap_or_else(|error| {
@@ -24,7 +28,7 @@ pub(crate) async fn reproduce(
     })?;
     for sample in samples {
         let deadline = Instant::now() + version.plan.max_run_time();
-        let answer = version.infer(sample.request.clone(), "", Instant::now(), Some(deadline)).await;
+        let answer = version.infer(sample.request.clone(), "", Instant::now(), Some(deadline), None).await;
         let answer =
             answer.map(|answer| answer.response).map_err(|refused| refused.error.into_quoting().to_string());
         if let Err(error) = sample.verify(answer) {

@@ -32,6 +32,7 @@ use super::version_liveness::VersionLiveness;
 use crate::request::restore::OverflowRequest;
 use crate::scheduling::queue::QueueDefaults;
 use crate::timed_response::TimedResponse;
+use crate::traceparent::Traceparent;
 use crate::traffic::metrics::InferenceMetrics;
 use crate::traffic::run_statistics::FailureCounts;
 use crate::versions::request_timer::RequestTimer;
@@ -76,7 +77,7 @@ impl LoadedVersion {
         request: ModelInferRequest,
         deadline: Option<Instant>,
     ) -> Result<TimedResponse, InferError> {
-        let answer = self.infer_timed(request, "", Instant::now(), deadline).await;
+        let answer = self.infer_timed(request, "", Instant::now(), deadline, None).await;
         let (answer, account) = answer.map_err(|refused| refused.error.into_quoting())?;
         drop(account);
         Ok(answer)
@@ -95,9 +96,10 @@ impl LoadedVersion {
         request_id: &str,
         arrived: Instant,
         deadline: Option<Instant>,
+        trace: Option<Traceparent>,
     ) -> impl Future<Output = Result<(TimedResponse, RequestTimer), ServeError>> + Send {
         let is_shared = request.parameters.contains_key(SHARED_RUN_PARAMETER);
-        let answer = self.version.infer(request, request_id, arrived, deadline);
+        let answer = self.version.infer(request, request_id, arrived, deadline, trace);
         async move {
             let answer = answer.await?;
             let account = RequestTimer::open(Arc::clone(&self.version), arrived, &answer, is_shared);
@@ -244,7 +246,15 @@ impl LoadedVersion {
     /// Sends an inference through the queue, like a request. The error is the reason why it did not work.
     /// Takes no longer than a request may.
     pub(crate) async fn probe(&self) -> Result<(), String> {
-        self.version.liveness.probe(&self.version.queue).await
+        self.version.liveness.probe(&self.version.queue).await?;
+        // A service gets no made-up rows. Its client checks its health.
+        let Some((link, _)) = &self.version.plan.remote else { return Ok(()) };
+        link.service()?.problem().map_or(Ok(()), Err)
+    }
+
+    /// Whether another service answers it.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.version.plan.remote.is_some()
     }
 
     pub(super) fn liveness(&self) -> &VersionLiveness {

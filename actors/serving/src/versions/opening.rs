@@ -9,6 +9,7 @@ use starling_domain::models::InstanceMode;
 use starling_engine::bundle::{ModelFiles, ModelKind};
 use starling_engine::devices::Device;
 use starling_engine::named_classes::NamedClasses;
+use starling_engine::remote::RemoteLink;
 use starling_engine::runtime::panic_text;
 use starling_engine::session::ModelSession;
 use starling_engine::session_options::SessionOptions;
@@ -16,7 +17,7 @@ use starling_engine::tensor::check::CheckedRequest;
 use starling_engine::{category_rows, declared_batching};
 
 use super::crashes::CrashSuspect;
-use super::served_version::{Unbatched, VersionPlan};
+use super::served_version::{INSTANCES_MAX, Unbatched, VersionPlan};
 use super::warm_up::{warm_up, warm_up_another};
 use crate::scheduling::local::{Lanes, Mode, ModeInput, choose};
 use crate::scheduling::run_cost::RunCost;
@@ -81,6 +82,11 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     plan.engine_note = session.engine_note().map(str::to_owned);
     plan.packages = session.packages().map(str::to_owned);
     plan.warnings = session.warnings().to_vec();
+    plan.takes_probes = session.takes_probes();
+    // The document may come back while the version is loaded.
+    let concurrency =
+        |link: &RemoteLink| link.service().map_or(INSTANCES_MAX as usize, |it| it.concurrency());
+    plan.remote = session.remote().map(|link| (link.clone(), concurrency(link)));
     let on_a_core = local_session(&plan, &session, device);
     let (best, short) = (times.best(), times.best_short());
     let notice =
@@ -96,8 +102,8 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
         full_batch: times.of(local_rows).filter(|_| short.is_some()),
         model_bytes: session.native_bytes().unwrap_or_else(file_bytes),
         shared: on_a_core.is_some(),
-        // A core would only wait for the process of a Python model.
-        cores: if plan.kind == ModelKind::Python { 0 } else { plan.cores },
+        // A core would only wait for the process of a Python model, or for a service.
+        cores: if matches!(plan.kind, ModelKind::Python | ModelKind::Remote) { 0 } else { plan.cores },
         on_gpu: device.is_gpu(),
     };
     let mode = choose(&plan.settings, facts);

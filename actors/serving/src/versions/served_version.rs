@@ -16,6 +16,7 @@ use starling_engine::bundle::ModelKind;
 use starling_engine::devices::{self, Device};
 use starling_engine::gpu_options::GpuOptions;
 use starling_engine::named_classes::NamedClasses;
+use starling_engine::remote::RemoteLink;
 use starling_engine::session::ModelSession;
 use starling_engine::session_options::SessionOptions;
 use starling_engine::tensor::check::CheckedRequest;
@@ -43,6 +44,7 @@ use crate::scheduling::run_cost::{MAX_BATCH_MAX, RunCost};
 use crate::scheduling::wait_estimator::Parallelism;
 use crate::scheduling::worker::TimingScope;
 use crate::timed_response::TimedResponse;
+use crate::traceparent::Traceparent;
 use crate::traffic::metrics::VersionMetrics;
 use crate::traffic::run_statistics::RunStatistics;
 
@@ -95,6 +97,10 @@ pub(crate) struct VersionPlan {
     /// Set by the actor of the version: whether it is a Python model that a further process cannot change, and whose
     /// settings leave the number of instances open.
     pub may_add_instances: bool,
+    /// Set by the actor of the version: whether health probes may run the model.
+    pub takes_probes: bool,
+    /// Set by the actor of a remote version: its service, and the calls at a time that it allowed at the load.
+    pub remote: Option<(RemoteLink, usize)>,
     /// Bounds of this node for versions that do not set their own.
     pub queue_defaults: QueueDefaults,
     /// Cores of the data plane; 0 if there is none.
@@ -140,12 +146,18 @@ impl VersionPlan {
     }
 
     pub(crate) fn batching(&self) -> bool {
-        self.signature.batchable && !self.settings.batching_disabled && self.unbatched.is_none()
+        self.signature.batchable
+            && !self.settings.batching_disabled
+            && self.unbatched.is_none()
+            && (self.kind != ModelKind::Remote || self.settings.max_batch > 1)
     }
 
     /// Number of instances on each device. If instances share one session, the default is two: one runs while
     /// the answers of the other are sent.
     pub(crate) fn instances(&self) -> usize {
+        if let Some((_, concurrency)) = self.remote {
+            return concurrency;
+        }
         match self.settings.instances {
             0 if self.cores > 1 && self.instances_share_a_session() => 2,
             given => given.max(1) as usize,
@@ -270,8 +282,9 @@ impl ServedVersion {
         lanes: Option<Lanes>,
     ) -> Self {
         let effective = Signature { batchable: plan.batching(), ..plan.signature.native().into_owned() };
-        let liveness = VersionLiveness::new(&effective, plan.max_run_time());
+        let liveness = VersionLiveness::new(&effective, plan.max_run_time()).with_probes(plan.takes_probes);
         let queue = RequestQueue::new(plan.queue_rules(plan.instances_in_all(), max_batch));
+        let queue = queue.waking_at_once(plan.remote.is_some());
         let measured_rows = plan.unbatched.as_ref().map_or(1, |unbatched| unbatched.measured_rows);
         Self {
             ordinal_text: plan.key.ordinal.to_string(),
@@ -348,12 +361,15 @@ impl ServedVersion {
         request_id: &str,
         arrived: Instant,
         deadline: Option<Instant>,
+        trace: Option<Traceparent>,
     ) -> impl Future<Output = Result<TimedResponse, ServeError>> + Send {
         let mut in_flight = InFlight::enter(self, arrived);
         let times = feast_times::marked(&self.plan.input_rules.times, &request);
         let resolved = resolved_cells::of_request(&self.plan.input_rules, &self.effective, &request);
         let is_shared = request.parameters.contains_key(SHARED_RUN_PARAMETER);
-        let checked = self.check(request, arrived, deadline);
+        let checked = self
+            .check(request, arrived, deadline)
+            .map(|arrival| Arrival { trace: trace.map(Box::new), ..arrival });
         async move {
             let mut outcome = match &checked {
                 Ok(arrival) => self.run_or_give_back(arrival).await,
@@ -397,7 +413,14 @@ impl ServedVersion {
         let of_model = &self.plan.input_rules.parameters;
         let terms = QueuePolicy::read(self.model(), &self.plan.settings, &request.parameters, of_model)?;
         let request = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
-        Ok(Arrival { request, check: arrived.elapsed(), terms, deadline, kind: ArrivalKind::Asked })
+        Ok(Arrival {
+            request,
+            check: arrived.elapsed(),
+            terms,
+            deadline,
+            trace: None,
+            kind: ArrivalKind::Asked,
+        })
     }
 
     fn count_unknown_categories(&self, request: &CheckedRequest) {
@@ -408,8 +431,9 @@ impl ServedVersion {
 
     async fn run_or_give_back(&self, arrival: &Arrival) -> Result<TimedResponse, ServeError> {
         self.run(arrival).await.map_err(|error| {
-            let may_run_elsewhere =
-                matches!(error, InferError::Overloaded { .. } | InferError::Unavailable(_));
+            // Another node would only call an overloaded service again.
+            let may_run_elsewhere = matches!(error, InferError::Unavailable(_))
+                || matches!(error, InferError::Overloaded { .. }) && self.plan.remote.is_none();
             let overflow = || OverflowRequest {
                 request: Arc::clone(&arrival.request),
                 terms: arrival.terms,
@@ -430,7 +454,7 @@ impl ServedVersion {
         let terms = QueuePolicy { class: COPY_CLASS, timeout: None };
         let checked = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
         let (check, kind) = (began.elapsed(), ArrivalKind::Copy);
-        let arrival = Arrival { request: checked, check, terms, deadline: Some(deadline), kind };
+        let arrival = Arrival { request: checked, check, terms, deadline: Some(deadline), trace: None, kind };
         self.run(&arrival).await.inspect_err(|error| self.log_exception(error, &arrival.request, ""))
     }
 
@@ -470,9 +494,9 @@ impl ServedVersion {
         self.in_flight.load(Relaxed)
     }
 
-    /// Whether there are more requests than those that run or run next.
+    /// Whether there are more requests than those that run or run next. Waiting for a service takes nothing from others.
     pub(crate) fn requests_wait(&self) -> bool {
-        if self.in_flight() == 0 {
+        if self.in_flight() == 0 || self.plan.remote.is_some() {
             return false;
         }
         if self.lanes.is_some() && self.in_flight() > self.plan.cores * REQUESTS_PER_CORE {

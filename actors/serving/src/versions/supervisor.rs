@@ -212,6 +212,8 @@ impl SupervisorState {
             input_rules: InputRules::default(),
             process_bytes: 0,
             may_add_instances: false,
+            takes_probes: true,
+            remote: None,
             native_bytes: None,
             copies: 1,
             queue_defaults: self.queue_defaults,

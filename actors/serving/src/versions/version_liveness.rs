@@ -39,6 +39,8 @@ pub(crate) struct VersionLiveness {
     probe_has_worked: AtomicBool,
     /// Whether the model does not accept the made-up request, or none could be created.
     lacks_sample: AtomicBool,
+    /// False for a model that must get nothing but requests.
+    sends_probes: bool,
     problem: ArcSwapOption<String>,
 }
 
@@ -55,8 +57,13 @@ impl VersionLiveness {
             sample: OnceLock::new(),
             borrowed: ArcSwapOption::empty(),
             probe_has_worked: AtomicBool::new(false),
+            sends_probes: true,
             problem: ArcSwapOption::empty(),
         }
+    }
+
+    pub(crate) fn with_probes(self, sends_probes: bool) -> Self {
+        Self { sends_probes, ..self }
     }
 
     /// Uses this sample, which has just worked, for all further probes, unless there is one already.
@@ -71,7 +78,7 @@ impl VersionLiveness {
     /// probes use this one from now on.
     pub(crate) fn has_answered(&self, request: &Arc<CheckedRequest>, now: Instant) {
         self.ages.succeed(now);
-        if self.lacks_sample.load(Relaxed) && is_small(request) {
+        if self.lacks_sample.load(Relaxed) && self.sends_probes && is_small(request) {
             self.borrowed.store(Some(Arc::clone(request)));
             self.probe_has_worked.store(true, Relaxed);
             self.lacks_sample.store(false, Relaxed);
@@ -112,7 +119,9 @@ impl VersionLiveness {
     pub(crate) async fn probe(&self, queue: &RequestQueue) -> Result<(), String> {
         self.is_in_doubt.store(false, SeqCst);
         let borrowed = self.borrowed.load_full();
-        let Some(request) = self.sample.get().or(borrowed.as_ref()).or(self.made_up.as_ref()) else {
+        let Some(request) =
+            self.sample.get().or(borrowed.as_ref()).or(self.made_up.as_ref()).filter(|_| self.sends_probes)
+        else {
             return Ok(());
         };
         let arrival = Arrival {
@@ -120,6 +129,7 @@ impl VersionLiveness {
             check: Duration::ZERO,
             terms: PROBE_TERMS,
             deadline: None,
+            trace: None,
             kind: ArrivalKind::Probe,
         };
         let limit = self.max_in_flight(queue);

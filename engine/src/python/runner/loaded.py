@@ -53,7 +53,8 @@ class Version:
         """Whether the model gets an output that earlier releases did not give it."""
         if self.registered is None:
             return not self.has_older_nodes
-        return any(spec["name"] == output for spec in self.registered["outputs"])
+        outputs = self.registered["outputs"]
+        return not outputs or any(spec["name"] == output for spec in outputs)
 
 
 @dataclass(frozen=True)
@@ -124,6 +125,8 @@ class Loaded:
     has_own_threads: bool = False
     # Whether `doubt` is None only because the user's code says so. Such code may keep state between calls.
     is_declared: bool = False
+    # Whether a node may call `predict` to check that the model still works.
+    takes_probes: bool = True
     # Outputs that are computed only on request, by their names. Each function takes rows like `predict`.
     scores: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
 

@@ -47,5 +47,8 @@ def load_code():
         raise NotServable("model.py has no `sample`, which shows what `predict` takes")
     is_declared = getattr(model, "independent_rows", None) is True
     doubt = None if is_declared else "model.py does not set `independent_rows = True`"
-    loaded = Loaded(samples, model.predict, doubt, is_declared=is_declared)
+    takes_probes = getattr(model, "health_probes", True)
+    if not isinstance(takes_probes, bool):
+        raise NotServable("`health_probes` in model.py must be True or False")
+    loaded = Loaded(samples, model.predict, doubt, is_declared=is_declared, takes_probes=takes_probes)
     return sample_gaps.with_warning(with_parameters(loaded, getattr(model, "params", None)))

@@ -95,7 +95,8 @@ class Runs:
             classes = self.loaded.classes.get(spec["name"])
             if classes and spec["shape"] == [-1, len(classes)]:
                 spec["classes"] = classes
-        if registered is None:
+        # A version that maps its outputs has not registered the model's own.
+        if registered is None or not registered["outputs"]:
             return outputs
         # Earlier releases gave some models fewer outputs.
         self.unregistered = {spec["name"] for spec in outputs} - {spec["name"] for spec in registered["outputs"]}
@@ -137,6 +138,7 @@ class Runs:
         facts["environment"] = versions.environment
         facts["has_own_threads"] = self.loaded.has_own_threads
         facts["is_stateless"] = self.loaded.is_stateless
+        facts["refuses_probes"] = not self.loaded.takes_probes
         facts["plan"] = plan
         self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **facts}).encode())
         self.wire.send(ANSWER, self.place(self.inputs, self.sample))

@@ -3,10 +3,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 use starling_engine::bundle::{OPTIONS_FILE, STEPS_OPTION};
+use starling_engine::output_map::OUTPUT_MAP_OPTION;
+use starling_engine::remote::REMOTE_FILE;
 
 const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
@@ -20,22 +22,21 @@ pub struct LiveOptions {
 
 impl LiveOptions {
     /// Reads the options from the tar of a version; `None` if it has none. The steps are left out, because only the
-    /// user knows the order of new files. Blocking.
+    /// user knows the order of new files. The options of a remote version are about its service. Blocking.
     pub fn read(bundle: &Path, is_from_source: bool) -> io::Result<Option<Self>> {
-        let mut archive = tar::Archive::new(File::open(bundle)?);
+        let (mut archive, mut options) = (tar::Archive::new(File::open(bundle)?), None);
         for member in archive.entries_with_seek()? {
             let member = member?;
-            if member
-                .path()?
-                .components()
-                .filter(|part| part.as_os_str() != ".")
-                .eq(Path::new(OPTIONS_FILE).components())
-            {
+            let path = PathBuf::from_iter(member.path()?.components().filter(|part| part.as_os_str() != "."));
+            if path == Path::new(REMOTE_FILE) {
+                return Ok(None);
+            }
+            if path == Path::new(OPTIONS_FILE) {
                 let text = io::read_to_string(member.take(OPTIONS_BYTES_MAX))?;
-                return Ok(Self { text, is_from_source }.without(STEPS_OPTION));
+                options = Self { text, is_from_source }.without(STEPS_OPTION);
             }
         }
-        Ok(None)
+        Ok(options)
     }
 
     pub fn values(&self) -> Map<String, Value> {
@@ -84,7 +85,9 @@ fn merge(defaults: &Map<String, Value>, overrides: &Map<String, Value>) -> Map<S
     let mut merged = defaults.clone();
     for (key, value) in overrides {
         let value = match (defaults.get(key), value) {
-            (Some(Value::Object(default)), Value::Object(value)) => Value::Object(merge(default, value)),
+            (Some(Value::Object(default)), Value::Object(value)) if key != OUTPUT_MAP_OPTION => {
+                Value::Object(merge(default, value))
+            }
             _ => value.clone(),
         };
         merged.insert(key.clone(), value);

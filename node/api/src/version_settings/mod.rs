@@ -9,6 +9,7 @@ mod options;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -20,6 +21,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_control::duration;
 use starling_control::manifest::values::{Micros, Size, Word, Words};
+use starling_control::remotes::Remote;
 use starling_control::resources::aliases::with_aliases;
 use starling_control::units::{format_bytes, parse_bytes};
 use starling_domain::models;
@@ -33,12 +35,16 @@ use starling_proto::admin::{BatchingSettings, DeviceKind, InstanceMode, VersionS
 pub struct VersionSpec {
     /// The file or folder of the model, relative to this file; or a source such as mlflow:churn@champion
     #[arg(skip)]
-    #[serde(alias = "artifact")]
+    #[serde(alias = "artifact", default)]
     pub artefact: PathBuf,
+    /// In place of an artifact: the service that answers this version, or the name of its `Remote` document
+    #[arg(skip)]
+    #[schemars(with = "Option<NamedOrDeclared>")]
+    pub remote: Option<serde_json::Value>,
     /// Golden samples: JSON requests with their expected responses, run as a smoke test at every load
     #[arg(long, value_name = "FILE")]
     pub golden: Option<Vec<PathBuf>>,
-    /// Example input rows as Parquet, CSV or JSON, for a Python model that has no signature
+    /// Example input rows as Parquet, CSV or JSON, for a Python model that has no signature, or a remote version
     #[arg(long, value_name = "FILE")]
     pub sample: Option<PathBuf>,
     /// How the model's files are interpreted
@@ -52,6 +58,9 @@ pub struct VersionSpec {
     /// For a model that takes one matrix: names for its columns, in order
     #[arg(skip)]
     columns: Option<Vec<String>>,
+    /// All outputs of the version, each with the model's own from which it comes, such as `probabilities[2]`
+    #[arg(skip)]
+    outputs: Option<BTreeMap<String, options::OutputSource>>,
     #[command(flatten)]
     #[serde(default)]
     #[schemars(with = "Option<Batching>")]
@@ -93,6 +102,14 @@ pub struct VersionSpec {
     /// Leave the starling_ parameters out of responses
     #[arg(long, action = ArgAction::SetTrue)]
     quiet: Option<bool>,
+}
+
+#[derive(JsonSchema)]
+#[schemars(untagged, inline)]
+#[expect(dead_code, reason = "only for the schema")]
+enum NamedOrDeclared {
+    Named(String),
+    Declared(Box<Remote>),
 }
 
 #[derive(Debug, Default, Args, Deserialize, JsonSchema)]
@@ -202,6 +219,7 @@ impl VersionSpec {
         let mut options = self.options.clone();
         options.engine = options.engine.or(self.engine);
         options.columns = options.columns.or_else(|| self.columns.clone());
+        options.outputs.extend(self.outputs.clone().into_iter().flatten());
         options
     }
 

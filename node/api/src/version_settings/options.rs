@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use starling_control::manifest::values::{Size, Word, Words};
 use starling_engine::bundle::STEPS_OPTION;
 use starling_engine::gpu_options::GPU_OPTIONS_KEY;
+use starling_engine::output_map::OUTPUT_MAP_OPTION;
 use starling_engine::tensorrt::ShapeRange;
 
 use super::{size, word};
@@ -49,6 +50,11 @@ pub struct ModelOptions {
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = column)]
     #[serde(skip)]
     pub(super) columns: Option<Vec<String>>,
+    /// An output of the version, and the model's own from which it comes, such as score='probabilities[2]' or
+    /// fraud=label:BOOL. Repeat it for each output that the version is to have
+    #[arg(long = "map-output", value_name = "NAME=OUTPUT[:TYPE]", value_parser = mapped_output)]
+    #[serde(skip)]
+    pub(super) outputs: Vec<(String, OutputSource)>,
     /// For an XGBoost or LightGBM model whose file lacks them: the categories of a feature in the order of their
     /// codes, such as plan=free,paid or zip='["01067","10115"]'. May be repeated
     #[arg(long = "categories", value_name = "NAME=VALUES", value_parser = categories)]
@@ -85,6 +91,24 @@ enum Category {
     Integer(i64),
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(
+    untagged,
+    deny_unknown_fields,
+    expecting = "must be an output such as probabilities[2], or have `from` and `type`"
+)]
+#[schemars(inline)]
+pub(super) enum OutputSource {
+    Unconverted(String),
+    Converted {
+        /// An output of the model, or one element of it, counted from 1.
+        from: String,
+        /// Such as FP64, INT64, BOOL or BYTES.
+        #[serde(rename = "type")]
+        data_type: String,
+    },
+}
+
 /// Declares an option whose value is one of some words.
 macro_rules! one_of {
     ($name:ident: $($word:literal),+) => {
@@ -113,6 +137,19 @@ fn shapes(text: &str) -> Result<(String, String), String> {
         text.rsplit_once('=').ok_or("must be INPUT=MIN,OPT,MAX, such as tokens=1x1,8x128,32x512")?;
     range.parse::<ShapeRange>().map_err(|error| error.to_string())?;
     Ok((name.to_owned(), range.to_owned()))
+}
+
+fn mapped_output(text: &str) -> Result<(String, OutputSource), String> {
+    let (name, source) =
+        text.split_once('=').ok_or("must be NAME=OUTPUT, such as score='probabilities[2]'")?;
+    // TensorFlow's outputs are called like `dense:0`.
+    let source = match source.rsplit_once(':').filter(|(_, last)| last.starts_with(char::is_uppercase)) {
+        Some((from, data_type)) => {
+            OutputSource::Converted { from: from.to_owned(), data_type: data_type.to_owned() }
+        }
+        None => OutputSource::Unconverted(source.to_owned()),
+    };
+    Ok((name.to_owned(), source))
 }
 
 fn column(text: &str) -> Result<String, String> {
@@ -161,7 +198,11 @@ impl ModelOptions {
 
     /// Returns the contents of `starling.json`. These options replace those that the file has already.
     pub fn added_to(&self, mut file: Map<String, Value>) -> Map<String, Value> {
+        let outputs = Map::from_iter(
+            self.outputs.iter().map(|(name, source)| (name.clone(), serde_json::json!(source))),
+        );
         let values = [
+            (OUTPUT_MAP_OPTION, (!outputs.is_empty()).then_some(Value::Object(outputs))),
             ("task", self.task.map(|word| Value::from(word.0.0))),
             ("pooling", self.pooling.map(|word| Value::from(word.0.0))),
             ("engine", self.engine.map(|word| Value::from(word.0.0))),

@@ -13,6 +13,7 @@ use starling_control::pass_through::PassThrough;
 use starling_control::percent::Percent;
 use starling_control::quality::Quality;
 use starling_control::record::Capture;
+use starling_control::remotes::Remote;
 use starling_control::resources::document::{self, API_VERSION};
 use starling_control::resources::{Document, FieldError, Kind};
 use starling_proto::admin::{RouteRule, RouteShadow, VersionSettings, WhenCutOff};
@@ -161,6 +162,10 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, 
             let declared = beside(&model.name, *part, &document, &written).map_err(wrong)?;
             manifests.extend(declared.map(ParsedManifest::Declared));
         }
+        for version in &model.versions {
+            let declared = remote_of(&model.name, &version.label, &document, &written).map_err(wrong)?;
+            manifests.extend(declared.map(ParsedManifest::Declared));
+        }
         let InOrder { spec } = source.read().map_err(|error| cannot_parse(&error))?;
         let spec = spec.unwrap_or_default();
         let labels = spec.versions.unwrap_or_default();
@@ -244,6 +249,29 @@ fn beside(
         FieldError { path, ..error }
     })?;
     Ok(Some(document))
+}
+
+/// Returns the `remote` of a version as a resource, unless it only names one.
+fn remote_of(model: &str, label: &str, document: &Value, written: &Value) -> Parsed<Option<Document>> {
+    let path = format!("spec.versions.{label}.remote");
+    match &document["spec"]["versions"][label]["remote"] {
+        Value::Null | Value::String(_) => return Ok(None),
+        Value::Object(fields) if !fields.contains_key("model") => {}
+        _ => {
+            return Err(FieldError::new(
+                path,
+                "must be the name of a `Remote`, or its fields without `model`",
+            ));
+        }
+    }
+    let of = |whole: &Value| {
+        let mut spec = whole["spec"]["versions"][label]["remote"].as_object().cloned().unwrap_or_default();
+        spec.insert("model".to_owned(), model.into());
+        let name = model::name_of_remote(model, label);
+        serde_json::json!({ "apiVersion": API_VERSION, "kind": Remote::NAME, "metadata": { "name": name }, "spec": spec })
+    };
+    let in_version = |error: FieldError| FieldError { path: error.path.replacen("spec", &path, 1), ..error };
+    raw_values::resource(of(document), &of(written)).map(Some).map_err(in_version)
 }
 
 fn in_words(error: &serde_saphyr::Error) -> String {
@@ -431,7 +459,7 @@ mod tests {
             ),
             (
                 "apiVersion: starling/v1\nkind: Rolout\n",
-                "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs; did you mean 'Rollout'?",
+                "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote; did you mean 'Rollout'?",
             ),
             (&with("  versions: { v1: { artefact: a.onnx } }\n  route: { v1: 90% }\n"), "sum to 90%"),
             (&with("  versions: { v1: { artefact: missing.onnx } }\n"), "missing.onnx cannot be read"),

@@ -14,6 +14,7 @@ use starling_control::lookups::Inputs;
 use starling_control::percent::Percent;
 use starling_control::quality::Quality;
 use starling_control::record::Capture;
+use starling_control::record::drift_reference::DriftReference;
 use starling_control::resources::FieldError;
 use starling_domain::placement::IDLE_MILLIS_MAX;
 use starling_domain::{ModelName, VersionLabel};
@@ -96,14 +97,15 @@ pub fn read(document: &Value, written: &Value, folder: &Path) -> Parsed<ModelMan
 }
 
 fn manifest(name: String, form: ModelForm, folder: &Path) -> Parsed<ModelManifest> {
-    let version = |(label, form): (String, VersionSpec)| at(&label, version(&label, form, folder));
+    let version = |(label, form): (String, VersionSpec)| at(&label, version(&name, &label, form, folder));
     let lists_versions = form.versions.is_some();
+    let versions = at("versions", form.versions.into_iter().flatten().map(version).collect())?;
     let idle = form.placement.as_ref().and_then(|placement| placement.idle);
     let replicas = form.placement.map(|placement| placement.replicas.unwrap_or(0));
     Ok(ModelManifest {
         name,
         lists_versions,
-        versions: at("versions", form.versions.into_iter().flatten().map(version).collect())?,
+        versions,
         route: at("route", form.route.map(weights).transpose())?,
         rules: at("rules", form.rules.map(rules).transpose())?,
         shadows: at("shadows", form.shadows.map(shadows).transpose())?,
@@ -132,12 +134,29 @@ fn weights(route: BTreeMap<String, Weight>) -> Parsed<Vec<(String, Percent)>> {
     Ok(route.into_iter().map(|(version, weight)| (version, weight.0)).collect())
 }
 
-fn version(label: &str, form: VersionSpec, folder: &Path) -> Parsed<DesiredVersion> {
+/// The name of the document that `apply` makes of a version's `remote`.
+pub fn name_of_remote(model: &str, label: &str) -> String {
+    DriftReference::name_of(model, label)
+}
+
+fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed<DesiredVersion> {
     let label: VersionLabel = parse(label)?;
     let settings = form.settings();
     version_settings::check(&settings).map_err(|refused| FieldError::new("", refused.to_string()))?;
     let wrong = |error: CliError| FieldError::new("", error.to_string());
     let (label, path) = (label.to_string(), folder.join(&form.artefact));
+    match (&form.remote, form.artefact.as_os_str().is_empty()) {
+        (Some(remote), true) => {
+            let name = remote.as_str().map_or_else(|| name_of_remote(model, &label), str::to_owned);
+            let artefact = LocalArtefact::of_remote(&name, &form, folder).map_err(wrong)?;
+            return Ok(DesiredVersion { label, artefact, settings, to_fetch: None });
+        }
+        (Some(_), false) => return Err(FieldError::new("", "has both `artifact` and `remote`; remove one")),
+        (None, true) => {
+            return Err(FieldError::new("artifact", "is missing; write `artifact: ./digits-v1.onnx`"));
+        }
+        (None, false) => {}
+    }
     let source = if path.exists() { None } else { source_in(&form.artefact).map_err(wrong)? };
     let Some(source) = source else {
         let artefact = LocalArtefact::of_version(&path, &form, folder).map_err(wrong)?;

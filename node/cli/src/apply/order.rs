@@ -8,6 +8,7 @@ use starling_control::catalog::KINDS;
 use starling_control::lookups::{Inputs, Lookup};
 use starling_control::quality::Quality;
 use starling_control::record::Capture;
+use starling_control::remotes::Remote;
 use starling_control::resources::{Document, Kind};
 
 use super::narrow_capture::narrowed;
@@ -64,10 +65,14 @@ pub fn steps(
         early.extend(narrow);
     }
     let is_other = |document: &&Document| {
-        ![Capture::NAME, Lookup::NAME, Inputs::NAME, Quality::NAME].contains(&document.key.kind.as_str())
+        ![Capture::NAME, Lookup::NAME, Remote::NAME, Inputs::NAME, Quality::NAME]
+            .contains(&document.key.kind.as_str())
     };
-    let mut steps =
-        vec![Step::Write(early), Step::Write(of_kind(Lookup::NAME).cloned().collect()), Step::Write(added)];
+    let mut steps = vec![
+        Step::Write(early),
+        Step::Write(of_kind(Lookup::NAME).chain(of_kind(Remote::NAME)).cloned().collect()),
+        Step::Write(added),
+    ];
     steps.extend((0..models).map(Step::Model));
     steps.push(Step::Write(declared.iter().filter(is_other).cloned().collect()));
     steps.extend(rebindings);

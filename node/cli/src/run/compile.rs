@@ -82,6 +82,11 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
             "a compiled file cannot hold `columns` of starling.json; give --columns to the push instead",
         ));
     }
+    if model.maps_outputs {
+        return Err(cannot(
+            "a compiled file cannot hold `output_map` of starling.json; give --map-output to the push instead",
+        ));
+    }
     let written = args.output.display();
     write(&args.output, contents)
         .map_err(|error| CliError::Local(format!("{written} cannot be written: {error}")))?;

@@ -688,7 +688,9 @@ impl From<ScoringError> for CliError {
     fn from(error: ScoringError) -> Self {
         match error {
             ScoringError::Setup(reason) => Self::Local(reason),
-            ScoringError::Unexplainable(_) | ScoringError::TooFewRows(_) => Self::No(error.to_string()),
+            ScoringError::Refused(_) | ScoringError::Unexplainable(_) | ScoringError::TooFewRows(_) => {
+                Self::No(error.to_string())
+            }
             ScoringError::Rows(error) => error.into(),
             ScoringError::Client(error) => error.into(),
         }

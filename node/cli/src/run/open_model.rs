@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use starling_api::client::connection::admin;
 use starling_control::lookups::LookedUpColumns;
+use starling_control::remotes::through_node::RemoteAccess;
 use starling_engine::OrtOptions;
 use starling_proto::admin::RequestSchemaRequest;
 use starling_serving::request_schema::RequestSchema;
@@ -70,8 +71,15 @@ pub async fn download(
         python.declared_rows = Some(header.declared_rows).filter(|rows| *rows > 0);
         python.packages = header.packages;
     }
-    let file =
-        ModelFile { name: model.to_owned(), path, folder: Some(folder), may_be_code: trusts_code, max_batch };
+    let remote = Some(RemoteAccess { model: model.to_owned(), server: server.to_owned(), secret_file: None });
+    let file = ModelFile {
+        remote,
+        name: model.to_owned(),
+        path,
+        folder: Some(folder),
+        may_be_code: trusts_code,
+        max_batch,
+    };
     load(file, options).await
 }
 

@@ -96,6 +96,7 @@ const METHODS: &[(&str, Role, &[&str])] = &[
             "DecisionFactors",
             "ModelFactors",
             "FactorBackground",
+            "CallRemote",
         ],
     ),
     (ADMINISTRATION, Admin, &["DrainNode", "UndrainNode", "RemoveNode", "Backup"]),

@@ -1,5 +1,6 @@
 //! The state that handlers share. Before the node has joined a cluster, most of it is missing.
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -54,6 +55,8 @@ pub struct Node {
     pub tracer: Option<Tracer>,
     /// Cancelled once this node accepts no new work. Endless streams end then.
     pub stopping: CancellationToken,
+    /// The address at which its own processes reach this node, and the file with the secret for that.
+    pub own_address: OnceLock<(String, Option<PathBuf>)>,
     leaving: AtomicBool,
     running: OnceLock<RunningNode>,
     ready: watch::Sender<bool>,
@@ -123,6 +126,7 @@ impl Node {
             large_messages: LargeMessageThreads(large_messages),
             tracer,
             stopping: CancellationToken::new(),
+            own_address: OnceLock::new(),
             leaving: AtomicBool::new(false),
             running: OnceLock::new(),
             ready: watch::channel(false).0,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use starling_control::jobs::CallOptions;
 use starling_control::record::names::NameSet;
+use starling_control::remotes::through_node::RemoteAccess;
 use starling_domain::models::NamedMatrix;
 use starling_domain::rollouts::first_difference;
 use starling_engine::bundle::{self, ModelKind};
@@ -25,7 +26,7 @@ use starling_serving::explaining::to_wire;
 use starling_tensors::missing::MISSING_TEXT;
 use tempfile::TempDir;
 
-use super::table_request;
+use super::{remote_calls, table_request};
 use crate::ScoringError;
 
 pub struct ModelFile {
@@ -38,6 +39,8 @@ pub struct ModelFile {
     pub may_be_code: bool,
     /// Most rows in one call, in the place of the version's setting.
     pub max_batch: Option<u32>,
+    /// Without it, a remote version is refused.
+    pub remote: Option<RemoteAccess>,
 }
 
 impl ModelFile {
@@ -48,6 +51,7 @@ impl ModelFile {
             folder: None,
             may_be_code: true,
             max_batch: None,
+            remote: None,
         }
     }
 }
@@ -256,7 +260,7 @@ fn failure(error: InferError) -> RunFailure {
 }
 
 fn open(file: ModelFile, runtime_options: OrtOptions, threads: usize) -> Result<LocalScorer, ScoringError> {
-    let ModelFile { name, path: file, folder: downloaded, may_be_code, max_batch } = file;
+    let ModelFile { name, path: file, folder: downloaded, may_be_code, max_batch, remote } = file;
     if !file.exists() {
         return Err(ScoringError::Setup(format!("{name}: there is no such file")));
     }
@@ -285,6 +289,10 @@ fn open(file: ModelFile, runtime_options: OrtOptions, threads: usize) -> Result<
     let devices = if matches!(kind, ModelKind::Python) { vec![Device::Cpu] } else { runtime_options.devices };
     let configured = runtime.with_options(OrtOptions { devices, ..runtime_options });
     let runtime = configured.map_err(ScoringError::setup)?;
+    let runtime = match remote.filter(|_| kind == ModelKind::Remote) {
+        Some(access) => remote_calls::prepare(runtime, access, &path)?,
+        None => runtime,
+    };
     let model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
         .map_err(|error| wrong(error.to_string()))?;
     let signature = model.signature();

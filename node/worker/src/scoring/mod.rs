@@ -7,6 +7,7 @@ mod message_reader;
 mod node_calls;
 pub mod pipeline;
 mod plain_values;
+pub(crate) mod remote_calls;
 pub mod stream;
 mod stream_answers;
 pub mod stream_scorer;

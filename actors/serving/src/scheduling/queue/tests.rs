@@ -37,7 +37,14 @@ fn new_queue(max_requests: usize) -> RequestQueue {
 }
 
 fn arrival(id: &str, terms: QueuePolicy, deadline: Option<Instant>) -> Arrival {
-    Arrival { request: request(id), check: Duration::ZERO, terms, deadline, kind: ArrivalKind::Asked }
+    Arrival {
+        request: request(id),
+        check: Duration::ZERO,
+        terms,
+        deadline,
+        trace: None,
+        kind: ArrivalKind::Asked,
+    }
 }
 
 fn push(queue: &RequestQueue, id: &str, deadline: Option<Instant>) -> Result<Answered, InferError> {

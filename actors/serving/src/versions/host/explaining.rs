@@ -11,6 +11,7 @@ use starling_engine::error::RunFault;
 use starling_engine::factors::{
     Attribution, Background, Explainer, ExplainerError, FactorOptions, ModelRunner,
 };
+use starling_engine::remote::REMOTE_ROWS;
 use starling_engine::tensor::check::CheckedRequest;
 use starling_engine::thread_priority::{at_low_priority, in_background};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
@@ -109,6 +110,9 @@ fn explain_here(
     seed: u64,
     deadline: Instant,
 ) -> Result<Vec<Attribution>, InferError> {
+    if let Some((link, _)) = &version.plan.remote {
+        link.check_repeatable().map_err(InferError::InvalidArgument)?;
+    }
     // A version that runs on the cores runs here, with the session for copies.
     core::enter(version.plan.cores);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -121,6 +125,9 @@ fn explain_here(
         _ => run_alone(rows),
     };
     let (rows_max, call_time_max) = (version.batch_limits().max_rows, version.plan.max_run_time());
+    // All rows are of one caller, so a service takes them together even if requests are not batched.
+    let is_unbatched_service = version.plan.remote.is_some() && version.plan.settings.max_batch == 0;
+    let rows_max = if is_unbatched_service { REMOTE_ROWS as usize } else { rows_max };
     explainer.explain(request, seed, &mut ModelRunner { rows_max, call_time_max, run: &mut run })
 }
 
@@ -157,6 +164,7 @@ async fn run_last(
         check: Duration::ZERO,
         terms: QueuePolicy { class: COPY_CLASS, timeout: None },
         deadline: Some(deadline),
+        trace: None,
         kind: ArrivalKind::Copy,
     };
     loop {

@@ -65,7 +65,8 @@ pub(super) async fn of_decision(
         wanted => wanted.min(background.factors.top),
     };
     let (asked, _) = asked_again(&rows, &state, model, version).await?;
-    let factors = explained(&node, version, background, asked, top as usize, seed_of(&decision)).await?;
+    let factors =
+        explained(&node, model, version, background, asked, top as usize, seed_of(&decision)).await?;
     Ok(DecisionFactorsResponse { model: model.name.to_string(), version: label, factors: Some(factors) })
 }
 
@@ -103,7 +104,7 @@ pub(super) async fn of_model(
     for (version, background) in compared {
         let (asked, count) = asked_again(&rows, &state, model, &version).await?;
         let AnswerFactors { background, without, rows } =
-            explained(&node, &version, background, asked, usize::MAX, 0).await?;
+            explained(&node, model, &version, background, asked, usize::MAX, 0).await?;
         let (label, means) = (version.label.to_string(), means(&rows));
         answer.versions.push(OfVersion { label, background, rows: count, means, without });
     }
@@ -210,6 +211,7 @@ pub(super) fn python_on_cpu(node: &Node, version: &Version) -> Option<PythonSett
 
 async fn explained(
     node: &Node,
+    of: &Model,
     version: &Version,
     background: VersionBackground,
     request: ModelInferRequest,
@@ -219,6 +221,7 @@ async fn explained(
     let (model, python) = (local_model(node, version).await?, python_on_cpu(node, version));
     let VersionBackground { factors, sha256, inputs } = background;
     let task = ExplainTask {
+        remote: super::remotes::access(node, of.name.as_str(), &model),
         model,
         folder: PathBuf::new(),
         options: factors.options(),

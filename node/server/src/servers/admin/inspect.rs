@@ -31,8 +31,16 @@ pub(super) async fn inspect(
 ) -> Result<InspectVersionResponse, Status> {
     let (announced, mut upload) = push::take_in(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artefact_status(&error))?;
-    let signature =
-        push::inspect(&node, &caller, file.clone(), announced.settings, |_| Ok(())).await?.signature;
+    let signature = push::inspect(
+        &node,
+        &caller,
+        Some(announced.model.as_str()),
+        file.clone(),
+        announced.settings,
+        |_| Ok(()),
+    )
+    .await?
+    .signature;
     let files = read_files(file).await?;
     let state = lists::state(node.running()?, false, caller.timeout).await?.state;
     let mut response = InspectVersionResponse {
@@ -76,7 +84,7 @@ pub(super) async fn own_names(
     file: PathBuf,
     settings: VersionSettings,
 ) -> Result<Vec<String>, Status> {
-    match push::inspect(node, caller, file, settings, remove_facts).await {
+    match push::inspect(node, caller, None, file, settings, remove_facts).await {
         Ok(inspection) => Ok(feature_names(&inspection.signature)),
         Err(status) if status.code() == Code::InvalidArgument => Ok(Vec::new()),
         Err(status) => Err(status),

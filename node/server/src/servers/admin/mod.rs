@@ -34,6 +34,7 @@ mod rates;
 mod recall;
 mod recent_changes;
 mod recent_fields;
+mod remotes;
 mod request_errors;
 mod resource_permissions;
 mod resources;
@@ -174,6 +175,7 @@ grpc_calls! {
         fn list_errors(ListErrorsRequest) -> ListErrorsResponse;
         fn model_sample(ModelSampleRequest) -> ModelSampleResponse;
         fn request_schema(RequestSchemaRequest) -> RequestSchemaResponse;
+        fn call_remote(CallRemoteRequest) -> CallRemoteResponse;
         fn explain(ExplainRequest) -> Explanation;
         fn decision_factors(DecisionFactorsRequest) -> DecisionFactorsResponse;
         fn model_factors(ModelFactorsRequest) -> ModelFactorsResponse;
@@ -314,6 +316,11 @@ impl AdminService {
 
     async fn model_sample(&self, caller: Caller, request: ModelSampleRequest) -> Result<ModelSampleResponse> {
         self.on_control(caller.timeout, model_sample::get(self.node.clone(), request, caller)).await
+    }
+
+    async fn call_remote(&self, caller: Caller, request: CallRemoteRequest) -> Result<CallRemoteResponse> {
+        caller.models.check(&request.model)?;
+        remotes::call(&self.node, request).await
     }
 
     async fn request_schema(

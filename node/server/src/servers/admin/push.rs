@@ -79,7 +79,7 @@ pub(super) async fn push(
     let file = upload.flushed_path().await.map_err(|error| artefact_status(&error))?;
     let settings = announced.settings;
     let Inspection { signature, notice, process_bytes, native_bytes, packages } =
-        inspect(&node, &caller, file, settings, |_| Ok(())).await?;
+        inspect(&node, &caller, Some(announced.model.as_str()), file, settings, |_| Ok(())).await?;
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
         let label = announced.label.as_ref().map(ToString::to_string);
@@ -251,10 +251,11 @@ async fn receive(
 }
 
 /// Reads the file or bundle with its engine. Returns its signature, or the reason why it is refused. `prepare` may change
-/// the folder into which a bundle was unpacked.
+/// the folder into which a bundle was unpacked. Without `model`, a remote version is refused.
 pub(super) async fn inspect(
     node: &Node,
     caller: &Caller,
+    model: Option<&str>,
     file: PathBuf,
     settings: VersionSettings,
     prepare: fn(&Path) -> io::Result<()>,
@@ -264,7 +265,7 @@ pub(super) async fn inspect(
     // The cluster's own level follows a moment after a node has started.
     let levels = |state: &State| state.members.iter().map(|member| member.max_feature_level).min();
     let readable = levels(&running.consensus.applied().state).unwrap_or_default();
-    let (onnx, code) = (node.onnx.clone().for_cluster_at(readable), caller.code);
+    let (onnx, code) = (node.onnx.clone().for_cluster_at(readable).for_model(model), caller.code);
     let check = move |kind: &ModelKind| pushed_kind::check(kind, &settings, code, readable);
     let inspected = tokio::task::spawn_blocking(move || {
         inspect_unpacked(&onnx, &artefacts, &file, &settings, check, prepare)

@@ -1,6 +1,6 @@
 //! Decides whether a caller may push a model of this kind, before any code of the model runs. Pure.
 
-use starling_domain::models::{OTHER_ENGINES_SINCE, VersionSettings};
+use starling_domain::models::{DeviceKind, InstanceMode, OTHER_ENGINES_SINCE, VersionSettings};
 use starling_domain::{FeatureLevel, Rejection};
 use starling_engine::bundle::ModelKind;
 use tonic::Status;
@@ -29,7 +29,19 @@ pub(super) fn check(
     if !is_code && *kind != ModelKind::Trees && settings.max_memory_bytes.is_some() {
         return Err(invalid("maxMemory (--max-memory) is for Python models, and this is none; leave it out"));
     }
-    Ok(())
+    let of_local_runs = [
+        ("instances", settings.instances > 0),
+        ("threads", settings.threads > 0),
+        ("spinning", settings.spinning),
+        ("mode", settings.mode == InstanceMode::Local),
+        ("device", settings.device == DeviceKind::Gpu),
+    ];
+    match of_local_runs.into_iter().find(|(_, is_set)| *is_set && *kind == ModelKind::Remote) {
+        Some((name, _)) => Err(invalid(format!(
+            "{name} is for models that run on the nodes; the service of a remote version has `concurrency`"
+        ))),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -49,6 +61,13 @@ mod tests {
             (ModelKind::Onnx, plain, nobody, old, None),
             (ModelKind::Onnx, limited, Ok(()), new, Some((Code::InvalidArgument, "is for Python models"))),
             (ModelKind::Python, limited, Ok(()), new, None),
+            (
+                ModelKind::Remote,
+                VersionSettings { instances: 2, ..plain },
+                nobody,
+                new,
+                Some((Code::InvalidArgument, "`concurrency`")),
+            ),
             (ModelKind::Python, plain, Ok(()), old, Some((Code::FailedPrecondition, "feature level 10"))),
             (ModelKind::Python, plain, nobody, new, Some((Code::PermissionDenied, "the node's own user"))),
         ] {

@@ -216,8 +216,8 @@ async fn measure_with(
     request.versions = versions.iter().map(|version| version.label.to_string()).collect();
     let comparison = match &versions[..] {
         [baseline, candidate] => Some(ComparisonRequest {
-            baseline: to_compare(node, baseline).await,
-            candidate: to_compare(node, candidate).await,
+            baseline: to_compare(node, model.name.as_str(), baseline).await,
+            candidate: to_compare(node, model.name.as_str(), candidate).await,
             replay_rows_max: REPLAY_ROWS_MAX,
             new_inputs: new_inputs(state, &model.name, baseline, candidate),
             preload_libraries: node.settings.preload_libraries.iter().map(PathBuf::from).collect(),
@@ -253,10 +253,11 @@ fn new_inputs(
     newly_required(&baseline.signature, &candidate.signature).into_iter().map(|name| (name, since)).collect()
 }
 
-async fn to_compare(node: &Node, version: &Version) -> VersionToCompare {
+async fn to_compare(node: &Node, name: &str, version: &Version) -> VersionToCompare {
     let file = factors::local_model(node, version).await.map_err(|status| status.message().to_owned());
     VersionToCompare {
         version: version.label.to_string(),
+        remote: file.as_ref().ok().and_then(|files| super::remotes::access(node, name, files)),
         model: file.map(|file| (file, version.signature.clone())),
         python: factors::python_on_cpu(node, version),
     }

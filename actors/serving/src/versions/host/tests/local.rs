@@ -331,7 +331,7 @@ async fn the_parts_of_the_statistics_cover_the_time_from_arrival_to_the_encoder(
                 let counted_before = nanos_of_parts(&of_core);
                 let arrived = Instant::now();
                 let (answer, account) =
-                    of_core.infer_timed(row(&[1.0; 64]), "", arrived, None).await.unwrap();
+                    of_core.infer_timed(row(&[1.0; 64]), "", arrived, None, None).await.unwrap();
                 std::hint::black_box(answer);
                 drop(account);
                 let took = arrived.elapsed();

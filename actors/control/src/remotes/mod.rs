@@ -1,0 +1,12 @@
+//! Services that answer remote versions: their documents, their clients, and the formats of their calls.
+
+mod client;
+mod json_rows;
+mod outcome;
+mod registry;
+mod spec;
+mod tensors;
+pub mod through_node;
+
+pub use registry::Remotes;
+pub use spec::Remote;

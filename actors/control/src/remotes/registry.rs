@@ -1,0 +1,105 @@
+//! Keeps one client for each declared service on this node, and gives it only to the model that its document names.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use starling_domain::{LogIndex, Resource};
+use starling_engine::remote::{RemoteService, RemoteServices};
+use starling_raft::consensus::Consensus;
+use starling_raft::test_speedup::shortened;
+use starling_serving::node_reports::NodeReports;
+use tokio::runtime::{Builder, Handle, Runtime};
+
+use super::Remote;
+use super::client::ServiceClient;
+use crate::resources::all_of;
+use crate::resources::document::spec_of;
+
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+const CONNECTION_THREADS: usize = 2;
+
+pub struct Remotes {
+    consensus: Consensus,
+    answer_bytes_max: usize,
+    /// By name, with the revision of the document.
+    clients: Mutex<BTreeMap<String, (LogIndex, Arc<ServiceClient>)>>,
+}
+
+impl Remotes {
+    pub fn new(consensus: &Consensus, answer_bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self { consensus: consensus.clone(), answer_bytes_max, clients: Mutex::default() })
+    }
+
+    /// Adds the failing services to this node's report, and drops the clients of deleted documents meanwhile.
+    pub fn report_to(self: &Arc<Self>, reports: &NodeReports) {
+        let reporting = Arc::downgrade(self);
+        reports.add_section(move |report| {
+            let Some(remotes) = reporting.upgrade() else { return };
+            let state = remotes.consensus.applied().state;
+            let mut clients = remotes.clients.lock();
+            clients.retain(|name, _| all_of::<Remote>(&state).any(|it| it.key.name.as_str() == name));
+            let failing =
+                clients.iter().filter_map(|(name, (_, client))| Some((name.clone(), client.problem()?)));
+            report.failing_remotes = failing.collect();
+        });
+    }
+
+    /// A client whose document has not changed keeps its connections.
+    fn client_for(&self, document: &Resource) -> Option<Arc<ServiceClient>> {
+        let (name, mut clients) = (document.key.name.as_str(), self.clients.lock());
+        if let Some((_, client)) = clients.get(name).filter(|(revision, _)| *revision >= document.revision) {
+            return Some(Arc::clone(client));
+        }
+        let runtime = connection_runtime()?;
+        let client = Arc::new(ServiceClient::new(
+            name.to_owned(),
+            spec_of(document)?,
+            runtime.clone(),
+            self.answer_bytes_max,
+        ));
+        runtime.spawn(keep_checking(Arc::downgrade(&client)));
+        clients.insert(name.to_owned(), (document.revision, Arc::clone(&client)));
+        Some(client)
+    }
+}
+
+impl RemoteServices for Remotes {
+    /// The refusal does not tell whether another model has a service of this name.
+    fn find(&self, model: &str, name: &str) -> Result<Arc<dyn RemoteService>, String> {
+        let state = self.consensus.applied().state;
+        let document = all_of::<Remote>(&state).find(|it| it.key.name.as_str() == name);
+        match document.and_then(|it| self.client_for(it)).filter(|client| client.spec.model == model) {
+            Some(client) => Ok(client),
+            None => Err(format!(
+                "model '{model}' has no remote service '{name}'; an admin declares one with `kind: Remote`"
+            )),
+        }
+    }
+}
+
+/// Ends once the client is dropped.
+async fn keep_checking(client: Weak<ServiceClient>) {
+    while let Some(client) = client.upgrade() {
+        client.check().await;
+        drop(client);
+        tokio::time::sleep(shortened(CHECK_EVERY)).await;
+    }
+}
+
+/// Its threads start with the first service, and last as long as the process.
+fn connection_runtime() -> Option<&'static Handle> {
+    static RUNTIME: OnceLock<Option<Runtime>> = OnceLock::new();
+    let start = || {
+        let built = Builder::new_multi_thread()
+            .worker_threads(CONNECTION_THREADS)
+            .thread_name("remote calls")
+            .enable_all()
+            .build();
+        built
+            .inspect_err(|error| tracing::error!(%error, "no threads can be started for remote services"))
+            .ok()
+    };
+    RUNTIME.get_or_init(start).as_ref().map(Runtime::handle)
+}

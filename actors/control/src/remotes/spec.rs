@@ -1,0 +1,192 @@
+//! `kind: Remote`: where a service is, how it is called, and which model may call it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use starling_domain::{FeatureLevel, ModelName, Resource, State};
+use starling_engine::remote::REMOTES_SINCE;
+
+use super::tensors::ModelAddress;
+use crate::duration::Lasting;
+use crate::http::HeaderName;
+use crate::resources::connection::{Address, Tls};
+use crate::resources::{FieldError, Kind, Secret, Subject, all_of};
+use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+
+/// A version has at most so many instances, each of which waits for one call.
+const CONCURRENCY_MAX: u32 = 64;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT_MAX: Duration = Duration::from_mins(10);
+const HEADERS_MAX: usize = 32;
+/// The client writes these itself.
+const OWN_HEADERS: [&str; 5] =
+    ["connection", "content-length", "content-type", "traceparent", "transfer-encoding"];
+
+/// A service that answers the remote versions of one model.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Remote {
+    /// The only model whose versions may call the service. Leave it out in the `remote` of a version.
+    #[serde(default)]
+    pub(super) model: String,
+    /// The address that takes the requests, such as `http://fraud:8080/score`. One with a password or a query must be a
+    /// secret.
+    pub(super) url: Address,
+    /// The form of the requests and the responses.
+    pub(super) format: Format,
+    /// A path on the same server that answers a GET with a success while the service works, such as `/healthz`.
+    pub(super) health: Option<String>,
+    /// Headers for each call, such as `authorization`. Each value is a secret.
+    #[serde(default)]
+    pub(super) headers: BTreeMap<String, Secret>,
+    /// Certificates for an `https://` address.
+    pub(super) tls: Option<Tls>,
+    /// The most calls of each node at a time, from 1 to 64. Default: 64.
+    concurrency: Option<u32>,
+    /// The longest time for one call. Default: `10s`.
+    timeout: Option<Lasting>,
+    /// Whether a call may change something, such as by storing its rows. If not, the service also gets the rows of jobs,
+    /// replays and explanations, and batches of requests. Default: true.
+    side_effects: Option<bool>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "RemoteFormat")]
+pub(super) enum Format {
+    /// One call for each row, with a JSON object.
+    Row,
+    /// One call for each request, with a JSON list of objects.
+    Rows,
+    /// MLflow's `/invocations`.
+    Mlflow,
+    /// `:predict` of KServe V1 and TensorFlow Serving.
+    KserveV1,
+    /// The Open Inference Protocol over REST. The address ends with `/v2/models/NAME/versions/VERSION`.
+    V2,
+    /// The same over gRPC, with the same form of address.
+    V2Grpc,
+}
+
+impl Format {
+    pub(super) fn has_tensors(self) -> bool {
+        matches!(self, Self::V2 | Self::V2Grpc)
+    }
+}
+
+impl Remote {
+    pub(super) fn has_side_effects(&self) -> bool {
+        self.side_effects.unwrap_or(true)
+    }
+
+    pub(super) fn concurrency(&self) -> usize {
+        self.concurrency.unwrap_or(CONCURRENCY_MAX) as usize
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout.map_or(DEFAULT_TIMEOUT, |timeout| timeout.0)
+    }
+}
+
+impl Kind for Remote {
+    const NAME: &'static str = "Remote";
+    const PLURAL: &'static str = "remotes";
+    const SINCE: FeatureLevel = REMOTES_SINCE;
+
+    fn check(&self) -> Result<(), FieldError> {
+        let wrong = |field: &str, problem: String| Err(FieldError::new(format!("spec.{field}"), problem));
+        if self.model.parse::<ModelName>().is_err() {
+            return wrong(
+                "model",
+                "must be the name of the model whose versions may call the service".to_owned(),
+            );
+        }
+        self.url.check("spec.url", &["http", "https"])?;
+        if let Address::Plain(url) = &self.url
+            && let Some(Err(problem)) =
+                url.parse().ok().filter(|_| self.format.has_tensors()).map(|url| ModelAddress::of(&url))
+        {
+            return wrong("url", problem);
+        }
+        if self.format == Format::V2Grpc && self.health.is_some() {
+            return wrong(
+                "health",
+                "is not for gRPC, whose health is that of the model's metadata".to_owned(),
+            );
+        }
+        let is_path = |path: &String| {
+            path.starts_with('/') && !path.contains(['?', '#', '\\']) && !path.starts_with("//")
+        };
+        if !self.health.iter().all(is_path) {
+            return wrong("health", "must be a path on the server of `url`, such as /healthz".to_owned());
+        }
+        if self.headers.len() > HEADERS_MAX {
+            return wrong("headers", format!("must have at most {HEADERS_MAX} entries"));
+        }
+        let is_free =
+            |name: &str| name.parse::<HeaderName>().is_ok_and(|name| !OWN_HEADERS.contains(&name.as_str()));
+        if let Some(name) = self.headers.keys().find(|name| !is_free(name)) {
+            return wrong(&format!("headers.{name}"), "is no header that can be set".to_owned());
+        }
+        if !(1..=CONCURRENCY_MAX as usize).contains(&self.concurrency()) {
+            return wrong("concurrency", format!("must be from 1 to {CONCURRENCY_MAX}"));
+        }
+        if self.timeout().is_zero() || self.timeout() > TIMEOUT_MAX {
+            return wrong("timeout", format!("must be from 1ms to {}", Lasting(TIMEOUT_MAX)));
+        }
+        self.tls.as_ref().map_or(Ok(()), Tls::check)
+    }
+
+    fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
+        Subject::Models(spec.map(|spec| spec.model).into_iter().collect())
+    }
+
+    fn summary(&self) -> String {
+        let effects = if self.has_side_effects() { "only requests" } else { "no side effects" };
+        format!("for {}, {effects}, within {}", self.model, Lasting(self.timeout()))
+    }
+}
+
+impl Monitored for Remote {
+    const SIGNALS: &'static [(Signal, Probe)] = &[];
+    const FINDINGS: &'static [(&'static str, Probe)] = &[("remoteFailing", failing)];
+}
+
+fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let reading = |remote: &Arc<Resource>| {
+        let name = remote.key.name.as_str();
+        let (node, why) =
+            cluster.live_reports().find_map(|node| Some((node.node_id, node.failing_remotes.get(name)?)))?;
+        Some(Reading::fact(format!("remote {name}"), format!("on node {node}: {why}")))
+    };
+    all_of::<Remote>(cluster.state).filter_map(reading).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_document_cannot_lead_to_another_server_or_hold_a_secret() {
+        for (field, value, expected) in [
+            ("health", json!("//other/healthz"), "spec.health"),
+            ("health", json!("http://other/healthz"), "spec.health"),
+            ("url", json!("http://user:word@fraud/score"), "spec.url"),
+            ("url", json!("file:///score"), "spec.url"),
+            ("headers", json!({ "Content-Length": { "env": "A" } }), "spec.headers.Content-Length"),
+            ("concurrency", json!(65), "spec.concurrency"),
+            ("model", json!(""), "spec.model"),
+        ] {
+            let mut spec =
+                json!({ "model": "fraud", "url": "http://fraud/score", "format": "row", "health": "/ok" });
+            assert!(Remote::deserialize(&spec).unwrap().check().is_ok());
+            spec[field] = value;
+            assert_eq!(Remote::deserialize(&spec).unwrap().check().unwrap_err().path, expected);
+        }
+    }
+}

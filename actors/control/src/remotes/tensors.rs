@@ -1,0 +1,256 @@
+//! The Open Inference Protocol as a client speaks it, over REST and gRPC. Pure.
+
+use std::fmt::Write;
+
+use bytes::{BufMut, Bytes};
+use prost::Message;
+use serde::Deserialize;
+use serde_json::Value;
+use starling_domain::models::{DataType, TensorSpec};
+use starling_engine::local_model::OutputColumn;
+use starling_engine::message_tensors;
+use starling_engine::output_map::column_of;
+use starling_engine::remote::{RemoteInput, RemoteMetadata};
+use starling_proto::inference::{
+    ModelInferRequest, ModelInferResponse, ModelMetadataRequest, ModelMetadataResponse,
+};
+use starling_tensors::json_writer::{push_quoted, write_json, write_list};
+use starling_tensors::missing::MISSING_TEXT;
+use starling_tensors::{Scalar, bytes_elements, element_count};
+use url::Url;
+
+const GRPC_SERVICE: &str = "/inference.GRPCInferenceService";
+/// A flag for compression, and the length of the message.
+const GRPC_PREFIX_BYTES: usize = 5;
+
+pub(super) struct ModelAddress {
+    /// Without `/infer`.
+    url: Url,
+    name: String,
+    /// Empty if the server chooses one.
+    version: String,
+}
+
+#[derive(Deserialize)]
+struct JsonTensor {
+    name: String,
+    datatype: String,
+    shape: Vec<i64>,
+    #[serde(default)]
+    data: Value,
+}
+
+#[derive(Deserialize)]
+struct JsonTensors {
+    inputs: Option<Vec<JsonTensor>>,
+    outputs: Option<Vec<JsonTensor>>,
+}
+
+impl ModelAddress {
+    pub(super) fn of(url: &Url) -> Result<Self, String> {
+        let wrong = "must end with /v2/models/NAME/versions/VERSION, or with /v2/models/NAME";
+        let (base, rest) = url.path().rsplit_once("/v2/models/").ok_or(wrong)?;
+        let (name, version, path) = match Vec::from_iter(rest.trim_end_matches('/').split('/'))[..] {
+            [name] | [name, "infer"] if !name.is_empty() => (name, "", name.to_owned()),
+            [name, "versions", version] | [name, "versions", version, "infer"] => {
+                (name, version, format!("{name}/versions/{version}"))
+            }
+            _ => return Err(wrong.to_owned()),
+        };
+        let decoded = |text| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let mut url_of_model = url.clone();
+        url_of_model.set_path(&format!("{base}/v2/models/{path}"));
+        Ok(Self { url: url_of_model, name: decoded(name), version: decoded(version) })
+    }
+
+    pub(super) fn metadata_url(&self) -> &Url {
+        &self.url
+    }
+
+    pub(super) fn infer_url(&self) -> Url {
+        self.at(&format!("{}/infer", self.url.path()))
+    }
+
+    fn at(&self, path: &str) -> Url {
+        let mut url = self.url.clone();
+        url.set_path(path);
+        url
+    }
+
+    pub(super) fn notice(&self) -> Option<String> {
+        let notice =
+            "the service's address names no version, so its server may change the model behind this version";
+        self.version.is_empty().then(|| notice.to_owned())
+    }
+
+    /// Returns the address and the body.
+    pub(super) fn grpc_metadata(&self) -> (Url, Bytes) {
+        self.grpc(
+            "ModelMetadata",
+            &ModelMetadataRequest { name: self.name.clone(), version: self.version.clone() },
+        )
+    }
+
+    pub(super) fn grpc_infer(&self, inputs: Vec<RemoteInput>) -> (Url, Bytes) {
+        let (model_name, model_version) = (self.name.clone(), self.version.clone());
+        let mut request = ModelInferRequest { model_name, model_version, ..ModelInferRequest::default() };
+        for RemoteInput { spec, raw, .. } in inputs {
+            message_tensors::push_input(&mut request, &spec.name, spec.data_type, spec.shape, raw);
+        }
+        self.grpc("ModelInfer", &request)
+    }
+
+    fn grpc(&self, method: &str, message: &impl Message) -> (Url, Bytes) {
+        let mut body = Vec::with_capacity(GRPC_PREFIX_BYTES + message.encoded_len());
+        body.put_u8(0);
+        body.put_u32(message.encoded_len() as u32);
+        // A vector always has room.
+        let _ = message.encode(&mut body);
+        (self.at(&format!("{GRPC_SERVICE}/{method}")), body.into())
+    }
+}
+
+/// Gives a single value of a row the list that the server declares. The error names what tensors cannot hold.
+pub(super) fn for_server(
+    inputs: &[RemoteInput],
+    declared: &[TensorSpec],
+) -> Result<Vec<RemoteInput>, String> {
+    let fitted = |input: &RemoteInput| {
+        let is_text = input.spec.data_type == DataType::Bytes;
+        if input.has_floats || is_text && bytes_elements::slices(&input.raw).any(|text| text == MISSING_TEXT)
+        {
+            let TensorSpec { name, data_type, .. } = &input.spec;
+            return Err(format!(
+                "input '{name}' has a gap or a fraction, which the service's {} cannot hold",
+                data_type.name()
+            ));
+        }
+        let mut input = input.clone();
+        if input.spec.shape.len() == 1
+            && declared.iter().any(|it| it.name == input.spec.name && it.shape == [-1, 1])
+        {
+            input.spec.shape.push(1);
+        }
+        Ok(input)
+    };
+    inputs.iter().map(fitted).collect()
+}
+
+pub(super) fn json_body(inputs: &[RemoteInput]) -> Result<String, String> {
+    let mut body = r#"{"inputs":"#.to_owned();
+    write_list(inputs.len(), &mut body, |place, body| {
+        let RemoteInput { spec: TensorSpec { name, data_type, shape, .. }, raw, .. } = &inputs[place];
+        body.push_str(r#"{"name":"#);
+        push_quoted(name, body);
+        let _ = write!(body, r#","datatype":"{}","shape":{shape:?},"data":"#, data_type.name());
+        let is_infinite = |element: &[u8]| {
+            starling_tensors::elements::number(*data_type, element).is_some_and(f64::is_infinite)
+        };
+        let has_infinity =
+            data_type.element_bytes().is_some_and(|size| raw.chunks_exact(size).any(is_infinite));
+        let written = write_json(data_type.name(), raw, body).ok().filter(|()| !has_infinity);
+        body.push('}');
+        written.ok_or_else(|| format!("input '{name}' has values that the service's JSON cannot hold"))
+    })?;
+    Ok(body + "}")
+}
+
+pub(super) fn json_outputs(answer: &[u8]) -> Result<Vec<(String, OutputColumn)>, String> {
+    let outputs = serde_json::from_slice::<JsonTensors>(answer).ok().and_then(|answer| answer.outputs);
+    let output = |JsonTensor { name, datatype, shape, data }: JsonTensor| {
+        let mut values = vec![&data];
+        while values.first().is_some_and(|first| first.is_array()) {
+            values = values
+                .iter()
+                .map(|list| list.as_array())
+                .collect::<Option<Vec<_>>>()?
+                .into_iter()
+                .flatten()
+                .collect();
+        }
+        let scalars = values.into_iter().map(Scalar::from_json).collect::<Option<Vec<_>>>()?;
+        (element_count(&shape) == Some(scalars.len())).then_some(())?;
+        Some((name, column_of(DataType::from_name(&datatype)?, shape, scalars.into_iter())?))
+    };
+    let outputs = outputs.ok_or("it is not JSON with `outputs`")?;
+    outputs.into_iter().map(output).collect::<Option<_>>().ok_or_else(unfit)
+}
+
+pub(super) fn grpc_outputs(answer: &Bytes) -> Result<Vec<(String, OutputColumn)>, String> {
+    let response: ModelInferResponse = message_in(answer)?;
+    let output = |(name, tensor): (&str, message_tensors::MessageTensor<'_>)| {
+        Some((name.to_owned(), OutputColumn::of_raw(tensor.data_type()?, tensor.shape.to_vec(), tensor.raw?)))
+    };
+    message_tensors::outputs(&response).into_iter().map(output).collect::<Option<_>>().ok_or_else(unfit)
+}
+
+fn unfit() -> String {
+    "the values of an output do not fit its type and shape".to_owned()
+}
+
+fn message_in<M: Message + Default>(body: &Bytes) -> Result<M, String> {
+    let is_plain = body.first() == Some(&0) && body.len() >= GRPC_PREFIX_BYTES;
+    let message = is_plain.then(|| M::decode(body.slice(GRPC_PREFIX_BYTES..)).ok()).flatten();
+    message.ok_or_else(|| "it is no message of the protocol".to_owned())
+}
+
+pub(super) fn json_metadata(answer: &[u8]) -> Result<RemoteMetadata, String> {
+    let JsonTensors { inputs, outputs } =
+        serde_json::from_slice(answer).map_err(|_| "it is not the metadata of a model")?;
+    metadata(
+        [inputs, outputs].map(|all| all.into_iter().flatten().map(|it| (it.name, it.datatype, it.shape))),
+    )
+}
+
+pub(super) fn grpc_metadata(answer: &Bytes) -> Result<RemoteMetadata, String> {
+    let ModelMetadataResponse { inputs, outputs, .. } = message_in(answer)?;
+    metadata([inputs, outputs].map(|all| all.into_iter().map(|it| (it.name, it.datatype, it.shape))))
+}
+
+fn metadata(
+    tensors: [impl Iterator<Item = (String, String, Vec<i64>)>; 2],
+) -> Result<RemoteMetadata, String> {
+    let spec = |(name, datatype, shape): (String, String, Vec<i64>)| match DataType::from_name(&datatype) {
+        Some(data_type) => Ok(TensorSpec { name, data_type, shape, optional: false }),
+        None => Err(format!("'{name}' has a type that the protocol lacks")),
+    };
+    let [inputs, outputs] = tensors.map(|all| all.map(spec).collect::<Result<Vec<_>, _>>());
+    Ok(RemoteMetadata { inputs: inputs?, outputs: outputs?, notice: None })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_address_names_a_model_with_or_without_its_call() {
+        let infer = |path: &str| {
+            let address = ModelAddress::of(&format!("http://triton{path}").parse().unwrap()).ok()?;
+            Some((address.infer_url().path().to_owned(), address.version))
+        };
+        assert_eq!(
+            infer("/a/v2/models/m/versions/3/infer"),
+            Some(("/a/v2/models/m/versions/3/infer".into(), "3".into()))
+        );
+        assert_eq!(infer("/v2/models/infer/"), Some(("/v2/models/infer/infer".into(), String::new())));
+        assert_eq!([infer("/score"), infer("/v2/models/"), infer("/v2/models/m/ready")], [None, None, None]);
+    }
+
+    #[test]
+    fn an_output_needs_the_values_of_its_type_and_shape() {
+        let read = |datatype: &str, data: Value| {
+            let answer =
+                json!({ "outputs": [{ "name": "p", "datatype": datatype, "shape": [2, 1], "data": data }] });
+            json_outputs(answer.to_string().as_bytes()).map(|mut all| all.remove(0).1.raw)
+        };
+        assert_eq!(read("UINT8", json!([[1], [2]])), Ok(Bytes::from_static(&[1, 2])));
+        assert_eq!(read("UINT8", json!([1, 2])), Ok(Bytes::from_static(&[1, 2])));
+        for data in
+            [json!([1]), json!([1, 256]), json!([[1], 2]), json!([1, [2]]), json!([1, "b"]), Value::Null]
+        {
+            assert!(read("UINT8", data.clone()).is_err(), "{data}");
+        }
+    }
+}

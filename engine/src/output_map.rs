@@ -1,0 +1,213 @@
+//! The option `outputs` of a version: gives the outputs of a model other names, picks one element, or converts the type.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::Deserialize;
+use serde_json::Value;
+use starling_domain::models::{DataType, TensorSpec};
+use starling_domain::{FeatureLevel, Signature};
+use starling_tensors::elements::{self, Elements};
+use starling_tensors::missing::{MISSING_TEXT, with_missing_texts};
+use starling_tensors::{Scalar, TensorBuilder, coercion};
+
+use crate::bundle::OPTIONS_FILE;
+use crate::tensor::columns_out::OutputColumn;
+
+/// Its key in `starling.json`.
+pub const OUTPUT_MAP_OPTION: &str = "output_map";
+/// Feature level from which every node maps outputs.
+pub const OUTPUT_MAP_SINCE: FeatureLevel = FeatureLevel::new(17);
+const OUTPUTS_MAX: usize = 256;
+
+/// The outputs of a version, in the order of their names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct OutputMap(pub Vec<MappedOutput>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct MappedOutput {
+    pub name: String,
+    /// The model's own output.
+    pub from: String,
+    /// The place in each row, from 0.
+    pub element: Option<usize>,
+    pub data_type: Option<DataType>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, deny_unknown_fields)]
+enum Written {
+    From(String),
+    Typed {
+        from: String,
+        #[serde(rename = "type")]
+        data_type: Option<String>,
+    },
+}
+
+impl OutputMap {
+    /// `None` if the model at `path` has no map, or an earlier release has registered it without. Blocking.
+    pub(crate) fn of(path: &Path, registered: Option<&Signature>) -> Result<Option<Self>, String> {
+        let text = std::fs::read_to_string(path.join(OPTIONS_FILE)).unwrap_or_default();
+        let options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
+        let map = options.get(OUTPUT_MAP_OPTION).map(Self::parse).transpose();
+        let Some(registered) = registered else { return map };
+        let is_registered =
+            |map: &Self| map.0.iter().map(|it| &it.name).eq(registered.outputs.iter().map(|it| &it.name));
+        Ok(map.ok().flatten().filter(is_registered))
+    }
+
+    fn parse(written: &Value) -> Result<Self, String> {
+        let all = BTreeMap::<String, Written>::deserialize(written).ok();
+        let all = all.filter(|all| (1..=OUTPUTS_MAX).contains(&all.len()) && !all.contains_key("")).ok_or_else(|| {
+            format!("outputs must give 1 to {OUTPUTS_MAX} names each an output of the model, such as probabilities[2]")
+        })?;
+        all.into_iter()
+            .map(|(name, written)| MappedOutput::parse(name, written))
+            .collect::<Result<_, _>>()
+            .map(Self)
+    }
+
+    /// Returns the place of each source among the model's own outputs, and the mapped outputs.
+    pub(crate) fn specs(&self, own: &[TensorSpec]) -> Result<(Vec<usize>, Vec<TensorSpec>), String> {
+        let of = |mapped: &MappedOutput| {
+            let place = own.iter().position(|spec| spec.name == mapped.from).ok_or_else(|| {
+                let names = Vec::from_iter(own.iter().map(|spec| spec.name.as_str())).join(", ");
+                format!("outputs.{}: the model has no output '{}'; it has {names}", mapped.name, mapped.from)
+            })?;
+            Ok((place, mapped.spec(&own[place])?))
+        };
+        self.0.iter().map(of).collect()
+    }
+}
+
+/// The registered signature as the model's own engine sees it. It has no outputs if they are mapped, and the engine then
+/// declares those that it gives at a push. Blocking.
+pub(crate) fn for_engine<'a>(path: &Path, registered: &'a Signature) -> Cow<'a, Signature> {
+    match OutputMap::of(path, Some(registered)) {
+        Ok(Some(_)) => Cow::Owned(Signature { outputs: Vec::new(), ..registered.clone() }),
+        _ => Cow::Borrowed(registered),
+    }
+}
+
+impl MappedOutput {
+    pub(crate) fn unchanged(name: &str) -> Self {
+        Self { name: name.to_owned(), from: name.to_owned(), element: None, data_type: None }
+    }
+
+    fn parse(name: String, written: Written) -> Result<Self, String> {
+        let (from, data_type) = match written {
+            Written::From(from) => (from, None),
+            Written::Typed { from, data_type } => (from, data_type),
+        };
+        let known = |written: String| {
+            let data_type = DataType::from_name(&written).filter(|it| !it.is_half());
+            data_type.ok_or_else(|| {
+                format!("outputs.{name}: the type must be one such as FP64, INT64, BOOL or BYTES")
+            })
+        };
+        let data_type = data_type.map(known).transpose()?;
+        let picked = from.strip_suffix(']').and_then(|rest| rest.rsplit_once('['));
+        let (from, element) =
+            match picked.and_then(|(from, number)| Some((from, number.parse::<i64>().ok()?))) {
+                Some((_, ..=0)) => return Err(format!("outputs.{name}: elements are counted from 1")),
+                Some((from, number)) => (from.to_owned(), Some(number as usize - 1)),
+                None => (from, None),
+            };
+        Ok(Self { name, from, element, data_type })
+    }
+
+    fn spec(&self, own: &TensorSpec) -> Result<TensorSpec, String> {
+        let Self { name, from, .. } = self;
+        let shape = match (self.element, &own.shape[..]) {
+            (None, shape) => shape.to_vec(),
+            (Some(element), [rows, width]) if *width < 0 || element < *width as usize => vec![*rows],
+            (Some(element), shape) => {
+                let number = element + 1;
+                return Err(format!(
+                    "outputs.{name}: a row of '{from}' has no element {number}; its shape is {shape:?}"
+                ));
+            }
+        };
+        let data_type = self.data_type.unwrap_or(own.data_type);
+        if data_type == DataType::Bytes && own.data_type.is_float() {
+            return Err(format!("outputs.{name}: the floats of '{from}' cannot become BYTES"));
+        }
+        Ok(TensorSpec { name: name.clone(), data_type, shape, optional: false })
+    }
+
+    /// No error has a value of the output.
+    pub(crate) fn apply(&self, own: &OutputColumn) -> Result<OutputColumn, String> {
+        let (from, data_type) = (&self.from, self.data_type.unwrap_or(own.data_type));
+        let (shape, first, step) = match (self.element, &own.shape[..]) {
+            (None, _) if data_type == own.data_type => return Ok(own.clone()),
+            (None, shape) => (shape.to_vec(), 0, 1),
+            (Some(element), [rows, width]) if element < *width as usize => {
+                (vec![*rows], element, *width as usize)
+            }
+            (Some(element), _) => return Err(format!("a row of '{from}' has no element {}", element + 1)),
+        };
+        let all = Elements::of(own.data_type, &own.raw);
+        let values = all.iter().skip(first).step_by(step).map(|element| match own.data_type {
+            DataType::Bytes if element == MISSING_TEXT => Scalar::Null,
+            DataType::Bytes => str::from_utf8(element).map_or(Scalar::Bytes(element), Scalar::Text),
+            own_type => elements::read(own_type, element),
+        });
+        let column = column_of(data_type, shape, values)
+            .ok_or_else(|| format!("'{from}' has a value that is no {}", data_type.name()))?;
+        Ok(OutputColumn { classes: own.classes.clone().filter(|_| self.element.is_none()), ..column })
+    }
+}
+
+/// `None` if the type cannot hold some value. Only floats and texts can be null.
+pub fn column_of<'a>(
+    data_type: DataType,
+    shape: Vec<i64>,
+    values: impl Iterator<Item = Scalar<'a>>,
+) -> Option<OutputColumn> {
+    let mut builder = TensorBuilder::new(data_type, coercion::VALUES, values.size_hint().0);
+    values.into_iter().try_for_each(|value| builder.push(value)).ok()?;
+    let contents = builder.finish().ok().filter(|it| it.data_type == data_type && it.packing.is_none())?;
+    let is_text = data_type == DataType::Bytes;
+    let raw = match is_text && !contents.missing.is_empty() {
+        true => with_missing_texts(&contents.raw, contents.missing.into_iter().collect())?,
+        false => contents.raw.into(),
+    };
+    Some(OutputColumn::of_raw(data_type, shape, raw))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn mapped(written: Value) -> Result<OutputColumn, String> {
+        let own = column_of(DataType::Fp64, vec![2, 2], [0.25, 1.0, 0.5, 2.0].map(Scalar::Float).into_iter())
+            .unwrap();
+        let spec =
+            TensorSpec { name: "p".into(), data_type: DataType::Fp64, shape: vec![-1, 2], optional: false };
+        let map = OutputMap::parse(&json!({ "new": written }))?;
+        map.specs(&[spec])?;
+        map.0[0].apply(&own)
+    }
+
+    #[test]
+    fn an_element_is_picked_and_converted_only_if_no_value_changes() {
+        let whole = column_of(DataType::Int64, vec![2], [1, 2].map(Scalar::Integer).into_iter());
+        assert_eq!(mapped(json!({ "from": "p[2]", "type": "INT64" })).ok(), whole);
+        for (written, expected) in [
+            (json!({ "from": "p[1]", "type": "INT64" }), "has a value that is no INT64"),
+            (json!("p[0]"), "counted from 1"),
+            (json!("p[3]"), "has no element 3"),
+            (json!("q"), "has no output 'q'; it has p"),
+            (json!({ "from": "p", "type": "float" }), "the type must be"),
+            (json!({ "from": "p", "type": "BYTES" }), "cannot become BYTES"),
+            (json!({ "from": "p", "typ": "FP32" }), "outputs must give"),
+        ] {
+            let refusal = mapped(written).unwrap_err();
+            assert!(refusal.contains(expected), "{refusal}");
+        }
+    }
+}

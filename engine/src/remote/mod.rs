@@ -1,0 +1,144 @@
+//! A version that another service answers. Its files have only the name of the service's document and a sample. The
+//! node supplies the clients, so this crate makes no call itself.
+
+mod json_values;
+mod sample;
+mod session;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use starling_domain::FeatureLevel;
+use starling_domain::models::{DataType, TensorSpec};
+
+pub use json_values::column_of_json;
+pub(crate) use session::RemoteSession;
+
+use crate::OnnxRuntime;
+use crate::run_error::RunError;
+use crate::run_stop::RunStop;
+use crate::tensor::columns_out::OutputColumn;
+
+pub const REMOTE_FILE: &str = "starling-remote.json";
+/// Feature level from which every node serves remote versions.
+pub const REMOTES_SINCE: FeatureLevel = FeatureLevel::new(17);
+/// The rows of a table or an explanation in one call, unless the user sets another number.
+pub const REMOTE_ROWS: u32 = 64;
+const NOT_DEPLOYED: &str =
+    "it is a remote version, whose service only nodes can call; push it, and name the deployed model";
+
+/// The contents of [`REMOTE_FILE`].
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemoteFile {
+    /// The name of a document of the kind `Remote`.
+    pub remote: String,
+}
+
+/// The services that an admin has declared.
+pub trait RemoteServices: Send + Sync {
+    /// Fails unless the document exists now, and is for this model.
+    fn find(&self, model: &str, name: &str) -> Result<Arc<dyn RemoteService>, String>;
+}
+
+pub trait RemoteService: Send + Sync {
+    /// Returns the outputs by their names. A call is never repeated. Blocking.
+    fn infer(&self, call: &RemoteCall<'_>) -> Result<Vec<(String, OutputColumn)>, RunError>;
+
+    /// The inputs and outputs that the server declares. It may declare none. Blocking.
+    fn metadata(&self) -> Result<RemoteMetadata, String> {
+        Ok(RemoteMetadata::default())
+    }
+
+    /// Fails unless the service may get repeated and made-up rows. Blocking.
+    fn check_repeatable(&self) -> Result<(), String>;
+
+    /// Most calls of this node at a time.
+    fn concurrency(&self) -> usize;
+
+    /// Why the latest check of its health has failed; `None` if it has not.
+    fn problem(&self) -> Option<String>;
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct RemoteMetadata {
+    pub inputs: Vec<TensorSpec>,
+    pub outputs: Vec<TensorSpec>,
+    /// A warning for the one who pushes.
+    pub notice: Option<String>,
+}
+
+pub struct RemoteCall<'a> {
+    pub inputs: &'a [RemoteInput],
+    /// The outputs that are expected, under the service's names. Empty at the push.
+    pub expected: &'a [TensorSpec],
+    pub terms: &'a CallTerms,
+    pub stop: &'a RunStop,
+}
+
+#[derive(Debug, Clone)]
+pub struct RemoteInput {
+    /// Its shape is that of this call.
+    pub spec: TensorSpec,
+    /// Whether integers or booleans have become FP64, to hold gaps or fractions.
+    pub has_floats: bool,
+    pub raw: Bytes,
+}
+
+impl RemoteInput {
+    /// The type of `raw`.
+    pub fn held_type(&self) -> DataType {
+        if self.has_floats { DataType::Fp64 } else { self.spec.data_type }
+    }
+}
+
+/// The facts about a request that its service gets besides the rows.
+#[derive(Debug, Clone, Default)]
+pub struct CallTerms {
+    /// The caller's own.
+    pub deadline: Option<Instant>,
+    /// The call must end by then, or the node takes its instance for stuck.
+    pub run_ends: Option<Instant>,
+    pub traceparent: Option<String>,
+}
+
+/// Finds the service of one version anew for each use, so that deleting its document ends all calls.
+#[derive(Clone)]
+pub struct RemoteLink {
+    services: Arc<dyn RemoteServices>,
+    model: String,
+    /// That of the service's document.
+    pub name: String,
+}
+
+impl RemoteLink {
+    /// The link of the remote version in `folder`. Blocking.
+    pub fn of_version(runtime: &OnnxRuntime, folder: &Path) -> Result<Self, String> {
+        Self::named(runtime, name_in(folder)?)
+    }
+
+    /// The runtime says for which model the service is wanted.
+    pub fn named(runtime: &OnnxRuntime, name: String) -> Result<Self, String> {
+        let (services, model) =
+            runtime.remote_services.get().zip(runtime.model.clone()).ok_or(NOT_DEPLOYED)?;
+        Ok(Self { services: Arc::clone(services), model, name })
+    }
+
+    /// See [`RemoteService::check_repeatable`].
+    pub fn check_repeatable(&self) -> Result<(), String> {
+        self.service()?.check_repeatable()
+    }
+
+    pub fn service(&self) -> Result<Arc<dyn RemoteService>, String> {
+        self.services.find(&self.model, &self.name)
+    }
+}
+
+/// Blocking.
+fn name_in(folder: &Path) -> Result<String, String> {
+    let read = || serde_json::from_slice::<RemoteFile>(&std::fs::read(folder.join(REMOTE_FILE)).ok()?).ok();
+    read().map(|file| file.remote).ok_or_else(|| format!("{REMOTE_FILE} must be {{\"remote\": \"NAME\"}}"))
+}

@@ -1,0 +1,49 @@
+//! Lets jobs, replays and commands call the service of a remote version.
+
+use std::path::Path;
+
+use starling_control::remotes::through_node::{self, RemoteAccess};
+use starling_engine::remote::{CallTerms, REMOTE_FILE, RemoteCall, RemoteLink};
+use starling_engine::run_stop::RunStop;
+use starling_proto::admin::{CallRemoteRequest, CallRemoteResponse};
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use crate::servers::Node;
+
+/// Each call holds a thread while it waits.
+static CALLS: Semaphore = Semaphore::const_new(32);
+
+pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<CallRemoteResponse, Status> {
+    let CallRemoteRequest { model, remote, inputs, expected } = request;
+    node.running()?;
+    let link = RemoteLink::named(&node.onnx.clone().for_model(Some(&model)), remote);
+    let service = link.and_then(|link| link.service()).map_err(Status::failed_precondition)?;
+    service.check_repeatable().map_err(Status::failed_precondition)?;
+    let inputs: Option<Vec<_>> = inputs.iter().map(through_node::input_from_wire).collect();
+    let expected: Option<Vec<_>> = expected.iter().map(through_node::spec_from_wire).collect();
+    let (inputs, expected) = inputs
+        .zip(expected)
+        .ok_or_else(|| Status::invalid_argument("a tensor is empty, or does not fit its type and shape"))?;
+    if inputs.is_empty() {
+        return Ok(CallRemoteResponse::default());
+    }
+    let turn = CALLS
+        .try_acquire()
+        .map_err(|_| Status::resource_exhausted("too many calls of services are under way"))?;
+    let call = move || {
+        let (_turn, stop) = (turn, RunStop::new().map_err(|error| Status::internal(error.to_string()))?);
+        let call =
+            RemoteCall { inputs: &inputs, expected: &expected, terms: &CallTerms::default(), stop: &stop };
+        service.infer(&call).map_err(|error| through_node::to_status(&error))
+    };
+    let outputs =
+        node.control.spawn_blocking(call).await.map_err(|error| Status::internal(error.to_string()))??;
+    Ok(CallRemoteResponse { outputs: outputs.into_iter().map(through_node::output_to_wire).collect() })
+}
+
+/// `None` unless `files` are those of a remote version, so that no other process gets the node's secret.
+pub(super) fn access(node: &Node, model: &str, files: &Path) -> Option<RemoteAccess> {
+    let (server, secret_file) = node.own_address.get().filter(|_| files.join(REMOTE_FILE).is_file())?.clone();
+    Some(RemoteAccess { model: model.to_owned(), server, secret_file })
+}

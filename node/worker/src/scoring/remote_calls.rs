@@ -1,0 +1,121 @@
+//! Reaches the service of a remote version through a node, from a process that is none.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use starling_api::client::connection::{Channel, admin};
+use starling_control::remotes::through_node::{self, RemoteAccess};
+use starling_engine::OnnxRuntime;
+use starling_engine::local_model::OutputColumn;
+use starling_engine::remote::{RemoteCall, RemoteLink, RemoteService, RemoteServices};
+use starling_engine::run_error::RunError;
+use starling_proto::admin::admin_client::AdminClient;
+use starling_proto::admin::{CallRemoteRequest, RemoteTensor};
+use starling_timing::Backoff;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::OnceCell;
+use tonic::{Code, Status};
+
+use crate::ScoringError;
+
+/// An overloaded service is asked again for this long. That is safe, because it has no side effects.
+const PATIENCE: Duration = Duration::from_secs(20);
+const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+
+#[derive(Clone)]
+struct ThroughNode {
+    server: String,
+    client: Arc<OnceCell<AdminClient<Channel>>>,
+    model: String,
+    remote: String,
+}
+
+/// Returns the runtime for the remote version in `folder`, if its service may get such work. Blocking.
+pub(crate) fn prepare(
+    runtime: OnnxRuntime,
+    access: RemoteAccess,
+    folder: &Path,
+) -> Result<OnnxRuntime, ScoringError> {
+    let RemoteAccess { model, server, .. } = access;
+    let runtime = runtime.for_model(Some(&model));
+    let node = ThroughNode { server, client: Arc::default(), model, remote: String::new() };
+    runtime.use_remote_services(Arc::new(node.clone()));
+    let remote = RemoteLink::of_version(&runtime, folder).map_err(ScoringError::Setup)?.name;
+    match (ThroughNode { remote, ..node }).check() {
+        Ok(()) => Ok(runtime),
+        Err(status) if status.code() == Code::FailedPrecondition => {
+            Err(ScoringError::Refused(status.message().to_owned()))
+        }
+        Err(status) => Err(ScoringError::setup(status.message())),
+    }
+}
+
+impl ThroughNode {
+    async fn call(
+        &self,
+        inputs: Vec<RemoteTensor>,
+        expected: Vec<RemoteTensor>,
+    ) -> Result<Vec<RemoteTensor>, Status> {
+        let client = self.client.get_or_try_init(|| admin(&self.server)).await;
+        let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?.clone();
+        let request =
+            CallRemoteRequest { model: self.model.clone(), remote: self.remote.clone(), inputs, expected };
+        let (began, mut backoff) = (Instant::now(), Backoff::new(PAUSES[0], PAUSES[1]));
+        loop {
+            match client.call_remote(request.clone()).await {
+                Err(status) if status.code() == Code::ResourceExhausted && began.elapsed() < PATIENCE => {
+                    tokio::time::sleep(backoff.next_wait()).await;
+                }
+                answer => return Ok(answer?.into_inner().outputs),
+            }
+        }
+    }
+
+    fn check(&self) -> Result<(), Status> {
+        connections()?.block_on(Box::pin(self.call(Vec::new(), Vec::new()))).map(drop)
+    }
+}
+
+impl RemoteServices for ThroughNode {
+    fn find(&self, model: &str, name: &str) -> Result<Arc<dyn RemoteService>, String> {
+        Ok(Arc::new(Self { model: model.to_owned(), remote: name.to_owned(), ..self.clone() }))
+    }
+}
+
+impl RemoteService for ThroughNode {
+    fn infer(&self, call: &RemoteCall<'_>) -> Result<Vec<(String, OutputColumn)>, RunError> {
+        let inputs = call.inputs.iter().map(through_node::input_to_wire).collect();
+        let expected = call.expected.iter().map(through_node::spec_to_wire).collect();
+        let answered = async {
+            tokio::select! {
+                () = call.stop.until_ended() => Err(Status::cancelled("the run was stopped")),
+                outputs = Box::pin(self.call(inputs, expected)) => outputs,
+            }
+        };
+        let outputs = connections().and_then(|runtime| runtime.block_on(answered));
+        let outputs = outputs.map_err(|status| through_node::from_status(&status))?.into_iter();
+        let outputs = outputs.map(through_node::output_from_wire).collect::<Option<_>>();
+        outputs
+            .ok_or_else(|| RunError::Failed("the node has sent an output that does not fit its shape".into()))
+    }
+
+    fn check_repeatable(&self) -> Result<(), String> {
+        self.check().map_err(|status| status.message().to_owned())
+    }
+
+    fn concurrency(&self) -> usize {
+        1
+    }
+
+    fn problem(&self) -> Option<String> {
+        None
+    }
+}
+
+/// Sessions run on threads of their own, and not all processes have a runtime.
+fn connections() -> Result<&'static Runtime, Status> {
+    static RUNTIME: OnceLock<std::io::Result<Runtime>> = OnceLock::new();
+    let runtime = RUNTIME.get_or_init(|| Builder::new_multi_thread().worker_threads(1).enable_all().build());
+    runtime.as_ref().map_err(|error| Status::internal(error.to_string()))
+}
