@@ -10,6 +10,7 @@ import unittest
 import pandas
 from guides import GUIDES, Example, GuideTest
 from manual import PageTest, first_missing_line
+from scoring_service import ScoringService
 from stores import Kafka
 
 
@@ -36,6 +37,18 @@ class QuickstartTest(PageTest):
 class PlainJsonGuideTest(PageTest):
     def test_the_requests_get_the_answers_that_it_shows(self):
         self.follow("docs/guides/deploy/plain-json.md")
+
+
+class ExistingServiceGuideTest(GuideTest):
+    def start_from_the_tutorial(self):
+        super().start_from_the_tutorial()
+        service = ScoringService(lambda row: {"churn": row["support_calls"] > 3, "score": row["tenure"] / 100})
+        self.addCleanup(service.stop)
+        self.ports["8080"] = service.url.rpartition(":")[2]
+
+    def test_the_canary_starts(self):
+        self.run_first_example("release/existing-service", Example())
+        self.assertIn("legacy -> v1, running", self.shell("starling rollout status retention-v1"))
 
 
 NO_CHURN = "starling model delete churn"
@@ -98,6 +111,7 @@ GUIDES_NOT_RUN = {
     "operate/fault-testing": "runs for minutes, and its checks fail on a busy machine",
     "operate/kubernetes": "needs Kubernetes",
     "release/automation": "needs an MLflow server",
+    "release/existing-service": "ExistingServiceGuideTest runs it, with a service",
 }
 
 
