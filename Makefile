@@ -98,7 +98,7 @@ demo-record: build packages-interop ## What two nodes were asked and answered, i
 bench: release ## Measure Starling beside a bare echo and a session loop (ONLY=tiny,mlp QUICK=1), or AGAINST=BINARY
 	target/release/starling-bench run --json $(CACHE)/bench.json $(if $(AGAINST),--against $(AGAINST)) \
 	    $(if $(ONLY),--only $(ONLY)) $(if $(filter-out 0,$(QUICK)),--quick)
-	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-quality bench-lookups)
+	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-quality bench-lookups bench-remote)
 
 .PHONY: bench-tables
 bench-tables: release packages-interop packages-polars ## Measure `starling run` beside scripts and a bare session of ONNX Runtime
@@ -171,6 +171,10 @@ bench-json: release packages-interop ## Measure the request rate of one row as p
 bench-lookups: release $(REDIS) ## Measure the latency that a Redis lookup adds to a prediction, relative to a bare HMGET
 	REDIS=$(REDIS) PYTHONPATH=tests/interop python3 bench/lookups/measure.py target/release/starling \
 	    $(if $(AGAINST),--against $(AGAINST)) $(if $(filter-out 0,$(QUICK)),--quick)
+
+.PHONY: bench-remote
+bench-remote: release ## Measure the request rate of a service of 50 ms through Starling, relative to calling it directly
+	PYTHONPATH=tests/interop python3 bench/remote/compare.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
 
 .PHONY: bench-python
 bench-python: release packages-interop packages-triton ## Measure Python models beside plain Python, Triton's Python backend and KServe's server
@@ -288,10 +292,10 @@ interop: ## Run only the Python suites: official clients, browsers, brokers, bad
 
 # Not part of `make test`: what it needs takes long to build or to fetch, and stays in the cache.
 .PHONY: test-outside
-test-outside: build test-deploy packages-interop packages-outside packages-feast packages-openapi packages-gpu-wheel packages-pandas3 $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres ## Test beside real programs of others: a Collector, a schema registry, MLflow, Cohere's client, PyTorch
+test-outside: build test-deploy packages-interop packages-outside packages-feast packages-openapi packages-gpu-wheel packages-pandas3 packages-triton $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres ## Test beside real programs of others: a Collector, a schema registry, MLflow, Triton, Cohere's client, PyTorch
 	PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling OTELCOL=$(OTELCOL) \
 	    ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) OPENAPI_PACKAGES=$(CACHE)/openapi GPU_WHEEL=$(CACHE)/gpu-wheel REDIS=$(REDIS) \
-	    PANDAS_3=$(CACHE)/pandas3 python3 -m unittest discover --start-directory tests/outside
+	    PANDAS_3=$(CACHE)/pandas3 TRITON_PACKAGES=$(CACHE)/triton python3 -m unittest discover --start-directory tests/outside
 
 .PHONY: test-gpu
 test-gpu: ## Test on this machine's first NVIDIA GPU; fails if there is none. TENSORRT=1 tests TensorRT, which must be installed
