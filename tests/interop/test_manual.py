@@ -112,6 +112,7 @@ GUIDES_NOT_RUN = {
     "operate/kubernetes": "needs Kubernetes",
     "release/automation": "needs an MLflow server",
     "release/existing-service": "ExistingServiceGuideTest runs it, with a service",
+    "release/ranking": "trains rankers and waits for clicks; tests/outside/test_recommender.py follows it",
 }
 
 
