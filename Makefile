@@ -98,7 +98,7 @@ demo-record: build packages-interop ## What two nodes were asked and answered, i
 bench: release ## Measure Starling beside a bare echo and a session loop (ONLY=tiny,mlp QUICK=1), or AGAINST=BINARY
 	target/release/starling-bench run --json $(CACHE)/bench.json $(if $(AGAINST),--against $(AGAINST)) \
 	    $(if $(ONLY),--only $(ONLY)) $(if $(filter-out 0,$(QUICK)),--quick)
-	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-quality bench-lookups bench-remote)
+	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-quality bench-lookups bench-ranking bench-remote)
 
 .PHONY: bench-tables
 bench-tables: release packages-interop packages-polars ## Measure `starling run` beside scripts and a bare session of ONNX Runtime
@@ -171,6 +171,11 @@ bench-json: release packages-interop ## Measure the request rate of one row as p
 bench-lookups: release $(REDIS) ## Measure the latency that a Redis lookup adds to a prediction, relative to a bare HMGET
 	REDIS=$(REDIS) PYTHONPATH=tests/interop python3 bench/lookups/measure.py target/release/starling \
 	    $(if $(AGAINST),--against $(AGAINST)) $(if $(filter-out 0,$(QUICK)),--quick)
+
+.PHONY: bench-ranking
+bench-ranking: release packages-interop packages-redis $(REDIS) $(WRK) ## Measure a ranker of 200 candidates with features from Redis beside FastAPI
+	STARLING_BIN=$(CURDIR)/target/release/starling REDIS=$(REDIS) WRK=$(WRK) PYTHONPATH=$(CACHE)/interop:$(CACHE)/redis:$(CURDIR)/tests/interop \
+	    python3 bench/servers/ranking.py $(if $(filter-out 0,$(QUICK)),--quick)
 
 .PHONY: bench-remote
 bench-remote: release ## Measure the request rate of a service of 50 ms through Starling, relative to calling it directly
@@ -382,6 +387,7 @@ PACKAGES_triton := --no-deps --requirement bench/rival/requirements.txt
 # The workers of MLServer die with a uvloop after 0.21.
 PACKAGES_mlserver := mlserver==1.7.1 uvloop==0.21.0 httptools==0.9.0 numpy==2.4.6 pandas==2.3.3
 PACKAGES_bentoml := bentoml==1.4.40 uvloop==0.24.0 httptools==0.9.0 numpy==2.4.6
+PACKAGES_redis := redis==8.1.0 hiredis==3.5.0
 PACKAGES_onnxmltools := --no-deps onnxmltools==1.16.0
 
 packages-%:
