@@ -12,6 +12,11 @@ const SEPARATOR: u8 = 0x1f;
 pub struct Bucket(u32);
 
 impl Bucket {
+    /// One of 256 groups of units. All requests with the same routing key are in the same one.
+    pub fn cluster(self) -> u8 {
+        (xxhash_rust::xxh3::xxh3_64(&self.get().to_le_bytes()) & 0xff) as u8
+    }
+
     /// `(xxh3_64(salt ‖ 0x1F ‖ key) × 1,000,000) >> 64`.
     pub fn of(salt: &[u8], key: &[u8]) -> Self {
         let mut hasher = Xxh3::new();

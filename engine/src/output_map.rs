@@ -154,8 +154,12 @@ impl MappedOutput {
             DataType::Bytes => str::from_utf8(element).map_or(Scalar::Bytes(element), Scalar::Text),
             own_type => elements::read(own_type, element),
         });
-        let column = column_of(data_type, shape, values)
-            .ok_or_else(|| format!("'{from}' has a value that is no {}", data_type.name()))?;
+        let column = column_of(data_type, shape, values).ok_or_else(|| {
+            format!(
+                "'{from}' has a value that is no {}; `outputs` can give it another type",
+                data_type.name()
+            )
+        })?;
         Ok(OutputColumn { classes: own.classes.clone().filter(|_| self.element.is_none()), ..column })
     }
 }

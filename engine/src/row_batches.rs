@@ -8,13 +8,14 @@ use std::collections::{BTreeSet, HashMap};
 use bytes::Bytes;
 use starling_domain::models::DataType;
 use starling_proto::inference::model_infer_request::InferInputTensor;
-use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_proto::inference::model_infer_response::InferOutputTensor;
+use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferRequest, ModelInferResponse};
 use starling_tensors::missing::MISSING_PARAMETER;
 use starling_tensors::{bytes_elements, element_count};
 
-use crate::message_tensors;
 use crate::tensor::input_rules::{missing_parameter, missing_positions};
-use crate::tensor::respond::EXTRA_PARAMETER;
+use crate::tensor::respond::{EXTRA_PARAMETER, typed};
+use crate::{InferError, message_tensors};
 
 type Parameters = HashMap<String, InferParameter>;
 
@@ -78,6 +79,78 @@ impl Column {
                 .concat()
                 .into(),
         }
+    }
+}
+
+/// Parameter of a response, which its caller does not get: the version has repeated the request's single rows.
+pub const REPEATED_PARAMETER: &str = "starling_repeated";
+/// Most bytes that repeating may add to a request.
+const REPEATED_BYTES_MAX: usize = 64 << 20;
+
+/// The common number of rows of the inputs that count, if some have only one and the others have more.
+pub fn rows_beside_single(
+    request: &ModelInferRequest,
+    counts: impl Fn(&InferInputTensor) -> bool,
+) -> Option<usize> {
+    let lengths = || {
+        request.inputs.iter().filter(|input| counts(input)).filter_map(|input| input.shape.first().copied())
+    };
+    let rows = lengths().find(|rows| *rows != 1).filter(|rows| *rows > 1)?;
+    (lengths().any(|length| length == 1) && lengths().all(|length| length == 1 || length == rows))
+        .then_some(rows as usize)
+}
+
+/// Gives the wanted inputs that have one row so many copies of it. Malformed inputs are left for the version to describe.
+pub fn repeat_single_rows(
+    request: &mut ModelInferRequest,
+    rows: usize,
+    is_wanted: impl Fn(&InferInputTensor) -> bool,
+) -> Result<(), InferError> {
+    let mut bytes_left = REPEATED_BYTES_MAX;
+    for index in 0..request.inputs.len() {
+        let is_single = request.inputs[index].shape.first() == Some(&1) && is_wanted(&request.inputs[index]);
+        let Some(raw) = is_single.then(|| message_tensors::input(request, index).raw).flatten() else {
+            continue;
+        };
+        bytes_left = bytes_left.checked_sub(raw.len().max(size_of::<usize>()).saturating_mul(rows)).ok_or_else(|| {
+            InferError::InvalidArgument(format!("the single values would exceed {REPEATED_BYTES_MAX} bytes in {rows} rows; send fewer rows"))
+        })?;
+        let InferInputTensor { datatype, shape, parameters, contents, .. } = &mut request.inputs[index];
+        let Some(column) = Column::new(datatype, shape, raw, parameters, 1) else { continue };
+        let raw = column.take(&vec![0; rows], shape, parameters);
+        put_back(raw, datatype, request.raw_input_contents.get_mut(index), contents);
+    }
+    Ok(())
+}
+
+/// Keeps these rows, in this order, of the outputs that have `all` rows.
+pub fn keep_rows(response: &mut ModelInferResponse, all: usize, rows: &[usize]) {
+    for (index, output) in response.outputs.iter_mut().enumerate() {
+        let InferOutputTensor { datatype, shape, parameters, contents, .. } = output;
+        let of_typed = || message_tensors::encode(DataType::from_name(datatype)?, contents.as_ref()?);
+        let Some(raw) = response.raw_output_contents.get(index).cloned().or_else(of_typed) else { continue };
+        let raw = match Column::new(datatype, shape, raw, parameters, all) {
+            Some(column) => column.take(rows, shape, parameters),
+            None if shape.first() == Some(&(all as i64)) && shape.contains(&0) => {
+                shape[0] = rows.len() as i64;
+                continue;
+            }
+            None => continue,
+        };
+        put_back(raw, datatype, response.raw_output_contents.get_mut(index), contents);
+    }
+}
+
+/// A tensor stays raw or typed.
+fn put_back(
+    raw: Bytes,
+    datatype: &str,
+    as_raw: Option<&mut Bytes>,
+    as_typed: &mut Option<InferTensorContents>,
+) {
+    match as_raw {
+        Some(own) => *own = raw,
+        None => *as_typed = DataType::from_name(datatype).map(|data_type| typed(data_type, &raw)),
     }
 }
 

@@ -386,17 +386,23 @@ impl ModelSession {
             Engine::Python(session) => session.description.input_rules.clone(),
             Engine::Trees(session) => session.input_rules().clone(),
             Engine::Remote(session) => session.input_rules(),
-            _ => InputRules::default(),
+            Engine::Onnx(session) => {
+                let is_column = |input: &starling_domain::models::TensorSpec| {
+                    !input.optional && matches!(input.shape[..], [-1] | [-1, 1])
+                };
+                InputRules {
+                    has_columns: session.declared().inputs.iter().all(is_column),
+                    ..InputRules::default()
+                }
+            }
+            Engine::Text(_) => InputRules::default(),
         }
     }
 
     /// Like [`Self::input_rules`], and also reads the categories in the graph of an ONNX model at `path`. Blocking.
     pub fn input_rules_with_categories(&self, path: &Path) -> InputRules {
         let Engine::Onnx(session) = &self.engine else { return self.input_rules() };
-        InputRules {
-            categories: category_rows::known_texts(path, session.declared()),
-            ..InputRules::default()
-        }
+        InputRules { categories: category_rows::known_texts(path, session.declared()), ..self.input_rules() }
     }
 
     /// Most bytes of requests that run together; `None` if only their rows count.

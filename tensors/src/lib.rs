@@ -19,6 +19,7 @@ pub mod names;
 pub mod nested_json;
 pub mod packed;
 pub mod python_json;
+pub mod ranks;
 pub mod spreadsheet;
 pub mod stored_values;
 pub mod table_cells;

@@ -280,6 +280,7 @@ def predict(rows):
         self.assertEqual([len(self.kafka.read(topic, 2)) for topic in ("scores", "scores.dead-letters")], [2, 2])
 
     def declare_the_rest(self):
+        self.apply("Ranking", "unused", items="item", top=3)
         self.apply("Remote", "unused", model="clinic", url="http://127.0.0.1:1/score", format="row")
         self.apply("Factors", "risk", background="SELECT * FROM risk")
         self.first.run(

@@ -160,12 +160,14 @@ class Lengths(unittest.TestCase):
         hours = tensor("hours", "FP64", [1, 1, 1])
         status, answer = node.infer("pay", {"inputs": [hours, tensor("wage", "FP64", [71, 72, 73])]})
         self.assertEqual((status, answer["outputs"][0]["data"]), (200, [71, 72, 73]))
-        for wages in ([5], [], [5, 5, 5, 5]):
+        single = node.infer("pay", {"inputs": [hours, tensor("wage", "FP64", [5])]})[1]
+        self.assertEqual(single["outputs"][0]["data"], [5, 5, 5])
+        for wages in ([5, 5], [], [5, 5, 5, 5]):
             status, answer = node.infer("pay", {"inputs": [hours, tensor("wage", "FP64", wages)]})
             self.assertEqual(status, 400, answer)
             self.assertIn(f"same number of rows, but 'hours' has 3 and 'wage' has {len(wages)}", answer["error"])
 
-        inputs = [triton.InferInput("hours", [3], "FP64"), triton.InferInput("wage", [1], "FP64")]
+        inputs = [triton.InferInput("hours", [3], "FP64"), triton.InferInput("wage", [2], "FP64")]
         for column in inputs:
             column.set_data_from_numpy(np.ones(column.shape()))
         self.assert_invalid_over_grpc("pay", inputs, "same number of rows")

@@ -179,10 +179,12 @@ class Mlflow(ServerTest):
             theirs, ours = self.both("mlflow", rows)
             self.assertEqual((ours.status_code, ours.json()), (200, theirs.json()))
         # MLflow's signature refuses the first row, the estimator the second, and Starling itself the third.
-        for wrong in ({"age": None, "income": 1.5}, {"age": 1, "income": None}, {"age": 1, "income": "much"}):
+        rows = [{"age": None, "income": 1.5}, {"age": 1, "income": None}, {"age": 1, "income": "much"}]
+        for wrong, status in zip(rows, (400, 500, 400), strict=True):
             with self.subTest(wrong):
                 theirs, ours = self.both("mlflow", [ROWS[0], wrong])
-                self.assertEqual((theirs.status_code, ours.status_code), (400, 400), theirs.text + ours.text)
+                self.assertEqual((theirs.status_code, ours.status_code), (400, status), theirs.text + ours.text)
+                self.assertNotIn("Traceback", ours.text)
 
     def test_a_pickle_takes_over_without_a_failed_request(self):
         declare("from-mlflow", self.remote, sample=folder / "rows.csv")

@@ -19,6 +19,7 @@ mod peer_health;
 pub mod percent;
 pub mod periods;
 pub mod quality;
+pub mod ranking;
 pub mod record;
 pub mod release;
 pub mod remotes;

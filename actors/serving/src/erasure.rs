@@ -29,6 +29,9 @@ pub struct ErasedRow {
     pub row: Option<u32>,
     /// The labels that name the request by the client's id.
     pub labels: Option<LabelSpan>,
+    /// Labels may name the row of a ranking by this hash.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub item_key: Option<String>,
 }
 
 /// If requests share an id, a label belongs to one of them by its time of arrival, in microseconds since 1970.

@@ -7,6 +7,7 @@
 //! into one cell per version.
 
 pub mod cluster_traffic;
+pub mod draw_counts;
 pub mod exposure_recorder;
 pub mod exposures;
 pub mod history;

@@ -9,7 +9,6 @@ use super::super::{
     FeatureLevel, Model, Ordinal, PartsPerMillion, Rejection, RolloutName, Route, Signature, VersionRef,
 };
 use super::field_units::as_written;
-use super::new_inputs::NEW_INPUTS_SINCE;
 use super::number_types::difference_at;
 use super::spec::{
     ARMS_MAX, Arm, BanditPolicy, GATES_MAX, GUARDRAILS_MAX, Gate, GateTest, Guardrail, MaxDrop, Micro,
@@ -24,6 +23,8 @@ pub const INTERVAL_MIN: Millis = Millis(100);
 pub const WINDOW_MIN: Millis = Millis(1_000);
 /// Decisions are counted up to three seconds after they are made, so the waiting time must be longer.
 pub const MISSING_AFTER_MIN: Millis = Millis(4_000);
+/// Feature level from which A/B tests take `missing`, and gates take the metrics of rankings.
+pub const CLICKS_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// Rewards are counted in units of 2⁻²⁴ and may take 48 bits.
 const REWARD_MAX: Micro = Micro((1 << 24) * 1_000_000);
 /// Most labels of one reward.
@@ -159,7 +160,7 @@ fn owns_all(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Prob
 pub fn check_plan(spec: &RolloutSpec) -> Result<(), (String, SpecProblem)> {
     let (name, next_ordinal) = (spec.model.clone(), Ordinal::default());
     let model = Model { id: 0, name, next_ordinal, replicas: 0, idle_millis: 0, versions: OrdMap::new() };
-    check(&model, spec, NEW_INPUTS_SINCE)
+    check(&model, spec, CLICKS_SINCE)
 }
 
 fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), Problem> {
@@ -204,7 +205,19 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
             let none = PartsPerMillion::default();
             check_arms(model, spec.from, &format!("{path}.arms"), &experiment.arms, none, level)?;
             check_reward(&format!("{path}.metric"), &experiment.metric)?;
-            check_units_are_told_apart(&format!("{path}.metric"), &experiment.metric)?;
+            if level < CLICKS_SINCE {
+                check_units_are_told_apart(&format!("{path}.metric"), &experiment.metric)?;
+            }
+            check_missing(&format!("{path}.metric.missing"), &experiment.metric)?;
+            if let Some(missing) = experiment.metric.missing {
+                let longest = experiment.max_duration.0.saturating_sub(1);
+                in_range(
+                    &format!("{path}.metric.missing.after"),
+                    missing.after.0,
+                    MISSING_AFTER_MIN.0,
+                    longest,
+                )?;
+            }
             check_guardrails(&format!("{path}.guardrails"), &experiment.guardrails)?;
             alpha(&format!("{path}.alpha"), experiment.alpha)?;
             enrolment(&format!("{path}.enrolment"), experiment.enrolment)?;
@@ -452,7 +465,7 @@ fn check_missing(path: &str, reward: &Reward) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Refuses `missing` for an A/B test. Decisions are counted by arm, and the test compares units.
+/// Refuses `missing` where no decisions are counted by unit.
 fn check_units_are_told_apart(path: &str, metric: &Reward) -> Result<(), Problem> {
     if metric.missing.is_none() {
         return Ok(());

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::Serialize;
 
-pub use check::{QUALITY_LABELS_MAX, SpecProblem, check_plan, first_difference};
+pub use check::{CLICKS_SINCE, QUALITY_LABELS_MAX, SpecProblem, check_plan, first_difference};
 pub use commands::{RolloutCommand, RolloutEvent};
 pub use credits::Credits;
 pub(super) use deciding::{decide, require_no_owner};
@@ -302,7 +302,11 @@ impl Rollout {
                 let waiting = bandit.reward.missing.map_or(HOUR, |missing| missing.after.0 / 4);
                 Millis((half_life / 8).min(waiting).clamp(1_000, HOUR))
             }
-            Strategy::AbTest(experiment) => Millis((experiment.max_duration.0 / 64).max(MINUTE)),
+            Strategy::AbTest(experiment) => Millis(match experiment.metric.missing {
+                // It has no upper limit, because a slice that still waits for rewards must never be merged.
+                Some(missing) => missing.after.0 / 4,
+                None => (experiment.max_duration.0 / 64).max(MINUTE),
+            }),
             _ => Millis(HOUR),
         }
     }
@@ -331,11 +335,18 @@ impl Rollout {
     /// Number of slices that are told apart, whatever they hold. It is smaller if rewards are summed by
     /// cluster and there are several metrics, because each slice then has many sums.
     fn slices_kept(&self) -> u32 {
-        let guardrails = match &self.spec.strategy {
-            Strategy::AbTest(experiment) => experiment.guardrails.len() as u32,
+        let further = match &self.spec.strategy {
+            Strategy::AbTest(experiment) => {
+                experiment.guardrails.len() as u32 + u32::from(experiment.metric.missing.is_some())
+            }
             _ => 0,
         };
-        if self.is_clustered() { CLUSTERED_SLICES_MAX / (1 + guardrails) } else { SLICES_MAX }
+        if self.is_clustered() { CLUSTERED_SLICES_MAX / (1 + further) } else { SLICES_MAX }
+    }
+
+    /// Set for an A/B test in which predictions without a reward count. Each is then counted with its unit and time.
+    pub fn missing_by_unit(&self) -> Option<spec::MissingReward> {
+        if let Strategy::AbTest(experiment) = &self.spec.strategy { experiment.metric.missing } else { None }
     }
 
     /// Whether rewards are summed by cluster of units, which the estimate of the variance needs. Bandits do

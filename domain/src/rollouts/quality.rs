@@ -29,6 +29,9 @@ pub enum GateMetric {
     Rmse,
     Mape,
     R2,
+    Ndcg,
+    Mrr,
+    HitRate,
 }
 
 impl GateMetric {
@@ -46,10 +49,17 @@ impl GateMetric {
         ("rmse", Self::Rmse),
         ("mape", Self::Mape),
         ("r2", Self::R2),
+        ("ndcg", Self::Ndcg),
+        ("mrr", Self::Mrr),
+        ("hitRate", Self::HitRate),
     ];
 
     pub fn name(self) -> &'static str {
         Self::ALL[self as usize].0
+    }
+
+    pub fn is_of_rankings(self) -> bool {
+        matches!(self, Self::Ndcg | Self::Mrr | Self::HitRate)
     }
 }
 

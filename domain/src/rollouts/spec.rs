@@ -514,6 +514,12 @@ impl<V> RolloutSpec<V> {
 
     /// Feature level from which every member can read the plan.
     pub fn feature_level(&self) -> FeatureLevel {
+        if self
+            .gates()
+            .any(|gate| matches!(gate.test, GateTest::Quality { metric, .. } if metric.is_of_rankings()))
+        {
+            return super::CLICKS_SINCE;
+        }
         if self.gates().any(|gate| matches!(gate.test, GateTest::Quality { .. })) {
             return super::QUALITY_GATES_SINCE;
         }

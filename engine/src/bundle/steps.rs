@@ -104,7 +104,7 @@ mod tests {
             let contents: &[u8] = if file.ends_with(".pkl") { b"\x80\x04." } else { b"text" };
             std::fs::write(folder.join(file), contents).unwrap();
         }
-        let options = steps.map_or(json!({}), |steps| json!({ "steps": steps }));
+        let options = steps.map_or_else(|| json!({}), |steps| json!({ "steps": steps }));
         std::fs::write(folder.join(OPTIONS_FILE), options.to_string()).unwrap();
         match PythonForm::of(&folder) {
             Ok(Some(PythonForm::Steps(steps))) => Ok(json!(steps)),

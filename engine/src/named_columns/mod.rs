@@ -21,6 +21,7 @@ use super::tensor::input_rules::make_raw;
 use super::tensor::respond::typed;
 use crate::InferError;
 use crate::message_tensors::{self, MessageTensor};
+use crate::row_batches::{repeat_single_rows, rows_beside_single};
 
 /// Converts a request to a form that a version accepts, with the names that other versions of its model have. Columns
 /// are joined for a version that takes their matrix without names, and a matrix that the version does not take is split.
@@ -164,6 +165,11 @@ fn join(
     matrix: &NamedMatrix,
     signature: &Signature,
 ) -> Result<(), InferError> {
+    let named = matrix.column_finder();
+    let is_column = |input: &InferInputTensor| named.contains(&input.name);
+    if let Some(rows) = rows_beside_single(request, is_column) {
+        repeat_single_rows(request, rows, is_column)?;
+    }
     let (model, data_type) = (&request.model_name, matrix.input.data_type);
     let refuse = InferError::InvalidArgument;
     let inputs = by_name(request)?;

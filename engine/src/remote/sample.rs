@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 use starling_domain::models::{DataType, TensorSpec};
+use starling_tensors::json_text::Json;
 
 use super::column_of_json;
 use crate::output_map::MappedOutput;
@@ -100,7 +101,10 @@ fn of_json(file: &[u8]) -> Result<Vec<(String, Vec<Value>)>, String> {
     let column = |name: &String| {
         (name.clone(), rows.iter().map(|row| row.get(name).cloned().unwrap_or_default()).collect())
     };
-    Ok(rows.first().into_iter().flat_map(Map::keys).map(column).collect())
+    // A service may take its columns by their position, and a `Map` sorts them.
+    let written = Json::parse(file).map_err(|error| error.to_string())?;
+    let names = written.elements().next().unwrap_or(written).entries().map(|(name, _)| name.into_owned());
+    Ok(names.map(|name| column(&name)).collect())
 }
 
 /// Gaps do not change the type of an input, because every input may have them.

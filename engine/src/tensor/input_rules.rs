@@ -23,6 +23,7 @@ use starling_tensors::{bytes_elements, cast};
 use super::check::{CheckedInput, CheckedRequest, InputData, check};
 use super::feast_times::{self, FEAST_PARAMETER};
 use super::{packed_inputs, scores, written_parameters};
+use crate::row_batches::{repeat_single_rows, rows_beside_single};
 use crate::{InferError, message_tensors, named_columns};
 
 /// The default accepts only what the signature says.
@@ -31,6 +32,9 @@ pub struct InputRules {
     /// Whether a JSON null may stand for NaN or an empty string.
     pub accepts_null: bool,
     pub is_table: bool,
+    /// Whether it is an ONNX model with one column for each input.
+    #[serde(skip)]
+    pub has_columns: bool,
     /// Names of the request parameters that the model gets.
     pub parameters: Vec<String>,
     /// The parameters that it declares as text.
@@ -84,6 +88,9 @@ impl InputRules {
         {
             return Err(InferError::InvalidArgument(crate::error::bounded(error.to_owned())));
         }
+        if let Some(rows) = self.rows_to_repeat(signature, &request) {
+            repeat_single_rows(&mut request, rows, |_| true)?;
+        }
         named_columns::to_form_of(&mut request, signature)?;
         let with_scores = scores::take(self, signature, &mut request)?;
         let mut checked = self.convert_and_check(model, signature, request)?;
@@ -99,6 +106,13 @@ impl InputRules {
             }
         }
         Ok(checked)
+    }
+
+    /// Set if a table has single values beside longer columns, which then belong to all of so many rows. Other models get
+    /// them as they are, such as the query of a reranker.
+    pub fn rows_to_repeat(&self, signature: &Signature, request: &ModelInferRequest) -> Option<usize> {
+        let is_table = self.is_table || self.has_columns && signature.batchable || signature.matrix.is_some();
+        is_table.then(|| rows_beside_single(request, |_| true))?
     }
 
     /// The places of the inputs with categories whose values are the cells of a file.

@@ -15,6 +15,7 @@ struct Item {
     request_id: Option<RequestId>,
     model: Option<String>,
     row: Option<u32>,
+    item: Option<RequestId>,
     label_only: Option<bool>,
     value: Option<Value>,
     label: Option<String>,
@@ -27,10 +28,19 @@ struct Item {
 
 /// A request id is a string, but tables and their exports often hold it as a number.
 #[derive(Debug, Deserialize)]
-#[serde(untagged, expecting = "'request_id' must be a string or a whole number")]
+#[serde(untagged, expecting = "'request_id' or 'item' must be a string or a whole number")]
 enum RequestId {
     Text(String),
     Number(i64),
+}
+
+impl RequestId {
+    fn into_text(self) -> String {
+        match self {
+            Self::Text(text) => text,
+            Self::Number(number) => number.to_string(),
+        }
+    }
 }
 
 /// Values for the fields that an object leaves out.
@@ -61,9 +71,13 @@ pub fn item_of_value(value: Value) -> Result<FeedbackItem, RequestError> {
     ItemDefaults::default().item_of_value(value)
 }
 
-/// Addresses an item. Only an item for a whole decision can be a reward.
+/// Addresses an item. Only feedback for a whole decision, or a click on one of its items, can be a reward.
 pub fn addressed(item: FeedbackItem, target: LabelTarget, is_label_only: bool) -> FeedbackItem {
-    match is_label_only || target.row.is_some() || target.decision.is_empty() && !target.request_id.is_empty()
+    let target = LabelTarget { label_only: is_label_only && !target.item.is_empty(), ..target };
+    match is_label_only
+        || target.row.is_some()
+        || !target.item.is_empty()
+        || target.decision.is_empty() && !target.request_id.is_empty()
     {
         true => FeedbackItem { label_for: Some(target), ..item },
         false => FeedbackItem { decision: target.decision, ..item },
@@ -77,12 +91,13 @@ fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> 
     let target = LabelTarget {
         decision: item.decision.unwrap_or_default(),
         model: item.model.or_else(|| defaults.model.clone()).unwrap_or_default(),
-        request_id: match item.request_id {
-            None => String::new(),
-            Some(RequestId::Text(text)) => text,
-            Some(RequestId::Number(number)) => number.to_string(),
-        },
+        request_id: item.request_id.map(RequestId::into_text).unwrap_or_default(),
         row: item.row,
+        item: match item.item.map(RequestId::into_text) {
+            Some(id) if id.is_empty() => return Err("'item' is empty".to_owned()),
+            id => id.unwrap_or_default(),
+        },
+        label_only: false,
     };
     let mut outcomes = Vec::new();
     match item.value {

@@ -247,10 +247,11 @@ async fn join(
     remotes.report_to(inference.reports());
     inference.reports().add_section(move |report| gpus.fill(report));
     inference.reports().add_section(move |report| report.certificate = Some(certificate.report()));
-    let (deciding, answering) = (inference.clone(), inference.clone());
+    let (deciding, answering, drawing) = (inference.clone(), inference.clone(), inference.clone());
     let counts = NodeCounts {
         decided: Arc::new(move || deciding.decisions_made()),
         answered: Arc::new(move || answering.answered()),
+        take_draws: Arc::new(move || drawing.take_draws()),
     };
     let registry = &node.metrics.registry;
     let deployer = Arc::new(Deployer::new(node));

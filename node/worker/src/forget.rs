@@ -33,8 +33,8 @@ pub(super) async fn find(
     let condition = condition(which)?;
     let SearchResult { is_recorded, missing, requests } = find_rows(&tables, &rows, &condition).await?;
     let count = requests.len() as u64;
-    let matched = |(decision, FoundRequest { request_id, time, rows, has_other_rows })| {
-        (decision, MatchedRequest { request_id, time, rows: has_other_rows.then_some(rows) })
+    let matched = |(decision, FoundRequest { request_id, time, rows, item_keys, has_other_rows })| {
+        (decision, MatchedRequest { request_id, time, rows: has_other_rows.then_some(rows), item_keys })
     };
     let requests = requests.into_iter().map(matched).collect();
     let found = MatchedDecisions { is_recorded, missing, requests, ids: condition.ids() };

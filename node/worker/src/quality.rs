@@ -44,6 +44,10 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         log,
         hash: Box::new(move |value| hasher.hash(value)),
         names: OutputNames { is_label, is_probability, score_rank },
+        draw_of: |id| {
+            let decision = id.parse::<starling_domain::decision::Decision>().ok()?;
+            Some((decision.drawn?.version.get(), decision.arm?.cluster()))
+        },
     };
     let report = Box::pin(measurement.report(pair.as_ref())).await?;
     let mut file = BufWriter::new(File::create(out)?);

@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
 use datafusion::catalog::TableProvider;
-use datafusion::logical_expr::{Expr, JoinType, ident, lit};
+use datafusion::logical_expr::{Expr, JoinType, cast, ident, lit};
 use datafusion::prelude::{DataFrame, SessionContext};
+use datafusion::scalar::ScalarValue;
 
 use super::query::{Recording, files_table, joined_or_empty};
 use super::requests::RecordRows;
@@ -29,13 +30,30 @@ pub async fn of_model(
     recording: &Recording,
     predictions: Arc<dyn TableProvider>,
 ) -> Result<DataFrame, RowsError> {
-    let columns = ["time", "decision", "row", "request_id", "outcome"].map(ident);
-    let columns: Vec<Expr> =
-        [lit(recording.model.as_str()).alias("model")].into_iter().chain(columns).collect();
-    newest(context, std::slice::from_ref(recording), context.read_table(predictions)?.select(columns)?).await
+    newest(
+        context,
+        std::slice::from_ref(recording),
+        logged(&recording.model, context.read_table(predictions)?)?,
+    )
+    .await
 }
 
-/// Returns the table `labels`. `predictions` has the rows of all these models. A label disappears together with its
+/// The columns of a model's predictions by which labels find their rows.
+pub(super) fn logged(model: &str, predictions: DataFrame) -> Result<DataFrame, RowsError> {
+    let columns = ["time", "decision", "row", "request_id", "outcome", "arm"].map(ident);
+    let of_rankings =
+        [or_null(&predictions, "rank", DataType::Int32), or_null(&predictions, "item_key", DataType::Utf8)];
+    Ok(predictions
+        .select(Vec::from_iter([lit(model).alias("model")].into_iter().chain(columns).chain(of_rankings)))?)
+}
+
+/// A column that not all tables have.
+pub(super) fn or_null(rows: &DataFrame, name: &str, data_type: DataType) -> Expr {
+    let is_there = rows.schema().has_column_with_unqualified_name(name);
+    cast(if is_there { ident(name) } else { lit(ScalarValue::Null) }, data_type).alias(name)
+}
+
+/// Returns the table `labels`. `predictions` has the [`logged`] rows of all these models. A label disappears together with its
 /// prediction.
 pub(super) async fn table(
     context: &SessionContext,
@@ -77,16 +95,24 @@ async fn newest(
     }
     let labels = joined_or_empty(context, &labels, &RecordRows::Labels(Vec::new()), &[]).await?;
     let labels = context.read_table(labels)?;
+    let item_key = or_null(&labels, "item_key", DataType::Utf8);
+    let labels = labels.with_column("item_key", item_key)?;
     let feedback = Vec::from_iter(feedback);
     let feedback = joined_or_empty(context, &feedback, &RecordRows::Rewards(Vec::new()), &[]).await?;
     let feedback = of_models(context.read_table(feedback)?, recordings)?;
 
-    // Both steps scan the predictions, so they are left out if they would find nothing.
-    let has_request_ids = has_any(&labels, ident("request_id").is_not_null()).await?;
-    let has_further_rows = has_any(&predictions, ident("row").gt(lit(0_i32))).await?;
-    let sql = NEWEST
-        .replace("{has_request_ids}", &has_request_ids.to_string())
-        .replace("{has_further_rows}", &has_further_rows.to_string());
+    // Each of these steps scans the predictions, so it is left out if it would find nothing.
+    let names_an_item = || ident("item_key").is_not_null();
+    let mut sql = NEWEST.to_owned();
+    for (placeholder, rows, condition) in [
+        ("{has_request_ids}", &labels, ident("request_id").is_not_null()),
+        ("{has_row_labels}", &labels, ident("row").is_not_null().or(names_an_item())),
+        ("{has_item_labels}", &labels, names_an_item()),
+        ("{has_further_rows}", &predictions, ident("row").gt(lit(0_i32))),
+        ("{has_ranks}", &predictions, ident("rank").is_not_null()),
+    ] {
+        sql = sql.replace(placeholder, &has_any(rows, condition).await?.to_string());
+    }
 
     // These names must not meet those of models, so another session plans the query.
     let planner = SessionContext::new();

@@ -21,7 +21,7 @@ use datafusion::execution::context::SQLOptions;
 use datafusion::execution::memory_pool::{FairSpillPool, TrackConsumersPool};
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use datafusion::logical_expr::{col, lit};
-use datafusion::prelude::{SessionConfig, SessionContext};
+use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
 use datafusion::sql::parser::Statement;
 use futures::StreamExt;
 
@@ -105,7 +105,7 @@ pub async fn answer(
     format: Option<SinkFormat>,
     out: &Path,
 ) -> Result<QuerySummary, RowsError> {
-    let (context, mut schemas) = with_tables(recordings).await?;
+    let (context, mut schemas, for_labels) = with_tables(recordings).await?;
     let others = [
         ("feedback", &beside.rewards, RecordRows::Rewards(Vec::new()), &[][..]),
         ("shadows", &beside.shadows, RecordRows::Shadows(Vec::new()), &["outputs"][..]),
@@ -123,7 +123,7 @@ pub async fn answer(
     let labels_name = if has_namesake { LABELS_BESIDE_MODEL } else { LABELS };
     // Opening the stored labels takes time, so other queries get only their columns.
     let labels = match sql.contains(labels_name) {
-        true => labels::table(&context, recordings, context.table(PREDICTIONS).await?).await?,
+        true => labels::table(&context, recordings, for_labels).await?,
         false => labels::empty()?,
     };
     add(&context, labels_name, labels)?;
@@ -208,9 +208,10 @@ fn no_column(error: DataFusionError, schemas: &HashMap<String, SchemaRef>) -> Ro
     }
 }
 
+/// Also returns the predictions in the form that `labels` needs.
 async fn with_tables(
     recordings: &[Recording],
-) -> Result<(SessionContext, HashMap<String, SchemaRef>), RowsError> {
+) -> Result<(SessionContext, HashMap<String, SchemaRef>, DataFrame), RowsError> {
     let (mut context, mut schemas) = (None, HashMap::new());
     let mut common = None;
     for Recording { model, tables } in recordings {
@@ -222,9 +223,10 @@ async fn with_tables(
         let all = COMMON.iter().map(|name| col(format!("\"{name}\"")));
         let of_model = [lit(model.as_str()).alias("model")].into_iter().chain(all).collect::<Vec<_>>();
         let of_model = context.read_table(Arc::clone(&table))?.select(of_model)?;
+        let for_labels = labels::logged(model, context.read_table(Arc::clone(&table))?)?;
         common = Some(match common {
-            None => of_model,
-            Some(others) => of_model.union(others)?,
+            None => (of_model, for_labels),
+            Some((others, of_others)) => (of_model.union(others)?, for_labels.union(of_others)?),
         });
         if BUILT_IN.contains(&model.as_str()) {
             let name = shadowed::second_name(model);
@@ -234,11 +236,11 @@ async fn with_tables(
         context.register_table(quoted(model), table)?;
         schemas.insert(model.clone(), schema);
     }
-    let (Some(context), Some(common)) = (context, common) else {
+    let (Some(context), Some((common, for_labels))) = (context, common) else {
         return Err(RowsError::NothingRecorded);
     };
     add(&context, PREDICTIONS, common.into_view())?;
-    Ok((context, schemas))
+    Ok((context, schemas, for_labels))
 }
 
 /// Replaces the table of a model that has the same name. That table keeps its second name.

@@ -58,6 +58,8 @@ pub struct LoggedRequest {
     pub outputs: Vec<RecordedValue>,
     /// Pass-through fields and lookup keys.
     pub kept: Vec<RecordedValue>,
+    /// Empty unless the request was ranked. For each row its rank, and the hash of its id if it was returned.
+    pub ranks: Vec<(u32, Option<String>)>,
 }
 
 /// A tensor, or a single value for all rows of a request.
@@ -115,6 +117,8 @@ pub struct RecordedLabel {
     pub request_id: Option<String>,
     /// `None` for all rows of the request.
     pub row: Option<i32>,
+    /// In place of the row, the hash of an item's id.
+    pub item_key: Option<String>,
     pub model: String,
     pub observed_at: Option<i64>,
     pub value: Option<f64>,
@@ -264,6 +268,12 @@ fn predictions(recorded: &[LoggedRequest], table: &Schema) -> Result<RecordBatch
         ("outcome", texts(recorded, |one| Some(&one.outcome))),
         ("error", texts(recorded, |one| one.error.as_deref())),
     ];
+    // Only the tables of rankers have these columns.
+    if recorded.iter().any(|one| !one.ranks.is_empty()) || table.index_of("rank").is_ok() {
+        let rows = || recorded.iter().flat_map(|one| (0..one.rows).map(|row| one.ranks.get(row)));
+        columns.push(("rank", Arc::new(Int32Array::from_iter(rows().map(|row| Some(row?.0.cast_signed()))))));
+        columns.push(("item_key", Arc::new(StringArray::from_iter(rows().map(|row| row?.1.as_deref())))));
+    }
     add_named(&mut columns, "parameters", recorded, |one| &one.parameters, table)?;
     let (mut groups, mut rest) = (Vec::new(), recorded);
     while let Some(first) = rest.first() {
@@ -317,6 +327,7 @@ fn labels_columns(labels: &[RecordedLabel]) -> Columns<'static> {
         ("value", fractions(labels, |one| one.value)),
         ("label", texts(labels, |one| one.label.as_deref())),
         ("retracted", Arc::new(BooleanArray::from_iter(repeated(labels, |one| Some(one.retracted))))),
+        ("item_key", texts(labels, |one| one.item_key.as_deref())),
     ]
 }
 

@@ -33,6 +33,8 @@ pub struct FoundRequest {
     pub time: i64,
     /// The matching rows.
     pub rows: BTreeSet<u32>,
+    /// For those that a ranking has returned, the hash by which labels name them.
+    pub item_keys: BTreeMap<u32, String>,
     pub has_other_rows: bool,
 }
 
@@ -146,7 +148,9 @@ impl SearchResult {
         self.missing = meant.missing.into_iter().filter(are_missing).collect();
         self.is_recorded = true;
         let meant = rows.parse_sql_expr(&meant.sql)?;
-        let columns = ["decision", "request_id", "time", "row"].map(ident);
+        let columns = ["decision", "request_id", "time", "row"].map(ident).into_iter();
+        let columns =
+            Vec::from_iter(columns.chain([super::labels::or_null(rows, "item_key", DataType::Utf8)]));
         let mut matching = rows.clone().filter(meant.clone())?.select(columns)?.execute_stream().await?;
         let mut has_any = false;
         while let Some(batch) = matching.next().await {
@@ -157,11 +161,15 @@ impl SearchResult {
                 (cast(batch.column(2), &DataType::Int64)?, cast(batch.column(3), &DataType::Int64)?);
             let texts = decisions.as_string::<i32>().iter().zip(ids.as_string::<i32>());
             let numbers = times.as_primitive::<Int64Type>().iter().zip(places.as_primitive::<Int64Type>());
-            for ((decision, request_id), (time, row)) in texts.zip(numbers) {
+            for (((decision, request_id), (time, row)), item_key) in
+                texts.zip(numbers).zip(batch.column(4).as_string::<i32>())
+            {
                 let request = self.requests.entry(decision.unwrap_or_default().to_owned()).or_default();
                 (request.request_id, request.time) =
                     (request_id.map(str::to_owned), time.unwrap_or_default());
-                request.rows.extend(row.and_then(|row| u32::try_from(row).ok()));
+                let row = row.and_then(|row| u32::try_from(row).ok());
+                request.rows.extend(row);
+                request.item_keys.extend(row.zip(item_key.map(str::to_owned)));
                 has_any = true;
             }
         }

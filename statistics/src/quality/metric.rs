@@ -9,6 +9,7 @@ pub enum Task {
     Binary,
     Multiclass,
     Regression,
+    Ranking,
 }
 
 impl Task {
@@ -18,6 +19,7 @@ impl Task {
             Self::Binary => "binary",
             Self::Multiclass => "multiclass",
             Self::Regression => "regression",
+            Self::Ranking => "ranking",
         }
     }
 
@@ -31,6 +33,7 @@ impl Task {
             }
             Self::Multiclass => &[Auc, AveragePrecision, Accuracy, Precision, Recall, F1, LogLoss, Brier],
             Self::Regression => &[Mae, Rmse, Mape, R2, Bias],
+            Self::Ranking => &[Ndcg, Mrr, HitRate],
         }
     }
 }
@@ -55,6 +58,12 @@ pub enum Metric {
     Rmse,
     /// Mean of prediction minus label; 0 is ideal.
     Bias,
+    /// The discounted gains of the first k items, as a share of those of their best order.
+    Ndcg,
+    /// The mean of one over the rank of the first item with a gain, among the first k.
+    Mrr,
+    /// The share of the requests whose first k items have a gain.
+    HitRate,
     /// Share of the predictions that have a label.
     Coverage,
     /// The mean of the precisions at the scores of the positive rows.
@@ -67,7 +76,7 @@ pub enum Metric {
 
 impl Metric {
     /// In the order in which they are shown.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 18] = [
         Self::Auc,
         Self::AveragePrecision,
         Self::Accuracy,
@@ -82,6 +91,9 @@ impl Metric {
         Self::Mape,
         Self::R2,
         Self::Bias,
+        Self::Ndcg,
+        Self::Mrr,
+        Self::HitRate,
         Self::Coverage,
     ];
 
@@ -102,6 +114,9 @@ impl Metric {
             Self::Mape => ("mape", "MAPE", Ideal::Smaller, false),
             Self::R2 => ("r2", "R²", Ideal::Larger, false),
             Self::Bias => ("bias", "Bias", Ideal::At(0.0), false),
+            Self::Ndcg => ("ndcg", "NDCG", Ideal::Larger, true),
+            Self::Mrr => ("mrr", "MRR", Ideal::Larger, true),
+            Self::HitRate => ("hitRate", "Hit rate", Ideal::Larger, true),
             Self::Coverage => ("labelCoverage", "Label coverage", Ideal::Larger, true),
         }
     }

@@ -8,6 +8,7 @@ mod classification;
 mod coverage;
 mod estimate;
 mod failures;
+pub mod lists;
 mod metric;
 mod query;
 mod ranking;
@@ -20,7 +21,7 @@ pub use classification::ClassSample;
 pub use coverage::{Coverage, ScoreSums};
 pub use estimate::{Estimate, Measured};
 pub use metric::{Ideal, Metric, Task};
-pub use query::{LabelTable, Pick, QualityQuery};
+pub use query::{LabelTable, Pick, QualityQuery, RankingQuery};
 pub use regression::NumberSample;
 pub use report::{
     CalibrationBin, ClassCoverage, ClassQuality, ComparedVersion, ConfusionMatrix, CurvePoint, Group,

@@ -56,6 +56,17 @@ pub struct QualityQuery {
     pub has_segments_by_period: bool,
     /// Labels of the versions to report; empty for all.
     pub versions: Vec<String>,
+    /// Set if the returned lists of a ranker are measured, and not its single rows.
+    pub ranking: Option<RankingQuery>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RankingQuery {
+    /// The number of items that count, from the top.
+    pub k: usize,
+    /// By the label of the version. The id of a prediction names the drawn version by this number.
+    pub ordinals: BTreeMap<String, u64>,
 }
 
 impl QualityQuery {

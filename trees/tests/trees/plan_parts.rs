@@ -116,7 +116,7 @@ fn with_all_parts(units: usize) -> (Json, Data) {
             ),
             json!([]),
         ),
-        (numbers.clone(), gaussian, json!(["posterior"])),
+        (numbers, gaussian, json!(["posterior"])),
     ];
     let members = members.map(|(features, predictor, steps)| json!({ "features": features, "predictor": predictor, "steps": steps }));
     let votes = vec![json!(["best", { "one_hot": 2 }]); members.len()];

@@ -14,6 +14,7 @@ use crate::jobs::Job;
 use crate::lookups::{Inputs, Lookup};
 use crate::pass_through::PassThrough;
 use crate::quality::Quality;
+use crate::ranking::Ranking;
 use crate::record::Capture;
 use crate::record::drift_reference::DriftReference;
 use crate::remotes::Remote;
@@ -37,6 +38,7 @@ pub const KINDS: &[KindInfo] = &[
     KindInfo::of::<Lookup>(),
     KindInfo::of::<Inputs>(),
     KindInfo::of::<Remote>(),
+    KindInfo::of::<Ranking>(),
 ];
 
 /// Finds a kind by a name such as `Contact`, `contact` or `contacts`.
@@ -135,7 +137,7 @@ mod tests {
         for (refused, expected) in [
             (
                 refusal(|document| document["kind"] = json!("Contract")),
-                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote; did you mean 'Contact'?",
+                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking; did you mean 'Contact'?",
             ),
             (
                 refusal(|document| document["apiVersion"] = json!("v1")),

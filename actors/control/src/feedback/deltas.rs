@@ -143,7 +143,7 @@ pub fn cluster_of(feedback: &Feedback) -> u8 {
     let decision = &feedback.decision;
     let hash = match (&feedback.unit, decision.arm) {
         (Some(unit), _) => xxh3_64(unit.as_bytes()),
-        (None, Some(bucket)) => xxh3_64(&bucket.get().to_le_bytes()),
+        (None, Some(bucket)) => return bucket.cluster(),
         (None, None) => xxh3_64(&decision.sequence.to_le_bytes()),
     };
     (hash & 0xff) as u8

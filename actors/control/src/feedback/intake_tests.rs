@@ -157,7 +157,11 @@ impl World {
             flush_interval: FLUSH_INTERVAL_MIN,
         };
         let (service, registry) = (PeerFeedbackService::default(), prometheus::Registry::new());
-        let counts = NodeCounts { decided: Arc::new(|| 1_000_000), answered: Arc::new(Traffic::default) };
+        let counts = NodeCounts {
+            decided: Arc::new(|| 1_000_000),
+            answered: Arc::new(Traffic::default),
+            take_draws: Arc::new(Default::default),
+        };
         let desk =
             FeedbackHandle::start_with(node, 1, seat.clone(), seat, &service, counts, config, &registry)
                 .unwrap();

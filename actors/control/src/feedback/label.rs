@@ -19,6 +19,8 @@ pub struct Label {
     pub request: RequestRef,
     /// Position of the row in its request; `None` for all rows.
     pub row: Option<u32>,
+    /// In place of the row, the id of an item that a ranked request has returned.
+    pub item: Option<String>,
     /// [`RewardInput::Nothing`] retracts the label.
     pub said: RewardInput,
     /// When the outcome became known, according to the sender; microseconds since 1970.
@@ -42,6 +44,8 @@ pub enum ParsedFeedback {
     /// A label that is also a reward, if an experiment runs.
     Feedback(Feedback),
     Label(Label),
+    /// The label of an item, which also rewards its request.
+    Click(Label, Feedback),
 }
 
 impl ParsedFeedback {
@@ -55,7 +59,33 @@ impl ParsedFeedback {
         }
         match item.label_for.take() {
             None => from_wire(item).map(Self::Feedback),
-            Some(target) => label(target, item).map(Self::Label),
+            Some(target) if target.label_only => label(target, item).map(Self::Label),
+            Some(target) => label(target, item).map(Self::with_reward),
+        }
+    }
+
+    /// A failure or a retraction is only a label, because the first reward of a request is final.
+    fn with_reward(label: Label) -> Self {
+        let is_click = matches!(label.said, RewardInput::Flag(true))
+            || matches!(label.said, RewardInput::Number(value) if value > 0.0);
+        match label.request {
+            RequestRef::Decision(decision)
+                if is_click && label.item.is_some() && decision.node != BATCH_NODE =>
+            {
+                let (said, observed_unix_micros) = (label.said.clone(), label.observed_unix_micros);
+                Self::Click(
+                    label,
+                    Feedback {
+                        decision,
+                        metric: None,
+                        said,
+                        unit: None,
+                        retract: false,
+                        observed_unix_micros,
+                    },
+                )
+            }
+            _ => Self::Label(label),
         }
     }
 }
@@ -68,7 +98,10 @@ fn label(target: LabelTarget, item: FeedbackItem) -> Result<Label, Receipt> {
     if !item.metric.is_empty() || !item.unit.is_empty() {
         return Err(invalid("'metric' and 'unit' are for experiments, which do not count this label"));
     }
-    let LabelTarget { decision, model, request_id, row } = target;
+    let LabelTarget { decision, model, request_id, row, item: item_id, label_only: _ } = target;
+    if !item_id.is_empty() && row.is_some() {
+        return Err(invalid("only one of 'item' and 'row' may be there"));
+    }
     let request = if request_id.is_empty() || !decision.is_empty() {
         RequestRef::Decision(decision.parse().map_err(|error| invalid(&format!("{error}")))?)
     } else if model.is_empty() {
@@ -92,6 +125,7 @@ fn label(target: LabelTarget, item: FeedbackItem) -> Result<Label, Receipt> {
     Ok(Label {
         request,
         row,
+        item: Some(item_id).filter(|id| !id.is_empty()),
         said,
         observed_unix_micros: Some(item.observed_unix_us).filter(|micros| *micros > 0),
     })

@@ -3,11 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use starling_domain::decision::Decision;
 use starling_domain::{Epoch, LogIndex, LogTime, MetricName, Ordinal};
+use starling_serving::traffic::draw_counts::DrawCell;
 use starling_statistics::sums::Fixed;
 
+use super::deltas::DeltaCell;
 use super::item::RewardInput;
 
 pub trait ArmLookup: Send + Sync {
@@ -24,6 +27,16 @@ pub trait ArmLookup: Send + Sync {
     /// Returns the arms whose answers are counted, because decisions without a reward count in their rollout.
     /// `since` is the time of the last count.
     fn counted_arms(&self, since: LogTime) -> Vec<CountedArm>;
+
+    /// The cell in which an A/B test with `missing` counts these requests.
+    fn cell_of_draw(&self, _: &DrawCell) -> Option<DeltaCell> {
+        None
+    }
+
+    /// The time between two counts of such requests. Each has up to 256 cells for an arm, which go into the Raft log.
+    fn draws_interval(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// An arm of an active rollout.
@@ -55,6 +68,9 @@ pub struct Credit {
     pub metric: u8,
     /// Whether units are told apart.
     pub clustered: bool,
+    /// Set in an A/B test with `missing`: from then on the request counts as one without a reward. Its unit is then that
+    /// of its draw.
+    pub closes_at: Option<LogTime>,
     pub rule: Arc<RewardRule>,
 }
 

@@ -262,6 +262,21 @@ impl<D: FileStore> RewardJournal<D> {
         self.close_if_full()
     }
 
+    /// Notes the requests that A/B tests have drawn.
+    pub fn count_draws(&mut self, draws: impl Iterator<Item = (DeltaCell, u64)>) -> Result<(), LaneError> {
+        const CELLS_AT_ONCE: usize = 256;
+        let mut by_cell = std::collections::BTreeMap::<DeltaCell, u64>::new();
+        draws.for_each(|(cell, count)| *by_cell.entry(cell).or_default() += count);
+        let counted = |(cell, count)| CountedAnswers { cell: Some(CreditedCell::new(&cell, 0)), count };
+        for arms in Vec::from_iter(by_cell.into_iter().map(counted)).chunks(CELLS_AT_ONCE) {
+            if self.journal_state.open.cells().count() + arms.len() >= super::deltas::CELLS_MAX {
+                self.close_delta()?;
+            }
+            self.write(Content::Counted(ArmCounts { mark: None, arms: arms.to_vec() }))?;
+        }
+        Ok(())
+    }
+
     /// Marks the time, makes a checkpoint if one is due, and drops what is too old. Called every few seconds.
     pub fn maintain(&mut self, log_time: LogTime, decided: u64) -> Result<(), LaneError> {
         self.sync()?;
@@ -359,39 +374,40 @@ impl<D: FileStore> RewardJournal<D> {
         let (age, counted, reward_state) = self.what_is_known(feedback, &key, moment)?;
         let kept = |verdict| StoredFeedback::new(feedback, verdict, moment.unix_micros).without_values();
         let without_delta = |answer| Ok(PendingReceipt { answer, delta: None });
-        let (kept, answer) = match judge(feedback, age, counted, reward_state, moment.ledger) {
-            FeedbackVerdict::Refuse(answer) => return without_delta(answer),
-            FeedbackVerdict::Duplicate => {
-                let answer = Receipt::plain(Disposition::Duplicate);
-                return Ok(PendingReceipt { answer, delta: Some(self.last_delta()) });
-            }
-            FeedbackVerdict::Aside(answer) => {
-                self.park(feedback, answer.verdict, moment.unix_micros);
-                return without_delta(answer);
-            }
-            FeedbackVerdict::Credit(credit, reward) => {
-                let credit = Some(CreditedCell::new(&cell_of(credit, feedback), reward.units()));
-                (
-                    StoredFeedback { credit, ..kept(Disposition::Recorded) },
-                    Receipt::plain(Disposition::Recorded),
-                )
-            }
-            FeedbackVerdict::Uncredited(answer) => (kept(answer.verdict), answer),
-            FeedbackVerdict::NeverCredit => {
-                (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
-            }
-            FeedbackVerdict::TakeBack => match credited.get(&key).cloned().flatten() {
-                Some(credit) => (
-                    StoredFeedback { credit, ..kept(Disposition::Retracted) },
-                    Receipt::plain(Disposition::Retracted),
-                ),
-                None => {
-                    self.park(feedback, Disposition::Late, moment.unix_micros);
-                    let reason = "what its reward was credited to is not kept any more";
-                    return without_delta(Receipt::because(Disposition::Late, reason));
+        let (kept, answer) =
+            match judge(feedback, age, counted, reward_state, moment.ledger).at(moment.log_time) {
+                FeedbackVerdict::Refuse(answer) => return without_delta(answer),
+                FeedbackVerdict::Duplicate => {
+                    let answer = Receipt::plain(Disposition::Duplicate);
+                    return Ok(PendingReceipt { answer, delta: Some(self.last_delta()) });
                 }
-            },
-        };
+                FeedbackVerdict::Aside(answer) => {
+                    self.park(feedback, answer.verdict, moment.unix_micros);
+                    return without_delta(answer);
+                }
+                FeedbackVerdict::Credit(credit, reward) => {
+                    let credit = Some(CreditedCell::new(&cell_of(credit, feedback), reward.units()));
+                    (
+                        StoredFeedback { credit, ..kept(Disposition::Recorded) },
+                        Receipt::plain(Disposition::Recorded),
+                    )
+                }
+                FeedbackVerdict::Uncredited(answer) => (kept(answer.verdict), answer),
+                FeedbackVerdict::NeverCredit => {
+                    (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
+                }
+                FeedbackVerdict::TakeBack => match credited.get(&key).cloned().flatten() {
+                    Some(credit) => (
+                        StoredFeedback { credit, ..kept(Disposition::Retracted) },
+                        Receipt::plain(Disposition::Retracted),
+                    ),
+                    None => {
+                        self.park(feedback, Disposition::Late, moment.unix_micros);
+                        let reason = "what its reward was credited to is not kept any more";
+                        return without_delta(Receipt::because(Disposition::Late, reason));
+                    }
+                },
+            };
         if !feedback.retract
             && let Some(wanted) = credited.get_mut(&key)
         {
@@ -529,7 +545,11 @@ fn cell_of(credit: Credit, feedback: &Feedback) -> DeltaCell {
         arm: credit.arm,
         epoch: credit.epoch,
         slice: credit.slice,
-        cluster: if credit.clustered { cluster_of(feedback) } else { 0 },
+        cluster: match feedback.decision.arm {
+            Some(bucket) if credit.closes_at.is_some() => bucket.cluster(),
+            _ if credit.clustered => cluster_of(feedback),
+            _ => 0,
+        },
         metric: credit.metric,
     }
 }

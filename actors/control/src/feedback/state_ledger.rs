@@ -4,17 +4,23 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use starling_domain::bucket::Bucket;
 use starling_domain::decision::Decision;
 use starling_domain::rollouts::RolloutSpec;
-use starling_domain::rollouts::learning::PRIMARY;
+use starling_domain::rollouts::learning::{DECISIONS, PRIMARY};
 use starling_domain::rollouts::spec::{Gate, GateTest, Guardrail, Reward, RewardKind, Strategy};
 use starling_domain::{Epoch, LogTime, MetricName, Ordinal, Rollout, State};
+use starling_serving::traffic::draw_counts::DrawCell;
 use starling_statistics::sums::Fixed;
 
+use super::deltas::DeltaCell;
 use super::ledger::{ArmLookup, CountedArm, Credit, NoCredit, RewardRule};
 use crate::rollout::reward_scale::fixed;
+
+/// A node that is killed loses the counts of this time.
+const DRAWS_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 pub struct StateLedger {
     state: Arc<State>,
@@ -84,7 +90,12 @@ impl ArmLookup for StateLedger {
             None => (PRIMARY, rule),
             Some(metric) => learner.other(metric)?,
         };
+        let missing = learner.rollout.missing_by_unit().filter(|_| metric == PRIMARY);
+        let closes_at = missing
+            .zip(decision.drawn)
+            .map(|(missing, drawn)| drawn.at().plus_micros(missing.after.as_micros()));
         Ok(Credit {
+            closes_at,
             rollout: Arc::clone(name),
             started_at: learner.rollout.started_at,
             arm,
@@ -97,8 +108,9 @@ impl ArmLookup for StateLedger {
     }
 
     fn counted_arms(&self, since: LogTime) -> Vec<CountedArm> {
-        let is_counted =
-            |rollout: &&Arc<Rollout>| rollout.spec.reward().is_some_and(|reward| reward.missing.is_some());
+        let is_counted = |rollout: &&Arc<Rollout>| {
+            !rollout.is_clustered() && rollout.spec.reward().is_some_and(|reward| reward.missing.is_some())
+        };
         let mut arms = Vec::new();
         for rollout in self.state.rollouts.active().filter(is_counted) {
             let model = self.state.models.get(rollout.spec.model.as_str());
@@ -113,6 +125,30 @@ impl ArmLookup for StateLedger {
             }));
         }
         arms
+    }
+
+    fn cell_of_draw(&self, draw: &DrawCell) -> Option<DeltaCell> {
+        let counts_it = |learner: &&Learner| {
+            learner.rollout.missing_by_unit().is_some() && learner.rollout.stratum_at(draw.epoch).is_some()
+        };
+        let Learner { rollout, name, .. } = self.learners(draw.model_id)?.iter().find(counts_it)?;
+        let DrawCell { epoch, arm, at, cluster, .. } = *draw;
+        let (started_at, slice) = (rollout.started_at, rollout.slice_of(at));
+        Some(DeltaCell {
+            rollout: Arc::clone(name),
+            started_at,
+            arm,
+            epoch,
+            slice,
+            cluster,
+            metric: DECISIONS,
+        })
+    }
+
+    fn draws_interval(&self) -> Duration {
+        let waits = self.state.rollouts.active().filter_map(|rollout| rollout.missing_by_unit());
+        let shortest = waits.map(|missing| Duration::from_millis(missing.after.0 / 8)).min();
+        shortest.unwrap_or_default().min(DRAWS_INTERVAL_MAX)
     }
 }
 
@@ -153,6 +189,9 @@ impl Learner {
     /// belongs to the slice in which its decision was `counted`, which is slightly earlier. An inexact
     /// `counted` may be later than the decision and is then ignored.
     fn slice_of(&self, decision: &Decision, counted: Option<LogTime>) -> u32 {
+        if let Some(draw) = self.rollout.missing_by_unit().and_then(|_| DrawCell::of(decision)) {
+            return self.rollout.slice_of(draw.at);
+        }
         let counts_missing = self.rollout.spec.reward().is_some_and(|reward| reward.missing.is_some());
         let drawn = decision.drawn.map(|drawn| drawn.at());
         let decided = drawn.into_iter().chain(counted.filter(|_| counts_missing)).min();

@@ -1,6 +1,7 @@
 //! One thread owns the files of feedback. Callers wait for it, and everything that arrives meanwhile is
 //! written with one flush.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -12,6 +13,7 @@ use starling_domain::{LogIndex, LogTime, NodeId};
 use starling_raft::artefacts::check_space;
 use starling_serving::erasure::{Erasure, Extent};
 use starling_serving::routing::routing_table::VersionId;
+use starling_serving::traffic::draw_counts::DrawCell;
 use starling_serving::traffic::stage_traffic::Traffic;
 use starling_timing::unix_micros;
 use tokio::sync::{Semaphore, TryAcquireError, mpsc, oneshot};
@@ -58,6 +60,8 @@ pub struct NodeCounts {
     pub decided: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Answers to requests whose version was drawn, by version and epoch.
     pub answered: Arc<dyn Fn() -> Traffic + Send + Sync>,
+    /// Requests of A/B tests with `missing`, since the last call.
+    pub take_draws: Arc<dyn Fn() -> BTreeMap<DrawCell, u64> + Send + Sync>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -108,7 +112,8 @@ impl RewardStore {
         let outbox = FeedbackOutbox::open(disk("outbox")?, config.outbox_bytes_max)?;
         let (orders, receiver) = mpsc::channel(ORDERS_WAITING_MAX);
         let failure = Arc::new(OnceLock::new());
-        let writer = Writer { home, outbox, replicated, counts, is_closed: false };
+        let writer =
+            Writer { home, outbox, replicated, counts, is_closed: false, draws_taken_at: Instant::now() };
         let noted = Arc::clone(&failure);
         std::thread::Builder::new().name("feedback".to_owned()).spawn(move || {
             if let Err(error) = writer.run(receiver) {
@@ -268,6 +273,7 @@ struct Writer<D> {
     counts: NodeCounts,
     /// Whether the node is leaving the cluster, and judges no more feedback.
     is_closed: bool,
+    draws_taken_at: Instant,
 }
 
 /// Sends an answer after the flush.
@@ -297,7 +303,7 @@ impl<D: FileStore> Writer<D> {
             self.outbox.sync()?;
             answers.into_iter().for_each(|answer| answer());
             if ending.is_some() || last_counting.elapsed() >= COUNTING_INTERVAL {
-                self.count_arms()?;
+                self.count_arms(ending.is_some())?;
                 last_counting = Instant::now();
             }
             if let Some(reply) = ending {
@@ -314,8 +320,16 @@ impl<D: FileStore> Writer<D> {
         Ok(())
     }
 
-    fn count_arms(&mut self) -> Result<(), LaneError> {
+    fn count_arms(&mut self, is_last: bool) -> Result<(), LaneError> {
         let view = self.replicated.view();
+        let is_due = is_last || self.draws_taken_at.elapsed() >= view.ledger.draws_interval();
+        if is_due && !self.home.is_full() && !self.home.has_lost_its_place() {
+            self.draws_taken_at = Instant::now();
+            let draws = (self.counts.take_draws)().into_iter();
+            self.home.count_draws(
+                draws.filter_map(|(draw, count)| Some((view.ledger.cell_of_draw(&draw)?, count))),
+            )?;
+        }
         let arms = view.ledger.counted_arms(self.home.counted_at().unwrap_or(view.log_time));
         // The answers are read before the decisions, so that no answer belongs to a later decision.
         let answered = if arms.is_empty() { Traffic::default() } else { (self.counts.answered)() };
@@ -400,7 +414,7 @@ impl<D: FileStore> Writer<D> {
             }
             StoreRequest::Close { reply } => {
                 self.is_closed = true;
-                self.count_arms()?;
+                self.count_arms(true)?;
                 later(reply, ())
             }
             StoreRequest::End { .. } => None,

@@ -82,6 +82,7 @@ impl ArmLookup for OneRollout {
             },
             metric,
             clustered: true,
+            closes_at: None,
             rule: Arc::new(rule),
         })
     }

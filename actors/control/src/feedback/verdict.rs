@@ -26,6 +26,19 @@ pub enum FeedbackVerdict {
     NeverCredit,
 }
 
+impl FeedbackVerdict {
+    /// An A/B test never forgets a look, so a request that has counted without a reward stays so.
+    pub fn at(self, now: LogTime) -> Self {
+        match &self {
+            Self::Credit(credit, _) if credit.closes_at.is_some_and(|closes_at| now > closes_at) => {
+                let reason = "it came later than the test's `missing.after`, so its request counts as one without a reward";
+                Self::Aside(Receipt::because(Disposition::Late, reason))
+            }
+            _ => self,
+        }
+    }
+}
+
 /// Judges feedback by the age of the decision and the state of its reward. `counted` is that of
 /// [`ArmLookup::credit_to`].
 pub fn judge(

@@ -75,6 +75,16 @@ impl Quality {
 
     /// Checks that the model has the fields and outputs that are named.
     pub fn check_names(&self, state: &State, model: &Model) -> Result<(), FieldError> {
+        match (self.k, self.ranking(state, model.name.as_str())) {
+            (Some(_), None) => return Err(wrong("k", "is for a model with `rank`")),
+            (Some(k), Some(ranking)) if k > ranking.top => {
+                return Err(wrong(
+                    "k",
+                    format!("is {k}, and only the {} items of `rank.top` are shown", ranking.top),
+                ));
+            }
+            _ => {}
+        }
         let schema = RequestSchema::of(state, model, None);
         let signatures = || model.versions.values().map(|version| &version.signature);
         let inputs = signatures().flat_map(|signature| &signature.inputs).map(|input| input.name.as_str());

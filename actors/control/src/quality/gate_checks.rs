@@ -20,6 +20,31 @@ impl Quality {
         let (capture, stages) = (document_of::<Capture>(state, model.name.as_str()), spec.stages());
         for gate in spec.gates() {
             let GateTest::Quality { metric, .. } = gate.test else { continue };
+            let is_ranker = self.ranking(state, model.name.as_str()).is_some();
+            if is_ranker != metric.is_of_rankings() {
+                return Err(match is_ranker {
+                    true => format!(
+                        "a model with `rank` has no {}; choose ndcg, mrr or hitRate, or set `quality.task`",
+                        metric.name()
+                    ),
+                    false => {
+                        format!("{} needs a model with `rank`, and without `quality.task`", metric.name())
+                    }
+                });
+            }
+            if is_ranker {
+                let first =
+                    stages.iter().find(|stage| spec.gates.contains(gate) || stage.gates.contains(gate));
+                if first.is_none_or(|stage| {
+                    stage.weights.iter().filter(|(_, weight)| weight.get() > 0).count() < 2
+                }) {
+                    return Err(format!(
+                        "{} compares rankers only while both share live traffic, because clicks follow what was shown; put the gate on a canary step below 100%",
+                        metric.name()
+                    ));
+                }
+                continue;
+            }
             if let Some(metric) = Metric::named(metric.name()) {
                 [stable, candidate].into_iter().try_for_each(|version| self.check_metric(metric, version))?;
             }

@@ -7,13 +7,14 @@ use std::time::Duration;
 use jiff::Timestamp;
 use starling_domain::State;
 use starling_proto::admin::{QualityRequest, QualityResponse};
-use starling_statistics::quality::Period;
+use starling_statistics::quality::{Period, RankingQuery};
 use tokio::sync::Semaphore;
 
 use super::Quality;
 use super::meaning::Meaning;
 use super::response::{self, Confidence};
 use crate::periods::{self, Every, PeriodError};
+use crate::ranking::Ranking;
 use crate::record::inference_log::{InferenceLog, RecordError};
 use crate::record::quality::{ComparisonRequest, QualityRequest as WorkerRequest};
 use crate::resources::FieldError;
@@ -49,6 +50,8 @@ pub struct Measurement {
     pub comparison: Option<ComparisonRequest>,
     /// By the label of the version.
     pub meanings: BTreeMap<String, Meaning>,
+    /// Set for a ranker, with the ordinal of each version by its label.
+    pub ranking: Option<(Ranking, BTreeMap<String, u64>)>,
 }
 
 impl Quality {
@@ -65,7 +68,8 @@ impl Quality {
         log: &InferenceLog,
         measurement: Measurement,
     ) -> Result<QualityResponse, QualityError> {
-        let Measurement { request, confidence, places, databases, comparison, meanings } = measurement;
+        let Measurement { request, confidence, places, databases, comparison, meanings, ranking } =
+            measurement;
         let every = Every::from_wire(request.every_ms, request.calendar)?;
         let QualityRequest {
             model,
@@ -94,6 +98,10 @@ impl Quality {
         query.periods =
             every.map(|every| every.divide(range, &zone, PERIODS_MAX)).transpose()?.unwrap_or_default();
         query.has_segments_by_period = with_segment_periods;
+        if let Some((Ranking { top, by, .. }, ordinals)) = ranking {
+            query.score = by.or(query.score);
+            query.ranking = Some(RankingQuery { k: self.k.map_or(top, |k| k.min(top)) as usize, ordinals });
+        }
         match &versions[..] {
             [] | [_] => query.versions = versions,
             [baseline, candidate] if baseline != candidate && every.is_none() => {}

@@ -29,6 +29,7 @@ use crate::alerts::QUALITY_SINCE;
 use crate::duration::Lasting;
 use crate::factors::ClassLabel;
 use crate::jobs::{Csv, OneOrMany, check_table, covers};
+use crate::ranking::Ranking;
 use crate::resources::document::spec_of;
 use crate::resources::{FieldError, Kind, Subject};
 
@@ -82,6 +83,9 @@ pub struct Quality {
     /// intervals allow for such repeats. By default it is the join key, and for feedback the logged routing key.
     #[serde(default)]
     pub unit: Option<String>,
+    /// For a model with `rank`: the number of items that NDCG, MRR and the hit rate count. The default is `rank.top`.
+    #[serde(default)]
+    pub k: Option<u32>,
 }
 
 /// The label that counts, of several that follow a prediction within `after`.
@@ -246,6 +250,11 @@ impl Quality {
         document_of(state, model)
     }
 
+    /// Set if the model's rankings are measured. With a `task`, its returned rows are measured one by one.
+    pub fn ranking(&self, state: &State, model: &str) -> Option<Ranking> {
+        Ranking::of_model(state, model).filter(|_| self.task.is_none())
+    }
+
     fn table(&self) -> Option<&LabelSource> {
         match &self.labels {
             Labels::Feedback => None,
@@ -334,6 +343,9 @@ impl Kind for Quality {
                 "needs `after`; without it, a label that has not arrived yet would count as missing";
             return Err(wrong("missing", problem));
         }
+        if self.k == Some(0) || self.k.is_some() && self.task.is_some() {
+            return Err(wrong("k", "must be 1 or more, and is for rankings, which have no `task`"));
+        }
         let of_classes = [
             ("prediction", self.prediction.is_some()),
             ("positive", self.positive.is_some()),
@@ -347,6 +359,9 @@ impl Kind for Quality {
     }
 
     fn needs(&self) -> FeatureLevel {
+        if self.k.is_some() {
+            return Ranking::SINCE;
+        }
         let has_settings = |table: &LabelSource| {
             let has_lists =
                 [&table.by].into_iter().chain(&table.logged_as).any(|key| matches!(key, OneOrMany::Many(_)));

@@ -12,6 +12,7 @@ use starling_domain::models::DataType;
 use starling_engine::error::bounded;
 use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
 use starling_engine::named_columns::to_listed_form;
+use starling_engine::row_batches::{REPEATED_PARAMETER, repeat_single_rows, rows_beside_single};
 use starling_engine::tensor::input_rules::missing_positions;
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -24,6 +25,7 @@ use starling_serving::COUNT_WITH;
 use starling_serving::capturing::{
     CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MAPPED_PARAMETER, MessageCopy,
 };
+use starling_serving::request::ranking::{RANKED_ROWS_PARAMETER, ranked_rows};
 use starling_serving::request_schema::RequestSchema;
 use starling_serving::routing::routing_table::RoutedVersion;
 use starling_tensors::bytes_elements;
@@ -98,12 +100,41 @@ pub(super) fn unix_micros(time: SystemTime) -> u64 {
 }
 
 fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -> Prediction {
-    let (request, response) =
+    let (mut request, response) =
         (captured.request.take_inputs(), captured.response.take().map(MessageCopy::into_response));
+    let schema = &captured.version.schema;
+    if response.as_ref().is_some_and(|response| response.parameters.contains_key(REPEATED_PARAMETER))
+        && let Some(rows) = rows_beside_single(&request, |input| schema.input_type(&input.name).is_some())
+    {
+        // The version has repeated as much.
+        let _ = repeat_single_rows(&mut request, rows, |input| schema.input_type(&input.name).is_some());
+    }
     let redactor = Redactor { rules: cache.get(&captured.rules, &captured.version), hasher };
     let Prediction { rows, inputs, outputs, kept, .. } =
         redactor.without_mapped(&captured, redactor.values(&captured.version, &request, response.as_ref()));
-    Prediction { inputs, outputs, kept, ..without_values(&captured, rows, &redactor) }
+    let ranked = response.and_then(|response| ranked(&captured.version, &request, &response, hasher));
+    let (ranks, item_keys) = ranked.filter(|(ranks, _)| ranks.len() == rows as usize).unwrap_or_default();
+    Prediction { inputs, outputs, kept, ranks, item_keys, ..without_values(&captured, rows, &redactor) }
+}
+
+/// The rank of each row, and the hashed ids of the returned items. `None` if the request was not ranked.
+fn ranked(
+    version: &RoutedVersion,
+    request: &ModelInferRequest,
+    response: &ModelInferResponse,
+    hasher: &Hasher,
+) -> Option<(Vec<u32>, Vec<String>)> {
+    let (rules, returned) = (version.schema.ranking.as_ref()?, ranked_rows(response)?);
+    let order = rules.order(&version.version.signature.outputs, response).ok()?;
+    let (mut ranks, mut item_keys) = (vec![0; order.len()], vec![String::new(); order.len()]);
+    order.into_iter().zip(1..).for_each(|(row, rank)| ranks[row] = rank);
+    let (_, items) = inputs(request).into_iter().find(|(name, _)| *name == rules.items)?;
+    let (data_type, raw) = (items.data_type()?, items.raw?);
+    let items = Elements::of(data_type, &raw);
+    for row in returned {
+        *item_keys.get_mut(row)? = hasher.hash(&text(data_type, items.get(row)?));
+    }
+    Some((ranks, item_keys))
 }
 
 /// Everything about a request except its inputs, outputs and pass-through fields.
@@ -171,7 +202,9 @@ impl Redactor<'_> {
         let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
         let first = tensors.first().and_then(axis);
         let answered = response.map(|response| self.declared_outputs(response)).unwrap_or_default();
-        let is_batch = self.rules.has_rows
+        let is_ranked =
+            response.is_some_and(|response| response.parameters.contains_key(RANKED_ROWS_PARAMETER));
+        let is_batch = (self.rules.has_rows || is_ranked)
             && tensors.iter().all(|one| axis(one) == first)
             && answered.iter().all(|(_, tensor)| tensor.shape.first().copied() == first);
         // A refused request may claim any number of rows, so the number is limited by the bytes that are there.

@@ -35,7 +35,10 @@ pub(super) fn erasures(model: &str, found: &MatchedDecisions, namesakes: &Matche
     for (decision, request) in &found.requests {
         let labels =
             id_for_labels(request).and_then(|id| label_span(id, (request.time, decision), by_id.get(id)));
-        let erased = |row| ErasedRow { decision: decision.clone(), row, labels: labels.clone() };
+        let erased = |row: Option<u32>| {
+            let item_key = row.and_then(|row| request.item_keys.get(&row).cloned());
+            ErasedRow { decision: decision.clone(), row, labels: labels.clone(), item_key }
+        };
         match &request.rows {
             None => rows.push(erased(None)),
             Some(some) => rows.extend(some.iter().copied().map(Some).map(erased)),
@@ -85,7 +88,11 @@ pub(super) fn rows(erasure: &Erasure) -> Vec<String> {
 pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
     let (mut alternatives, mut ids, mut rows) =
         (by_decision(erasure), erasure.request_ids.clone(), Vec::new());
-    for ErasedRow { row, labels, .. } in &erasure.rows {
+    let mut items = Vec::new();
+    for ErasedRow { decision, row, labels, item_key } in &erasure.rows {
+        // Other requests with the same id lose their label of this item too.
+        let requests = [decision].into_iter().chain(labels.iter().map(|span| &span.request_id));
+        items.extend(requests.filter_map(|request| Some(format!("{}:{request}", item_key.as_ref()?))));
         match (labels, row) {
             (None, _) => {}
             (Some(LabelSpan { request_id, from: None, until: None }), None) => ids.push(request_id.clone()),
@@ -101,6 +108,7 @@ pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
             }
         }
     }
+    alternatives.extend(is_one_of("concat(item_key, ':', decision, request_id)", &items));
     alternatives.extend(is_one_of("request_id", &ids));
     alternatives.extend(is_one_of("concat(\"row\", ':', request_id)", &rows));
     of_model(erasure, alternatives)
@@ -158,7 +166,10 @@ mod tests {
     fn found(requests: &[(&str, &str, i64, Option<&[u32]>)]) -> MatchedDecisions {
         let request = |&(decision, id, time, rows): &(&str, &str, i64, Option<&[u32]>)| {
             let rows = rows.map(|rows| rows.iter().copied().collect());
-            (decision.to_owned(), MatchedRequest { request_id: Some(id.to_owned()), time, rows })
+            (
+                decision.to_owned(),
+                MatchedRequest { request_id: Some(id.to_owned()), time, rows, ..MatchedRequest::default() },
+            )
         };
         MatchedDecisions { requests: requests.iter().map(request).collect(), ..MatchedDecisions::default() }
     }

@@ -137,6 +137,11 @@ impl From<io::Error> for RecordError {
 }
 
 impl InferenceLog {
+    /// Hashes values as this log does.
+    pub fn hasher(&self) -> Option<Hasher> {
+        Hasher::new(&hash_key(&self.record.consensus))
+    }
+
     /// The tasks run on the runtime of the caller.
     pub fn start(
         cluster: &ClusterNode,

@@ -8,9 +8,10 @@ use starling_domain::decision::Decision;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Label as LabelEntry, Reward};
 
-use super::entry::unix_micros;
+use super::entry::{Hasher, unix_micros};
 use crate::feedback::item::{Disposition, Feedback, Receipt, RewardInput};
 use crate::feedback::label::{LABELS_SINCE, Label, ParsedFeedback, RequestRef};
+use crate::ranking::Ranking;
 use starling_serving::capturing::CaptureRecorder;
 
 /// The entries for the items of one request. Rewards wait here until their verdicts are known.
@@ -26,18 +27,27 @@ impl FeedbackEntries {
     pub fn prepare(
         items: Vec<Result<ParsedFeedback, Receipt>>,
         state: &State,
-        capturing: &CaptureRecorder,
+        (capturing, hasher): (&CaptureRecorder, Option<&Hasher>),
         is_allowed: Option<&dyn Fn(&str) -> bool>,
     ) -> (Self, Vec<Result<Feedback, Receipt>>) {
         let visible = state.models.iter().filter(|model| is_allowed.is_none_or(|is| is(model.name.as_str())));
         let names = visible.map(|model| (model.id, model.name.as_str())).collect();
-        let models = Models { names, is_limited: is_allowed.is_some(), state, capturing };
+        let models = Models { names, is_limited: is_allowed.is_some(), state, capturing, hasher };
         let mut entries = Vec::new();
         let judged = items.into_iter().enumerate().map(|(index, item)| {
             let mut add = |entry| entries.push((index, entry));
             match item? {
                 ParsedFeedback::Feedback(feedback) => models.feedback(&feedback, &mut add).map(|()| feedback),
                 ParsedFeedback::Label(label) => Err(models.label(&label, &mut add)),
+                ParsedFeedback::Click(label, feedback) => {
+                    let receipt = models.label(&label, &mut add);
+                    // The reward needs no inference log.
+                    let model = models.names.get(&feedback.decision.model_id);
+                    match model.is_some_and(|model| Ranking::of_model(state, model).is_some()) {
+                        true => models.feedback(&feedback, &mut add).map(|()| feedback),
+                        false => Err(receipt),
+                    }
+                }
             }
         });
         let judged = judged.collect();
@@ -67,6 +77,7 @@ struct Models<'a> {
     is_limited: bool,
     state: &'a State,
     capturing: &'a CaptureRecorder,
+    hasher: Option<&'a Hasher>,
 }
 
 impl Models<'_> {
@@ -93,7 +104,8 @@ impl Models<'_> {
         if observed_unix_micros.is_some() && feedback.metric.is_none() && self.has_labels() {
             let said = if feedback.retract { RewardInput::Nothing } else { feedback.said.clone() };
             let request = RequestRef::Decision(feedback.decision);
-            add(label_entry(model, &Label { request, row: None, said, observed_unix_micros }));
+            add(self
+                .label_entry(model, &Label { request, row: None, item: None, said, observed_unix_micros }));
         }
         Ok(())
     }
@@ -118,6 +130,12 @@ impl Models<'_> {
                 "labels for a row or a request id, and `label_only`, need all nodes to run this release";
             return Receipt::because(Disposition::Invalid, reason);
         }
+        if label.item.is_some() && Ranking::of_model(self.state, model).is_none() {
+            return Receipt::because(
+                Disposition::Invalid,
+                format!("model '{model}' has no `rank`, so it has no items; name the 'row' instead"),
+            );
+        }
         if !self.capturing.is_logged(*id) {
             let reason = format!(
                 "model '{model}' has no inference log to store labels in; `capture: {{}}` in its spec turns it on"
@@ -130,10 +148,35 @@ impl Models<'_> {
                 "the prediction is not in the logged sample",
             );
         }
-        add(label_entry(model, label));
+        add(self.label_entry(model, label));
         Receipt::plain(match label.said {
             RewardInput::Nothing => Disposition::Retracted,
             _ => Disposition::NotInExperiment,
+        })
+    }
+
+    fn label_entry(&self, model: &str, label: &Label) -> OneOf {
+        let (decision, request_id) = match &label.request {
+            RequestRef::Decision(decision) => (decision.to_string(), String::new()),
+            RequestRef::RequestId { id, .. } => (String::new(), id.clone()),
+        };
+        let (value, name) = value_and_label(&label.said);
+        OneOf::Label(LabelEntry {
+            model: model.to_owned(),
+            decision,
+            request_id,
+            row: label.row,
+            item_key: label
+                .item
+                .as_ref()
+                .zip(self.hasher)
+                .map(|(id, hasher)| hasher.hash(id.as_bytes()))
+                .unwrap_or_default(),
+            arrived_unix_us: arrival(),
+            observed_unix_us: label.observed_unix_micros,
+            value,
+            label: name,
+            retracted: label.said == RewardInput::Nothing,
         })
     }
 
@@ -144,25 +187,6 @@ impl Models<'_> {
 
 fn foreign_decision() -> Receipt {
     Receipt::because(Disposition::Unknown, "it is no decision about a model that you may ask about")
-}
-
-fn label_entry(model: &str, label: &Label) -> OneOf {
-    let (decision, request_id) = match &label.request {
-        RequestRef::Decision(decision) => (decision.to_string(), String::new()),
-        RequestRef::RequestId { id, .. } => (String::new(), id.clone()),
-    };
-    let (value, name) = value_and_label(&label.said);
-    OneOf::Label(LabelEntry {
-        model: model.to_owned(),
-        decision,
-        request_id,
-        row: label.row,
-        arrived_unix_us: arrival(),
-        observed_unix_us: label.observed_unix_micros,
-        value,
-        label: name,
-        retracted: label.said == RewardInput::Nothing,
-    })
 }
 
 fn value_and_label(said: &RewardInput) -> (Option<f64>, String) {

@@ -10,6 +10,8 @@ use tonic::Code;
 use crate::http::{ErrorKind, StatusCode};
 
 pub(super) const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
+/// MLflow says this with 400 for any exception of its model.
+const MODEL_HAS_RAISED: &str = "Encountered an unexpected error while evaluating the model";
 /// Triton says this with a status that also has other meanings.
 const QUEUE_IS_FULL: &str = "Exceeds maximum queue size";
 
@@ -23,8 +25,17 @@ pub(super) fn of_failure(failure: &ErrorKind) -> RunError {
         {
             RunError::Overloaded(rejection.retry_after.unwrap_or(DEFAULT_RETRY_AFTER))
         }
-        Some(status) => declined(status, rejection.body.clone()),
-        None => RunError::Failed(described(failure).into()),
+        // MLflow's traceback has the paths of its server.
+        Some(status)
+            if rejection.body.contains("\"stack_trace\"")
+                && !rejection.message.starts_with(MODEL_HAS_RAISED) =>
+        {
+            declined(status, rejection.message.clone())
+        }
+        Some(status) if !rejection.message.starts_with(MODEL_HAS_RAISED) => {
+            declined(status, rejection.body.clone())
+        }
+        _ => RunError::Failed(described(failure).into()),
     }
 }
 

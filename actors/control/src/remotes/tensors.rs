@@ -143,14 +143,16 @@ pub(super) fn json_body(inputs: &[RemoteInput]) -> Result<String, String> {
         body.push_str(r#"{"name":"#);
         push_quoted(name, body);
         let _ = write!(body, r#","datatype":"{}","shape":{shape:?},"data":"#, data_type.name());
-        let is_infinite = |element: &[u8]| {
-            starling_tensors::elements::number(*data_type, element).is_some_and(f64::is_infinite)
+        let is_special = |element: &[u8]| {
+            starling_tensors::elements::number(*data_type, element).is_some_and(|number| !number.is_finite())
         };
-        let has_infinity =
-            data_type.element_bytes().is_some_and(|size| raw.chunks_exact(size).any(is_infinite));
-        let written = write_json(data_type.name(), raw, body).ok().filter(|()| !has_infinity);
+        let has_special =
+            data_type.element_bytes().is_some_and(|size| raw.chunks_exact(size).any(is_special));
+        let written = write_json(data_type.name(), raw, body).ok().filter(|()| !has_special);
         body.push('}');
-        written.ok_or_else(|| format!("input '{name}' has values that the service's JSON cannot hold"))
+        written.ok_or_else(|| {
+            format!("input '{name}' has gaps, infinities or bytes, which only the format v2Grpc can pass on")
+        })
     })?;
     Ok(body + "}")
 }

@@ -12,7 +12,7 @@ use starling_statistics::sample_ratio::StratumCounts;
 use starling_statistics::sums::{ArmSums, Moments, Stratum};
 
 use super::experiment_analysis::control_first;
-use super::missing_rewards::with_missing;
+use super::missing_rewards::{with_missing, with_missing_by_unit};
 use super::sample_ratio::units_by_arm;
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::stage_traffic::{CopyCounts, Traffic, stage_epochs};
@@ -68,6 +68,9 @@ impl Measures {
             measures.exposures = units_by_arm(rollout, model_id, &traffic.exposures, &arms);
         }
         match rollout.spec.reward().and_then(|reward| reward.missing) {
+            Some(missing) if rollout.is_clustered() => {
+                measures.learn(with_missing_by_unit(rollout, missing, now))
+            }
             Some(missing) => measures.learn(with_missing(rollout, missing, now)),
             None => measures.learn(rollout.learning.cells().map(|(cell, totals)| (*cell, *totals))),
         }

@@ -17,6 +17,42 @@ struct SliceCounts {
     rewards: RewardTotals,
 }
 
+/// A slice is judged this long after its last reward may come, so that all have reached the log.
+const SETTLING_MICROS: u64 = 3_000_000;
+
+/// Like [`with_missing`] for an A/B test, which counts requests in the cells of their rewards. A cell counts the larger
+/// number, because a killed node loses counts. The rewards of guardrails are returned as they are.
+pub fn with_missing_by_unit(
+    rollout: &Rollout,
+    missing: MissingReward,
+    now: LogTime,
+) -> impl Iterator<Item = (RewardCell, RewardTotals)> {
+    let waited = now.as_micros().saturating_sub(missing.after.as_micros() + SETTLING_MICROS);
+    let still_open = rollout.slice_of(LogTime::from_micros(waited));
+    let (mut seen, mut guardrails) = (BTreeMap::<RewardCell, SliceCounts>::new(), Vec::new());
+    for (cell, totals) in rollout.learning.cells() {
+        match cell.metric {
+            DECISIONS | PRIMARY if cell.slice >= still_open => {}
+            DECISIONS => {
+                seen.entry(RewardCell { metric: PRIMARY, ..*cell }).or_default().decisions = totals.count
+            }
+            PRIMARY => seen.entry(*cell).or_default().rewards = *totals,
+            _ => guardrails.push((*cell, *totals)),
+        }
+    }
+    let filled = move |(cell, SliceCounts { decisions, rewards })| {
+        (cell, rewards.plus(lacking(decisions.saturating_sub(rewards.count), missing)))
+    };
+    seen.into_iter().map(filled).chain(guardrails)
+}
+
+/// The rewards of so many decisions that got none.
+fn lacking(count: i64, missing: MissingReward) -> RewardTotals {
+    let (count, value) = (count.max(0), i128::from(fixed(missing.value).units()));
+    let times = |value: i128| i128::from(count).saturating_mul(value);
+    RewardTotals { count, sum: times(value), sum_of_squares: times(value * value) }
+}
+
 /// Returns the rewards of the metric that decides, with the missing ones added. Decisions whose rewards may
 /// still come are left out, even if they have one: quick rewards are not like the others.
 pub fn with_missing(
@@ -35,7 +71,6 @@ pub fn with_missing(
             _ => {}
         }
     }
-    let value = i128::from(fixed(missing.value).units());
     // A request that was sent before a count and answered after it is counted late. So there may be more
     // rewards than decisions for a while.
     let mut ahead: BTreeMap<Ordinal, i64> = BTreeMap::new();
@@ -43,13 +78,10 @@ pub fn with_missing(
         let ahead = ahead.entry(arm).or_default();
         let open = decisions.saturating_sub(rewards.count).saturating_sub(*ahead);
         *ahead = open.saturating_neg().max(0);
-        let lacking = open.max(0);
-        let missing = RewardTotals {
-            count: lacking,
-            sum: i128::from(lacking).saturating_mul(value),
-            sum_of_squares: i128::from(lacking).saturating_mul(value * value),
-        };
-        (RewardCell { slice, arm, stratum, cluster: 0, metric: PRIMARY }, rewards.plus(missing))
+        (
+            RewardCell { slice, arm, stratum, cluster: 0, metric: PRIMARY },
+            rewards.plus(lacking(open, missing)),
+        )
     })
 }
 
@@ -57,10 +89,16 @@ pub fn with_missing(
 mod tests {
     use std::time::Duration;
 
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
     use starling_domain::RolloutCommand;
-    use starling_domain::rollouts::spec::{Bandit, Micro, Millis, Reward, Strategy};
+    use starling_domain::rollouts::learning::RewardSum;
+    use starling_domain::rollouts::spec::{Bandit, Experiment, Micro, Millis, Reward, Strategy};
 
-    use super::super::testing::{CANDIDATE, STABLE, World, bandit, conversions, spec};
+    use super::super::experiment_analysis::{RunningPValues, analyze};
+    use super::super::testing::{
+        CANDIDATE, STABLE, World, bandit, conversions, experiment, spec, zeroes_and_ones,
+    };
     use super::*;
 
     /// A click may take ten minutes, so a slice is two and a half minutes long.
@@ -76,6 +114,66 @@ mod tests {
     fn counted(world: &World) -> (u64, f64) {
         let rewards = world.measures().rewards_of(CANDIDATE);
         (rewards.count(), rewards.sum())
+    }
+
+    /// Runs an A/B test on clicks alone with 50 looks, and returns whether the candidate has won at any. A tenth of the
+    /// users come twenty times as often, and users differ in how often they click. The candidate's clicks come sooner,
+    /// and the counts of one look are lost.
+    fn candidate_wins(seed: u64, weights: [u32; 2], rates: [f64; 2]) -> bool {
+        let metric = Reward { missing: Some(MISSING), ..conversions() };
+        let test = Experiment { metric, max_duration: Millis::from_secs(86_400), ..experiment(&weights) };
+        let mut world = World::start(spec(Strategy::AbTest(test), vec![]));
+        let Strategy::AbTest(test) = world.rollout().spec.strategy.clone() else { unreachable!() };
+        let (mut random, mut kept) = (StdRng::seed_from_u64(seed), RunningPValues::default());
+        let user = |_| {
+            let arm = usize::from(random.random_range(0..1_000_000) >= weights[0]);
+            (arm, random.random::<u8>(), rates[arm] * random.random_range(0.0..2.0))
+        };
+        let users: Vec<(usize, u8, f64)> = (0..600).map(user).collect();
+        let mut on_the_way = Vec::new();
+        for look in 0..50 {
+            for _ in 0..40 {
+                let is_heavy = random.random_bool(0.7);
+                let (arm, cluster, rate) = users[random.random_range(if is_heavy { 0..60 } else { 60..600 })];
+                let of = |metric, totals| RewardSum {
+                    cluster,
+                    ..world.sum(metric, [STABLE, CANDIDATE][arm], totals)
+                };
+                on_the_way.extend((look != 7).then(|| (look, of(DECISIONS, zeroes_and_ones(1, 0)))));
+                on_the_way.extend(
+                    random.random_bool(rate).then(|| (look + 1 - arm, of(PRIMARY, zeroes_and_ones(1, 1)))),
+                );
+            }
+            world.learn(on_the_way.extract_if(.., |(due, _)| *due == look).map(|(_, sum)| sum).collect());
+            world.pass(MINUTE * 5);
+            let analysis = analyze(&world.rollout(), &test, &world.measures(), &kept).unwrap();
+            if analysis.winner().is_some() {
+                return true;
+            }
+            kept = analysis.kept;
+        }
+        false
+    }
+
+    #[test]
+    fn an_ab_test_on_clicks_finds_the_better_arm_and_rarely_a_winner_between_equal_ones() {
+        let weights =
+            |seed: u64| if seed.is_multiple_of(2) { [500_000, 500_000] } else { [900_000, 100_000] };
+        let false_winners =
+            (0..100).filter(|seed| candidate_wins(*seed, weights(*seed), [0.17, 0.17])).count();
+        assert!(false_winners <= 5, "{false_winners} of 100");
+        let found = (0..10).filter(|seed| candidate_wins(*seed, [500_000, 500_000], [0.17, 0.34])).count();
+        assert!(found >= 5, "{found} of 10");
+    }
+
+    #[test]
+    fn an_ab_test_with_only_successes_says_so_and_has_no_winner() {
+        let mut world = World::start(spec(Strategy::AbTest(experiment(&[500_000, 500_000])), vec![]));
+        world.conversions(STABLE, 1_000, 1_000);
+        world.conversions(CANDIDATE, 3_000, 3_000);
+        let plan = world.look();
+        assert_eq!(plan.command, None);
+        assert!(plan.next.waits_for.iter().any(|it| it.contains("`missing`")), "{:?}", plan.next);
     }
 
     #[test]

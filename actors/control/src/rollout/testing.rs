@@ -191,7 +191,7 @@ impl World {
         self.learn(vec![self.sum(DECISIONS, version, RewardTotals { count, ..RewardTotals::default() })]);
     }
 
-    fn sum(&self, metric: u8, arm: Ordinal, totals: RewardTotals) -> RewardSum {
+    pub(crate) fn sum(&self, metric: u8, arm: Ordinal, totals: RewardTotals) -> RewardSum {
         let rollout = self.rollout();
         RewardSum {
             rollout: rollout.name.clone(),
@@ -205,7 +205,7 @@ impl World {
         }
     }
 
-    fn learn(&mut self, sums: Vec<RewardSum>) {
+    pub(crate) fn learn(&mut self, sums: Vec<RewardSum>) {
         self.deltas += 1;
         let delta = FeedbackDelta { node: self.node, sequence: self.deltas, sums, credits: Vec::new() };
         self.apply(RolloutCommand::RecordFeedback(delta)).unwrap();
@@ -256,7 +256,7 @@ impl World {
     }
 }
 
-fn zeroes_and_ones(count: i64, successes: i64) -> RewardTotals {
+pub(crate) fn zeroes_and_ones(count: i64, successes: i64) -> RewardTotals {
     let (successes, one) = (i128::from(successes), 1 << 24);
     RewardTotals { count, sum: successes * one, sum_of_squares: successes * one * one }
 }

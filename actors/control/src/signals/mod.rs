@@ -64,6 +64,12 @@ pub enum Signal {
     R2,
     /// The mean of prediction minus label, for a regression.
     Bias,
+    /// The normalized discounted cumulative gain of a ranker's first items.
+    Ndcg,
+    /// The mean reciprocal rank of the first item with a gain.
+    Mrr,
+    /// The share of a ranker's requests whose first items have a gain.
+    HitRate,
     /// The share of predictions that have a label, among those that are old enough to have one.
     #[serde(alias = "coverage")]
     LabelCoverage,
@@ -190,7 +196,7 @@ impl Per {
 
 impl Signal {
     /// All signals, in the order in which they are shown.
-    pub const ALL: [Self; 50] = [
+    pub const ALL: [Self; 53] = [
         Self::NodeDown,
         Self::DiskFree,
         Self::Memory,
@@ -215,6 +221,9 @@ impl Signal {
         Self::Mape,
         Self::R2,
         Self::Bias,
+        Self::Ndcg,
+        Self::Mrr,
+        Self::HitRate,
         Self::LabelCoverage,
         Self::NonFiniteRatio,
         Self::QualityFailing,
@@ -268,6 +277,9 @@ impl Signal {
             Self::Rmse => "rmse",
             Self::Mape => "mape",
             Self::R2 => "r2",
+            Self::Ndcg => "ndcg",
+            Self::Mrr => "mrr",
+            Self::HitRate => "hitRate",
             Self::Bias => "bias",
             Self::LabelCoverage => "labelCoverage",
             Self::NonFiniteRatio => "nonFiniteRatio",
@@ -323,6 +335,7 @@ impl Signal {
             Self::Auc | Self::Accuracy | Self::Precision | Self::Recall | Self::F1 => Unit::Number,
             Self::AveragePrecision | Self::LogLoss | Self::Brier | Self::Calibration => Unit::Number,
             Self::Mae | Self::Rmse | Self::Mape | Self::R2 | Self::Bias => Unit::Number,
+            Self::Ndcg | Self::Mrr | Self::HitRate => Unit::Number,
             Self::LabelCoverage | Self::NonFiniteRatio => Unit::Ratio,
             Self::QualityFailing => Unit::Fact,
             Self::LookupFailing => Unit::Fact,
@@ -402,6 +415,9 @@ impl Signal {
                 | Self::Recall
                 | Self::F1
                 | Self::Brier
+                | Self::Ndcg
+                | Self::Mrr
+                | Self::HitRate
                 | Self::LabelCoverage
         )
     }

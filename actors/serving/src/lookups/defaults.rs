@@ -39,6 +39,14 @@ impl UsedDefaults {
         list(inputs.map(|(input, _)| input.clone()))
     }
 
+    /// The same defaults for a response that has only these rows, in this order.
+    pub(super) fn in_rows(&self, rows: &[usize]) -> Self {
+        Self {
+            inputs: self.inputs.clone(),
+            rows: (0..rows.len()).filter(|at| self.rows.contains(&rows[*at])).collect(),
+        }
+    }
+
     /// Replaces the parameters, so that a caller cannot put its own into the inference log.
     pub(super) fn write(&self, parameters: &mut ParameterMap) {
         let rows: Vec<usize> = self.rows.iter().copied().collect();

@@ -1,5 +1,6 @@
 //! Fetches the rows of one lookup for one request, within the memory that the request may take.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -69,18 +70,49 @@ impl Task<'_> {
         of_row.saturating_mul(self.ids.len())
     }
 
+    /// The store is asked once for each id.
     pub(super) async fn fetch(&self, fetching: &Fetching<'_>) -> Result<Vec<StoredRow>, InferError> {
+        let mut places: HashMap<&EntityId, usize> = HashMap::new();
+        let place_of = |id| {
+            let next = places.len();
+            *places.entry(id).or_insert(next)
+        };
+        let of_rows: Vec<usize> = self.ids.iter().filter(|_| self.ids.len() > 1).map(place_of).collect();
+        if places.len() == of_rows.len() {
+            return self.fetch_distinct(&self.ids, fetching).await;
+        }
+        let mut distinct = vec![EntityId::new(); places.len()];
+        places.into_iter().for_each(|(id, place)| distinct[place].clone_from(id));
+        let found = self.fetch_distinct(&distinct, fetching).await?;
+        // The copies take memory like the rows that were fetched.
+        let sizes = Vec::from_iter(found.iter().map(|row| self.sizes(std::slice::from_ref(row))));
+        let (of_text, at_least) =
+            of_rows.iter().fold((0, 0), |sums, place| (sums.0 + sizes[*place].0, sums.1 + sizes[*place].1));
+        if at_least > ADDED_BYTES_MAX {
+            return Err(too_large(self.lookup));
+        }
+        fetching
+            .permit
+            .lock()
+            .grow((of_text - sizes.iter().map(|(of_text, _)| of_text).sum::<usize>()) as u64)?;
+        Ok(of_rows.into_iter().map(|place| found[place].clone()).collect())
+    }
+
+    async fn fetch_distinct(
+        &self,
+        all: &[EntityId],
+        fetching: &Fetching<'_>,
+    ) -> Result<Vec<StoredRow>, InferError> {
         let Some(store) = &self.store else {
-            return Ok(vec![StoredRow::Failed("this node has no client for it yet".into()); self.ids.len()]);
+            return Ok(vec![StoredRow::Failed("this node has no client for it yet".into()); all.len()]);
         };
         let is_small = || {
             self.wanted.iter().all(|wanted| wanted.row_bytes().is_some()) && self.known_bytes() <= PART_BYTES
         };
-        let mut part_rows =
-            if self.ids.len() <= FIRST_ROWS || is_small() { self.ids.len() } else { FIRST_ROWS };
-        let (mut rows, mut text_bytes, mut least_bytes) = (Vec::with_capacity(self.ids.len()), 0, 0);
-        while rows.len() < self.ids.len() {
-            let ids = &self.ids[rows.len()..self.ids.len().min(rows.len() + part_rows)];
+        let mut part_rows = if all.len() <= FIRST_ROWS || is_small() { all.len() } else { FIRST_ROWS };
+        let (mut rows, mut text_bytes, mut least_bytes) = (Vec::with_capacity(all.len()), 0, 0);
+        while rows.len() < all.len() {
+            let ids = &all[rows.len()..all.len().min(rows.len() + part_rows)];
             let (deadline, is_of_stream, core) = (fetching.deadline, fetching.is_of_stream, core::current());
             let query = StoreQuery {
                 ids,
@@ -103,7 +135,7 @@ impl Task<'_> {
             if is_outage {
                 let failure =
                     rows.last().cloned().unwrap_or_else(|| StoredRow::Failed("its response is empty".into()));
-                rows.resize(self.ids.len(), failure);
+                rows.resize(all.len(), failure);
             }
             // The first rows may be unusually small, so parts grow step by step.
             part_rows = (PART_BYTES * rows.len() / text_bytes.max(1)).clamp(1, part_rows * 4);

@@ -74,9 +74,18 @@ impl FilledRequest<'_> {
     }
 
     /// Names the defaults of the chosen version. After a retry on another version, names those of all versions.
-    pub(crate) fn name_defaults(&self, response: &mut ModelInferResponse, is_retried: bool) {
+    /// `ranked` has the rows of the request that the response has kept.
+    pub(crate) fn name_defaults(
+        &self,
+        response: &mut ModelInferResponse,
+        is_retried: bool,
+        ranked: Option<&[usize]>,
+    ) {
         let defaults = if is_retried { &self.defaults } else { &self.own_defaults };
-        defaults.write(&mut response.parameters);
+        match ranked {
+            Some(rows) => defaults.in_rows(rows).write(&mut response.parameters),
+            None => defaults.write(&mut response.parameters),
+        }
     }
 }
 

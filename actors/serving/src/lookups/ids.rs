@@ -10,6 +10,7 @@ use starling_tensors::elements::{Elements, float, integer};
 use starling_tensors::missing::{MISSING_PARAMETER, MISSING_TEXT};
 
 use super::EntityId;
+use super::fetch::ADDED_BYTES_MAX;
 
 /// Most rows of one request. It bounds the work that one request causes in a store.
 const ROWS_MAX: usize = 10_000;
@@ -29,15 +30,27 @@ pub(super) enum Form {
 pub(super) fn of(request: &ModelInferRequest, fields: &[(&String, Form)]) -> Result<Vec<EntityId>, String> {
     let mut ids: Vec<EntityId> = Vec::new();
     for (place, (field, form)) in fields.iter().enumerate() {
-        let values = values(request, field, *form)?;
+        let mut values = values(request, field, *form)?;
+        // A single value belongs to all rows.
         if place == 0 {
             ids.resize_with(values.len(), Vec::new);
+        } else if let ([only], 2..) = (&ids[..], values.len()) {
+            ids = repeated(only, values.len(), only.iter().map(String::len).sum())?;
+        } else if let ([only], 2..) = (&values[..], ids.len()) {
+            values = repeated(only, ids.len(), only.len())?;
         } else if values.len() != ids.len() {
             return Err(format!("the fields '{}' and '{field}' differ in their number of rows", fields[0].0));
         }
         ids.iter_mut().zip(values).for_each(|(id, value)| id.push(value));
     }
     Ok(ids)
+}
+
+fn repeated<T: Clone>(value: &T, rows: usize, bytes: usize) -> Result<Vec<T>, String> {
+    match bytes.saturating_mul(rows) <= ADDED_BYTES_MAX {
+        true => Ok(vec![value.clone(); rows]),
+        false => Err(format!("a key is too long to be repeated for {rows} rows")),
+    }
 }
 
 fn values(request: &ModelInferRequest, field: &str, form: Form) -> Result<Vec<String>, String> {

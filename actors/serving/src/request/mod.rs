@@ -11,6 +11,7 @@ mod fenced;
 pub mod model_config;
 pub(super) mod model_queries;
 pub mod pass_through;
+pub mod ranking;
 pub mod recent_data;
 pub mod recent_fields;
 pub(super) mod restore;

@@ -23,6 +23,7 @@ use crate::placement::readiness_view::ReadinessView;
 use crate::request_schema::RequestSchema;
 use crate::routing::router::{find_model, find_version};
 use crate::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable, VersionId};
+use crate::traffic::draw_counts::DrawCell;
 use crate::traffic::run_statistics::FailureCounts;
 use crate::traffic::stage_traffic::Traffic;
 
@@ -88,6 +89,11 @@ impl Inference {
     /// Requests that this node has answered since its start, by version and epoch.
     pub fn answered(&self) -> Traffic {
         Traffic::from(&self.inner.reports.traffic.own_ledger())
+    }
+
+    /// Requests of A/B tests with `missing` since the last call.
+    pub fn take_draws(&self) -> std::collections::BTreeMap<DrawCell, u64> {
+        self.inner.reports.traffic.requests.draws.take()
     }
 
     /// Whether requests to the model can name a prompt. Its metadata does not show that.

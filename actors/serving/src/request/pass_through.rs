@@ -105,7 +105,8 @@ fn rows_of(schema: &RequestSchema, request: &ModelInferRequest) -> Option<i64> {
         }
         None => schema.knows(&input.name),
     };
-    request.inputs.iter().find(has_rows)?.shape.first().copied()
+    // An input with a single value may belong to all rows.
+    request.inputs.iter().filter(has_rows).filter_map(|input| input.shape.first().copied()).max()
 }
 
 /// A field has one value for each row, or one for the whole request.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_domain::{NodeId, Ordinal, Principal};
+use starling_engine::row_batches::REPEATED_PARAMETER;
 use starling_engine::tensor::resolved_cells::RESOLVED_PARAMETER;
 use starling_engine::{InferError, OnnxRuntime};
 use starling_proto::admin::Route;
@@ -23,6 +24,7 @@ use super::dispatch::{NodeResponse, WAITERS_MAX};
 use super::error_texts::{ErrorText, ErrorTexts};
 use super::model_config::is_batched;
 use super::pass_through::KeptFields;
+use super::ranking::Candidates;
 use super::recent_fields::SentFields;
 use crate::capturing::CaptureRecorder;
 use crate::explaining::{self, Explaining};
@@ -320,6 +322,11 @@ impl Inference {
         }
         let context = filled.as_ref().map_or(context, |filled| &filled.context);
         let outputs = &routed.version.version.signature.outputs;
+        let candidates =
+            match schema.ranking.is_none() || context.principal == Principal::node(inner.this_node) {
+                true => None,
+                false => Candidates::of(schema, outputs, &mut request).inspect_err(refused)?,
+            };
         let kept = KeptFields::of(schema, outputs, &mut request).inspect_err(refused)?;
         let to_explain = inner.explaining.begin(&request, routed.version.id).inspect_err(refused)?;
         if let Some(span) = context.traced {
@@ -348,6 +355,13 @@ impl Inference {
             inner.metrics.retried_on_stable(&routed.version);
             answer.retried_on = Some(Arc::clone(&stand_in.version));
         }
+        if let Some(candidates) = &candidates {
+            answer = answer.and_then(|mut answer| {
+                let outputs =
+                    &answer.retried_on.as_ref().unwrap_or(&routed.version).version.signature.outputs;
+                candidates.choose(outputs, &mut answer.response).map(|()| answer)
+            });
+        }
         let latency = context.arrived.elapsed();
         let answer = books.finish(latency, answer.as_ref()).await.and(answer);
         // The model's message may quote looked-up values, which the caller may not read.
@@ -358,7 +372,7 @@ impl Inference {
         let log = |error: &InferError| inner.error_texts.log(&routed, context.request_id, &id, error);
         let NodeResponse { mut response, by, account, retried_on } =
             answer.map_err(for_caller).inspect_err(log)?;
-        response.parameters.retain(|name, _| name != RESOLVED_PARAMETER);
+        response.parameters.retain(|name, _| name != RESOLVED_PARAMETER && name != REPEATED_PARAMETER);
         let version = retried_on.as_ref().unwrap_or(&routed.version);
         let copies = shadowed.map(|of| of.answered(&response, version, routed.decision, latency));
         classification.apply(is_batched(&version.version), &mut response)?;
@@ -378,8 +392,9 @@ impl Inference {
                 false => explaining::note_if_missing(&mut response),
             }
         }
+        let best = candidates.and_then(|candidates| candidates.cut(&mut response));
         if let Some(filled) = &filled {
-            filled.name_defaults(&mut response, retried_on.is_some());
+            filled.name_defaults(&mut response, retried_on.is_some(), best.as_deref());
         }
         response.model_version.clone_from(&version.ordinal_text);
         let decided = (!quiet).then_some(DecisionParameters { routed, answered_by: by, retried_on });

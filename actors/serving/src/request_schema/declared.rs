@@ -5,11 +5,12 @@ use serde_json::Value;
 use starling_domain::{KindName, Resource, ResourceKey, State};
 
 use crate::lookups::bindings::{self, BoundLookup, INPUTS_KIND, LOOKUP_KIND};
+use crate::request::ranking::{RANKING_KIND, RankRules};
 
 /// Kind of the document that holds the `passThrough` of the model with the same name.
 pub const PASS_THROUGH_KIND: &str = "PassThrough";
 /// The kinds that [`DeclaredFields::of`] reads.
-const KINDS: &[&str] = &[PASS_THROUGH_KIND, INPUTS_KIND, LOOKUP_KIND];
+const KINDS: &[&str] = &[PASS_THROUGH_KIND, INPUTS_KIND, LOOKUP_KIND, RANKING_KIND];
 
 /// The source of an input that callers need not send.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,14 +27,23 @@ pub struct DeclaredFields {
     pub kept: Vec<String>,
     /// The lookups, with their key fields and the inputs that they provide.
     pub lookups: Vec<BoundLookup>,
+    /// Its items are among the pass-through fields.
+    pub ranking: Option<RankRules>,
 }
 
 impl DeclaredFields {
     pub fn of(state: &State, model: &str) -> Self {
-        let kept = spec(state, PASS_THROUGH_KIND, model)
+        let mut kept: Vec<String> = spec(state, PASS_THROUGH_KIND, model)
             .and_then(|mut spec| serde_json::from_value(spec.get_mut("fields")?.take()).ok())
             .unwrap_or_default();
-        Self { kept, lookups: bindings::of_model(state, model) }
+        let ranking =
+            spec(state, RANKING_KIND, model).and_then(|spec| serde_json::from_value::<RankRules>(spec).ok());
+        if let Some(RankRules { items, .. }) =
+            ranking.as_ref().filter(|ranking| !kept.contains(&ranking.items))
+        {
+            kept.insert(0, items.clone());
+        }
+        Self { kept, lookups: bindings::of_model(state, model), ranking }
     }
 
     /// Whether this is the name of a pass-through field or of a lookup key.

@@ -16,6 +16,7 @@ use starling_domain::{Model, Ordinal, Phase, Signature, State, Version};
 use starling_tensors::names::NameIndex;
 
 use crate::lookups::bindings::BoundLookup;
+use crate::request::ranking::RankRules;
 pub use declared::{DeclaredFields, LookedUp};
 pub use main_inputs::MainInputs;
 
@@ -87,6 +88,8 @@ pub struct RequestSchema {
     /// Whether the main version takes any number of rows.
     pub batchable: bool,
     pub main: MainInputs,
+    /// Only a node's own schema has it.
+    pub ranking: Option<RankRules>,
     by_name: HashMap<String, usize>,
     /// Has an empty name for each field that only idle versions take, so that a push does not change what a name means.
     similar: NameIndex,
@@ -235,6 +238,7 @@ impl RequestSchema {
     }
 
     fn declare(&mut self, declared: DeclaredFields) {
+        self.ranking = declared.ranking;
         declared.lookups.iter().for_each(|lookup| self.declare_lookup(lookup));
         for name in declared.kept {
             // A matrix is listed as its columns, so they are kept in its place.

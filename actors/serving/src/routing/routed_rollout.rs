@@ -30,6 +30,8 @@ pub struct RoutedRollout {
     pub enrolment: PartsPerMillion,
     /// Whether the units that each arm has answered are recorded.
     pub counts_units: bool,
+    /// Whether each request is counted with its unit and time, because those without a reward count too.
+    pub counts_draws: bool,
     revision: LogIndex,
     enrolment_salt: Vec<u8>,
     arm_salt: Vec<u8>,
@@ -57,6 +59,7 @@ impl RoutedRollout {
             stable: Arc::clone(stable),
             enrolment: rollout.enrolment(),
             counts_units: matches!(rollout.spec.strategy, Strategy::AbTest(_)),
+            counts_draws: rollout.missing_by_unit().is_some(),
             revision: rollout.revision,
             enrolment_salt: salt(DrawPurpose::Enrolment, rollout),
             arm_salt: salt(DrawPurpose::Arm, rollout),

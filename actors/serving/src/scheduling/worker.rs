@@ -290,7 +290,9 @@ impl BatchWorker<'_> {
             reason = reason.to_string().into();
         }
         let model = self.version.model();
-        if !matches!(error, RunError::Declined(..)) {
+        if self.session.remote().is_some() && matches!(error, RunError::Failed(_) | RunError::Overloaded(_)) {
+            reason = reason.map(|text| format!("model '{model}': {text}"));
+        } else if !matches!(error, RunError::Declined(..)) {
             reason = reason.map(|text| format!("model '{model}' cannot be run with this request: {text}"));
         }
         for job in jobs {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use starling_engine::InferError;
 
+use super::draw_counts::DrawCounts;
 use super::exposure_recorder::ExposureRecorder;
 use super::exposures::RouteEpoch;
 use super::request_metrics::{RequestMetrics, code_of};
@@ -25,6 +26,8 @@ pub struct RequestCounts {
     pub directed: TrafficRecorder,
     /// Units of A/B tests.
     pub exposures: ExposureRecorder,
+    /// Requests of A/B tests with `missing`.
+    pub draws: DrawCounts,
     held: DeferredCounts<Ended, HELD_MAX>,
 }
 
@@ -49,6 +52,10 @@ impl RequestCounts {
             return self.directed.record_with(key, ending, lookups, false);
         };
         self.drawn.record_with(key, ending, lookups, routed.is_crowded);
+        // Also one that has failed, because it gets no click.
+        if routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_draws) {
+            self.draws.record(&routed.decision);
+        }
         let counts_units = routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_units);
         // An arm that lost the users without its features would look better than it is.
         if counts_units

@@ -17,6 +17,7 @@ use starling_engine::devices::{self, Device};
 use starling_engine::gpu_options::GpuOptions;
 use starling_engine::named_classes::NamedClasses;
 use starling_engine::remote::RemoteLink;
+use starling_engine::row_batches::REPEATED_PARAMETER;
 use starling_engine::session::ModelSession;
 use starling_engine::session_options::SessionOptions;
 use starling_engine::tensor::check::CheckedRequest;
@@ -26,6 +27,7 @@ use starling_engine::tensor::resolved_cells;
 use starling_engine::tensor::respond::{keep_lists, note_binary_inputs, note_mlflow_form};
 use starling_engine::version_key::VersionKey;
 use starling_engine::{ExceptionLog, InferError, LoadError, OnnxRuntime};
+use starling_proto::inference::InferParameter;
 use starling_proto::inference::ModelInferRequest;
 
 use super::crashes::CrashSuspect;
@@ -366,6 +368,7 @@ impl ServedVersion {
         let mut in_flight = InFlight::enter(self, arrived);
         let times = feast_times::marked(&self.plan.input_rules.times, &request);
         let resolved = resolved_cells::of_request(&self.plan.input_rules, &self.effective, &request);
+        let is_repeated = self.plan.input_rules.rows_to_repeat(&self.effective, &request).is_some();
         let is_shared = request.parameters.contains_key(SHARED_RUN_PARAMETER);
         let checked = self
             .check(request, arrived, deadline)
@@ -388,6 +391,9 @@ impl ServedVersion {
             if let Ok(answer) = &mut outcome {
                 feast_times::note(times, &mut answer.response);
                 resolved_cells::note(&resolved, &mut answer.response);
+                if is_repeated {
+                    answer.response.parameters.insert(REPEATED_PARAMETER.to_owned(), InferParameter::TRUE);
+                }
             }
             match (&outcome, &checked) {
                 (Ok(_), Ok(arrival)) if !self.is_oversize(&arrival.request, self.max_batch) => {

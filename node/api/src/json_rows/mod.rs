@@ -98,7 +98,8 @@ type Entry<'j> = (Cow<'j, str>, Json<'j>);
 /// Reads a body for a model with this schema. An error names the row and the field, and never repeats a value.
 pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, RequestError> {
     let body = Json::parse(body).map_err(|error| error.to_string())?;
-    read_json(body, JsonTable::new(schema, dialect), schema, dialect).or_else(|error| {
+    let as_rows = read_json(body, JsonTable::new(schema, dialect), schema, dialect);
+    let as_rows = as_rows.or_else(|error| {
         // The request may have a name in two spellings, one for each version.
         let mut table = JsonTable::new(schema, dialect);
         table.prefers_exact_names = true;
@@ -107,7 +108,20 @@ pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<Row
             .then(|| read_json(body, table, schema, dialect).ok())
             .flatten()
             .ok_or(error)
+    });
+    as_rows.or_else(|error| {
+        let has_list =
+            dialect == Dialect::Predict && body.entries().any(|(_, value)| value.kind() == JsonKind::List);
+        has_list.then(|| read_columns(body, JsonTable::new(schema, dialect)).ok()).flatten().ok_or(error)
     })
+}
+
+/// Reads an object whose lists are columns, and whose other values belong to all rows.
+fn read_columns<'j>(body: Json<'j>, mut table: JsonTable<'_, 'j>) -> Result<RowsRequest, RequestError> {
+    table.add_columns(body)?;
+    let mut request = ModelInferRequest::default();
+    let (rows, kept) = table.finish(&mut request)?;
+    Ok(RowsRequest { request, form: AnswerForm::Rows, rows, kept, has_joined_columns: false })
 }
 
 fn read_json<'j>(
@@ -142,6 +156,9 @@ fn read_json<'j>(
             let is_split = || has("columns") && has("data");
             match ENVELOPES.into_iter().find(|key| has(key)).or_else(|| is_split().then_some("data")) {
                 Some(key) => read_envelope(key, &entries, dialect, &mut table, &mut request)?,
+                None if entries.iter().any(|(name, value)| table.lists_items(name, *value)) => {
+                    return read_columns(body, table);
+                }
                 None => {
                     table.add_only_row(entries)?;
                     AnswerForm::Row

@@ -210,6 +210,15 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         self.check_required(None)
     }
 
+    /// Whether this entry of an object has the candidates of a ranking, which are rows.
+    pub(super) fn lists_items(&self, name: &str, value: Json<'_>) -> bool {
+        let is_items = |items: &str| self.find(name).is_some_and(|index| self.name_at(index) == items);
+        self.schema
+            .ranking
+            .as_ref()
+            .is_some_and(|ranking| value.kind() == JsonKind::List && is_items(&ranking.items))
+    }
+
     /// Whether the value is an object with fields, and not one with bytes.
     pub(super) fn is_record(&self, value: Json<'_>) -> bool {
         let is_bytes =

@@ -12,6 +12,7 @@ use starling_control::lookups::Inputs;
 use starling_control::pass_through::PassThrough;
 use starling_control::percent::Percent;
 use starling_control::quality::Quality;
+use starling_control::ranking::Ranking;
 use starling_control::record::Capture;
 use starling_control::remotes::Remote;
 use starling_control::resources::document::{self, API_VERSION};
@@ -35,6 +36,7 @@ const OF_MODELS: &[(&str, &str, Option<&str>)] = &[
     ("passThrough", PassThrough::NAME, Some("fields")),
     ("keep", PassThrough::NAME, Some("fields")),
     ("inputs", Inputs::NAME, None),
+    ("rank", Ranking::NAME, None),
 ];
 
 /// Fields of a model, each with its earlier name.
@@ -459,7 +461,7 @@ mod tests {
             ),
             (
                 "apiVersion: starling/v1\nkind: Rolout\n",
-                "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote; did you mean 'Rollout'?",
+                "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking; did you mean 'Rollout'?",
             ),
             (&with("  versions: { v1: { artefact: a.onnx } }\n  route: { v1: 90% }\n"), "sum to 90%"),
             (&with("  versions: { v1: { artefact: missing.onnx } }\n"), "missing.onnx cannot be read"),

@@ -13,6 +13,7 @@ use starling_control::factors::Factors;
 use starling_control::lookups::Inputs;
 use starling_control::percent::Percent;
 use starling_control::quality::Quality;
+use starling_control::ranking::Ranking;
 use starling_control::record::Capture;
 use starling_control::record::drift_reference::DriftReference;
 use starling_control::resources::FieldError;
@@ -71,6 +72,10 @@ pub struct ModelForm {
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Inputs>")]
     inputs: Option<IgnoredAny>,
+    /// Returns only the best rows of each request, in order.
+    #[expect(dead_code, reason = "read as a document of its own")]
+    #[schemars(with = "Option<Ranking>")]
+    rank: Option<IgnoredAny>,
     /// Where the labels are, for measuring model quality.
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Quality>")]

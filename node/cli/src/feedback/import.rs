@@ -38,7 +38,7 @@ fn column_and_field(text: &str) -> Result<(String, String), String> {
 Each item has a \"decision\" or a \"request_id\", and one of \"value\", \"label\"
 and \"flag\":
   {\"decision\": \"AQEB…\", \"value\": 1.5}
-It may also have \"row\", \"model\", \"metric\", \"unit\", \"retract\": true and
+It may also have \"row\", \"item\", \"model\", \"metric\", \"unit\", \"retract\": true and
 \"observed_at\": \"2026-11-25T12:00:00Z\". In a table, these are the names of the
 columns. Repeated feedback counts only once.
 

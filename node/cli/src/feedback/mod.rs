@@ -47,6 +47,9 @@ pub struct FeedbackArgs {
     /// Label only this row of the request, counted from 0. Implies --label-only
     #[arg(long)]
     row: Option<u32>,
+    /// Label this item of a ranked response, by its id. A success or a positive value also rewards the request
+    #[arg(long, value_name = "ID", conflicts_with = "row", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    item: Option<String>,
     /// Store the label in the inference log only: it is no reward, and is never late
     #[arg(long)]
     label_only: bool,
@@ -110,6 +113,8 @@ pub async fn run(server: &str, args: FeedbackArgs) -> Result<(), CliError> {
         model: args.model.unwrap_or_default(),
         request_id: args.request_id.unwrap_or_default(),
         row: args.row,
+        item: args.item.unwrap_or_default(),
+        label_only: false,
     };
     let item = FeedbackItem {
         unit: args.unit,

@@ -15,7 +15,8 @@ use super::items::PlacedItem;
 use crate::output;
 
 /// Fields that are strings, even if they look like numbers.
-const TEXTS: [&str; 7] = ["decision", "request_id", "model", "label", "metric", "unit", "observed_at"];
+const TEXTS: [&str; 8] =
+    ["decision", "request_id", "item", "model", "label", "metric", "unit", "observed_at"];
 const OTHERS: [&str; 5] = ["row", "value", "flag", "retract", "label_only"];
 /// An item has one of these fields.
 const OUTCOMES: [&str; 3] = ["value", "label", "flag"];

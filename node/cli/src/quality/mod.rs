@@ -250,9 +250,13 @@ fn comparison(comparison: &QualityComparison) -> Vec<String> {
     let QualityComparison { baseline, candidate, source, .. } = comparison;
     let [rows, labeled, logged] = [comparison.rows, comparison.labeled, comparison.logged].map(HumanCount);
     let source = if source.is_empty() { String::new() } else { format!(" ({source})") };
-    let mut lines = vec![format!(
-        "{baseline} and {candidate} on the same {rows} rows{source}; {labeled} of {logged} predictions have a label"
-    )];
+    let are_rankers = comparison.metrics.iter().any(|metric| metric.name == Metric::Ndcg.name());
+    let mut lines = vec![match are_rankers {
+        true => format!("{baseline} and {candidate}, each on its own requests; {labeled} of {logged} have a label"),
+        false => format!(
+            "{baseline} and {candidate} on the same {rows} rows{source}; {labeled} of {logged} predictions have a label"
+        ),
+    }];
     lines.extend(differences(comparison, &comparison.metrics));
     if let Some(counts) = comparison.counts.filter(|counts| counts.candidate_failures > 0) {
         let failures = HumanCount(counts.candidate_failures);

@@ -55,14 +55,15 @@ pub(super) async fn record(
     let running = node.running().map_err(|starting| FeedbackError::Unavailable(starting.to_string()))?;
     let feedback = running.feedback.clone();
     let deadline = Instant::now() + timeout;
-    let needs_log = items.iter().any(|item| matches!(item, Ok(ParsedFeedback::Label(_))));
+    let needs_log =
+        items.iter().any(|item| matches!(item, Ok(ParsedFeedback::Label(_) | ParsedFeedback::Click(..))));
     let (entries, items) = {
         let is_allowed = |model: &str| models.have(model);
         let is_allowed = (!models.are_all()).then_some(&is_allowed as &dyn Fn(&str) -> bool);
         FeedbackEntries::prepare(
             items,
             &running.consensus.applied().state,
-            running.inference.capturing(),
+            (running.inference.capturing(), running.record.hasher().as_ref()),
             is_allowed,
         )
     };

@@ -161,7 +161,7 @@ pub(super) struct Join<'a> {
 }
 
 /// The fields that every join reads, before the key, the segments and the outputs.
-const FIXED_FIELDS: usize = 6;
+const FIXED_FIELDS: usize = 8;
 
 impl Join<'_> {
     pub(super) fn run(&self, groups: &[RowGroup]) -> Result<JoinedRows, RowsError> {
@@ -174,6 +174,8 @@ impl Join<'_> {
             only_if(self.keeps_origins || self.labels.rules.is_per_request, "row"),
             only_if(self.keeps_origins, "decision"),
             self.unit.clone().unwrap_or_else(|| LogField::column("")),
+            LogField::column("rank"),
+            LogField::column("item_key"),
         ];
         let segments = self.segments.iter().cloned().map(LogField::with_dictionary);
         let fields: Vec<LogField> = fixed
@@ -189,7 +191,8 @@ impl Join<'_> {
     }
 
     fn add(&self, group: usize, batch: &LogBatch, joined: &Mutex<JoinedRows>) -> Result<(), RowsError> {
-        let [time, outcome, version, row, decision, unit, others @ ..] = &batch.fields[..] else {
+        let [time, outcome, version, row, decision, unit, rank, item_key, others @ ..] = &batch.fields[..]
+        else {
             return Ok(());
         };
         let (Some(time), Some(outcome), Some(version)) = (time.first(), outcome.first(), version.first())
@@ -200,8 +203,15 @@ impl Join<'_> {
         let times: &[i64] = times.values();
         let (key, others) = others.split_at(self.key.len());
         let (segments, outputs) = others.split_at(self.segments.len());
-        let (is_wanted, outputs) =
+        let (mut is_wanted, outputs) =
             (self.wanted_rows(&Codes::of(outcome)?, &versions), self.outputs.batch(outputs)?);
+        // An item that a ranking has not returned has no label, not even the `missing` one.
+        if let Some((ranks, keys)) = rank.first().zip(item_key.first()) {
+            is_wanted
+                .iter_mut()
+                .enumerate()
+                .for_each(|(row, it)| *it &= ranks.is_null(row) || keys.is_valid(row));
+        }
         self.count_recent(times, &is_wanted, &versions, &outputs, joined);
         let mut unlabelled = Unlabelled::default();
         let rows = self.measured_rows(times, &is_wanted, &mut unlabelled.pending);
@@ -361,7 +371,7 @@ impl Join<'_> {
 
     /// Returns the key of every row of the batch, and the label of each of `rows`; `None` if a row has no key.
     #[allow(clippy::type_complexity)]
-    fn look_up(
+    pub(super) fn look_up(
         &self,
         key: &[Vec<ArrayRef>],
         in_request: Option<&Int64Array>,

@@ -20,8 +20,10 @@ mod keys;
 mod label_entries;
 mod label_times;
 mod labels;
+mod lists;
 mod near_misses;
 mod outputs;
+mod overlap;
 mod reading;
 mod replay;
 mod unit;
@@ -41,6 +43,7 @@ use self::codes::NONE;
 pub use self::comparison::{ModelLoader, Pair};
 use self::join::{Join, JoinedRows};
 use self::labels::{JoinRules, LabelIndex};
+pub use self::lists::Draw;
 use self::outputs::ChosenOutputs;
 use self::reading::QueryReader;
 use crate::record::query::Recording;
@@ -70,6 +73,8 @@ pub struct QualityMeasurement<'a> {
     pub log: LogFiles,
     pub hash: HashFunction,
     pub names: OutputNames,
+    /// Reads a prediction id; `None` if no rollout has drawn its version.
+    pub draw_of: fn(&str) -> Option<Draw>,
 }
 
 impl QualityMeasurement<'_> {
@@ -92,7 +97,10 @@ impl QualityMeasurement<'_> {
         let segments =
             query.segments.iter().filter(|_| pair.is_none()).map(|name| log.find("segments", name));
         let segments: Vec<LogField> = segments.collect::<Result<_, _>>()?;
-        let outputs = ChosenOutputs::among(&log.fields_of("outputs"), query, self.names)?;
+        let outputs = match query.ranking {
+            Some(_) => ChosenOutputs::default(),
+            None => ChosenOutputs::among(&log.fields_of("outputs"), query, self.names)?,
+        };
 
         let is_number = |field: &LogField| log.types_of(field).iter().any(|data_type| data_type.is_numeric());
         let classes = query.classes.iter().chain(query.version_classes.values().flatten());
@@ -130,6 +138,9 @@ impl QualityMeasurement<'_> {
             keeps_origins: pair.is_some(),
             budget: &budget,
         };
+        if let Some(ranking) = &query.ranking {
+            return Box::pin(lists::report(self, ranking, (&join, &groups), pair)).await;
+        }
         let joined = join.run(&groups)?;
 
         let counts = labels.counts();

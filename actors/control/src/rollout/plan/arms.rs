@@ -1,7 +1,7 @@
 //! Decides the next step of an A/B test or a bandit: a winner, new weights, or the conditions that are still
 //! missing.
 
-use starling_domain::rollouts::spec::{Bandit, Experiment, Micro, StopRule, Strategy};
+use starling_domain::rollouts::spec::{Bandit, Experiment, Micro, RewardKind, StopRule, Strategy};
 use starling_domain::rollouts::{Measure, Weights};
 use starling_domain::{Ordinal, RolloutCommand};
 use starling_statistics::Alpha;
@@ -101,6 +101,7 @@ pub(super) fn decide_experiment(
     }
 
     waits_for.extend(look.open_guardrails().map(|guarded| guarded.summary(&input.label(guarded.version))));
+    waits_for.extend(only_successes(input, experiment));
     waits_for.extend(too_few_rewards(input, experiment));
     if waits_for.is_empty() {
         let among = look.few_units().map(|units| format!(" among about {units} units (routing keys)"));
@@ -139,6 +140,18 @@ fn time_is_up(
     let what = format!("{} keeps everything: {why}", input.label(input.rollout.stable()));
     let step = input.step(why, evidence);
     Decided::doing(RolloutCommand::Conclude { step, winner: None }, what)
+}
+
+/// Every arm looks perfect if an application reports only clicks.
+fn only_successes(input: &PlanInput<'_>, experiment: &Experiment) -> Option<String> {
+    const TELLING_REWARDS: u64 = 20;
+    let rewards = || input.rollout.arms_taking_part().map(|arm| input.measures.rewards_of(arm.version));
+    let count: u64 = rewards().map(|it| it.count()).sum();
+    let takes_failures =
+        experiment.metric.kind == RewardKind::Conversion && experiment.metric.missing.is_none();
+    (takes_failures && count >= TELLING_REWARDS && rewards().all(|it| it.sum() >= it.count() as f64)).then(|| {
+        format!("a failure: all {count} rewards are successes; if only clicks are reported, give the test's metric `missing`")
+    })
 }
 
 fn too_few_rewards(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String> {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
 use starling_api::version_settings;
+use starling_control::ranking::Ranking;
 use starling_domain::models::{
     FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, PACKAGES_SINCE, TENSORS_MAX, VersionSettings,
     WIDE_MODELS_SINCE,
@@ -80,6 +81,14 @@ pub(super) async fn push(
     let settings = announced.settings;
     let Inspection { signature, notice, process_bytes, native_bytes, packages } =
         inspect(&node, &caller, Some(announced.model.as_str()), file, settings, |_| Ok(())).await?;
+    if let Some(ranking) = Ranking::of_model(&running.consensus.applied().state, announced.model.as_str()) {
+        let unranked = |why| {
+            Status::invalid_argument(format!(
+                "the model has `rank`, and this version cannot be ranked: {why}"
+            ))
+        };
+        ranking.check_version(&signature).map_err(unranked)?;
+    }
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
         let label = announced.label.as_ref().map(ToString::to_string);

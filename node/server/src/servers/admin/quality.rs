@@ -233,7 +233,9 @@ async fn measure_with(
         (version.label.to_string(), Meaning::of(quality, &Output::all_of(&version.signature), named.as_ref()))
     };
     let meanings = model.versions.values().map(|version| meaning(version)).collect();
-    let measurement = Measurement { request, confidence, places, databases, comparison, meanings };
+    let ordinals = model.versions.values().map(|version| (version.label.to_string(), version.ordinal.get()));
+    let ranking = quality.ranking(state, model.name.as_str()).map(|ranking| (ranking, ordinals.collect()));
+    let measurement = Measurement { request, confidence, places, databases, comparison, meanings, ranking };
     quality.measure(&node.running()?.record, measurement).await.map_err(status)
 }
 

@@ -9,6 +9,7 @@ use starling_control::alerts::{self, Alert, CurrentValues};
 use starling_control::catalog::{KINDS, find_kind, notices, summary_of};
 use starling_control::jobs::Job;
 use starling_control::quality::Quality;
+use starling_control::ranking::Ranking;
 use starling_control::resources::{Document, Kind};
 use starling_control::suggestions::did_you_mean;
 use starling_control::tokens::{Role, token_status};
@@ -233,6 +234,12 @@ async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> R
     let running = node.running()?;
     if kind == Quality::NAME {
         quality::check(node, &name, &text, request.dry_run).await?;
+    }
+    if kind == Ranking::NAME {
+        let document: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        let ranking = serde_json::from_value::<Ranking>(document["spec"].clone()).ok();
+        let state = running.consensus.applied().state;
+        ranking.map_or(Ok(()), |it| it.check_model(&state, &name)).map_err(Status::invalid_argument)?;
     }
     lookups::check_put(running, &key, &text, request.dry_run, caller.timeout / 2).await?;
     // Called after this node has caught up, so that it knows a model that was pushed a moment ago.

@@ -317,7 +317,9 @@ fn by_version(versions: &[QualityGroup], metrics: &[(&str, &str)]) -> Markup {
         @if versions.len() > 1 {
             p.more.soft {
                 "The versions served different requests, so this table does not show which is better. "
-                code { "starling quality MODEL VERSION VERSION" } " compares two of them on the same rows."
+                code { "starling quality MODEL VERSION VERSION" } " compares two of them "
+                @if metrics.iter().any(|(name, _)| *name == Metric::Ndcg.name()) { "on the traffic of a rollout." }
+                @else { "on the same rows." }
             }
         }
     }

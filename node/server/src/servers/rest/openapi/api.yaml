@@ -388,6 +388,7 @@ components:
         value: { type: number }
         label: { type: string }
         flag: { type: boolean }
+        item: { type: string, description: "The id of an item of a ranked response, in place of `row`. A success also rewards the request." }
         label_only: { type: boolean, description: The label is no reward for an experiment. }
         metric: { type: string, description: The guardrail metric that the value belongs to. }
         unit: { type: string, description: "The unit of the experiment, if it is not the routing key." }

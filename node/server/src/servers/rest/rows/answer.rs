@@ -10,6 +10,8 @@ use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_serving::explaining::{FACTORS, MISSING};
+use starling_serving::request::pass_through::KEPT_PARAMETER;
+use starling_serving::request::ranking::{RANKED_ROWS_PARAMETER, ranked_rows};
 use starling_tensors::json_writer::{JsonWriter, Style, push_quoted, write_list};
 
 use crate::servers::rest::response_format::ResponseFormat;
@@ -54,6 +56,20 @@ impl ResponseFormat for RowsAnswer {
     }
 
     fn encode(&self, answer: &ModelInferResponse, _: DecisionFields<'_>) -> Result<Encoded, String> {
+        let Some(best) = ranked_rows(answer) else { return self.encode_rows(answer) };
+        let of_best = |KeptField { name, values }: &KeptField| {
+            let values = match values.len() == self.rows {
+                true => best.iter().filter_map(|row| values.get(*row).cloned()).collect(),
+                false => values.clone(),
+            };
+            KeptField { name: name.clone(), values }
+        };
+        Self { rows: best.len(), kept: self.kept.iter().map(of_best).collect(), ..*self }.encode_rows(answer)
+    }
+}
+
+impl RowsAnswer {
+    fn encode_rows(&self, answer: &ModelInferResponse) -> Result<Encoded, String> {
         let outputs = answer.outputs.iter().zip(&answer.raw_output_contents);
         let marked: Vec<_> =
             outputs.enumerate().filter_map(|(at, (it, raw))| Some((at, marked_contents(it, raw)?))).collect();
@@ -81,9 +97,7 @@ impl ResponseFormat for RowsAnswer {
         }
         Ok(Encoded { body: json.into_bytes(), json_bytes: None })
     }
-}
 
-impl RowsAnswer {
     /// The outputs and then the pass-through fields. Those are taken from the request's text where possible,
     /// because a tensor does not keep how a number was written.
     /// `marked` has the contents of the outputs with missing strings.
@@ -188,7 +202,7 @@ struct Field<'a> {
 
 enum Values<'a> {
     Tensor(Tensor<'a>),
-    /// JSON text for each row. The envelope `inputs` may also have one text for all rows.
+    /// JSON text for each row. Columns may also have one text for all rows.
     Texts(&'a [String]),
 }
 
@@ -206,12 +220,21 @@ impl Field<'_> {
             Values::Tensor(tensor) if has_rows => tensor.write(1, json),
             // The output of a model that takes one row may have no axis for rows.
             Values::Tensor(tensor) if rows == 1 => tensor.write(0, json),
+            // A pass-through field may have one value for all rows.
+            Values::Tensor(tensor) if tensor.is_kept && tensor.shape.first() == Some(&1) => {
+                let JsonWriter { data_type, style, rest } = tensor.writer;
+                JsonWriter { data_type, style, rest }
+                    .write(&tensor.shape[1..], json)
+                    .map_err(|error| error.to_string())
+            }
             Values::Tensor(tensor) => Err(format!(
                 "output '{}' has the shape {:?}, which cannot be divided among {rows} rows; send one row, or use the envelope 'inputs'",
                 self.name, tensor.shape
             )),
             Values::Texts(texts) => {
-                json.push_str(texts.get(row).map_or("null", String::as_str));
+                json.push_str(
+                    texts.get(if texts.len() == 1 { 0 } else { row }).map_or("null", String::as_str),
+                );
                 Ok(())
             }
         }
@@ -232,13 +255,18 @@ impl Field<'_> {
 struct Tensor<'a> {
     shape: &'a [i64],
     writer: JsonWriter<'a>,
+    is_kept: bool,
 }
 
 impl<'a> Tensor<'a> {
     fn new(output: &'a InferOutputTensor, raw: &'a [u8]) -> Result<Self, String> {
         let unknown = || format!("output '{}' has the unknown type {}", output.name, output.datatype);
         let data_type = DataType::from_name(&output.datatype).ok_or_else(unknown)?;
-        Ok(Self { shape: &output.shape, writer: JsonWriter { data_type, style: Style::Plain, rest: raw } })
+        Ok(Self {
+            is_kept: output.parameters.contains_key(KEPT_PARAMETER),
+            shape: &output.shape,
+            writer: JsonWriter { data_type, style: Style::Plain, rest: raw },
+        })
     }
 
     /// Writes the next elements as nested lists, with the axes from `axis` on.
@@ -263,7 +291,9 @@ impl<'a> Notes<'a> {
         {
             match choice {
                 ParameterChoice::StringParam(factors) if name == FACTORS => notes.factors = by_row(factors),
-                ParameterChoice::StringParam(text) => notes.texts.push((name, text)),
+                ParameterChoice::StringParam(text) if name != RANKED_ROWS_PARAMETER => {
+                    notes.texts.push((name, text))
+                }
                 _ => {}
             }
         }

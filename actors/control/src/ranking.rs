@@ -1,0 +1,86 @@
+//! `kind: Ranking`, which holds the `rank` of a model: its responses have only the best rows, in order. Serving reads the
+//! document when it builds the routing table.
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use starling_domain::rollouts::CLICKS_SINCE;
+use starling_domain::{FeatureLevel, Signature, State};
+use starling_serving::request::ranking::{RANKING_KIND, RankRules};
+use starling_serving::request_schema::{RequestSchema, declared};
+
+use crate::pass_through::PassThrough;
+use crate::resources::{FieldError, Kind, Subject};
+use crate::signals::{Monitored, Probe, Signal};
+
+/// The positions of the returned rows also travel in a header.
+const TOP_MAX: u32 = 1_000;
+
+/// How the rows of a request are ranked. The resource has the name of its model.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Ranking {
+    /// The field with the id of each candidate, such as `item_id`. It is returned like a pass-through field.
+    pub items: String,
+    /// How many items a response has at most, from 1 to 1000.
+    pub top: u32,
+    /// The output with the score, or one column of it such as `probabilities[2]`. Higher is better. Default: the only
+    /// output with one float for each row.
+    pub by: Option<String>,
+}
+
+impl Ranking {
+    pub fn of_model(state: &State, model: &str) -> Option<Self> {
+        serde_json::from_value(declared::spec(state, RANKING_KIND, model)?).ok()
+    }
+
+    /// Fails if a version with this signature could not be ranked.
+    pub fn check_version(&self, signature: &Signature) -> Result<(), String> {
+        let Self { items, top, by } = self.clone();
+        RankRules { items, top, by }.score_in(&signature.outputs).map(drop)
+    }
+
+    /// Checks the versions that may get requests. Others are left alone, so that an old one need not be deleted.
+    pub fn check_model(&self, state: &State, name: &str) -> Result<(), String> {
+        let Some(model) = state.models.get(name) else { return Ok(()) };
+        let main = RequestSchema::of(state, model, None).ordinal;
+        let route = state.routes.get(name);
+        let has_traffic = |ordinal| {
+            ordinal == main
+                || route.is_some_and(|it| {
+                    it.weights.iter().any(|(of, weight)| *of == ordinal && weight.get() > 0)
+                })
+        };
+        model.versions.values().filter(|version| has_traffic(version.ordinal)).try_for_each(|version| {
+            self.check_version(&version.signature)
+                .map_err(|why| format!("version '{}' cannot be ranked: {why}", version.label))
+        })
+    }
+}
+
+impl Monitored for Ranking {
+    const SIGNALS: &'static [(Signal, Probe)] = &[];
+}
+
+impl Kind for Ranking {
+    const NAME: &'static str = RANKING_KIND;
+    const PLURAL: &'static str = "rankings";
+    const SINCE: FeatureLevel = CLICKS_SINCE;
+
+    fn check(&self) -> Result<(), FieldError> {
+        let as_kept = PassThrough { fields: vec![self.items.clone()] }.check();
+        as_kept.map_err(|error| FieldError { path: "spec.items".to_owned(), ..error })?;
+        match (1..=TOP_MAX).contains(&self.top) {
+            true => Ok(()),
+            false => Err(FieldError::new("spec.top", format!("must be from 1 to {TOP_MAX}"))),
+        }
+    }
+
+    fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::model(name)
+    }
+
+    fn summary(&self) -> String {
+        let by = self.by.as_ref().map(|by| format!(" by {by}")).unwrap_or_default();
+        format!("the best {} of {}{by}", self.top, self.items)
+    }
+}

@@ -1,0 +1,60 @@
+//! Counts the requests that an A/B test has drawn, as finely as their rewards are summed. The test takes the difference
+//! for the requests without a reward.
+
+use std::collections::{BTreeMap, HashMap};
+
+use starling_domain::decision::Decision;
+use starling_domain::{Epoch, LogTime, Ordinal};
+
+use super::sharded::Sharded;
+
+/// Most cells that a thread keeps until they are taken. Requests in further ones are left out, whichever their arm.
+const CELLS_MAX: usize = 1 << 17;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DrawCell {
+    pub model_id: u64,
+    pub epoch: Epoch,
+    pub arm: Ordinal,
+    /// The time of the draw, rounded down to a second.
+    pub at: LogTime,
+    pub cluster: u8,
+}
+
+impl DrawCell {
+    /// Depends only on the id, so a reward finds the cell of its request. `None` if no rollout has drawn.
+    pub fn of(decision: &Decision) -> Option<Self> {
+        let (drawn, bucket) = decision.drawn.zip(decision.arm)?;
+        let at = LogTime::from_micros((drawn.at_millis / 1_000).saturating_mul(1_000_000));
+        Some(Self {
+            model_id: decision.model_id,
+            epoch: decision.epoch,
+            arm: drawn.version,
+            at,
+            cluster: bucket.cluster(),
+        })
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct DrawCounts(Sharded<HashMap<DrawCell, u64>>);
+
+impl DrawCounts {
+    pub(super) fn record(&self, decision: &Decision) {
+        let (Some(cell), mut counts) = (DrawCell::of(decision), self.0.local()) else { return };
+        if counts.len() < CELLS_MAX || counts.contains_key(&cell) {
+            *counts.entry(cell).or_default() += 1;
+        }
+    }
+
+    /// Returns the counts since the last call.
+    pub fn take(&self) -> BTreeMap<DrawCell, u64> {
+        let mut all = BTreeMap::new();
+        self.0
+            .take_all()
+            .into_iter()
+            .flatten()
+            .for_each(|(cell, count)| *all.entry(cell).or_default() += count);
+        all
+    }
+}

@@ -1,0 +1,333 @@
+//! Measures a ranker by the lists that it has returned. An item that was not shown has no label.
+//!
+//! Clicks follow the position, so a replay or a shadow favours the version that was served. Only requests that a rollout
+//! has drawn compare two rankers, each on its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::DataType;
+use parking_lot::Mutex;
+use starling_statistics::quality::lists::{self, DrawnList, ListScores};
+use starling_statistics::quality::{
+    ComparedVersion, Estimate, Group, Metric, MetricValues, PairedComparison, QualityReport, RankingQuery,
+    Segment, Task, Units,
+};
+
+use super::codes::{Codes, Dictionary, NONE};
+use super::join::Join;
+use super::keys::{FastMap, JoinKey, fingerprints};
+use super::label_entries::LabelMatch;
+use super::labels::Value;
+use super::{ModelLoader, Pair, QualityMeasurement, integers, overlap};
+use crate::RowsError;
+use crate::record::scan::{LogBatch, LogField, RowGroup, for_each_batch};
+
+/// Memory for a request without its items, and for one item.
+const REQUEST_BYTES: usize = 200;
+const ITEM_BYTES: usize = 32;
+const GROUPS_MAX: usize = 50_000;
+const NOT_DRAWN: &str =
+    "no rollout has drawn between both versions in this time, and only such traffic compares rankers";
+
+/// The version that a rollout has drawn, by its ordinal, and the cluster of the request's unit.
+pub type Draw = (u64, u8);
+
+#[derive(Default)]
+struct Request {
+    time: i64,
+    version: u16,
+    epoch: u64,
+    draw: Option<Draw>,
+    has_failed: bool,
+    unit: u64,
+    /// Those of its first item.
+    segments: Vec<u16>,
+    /// The rank of each returned item, and its label.
+    items: Vec<(i64, Option<u32>)>,
+    has_own_label: bool,
+    /// `None` if an item has no label, or one that is no gain.
+    scores: Option<ListScores>,
+}
+
+#[derive(Default)]
+struct Requests {
+    by_id: FastMap<u64, Request>,
+    versions: Dictionary,
+    segments: Vec<Dictionary>,
+    pending: u64,
+}
+
+pub(super) async fn report(
+    measurement: &QualityMeasurement<'_>,
+    ranking: &RankingQuery,
+    (join, groups): (&Join<'_>, &[RowGroup]),
+    pair: Option<&Pair<impl ModelLoader>>,
+) -> Result<QualityReport, RowsError> {
+    let mut read = read(measurement, join, groups)?;
+    let mut requests = Vec::from_iter(std::mem::take(&mut read.by_id));
+    requests.sort_unstable_by_key(|(id, request)| (request.unit, *id));
+    let mut requests = Vec::from_iter(requests.into_iter().map(|(_, request)| request));
+    let mut report = QualityReport {
+        task: Some(Task::Ranking),
+        pending_rows: read.pending,
+        labels: Some(join.labels.counts()),
+        notes: join.labels.notes.clone(),
+        ..QualityReport::default()
+    };
+    for request in &mut requests {
+        request.items.sort_unstable();
+        let labels = || request.items.iter().map(|(_, label)| *label);
+        let gains: Option<Vec<f64>> =
+            labels().map(|label| gain(&join.labels.values[label? as usize])).collect();
+        report.unusable_rows += u64::from(gains.is_none() && labels().all(|label| label.is_some()));
+        request.scores = gains.map(|gains| ListScores::of(&gains, ranking.k));
+    }
+    let unusable = report.unusable_rows;
+    report.notes.push(format!("Each row is a request, and the metrics count its first {} items.", ranking.k));
+    report.notes.extend((unusable > 0).then(|| {
+        format!("{unusable} requests are left out, because a label is neither a flag nor a number from 0 on.")
+    }));
+    let partial = requests
+        .iter()
+        .filter(|it| it.has_own_label && it.items.iter().any(|(_, label)| label.is_none()))
+        .count();
+    report.notes.extend((partial > 0).then(|| {
+        format!("{partial} requests are left out, because only some of their items have a label; if only clicks are reported, set `missing: 0`.")
+    }));
+    match pair {
+        None => report.groups = by_group(join, &read, &requests)?,
+        Some(pair) => {
+            report.comparison = Some(compare(&pair.versions, ranking, &read, &requests, &mut report.notes));
+            report.notes.push(Box::pin(overlap::note(measurement, pair, groups, ranking.k)).await);
+        }
+    }
+    Ok(report)
+}
+
+fn gain(label: &Value) -> Option<f64> {
+    match label {
+        Value::Number(number) => (*number >= 0.0).then_some(*number),
+        Value::Text(text) => text.parse::<bool>().ok().map(f64::from),
+    }
+}
+
+/// Reads the returned items, and the drawn requests that have failed.
+fn read(
+    measurement: &QualityMeasurement<'_>,
+    join: &Join<'_>,
+    groups: &[RowGroup],
+) -> Result<Requests, RowsError> {
+    let coded = ["outcome", "version"].map(|name| LogField::column(name).with_dictionary());
+    let fields = ["time", "decision", "row", "epoch", "rank", "item_key"]
+        .map(LogField::column)
+        .into_iter()
+        .chain(coded);
+    let fields = fields
+        .chain([join.unit.clone().unwrap_or_else(|| LogField::column(""))])
+        .chain(join.key.iter().cloned());
+    let fields = Vec::from_iter(fields.chain(join.segments.iter().cloned().map(LogField::with_dictionary)));
+    let segments = join.segments.iter().map(|_| Dictionary::default()).collect();
+    let all = Mutex::new(Requests { segments, ..Requests::default() });
+    for_each_batch(groups, &fields, |_, batch| add(measurement, join, &batch, &all))?;
+    Ok(all.into_inner())
+}
+
+fn add(
+    measurement: &QualityMeasurement<'_>,
+    join: &Join<'_>,
+    batch: &LogBatch,
+    all: &Mutex<Requests>,
+) -> Result<(), RowsError> {
+    let [time, decision, row, epoch, rank, item_key, outcome, version, unit, others @ ..] = &batch.fields[..]
+    else {
+        return Ok(());
+    };
+    let ([time], [decision], [row], [epoch], [outcome], [version]) =
+        (&time[..], &decision[..], &row[..], &epoch[..], &outcome[..], &version[..])
+    else {
+        return Ok(());
+    };
+    let (times, places, epochs) = (integers(time)?, integers(row)?, integers(epoch)?);
+    let (ranks, is_ok) = (rank.first().map(integers).transpose()?, Codes::of(outcome)?.is_any_of(&["OK"]));
+    let decisions = cast(decision, &DataType::Utf8)?;
+    let decisions = decisions.as_string::<i32>();
+    let rank_of = |row: usize| {
+        ranks.as_ref().filter(|_| item_key.iter().any(|keys| keys.is_valid(row))).map(|it| it.value(row))
+    };
+    let counts = |row: &usize| {
+        let is_drawn_failure = || {
+            !is_ok[*row] && places.value(*row) == 0 && (measurement.draw_of)(decisions.value(*row)).is_some()
+        };
+        (join.query.from_us..join.query.until_us).contains(&times.value(*row))
+            && (rank_of(*row).is_some() || is_drawn_failure())
+    };
+    let (rows, pending): (Vec<u32>, Vec<u32>) = (0..batch.rows)
+        .filter(counts)
+        .map(|row| row as u32)
+        .partition(|row| times.value(*row as usize) <= join.complete_until);
+    let (key, segments) = others.split_at(join.key.len());
+    let (_, found) = join.look_up(key, Some(&places), times.values(), &rows)?;
+    let units = fingerprints(unit, batch.rows, false, |unit| unit.fingerprint())?;
+    let codes = |(types, bins): (&Vec<ArrayRef>, &Option<super::bins::Bins>)| match bins {
+        Some(bins) => types.iter().map(|values| bins.codes(values)).collect(),
+        None => Codes::of_all(types),
+    };
+    let segments: Vec<Vec<Codes>> = segments.iter().zip(&join.bins).map(codes).collect::<Result<_, _>>()?;
+    let mut all = all.lock();
+    all.pending += pending.iter().filter(|row| rank_of(**row as usize) == Some(1)).count() as u64;
+    let versions = all.versions.numbers(&[Codes::of(version)?], &rows);
+    let segments = Vec::from_iter(
+        all.segments.iter_mut().zip(&segments).map(|(values, codes)| values.numbers(codes, &rows)),
+    );
+    let known = all.by_id.len();
+    for (at, (row, found)) in rows.iter().map(|row| *row as usize).zip(found).enumerate() {
+        let id = JoinKey::of_text(decisions.value(row).as_bytes(), false).fingerprint();
+        let request = all.by_id.entry(id).or_default();
+        if rank_of(row).is_none_or(|rank| rank == 1) {
+            (request.time, request.version, request.epoch) =
+                (times.value(row), versions[at], epochs.value(row).cast_unsigned());
+            (request.draw, request.has_failed) = ((measurement.draw_of)(decisions.value(row)), !is_ok[row]);
+            (request.unit, request.segments) =
+                (units[row].unwrap_or(id), segments.iter().map(|values| values[at]).collect());
+        }
+        let Some(rank) = rank_of(row) else { continue };
+        request.has_own_label |= matches!(found, Some(LabelMatch::Label { .. }));
+        request.items.push((
+            rank,
+            match found {
+                Some(LabelMatch::Label { value, .. }) => Some(value),
+                Some(LabelMatch::Nothing | LabelMatch::OtherTime) => join.missing,
+                Some(LabelMatch::Conflict) | None => None,
+            },
+        ));
+    }
+    join.budget.take((all.by_id.len() - known) * REQUEST_BYTES + rows.len() * ITEM_BYTES)
+}
+
+/// Each version on the requests that it has answered.
+fn by_group(join: &Join<'_>, read: &Requests, requests: &[Request]) -> Result<Vec<Group>, RowsError> {
+    let (query, mut members) = (join.query, BTreeMap::<_, Vec<&Request>>::new());
+    for request in requests.iter().filter(|request| !request.has_failed) {
+        let Some(version) = read.versions.text(request.version) else { continue };
+        if !query.versions.is_empty() && query.versions.iter().all(|wanted| wanted != version) {
+            continue;
+        }
+        let values = read
+            .segments
+            .iter()
+            .zip(&request.segments)
+            .zip(&query.segments)
+            .filter(|((values, _), _)| !values.is_full);
+        let segments = values.map(|((values, value), field)| Some((field.as_str(), values.text(*value))));
+        for segment in [None].into_iter().chain(segments) {
+            let period = join.periods.number(request.time);
+            let has_periods = period != NONE && (segment.is_none() || query.has_segments_by_period);
+            for period in [None].into_iter().chain(has_periods.then(|| join.periods.period(period))) {
+                members.entry((version, period, segment)).or_default().push(request);
+            }
+        }
+        if members.len() > GROUPS_MAX {
+            return Err(RowsError::Refused(format!(
+                "the report would have more than {GROUPS_MAX} groups; choose longer periods or fewer segments"
+            )));
+        }
+    }
+    let mut groups = Vec::new();
+    for ((version, period, segment), requests) in members {
+        let (rows, labelled_rows) =
+            (requests.len() as u64, requests.iter().filter(|it| it.has_own_label).count() as u64);
+        let (measured_rows, mut metrics) = measured(&requests);
+        metrics.extend(Estimate::share(labelled_rows, rows).map(|share| (Metric::Coverage, Ok(share))));
+        let segment = segment
+            .map(|(field, value)| Segment { field: field.to_owned(), value: value.map(str::to_owned) });
+        groups.push(Group {
+            version: version.to_owned(),
+            period,
+            segment,
+            rows,
+            labelled_rows,
+            measured_rows,
+            metrics,
+            ..Group::default()
+        });
+    }
+    Ok(groups)
+}
+
+/// Also returns the number of requests that have scores.
+fn measured(requests: &[&Request]) -> (u64, MetricValues) {
+    let (scores, units): (Vec<ListScores>, Vec<u64>) =
+        requests.iter().filter_map(|it| Some((it.scores?, it.unit))).unzip();
+    (scores.len() as u64, lists::metrics(&scores, &Units::of(units.into_iter())))
+}
+
+/// A drawn request counts for its version even if it has failed, or another has answered it.
+fn compare(
+    versions: &[String; 2],
+    ranking: &RankingQuery,
+    read: &Requests,
+    requests: &[Request],
+    notes: &mut Vec<String>,
+) -> PairedComparison {
+    let drawn = versions.each_ref().map(|version| {
+        let is_drawn = |request: &&Request| {
+            request.draw.is_some_and(|(ordinal, _)| ranking.ordinals.get(version) == Some(&ordinal))
+        };
+        Vec::from_iter(requests.iter().filter(is_drawn))
+    });
+    let epochs =
+        drawn.each_ref().map(|requests| BTreeSet::from_iter(requests.iter().map(|request| request.epoch)));
+    let is_shared = |request: &&Request| epochs.iter().all(|epochs| epochs.contains(&request.epoch));
+    let mut own = drawn.map(|requests| Vec::from_iter(requests.into_iter().filter(is_shared)));
+    let is_randomized = !own[0].is_empty();
+    if !is_randomized {
+        let answered = |version: &String| {
+            Vec::from_iter(
+                requests
+                    .iter()
+                    .filter(|it| !it.has_failed && read.versions.text(it.version) == Some(version)),
+            )
+        };
+        own = versions.each_ref().map(answered);
+    }
+    let [baseline, candidate] = [0, 1].map(|side| {
+        let (served_rows, metrics) = measured(&own[side]);
+        ComparedVersion {
+            version: versions[side].clone(),
+            served_rows,
+            metrics,
+            ..ComparedVersion::default()
+        }
+    });
+    let lists = own.each_ref().map(|requests| {
+        let list =
+            |it: &&Request| Some(DrawnList { scores: it.scores?, epoch: it.epoch, cluster: it.draw?.1 });
+        Vec::from_iter(requests.iter().filter_map(list))
+    });
+    let mut differences = lists::differences(&lists[0], &lists[1]);
+    for (metric, difference) in &mut differences {
+        let unknown = [&baseline, &candidate].into_iter().find_map(|side| side.metrics[metric].clone().err());
+        if let Some(reason) = if is_randomized { unknown } else { Some(NOT_DRAWN.to_owned()) } {
+            *difference = Err(reason);
+        }
+    }
+    let (of_baseline, of_candidate) = (baseline.served_rows, candidate.served_rows);
+    notes.push(format!(
+        "Each version is measured on its own requests: {of_baseline} of {}, and {of_candidate} of {}.",
+        versions[0], versions[1]
+    ));
+    // A gate waits until each version has enough.
+    let measured_rows = if is_randomized { of_baseline.min(of_candidate) } else { 0 };
+    PairedComparison {
+        baseline,
+        candidate,
+        rows: own.iter().map(|requests| requests.len() as u64).sum(),
+        labelled_rows: own.iter().flatten().filter(|request| request.has_own_label).count() as u64,
+        measured_rows,
+        rows_with_label: measured_rows,
+        differences,
+        ..PairedComparison::default()
+    }
+}

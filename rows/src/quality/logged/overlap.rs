@@ -1,0 +1,169 @@
+//! Says how many of the items that one ranker has returned the other would have returned too. Its scores come from its
+//! shadow, or else from a replay.
+
+use std::collections::BTreeMap;
+
+use datafusion::arrow::array::{Array, AsArray};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::DataType;
+use parking_lot::Mutex;
+use starling_tensors::ranks::best_first;
+
+use super::codes::{Codes, Dictionary};
+use super::outputs::ChosenOutputs;
+use super::replay::replay;
+use super::{ModelLoader, Pair, QualityMeasurement, integers};
+use crate::RowsError;
+use crate::record::replay::ChosenRow;
+use crate::record::scan::{LogField, RowGroup, for_each_batch};
+
+/// Only so many of the newest candidates are scored again.
+const CANDIDATES_MAX: usize = 20_000;
+
+struct Candidate {
+    row: i64,
+    rank: i64,
+    place: ChosenRow,
+    /// That of the other version.
+    score: Option<f64>,
+}
+
+/// By time and prediction id.
+type Requests = BTreeMap<(i64, String), Vec<Candidate>>;
+
+pub(super) async fn note(
+    measurement: &QualityMeasurement<'_>,
+    pair: &Pair<impl ModelLoader>,
+    groups: &[RowGroup],
+    k: usize,
+) -> String {
+    let [baseline, candidate] = &pair.versions;
+    match Box::pin(overlaps(measurement, pair, groups, k)).await {
+        Ok(shares) if shares.is_empty() => format!(
+            "The overlap of the rankings is unknown: no request of {baseline} could be scored by {candidate}."
+        ),
+        Ok(shares) => format!(
+            "On the newest {} requests of {baseline}, {candidate} has {:.0}% of the same items in its top {k}.",
+            shares.len(),
+            100.0 * shares.iter().sum::<f64>() / shares.len() as f64
+        ),
+        Err(error) => format!("The overlap of the rankings is unknown: {error}."),
+    }
+}
+
+async fn overlaps(
+    measurement: &QualityMeasurement<'_>,
+    pair: &Pair<impl ModelLoader>,
+    groups: &[RowGroup],
+    k: usize,
+) -> Result<Vec<f64>, RowsError> {
+    let mut requests = newest(measurement, &pair.versions[0], groups)?;
+    let column =
+        ChosenOutputs::among(&measurement.log.fields_of("outputs"), measurement.query, measurement.names)?
+            .column;
+    let score_of =
+        |scores: &[f64]| if let [only] = scores { Some(*only) } else { scores.get(column?).copied() };
+    add_shadow(measurement, pair, &mut requests, score_of).await?;
+    let is_complete = |candidates: &[Candidate]| candidates.iter().all(|candidate| candidate.score.is_some());
+    if !requests.is_empty() && !requests.values().any(|candidates| is_complete(candidates)) {
+        let mut all = Vec::from_iter(requests.values_mut().flatten());
+        let chosen = Vec::from_iter(all.iter().map(|candidate| ChosenRow { ..candidate.place }));
+        let model = pair.loader.load(1).await.map_err(RowsError::Refused)?;
+        let keep = |at: usize, (_, scores): (&str, &[f64]), _| all[at].score = score_of(scores);
+        Box::pin(replay(measurement, model, groups, &chosen, &mut Dictionary::default(), keep)).await?;
+    }
+    let share = |candidates: &Vec<Candidate>| {
+        let scores = candidates.iter().map(|candidate| candidate.score).collect::<Option<Vec<_>>>()?;
+        let shared =
+            best_first(&scores).into_iter().take(k).filter(|at| candidates[*at].rank <= k as i64).count();
+        Some(shared as f64 / k.min(candidates.len()) as f64)
+    };
+    Ok(requests.values().filter_map(share).collect())
+}
+
+/// The candidates of the newest requests that this version has ranked, in the order of their rows.
+fn newest(
+    measurement: &QualityMeasurement<'_>,
+    version: &str,
+    groups: &[RowGroup],
+) -> Result<Requests, RowsError> {
+    let fields = ["time", "decision", "row", "rank", "version"].map(LogField::column);
+    // With the number of candidates, and the time before which requests have been dropped.
+    let kept = Mutex::new((Requests::new(), 0, measurement.query.from_us));
+    for_each_batch(groups, &fields, |group, batch| {
+        let Some([times, decisions, rows, ranks, versions]) = batch
+            .fields
+            .iter()
+            .map(|types| types.first())
+            .collect::<Option<Vec<_>>>()
+            .and_then(|all| <[_; 5]>::try_from(all).ok())
+        else {
+            return Ok(());
+        };
+        let (times, rows, ranks) = (integers(times)?, integers(rows)?, integers(ranks)?);
+        let (decisions, is_of_version) =
+            (cast(decisions, &DataType::Utf8)?, Codes::of(versions)?.is_any_of(&[version]));
+        let (requests, count, from) = &mut *kept.lock();
+        for at in (0..batch.rows).filter(|at| is_of_version[*at] && ranks.is_valid(*at)) {
+            if times.value(at) < *from {
+                continue;
+            }
+            let place =
+                ChosenRow { group: group as u32, position: (batch.position + at) as u32, sent_at: None };
+            let request =
+                requests.entry((times.value(at), decisions.as_string::<i32>().value(at).to_owned()));
+            request.or_default().push(Candidate {
+                row: rows.value(at),
+                rank: ranks.value(at),
+                place,
+                score: None,
+            });
+            *count += 1;
+            while *count > CANDIDATES_MAX
+                && let Some(((time, _), oldest)) = requests.pop_first()
+            {
+                (*count, *from) = (*count - oldest.len(), time + 1);
+            }
+        }
+        Ok(())
+    })?;
+    let (mut requests, _, from) = kept.into_inner();
+    requests.retain(|(time, _), _| *time >= from);
+    requests.values_mut().for_each(|candidates| candidates.sort_unstable_by_key(|candidate| candidate.row));
+    Ok(requests)
+}
+
+async fn add_shadow(
+    measurement: &QualityMeasurement<'_>,
+    pair: &Pair<impl ModelLoader>,
+    requests: &mut Requests,
+    score_of: impl Fn(&[f64]) -> Option<f64> + Sync,
+) -> Result<(), RowsError> {
+    let outputs =
+        ChosenOutputs::among(&pair.shadows.fields_of("outputs"), measurement.query, measurement.names);
+    let (Ok(outputs), Some(((from, _), _))) = (outputs, requests.first_key_value()) else { return Ok(()) };
+    let groups = pair.shadows.row_groups(*from..i64::MAX).await?;
+    let fields = Vec::from_iter(
+        ["decision", "row", "version"].map(LogField::column).into_iter().chain(outputs.fields()),
+    );
+    let candidate = &pair.versions[1..];
+    let by_id = Mutex::new(BTreeMap::from_iter(
+        requests.iter_mut().map(|((_, id), candidates)| (id.as_str(), candidates)),
+    ));
+    for_each_batch(&groups, &fields, |_, batch| {
+        let [decisions, rows, versions, others @ ..] = &batch.fields[..] else { return Ok(()) };
+        let ([decisions], [rows], [versions]) = (&decisions[..], &rows[..], &versions[..]) else {
+            return Ok(());
+        };
+        let (decisions, rows, outputs) =
+            (cast(decisions, &DataType::Utf8)?, integers(rows)?, outputs.batch(others)?);
+        let (is_of_version, mut by_id) = (Codes::of(versions)?.is_any_of(candidate), by_id.lock());
+        for at in (0..batch.rows).filter(|at| is_of_version[*at]) {
+            let Some(candidates) = by_id.get_mut(decisions.as_string::<i32>().value(at)) else { continue };
+            if let Ok(found) = candidates.binary_search_by_key(&rows.value(at), |candidate| candidate.row) {
+                candidates[found].score = score_of(outputs.score(at).1);
+            }
+        }
+        Ok(())
+    })
+}
