@@ -40,11 +40,16 @@ build: $(ORT_DYLIB_PATH) ## Build everything for development
 	cargo build --workspace --locked
 
 .PHONY: release
-release: $(ORT_DYLIB_PATH) ## Build everything for use: target/release/starling, and its symbols in starling.debug
-	cargo build --workspace --locked --release
+release: $(ORT_DYLIB_PATH) ## Build the optimized binary target/release/starling, with its symbols in starling.debug
+	cargo build --locked --release --package starling-node
 	@# Backtraces find the symbols while their file lies beside the binary. Cargo's own copy keeps them.
 	cd target/release && objcopy --only-keep-debug starling starling.debug \
 	    && objcopy --strip-all --add-gnu-debuglink=starling.debug starling starling.new && mv starling.new starling
+
+# starling-chaos and starling-bench, which users do not need.
+.PHONY: release-tools
+release-tools:
+	cargo build --locked --release --package starling-chaos --package starling-bench-harness
 
 # Zig links against an old glibc without a container.
 WHEEL_FLAGS ?= --release --zig --compatibility manylinux_2_28
@@ -74,7 +79,7 @@ demo: $(ORT_DYLIB_PATH) ## Three real nodes and a bad day, in a minute (KEEP=1 l
 	target/debug/starling-chaos demo $(if $(filter-out 0,$(KEEP)),--keep)
 
 .PHONY: demo-rollouts
-demo-rollouts: release ## All five strategies under traffic, the leader killed in the middle of each
+demo-rollouts: release release-tools ## All five strategies under traffic, the leader killed in the middle of each
 	target/release/starling-chaos rollouts
 
 .PHONY: demo-alerts
@@ -95,7 +100,7 @@ demo-record: build packages-interop ## What two nodes were asked and answered, i
 	PYTHONPATH=$(CACHE)/interop:tests/interop python3 tests/interop/demo_record.py
 
 .PHONY: bench
-bench: release ## Measure Starling beside a bare echo and a session loop (ONLY=tiny,mlp QUICK=1), or AGAINST=BINARY
+bench: release release-tools ## Measure Starling beside a bare echo and a session loop (ONLY=tiny,mlp QUICK=1), or AGAINST=BINARY
 	target/release/starling-bench run --json $(CACHE)/bench.json $(if $(AGAINST),--against $(AGAINST)) \
 	    $(if $(ONLY),--only $(ONLY)) $(if $(filter-out 0,$(QUICK)),--quick)
 	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-quality bench-lookups bench-ranking bench-remote)
@@ -211,7 +216,7 @@ bench-trees: release packages-interop packages-trees ## Measure the tree engine 
 	    python3 bench/trees/other_kinds.py $(CACHE)/tree-models $(if $(filter-out 0,$(QUICK)),--quick)
 
 .PHONY: bench-failover
-bench-failover: release ## Measure the time from a killed leader to the next acknowledged write, over 30 kills
+bench-failover: release release-tools ## Measure the time from a killed leader to the next acknowledged write, over 30 kills
 	target/release/starling-chaos failover --kills $(if $(filter-out 0,$(QUICK)),3,30)
 
 .PHONY: bench-report
@@ -219,7 +224,7 @@ bench-report: ## Print the figures of the last `make bench` as Markdown
 	@target/release/starling-bench report $(CACHE)/bench.json
 
 .PHONY: bench-triton
-bench-triton: release packages-triton ## Measure a Triton from PyPI (its Python backend) beside Starling
+bench-triton: release release-tools packages-triton ## Measure a Triton from PyPI (its Python backend) beside Starling
 	STARLING_BENCH_TRITON=$(CACHE)/triton target/release/starling-bench run --only rival \
 	    --json $(CACHE)/bench-triton.json $(if $(filter-out 0,$(QUICK)),--quick)
 
