@@ -31,9 +31,18 @@ export ORT_DYLIB_PATH
 # Switches off the telemetry of the Python package `onnxruntime`. Starling does that by itself.
 export ORT_DISABLE_TELEMETRY ?= 1
 
+DAILY_TARGETS := build check test-quick test lint fmt demo release
+# Prints the targets of the file $(2) that meet the awk condition $(1), each with its `##` comment.
+list_targets = awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# / && $(1) { printf "  make %-18s %s\n", $$1, $$2 }' $(2)
+
 .PHONY: help
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@echo "Daily work:"
+	@$(foreach name,$(DAILY_TARGETS),$(call list_targets,$$1 == "$(name)",Makefile);)
+	@echo; echo "Other targets:"
+	@$(call list_targets,!index(" $(DAILY_TARGETS) ", " " $$1 " "),Makefile)
+	@echo; echo "Benchmarks:"
+	@$(call list_targets,1,bench/targets.mk)
 
 .PHONY: build
 build: $(ORT_DYLIB_PATH) ## Build everything for development
@@ -74,159 +83,32 @@ BUILD_DEMO := STARLING_FEW_CACHES=1 cargo build --locked --package starling-node
     --no-default-features --config profile.dev.package.starling-raft.opt-level=0
 
 .PHONY: demo
-demo: $(ORT_DYLIB_PATH) ## Three real nodes and a bad day, in a minute (KEEP=1 leaves them running)
+demo: $(ORT_DYLIB_PATH) ## Start three nodes, then deploy, kill the leader and restart under traffic (KEEP=1 leaves them running)
 	$(BUILD_DEMO)
 	target/debug/starling-chaos demo $(if $(filter-out 0,$(KEEP)),--keep)
 
 .PHONY: demo-rollouts
-demo-rollouts: release release-tools ## All five strategies under traffic, the leader killed in the middle of each
+demo-rollouts: release release-tools ## Run all five rollout strategies under traffic, and kill the leader during each
 	target/release/starling-chaos rollouts
 
 .PHONY: demo-alerts
-demo-alerts: $(ORT_DYLIB_PATH) $(ALERTMANAGER) ## A failing model, a killed leader, and the list of what people were told
+demo-alerts: $(ORT_DYLIB_PATH) $(ALERTMANAGER) ## Fire an alert for a failing model, kill the leader, and list the notifications that were sent
 	$(BUILD_DEMO)
 	ALERTMANAGER=$(ALERTMANAGER) target/debug/starling-chaos alerts
 
 .PHONY: demo-jobs
-demo-jobs: build packages-interop ## A bucket and a database scored by three nodes of which two die meanwhile
+demo-jobs: build packages-interop ## Run batch inference on object storage and a database with three nodes, and kill two of them
 	PYTHONPATH=$(CACHE)/interop:tests/interop python3 tests/interop/demo_jobs.py
 
 .PHONY: demo-streams
-demo-streams: build packages-interop ## Messages of a real Kafka broker answered by two nodes while one of them and the broker die
+demo-streams: build packages-interop ## Score a Kafka topic with two nodes, and kill one of them and the broker
 	PYTHONPATH=$(CACHE)/interop:tests/interop python3 tests/interop/demo_streams.py
 
 .PHONY: demo-record
-demo-record: build packages-interop ## What two nodes were asked and answered, in SQL, though one of them is killed
+demo-record: build packages-interop ## Query the inference log of two nodes with SQL, and kill one of them
 	PYTHONPATH=$(CACHE)/interop:tests/interop python3 tests/interop/demo_record.py
 
-.PHONY: bench
-bench: release release-tools ## Measure Starling beside a bare echo and a session loop (ONLY=tiny,mlp QUICK=1), or AGAINST=BINARY
-	target/release/starling-bench run --json $(CACHE)/bench.json $(if $(AGAINST),--against $(AGAINST)) \
-	    $(if $(ONLY),--only $(ONLY)) $(if $(filter-out 0,$(QUICK)),--quick)
-	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-quality bench-lookups bench-ranking bench-remote)
-
-.PHONY: bench-tables
-bench-tables: release packages-interop packages-polars ## Measure `starling run` beside scripts and a bare session of ONNX Runtime
-	PYTHONPATH=$(CACHE)/interop:$(CACHE)/polars python3 bench/tables/compare.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-jobs
-bench-jobs: release packages-interop ## Measure jobs: two nodes beside one, requests beside a job and beside a script
-	PYTHONPATH=$(CACHE)/interop python3 bench/tables/jobs.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-streams
-bench-streams: release packages-interop $(REDIS) ## Measure a model between two topics of Kafka beside a loop that copies one to the other
-	STARLING_BIN=$(CURDIR)/target/release/starling REDIS=$(REDIS) PYTHONPATH=$(CACHE)/interop:tests/interop \
-	    python3 bench/tables/streams.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-record
-bench-record: release packages-interop packages-datafusion ## Measure a query over ten million recorded predictions beside PyPI's datafusion
-	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/datafusion \
-	    python3 bench/tables/record.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-quality
-bench-quality: release packages-interop packages-duckdb ## Measure `starling quality` on ten million predictions beside the same join and AUC in DuckDB
-	PYTHONPATH=$(CACHE)/interop:$(CACHE)/duckdb \
-	    python3 bench/tables/quality.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-texts
-bench-texts: release packages-interop packages-tokenizers ## Measure vectors of texts beside bare sessions and plain Python (fetches 113 MB)
-	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/tokenizers:tests/interop \
-	    python3 bench/tables/texts.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-page
-bench-page: release packages-interop $(CHROMIUM) ## Measure the pages of 1,000 models in Chromium, and what people who look cost a node
-	CHROMIUM=$(CHROMIUM) PYTHONPATH=$(CACHE)/interop:tests/interop \
-	    python3 bench/page/measure.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-routing
-bench-routing: ## Measure what it costs to choose a version: plain, and with arms, rules and shadows
-	cargo bench --locked --package starling-serving --bench routing
-
-.PHONY: bench-alerts
-bench-alerts: ## Measure a round of 10,000 alerts over 1,000 models
-	cargo test --locked --release --package starling-control --lib -- --nocapture ten_thousand_alerts
-
-.PHONY: bench-models
-bench-models: release ## Measure idle and registered models, and a cold start (ONLY=idle,registered,cold LOADED=1000 REGISTERED=10000)
-	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=tests/interop \
-	    python3 bench/models/measure.py $(if $(filter-out 0,$(QUICK)),--quick) $(if $(ONLY),--only $(ONLY)) \
-	    $(if $(LOADED),--loaded $(LOADED)) $(if $(REGISTERED),--registered $(REGISTERED))
-
-.PHONY: bench-scaling
-bench-scaling: release packages-interop ## Count failed requests while a cluster grows from 3 to 9 nodes and back (ROUNDS=10)
-	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
-	    python3 bench/scale_in/measure.py --rounds $(or $(ROUNDS),$(if $(filter-out 0,$(QUICK)),1,10))
-
-.PHONY: bench-autoscaling
-bench-autoscaling: release packages-interop ## Follow nodesWanted with real nodes through a load spike and back (9 minutes)
-	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
-	    python3 bench/autoscaling/measure.py $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-factors
-bench-factors: release packages-interop ## Measure what it costs to explain an answer of 100 trees, and what other requests feel of it
-	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
-	    python3 bench/factors/measure.py $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-json
-bench-json: release packages-interop ## Measure the request rate of one row as plain JSON beside the same row in the protocol's JSON
-	PYTHONPATH=$(CACHE)/interop:tests/interop \
-	    python3 bench/plain_json/measure.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-lookups
-bench-lookups: release $(REDIS) ## Measure the latency that a Redis lookup adds to a prediction, relative to a bare HMGET
-	REDIS=$(REDIS) PYTHONPATH=tests/interop python3 bench/lookups/measure.py target/release/starling \
-	    $(if $(AGAINST),--against $(AGAINST)) $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-ranking
-bench-ranking: release packages-interop packages-redis $(REDIS) $(WRK) ## Measure a ranker of 200 candidates with features from Redis beside FastAPI
-	STARLING_BIN=$(CURDIR)/target/release/starling REDIS=$(REDIS) WRK=$(WRK) PYTHONPATH=$(CACHE)/interop:$(CACHE)/redis:$(CURDIR)/tests/interop \
-	    python3 bench/servers/ranking.py $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-remote
-bench-remote: release ## Measure the request rate of a service of 50 ms through Starling, relative to calling it directly
-	PYTHONPATH=tests/interop python3 bench/remote/compare.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-python
-bench-python: release packages-interop packages-triton ## Measure Python models beside plain Python, Triton's Python backend and KServe's server
-	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \
-	    python3 bench/python/compare.py target/release/starling $(CACHE)/triton $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-servers
-bench-servers: release packages-interop packages-mlserver packages-bentoml packages-onnxmltools $(WRK) ## Measure three models beside FastAPI, MLServer, BentoML and MLflow's server (10 minutes; ONLY=pandas,fastapi BUSY=1)
-	STARLING_BIN=$(CURDIR)/target/release/starling WRK=$(WRK) PYTHONPATH=$(CACHE)/interop:$(CACHE)/onnxmltools:$(CURDIR)/tests/interop \
-	    python3 bench/servers/compare.py $(CACHE)/server-models $(if $(filter-out 0,$(QUICK)),--quick) \
-	    $(if $(ONLY),--only $(ONLY)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(filter-out 0,$(BUSY)),--busy)
-
-.PHONY: bench-logging
-bench-logging: release packages-interop $(WRK) ## Measure the cost of inference logging for 23 columns, with the move into Parquet
-	STARLING_BIN=$(CURDIR)/target/release/starling WRK=$(WRK) PYTHONPATH=$(CACHE)/interop:tests/interop \
-	    python3 bench/servers/logging_cost.py $(CACHE)/server-models $(if $(filter-out 0,$(QUICK)),--quick)
-
-# oneDAL installs its modules and libraries below lib/.
-.PHONY: bench-trees
-bench-trees: release packages-interop packages-trees ## Measure the tree engine beside ONNX Runtime, XGBoost, LightGBM, oneDAL and TL2cgen
-	cargo build --locked --release --package starling-trees --example time_kernel
-	OMP_NUM_THREADS=1 LD_LIBRARY_PATH=$(CACHE)/trees/lib PYTHONPATH=$(CACHE)/interop:$(CACHE)/trees:$$(echo $(CACHE)/trees/lib/python*/site-packages) \
-	    python3 bench/trees/kernels.py target/release/examples/time_kernel $(CACHE)/tree-models $(if $(filter-out 0,$(QUICK)),--quick)
-	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/trees:tests/interop \
-	    python3 bench/trees/end_to_end.py $(CACHE)/tree-models $(if $(filter-out 0,$(QUICK)),--quick)
-	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/trees:tests/interop \
-	    python3 bench/trees/saved_models.py $(CACHE)/tree-models $(if $(filter-out 0,$(QUICK)),--quick)
-	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/trees:tests/interop \
-	    python3 bench/trees/other_kinds.py $(CACHE)/tree-models $(if $(filter-out 0,$(QUICK)),--quick)
-
-.PHONY: bench-failover
-bench-failover: release release-tools ## Measure the time from a killed leader to the next acknowledged write, over 30 kills
-	target/release/starling-chaos failover --kills $(if $(filter-out 0,$(QUICK)),3,30)
-
-.PHONY: bench-report
-bench-report: ## Print the figures of the last `make bench` as Markdown
-	@target/release/starling-bench report $(CACHE)/bench.json
-
-.PHONY: bench-triton
-bench-triton: release release-tools packages-triton ## Measure a Triton from PyPI (its Python backend) beside Starling
-	STARLING_BENCH_TRITON=$(CACHE)/triton target/release/starling-bench run --only rival \
-	    --json $(CACHE)/bench-triton.json $(if $(filter-out 0,$(QUICK)),--quick)
+include bench/targets.mk
 
 .PHONY: test
 test: ## Run every lint and test, and show where the time went (RECORD=1 saves the times that order the queue)
@@ -322,11 +204,11 @@ test-deploy: build packages-kubernetes $(HELM) $(COMPOSE) $(KUBERNETES)/bin/kube
 	    python3 -m unittest discover --start-directory tests/outside/deploy
 
 .PHONY: picture
-picture: release packages-interop $(CHROMIUM) ## Take the picture in README anew, of three nodes under traffic (8 minutes)
+picture: release packages-interop $(CHROMIUM) ## Update the README's screenshot of the web UI, with three nodes under traffic (8 minutes)
 	PYTHONPATH=$(CACHE)/interop STARLING_BIN=$(CURDIR)/target/release/starling CHROMIUM=$(CHROMIUM) python3 tests/interop/picture.py
 
 .PHONY: picture-quality
-picture-quality: build packages-interop $(CHROMIUM) ## Take the screenshot in the guide to model quality anew (2 minutes)
+picture-quality: build packages-interop $(CHROMIUM) ## Update the screenshot in the guide to model quality (2 minutes)
 	PYTHONPATH=$(CACHE)/interop CHROMIUM=$(CHROMIUM) python3 tests/interop/quality_picture.py
 
 .PHONY: fmt
@@ -383,9 +265,9 @@ PACKAGES_trees := catboost==1.2.10 lightgbm==4.7.0 onnxmltools==1.16.0 scikit-le
 PACKAGES_maturin := 'maturin>=1.16,<2' ziglang
 # Its dependencies are among those of the tests.
 PACKAGES_tokenizers := --no-deps tokenizers==0.23.3
-# For its licence notices.
 PACKAGES_gpu := 'onnxruntime-gpu[cuda,cudnn]==$(ONNXRUNTIME_VERSION)'
 PACKAGES_gpu-wheel := --no-deps onnxruntime-gpu==$(ONNXRUNTIME_VERSION)
+# For its licence notices.
 PACKAGES_onnxruntime-wheel := --no-deps onnxruntime==$(ONNXRUNTIME_VERSION)
 PACKAGES_triton := --no-deps --requirement bench/rival/requirements.txt
 # Each rival has a folder of its own, because their dependencies conflict. The model libraries are those of the tests.
