@@ -118,10 +118,14 @@ test: ## Run every lint and test, and show where the time went (RECORD=1 saves t
 test-quick: ## Run the lints and the Rust tests that need no cluster, Java, Kafka or browser
 	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py --quick
 
+# P names a suite of tests/outside with the prefix `outside/`, or without it if tests/interop has no such suite.
+IS_OUTSIDE := $(or $(filter outside/%,$(P)),$(if $(wildcard tests/interop/$(P:.py=).py),,$(wildcard tests/outside/$(filter test_%,$(P:.py=)).py)))
+
 .PHONY: check
-check: $(ORT_DYLIB_PATH) ## Test one crate or Python suite: P=serving or P=test_streams, and T=part_of_a_test_name
+check: $(ORT_DYLIB_PATH) $(if $(IS_OUTSIDE),test-outside-setup) ## Test one crate or Python suite: P=serving, P=test_streams or P=outside/test_feast, and T=part_of_a_test_name
 	$(if $(P),,$(error name a crate or a Python suite, such as `make check P=serving T=batch`))
-	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py --part='$(P)' --filter='$(T)'
+	@$(if $(IS_OUTSIDE),$(OUTSIDE_ENVIRONMENT),$(TEST_ENVIRONMENT)) python3 tools/testing/run_tests.py \
+	    $(if $(IS_OUTSIDE),--outside) --part='$(P)' --filter='$(T)'
 
 .PHONY: test-setup
 test-setup: programs test-quick-setup $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(REDIS) $(CHROMIUM)
@@ -182,12 +186,18 @@ life: build packages-interop $(REDIS) ## Check every answer through seeded relea
 interop: ## Run only the Python suites: official clients, browsers, brokers, bad input
 	@$(MAKE) check P='test_*'
 
+OUTSIDE_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling \
+    OTELCOL=$(OTELCOL) ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) REDIS=$(REDIS) OPENAPI_PACKAGES=$(CACHE)/openapi \
+    GPU_WHEEL=$(CACHE)/gpu-wheel PANDAS_3=$(CACHE)/pandas3 TRITON_PACKAGES=$(CACHE)/triton AIRFLOW_PACKAGES=$(CACHE)/airflow
+
 # Not part of `make test`: what it needs takes long to build or to fetch, and stays in the cache.
 .PHONY: test-outside
-test-outside: build test-deploy packages-interop packages-outside packages-feast packages-openapi packages-gpu-wheel packages-pandas3 packages-triton $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres ## Test beside real programs of others: a Collector, a schema registry, MLflow, Triton, Cohere's client, PyTorch
-	PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling OTELCOL=$(OTELCOL) \
-	    ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) OPENAPI_PACKAGES=$(CACHE)/openapi GPU_WHEEL=$(CACHE)/gpu-wheel REDIS=$(REDIS) \
-	    PANDAS_3=$(CACHE)/pandas3 TRITON_PACKAGES=$(CACHE)/triton python3 -m unittest discover --start-directory tests/outside
+test-outside: test-outside-setup test-deploy ## Test with real third-party programs: a Collector, a schema registry, MLflow, Triton, Cohere's client, PyTorch
+	@$(OUTSIDE_ENVIRONMENT) python3 tools/testing/run_tests.py --outside
+
+.PHONY: test-outside-setup
+test-outside-setup: build packages-interop packages-outside packages-feast packages-openapi packages-gpu-wheel packages-pandas3 \
+    packages-triton packages-airflow $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres
 
 .PHONY: test-gpu
 test-gpu: ## Test on this machine's first NVIDIA GPU; fails if there is none. TENSORRT=1 tests TensorRT, which must be installed
@@ -252,6 +262,7 @@ PACKAGES_uv := uv==0.13.8
 PACKAGES_outside := --requirement tests/outside/requirements.txt
 # The last three are for the generated Python client.
 PACKAGES_openapi := openapi-spec-validator==0.9.0 schemathesis==4.32.5 openapi-generator-cli==7.26.0 pydantic==2.14.4 python-dateutil==4.0.0 urllib3==2.8.1
+PACKAGES_airflow := --requirement tests/outside/requirements-airflow.txt
 PACKAGES_feast := feast==0.68.0
 PACKAGES_kubernetes := kubernetes-validate==1.37.0
 PACKAGES_linters := --requirement tools/requirements.txt

@@ -5,11 +5,19 @@ import unittest
 import python_wrappers
 
 
-class Wrappers(python_wrappers.WrapperTest):
-    libraries = (*python_wrappers.WrapperTest.libraries, "catboost")
+def wrappers_with(encoder):
+    class Wrappers(python_wrappers.WrapperTest):
+        libraries = (*python_wrappers.WrapperTest.libraries, "catboost")
 
-    def test_all_cells(self):
-        self.check_wrapped(python_wrappers.cells([*python_wrappers.ENCODERS, "catboost"]))
+        def test_all_cells(self):
+            self.check_wrapped(python_wrappers.cells([encoder]))
+
+    Wrappers.__name__ = Wrappers.__qualname__ = encoder.title().replace(" ", "").replace("-", "")
+    return Wrappers
+
+
+# One class for each encoder, so that the runner can run them side by side.
+globals().update({case.__name__: case for case in map(wrappers_with, [*python_wrappers.ENCODERS, "catboost"])})
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Run every check (`make test`), the quick ones (`make test-quick`), or one crate or Python suite (`make check`)."""
+"""Run the suites of `make test`, `make test-quick` or `make test-outside`, or one crate or suite (`make check`)."""
 
 import argparse
 import contextlib
@@ -17,12 +17,15 @@ from scheduler import CpuTime, Result
 from suites import (
     CLUSTER_TESTS,
     INTEROP,
+    OUTSIDE,
+    OUTSIDE_MATRICES,
     ROOT,
     Counts,
     Executable,
     Suite,
     build,
     demo_suites,
+    outside_suites,
     python_suite,
     rust_suites,
 )
@@ -31,6 +34,8 @@ HERE = Path(__file__).resolve().parent
 DURATIONS = HERE / "durations.json"
 ALONE = [line for line in (HERE / "alone.txt").read_text().splitlines() if line and not line.startswith("#")]
 LOGS = ROOT / "target" / "test-logs"
+# A `make check` during the long outside run must not delete its logs.
+OUTSIDE_LOGS = ROOT / "target" / "test-logs-outside"
 SLOWEST_SHOWN = 10
 
 
@@ -156,23 +161,44 @@ def test_part(run: Run, part: str, wanted: str) -> None:
     run.print_failures()
 
 
+def test_outside(run: Run, part: str | None, wanted: str) -> None:
+    """The Makefile has built the binary and fetched the other programs."""
+    pattern = (part or "test_*").removeprefix("outside/").removesuffix(".py")
+    files = sorted(OUTSIDE.glob(f"{pattern}.py"), key=lambda path: (path.stem not in OUTSIDE_MATRICES, path))
+    if not files or not pattern.startswith("test_"):
+        sys.exit(f"there is no suite {pattern} in tests/outside")
+    OUTSIDE_LOGS.mkdir(parents=True, exist_ok=True)
+    with run.phase("tests side by side"):
+        suites = [suite for path in files for suite in outside_suites(path, wanted)]
+        # Third-party servers start slowly and use much memory, so each core gets only one suite.
+        run.collect(scheduler.run(suites, OUTSIDE_LOGS, running_max=scheduler.CORES))
+    run.print_failures()
+    if not part:
+        run.print_times()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--part", help="a crate such as serving, or a Python suite such as test_streams")
     parser.add_argument("--filter", default="", help="with --part: only tests whose names contain this text")
     parser.add_argument("--record", action="store_true", help="write the suites' times to durations.json")
     parser.add_argument("--quick", action="store_true", help="only the lints and the Rust tests without a cluster")
+    parser.add_argument("--outside", action="store_true", help="the suites of tests/outside, or the one in --part")
     parser.add_argument("--build-only", action="store_true", help="build everything, and fail on a warning")
     arguments = parser.parse_args()
     if arguments.quick and (arguments.part or arguments.record):
         parser.error("--quick cannot be combined with --part or --record")
+    if arguments.outside and (arguments.quick or arguments.record):
+        parser.error("--outside cannot be combined with --quick or --record")
     if arguments.build_only:
         build_without_warnings()
         return
     # An exception lets the scheduler end the suites that are running.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     run = Run()
-    if arguments.part:
+    if arguments.outside:
+        test_outside(run, arguments.part, arguments.filter)
+    elif arguments.part:
         test_part(run, arguments.part, arguments.filter)
     elif arguments.quick:
         test_quickly(run)

@@ -17,7 +17,6 @@ RUNNING_MAX = 3 * CORES
 IDLE_SHARE_MIN = 0.25
 LOAD_WINDOW_SECONDS = 1.0
 POLL_SECONDS = 0.05
-SUITE_LIMIT_SECONDS = 900
 
 
 class Result(NamedTuple):
@@ -56,6 +55,7 @@ def has_room(running: int, running_max: int, idle_share: float) -> bool:
 class Running:
     def __init__(self, suite: Suite, logs: Path) -> None:
         self.name = suite.name
+        self.limit_seconds = suite.limit_seconds
         self.log = logs / f"{suite.name.replace('/', '-').replace(' ', '-')[:200]}.log"
         self.started = time.monotonic()
         with self.log.open("wb") as log:
@@ -78,7 +78,7 @@ class Running:
 
     def result(self) -> Result | None:
         seconds = time.monotonic() - self.started
-        is_late = seconds > SUITE_LIMIT_SECONDS
+        is_late = seconds > self.limit_seconds
         if is_late:
             self.kill()
         pid, status, usage = os.wait4(self.process.pid, 0 if is_late else os.WNOHANG)
@@ -88,7 +88,7 @@ class Running:
         self.kill()
         if is_late:
             with self.log.open("a") as log:
-                log.write(f"\nthe suite was killed after {SUITE_LIMIT_SECONDS} s\n")
+                log.write(f"\nthe suite was killed after {self.limit_seconds} s\n")
         counts = count_tests(self.log.read_text(errors="replace"), succeeded=status == 0)
         return Result(self.name, counts, seconds, usage.ru_utime + usage.ru_stime, self.log)
 

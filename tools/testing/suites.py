@@ -4,7 +4,7 @@ import json
 import re
 import subprocess
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,6 +12,16 @@ ROOT = Path(__file__).resolve().parents[2]
 INTEROP = ROOT / "tests" / "interop"
 # Each test of this executable starts a cluster, so each is scheduled as a suite of its own.
 CLUSTER_TESTS = "chaos/cluster"
+OUTSIDE = ROOT / "tests" / "outside"
+# The longest files of tests/outside. Each of their tests is a suite of its own, and they start first.
+OUTSIDE_MATRICES = ("test_python_matrix", "test_python_wrappers")
+OUTSIDE_LIMIT_SECONDS = 3600
+LIST_TESTS = """
+import importlib, sys, unittest
+for case in unittest.defaultTestLoader.loadTestsFromModule(importlib.import_module(sys.argv[1])):
+    for test in case:
+        print(test.id())
+"""
 
 
 class Counts(NamedTuple):
@@ -26,6 +36,7 @@ class Suite:
     command: list[str]
     folder: Path = ROOT
     environment: dict[str, str] = field(default_factory=dict)
+    limit_seconds: int = 900
 
 
 class Executable(NamedTuple):
@@ -72,6 +83,25 @@ def python_suite(path: Path, wanted: str = "") -> Suite:
     """Each file has its own process, because two clients of one gRPC protocol cannot share one."""
     command = [sys.executable, "-m", "unittest", "discover", "--start-directory", str(path.parent)]
     return Suite(path.stem, [*command, "--pattern", path.name, *(["-k", wanted] if wanted else [])])
+
+
+def python_tests(path: Path) -> list[str]:
+    """Return the ids of a file's tests, or none if the file cannot be imported."""
+    command = [sys.executable, "-c", f"import sys; sys.path.insert(0, {str(path.parent)!r})\n{LIST_TESTS}", path.stem]
+    listing = subprocess.run(command, cwd=ROOT, check=False, capture_output=True, text=True)
+    return re.findall(rf"^{path.stem}\.\S+$", listing.stdout, re.MULTILINE) if listing.returncode == 0 else []
+
+
+def outside_suites(path: Path, wanted: str) -> list[Suite]:
+    """A matrix that cannot be imported stays one suite, whose log then shows the error."""
+    name = f"outside/{path.stem}"
+    tests = python_tests(path) if path.stem in OUTSIDE_MATRICES else []
+    # With a wildcard, unittest matches the whole id instead of any part of it.
+    single = {f"{name} {test.removeprefix(f'{path.stem}.')}": f"*{test}" for test in tests if wanted in test}
+    return [
+        replace(python_suite(path, pattern), name=title, limit_seconds=OUTSIDE_LIMIT_SECONDS)
+        for title, pattern in (single if tests else {name: wanted}).items()
+    ]
 
 
 def demo_suites() -> list[Suite]:

@@ -7,7 +7,7 @@ import unittest
 from pathlib import Path
 
 import scheduler
-from suites import Counts, Suite, count_tests, python_suite
+from suites import Counts, Suite, count_tests, outside_suites, python_suite
 
 MIXED = """
     import unittest
@@ -37,6 +37,17 @@ class Runner(unittest.TestCase):
         path.write_text(textwrap.dedent(MIXED))
         self.assertEqual(self.counts(python_suite(path)), {"test_mixed": Counts(1, 1, 1)})
         self.assertEqual(self.counts(python_suite(path, "good")), {"test_mixed": Counts(1, 0, 0)})
+
+    def test_each_test_of_an_outside_matrix_runs_once_and_an_import_error_is_a_failure(self):
+        path = self.folder / "test_python_matrix.py"
+        path.write_text(textwrap.dedent(MIXED).replace("test_bad", "test_good_not"))
+        expected = {"good": Counts(1, 0, 0), "good_not": Counts(0, 1, 0)}
+        self.assertEqual(
+            self.counts(*outside_suites(path, "good")),
+            {f"outside/test_python_matrix Mixed.test_{name}": counts for name, counts in expected.items()},
+        )
+        path.write_text("import a_package_that_is_missing")
+        self.assertEqual(self.counts(*outside_suites(path, "")), {"outside/test_python_matrix": Counts(0, 1, 0)})
 
     def test_a_suite_that_crashes_after_its_summary_has_failed(self):
         crash = (
