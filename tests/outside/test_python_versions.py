@@ -79,7 +79,8 @@ def trained(name, files, *options):
     for file, text in files.items():
         (place / file).write_text(text)
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    subprocess.run(["uv", "run", "--quiet", *options, "train.py"], cwd=place, env=variables, check=True)
+    if subprocess.run(["uv", "run", "--quiet", *options, "train.py"], cwd=place, env=variables, check=False).returncode:
+        raise AssertionError("uv failed. If it cannot download Python, put python3.10 and python3.12 on the PATH.")
     return place, json.loads((place / "expected.json").read_text())
 
 
