@@ -81,6 +81,7 @@ impl Command {
             Self::Route(RouteCommand::Declare { .. }) => routes::declared::DECLARED_ROUTES_SINCE,
             Self::Route(RouteCommand::Fence(_)) => FeatureLevel::new(6),
             Self::Rollout(command) => command.feature_level(),
+            Self::Resource(ResourceCommand::SetDetailsTogether { .. }) => resources::TOGETHER_SINCE,
             Self::Resource(_) => resources::RESOURCES_SINCE,
             Self::Model(ModelCommand::Recall { .. }) => FeatureLevel::new(5),
             Self::Model(ModelCommand::SetOrigin { .. }) => models::ORIGINS_SINCE,

@@ -22,6 +22,8 @@ pub const DETAILS_MAX: usize = 20_000;
 pub const RESOURCES_MAX: usize = 20_000;
 /// Most statuses, and most details, in one command.
 pub const STATUSES_MAX: usize = 1_000;
+/// For [`ResourceCommand::SetDetailsTogether`], and the runs that orchestrators ask for.
+pub const TOGETHER_SINCE: FeatureLevel = FeatureLevel::new(17);
 
 /// Identifies a resource within the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize)]
@@ -136,6 +138,8 @@ pub enum ResourceCommand {
         /// The details that changed in one round of the controllers.
         details: Vec<DetailUpdate>,
     },
+    /// Sets all details, or none if any of them has changed in the meantime.
+    SetDetailsTogether { details: Vec<DetailUpdate> },
     Delete {
         key: ResourceKey,
         /// If set, only the resource with this [`Resource::uid`] is deleted, and not a later one with the
@@ -215,6 +219,19 @@ impl Resources {
 
     pub fn get(&self, key: &ResourceKey) -> Option<&Arc<Resource>> {
         self.by_key.get(key)
+    }
+
+    /// The number of details of all resources together.
+    pub fn details(&self) -> usize {
+        self.details
+    }
+
+    /// The resource of an update, unless it or the detail has changed since the sender saw them.
+    fn as_seen(&self, update: &DetailUpdate) -> Option<&Arc<Resource>> {
+        self.get(&update.key).filter(|known| {
+            let index = known.details.get(&update.about).map(|before| before.index);
+            known.uid == update.uid && index.unwrap_or_default() == update.after
+        })
     }
 
     /// Whether nothing has changed since `other` was cloned. Compares only a pointer.
@@ -308,6 +325,10 @@ pub(super) fn decide(state: &State, command: &ResourceCommand) -> Result<Vec<Eve
             vec![ResourceEvent::ResourceStatusesSet { statuses }]
         }
         ResourceCommand::SetDetails { details } => return decide_details(resources, details),
+        ResourceCommand::SetDetailsTogether { details } => {
+            let is_current = details.iter().all(|update| resources.as_seen(update).is_some());
+            return decide_details(resources, if is_current { details } else { &[] });
+        }
         ResourceCommand::Delete { key, uid, at_once } => {
             let known = match (resources.get(key), uid) {
                 (None, None) => return Err(Rejection::UnknownResource(key.clone())),
@@ -335,13 +356,8 @@ fn decide_details(resources: &Resources, details: &[DetailUpdate]) -> Result<Vec
     }
     let (mut details_now, mut news) = (resources.details, Vec::new());
     for update in details {
-        let Some(known) = resources.get(&update.key).filter(|known| known.uid == update.uid) else {
-            continue;
-        };
+        let Some(known) = resources.as_seen(update) else { continue };
         let before = known.details.get(&update.about);
-        if before.map(|before| before.index).unwrap_or_default() != update.after {
-            continue;
-        }
         let is_news = match (before, update.is_last) {
             (None, is_last) => !is_last,
             (Some(_), true) => true,

@@ -61,7 +61,7 @@ METHODS = {
         ROLLOUTS: "StartRollout PauseRollout ResumeRollout PromoteRollout AbortRollout UndoRollout SetRolloutArms"
         " DropRolloutLearning",
         # Of silences; other kinds take an administrator.
-        RESOURCES: "PutResource DeleteResource SteerJob",
+        RESOURCES: "PutResource DeleteResource SteerJob StartJobRun CancelJobRun",
     },
     "admin": {
         INFERENCE: "TraceSetting LogSettings",

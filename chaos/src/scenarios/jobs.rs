@@ -1,7 +1,7 @@
 //! Scores files with a job while its processes, nodes and leaders are killed, a node is paused and another
 //! one is cut off. Every row must be in the answers exactly once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use super::SETTLE_LIMIT;
 use crate::cluster::{ClusterConfig, TestCluster};
 use crate::faults::{JobFault, inject};
+use crate::process::run_to_end;
 use crate::report::ChaosReport;
 use crate::rollouts::starling;
 use crate::site::TestPaths;
@@ -36,7 +37,9 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let job = TestJob::prepare()?;
     let config = ClusterConfig::patient().with_partitions().arg("--job-places", job.place());
     let mut cluster = TestCluster::start(site, config, 3).await?;
-    job.start(&mut cluster).await?;
+    // A second run would append its rows.
+    job.declare(&mut cluster, "append").await?;
+    let mut runs = request_everywhere(&cluster).await?;
     let began = Instant::now();
 
     let mut faults = JobFault::ALL.to_vec();
@@ -50,9 +53,12 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
         tracing::info!(?fault, "a bad day");
         inject(&mut cluster, fault, &mut random).await?;
         done.push(format!("{fault:?}"));
+        runs.extend(request_everywhere(&cluster).await?);
     }
     report.info("what happened", done.join(", "));
     job.finish(&mut cluster, &mut report).await?;
+    runs.extend(request_everywhere(&cluster).await?);
+    report.check("runs that the repeated request has named", runs.len().to_string(), runs.len() == 1);
     report.info("from the start to the end", format!("{:.0} s", began.elapsed().as_secs_f64()));
     if !report.passed() {
         tracing::warn!(
@@ -61,6 +67,32 @@ pub async fn run(site: &TestPaths, seed: u64) -> Result<ChaosReport> {
         );
     }
     Ok(report)
+}
+
+/// Sends the same request to all nodes at once, as retried tasks of an orchestrator do. Returns the ids of the runs.
+async fn request_everywhere(cluster: &TestCluster) -> Result<BTreeSet<String>> {
+    let request = async |server: &str| {
+        let words = [
+            "--server",
+            server,
+            "job",
+            "run",
+            "lake",
+            "--for",
+            "2026-12-26",
+            "--run-id",
+            "once",
+            "-o",
+            "json",
+        ];
+        let (code, text) = run_to_end(cluster.site(), &words, SETTLE_LIMIT).await?;
+        ensure!(code == Some(0), "{text}");
+        Ok(serde_json::from_str::<Value>(&text)?["id"].to_string())
+    };
+    let servers = Vec::from_iter(cluster.nodes().iter().map(|node| node.grpc().to_string()));
+    let requests =
+        servers.iter().map(|server| wait::until("the run to be named", SETTLE_LIMIT, || request(server)));
+    Ok(futures::future::try_join_all(requests).await?.into_iter().collect())
 }
 
 /// A batch job, with a folder for its input and output.
@@ -81,12 +113,17 @@ impl TestJob {
     }
 
     pub(crate) async fn start(&self, cluster: &mut TestCluster) -> Result<()> {
+        self.declare(cluster, "replace").await?;
+        starling(cluster, &["job", "run", "lake"]).await.map(drop)
+    }
+
+    async fn declare(&self, cluster: &mut TestCluster, write: &str) -> Result<()> {
         let (model, nodes) =
             (cluster.site().models.join("../testdata/slow_loop.onnx"), cluster.nodes().len());
         cluster.add_version("loop", "v1", &model, nodes).await?;
         let (manifest, lake) = (cluster.folder().join("job.yaml"), self.place());
         let spec = format!(
-            "{{ model: loop, from: {lake}/in, to: {lake}/out/, format: csv, write: replace, keep: [id] }}"
+            "{{ model: loop, from: {lake}/in, to: {lake}/out/, format: csv, write: {write}, keep: [id] }}"
         );
         std::fs::write(
             &manifest,
@@ -97,8 +134,7 @@ impl TestJob {
             Ok(())
         })
         .await?;
-        starling(cluster, &["apply", "-f", &manifest.display().to_string()]).await?;
-        starling(cluster, &["job", "run", "lake"]).await.map(drop)
+        starling(cluster, &["apply", "-f", &manifest.display().to_string()]).await.map(drop)
     }
 
     /// Waits until the job has ended, and compares its output with its input.

@@ -148,5 +148,6 @@ numbered! {
         0x0802 SetStatuses { statuses },
         0x0803 Delete { key, uid, at_once },
         0x0804 SetDetails { details },
+        0x0805 SetDetailsTogether { details },
     }
 }

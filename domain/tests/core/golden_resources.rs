@@ -43,6 +43,7 @@ pub fn commands() -> Vec<(String, Command)> {
             ResourceCommand::Delete { key, uid: Some(LogIndex::new(17)), at_once: false },
         ),
         ("command-0804-v1", ResourceCommand::SetDetails { details: details() }),
+        ("command-0805-v1", ResourceCommand::SetDetailsTogether { details: details() }),
     ];
     all.map(|(file, command)| (file.to_owned(), Command::Resource(command))).into()
 }

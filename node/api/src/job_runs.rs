@@ -1,7 +1,8 @@
 //! Runs of a job with their parts, as the admin API reports them. Pure.
 
 use jiff::Timestamp;
-use starling_control::jobs::run::{Partition, Run, RunStage};
+use serde_json::{Value, json};
+use starling_control::jobs::run::{Partition, RUNS_KEPT, Run, RunStage};
 use starling_proto::admin::Resource;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,6 +30,43 @@ impl RunView {
             Some(Self { id: id.to_owned(), run: serde_json::from_str(json).ok()?, parts: of_run.collect() })
         };
         named("run ").filter_map(seen).collect()
+    }
+
+    /// Returns the runs that people are shown: the last ones that have ended, and all that have not.
+    pub fn recent(job: &Resource) -> Vec<Self> {
+        let mut runs = Self::all(job);
+        let mut ended = runs.iter().filter(|seen| seen.run.state.is_over()).count();
+        runs.retain(|seen| {
+            ended -= usize::from(seen.run.state.is_over());
+            !seen.run.state.is_over() || ended < RUNS_KEPT
+        });
+        runs
+    }
+
+    /// Returns the newest run with this id, its own or its caller's.
+    pub fn named(job: &Resource, name: &str) -> Option<Self> {
+        Self::all(job).into_iter().rfind(|seen| seen.run.is_named(&seen.id, name))
+    }
+
+    /// The run for programs, over REST and from `-o json`.
+    pub fn to_json(&self, job: &str) -> Value {
+        let (run, text) = (&self.run, |text: &str| (!text.is_empty()).then(|| text.to_owned()));
+        let has_error = matches!(run.state, RunStage::Failed | RunStage::Cancelled);
+        json!({
+            "job": job,
+            "id": self.id,
+            "runId": text(&run.run_id),
+            "for": run.at,
+            "state": run.state.name(),
+            "rows": self.rows(),
+            "badRows": self.bad_rows(),
+            "expectedRows": run.expected_rows,
+            "version": text(&run.version),
+            "output": text(&run.to),
+            "error": has_error.then_some(&run.why),
+            "began": text(&run.began),
+            "ended": text(&run.ended),
+        })
     }
 
     fn sum(&self, of: impl Fn(&Partition) -> u64, in_the_end: u64) -> u64 {

@@ -7,9 +7,10 @@ use starling_api::client::connection::new_request_id;
 use starling_api::job_runs::RunView;
 use starling_control::jobs::run::RunStage;
 use starling_proto::admin::steer_job_request::Action;
-use starling_proto::admin::{GetResourceRequest, SteerJobRequest};
+use starling_proto::admin::{CancelJobRunRequest, GetResourceRequest, StartJobRunRequest, SteerJobRequest};
 
 use super::describe::job::summary;
+use super::output::OutputFormat;
 use super::resource::resources;
 use super::{CliError, output};
 
@@ -18,10 +19,21 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug, Subcommand)]
 pub enum JobCommand {
     /// Start a run of a job now
-    #[command(after_help = "Example: starling job run nightly-churn --wait")]
+    #[command(after_help = "Examples:
+  starling job run nightly-churn --wait
+  starling job run daily --for 2026-12-26 --run-id scheduled__2026-12-26 --wait -o json")]
     Run {
         /// Name of the job
         name: String,
+        /// Date or RFC 3339 time that fills the job's placeholders [default: now]
+        #[arg(long = "for", value_name = "TIME")]
+        time: Option<String>,
+        /// Your own id of the run. Repeating it joins that run, or tries it again if it has failed
+        #[arg(long, value_name = "ID")]
+        run_id: Option<String>,
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t)]
+        output: OutputFormat,
         /// Show the progress until the run finishes
         #[arg(long)]
         wait: bool,
@@ -30,6 +42,9 @@ pub enum JobCommand {
     Cancel {
         /// Name of the job
         name: String,
+        /// Cancel this run instead, which may still wait
+        #[arg(long, value_name = "ID")]
+        run_id: Option<String>,
     },
     /// Continue the last run from where it failed or was cancelled, without scoring finished parts again
     Resume {
@@ -42,12 +57,41 @@ pub enum JobCommand {
 }
 
 pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
-    let (name, action, wait, done) = match command {
-        JobCommand::Run { name, wait } => (name, Action::Run, wait, "starts"),
-        JobCommand::Cancel { name } => (name, Action::Cancel, false, "is cancelled"),
-        JobCommand::Resume { name, wait } => (name, Action::Resume, wait, "goes on"),
+    let table = OutputFormat::Table;
+    let (run, name, wait, format, done) = match command {
+        JobCommand::Run { name, time: None, run_id: None, wait, output } => {
+            (steer(server, &name, Action::Run).await?, name, wait, output, "starts")
+        }
+        JobCommand::Run { name, time, run_id, wait, output } => {
+            let request = StartJobRunRequest { name: name.clone(), time, run_id };
+            let started = resources(server).await?.start_job_run(request).await?.into_inner();
+            if !started.warning.is_empty() {
+                output::remark(&format!("warning: {}", started.warning));
+            }
+            (started.run, name, wait, output, if started.joined { "was started before" } else { "starts" })
+        }
+        JobCommand::Cancel { name, run_id: None } => {
+            (steer(server, &name, Action::Cancel).await?, name, false, table, "is cancelled")
+        }
+        JobCommand::Cancel { name, run_id: Some(run) } => {
+            let request = CancelJobRunRequest { name: name.clone(), run };
+            (
+                resources(server).await?.cancel_job_run(request).await?.into_inner().run,
+                name,
+                false,
+                table,
+                "is cancelled",
+            )
+        }
+        JobCommand::Resume { name, wait } => {
+            (steer(server, &name, Action::Resume).await?, name, wait, table, "goes on")
+        }
     };
-    let run = steer(server, &name, action).await?;
+    if matches!(format, OutputFormat::Json | OutputFormat::Yaml) {
+        let seen = look(server, &name, &run, wait).await?;
+        output::print_document(format, &seen.to_json(&name))?;
+        return result(&name, &seen).map(drop);
+    }
     if wait {
         return follow(server, &name, &run).await;
     }
@@ -63,6 +107,20 @@ pub async fn steer(server: &str, name: &str, action: Action) -> Result<String, C
 
 /// Shows the progress of a run until it is over, then its result.
 pub async fn follow(server: &str, name: &str, id: &str) -> Result<(), CliError> {
+    output::print_done(&result(name, &look(server, name, id, true).await?)?)
+}
+
+/// Describes a run, as an error if it has failed or was cancelled.
+fn result(name: &str, seen: &RunView) -> Result<String, CliError> {
+    let said = format!("job {name}: {}", summary(seen, jiff::Timestamp::now()));
+    match seen.run.state {
+        RunStage::Failed | RunStage::Cancelled => Err(CliError::No(said)),
+        _ => Ok(said),
+    }
+}
+
+/// Returns a run as it is now, or with `wait` when it is over.
+async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView, CliError> {
     let bar = indicatif::ProgressBar::new_spinner();
     bar.enable_steady_tick(Duration::from_millis(200));
     let request = GetResourceRequest { kind: "Job".to_owned(), name: name.to_owned(), stale: false };
@@ -71,20 +129,23 @@ pub async fn follow(server: &str, name: &str, id: &str) -> Result<(), CliError> 
         let job = match client.get_resource(request.clone()).await {
             Ok(job) => job.into_inner(),
             // The node may be stopping, or there may be a new leader. The run continues.
-            Err(status) if status.code() == tonic::Code::Unavailable => {
+            Err(status)
+                if status.code() == tonic::Code::Unavailable
+                    || std::error::Error::source(&status).is_some() =>
+            {
                 bar.set_message(format!("{}; trying again", status.message()));
                 tokio::time::sleep(LOOK_EVERY).await;
+                client = resources(server).await.unwrap_or(client);
                 continue;
             }
             Err(status) => return Err(status.into()),
         };
-        let runs = RunView::all(&job);
-        let Some(seen) = runs.into_iter().find(|seen| seen.id == id) else {
+        let Some(seen) = RunView::named(&job, id) else {
             return Err(CliError::No(format!(
                 "run {id} of job {name} is forgotten; later runs took its place"
             )));
         };
-        if seen.run.state.is_over() {
+        if seen.run.state.is_over() || !wait {
             break seen;
         }
         let status: serde_json::Value = serde_json::from_str(&job.status).unwrap_or_default();
@@ -98,9 +159,5 @@ pub async fn follow(server: &str, name: &str, id: &str) -> Result<(), CliError> 
         tokio::time::sleep(LOOK_EVERY).await;
     };
     bar.finish_and_clear();
-    let said = summary(&ended, jiff::Timestamp::now());
-    match ended.run.state {
-        RunStage::Done => output::print_done(&format!("job {name}: {said}")),
-        _ => Err(CliError::No(format!("job {name}: {said}"))),
-    }
+    Ok(ended)
 }

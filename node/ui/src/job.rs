@@ -211,7 +211,7 @@ async fn gather(api: &AdminApi, name: String, span_s: u64) -> Result<Job, Status
         }
         false => None,
     };
-    let (runs, revision, document) = (RunView::all(&job), job.revision, job.document.clone());
+    let (runs, revision, document) = (RunView::recent(&job), job.revision, job.document.clone());
     Ok(Job { resource: ResourceRow::of(job, JOBS.plural), revision, document, spec, runs, series })
 }
 

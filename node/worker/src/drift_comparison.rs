@@ -10,6 +10,7 @@ use starling_proto::admin::{ColumnDrift, DriftPeriod, DriftResponse, DriftShare,
 use starling_rows::RowsError;
 use starling_rows::features::{self, Feature, FeatureSet};
 use starling_rows::mapping::plan::listed;
+use starling_rows::record::reruns::{OF_JOBS, Superseded};
 use starling_statistics::InferenceError;
 use starling_statistics::drift::shares::BinShares;
 use starling_statistics::drift::summary::Summary;
@@ -37,10 +38,11 @@ pub fn default_reach(last: Duration) -> Duration {
     EARLIER_DEFAULT.max(last.saturating_mul(2))
 }
 
-/// A time range, as an SQL condition and in words.
+/// A time range, as SQL conditions and in words.
 #[derive(Debug, Clone)]
 pub struct SqlPeriod {
-    condition: String,
+    start: String,
+    end: Option<String>,
     description: String,
 }
 
@@ -55,16 +57,17 @@ fn description(time: Duration) -> String {
 impl SqlPeriod {
     pub fn last(length: Duration) -> Self {
         Self {
-            condition: format!("time > {}", ago(length)),
+            start: format!("time > {}", ago(length)),
+            end: None,
             description: format!("of the last {}", description(length)),
         }
     }
 
     /// Both times count back from now.
     pub fn between(start: Duration, end: Duration) -> Self {
-        let condition = format!("time > {} AND time <= {}", ago(start), ago(end));
         Self {
-            condition,
+            start: format!("time > {}", ago(start)),
+            end: Some(format!("time <= {}", ago(end))),
             description: format!("between {} and {} ago", description(start), description(end)),
         }
     }
@@ -73,8 +76,8 @@ impl SqlPeriod {
     pub fn absolute(Period { from_us, until_us }: Period) -> Self {
         let [start, end] = [from_us, until_us]
             .map(|micros| Timestamp::from_microsecond(micros.max(0)).unwrap_or(Timestamp::MAX));
-        let condition = format!("time >= '{start}' AND time < '{end}'");
-        Self { condition, description: format!("between {start:.0} and {end:.0}") }
+        let description = format!("between {start:.0} and {end:.0}");
+        Self { start: format!("time >= '{start}'"), end: Some(format!("time < '{end}'")), description }
     }
 
     /// Both times count back from `until_us`, or from now.
@@ -246,6 +249,20 @@ where
         Ok((features, rows))
     }
 
+    /// Counts all rows, and those of jobs.
+    async fn count(&self, table: &str) -> Result<[f64; 2], Error> {
+        let sql =
+            format!("SELECT count(*) AS rows, count(*) FILTER (WHERE {OF_JOBS}) AS of_jobs FROM {table}");
+        let file = (self.query)(sql).await?;
+        let counted = features::read_current(file.path().display().to_string()).await?;
+        Ok(["rows", "of_jobs"].map(|name| match counted.by_name.get(name) {
+            Some(Feature { values: ColumnValues::Numbers(numbers), .. }) => {
+                numbers.first().copied().unwrap_or_default()
+            }
+            _ => 0.0,
+        }))
+    }
+
     /// Returns a sample of the rows of a period unless they are too few, and the number of all of them.
     async fn read(
         &self,
@@ -254,17 +271,22 @@ where
         version: Option<&str>,
         read: impl AsyncFn(String) -> Result<FeatureSet, RowsError>,
     ) -> Result<(Option<FeatureSet>, u64), Error> {
-        let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.condition);
+        let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.start);
+        table.extend(period.end.as_ref().map(|end| format!(" AND {end}")));
         table.extend(version.map(|version| format!(" AND version = '{}'", version.replace('\'', "''"))));
         table.extend(self.condition.map(|condition| format!(" AND ({condition})")));
-        let counted = (self.query)(format!("SELECT count(*) AS rows FROM {table}")).await?;
-        let counted = features::read_current(counted.path().display().to_string()).await?;
-        let rows = match counted.by_name.get("rows") {
-            Some(Feature { values: ColumnValues::Numbers(numbers), .. }) => {
-                numbers.first().copied().unwrap_or_default()
+        let [mut rows, of_jobs] = self.count(&table).await?;
+        if of_jobs > 0.0 {
+            let runs = format!(
+                "SELECT DISTINCT principal, parameters FROM \"{}\" WHERE {OF_JOBS} AND {}",
+                self.model, period.start
+            );
+            let superseded = Superseded::in_file((self.query)(runs).await?.path()).await?;
+            if !superseded.is_empty() {
+                table.extend(superseded.conditions().map(|condition| format!(" AND {condition}")));
+                [rows, _] = self.count(&table).await?;
             }
-            _ => 0.0,
-        };
+        }
         if rows < ROWS_MIN as f64 {
             return Ok((None, rows as u64));
         }

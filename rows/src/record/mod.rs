@@ -14,6 +14,7 @@ pub mod parameters;
 pub mod query;
 pub mod replay;
 mod requests;
+pub mod reruns;
 pub mod scan;
 pub mod scored_runs;
 mod search;

@@ -53,6 +53,9 @@ impl AttemptLog {
             version: assignment.run.run.version.clone(),
             job: assignment.job.key.name.to_string(),
             run: assignment.run.id.clone(),
+            scheduled_for: Some(&assignment.run.run)
+                .filter(|run| run.is_dated && assignment.spec.as_ref().is_some_and(|job| !job.only_new))
+                .map(|run| run.at.clone()),
             node: consensus.node_id().get(),
             first_decision: first_decision(assignment, task.partition, model_id).to_string(),
             capture,

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::run::{Assignee, active_run};
 use super::scheduler::{ParsedJob, SchedulerTime, WorkerNode, access_problem, next_steps, removed_consumers};
-use super::{Job, cron};
+use super::{Job, cron, start};
 use crate::peer_health::problem;
 use crate::resources::all_of;
 use crate::resources::controller::{Controller, finalize, set_details, set_statuses, status_update};
@@ -98,9 +98,12 @@ fn decide(state: &State, workers: &[WorkerNode], now: SchedulerTime) -> Vec<Reso
     let mut details = next_steps(&jobs, workers, now);
     let is_member = |node| state.members.get(NodeId::new(node)).is_some();
     details.extend(jobs.iter().flat_map(|job| removed_consumers(job, is_member)));
+    let starts = jobs.iter().filter_map(|job| start::take_from(&mut details, &job.resource, state));
+    let starts = Vec::from_iter(starts);
     let statuses: Vec<_> = jobs.iter().filter_map(|job| status(job, workers, now)).collect();
     let drained = jobs.iter().filter(|job| job.resource.is_terminating && active_run(&job.runs).is_none());
     set_details(&details)
+        .chain(starts)
         .chain(set_statuses(&statuses))
         .chain(drained.map(|job| finalize(&job.resource)))
         .collect()
@@ -127,7 +130,7 @@ fn status(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) -> Opt
     let (state, since, reason) = match (active_run(&parsed.runs), parsed.runs.last()) {
         (Some(run), _) => match access_problem(workers, job) {
             None if !run.run.began.is_empty() => ("running", run.run.began.clone(), String::new()),
-            problem => ("waiting", run.run.at.clone(), problem.unwrap_or_default()),
+            problem => ("waiting", run.run.due_since().to_owned(), problem.unwrap_or_default()),
         },
         (None, Some(run)) => (run.run.state.name(), run.run.ended.clone(), run.run.why.clone()),
         (None, None) => ("ready", String::new(), String::new()),

@@ -4,7 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use croner::Cron;
-use jiff::civil::DateTime;
+use jiff::civil::{Date, DateTime};
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Timestamp, ToSpan, Zoned};
 
@@ -64,6 +64,23 @@ fn around(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timestamp>) {
     let latest = cron.find_previous_occurrence(&shown, true).ok().and_then(when);
     let next = cron.find_next_occurrence(&shown, false).ok().and_then(when);
     (latest, next)
+}
+
+/// Reads the time that a caller wants a run for. A date means the job's first scheduled time on that day, or else the
+/// start of the day, in the job's zone.
+pub(super) fn time_for(job: &Job, text: &str) -> Option<Timestamp> {
+    let on_day = |day: Date| {
+        let start = day.to_zoned(job.zone()).ok()?.timestamp();
+        let before = start.checked_sub(1.second()).ok()?;
+        let scheduled = due(job, before, before).next.filter(|at| at.to_zoned(job.zone()).date() == day);
+        Some(scheduled.unwrap_or(start))
+    };
+    let at = match Date::strptime("%Y-%m-%d", text) {
+        Ok(day) => on_day(day)?,
+        Err(_) => text.parse().ok()?,
+    };
+    // Rounding up could lead into the next day.
+    Timestamp::from_second(at.as_second()).ok().filter(|_| at.to_zoned(job.zone()).year() >= 1970)
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

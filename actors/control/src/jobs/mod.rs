@@ -22,6 +22,9 @@ mod run_actor;
 mod runner;
 mod scheduler;
 mod signals;
+pub mod start;
+#[cfg(test)]
+mod start_tests;
 mod stream_consumer_actor;
 mod supervisor;
 #[cfg(test)]
@@ -35,7 +38,7 @@ use std::collections::BTreeMap;
 use jiff::tz::TimeZone;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use starling_domain::resources::RESOURCES_SINCE;
+use starling_domain::resources::{RESOURCES_SINCE, TOGETHER_SINCE};
 use starling_domain::{FeatureLevel, ModelName, State, VersionRef};
 
 pub use self::call_options::CallOptions;
@@ -102,6 +105,9 @@ pub struct Job {
     /// Only rows for which this SQL condition holds.
     #[serde(default, rename = "where")]
     pub filter: Option<String>,
+    /// Fill placeholders such as `{date}` in `query` and `where` too.
+    #[serde(default)]
+    pub placeholders: Option<bool>,
     /// Columns of text files that are text, whatever they look like.
     #[serde(default)]
     pub text: Vec<String>,
@@ -117,7 +123,7 @@ pub struct Job {
     /// When runs start by themselves, as cron has it: `0 3 * * *` is every night at three.
     #[serde(default)]
     pub schedule: Option<String>,
-    /// Where it is three, such as `Europe/Berlin`: UTC unless it is said.
+    /// The time zone of the schedule and the placeholders, such as `Europe/Berlin`. Default: UTC.
     #[serde(default)]
     pub time_zone: Option<String>,
     /// Runs that no node was there to start in time.
@@ -270,9 +276,22 @@ impl Job {
 
     /// Addresses of a stream's input and output topic in this run.
     pub fn topics(&self, run: &run::Run) -> (String, String) {
-        let at = run.at.parse::<jiff::Timestamp>().unwrap_or_default().to_zoned(self.zone());
         let from = self.from.all().into_iter().next().unwrap_or_default();
-        (cron::expand_placeholders(&from, &at), cron::expand_placeholders(&self.to, &at))
+        (self.fill(&from, run), self.fill(&self.to, run))
+    }
+
+    /// Fills the time of a run into the placeholders of a text.
+    fn fill(&self, text: &str, run: &run::Run) -> String {
+        let at = run.at.parse::<jiff::Timestamp>().unwrap_or_default();
+        cron::expand_placeholders(text, &at.to_zoned(self.zone()))
+    }
+
+    /// The SQL whose placeholders are filled, by the name of its field. Otherwise `'{date}'` may be a JSON path.
+    fn sql_with_placeholders(&self) -> impl Iterator<Item = (&'static str, &String)> {
+        let fields = [("query", &self.query), ("where", &self.filter)].into_iter();
+        fields
+            .filter(|_| self.placeholders == Some(true))
+            .filter_map(|(field, sql)| Some((field, sql.as_ref()?)))
     }
 
     /// Whether the job reads a topic, and so runs until it is stopped.
@@ -290,9 +309,11 @@ impl Job {
         self.from.all().into_iter().chain([self.to.clone()])
     }
 
-    /// Whether an address contains the time of the run, such as `{date}`.
+    /// Whether an address or a query contains the time of the run, such as `{date}`.
     fn names_its_time(&self) -> bool {
-        self.places().any(|address| address.contains('{'))
+        self.places()
+            .chain(self.sql_with_placeholders().map(|(_, sql)| sql.clone()))
+            .any(|text| text.contains('{'))
     }
 
     fn zone(&self) -> TimeZone {
@@ -369,6 +390,7 @@ impl Job {
             ("where", self.filter.is_some()),
             ("query", self.query.is_some()),
             ("onlyNew", self.only_new),
+            ("placeholders", self.placeholders.is_some()),
             ("write", self.write.is_some_and(|write| write != Write::Append)),
             ("format", self.format.is_some()),
         ];
@@ -400,6 +422,9 @@ impl Kind for Job {
         for (field, address) in from.iter().map(|address| ("from", address)).chain([("to", &self.to)]) {
             locations::check(address).map_err(|problem| wrong(field, problem))?;
             cron::check_placeholders(address).map_err(|problem| wrong(field, problem))?;
+        }
+        for (field, sql) in self.sql_with_placeholders() {
+            cron::check_placeholders(sql).map_err(|problem| wrong(field, problem))?;
         }
         self.call_options().check().map_err(|(field, problem)| wrong(field, problem))?;
         let to_topic = self.to.starts_with(locations::TOPIC);
@@ -442,9 +467,6 @@ impl Kind for Job {
         if let Some((field, _)) = of_topics.iter().find(|(_, is_said)| *is_said) {
             return Err(wrong(field, "is for topics, as in from: kafka://HOST:PORT/TOPIC".to_owned()));
         }
-        if self.time_zone.is_some() && self.schedule.is_none() {
-            return Err(wrong("timeZone", "says nothing without a schedule".to_owned()));
-        }
         if let Some(zone) = &self.time_zone {
             let found = TimeZone::get(zone).map(drop);
             found.map_err(|_| {
@@ -463,6 +485,7 @@ impl Kind for Job {
 
     fn needs(&self) -> FeatureLevel {
         match (self.on_outage.is_some() || self.params.is_some() || self.scores.is_some(), self.capture) {
+            _ if self.placeholders.is_some() => TOGETHER_SINCE,
             (true, _) => ON_OUTAGE_SINCE,
             (false, Some(_)) => CAPTURE_SINCE,
             (false, None) => Self::SINCE,

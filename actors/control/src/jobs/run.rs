@@ -15,6 +15,8 @@ use super::protocol::StreamReport;
 
 /// Most parts of one run. Each of them takes up room in the log.
 pub const PARTITIONS_MAX: u64 = 1_000;
+/// Number of ended runs that the log keeps for each job, besides those with a caller's id.
+pub const RUNS_KEPT: usize = 10;
 
 /// One run of a job, kept as the detail `run ID`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +25,21 @@ pub struct Run {
     pub state: RunStage,
     /// Time for which the run was started, in RFC 3339. Placeholders such as `{date}` refer to it.
     pub at: String,
+    /// Whether a schedule or a caller has chosen `at`. A later run for the same time then supersedes this one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_dated: bool,
+    /// The caller's own id of the run. It is only compared, and never enters a path or a query.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub run_id: String,
+    /// Time at which `StartJobRun` last started the run; empty for all other runs.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub asked: String,
+    /// The job's `to` with its placeholders filled, from when the run begins.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub to: String,
+    /// Whether the run has ended while it committed, so that its rows may be visible although it is not done.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_begun_commit: bool,
     /// Time at which a node began to work on the run; empty before.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub began: String,
@@ -77,6 +94,18 @@ pub struct Run {
     /// Reason why the run failed or had to be tried again.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub why: String,
+}
+
+impl Run {
+    /// Time from which the run has been due.
+    pub fn due_since(&self) -> &str {
+        if self.asked.is_empty() { &self.at } else { &self.asked }
+    }
+
+    /// Whether this is the run's own id or its caller's.
+    pub fn is_named(&self, own_id: &str, name: &str) -> bool {
+        !name.is_empty() && (own_id == name || self.run_id == name)
+    }
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -270,7 +299,7 @@ pub(crate) fn id_after(last: Option<&str>, mut at: Timestamp) -> String {
     id_of(at)
 }
 
-fn time_of(id: &str) -> Option<Timestamp> {
+pub(super) fn time_of(id: &str) -> Option<Timestamp> {
     jiff::civil::DateTime::strptime("%Y%m%dT%H%M%SZ", id)
         .ok()?
         .to_zoned(jiff::tz::TimeZone::UTC)

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use jiff::Timestamp;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorCell, ActorRef};
 use serde_json::{Value, json};
@@ -27,7 +26,6 @@ use uuid::Uuid;
 use super::assignment::{Assignment, AssignmentCache, AssignmentId};
 use super::attempt::JobHost;
 use super::attempt_log::{AttemptLog, capture_of};
-use super::cron::expand_placeholders;
 use super::protocol::{
     JobsConfig, StreamReport, TaskOutput, WorkError, WorkerEvent, WorkerRequest, WorkerTask,
 };
@@ -134,10 +132,11 @@ impl JobRunner {
             python.for_version(version, self.readiness.borrow().serves_as_declared(&state, version.digest))
         });
         let mut spec = serde_json::from_str::<Value>(&resource.document).unwrap_or_default()["spec"].take();
-        let at = run.run.at.parse::<Timestamp>().unwrap_or_default().to_zoned(job.zone());
-        let from: Vec<String> =
-            job.from.all().iter().map(|address| expand_placeholders(address, &at)).collect();
-        (spec["from"], spec["to"]) = (json!(from), json!(expand_placeholders(&job.to, &at)));
+        let from = Vec::from_iter(job.from.as_slice().iter().map(|address| job.fill(address, &run.run)));
+        (spec["from"], spec["to"]) = (json!(from), json!(job.fill(&job.to, &run.run)));
+        for (field, sql) in job.sql_with_placeholders() {
+            spec[field] = json!(job.fill(sql, &run.run));
+        }
         // A job keeps its consumer group and its ledger across a restore, and a new job never gets those of another.
         let cluster = self.consensus.cluster_id_at(resource.uid).uuid().simple().to_string();
         Ok(WorkerRequest {

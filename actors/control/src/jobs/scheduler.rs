@@ -12,7 +12,7 @@ use starling_domain::{LogIndex, Resource};
 use super::cron::{self, DueRuns};
 use super::logged_attempts::TOKENS;
 use super::run::{
-    Assignee, Partition, Run, RunStage, StoredPartition, StoredRun, UnknownCategories, active_run,
+    Assignee, Partition, RUNS_KEPT, Run, RunStage, StoredPartition, StoredRun, UnknownCategories, active_run,
     delete_detail, format_time, next_id, partition_name, run_name, runs_of, set_detail,
 };
 use super::{IfRunning, Job, covers};
@@ -23,12 +23,14 @@ const TRIES_MAX: u32 = 5;
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// Number of failures after which the pause of a stream stops growing. A stream is never given up.
 const STREAM_TRIES_MAX: u32 = 3;
-/// Number of ended runs that the log keeps for each job.
-const RUNS_KEPT: usize = 10;
+/// Number of ended runs with a caller's id that the log keeps for each job.
+const NAMED_RUNS_KEPT: usize = 200;
+/// A longer `to` is not kept in the run, whose size is limited.
+const TO_BYTES_MAX: usize = 400;
 /// Most runs of one job that have not ended.
 const RUNS_WAITING_MAX: usize = 2;
 /// The same limit for jobs whose runs read different files, because their addresses contain the time.
-const RUNS_OF_TIMES_MAX: usize = 100;
+pub(super) const RUNS_OF_TIMES_MAX: usize = 100;
 /// If the last scheduled time lies further ahead than this, a wrong clock has noted it.
 const CLOCK_AHEAD_MAX: SignedDuration = SignedDuration::from_mins(10);
 
@@ -81,7 +83,7 @@ struct Scheduled {
     revision: u64,
 }
 
-const SCHEDULE: &str = ".schedule";
+pub(super) const SCHEDULE: &str = ".schedule";
 const DELETED: &str = "the job was deleted";
 /// The Raft log has this value as the only sign that a stream was stopped for a restart, so it must not change.
 const CHANGED: &str = "the job was changed";
@@ -188,7 +190,9 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     let DueRuns { latest: Some(latest), run, .. } = cron::due(job, last, now.wall) else { return Vec::new() };
     let mut updates = vec![note(latest)];
     let Some(at) = run else { return updates };
-    let going: Vec<&StoredRun> = runs.iter().filter(|run| !run.run.state.is_over()).collect();
+    // A backfill neither takes the place of the scheduled run, nor is cancelled by it.
+    let going =
+        Vec::from_iter(runs.iter().filter(|run| !run.run.state.is_over() && run.run.asked.is_empty()));
     match job.if_running {
         IfRunning::Skip if !going.is_empty() => return updates,
         IfRunning::Cancel => {
@@ -202,7 +206,8 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
         }
         _ => {}
     }
-    updates.push(new_run(resource, &next_id(runs, at), at));
+    let run = Run { at: format_time(at), is_dated: true, ..Run::default() };
+    updates.push(set_detail(resource, run_name(&next_id(runs, at)), LogIndex::default(), &run));
     updates
 }
 
@@ -229,6 +234,7 @@ pub(super) fn end_run(
         state,
         on: None,
         ended: format_time(at),
+        has_begun_commit: stored.run.has_begun_commit || stored.run.state == RunStage::Committing,
         rows: sum(|part| part.rows),
         bad_rows: sum(|part| part.bad_rows),
         unknown_categories: UnknownCategories::sum(
@@ -411,7 +417,10 @@ fn assign(
             let began = if run.began.is_empty() { format_time(now.wall) } else { run.began.clone() };
             let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
             let revision = job.revision.get();
-            let run = Run { state: RunStage::Planning, on, version, digest, began, nodes, revision, ..run };
+            let to = parsed.job.as_ref().map(|job| job.fill(&job.to, &run));
+            let to = to.filter(|to| to.len() <= TO_BYTES_MAX).unwrap_or_default();
+            let run =
+                Run { state: RunStage::Planning, on, version, digest, began, nodes, revision, to, ..run };
             set_detail(job, run_name(&stored.id), stored.index, &run)
         }
         Work::Commit => {
@@ -425,10 +434,12 @@ fn assign(
 /// Deletes the parts and plans of runs that cannot be resumed, and old runs.
 fn expired_details(parsed: &ParsedJob) -> Vec<DetailUpdate> {
     let ParsedJob { resource, runs, .. } = parsed;
-    let ended = runs.iter().filter(|run| run.run.state.is_over()).count();
-    let old = ended.saturating_sub(RUNS_KEPT);
-    let gone: BTreeSet<&str> =
-        runs.iter().filter(|run| run.run.state.is_over()).take(old).map(|run| run.id.as_str()).collect();
+    let old = |is_named: bool, kept: usize| {
+        let ended =
+            runs.iter().filter(move |it| it.run.state.is_over() && it.run.run_id.is_empty() != is_named);
+        ended.rev().skip(kept).map(|run| run.id.as_str())
+    };
+    let gone: BTreeSet<&str> = old(false, RUNS_KEPT).chain(old(true, NAMED_RUNS_KEPT)).collect();
     let newest = runs.last().map(|run| run.id.as_str());
     let can_be_resumed = |id: &str| {
         let run = runs.iter().find(|run| run.id == id);

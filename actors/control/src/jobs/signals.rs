@@ -45,7 +45,7 @@ fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
 fn late_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let late = |resource: &Arc<Resource>| {
         let (job, run) = (spec_of::<Job>(resource)?, active_run(&runs_of(resource))?.run.clone());
-        let (at, stage): (Timestamp, _) = (run.at.parse().ok()?, run.state.name());
+        let (at, stage): (Timestamp, _) = (run.due_since().parse().ok()?, run.state.name());
         let (since, why) = match job.finish_within {
             Some(within) if cluster.now.duration_since(at).unsigned_abs() <= within.0 => return None,
             Some(within) => (at.checked_add(within.0).ok(), format!("; it may take {within}")),
@@ -54,7 +54,7 @@ fn late_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
                 (Some(next), ", and the next one is due".to_owned())
             }
         };
-        let why = format!("the run of {at} is still {stage}{why}");
+        let why = format!("the run of {} is still {stage}{why}", run.at);
         Some(Reading { since, ..Reading::fact(subject(resource), why) })
     };
     all_of::<Job>(cluster.state).filter_map(late).collect()

@@ -39,6 +39,8 @@ pub struct BatchLogSettings {
     pub version: String,
     pub job: String,
     pub run: String,
+    /// The time that the run is for, if a later run for it supersedes these rows.
+    pub scheduled_for: Option<String>,
     /// The node that scores.
     pub node: u64,
     /// The prediction id of the partition's first row. Those of later rows count up from it.
@@ -85,7 +87,7 @@ impl BatchLog {
         signature: &Signature,
         parameters: HashMap<String, InferParameter>,
     ) -> io::Result<Self> {
-        let BatchLogSettings { folder, model, version, job, run, node, .. } = settings;
+        let BatchLogSettings { folder, model, version, job, run, scheduled_for, node, .. } = settings;
         let rules = serde_json::from_value::<Capture>(settings.capture)?.rules();
         let resolved = ResolvedRules::new(&rules, signature, signature.matrix.as_slice());
         let hasher =
@@ -95,6 +97,7 @@ impl BatchLog {
         let redactor = Redactor { rules: &resolved, hasher: &hasher };
         let parameters = [("job", job), ("run", run)]
             .into_iter()
+            .chain(scheduled_for.map(|time| ("scheduled_for", time)))
             .map(|(name, text)| (name.to_owned(), InferParameter::text(text)))
             .chain(parameters)
             .filter_map(|(name, value)| redactor.parameter(&name, &value));

@@ -60,14 +60,15 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
     if !text("reason").is_empty() {
         lines.push(format!("  {}", text("reason")));
     }
-    let runs = RunView::all(job);
+    let runs = RunView::recent(job);
     if runs.is_empty() {
         lines.extend([String::new(), format!("it has never run; `starling job run {}` starts it", job.name)]);
         return lines;
     }
+    let are_asked_for = runs.iter().any(|seen| !seen.run.asked.is_empty());
     let row = |seen: &RunView| {
         let run = &seen.run;
-        vec![
+        let mut cells = vec![
             seen.id.clone(),
             run.state.name().to_owned(),
             run.version.clone(),
@@ -77,12 +78,19 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
             HumanCount(seen.rate(now) as u64).to_string(),
             seen.node_seconds().to_string(),
             run.why.clone(),
-        ]
+        ];
+        if are_asked_for {
+            cells.splice(1..1, [run.run_id.clone(), run.at.clone()]);
+        }
+        cells
     };
-    let columns =
-        &["run", "state", "version", "took", "rows", "bad rows", "rows/s", "node seconds", "because"];
+    let mut columns =
+        vec!["run", "state", "version", "took", "rows", "bad rows", "rows/s", "node seconds", "because"];
+    if are_asked_for {
+        columns.splice(1..1, ["run id", "for"]);
+    }
     lines.push(String::new());
-    lines.extend(output::table_lines(columns, runs.iter().rev().map(row).collect()));
+    lines.extend(output::table_lines(&columns, runs.iter().rev().map(row).collect()));
     if let Some(seen) = runs.last().filter(|seen| !seen.run.fed.is_empty()) {
         lines.extend([String::new(), format!("run {} reads {}", seen.id, seen.run.fed)]);
     }

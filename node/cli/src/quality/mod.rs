@@ -252,7 +252,9 @@ fn comparison(comparison: &QualityComparison) -> Vec<String> {
     let source = if source.is_empty() { String::new() } else { format!(" ({source})") };
     let are_rankers = comparison.metrics.iter().any(|metric| metric.name == Metric::Ndcg.name());
     let mut lines = vec![match are_rankers {
-        true => format!("{baseline} and {candidate}, each on its own requests; {labeled} of {logged} have a label"),
+        true => format!(
+            "{baseline} and {candidate}, each on its own requests; {labeled} of {logged} have a label"
+        ),
         false => format!(
             "{baseline} and {candidate} on the same {rows} rows{source}; {labeled} of {logged} predictions have a label"
         ),

@@ -102,7 +102,11 @@ const METHODS: &[(&str, Role, &[&str])] = &[
     (ADMINISTRATION, Admin, &["DrainNode", "UndrainNode", "RemoveNode", "Backup"]),
     (RESOURCES, Viewer, &["GetResource", "ListResources", "WatchResources", "TestAlert"]),
     // `admin/resource_permissions.rs` asks for the role admin for all kinds but silences and drift references.
-    (RESOURCES, Deployer, &["PutResource", "DeleteResource", "SteerJob", "SteerAutomation"]),
+    (
+        RESOURCES,
+        Deployer,
+        &["PutResource", "DeleteResource", "SteerJob", "StartJobRun", "CancelJobRun", "SteerAutomation"],
+    ),
     (RESOURCES, Deployer, &["ReadLookup"]),
     (RESOURCES, Admin, &["TestContact"]),
     (
@@ -270,6 +274,9 @@ const REST_PATHS: &[(Role, &[&str])] = &[
         Deployer,
         &[
             SIGNED,
+            "/v1/jobs/{job}/runs",
+            "/v1/jobs/{job}/runs/{run}",
+            "/v1/jobs/{job}/runs/{run}/cancel",
             "/v1/query",
             "/v2/repository/models/{model}/load",
             "/v2/repository/models/{model}/unload",

@@ -15,6 +15,7 @@ use super::outputs::{ChosenOutputs, OutputBatch, Predictions};
 use super::{Budget, HashFunction, Periods, integers};
 use crate::RowsError;
 use crate::quality::score_range::largest;
+use crate::record::reruns::Superseded;
 use crate::record::scan::{LogBatch, LogField, RowGroup, for_each_batch};
 
 /// Most counters, which bounds the size of the report too.
@@ -157,16 +158,19 @@ pub(super) struct Join<'a> {
     pub missing: Option<u32>,
     pub hash: &'a HashFunction,
     pub keeps_origins: bool,
+    pub superseded: &'a Superseded,
     pub budget: &'a Budget,
 }
 
 /// The fields that every join reads, before the key, the segments and the outputs.
-const FIXED_FIELDS: usize = 8;
+const FIXED_FIELDS: usize = 10;
 
 impl Join<'_> {
     pub(super) fn run(&self, groups: &[RowGroup]) -> Result<JoinedRows, RowsError> {
         // A field that the log does not have costs nothing to read.
         let only_if = |is_needed: bool, name: &str| LogField::column(if is_needed { name } else { "" });
+        let [job, run] =
+            Superseded::fields().map(|it| if self.superseded.is_empty() { LogField::column("") } else { it });
         let fixed: [LogField; FIXED_FIELDS] = [
             LogField::column("time"),
             LogField::column("outcome").with_dictionary(),
@@ -176,6 +180,8 @@ impl Join<'_> {
             self.unit.clone().unwrap_or_else(|| LogField::column("")),
             LogField::column("rank"),
             LogField::column("item_key"),
+            job,
+            run,
         ];
         let segments = self.segments.iter().cloned().map(LogField::with_dictionary);
         let fields: Vec<LogField> = fixed
@@ -191,7 +197,8 @@ impl Join<'_> {
     }
 
     fn add(&self, group: usize, batch: &LogBatch, joined: &Mutex<JoinedRows>) -> Result<(), RowsError> {
-        let [time, outcome, version, row, decision, unit, rank, item_key, others @ ..] = &batch.fields[..]
+        let [time, outcome, version, row, decision, unit, rank, item_key, job, run, others @ ..] =
+            &batch.fields[..]
         else {
             return Ok(());
         };
@@ -212,6 +219,7 @@ impl Join<'_> {
                 .enumerate()
                 .for_each(|(row, it)| *it &= ranks.is_null(row) || keys.is_valid(row));
         }
+        self.superseded.leave_out(&mut is_wanted, job, run);
         self.count_recent(times, &is_wanted, &versions, &outputs, joined);
         let mut unlabelled = Unlabelled::default();
         let rows = self.measured_rows(times, &is_wanted, &mut unlabelled.pending);

@@ -47,6 +47,7 @@ pub use self::lists::Draw;
 use self::outputs::ChosenOutputs;
 use self::reading::QueryReader;
 use crate::record::query::Recording;
+use crate::record::reruns::Superseded;
 use crate::record::scan::{LogField, LogFiles};
 use crate::{RowsError, memory};
 
@@ -123,7 +124,9 @@ impl QualityMeasurement<'_> {
             false => Bins::of_field(field, log, &groups),
         };
         let bins = segments.iter().zip(&query.segments).map(bins).collect::<Result<_, _>>()?;
+        let superseded = Box::pin(Superseded::in_log(log, query.from_us)).await?;
         let join = Join {
+            superseded: &superseded,
             bins,
             query,
             periods,
@@ -155,7 +158,7 @@ impl QualityMeasurement<'_> {
         };
         let uneven = join_notes::uneven_coverage(&joined);
         report.is_coverage_uneven = !uneven.is_empty();
-        report.notes.extend(uneven);
+        report.notes.extend(uneven.into_iter().chain(superseded.note()));
         report.notes.extend(near_misses::notes(&labels, &key, &groups)?);
         report.notes.extend(outputs.guesses(query, self.names));
         if let Some(pair) = pair {

@@ -1,92 +1,149 @@
-//! `SteerJob` starts, cancels or resumes a run of a job.
+//! Starts, cancels and resumes the runs of a job.
 
 use jiff::Timestamp;
-use starling_control::jobs::run::{
-    Partition, Run, RunStage, StoredRun, next_id, partition_name, run_name, runs_of, set_detail,
-};
+use starling_control::jobs::run::{RunStage, StoredRun, active_run, next_id, runs_of};
+use starling_control::jobs::start::{self, RunRequest, StartError};
 use starling_control::jobs::{Job, cancel_run, new_run};
+use starling_control::resources::Kind;
 use starling_control::resources::document::spec_of;
-use starling_domain::resources::DetailUpdate;
-use starling_domain::{Command, Resource, ResourceCommand, ResourceKey};
-use starling_proto::admin::{SteerJobRequest, SteerJobResponse, steer_job_request::Action};
+use starling_domain::resources::TOGETHER_SINCE;
+use starling_domain::{Command, Rejection, Resource, ResourceCommand, State};
+use starling_proto::admin::steer_job_request::Action;
+use starling_proto::admin::{
+    CancelJobRunRequest, StartJobRunRequest, StartJobRunResponse, SteerJobRequest, SteerJobResponse,
+};
+use tokio::sync::Mutex;
 use tonic::Status;
 
 use super::writes::{self, AdminWrite};
-use super::{Caller, lists, resource_permissions};
+use super::{Caller, lists, resource_permissions, resources};
 use crate::servers::Node;
+use crate::servers::errors::propose_status;
+
+/// Each pass but the last has lost to another change of the job.
+const PASSES_MAX: usize = 100;
+
+/// Simultaneous requests to one node would only make each other start over.
+static TURN: Mutex<()> = Mutex::const_new(());
 
 pub(super) async fn steer(
     node: &Node,
     caller: Caller,
-    key: &ResourceKey,
     request: SteerJobRequest,
 ) -> Result<SteerJobResponse, Status> {
-    let applied = lists::state(node.running()?, false, caller.timeout / 2).await?;
-    let job = super::resources::find(&applied.state, key)?;
-    resource_permissions::check_job(&caller, job)?;
-    if job.is_terminating {
-        return Err(Status::failed_precondition(format!("{key} is being deleted")));
-    }
-    let runs = runs_of(job);
-    let refused = |why: String| Status::failed_precondition(format!("{key} {why}"));
-    let (run, details) = match request.action() {
-        Action::Run if is_stream(job) && runs.iter().any(|run| !run.run.state.is_over()) => {
-            return Err(refused("is a stream, and goes on already".to_owned()));
-        }
-        Action::Run => start(job, &runs),
-        Action::Cancel => {
-            let going = runs.iter().find(|run| !run.run.state.is_over());
-            let going = going.ok_or_else(|| refused("has no run that goes on".to_owned()))?;
-            let why = format!("{} cancelled it", caller.principal.as_str());
-            (going.id.clone(), vec![cancel_run(job, going, &why)])
-        }
-        Action::Resume => {
-            let last =
-                runs.last().filter(|run| matches!(run.run.state, RunStage::Failed | RunStage::Cancelled));
-            let why = "has no run to take up again: the last one must have failed or been cancelled";
-            let last = last.ok_or_else(|| refused(why.to_owned()))?;
-            if !last.run.began.is_empty() && last.run.revision != job.revision.get() {
-                let why = "was changed since that run began; `starling job run` starts another";
-                return Err(refused(why.to_owned()));
+    let decide = |job: &Resource, state: &State| {
+        let runs = runs_of(job);
+        let refused = |why: &str| Status::failed_precondition(format!("{} {why}", job.key));
+        let (run, details) = match request.action() {
+            Action::Run
+                if spec_of::<Job>(job).is_some_and(|job| job.is_stream()) && active_run(&runs).is_some() =>
+            {
+                return Err(refused("is a stream, and goes on already"));
             }
-            (last.id.clone(), resume(job, last))
+            Action::Run => {
+                let now = Timestamp::now();
+                let id = next_id(&runs, now);
+                (id.clone(), vec![new_run(job, &id, now)])
+            }
+            Action::Cancel => {
+                let going = active_run(&runs).ok_or_else(|| refused("has no run that goes on"))?;
+                return Ok((going.id.clone(), Some(cancellation(&caller, job, going))));
+            }
+            Action::Resume => {
+                let last = start::resumable(job, &runs).map_err(refused)?;
+                (last.id.clone(), start::resume(job, last))
+            }
+        };
+        Ok((run, Some(start::command(details, job, state))))
+    };
+    let (run, log_index) = change(node, &caller, &request.name, &request.request_id, decide).await?;
+    Ok(SteerJobResponse { run, log_index })
+}
+
+pub(super) async fn start(
+    node: &Node,
+    caller: Caller,
+    StartJobRunRequest { name, time, run_id }: StartJobRunRequest,
+) -> Result<StartJobRunResponse, Status> {
+    let request = RunRequest { time: time.as_deref(), run_id: run_id.as_deref() };
+    let decide = |resource: &Resource, state: &State| {
+        // Older nodes would drop the new fields of the run.
+        let (needed, current) = (TOGETHER_SINCE, state.cluster.feature_level);
+        if current < needed {
+            return Err(propose_status(&Rejection::FeatureNotEnabled { needed, current }.into()));
+        }
+        let job =
+            spec_of::<Job>(resource).ok_or_else(|| Status::unavailable("this node cannot read the job"))?;
+        let start = start::decide(resource, &job, request, state.resources.details(), Timestamp::now());
+        let start = start.map_err(|error| match error {
+            StartError::Invalid(why) => Status::invalid_argument(why),
+            StartError::Conflict(why) => Status::failed_precondition(why),
+            StartError::Full(why) => Status::resource_exhausted(why),
+        })?;
+        let (joined, warning) = (start.updates.is_empty(), start.warning.unwrap_or_default());
+        let command = (!joined).then(|| start::command(start.updates, resource, state));
+        Ok((StartJobRunResponse { run: start.id, joined, warning }, command))
+    };
+    Ok(change(node, &caller, &name, "", decide).await?.0)
+}
+
+pub(super) async fn cancel(
+    node: &Node,
+    caller: Caller,
+    request: CancelJobRunRequest,
+) -> Result<SteerJobResponse, Status> {
+    let decide = |job: &Resource, _: &State| {
+        let known = runs_of(job).into_iter().rfind(|known| known.run.is_named(&known.id, &request.run));
+        let known = known.ok_or_else(|| Status::not_found(format!("{} has no such run", job.key)))?;
+        match known.run.state {
+            RunStage::Cancelled => Ok((known.id, None)),
+            RunStage::Waiting | RunStage::Planning | RunStage::Scoring => {
+                Ok((known.id.clone(), Some(cancellation(&caller, job, &known))))
+            }
+            state @ (RunStage::Committing | RunStage::Done | RunStage::Failed) => {
+                Err(Status::failed_precondition(format!(
+                    "run {} of {} can no longer be cancelled: its state is {}",
+                    known.id,
+                    job.key,
+                    state.name()
+                )))
+            }
         }
     };
-    let command = Command::Resource(ResourceCommand::SetDetails { details });
-    let accepted = writes::submit(node, &caller, AdminWrite::new(&request.request_id, command)?).await?;
-    if !accepted.changed {
-        return Err(Status::aborted(format!("{key} has changed meanwhile; try again")));
+    let (run, log_index) = change(node, &caller, &request.name, "", decide).await?;
+    Ok(SteerJobResponse { run, log_index })
+}
+
+fn cancellation(caller: &Caller, job: &Resource, run: &StoredRun) -> ResourceCommand {
+    let why = format!("{} cancelled it", caller.principal.as_str());
+    ResourceCommand::SetDetails { details: vec![cancel_run(job, run, &why)] }
+}
+
+/// Decides on the newest state of a job, and again if that has changed before the command was written. Also returns the
+/// log index from which the answer holds.
+async fn change<T>(
+    node: &Node,
+    caller: &Caller,
+    name: &str,
+    mut request_id: &str,
+    decide: impl Fn(&Resource, &State) -> Result<(T, Option<ResourceCommand>), Status>,
+) -> Result<(T, u64), Status> {
+    let (key, _turn) = (resources::key(Job::NAME, name)?, TURN.lock().await);
+    for _ in 0..PASSES_MAX {
+        let applied = lists::state(node.running()?, false, caller.timeout / 2).await?;
+        let job = resources::find(&applied.state, &key)?;
+        resource_permissions::check_job(caller, job)?;
+        if job.is_terminating {
+            return Err(Status::failed_precondition(format!("{key} is being deleted")));
+        }
+        let (answer, command) = decide(job, &applied.state)?;
+        let Some(command) = command else { return Ok((answer, applied.index.get())) };
+        // The log repeats its first answer to a request id, so each further pass gets a new one.
+        let write = AdminWrite::new(std::mem::take(&mut request_id), Command::Resource(command))?;
+        let accepted = writes::submit(node, caller, write).await?;
+        if accepted.changed {
+            return Ok((answer, accepted.log_index.get()));
+        }
     }
-    Ok(SteerJobResponse { run, log_index: accepted.log_index.get() })
-}
-
-fn is_stream(job: &Resource) -> bool {
-    spec_of::<Job>(job).is_some_and(|job| job.is_stream())
-}
-
-fn start(job: &Resource, runs: &[StoredRun]) -> (String, Vec<DetailUpdate>) {
-    let at = Timestamp::now();
-    let id = next_id(runs, at);
-    let begun = new_run(job, &id, at);
-    (id, vec![begun])
-}
-
-/// Resumes a run. Parts that are written stay written, and all others start with their full number of
-/// attempts.
-fn resume(job: &Resource, known: &StoredRun) -> Vec<DetailUpdate> {
-    let state = match (known.run.plan, known.run.began.is_empty()) {
-        (Some(_), _) => RunStage::Scoring,
-        (None, _) => RunStage::Waiting,
-    };
-    // The parts keep their own node seconds, so only the rest is kept here.
-    let of_parts: u64 = known.parts.values().map(|part| part.part.node_seconds).sum();
-    let node_seconds = known.run.node_seconds.saturating_sub(of_parts);
-    let (ended, why) = (String::new(), String::new());
-    let run = Run { state, on: None, tries: 0, node_seconds, ended, why, ..known.run.clone() };
-    let mut news = vec![set_detail(job, run_name(&known.id), known.index, &run)];
-    for (number, part) in known.parts.iter().filter(|(_, part)| !part.part.is_done()) {
-        let again = Partition { node_seconds: part.part.node_seconds, ..Partition::default() };
-        news.push(set_detail(job, partition_name(&known.id, *number), part.index, &again));
-    }
-    news
+    Err(Status::aborted(format!("{key} has changed meanwhile; try again")))
 }

@@ -59,6 +59,8 @@ grpc_calls! {
         fn test_contact(TestContactRequest) -> TestContactResponse;
         fn test_alert(TestAlertRequest) -> TestAlertResponse;
         fn steer_job(SteerJobRequest) -> SteerJobResponse;
+        fn start_job_run(StartJobRunRequest) -> StartJobRunResponse;
+        fn cancel_job_run(CancelJobRunRequest) -> SteerJobResponse;
         fn steer_automation(SteerAutomationRequest) -> SteerAutomationResponse;
         fn read_lookup(ReadLookupRequest) -> ReadLookupResponse;
     }
@@ -204,11 +206,21 @@ impl AdminService {
 
     async fn steer_job(&self, caller: Caller, request: SteerJobRequest) -> Result<SteerJobResponse> {
         let node = self.node.clone();
-        self.on_control(caller.timeout, async move {
-            let key = key(Job::NAME, &request.name)?;
-            jobs::steer(&node, caller, &key, request).await
-        })
-        .await
+        self.on_control(caller.timeout, async move { jobs::steer(&node, caller, request).await }).await
+    }
+
+    async fn start_job_run(
+        &self,
+        caller: Caller,
+        request: StartJobRunRequest,
+    ) -> Result<StartJobRunResponse> {
+        let node = self.node.clone();
+        self.on_control(caller.timeout, async move { jobs::start(&node, caller, request).await }).await
+    }
+
+    async fn cancel_job_run(&self, caller: Caller, request: CancelJobRunRequest) -> Result<SteerJobResponse> {
+        let node = self.node.clone();
+        self.on_control(caller.timeout, async move { jobs::cancel(&node, caller, request).await }).await
     }
 
     async fn steer_automation(

@@ -11,7 +11,6 @@ use http::{HeaderMap, StatusCode};
 use serde_json::json;
 use starling_control::automations::webhook::{self, GITHUB_EVENT, WebhookCall};
 use starling_domain::ResourceName;
-use tonic::{Code, Status};
 
 use super::error::RestError;
 use super::json_response;
@@ -46,7 +45,7 @@ pub(super) async fn start(
     let path = path.map(str::to_owned).collect();
     let call = WebhookCall::read(&headers, &body);
     let started = AdminService::new(node).start_by_webhook(&auth, name, call, cause, path).await;
-    Ok(match started.map_err(|status| refused(&status))? {
+    Ok(match started.map_err(RestError::of_admin)? {
         Ok(run) => json_response(StatusCode::ACCEPTED, &json!({ "run": run })),
         Err(reason) => json_response(StatusCode::OK, &json!({ "run": null, "reason": reason })),
     })
@@ -54,15 +53,4 @@ pub(super) async fn start(
 
 fn is_name(name: &str) -> bool {
     name.parse::<ResourceName>().is_ok()
-}
-
-fn refused(status: &Status) -> RestError {
-    let http = match status.code() {
-        Code::InvalidArgument => StatusCode::BAD_REQUEST,
-        Code::NotFound => StatusCode::NOT_FOUND,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::FailedPrecondition | Code::Aborted => StatusCode::CONFLICT,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    RestError::new(http, status.message())
 }

@@ -13,6 +13,7 @@ use starling_api::unsupported::Unsupported;
 use starling_control::feedback::FeedbackError;
 use starling_engine::InferError;
 use starling_engine::error::bounded;
+use tonic::{Code, Status};
 
 use crate::servers::errors::{feedback_http, infer_http};
 use crate::servers::limits::BodyError;
@@ -37,6 +38,19 @@ impl RestError {
     /// The inference logs its own errors, with the name of their model.
     pub(super) fn of_prediction(error: InferError) -> Self {
         Self { is_logged: true, ..error.into() }
+    }
+
+    /// The refusal of an admin call.
+    pub(super) fn of_admin(status: Status) -> Self {
+        let http = match status.code() {
+            Code::InvalidArgument => StatusCode::BAD_REQUEST,
+            Code::NotFound => StatusCode::NOT_FOUND,
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            Code::FailedPrecondition | Code::Aborted => StatusCode::CONFLICT,
+            Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(http, status.message())
     }
 
     /// Writes the text as the clients of OpenAI and Cohere read it.

@@ -6,6 +6,7 @@ mod compression;
 mod error;
 mod feedback;
 pub(super) mod infer;
+mod job_runs;
 mod models;
 mod openapi;
 mod orca;
@@ -45,6 +46,9 @@ pub(super) fn router(node: &Arc<Node>) -> Router {
         .route("/v1/cluster/scale", get(scale::answer))
         .route("/v1/embeddings", post(texts::embeddings::answer))
         .route("/v1/feedback", post(feedback::record))
+        .route("/v1/jobs/{job}/runs", get(job_runs::list).post(job_runs::start))
+        .route("/v1/jobs/{job}/runs/{run}", get(job_runs::show))
+        .route("/v1/jobs/{job}/runs/{run}/cancel", post(job_runs::cancel))
         .route("/v1/models", get(models::list_v1))
         // These two also match the paths with a verb, such as `:predict`.
         .route("/v1/models/{model}", any(rows::answer_routed))

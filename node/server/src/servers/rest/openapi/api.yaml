@@ -197,6 +197,37 @@ operations:
         description: The run has started.
         content: { application/json: { schema: { $ref: "#/components/schemas/AutomationRun" } } }
 
+  - method: post
+    paths: { startJobRun: "/v1/jobs/{job}/runs" }
+    tag: Jobs
+    summary: Start a run of a job, or join the one with the same run id
+    request: JobRunRequest
+    responses:
+      "200":
+        description: The run with this id is going on, or done.
+        content: { application/json: { schema: { $ref: "#/components/schemas/JobRun" } } }
+      "202":
+        description: The run has started, or is tried again.
+        content: { application/json: { schema: { $ref: "#/components/schemas/JobRun" } } }
+      "409":
+        description: The run id belongs to another date, or the job does not allow the request.
+        content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
+  - method: get
+    paths: { listJobRuns: "/v1/jobs/{job}/runs" }
+    tag: Jobs
+    summary: List the runs of a job, the newest first
+    response: JobRuns
+  - method: get
+    paths: { getJobRun: "/v1/jobs/{job}/runs/{run}" }
+    tag: Jobs
+    summary: Show a run. The status is 200 even if the run has failed
+    response: JobRun
+  - method: post
+    paths: { cancelJobRun: "/v1/jobs/{job}/runs/{run}/cancel" }
+    tag: Jobs
+    summary: Cancel a run. Returns 409 once it commits or is over
+    response: JobRun
+
 components:
   securitySchemes:
     token: { type: http, scheme: bearer, description: A token of Starling or of your identity provider. }
@@ -206,6 +237,8 @@ components:
     version: { name: version, in: path, required: true, description: A label or a number., schema: { type: string } }
     repository: { name: repository, in: path, required: true, description: Any name., schema: { type: string } }
     name: { name: name, in: path, required: true, schema: { type: string } }
+    job: { name: job, in: path, required: true, schema: { type: string } }
+    run: { name: run, in: path, required: true, description: The run's `id` or its `runId`., schema: { type: string } }
     key:
       name: x-starling-key
       in: header
@@ -516,4 +549,33 @@ components:
       properties:
         run: { description: "The id of the run, or null." }
         reason: { type: string }
+    JobRunRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        for: { type: string, description: "A date or an RFC 3339 time, which fills the job's placeholders. Default: now." }
+        runId: { type: string, maxLength: 250, description: Your own id. A repeated request joins the same run. }
+    JobRun:
+      type: object
+      required: [job, id, for, state, rows, badRows]
+      properties:
+        job: { type: string }
+        id: { type: string }
+        runId: { type: [string, "null"] }
+        for: { type: string, format: date-time }
+        state: { type: string, enum: [waiting, planning, scoring, committing, done, failed, cancelled] }
+        rows: { type: integer }
+        badRows: { type: integer }
+        expectedRows: { type: [integer, "null"] }
+        version: { type: [string, "null"], description: The version of the model. }
+        output: { type: [string, "null"], description: The job's `to` with its placeholders filled. }
+        error: { type: [string, "null"], description: Why the run has failed or was cancelled. }
+        began: { type: [string, "null"], format: date-time }
+        ended: { type: [string, "null"], format: date-time }
+        warning: { type: string }
+    JobRuns:
+      type: object
+      required: [runs]
+      properties:
+        runs: { type: array, items: { $ref: "#/components/schemas/JobRun" } }
     OpenApi: { type: object, required: [openapi, info, paths] }

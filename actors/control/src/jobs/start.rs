@@ -1,0 +1,197 @@
+//! Decides what a request for a run does: it creates a run, joins the one with the same id, or resumes it. Pure.
+
+use jiff::Timestamp;
+use starling_domain::resources::{DETAILS_MAX, DetailUpdate, TOGETHER_SINCE};
+use starling_domain::{LogIndex, Resource, ResourceCommand, State};
+
+use super::run::{
+    Partition, Run, RunStage, StoredRun, format_time, next_id, partition_name, run_name, runs_of, set_detail,
+    time_of,
+};
+use super::scheduler::{RUNS_OF_TIMES_MAX, SCHEDULE};
+use super::{Job, Write, cron};
+
+/// Every start changes this detail, so that only one of two simultaneous starts is written.
+const RUNS: &str = ".runs";
+/// As in Airflow.
+const RUN_ID_CHARACTERS_MAX: usize = 250;
+/// Alerts need details too.
+const DETAILS_FOR_STARTS_MAX: usize = DETAILS_MAX / 4 * 3;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RunRequest<'a> {
+    /// A date or an RFC 3339 time. Default: now.
+    pub time: Option<&'a str>,
+    pub run_id: Option<&'a str>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StartError {
+    #[error("{0}")]
+    Invalid(String),
+    /// The job or an earlier run does not allow the request.
+    #[error("{0}")]
+    Conflict(String),
+    /// The same request may succeed later.
+    #[error("{0}")]
+    Full(String),
+}
+
+#[derive(Debug)]
+pub struct Start {
+    /// The run's own id.
+    pub id: String,
+    /// Empty if the request joins a run.
+    pub updates: Vec<DetailUpdate>,
+    pub warning: Option<String>,
+}
+
+/// `details` is the number of details of all resources.
+pub fn decide(
+    resource: &Resource,
+    job: &Job,
+    request: RunRequest<'_>,
+    details: usize,
+    now: Timestamp,
+) -> Result<Start, StartError> {
+    let (key, runs) = (&resource.key, runs_of(resource));
+    let wanted = wanted_run(job, request, now)?;
+    let known = runs.iter().rfind(|known| request.run_id == Some(&known.run.run_id));
+    let overwrites =
+        wanted.is_dated && job.write == Some(Write::Replace) && job.fill(&job.to, &wanted) == job.to;
+    let warning = overwrites.then(|| {
+        format!("{key} replaces {} in every run, whatever its date; a placeholder such as {{date}} in `to` keeps each", job.to)
+    });
+    let start = |id: &str, updates| Ok(Start { id: id.to_owned(), updates, warning: warning.clone() });
+    let mut run = wanted;
+    if let Some(known) = known {
+        let (earlier, name) = (&known.run, &known.run.run_id);
+        if earlier.is_dated != run.is_dated || (run.is_dated && earlier.at != run.at) {
+            let time =
+                if earlier.is_dated { format!("for {}", earlier.at) } else { "without a date".to_owned() };
+            return Err(StartError::Conflict(format!(
+                "run '{name}' of {key} was started {time}; ask for the same, or choose another run id"
+            )));
+        }
+        if !matches!(earlier.state, RunStage::Failed | RunStage::Cancelled) {
+            return start(&known.id, Vec::new());
+        }
+        run.at.clone_from(&earlier.at);
+        let can_resume = resumable(resource, &runs).is_ok_and(|last| last.id == known.id);
+        if can_resume && earlier.plan.is_none() {
+            // Nothing was scored, and the version may be the cause.
+            return start(&known.id, vec![set_detail(resource, run_name(&known.id), known.index, &run)]);
+        }
+        // Input that has to be corrected needs a new plan.
+        let would_fail_again =
+            earlier.bad_rows > job.errors_max() || known.parts.values().any(|part| part.part.is_permanent);
+        if can_resume && !would_fail_again {
+            let asked = StoredRun { run: Run { asked: run.asked, ..earlier.clone() }, ..known.clone() };
+            return start(&known.id, resume(resource, &asked));
+        }
+        if earlier.has_begun_commit && !matches!(job.write, Some(Write::Replace | Write::Fail)) {
+            return Err(StartError::Conflict(format!(
+                "run '{name}' of {key} ended while it committed, so its rows may be in the output; look there, and use another run id to score them again"
+            )));
+        }
+    }
+    if runs.iter().filter(|run| !run.run.state.is_over()).count() >= RUNS_OF_TIMES_MAX {
+        return Err(StartError::Full(format!(
+            "{key} has {RUNS_OF_TIMES_MAX} runs that are not over; ask again later"
+        )));
+    }
+    if details >= DETAILS_FOR_STARTS_MAX {
+        return Err(StartError::Full(format!(
+            "the cluster keeps {details} runs, parts and other details; ask again later, or delete jobs that you no longer need"
+        )));
+    }
+    let id = next_id(&runs, now);
+    start(&id, vec![set_detail(resource, run_name(&id), LogIndex::default(), &run)])
+}
+
+fn wanted_run(
+    job: &Job,
+    RunRequest { time, run_id }: RunRequest<'_>,
+    now: Timestamp,
+) -> Result<Run, StartError> {
+    if job.is_stream() {
+        let why = "the job is a stream, which has no dates or run ids; `starling job run NAME` starts one that has ended";
+        return Err(StartError::Conflict(why.to_owned()));
+    }
+    if time.is_some() && job.only_new {
+        let why =
+            "`for` cannot be used with `onlyNew`, which skips the files that any earlier run has scored";
+        return Err(StartError::Conflict(why.to_owned()));
+    }
+    if run_id.is_some_and(|id| !is_run_id(id)) {
+        return Err(StartError::Invalid(format!(
+            "a run id has 1 to {RUN_ID_CHARACTERS_MAX} letters, digits and `_.~:+-`, begins with a letter or digit, and does not look like 20261226T030000Z"
+        )));
+    }
+    let at = time.map_or(Some(now), |time| cron::time_for(job, time)).ok_or_else(|| {
+        let why = "`for` must be a date such as 2026-12-26, or a time with its offset such as 2026-12-26T03:00:00Z, from 1970 on";
+        StartError::Invalid(why.to_owned())
+    })?;
+    let (is_dated, run_id) = (time.is_some(), run_id.unwrap_or_default().to_owned());
+    Ok(Run { at: format_time(at), is_dated, run_id, asked: format_time(now), ..Run::default() })
+}
+
+fn is_run_id(id: &str) -> bool {
+    id.len() <= RUN_ID_CHARACTERS_MAX
+        && id.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && id.chars().all(|it| it.is_ascii_alphanumeric() || "_.~:+-".contains(it))
+        && time_of(id).is_none()
+}
+
+/// Only the newest run can be resumed: an older one has lost its parts, and a table would take it for committed. The
+/// text of an error follows the name of the job.
+pub fn resumable<'a>(job: &Resource, runs: &'a [StoredRun]) -> Result<&'a StoredRun, &'static str> {
+    let last = runs.last().filter(|run| matches!(run.run.state, RunStage::Failed | RunStage::Cancelled));
+    let last = last.ok_or("has no run to take up again: the last one must have failed or been cancelled")?;
+    match last.run.began.is_empty() || last.run.revision == job.revision.get() {
+        true => Ok(last),
+        false => Err("was changed since that run began; `starling job run` starts another"),
+    }
+}
+
+/// Resumes a run. Parts that are written stay written, and all others start with their full number of attempts.
+pub fn resume(job: &Resource, known: &StoredRun) -> Vec<DetailUpdate> {
+    let state = if known.run.plan.is_some() { RunStage::Scoring } else { RunStage::Waiting };
+    // The parts keep their own node seconds, so only the rest is kept here.
+    let of_parts: u64 = known.parts.values().map(|part| part.part.node_seconds).sum();
+    let node_seconds = known.run.node_seconds.saturating_sub(of_parts);
+    let (ended, why) = (String::new(), String::new());
+    let run = Run { state, on: None, tries: 0, node_seconds, ended, why, ..known.run.clone() };
+    let mut updates = vec![set_detail(job, run_name(&known.id), known.index, &run)];
+    for (number, part) in known.parts.iter().filter(|(_, part)| !part.part.is_done()) {
+        let again = Partition { node_seconds: part.part.node_seconds, ..Partition::default() };
+        updates.push(set_detail(job, partition_name(&known.id, *number), part.index, &again));
+    }
+    updates
+}
+
+/// Writes updates that create or resume a run. From its feature level on, the command changes nothing if another run of
+/// the job has started since `state`.
+pub fn command(mut details: Vec<DetailUpdate>, job: &Resource, state: &State) -> ResourceCommand {
+    if state.cluster.feature_level < TOGETHER_SINCE {
+        return ResourceCommand::SetDetails { details };
+    }
+    let after = job.details.get(RUNS).map(|detail| detail.index).unwrap_or_default();
+    details.push(set_detail(job, RUNS.to_owned(), after, &after.get()));
+    ResourceCommand::SetDetailsTogether { details }
+}
+
+/// Takes a new run of the job out of the scheduler's updates. The schedule advances only together with it.
+pub(super) fn take_from(
+    updates: &mut Vec<DetailUpdate>,
+    job: &Resource,
+    state: &State,
+) -> Option<ResourceCommand> {
+    let is_new = |it: &DetailUpdate| {
+        it.uid == job.uid && it.about.starts_with("run ") && it.after == LogIndex::default()
+    };
+    updates.iter().any(is_new).then(|| {
+        let taken = updates.extract_if(.., |it| is_new(it) || (it.uid == job.uid && &*it.about == SCHEDULE));
+        command(taken.collect(), job, state)
+    })
+}

@@ -1,0 +1,102 @@
+//! `/v1/jobs/JOB/runs`: starts, shows, lists and cancels runs for orchestrators, through the admin calls.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::response::Response;
+use http::{HeaderMap, StatusCode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use starling_api::job_runs::RunView;
+use starling_control::jobs::Job;
+use starling_control::resources::Kind;
+use starling_proto::admin::resources_server::Resources;
+use starling_proto::admin::{CancelJobRunRequest, GetResourceRequest, Resource, StartJobRunRequest};
+
+use super::error::RestError;
+use super::json_response;
+use crate::servers::auth_context::AuthContext;
+use crate::servers::limits::BodyLimit;
+use crate::servers::{AdminService, Node, limits};
+
+const BODY_MAX: BodyLimit = BodyLimit::Fixed(4 * 1024);
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct Wanted {
+    #[serde(rename = "for")]
+    time: Option<String>,
+    run_id: Option<String>,
+}
+
+pub(super) async fn start(
+    State(node): State<Arc<Node>>,
+    Extension(auth): Extension<AuthContext>,
+    Path(job): Path<String>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, RestError> {
+    limits::check_head(&headers, BODY_MAX)?;
+    let body = limits::read(body, BODY_MAX, node.settings.header_read_timeout).await?;
+    let wanted = if body.is_empty() { Ok(Wanted::default()) } else { serde_json::from_slice(&body) };
+    let Wanted { time, run_id } = wanted.map_err(|error| {
+        RestError::bad_request(format!("the body must be a JSON object with `for`, `runId` or both: {error}"))
+    })?;
+    let (service, request) =
+        (AdminService::new(node), StartJobRunRequest { name: job.clone(), time, run_id });
+    let started = Resources::start_job_run(&service, from(&auth, request)).await;
+    let started = started.map_err(RestError::of_admin)?.into_inner();
+    let mut run = one(&service, &auth, job, &started.run).await?;
+    if !started.warning.is_empty() {
+        run["warning"] = json!(started.warning);
+    }
+    Ok(json_response(if started.joined { StatusCode::OK } else { StatusCode::ACCEPTED }, &run))
+}
+
+pub(super) async fn list(
+    State(node): State<Arc<Node>>,
+    Extension(auth): Extension<AuthContext>,
+    Path(job): Path<String>,
+) -> Result<Response, RestError> {
+    let job = read(&AdminService::new(node), &auth, job).await?;
+    let runs = Vec::from_iter(RunView::all(&job).iter().rev().map(|run| run.to_json(&job.name)));
+    Ok(json_response(StatusCode::OK, &json!({ "runs": runs })))
+}
+
+pub(super) async fn show(
+    State(node): State<Arc<Node>>,
+    Extension(auth): Extension<AuthContext>,
+    Path((job, run)): Path<(String, String)>,
+) -> Result<Response, RestError> {
+    Ok(json_response(StatusCode::OK, &one(&AdminService::new(node), &auth, job, &run).await?))
+}
+
+pub(super) async fn cancel(
+    State(node): State<Arc<Node>>,
+    Extension(auth): Extension<AuthContext>,
+    Path((job, run)): Path<(String, String)>,
+) -> Result<Response, RestError> {
+    let (service, request) = (AdminService::new(node), CancelJobRunRequest { name: job.clone(), run });
+    let cancelled = Resources::cancel_job_run(&service, from(&auth, request)).await;
+    let run = cancelled.map_err(RestError::of_admin)?.into_inner().run;
+    Ok(json_response(StatusCode::OK, &one(&service, &auth, job, &run).await?))
+}
+
+fn from<T>(auth: &AuthContext, message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.extensions_mut().insert(auth.clone());
+    request
+}
+
+async fn read(service: &AdminService, auth: &AuthContext, name: String) -> Result<Resource, RestError> {
+    let request = GetResourceRequest { kind: Job::NAME.to_owned(), name, stale: false };
+    Ok(Resources::get_resource(service, from(auth, request)).await.map_err(RestError::of_admin)?.into_inner())
+}
+
+async fn one(service: &AdminService, auth: &AuthContext, job: String, run: &str) -> Result<Value, RestError> {
+    let job = read(service, auth, job).await?;
+    let unknown = || RestError::new(StatusCode::NOT_FOUND, format!("job '{}' has no such run", job.name));
+    Ok(RunView::named(&job, run).ok_or_else(unknown)?.to_json(&job.name))
+}

@@ -1,0 +1,130 @@
+//! Finds the runs of jobs that a later run for the same time has superseded. Quality and drift leave out their rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use datafusion::arrow::array::{ArrayRef, AsArray, StringArray};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::DataType;
+
+use super::scan::{LogField, LogFiles};
+use crate::RowsError;
+
+/// Callers can send any parameter, but cannot choose their principal.
+const JOB: &str = "job:";
+/// The same in SQL.
+pub const OF_JOBS: &str = "principal LIKE 'job:%'";
+
+/// The ids of the superseded runs, by the principal of their job.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Superseded(BTreeMap<String, BTreeSet<String>>);
+
+impl Superseded {
+    /// Takes the principal, time and id of each run. The ids of a job's runs increase.
+    fn among(runs: BTreeSet<[String; 3]>) -> Self {
+        let mut superseded = Self::default();
+        for ([job, time, run], later) in runs.iter().zip(runs.iter().skip(1)) {
+            if job.starts_with(JOB) && (job, time) == (&later[0], &later[1]) {
+                superseded.0.entry(job.clone()).or_default().insert(run.clone());
+            }
+        }
+        superseded
+    }
+
+    /// Considers the runs that have logged from this time on.
+    pub(crate) async fn in_log(log: &LogFiles, from_us: i64) -> Result<Self, RowsError> {
+        let ([job, run], time) = (Self::fields(), parameter("scheduled_for"));
+        if log.types_of(&time).is_empty() {
+            return Ok(Self::default());
+        }
+        let (fields, mut runs) = ([job, time, run], BTreeSet::new());
+        for group in log.row_groups(from_us..i64::MAX).await? {
+            for batch in group.read(&fields, None).await? {
+                let batch = batch?;
+                let columns = batch.fields.iter().map(|types| texts(types)).collect::<Option<Vec<_>>>();
+                let Some([jobs, times, ids]) = columns.as_deref() else { break };
+                let mut last = None;
+                for ((job, time), id) in jobs.iter().zip(times).zip(ids) {
+                    if let (Some(job), Some(time), Some(id)) = (job, time, id)
+                        && job.starts_with(JOB)
+                        && last.replace([job, time, id]) != last
+                    {
+                        runs.insert([job, time, id].map(str::to_owned));
+                    }
+                }
+            }
+        }
+        Ok(Self::among(runs))
+    }
+
+    /// Reads a Parquet file with the columns `principal` and `parameters` of the log.
+    pub async fn in_file(path: &Path) -> Result<Self, RowsError> {
+        Self::in_log(&LogFiles::of_file(path).await?, i64::MIN).await
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// A note for a report, if rows are left out.
+    pub(crate) fn note(&self) -> Option<String> {
+        let runs: usize = self.0.values().map(BTreeSet::len).sum();
+        (runs > 0).then(|| {
+            format!("Runs of jobs that are left out, because a later run was for the same time: {runs}.")
+        })
+    }
+
+    /// For each job, an SQL condition that holds for the rows that count.
+    pub fn conditions(&self) -> impl Iterator<Item = String> {
+        let quoted = |text: &String| format!("'{}'", text.replace('\'', "''"));
+        self.0.iter().map(move |(job, runs)| {
+            let runs = Vec::from_iter(runs.iter().map(quoted)).join(", ");
+            format!("NOT coalesce(principal = {} AND parameters.run IN ({runs}), false)", quoted(job))
+        })
+    }
+
+    /// The fields that [`Self::leave_out`] needs.
+    pub(crate) fn fields() -> [LogField; 2] {
+        [LogField::column("principal"), parameter("run")]
+    }
+
+    pub(crate) fn leave_out(&self, is_wanted: &mut [bool], jobs: &[ArrayRef], runs: &[ArrayRef]) {
+        let (Some(jobs), Some(runs)) = (texts(jobs), texts(runs)) else { return };
+        for ((is_wanted, job), run) in is_wanted.iter_mut().zip(&jobs).zip(&runs) {
+            *is_wanted &=
+                !job.and_then(|job| self.0.get(job)).zip(run).is_some_and(|(runs, run)| runs.contains(run));
+        }
+    }
+}
+
+fn parameter(name: &str) -> LogField {
+    LogField::named("parameters", name).spelled_exactly(true)
+}
+
+/// Jobs log texts. Other types of a field are from callers.
+fn texts(types: &[ArrayRef]) -> Option<StringArray> {
+    let texts = types.iter().find(|values| values.data_type().is_string())?;
+    Some(cast(texts, &DataType::Utf8).ok()?.as_string().clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_later_run_of_the_same_job_for_the_same_time_supersedes() {
+        let runs = [
+            "job:a 26 1",
+            "job:a 27 2",
+            "job:a 26 3",
+            "job:a 26 4",
+            "job:b 27 5",
+            "token:x 26 6",
+            "token:x 26 7",
+        ];
+        let runs = runs
+            .map(|run| <[String; 3]>::try_from(Vec::from_iter(run.split(' ').map(str::to_owned))).unwrap());
+        let expected = [("job:a".to_owned(), ["1", "3"].map(str::to_owned).into())];
+        assert_eq!(Superseded::among(runs.into()), Superseded(expected.into()));
+    }
+}

@@ -1,0 +1,127 @@
+"""An orchestrator runs a job once for each date, over HTTP or with the CLI."""
+
+import json
+import tempfile
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.parse import quote
+
+import pandas as pd
+from sum_model import sum_of
+
+from node import Node, eventually
+
+ROWS = 100
+
+
+class JobRuns(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.lake = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-job-runs-")))
+        for day in (26, 27):
+            cls.write(f"2026-12-{day}")
+        (cls.lake / "sum.onnx").write_bytes(sum_of("a", "b"))
+        cls.node = Node("--job-places", str(cls.lake))
+        cls.addClassCleanup(cls.node.stop)
+        eventually("the newest features are on", lambda: cls.node.attempt("get", "rankings").returncode == 0)
+        cls.declare_model("sum")
+
+    @classmethod
+    def declare_model(cls, name, **spec):
+        versions = {"v1": {"artifact": cls.lake / "sum.onnx"}}
+        cls.node.apply("Model", name, {"versions": versions, "route": {"v1": "100%"}, **spec})
+
+    @classmethod
+    def write(cls, day):
+        (cls.lake / "in" / day).mkdir(parents=True)
+        rows = pd.DataFrame({"id": [f"{day} {row}" for row in range(ROWS)], "day": day, "a": range(ROWS), "b": 1.0})
+        rows.to_parquet(cls.lake / "in" / day / "rows.parquet")
+
+    def declare(self, job, **spec):
+        places = {"from": f"{self.lake}/in/{{date}}/", "to": f"{self.lake}/{job}/"}
+        self.node.apply("Job", job, {"model": "sum", "write": "append", **places, **spec})
+
+    def start(self, job, **body):
+        status, _, text = self.node.post(f"/v1/jobs/{job}/runs", body)
+        return status, json.loads(text)
+
+    def get(self, path):
+        status, _, text = self.node.ask("GET", f"/v1/jobs/{path}")
+        return status, json.loads(text)
+
+    def ended(self, job, run):
+        def look():
+            status, shown = self.get(f"{job}/runs/{quote(run)}")
+            self.assertEqual(status, 200, shown)
+            return shown["ended"] and shown
+
+        return eventually("the run has ended", look, 120)
+
+    def test_a_repeated_request_joins_its_run_and_a_failed_run_is_tried_again(self):
+        self.declare("daily")
+        wanted = {"for": "2026-12-26", "runId": "scheduled__2026-12-26T00:00:00+00:00"}
+        with ThreadPoolExecutor(8) as threads:
+            answers = list(threads.map(lambda _: self.start("daily", **wanted), range(8)))
+        self.assertEqual(sorted(status for status, _ in answers), [200] * 7 + [202])
+        late = {"for": "2026-12-28", "runId": "late"}
+        self.assertEqual(self.start("daily", **late)[0], 202)
+
+        run = self.ended("daily", wanted["runId"])
+        expected = {"state": "done", "rows": ROWS, "badRows": 0, "version": "v1", "error": None}
+        expected |= {"for": "2026-12-26T00:00:00Z", "output": f"{self.lake}/daily/", "id": answers[0][1]["id"]}
+        self.assertEqual({name: run[name] for name in expected}, expected)
+        self.assertEqual(self.start("daily", **wanted), (200, run))
+        self.assertEqual(self.get(f"daily/runs/{run['id']}"), (200, run))
+        self.assertEqual(self.start("daily", **{**wanted, "for": "2026-12-27"})[0], 409)
+        self.assertEqual(self.node.post(f"/v1/jobs/daily/runs/{run['id']}/cancel", {})[0], 409)
+
+        command = ("job", "run", "daily", "--for", late["for"], "--run-id", "late", "--wait", "-o", "json")
+        failed = self.ended("daily", "late")
+        self.assertEqual((failed["state"], "2026-12-28" in failed["error"]), ("failed", True), failed)
+        done = self.node.attempt(*command)
+        self.assertEqual((done.returncode, json.loads(done.stdout)["state"]), (1, "failed"))
+        self.write("2026-12-28")
+        self.assertEqual(json.loads(self.node.run(*command))["state"], "done")
+        ids = pd.read_parquet(self.lake / "daily").id
+        self.assertEqual((len(ids), ids.nunique()), (2 * ROWS, 2 * ROWS))
+        self.assertEqual([it["runId"] for it in self.get("daily/runs")[1]["runs"]], ["late", wanted["runId"]])
+
+    def test_a_waiting_run_is_cancelled_and_bad_requests_start_nothing(self):
+        self.declare("stuck", to="/not/a/place/", write="replace")
+        self.assertIn("{date}", self.start("stuck", **{"for": "2026-12-26", "runId": "a"})[1]["warning"])
+        self.start("stuck", runId="b")
+        for _ in range(2):
+            status, _, text = self.node.post("/v1/jobs/stuck/runs/b/cancel", {})
+            self.assertEqual((status, json.loads(text)["state"]), (200, "cancelled"))
+        for body in ({"for": "../.."}, {"for": "2026-12-26' OR 1=1"}, {"for": ""}, {"runId": "a/b"}, {"run_id": "c"}):
+            self.assertEqual(self.start("stuck", **body)[0], 400, body)
+        self.assertEqual([it["state"] for it in self.get("stuck/runs")[1]["runs"]], ["cancelled", "waiting"])
+        self.assertEqual([self.get("stuck/runs/c")[0], self.get("other/runs")[0], self.start("other")[0]], [404] * 3)
+        self.node.run("job", "cancel", "stuck", "--run-id", "a")
+        self.assertRegex(self.node.run("describe", "job", "stuck"), r"Z +a +2026-12-26T00:00:00Z +cancelled")
+
+    def test_quality_and_drift_count_a_rerun_once_and_sql_keeps_all_rows(self):
+        pd.DataFrame({"id": [f"2026-12-26 {row}" for row in range(ROWS)], "truth": range(ROWS)}).to_parquet(
+            self.lake / "truth.parquet"
+        )
+        labels = {"from": str(self.lake / "truth.parquet"), "column": "truth", "by": "id"}
+        self.declare_model("logged", capture={}, passThrough=["id"], quality={"labels": labels, "task": "regression"})
+        of_day = {"from": f"{self.lake}/in/*/*.parquet", "where": "day = '{date}'", "placeholders": True}
+        self.declare("rerun", model="logged", capture=True, keep=["id"], timeZone="Asia/Tokyo", **of_day)
+        runs = [self.start("rerun", **{"for": f"2026-12-{day}"})[1]["id"] for day in (26, 27, 26)]
+        self.assertEqual([self.ended("rerun", run)["rows"] for run in runs], [ROWS] * 3)
+        sql = "SELECT parameters.scheduled_for AS time, count(*) AS rows FROM logged GROUP BY 1 ORDER BY 1"
+        expected = [{"time": "2026-12-25T15:00:00Z", "rows": 2 * ROWS}, {"time": "2026-12-26T15:00:00Z", "rows": ROWS}]
+        eventually("all rows are logged", lambda: self.node.query(sql) == expected)
+
+        (version,) = json.loads(self.node.run("quality", "logged", "-o", "json"))["versions"]
+        self.assertEqual((version["rows"], version["labeled"]), (2 * ROWS, ROWS))
+        reference = ("--reference", self.lake / "in/2026-12-26/rows.parquet", "--ignore", "id,day")
+        drift = self.node.attempt("drift", "logged", *reference)
+        self.assertIn(f"{2 * ROWS} ", drift.stdout, drift.stderr)
+        self.assertNotIn(f"{3 * ROWS} ", drift.stdout)
+
+
+if __name__ == "__main__":
+    unittest.main()
