@@ -1,6 +1,10 @@
-//! Reads columns as features, to compare their distributions: as numbers, or as words with their counts.
+//! Reads columns as features, to compare their distributions: as numbers, as words with their counts, or by
+//! measurements.
 
+pub(crate) mod files;
 pub mod inputs;
+mod measured;
+mod texts;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +15,9 @@ use datafusion::arrow::datatypes::{DataType, Float64Type};
 use starling_statistics::drift::ColumnValues;
 use starling_statistics::drift::summary::CATEGORY_BYTES_MAX;
 
+use self::measured::Survey;
+pub use self::measured::{Kind, Measured, UNKNOWN_WORDS};
+pub use self::texts::Vocabulary;
 use crate::RowsError;
 use crate::quarantine::Quarantine;
 use crate::source::{Selection, Source};
@@ -29,6 +36,19 @@ pub struct Feature {
     pub values: ColumnValues,
     /// Number of values that are missing or not finite.
     pub missing: u64,
+    /// Takes the place of `values` for texts, files and embeddings.
+    pub measured: Option<Measured>,
+}
+
+impl Feature {
+    fn of(values: ColumnValues) -> Self {
+        Self { values, missing: 0, measured: None }
+    }
+
+    /// The number of values that are present.
+    pub fn count(&self) -> u64 {
+        self.measured.as_ref().map_or_else(|| self.values.count(), |measured| measured.count)
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -40,34 +60,69 @@ pub struct FeatureSet {
     is_current: bool,
 }
 
-/// Reads rows that others are compared with. Only they can show that a column holds names.
-pub async fn read_baseline(path: String) -> Result<FeatureSet, RowsError> {
-    let mut features = read_into(FeatureSet::default(), path).await?;
-    features.leave_names_out();
+/// Reads rows that others are compared with. Only they can show that a column holds names, texts or embeddings.
+/// `paths` may have different columns.
+pub async fn read_baseline(paths: &[String], embeddings: &[String]) -> Result<FeatureSet, RowsError> {
+    let (mut survey, mut features) = (Survey::default(), FeatureSet::default());
+    for_each_column(paths, |name, column| survey.add(name, column)).await?;
+    let kinds = survey.kinds(embeddings, &[])?;
+    for_each_column(paths, |name, column| features.add(name, column, kinds.get(name))).await?;
+    features.settle();
     Ok(features)
 }
 
-/// Reads a limited number of rows, and counts all their categories, since any may be one of the baseline's.
-pub async fn read_current(path: String) -> Result<FeatureSet, RowsError> {
-    read_into(FeatureSet { is_current: true, ..FeatureSet::default() }, path).await
+/// Reads a limited number of rows, and counts all their categories, since any may be one of the baseline's. `kind_of`
+/// returns the kind that the baseline has for a column.
+pub async fn read_current(
+    paths: &[String],
+    kind_of: impl Fn(&str) -> Option<Kind>,
+) -> Result<FeatureSet, RowsError> {
+    let mut features = FeatureSet { is_current: true, ..FeatureSet::default() };
+    for_each_column(paths, |name, column| features.add(name, column, kind_of(name).as_ref())).await?;
+    Ok(features)
 }
 
-async fn read_into(mut features: FeatureSet, path: String) -> Result<FeatureSet, RowsError> {
+/// Returns the names of a table's columns, each with whether it has bytes.
+pub async fn columns(path: String) -> Result<Vec<(String, bool)>, RowsError> {
+    let source = open(path).await?;
+    Ok(source
+        .columns()
+        .iter()
+        .map(|column| (column.name().clone(), files::is_binary(column.data_type())))
+        .collect())
+}
+
+async fn open(path: String) -> Result<Source, RowsError> {
     let nobody = Arc::new(Quarantine::new(None, u64::MAX));
-    let source = Source::open(&Selection { from: vec![path], ..Selection::default() }, nobody).await?;
-    let names: Vec<String> = source.columns().iter().map(|column| column.name().clone()).collect();
-    let mut rows = source.read(&[], &names).await?;
-    while let Some(batch) = rows.next().await {
-        let batch = batch?.kept()?;
-        for (name, column) in names.iter().zip(batch.columns()) {
-            features.add(name, column)?;
+    Source::open(&Selection { from: vec![path], ..Selection::default() }, nobody).await
+}
+
+async fn for_each_column(
+    paths: &[String],
+    mut take: impl FnMut(&str, &ArrayRef) -> Result<(), RowsError>,
+) -> Result<(), RowsError> {
+    for path in paths {
+        let source = open(path.clone()).await?;
+        let names: Vec<String> = source.columns().iter().map(|column| column.name().clone()).collect();
+        let mut rows = source.read(&[], &names).await?;
+        while let Some(batch) = rows.next().await {
+            let batch = batch?.kept()?;
+            names.iter().zip(batch.columns()).try_for_each(|(name, column)| take(name, column))?;
         }
     }
-    Ok(features)
+    Ok(())
 }
 
 impl FeatureSet {
-    fn add(&mut self, name: &str, column: &ArrayRef) -> Result<(), RowsError> {
+    fn add(&mut self, name: &str, column: &ArrayRef, kind: Option<&Kind>) -> Result<(), RowsError> {
+        if let Some(kind) = kind.into_iter().chain([&Kind::Bytes]).find(|kind| kind.fits(column)) {
+            let nothing = || Feature::of(ColumnValues::Numbers(Vec::new()));
+            return self.by_name.entry(name.to_owned()).or_insert_with(nothing).measure(
+                kind,
+                column,
+                self.is_current,
+            );
+        }
         if let Some(lists) =
             column.as_list_opt::<i32>().filter(|lists| lists.values().data_type().is_numeric())
         {
@@ -100,7 +155,7 @@ impl FeatureSet {
         let known = self
             .by_name
             .entry(name.to_owned())
-            .or_insert_with(|| Feature { values: ColumnValues::Words(BTreeMap::new()), missing: 0 });
+            .or_insert_with(|| Feature::of(ColumnValues::Words(BTreeMap::new())));
         // Models without missing values get an empty string for one, and the inference log may have either.
         let present = || texts.as_string::<i32>().iter().flatten().filter(|text| !text.is_empty());
         known.missing += (texts.len() - present().count()) as u64;
@@ -119,7 +174,9 @@ impl FeatureSet {
         Ok(())
     }
 
-    fn leave_names_out(&mut self) {
+    /// Draws the conclusions that need all rows of a baseline.
+    fn settle(&mut self) {
+        self.by_name.values_mut().flat_map(|feature| &mut feature.measured).for_each(Measured::settle_files);
         let has_names =
             |values: &ColumnValues| matches!(values, ColumnValues::Words(words) if words.len() > WORDS_MAX);
         for (name, _) in self.by_name.extract_if(.., |_, feature| has_names(&feature.values)) {
@@ -130,7 +187,7 @@ impl FeatureSet {
 }
 
 fn push(features: &mut BTreeMap<String, Feature>, name: String, number: Option<f64>) {
-    let nothing = || Feature { values: ColumnValues::Numbers(Vec::new()), missing: 0 };
+    let nothing = || Feature::of(ColumnValues::Numbers(Vec::new()));
     let known = features.entry(name).or_insert_with(nothing);
     match (&mut known.values, number.filter(|number| number.is_finite())) {
         (ColumnValues::Numbers(numbers), Some(number)) => numbers.push(number),
@@ -142,6 +199,7 @@ fn push(features: &mut BTreeMap<String, Feature>, name: String, number: Option<f
 mod tests {
     use datafusion::arrow::array::{ListArray, StringArray};
     use datafusion::arrow::datatypes::Int64Type;
+    use starling_statistics::drift::summary::{Summary, scrambled};
 
     use super::*;
 
@@ -158,9 +216,9 @@ mod tests {
         for (name, column) in
             [("short", lists(2)), ("pixels", lists(257)), ("city", texts(1_000)), ("customer", texts(1_001))]
         {
-            features.add(name, &column).unwrap();
+            features.add(name, &column, None).unwrap();
         }
-        features.leave_names_out();
+        features.settle();
         let left_out = [
             ("customer", "it has more than 1000 different texts, as names have"),
             ("pixels", "only the first 256 elements of its lists are looked at"),
@@ -170,5 +228,36 @@ mod tests {
         let is_there = |name: &str| features.by_name.contains_key(name);
         let names = ["short[2]", "pixels[256]", "pixels[257]", "city", "customer"];
         assert_eq!(names.map(is_there), [true, true, false, true, false]);
+    }
+
+    /// Gray bitmaps of 16 rows, whose widths and brightness vary.
+    fn pictures(seed: u64, brightest: u64) -> FeatureSet {
+        let bitmap = |number: u64| {
+            let (width, gray) =
+                (4 * (1 + scrambled(number) % 8) as u32, (scrambled(!number) % brightest) as u8);
+            let header =
+                [54 + 48 * width, 0, 54, 40, width, 16, 24 << 16 | 1, 0, 0, 0, 0, 0, 0].map(u32::to_le_bytes);
+            [&b"BM"[..], header.as_flattened(), &vec![gray; 48 * width as usize]].concat()
+        };
+        let bitmaps = Vec::from_iter((60 * seed..60 * seed + 60).map(bitmap));
+        let mut features = FeatureSet::default();
+        features.add("x", &files::facts(bitmaps.iter().map(|it| Some(&it[..]))).unwrap(), None).unwrap();
+        features.settle();
+        features
+    }
+
+    #[test]
+    fn darker_pictures_are_found_and_unchanged_ones_rarely_drift() {
+        let drifted = |before: &FeatureSet, now: &FeatureSet| {
+            let [before, now] = [before, now].map(|it| &it.by_name["x"].measured.as_ref().unwrap().by_name);
+            let has_drifted = |name: &&String| {
+                let drift = Summary::of(&before[*name], 64).drift(60, &now[*name]).unwrap().unwrap();
+                drift.beyond_chance(before.len()).has_drifted
+            };
+            Vec::from_iter(before.keys().filter(has_drifted).cloned())
+        };
+        let samples = Vec::from_iter((0..=200).map(|seed| pictures(seed, 256)));
+        assert_eq!(drifted(&samples[0], &pictures(1, 128)), ["brightness"]);
+        assert!(samples.windows(2).filter(|pair| !drifted(&pair[0], &pair[1]).is_empty()).count() <= 10);
     }
 }

@@ -18,6 +18,7 @@ pub mod messages;
 pub mod model;
 mod number_format;
 pub mod objects;
+mod pictures;
 pub mod pretty_table;
 pub mod quality;
 pub mod quarantine;

@@ -1,6 +1,7 @@
 //! Detects whether the values of a column are distributed differently from a reference. The comparison itself is
 //! [`summary::Summary::drift`]; this file has its tests and distances.
 
+pub mod embedding;
 mod psi;
 pub mod shares;
 pub mod summary;
@@ -34,6 +35,15 @@ pub enum ColumnValues {
     Numbers(Vec<f64>),
     /// Count of each word.
     Words(BTreeMap<String, u64>),
+}
+
+impl ColumnValues {
+    pub fn count(&self) -> u64 {
+        match self {
+            Self::Numbers(numbers) => numbers.len() as u64,
+            Self::Words(words) => words.values().sum(),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -15,9 +15,7 @@ pub enum Style {
     Protocol,
     /// Writes such bytes as `{"b64": …}`.
     Plain,
-    /// Writes such bytes as replacement characters.
-    ForPeople,
-    /// Like `ForPeople`, with `"NaN"`, `"Infinity"` and `"-Infinity"`, which can be read back.
+    /// Like `Plain`, with `"NaN"`, `"Infinity"` and `"-Infinity"`, which can be read back.
     WithNames,
 }
 
@@ -79,9 +77,8 @@ impl JsonWriter<'_> {
             (Ok(text), _) => push_quoted(text, json),
             (Err(_), _) if bytes == MISSING_TEXT => json.push_str("null"),
             (Err(_), Style::Protocol) => return Err(WriteError::NotUtf8),
-            (Err(_), Style::Plain) => json.extend(["{\"b64\":\"", &STANDARD.encode(bytes), "\"}"]),
-            (Err(_), Style::ForPeople | Style::WithNames) => {
-                push_quoted(&String::from_utf8_lossy(bytes), json)
+            (Err(_), Style::Plain | Style::WithNames) => {
+                json.extend(["{\"b64\":\"", &STANDARD.encode(bytes), "\"}"])
             }
         }
         Ok(())

@@ -14,6 +14,7 @@ pub mod json_column;
 pub mod json_text;
 pub mod json_writer;
 pub mod matrix;
+pub mod media;
 pub mod missing;
 pub mod names;
 pub mod nested_json;

@@ -70,9 +70,9 @@ pub(crate) fn fold_shape(written: Vec<i64>, count: i64, expected: &[i64]) -> Vec
     written
 }
 
-/// Converts raw contents to nested lists in [`Style::ForPeople`].
+/// Converts raw contents to nested lists in [`Style::Plain`].
 pub fn to_json(bytes: &[u8], datatype: &str, shape: &[i64]) -> Result<Value, WriteError> {
-    nested(bytes, datatype, shape, Style::ForPeople)
+    nested(bytes, datatype, shape, Style::Plain)
 }
 
 /// Like [`to_json`], in [`Style::WithNames`].

@@ -72,6 +72,7 @@ class JobRuns(unittest.TestCase):
         expected |= {"for": "2026-12-26T00:00:00Z", "output": f"{self.lake}/daily/", "id": answers[0][1]["id"]}
         self.assertEqual({name: run[name] for name in expected}, expected)
         self.assertEqual(self.start("daily", **wanted), (200, run))
+        self.assertEqual(self.node.post("/v1/jobs/daily/runs", ["2026-12-26", "list"])[0], 400)
         self.assertEqual(self.get(f"daily/runs/{run['id']}"), (200, run))
         self.assertEqual(self.start("daily", **{**wanted, "for": "2026-12-27"})[0], 409)
         self.assertEqual(self.node.post(f"/v1/jobs/daily/runs/{run['id']}/cancel", {})[0], 409)
@@ -81,16 +82,26 @@ class JobRuns(unittest.TestCase):
         self.assertEqual((failed["state"], "2026-12-28" in failed["error"]), ("failed", True), failed)
         done = self.node.attempt(*command)
         self.assertEqual((done.returncode, json.loads(done.stdout)["state"]), (1, "failed"))
+        self.declare("daily", timeZone="Europe/Berlin")
+        self.assertEqual(self.start("daily", **wanted), (200, run))
+        self.node.run("job", "run", "daily", "--for", "2026-12-27", "--run-id", "other", "--wait")
+        self.assertIn("2026-12-28", self.node.attempt("status").stdout)
+        self.declare("daily")
         self.write("2026-12-28")
         self.assertEqual(json.loads(self.node.run(*command))["state"], "done")
         ids = pd.read_parquet(self.lake / "daily").id
-        self.assertEqual((len(ids), ids.nunique()), (2 * ROWS, 2 * ROWS))
-        self.assertEqual([it["runId"] for it in self.get("daily/runs")[1]["runs"]], ["late", wanted["runId"]])
+        self.assertEqual((len(ids), ids.nunique()), (3 * ROWS, 3 * ROWS))
+        self.assertEqual(
+            [it["runId"] for it in self.get("daily/runs")[1]["runs"]], ["late", "other", "late", wanted["runId"]]
+        )
+        self.assertNotIn("2026-12-28", self.node.attempt("status").stdout)
 
     def test_a_waiting_run_is_cancelled_and_bad_requests_start_nothing(self):
         self.declare("stuck", to="/not/a/place/", write="replace")
         self.assertIn("{date}", self.start("stuck", **{"for": "2026-12-26", "runId": "a"})[1]["warning"])
         self.start("stuck", runId="b")
+        self.declare("unfilled", to="/not/a/place/", where="day = '{date}'")
+        self.assertIn("placeholders: true", self.start("unfilled", **{"for": "2026-12-26"})[1]["warning"])
         for _ in range(2):
             status, _, text = self.node.post("/v1/jobs/stuck/runs/b/cancel", {})
             self.assertEqual((status, json.loads(text)["state"]), (200, "cancelled"))

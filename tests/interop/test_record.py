@@ -564,8 +564,9 @@ class TypesAndNames(unittest.TestCase):
         self.node.run("query", "SELECT 1 FROM wide")
         repeat_three_days_earlier(self.node.data / "record/tables/wide")
         found = json.loads(self.node.run("drift", "wide", "-o", "json"))
-        self.assertEqual([column["column"] for column in found["left_out"]], ["id", "same", "x", "y"])
-        self.assertIn("left out: x: only the first 256 elements", self.node.run("drift", "wide"))
+        self.assertEqual([column["column"] for column in found["left_out"]], ["id", "same"])
+        self.assertEqual([column["column"] for column in found["columns"]], ["x", "y"])
+        self.assertIn("left out: id: it has more than 1000 different texts", self.node.run("drift", "wide"))
 
 
 if __name__ == "__main__":

@@ -205,7 +205,7 @@ impl Explainer {
         }
         if kind == ModelKind::Remote {
             let link = RemoteLink::of_version(runtime, path);
-            link.and_then(|link| link.check_repeatable()).map_err(ExplainerError::Model)?;
+            link.and_then(|link| link.check_repeatable()).map_err(|why| ExplainerError::Model(why.into()))?;
         }
         let choice = match &options.output {
             Some(output) => find_output(&signature.outputs, output)

@@ -114,26 +114,40 @@ pub struct RemoteLink {
     pub name: String,
 }
 
+/// The reason why a remote service cannot be called, or not for this purpose.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct RemoteRefusal(String);
+
+impl From<RemoteRefusal> for String {
+    fn from(refusal: RemoteRefusal) -> Self {
+        refusal.0
+    }
+}
+
 impl RemoteLink {
     /// The link of the remote version in `folder`. Blocking.
-    pub fn of_version(runtime: &OnnxRuntime, folder: &Path) -> Result<Self, String> {
-        Self::named(runtime, name_in(folder)?)
+    pub fn of_version(runtime: &OnnxRuntime, folder: &Path) -> Result<Self, RemoteRefusal> {
+        Self::named(runtime, name_in(folder).map_err(RemoteRefusal)?)
     }
 
     /// The runtime says for which model the service is wanted.
-    pub fn named(runtime: &OnnxRuntime, name: String) -> Result<Self, String> {
-        let (services, model) =
-            runtime.remote_services.get().zip(runtime.model.clone()).ok_or(NOT_DEPLOYED)?;
+    pub fn named(runtime: &OnnxRuntime, name: String) -> Result<Self, RemoteRefusal> {
+        let (services, model) = runtime
+            .remote_services
+            .get()
+            .zip(runtime.model.clone())
+            .ok_or_else(|| RemoteRefusal(NOT_DEPLOYED.to_owned()))?;
         Ok(Self { services: Arc::clone(services), model, name })
     }
 
     /// See [`RemoteService::check_repeatable`].
-    pub fn check_repeatable(&self) -> Result<(), String> {
-        self.service()?.check_repeatable()
+    pub fn check_repeatable(&self) -> Result<(), RemoteRefusal> {
+        self.service()?.check_repeatable().map_err(RemoteRefusal)
     }
 
-    pub fn service(&self) -> Result<Arc<dyn RemoteService>, String> {
-        self.services.find(&self.model, &self.name)
+    pub fn service(&self) -> Result<Arc<dyn RemoteService>, RemoteRefusal> {
+        self.services.find(&self.model, &self.name).map_err(RemoteRefusal)
     }
 }
 

@@ -52,7 +52,7 @@ impl RemoteSession {
         path: &Path,
         map: Option<OutputMap>,
     ) -> Result<Self, LoadError> {
-        let link = RemoteLink::of_version(runtime, path)?;
+        let link = RemoteLink::of_version(runtime, path).map_err(String::from)?;
         if runtime.lowest_level < REMOTES_SINCE {
             return Err("some nodes run a release without remote versions; upgrade all nodes first"
                 .to_owned()
@@ -130,7 +130,7 @@ impl RemoteSession {
             0 => return Err(RunError::Failed("a service gets no made-up rows".into())),
             1 => {}
             // The document may have changed since the push.
-            _ => link.check_repeatable().map_err(|reason| RunError::Failed(reason.into()))?,
+            _ => link.check_repeatable().map_err(|why| RunError::Failed(why.to_string().into()))?,
         }
         let uneven = |request: &Arc<CheckedRequest>| uneven_columns(&declared.inputs, request);
         if let Some(reason) = requests.iter().filter(|_| declared.batchable).find_map(uneven) {
@@ -141,7 +141,7 @@ impl RemoteSession {
         if rows == Some(&0) {
             return Err(RunError::WrongInput("the service needs at least one row".into()));
         }
-        let service = link.service().map_err(|reason| RunError::Failed(reason.into()))?;
+        let service = link.service().map_err(|why| RunError::Failed(why.to_string().into()))?;
         let own = service.infer(&RemoteCall { inputs: &inputs, expected, terms: &self.terms, stop })?;
         let wrong =
             |problem: String| RunError::Failed(format!("the service's answer is wrong: {problem}").into());

@@ -16,10 +16,16 @@ sample = {"image": [gray.getvalue()]}
 independent_rows = True
 
 
+class BadImage(ValueError):
+    """Declines the request, which then does not count as an error of the model."""
+
+    status_code = 400
+
+
 def predict(inputs: Mapping[str, Sequence[bytes]]) -> dict[str, list[str | float]]:
     try:
         images = [load_image(Image.open(io.BytesIO(file))) for file in inputs["image"]]
-    except OSError as error:
-        raise ValueError("the file is not a readable image") from error
+    except (OSError, Image.DecompressionBombError) as error:
+        raise BadImage("the file is not a readable image, or has too many pixels") from error
     best = [classes[0] for classes in classifier(images, top_k=1)]
     return {"label": [one["label"] for one in best], "score": [one["score"] for one in best]}

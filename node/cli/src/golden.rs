@@ -95,18 +95,10 @@ fn sample(
 fn tensor(name: &str, datatype: &str, shape: &[i64], raw: &[u8]) -> Result<Value, String> {
     let data = nested_json::to_json_with_names(raw, datatype, shape)
         .map_err(|reason| format!("tensor '{name}': {reason}"))?;
-    if holds_replaced_text(&data) {
+    if datatype == "BYTES" && starling_tensors::media::binary_elements(raw) > 0 {
         return Err(format!("tensor '{name}' holds bytes that are no UTF-8, which JSON cannot say"));
     }
     Ok(json!({ "name": name, "datatype": datatype, "shape": shape, "data": data }))
-}
-
-fn holds_replaced_text(data: &Value) -> bool {
-    match data {
-        Value::Array(values) => values.iter().any(holds_replaced_text),
-        Value::String(text) => text.contains(char::REPLACEMENT_CHARACTER),
-        _ => false,
-    }
 }
 
 #[cfg(test)]

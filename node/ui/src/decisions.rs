@@ -10,11 +10,11 @@ use starling_proto::admin::{
     DecisionFactorsRequest, DecisionFactorsResponse, DecisionRecord, ExplainRequest, Explanation,
     ListDecisionsRequest,
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::admin_client::AdminApi;
 use super::factors::{self, are_declared};
-use super::formatting::{latency, moment};
+use super::formatting::{count, latency, moment};
 use super::frame::{Page, PageRequest};
 use super::parts::{self, Tone, heading, state};
 use super::recorded::{RecordedRow, quoted, rows};
@@ -24,6 +24,10 @@ use super::{layout, query};
 
 /// Rows of one request that are shown.
 const ROWS_MAX: usize = 20;
+/// Files stay in the process that reads the log.
+const WITH_THUMBNAILS: &str = "* REPLACE (thumbnail(inputs) AS inputs, thumbnail(outputs) AS outputs)";
+/// A longer value is cut.
+const CHARACTERS_MAX: usize = 4_000;
 /// A request is recorded within an hour of its arrival.
 const AROUND_US: u64 = 3_600_000_000;
 
@@ -58,7 +62,15 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
         if model.is_empty() { noted.map_or("", |noted| noted.model.as_str()) } else { model.as_str() };
     let (recorded, factors) = match wants_record && !model.is_empty() {
         true => {
-            let question = question_of(model, &decision, noted.map(|noted| noted.arrived_unix_us));
+            let question =
+                |columns| question_of(columns, model, &decision, noted.map(|noted| noted.arrived_unix_us));
+            let recorded = async {
+                match rows(api, question(WITH_THUMBNAILS)).await {
+                    // The log has no inputs, or no outputs.
+                    Err(status) if status.code() == Code::InvalidArgument => rows(api, question("*")).await,
+                    recorded => recorded,
+                }
+            };
             let factors = async {
                 let request = DecisionFactorsRequest { decision: id.clone(), top: 0 };
                 match are_declared(api, model).await {
@@ -66,7 +78,7 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
                     false => None,
                 }
             };
-            let (recorded, factors) = tokio::join!(rows(api, question), factors);
+            let (recorded, factors) = tokio::join!(recorded, factors);
             (Some(recorded), factors)
         }
         false => (None, None),
@@ -75,14 +87,14 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
 }
 
 /// With the time of the request, the search leaves out most of the record.
-fn question_of(model: &str, decision: &Decision, arrived_unix_us: Option<u64>) -> String {
+fn question_of(columns: &str, model: &str, decision: &Decision, arrived_unix_us: Option<u64>) -> String {
     let time = arrived_unix_us.map(|arrived| {
         let (from, until) = (arrived.saturating_sub(AROUND_US), arrived.saturating_add(AROUND_US));
         format!(" AND time BETWEEN to_timestamp_micros({from}) AND to_timestamp_micros({until})")
     });
     let time = time.unwrap_or_default();
     format!(
-        "SELECT * FROM {} WHERE decision = '{decision}'{time} ORDER BY \"row\" LIMIT {ROWS_MAX}",
+        "SELECT {columns} FROM {} WHERE decision = '{decision}'{time} ORDER BY \"row\" LIMIT {ROWS_MAX}",
         quoted(model)
     )
 }
@@ -191,9 +203,30 @@ fn variable(value: Option<&Variable>) -> String {
     }
 }
 
+/// An object stands for a file; see the SQL function `thumbnail`.
+fn logged_value(value: &Value) -> Markup {
+    if let Some(files) = value.as_array().filter(|values| values.iter().any(Value::is_object)) {
+        return html! { @for file in files { div { (logged_value(file)) } } };
+    }
+    if let Some(length) = value["length"].as_u64() {
+        let picture = value["picture"].as_str().filter(|it| it.starts_with("data:image/png;base64,"));
+        return html! {
+            @if let Some(picture) = picture { div { img src=(picture) alt="A thumbnail of the image"; } }
+            @if let Some(format) = value["format"].as_str().filter(|format| *format != "other") { (format) " image, " }
+            (count(length)) " bytes"
+        };
+    }
+    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    match text.char_indices().nth(CHARACTERS_MAX) {
+        Some((end, _)) => {
+            html! { (&text[..end]) "… " span.soft { "(" (count(text.chars().count() as u64)) " characters)" } }
+        }
+        None => html! { (text) },
+    }
+}
+
 /// Inputs, outputs and parameters of a row, each with its value.
 fn recorded_row(row: &RecordedRow) -> Markup {
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let groups = [
         ("inputs", "Inputs"),
         ("outputs", "Outputs"),
@@ -214,7 +247,7 @@ fn recorded_row(row: &RecordedRow) -> Markup {
                         thead { tr { th scope="col" { (title) } td {} } }
                         tbody {
                             @for (name, value) in values {
-                                tr { th scope="row" { (parts::name(name)) } td.long { (text(value)) } }
+                                tr { th scope="row" { (parts::name(name)) } td.long { (logged_value(value)) } }
                             }
                         }
                     }

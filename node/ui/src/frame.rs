@@ -24,13 +24,13 @@ use super::layout;
 use super::view::{PageContext, encoded};
 
 const POLICY: HeaderValue = HeaderValue::from_static(
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
 );
 /// Without the referrer, browsers would also hide the origin of the pages' own forms.
 const REFERRER: HeaderValue = HeaderValue::from_static("same-origin");
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 /// Largest form. An image fits in, as numbers in JSON that tries a model out.
-const FORM_BYTES_MAX: usize = 4 << 20;
+pub(super) const FORM_BYTES_MAX: usize = 4 << 20;
 const PROBLEM_BYTES_MAX: usize = 1 << 16;
 
 #[derive(Clone)]

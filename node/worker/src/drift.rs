@@ -13,7 +13,8 @@ use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 
 use crate::ScoringError;
-use crate::drift_comparison::{DriftReport, LoggedRows, SqlPeriod, default_reach};
+use crate::drift_comparison::{DeclaredColumns, LoggedRows, SqlPeriod, default_reach};
+use crate::drift_report::DriftReport;
 
 const ALERT_LAST: Duration = Duration::from_hours(24);
 
@@ -31,7 +32,7 @@ pub(super) async fn for_alerts(
         Err(ScoringError::TooFewRows(_)) => Ok(DriftReport::default()),
         other => other.map_err(|error| RowsError::Refused(error.to_string())),
     };
-    let earlier = or_empty(logged.against_period(&before, &now, &[], &[]).await)?;
+    let earlier = or_empty(logged.against_period(&before, &now, &[], &DeclaredColumns::default()).await)?;
     let report = match reference {
         Some(reference) => or_empty(logged.against_reference(&parse(reference)?, &now, &[]).await)?,
         None => DriftReport::default(),
@@ -55,13 +56,18 @@ pub(super) async fn compare(
     let report = match &baseline {
         Baseline::Reference(reference) => logged.against_reference(&parse(reference)?, &now, &parts).await,
         Baseline::Earlier(length) => {
-            logged.against_period(&period(last + *length, last), &now, &parts, &[]).await
+            logged
+                .against_period(&period(last + *length, last), &now, &parts, &DeclaredColumns::default())
+                .await
         }
     };
     let response = match (report, baseline) {
         (Ok(report), Baseline::Earlier(_)) => report.into_response(),
         (Ok(report), Baseline::Reference(_)) => {
-            match logged.against_period(&period(default_reach(last), last), &now, &[], &[]).await {
+            match logged
+                .against_period(&period(default_reach(last), last), &now, &[], &DeclaredColumns::default())
+                .await
+            {
                 Ok(earlier) => report.with_other_columns(earlier).into_response(),
                 Err(error) => {
                     DriftResponse { other_columns_problem: error.to_string(), ..report.into_response() }

@@ -1,35 +1,30 @@
 //! Compares logged rows with a reference or with an earlier period, for the command and for the node's worker.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use starling_control::duration;
-use starling_control::record::drift_reference::{DriftReference, split_element};
-use starling_proto::admin::{ColumnDrift, DriftPeriod, DriftResponse, DriftShare, DriftVerdict};
+use starling_control::record::drift_reference::{DriftReference, ReferenceColumn, split_element};
 use starling_rows::RowsError;
-use starling_rows::features::{self, Feature, FeatureSet};
+use starling_rows::features::{self, Feature, FeatureSet, Kind};
 use starling_rows::mapping::plan::listed;
 use starling_rows::record::reruns::{OF_JOBS, Superseded};
-use starling_statistics::InferenceError;
-use starling_statistics::drift::shares::BinShares;
-use starling_statistics::drift::summary::Summary;
-use starling_statistics::drift::{ColumnValues, Drift, DriftMethod};
+use starling_statistics::drift::ColumnValues;
 use starling_statistics::quality::Period;
 use starling_tensors::names::are_one;
 use tempfile::NamedTempFile;
 
 use crate::ScoringError;
+use crate::drift_report::{BINS_MAX, DriftReport, kind_of, summarize};
 
 /// Most rows that are compared for each period. If there are more, a random sample is drawn.
 const ROWS_MAX: u64 = 50_000;
+/// The same for files, each of which is decoded.
+const FILE_ROWS_MAX: u64 = 500;
 /// Fewer rows allow no conclusion.
 pub const ROWS_MIN: u64 = 50;
-/// Most bins in the summary of a column.
-pub const BINS_MAX: usize = 64;
-/// Added to the name of a column when its share of missing values is compared.
-const IS_MISSING: &str = " is missing";
-
 /// Without a stated period, the current one is compared with the rest of this time.
 const EARLIER_DEFAULT: Duration = Duration::from_hours(30 * 24);
 
@@ -94,29 +89,12 @@ impl SqlPeriod {
     }
 }
 
-#[derive(Debug)]
-struct ComparedColumn {
-    /// The input or output that was compared, by its values or by its share of missing ones.
-    column: String,
-    name: String,
-    drift: Drift,
-    is_alarming: bool,
-    psi: f64,
-    source: String,
-    shares: Option<BinShares>,
-}
-
+/// Columns whose kind the user has named.
 #[derive(Debug, Default)]
-pub struct DriftReport {
-    columns: Vec<ComparedColumn>,
-    /// The columns that only an earlier period covers, beside those of a reference.
-    other_columns: Vec<ComparedColumn>,
-    /// Number of rows in the current period.
-    pub rows: u64,
-    baseline_rows: u64,
-    /// Columns that were not compared, or only in part, each with the reason.
-    left_out: BTreeMap<String, String>,
-    periods: Vec<DriftPeriod>,
+pub struct DeclaredColumns {
+    /// Their numbers are categories.
+    pub categorical: Vec<String>,
+    pub embeddings: Vec<String>,
 }
 
 /// The successful predictions of a model that match a condition. The methods fail with [`ScoringError::TooFewRows`] if a period
@@ -128,39 +106,66 @@ pub struct LoggedRows<'a, Query> {
     pub query: Query,
 }
 
+/// The logged rows of one period.
+struct Sample {
+    /// The number of all of them.
+    rows: u64,
+    /// Parquet files with different columns. Empty if the rows are too few.
+    files: Vec<NamedTempFile>,
+    left_out: BTreeMap<String, String>,
+}
+
+impl Sample {
+    fn paths(&self) -> Vec<String> {
+        self.files.iter().map(path_of).collect()
+    }
+
+    fn require_enough(self, period: &SqlPeriod, version: Option<&str>) -> Result<Self, ScoringError> {
+        if !self.files.is_empty() {
+            return Ok(self);
+        }
+        let of_version = version.map(|version| format!(" for version {version}")).unwrap_or_default();
+        Err(ScoringError::TooFewRows(format!(
+            "there are {} logged rows {}{of_version}, and at least {ROWS_MIN} are needed; choose other times",
+            self.rows, period.description
+        )))
+    }
+}
+
+/// The columns that are compared.
+struct Selected<'a> {
+    /// In SQL.
+    wildcards: &'a str,
+    version: Option<&'a str>,
+    /// Their names, each with whether it has bytes. Empty until a period has had enough rows.
+    columns: Vec<(String, bool)>,
+}
+
 impl<Query, Error> LoggedRows<'_, Query>
 where
     Query: AsyncFn(String) -> Result<NamedTempFile, Error>,
-    Error: From<ScoringError> + From<RowsError>,
+    Error: From<ScoringError> + From<RowsError> + Display,
 {
-    /// Compares the inputs and outputs that both periods have. `categorical` names columns whose numbers are categories.
+    /// Compares the inputs and outputs that both periods have.
     pub async fn against_period(
         &self,
         before: &SqlPeriod,
         now: &SqlPeriod,
         parts: &[Period],
-        categorical: &[String],
+        declared: &DeclaredColumns,
     ) -> Result<DriftReport, Error> {
-        const COLUMNS: &str = "inputs.*, outputs.*";
-        let (before, baseline_rows) =
-            self.read_enough(COLUMNS, before, None, features::read_baseline).await?;
-        require_columns(categorical, before.by_name.keys().map(String::as_str))?;
+        let mut selected = Selected { wildcards: "inputs.*, outputs.*", version: None, columns: Vec::new() };
+        let sample = self.sample(&mut selected, before).await?.require_enough(before, None)?;
+        let before = features::read_baseline(&sample.paths(), &declared.embeddings).await?;
+        require_columns(&declared.categorical, before.by_name.keys().map(String::as_str))?;
         let summarize = |(name, earlier): (&String, &Feature)| {
-            let summary = summary(&earlier.values, BINS_MAX, categorical.contains(name));
-            (
-                name.clone(),
-                BaselineColumn {
-                    summary,
-                    present: count(&earlier.values),
-                    missing: earlier.missing,
-                    source: "",
-                },
-            )
+            (name.clone(), summarize(earlier, BINS_MAX, declared.categorical.contains(name)))
         };
-        let baseline: Vec<(String, BaselineColumn<'_>)> = before.by_name.iter().map(summarize).collect();
+        let baseline: BTreeMap<String, ReferenceColumn> = before.by_name.iter().map(summarize).collect();
         let compare = |now: &FeatureSet| {
-            let left_out = before.left_out.clone().into_iter().chain(now.left_out.clone()).collect();
-            let mut report = DriftReport { baseline_rows, left_out, ..DriftReport::default() };
+            let left_out =
+                [&sample.left_out, &before.left_out, &now.left_out].into_iter().flat_map(BTreeMap::clone);
+            let mut report = DriftReport::new(sample.rows, left_out.collect());
             for (name, column) in &baseline {
                 if let Some(current) = now.by_name.get(name) {
                     report.add(name, column, current)?;
@@ -168,7 +173,7 @@ where
             }
             Ok(report)
         };
-        self.compare(COLUMNS, None, now, parts, compare).await
+        self.compare(selected, now, parts, |name| kind_of(baseline.get(name)?), compare).await
     }
 
     /// Compares the inputs that the reference's version was sent.
@@ -179,74 +184,46 @@ where
         parts: &[Period],
     ) -> Result<DriftReport, Error> {
         let compare = |now: &FeatureSet| {
-            let (baseline_rows, left_out) = (reference.rows, reference.left_out.clone());
-            let mut report = DriftReport { baseline_rows, left_out, ..DriftReport::default() };
+            let mut report = DriftReport::new(reference.rows, reference.left_out.clone());
             for (name, column) in &reference.columns {
                 let Some(current) = logged_feature(now, name, reference) else {
-                    let input = split_element(name).0;
-                    let reason = now.left_out.get(input).map_or("no logged row has it", String::as_str);
-                    report.left_out.insert(name.clone(), reason.to_owned());
+                    let reason = now.left_out.get(split_element(name).0);
+                    report.leave_out(name, reason.map_or("no logged row has it", String::as_str));
                     continue;
                 };
-                let column = column.with_empty_strings_as_missing();
-                let (summary, present, missing) = (column.summary(), column.count, column.missing);
-                report.add(
-                    name,
-                    &BaselineColumn { summary, present, missing, source: &column.source },
-                    current,
-                )?;
+                report.add(name, &column.with_empty_strings_as_missing(), current)?;
             }
             Ok(report)
         };
-        self.compare("inputs.*", Some(&reference.version), now, parts, compare).await
+        let kind_of = |logged: &str| {
+            let mut measured = reference.columns.iter().filter(|(_, column)| column.kind.is_some());
+            kind_of(measured.find(|(name, _)| *name == logged || is_logged_as(logged, name, reference))?.1)
+        };
+        let selected =
+            Selected { wildcards: "inputs.*", version: Some(&reference.version), columns: Vec::new() };
+        self.compare(selected, now, parts, kind_of, compare).await
     }
 
     /// Compares the current period, and then each of its parts that has enough rows.
     async fn compare(
         &self,
-        columns: &str,
-        version: Option<&str>,
+        mut selected: Selected<'_>,
         now: &SqlPeriod,
         parts: &[Period],
+        kind_of: impl Fn(&str) -> Option<Kind>,
         compare: impl Fn(&FeatureSet) -> Result<DriftReport, ScoringError>,
     ) -> Result<DriftReport, Error> {
-        let (features, rows) = self.read_enough(columns, now, version, features::read_current).await?;
-        let mut report = DriftReport { rows, ..compare(&features)?.beyond_chance() };
+        let sample = self.sample(&mut selected, now).await?.require_enough(now, selected.version)?;
+        let mut features = features::read_current(&sample.paths(), &kind_of).await?;
+        features.left_out.extend(sample.left_out);
+        let mut report = compare(&features)?.beyond_chance();
+        report.rows = sample.rows;
         for part in parts {
-            let (features, rows) =
-                self.read(columns, &SqlPeriod::absolute(*part), version, features::read_current).await?;
-            let compared =
-                features.map(|features| compare(&features)).transpose()?.unwrap_or_default().beyond_chance();
-            let columns = compared
-                .columns
-                .into_iter()
-                .map(|column| ComparedColumn { shares: None, ..column }.into_wire());
-            report.periods.push(DriftPeriod {
-                from_unix_us: part.from_us,
-                until_unix_us: part.until_us,
-                rows,
-                columns: columns.collect(),
-            });
+            let sample = self.sample(&mut selected, &SqlPeriod::absolute(*part)).await?;
+            let compared = compare(&features::read_current(&sample.paths(), &kind_of).await?)?;
+            report.add_period(*part, sample.rows, compared.beyond_chance());
         }
         Ok(report)
-    }
-
-    async fn read_enough(
-        &self,
-        columns: &str,
-        period: &SqlPeriod,
-        version: Option<&str>,
-        read: impl AsyncFn(String) -> Result<FeatureSet, RowsError>,
-    ) -> Result<(FeatureSet, u64), Error> {
-        let (features, rows) = self.read(columns, period, version, read).await?;
-        let features = features.ok_or_else(|| {
-            let of_version = version.map(|version| format!(" for version {version}")).unwrap_or_default();
-            ScoringError::TooFewRows(format!(
-                "there are {rows} logged rows {}{of_version}, and at least {ROWS_MIN} are needed; choose other times",
-                period.description
-            ))
-        })?;
-        Ok((features, rows))
     }
 
     /// Counts all rows, and those of jobs.
@@ -254,7 +231,7 @@ where
         let sql =
             format!("SELECT count(*) AS rows, count(*) FILTER (WHERE {OF_JOBS}) AS of_jobs FROM {table}");
         let file = (self.query)(sql).await?;
-        let counted = features::read_current(file.path().display().to_string()).await?;
+        let counted = features::read_current(&[path_of(&file)], |_| None).await?;
         Ok(["rows", "of_jobs"].map(|name| match counted.by_name.get(name) {
             Some(Feature { values: ColumnValues::Numbers(numbers), .. }) => {
                 numbers.first().copied().unwrap_or_default()
@@ -263,14 +240,8 @@ where
         }))
     }
 
-    /// Returns a sample of the rows of a period unless they are too few, and the number of all of them.
-    async fn read(
-        &self,
-        columns: &str,
-        period: &SqlPeriod,
-        version: Option<&str>,
-        read: impl AsyncFn(String) -> Result<FeatureSet, RowsError>,
-    ) -> Result<(Option<FeatureSet>, u64), Error> {
+    async fn sample(&self, selected: &mut Selected<'_>, period: &SqlPeriod) -> Result<Sample, Error> {
+        let (wildcards, version) = (selected.wildcards, selected.version);
         let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.start);
         table.extend(period.end.as_ref().map(|end| format!(" AND {end}")));
         table.extend(version.map(|version| format!(" AND version = '{}'", version.replace('\'', "''"))));
@@ -287,19 +258,51 @@ where
                 [rows, _] = self.count(&table).await?;
             }
         }
-        if rows < ROWS_MIN as f64 {
-            return Ok((None, rows as u64));
+        let mut sample = Sample { rows: rows as u64, files: Vec::new(), left_out: BTreeMap::new() };
+        if sample.rows < ROWS_MIN {
+            return Ok(sample);
         }
-        if rows > ROWS_MAX as f64 {
-            table.push_str(&format!(" AND random() < {}", ROWS_MAX as f64 / rows));
+        if selected.columns.is_empty() {
+            let first = (self.query)(format!("SELECT {wildcards} FROM {table} LIMIT 1")).await?;
+            selected.columns = features::columns(path_of(&first)).await?;
         }
-        let file = (self.query)(format!("SELECT {columns} FROM {table}")).await?;
-        Ok((Some(read(file.path().display().to_string()).await?), rows as u64))
+        let at_most = |most: u64| match sample.rows > most {
+            true => format!("SELECT {wildcards} FROM {table} AND random() < {}", most as f64 / rows),
+            false => format!("SELECT {wildcards} FROM {table}"),
+        };
+        let (all, few) = (at_most(ROWS_MAX), at_most(FILE_ROWS_MAX));
+        let named = |has_bytes: bool| {
+            selected.columns.iter().filter(move |it| it.1 == has_bytes).map(|it| it.0.as_str())
+        };
+        if named(true).next().is_none() {
+            sample.files.push((self.query)(all).await?);
+            return Ok(sample);
+        }
+        // Files stay on the nodes, which send only their measurements.
+        let facts = named(true).map(|name| {
+            let as_text = named(false).find(|other| other.strip_suffix("_text") == Some(name));
+            let as_text =
+                as_text.map(|other| format!(", CAST({} AS BYTEA)", quoted(other))).unwrap_or_default();
+            format!("image_facts(coalesce({0}{as_text})) AS {0}", quoted(name))
+        });
+        let others = Vec::from_iter(named(false).map(quoted)).join(", ");
+        let facts = format!("SELECT {} FROM ({few})", Vec::from_iter(facts).join(", "));
+        if !others.is_empty() {
+            sample.files.push((self.query)(format!("SELECT {others} FROM ({all})")).await?);
+        }
+        match (self.query)(facts).await {
+            Ok(file) => sample.files.push(file),
+            // Nodes of earlier releases lack the function.
+            Err(error) if !others.is_empty() => {
+                sample.left_out.extend(
+                    named(true)
+                        .map(|name| (name.to_owned(), format!("its files cannot be measured: {error}"))),
+                );
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(sample)
     }
-}
-
-pub fn summary(values: &ColumnValues, bins: usize, is_categorical: bool) -> Summary {
-    if is_categorical { Summary::of_categories(values, bins) } else { Summary::of(values, bins) }
 }
 
 /// Fails unless each name of `--categorical` is one of the columns.
@@ -316,181 +319,34 @@ pub fn require_columns<'a>(
     )))
 }
 
-fn failed(column: &str, error: &InferenceError) -> ScoringError {
-    ScoringError::Setup(format!("{column}: {error}"))
-}
-
-/// Finds a column of the reference in the inference log. The log may spell its name differently, and
+/// Whether a column of the inference log may be this column of the reference. The log may spell its name differently, and
 /// appends the type if an earlier version had an input of the same name with another type.
-fn logged_feature<'a>(logged: &'a FeatureSet, name: &str, reference: &DriftReference) -> Option<&'a Feature> {
-    let has_values = |feature: &&Feature| count(&feature.values) > 0;
-    let same = logged.by_name.get(name);
-    if same.filter(has_values).is_some() {
-        return same;
-    }
-    let (input, element) = split_element(name);
-    let is_type =
-        |word: &str| ["text", "boolean", "int", "float"].iter().any(|start| word.starts_with(start));
-    let matches = |(other, _): &(&String, &Feature)| {
-        let (other_input, other_element) = split_element(other);
-        let without_type =
-            other_input.rsplit_once('_').filter(|(_, word)| is_type(word)).map(|(name, _)| name);
-        other_element == element
-            && !reference.columns.contains_key(*other)
-            && [other_input].into_iter().chain(without_type).any(|other| are_one(other, input))
+fn is_logged_as(logged: &str, name: &str, reference: &DriftReference) -> bool {
+    let ((input, element), (logged_input, logged_element)) = (split_element(name), split_element(logged));
+    let is_type = |word: &str| {
+        ["text", "boolean", "int", "float", "binary"].iter().any(|start| word.starts_with(start))
     };
-    let others = || logged.by_name.iter().filter(matches).map(|(_, feature)| feature);
-    others().find(has_values).or(same).or_else(|| others().next())
+    let without_type = logged_input.rsplit_once('_').filter(|(_, word)| is_type(word)).map(|(name, _)| name);
+    logged_element == element
+        && !reference.columns.contains_key(logged)
+        && [logged_input].into_iter().chain(without_type).any(|logged| are_one(logged, input))
 }
 
-pub fn count(values: &ColumnValues) -> u64 {
-    match values {
-        ColumnValues::Numbers(numbers) => numbers.len() as u64,
-        ColumnValues::Words(description) => description.values().sum(),
-    }
+fn logged_feature<'a>(logged: &'a FeatureSet, name: &str, reference: &DriftReference) -> Option<&'a Feature> {
+    let same = logged.by_name.get(name);
+    let others =
+        logged.by_name.iter().filter(|(other, _)| is_logged_as(other, name, reference)).map(|(_, it)| it);
+    let all = same.into_iter().chain(others);
+    // An input may have both texts and bytes.
+    let is_measured = reference.columns.get(name).is_some_and(|column| column.kind.is_some());
+    let fullest = is_measured.then(|| all.clone().max_by_key(|feature| feature.count())).flatten();
+    fullest.or_else(|| all.clone().find(|feature| feature.count() > 0)).or_else(|| all.clone().next())
 }
 
-const PRESENT: &str = "present";
-const MISSING: &str = "missing";
-
-fn presence(present: u64, missing: u64) -> BTreeMap<String, u64> {
-    let counts = [(PRESENT, present), (MISSING, missing)].into_iter().filter(|(_, count)| *count > 0);
-    counts.map(|(word, count)| (word.to_owned(), count)).collect()
+fn path_of(file: &NamedTempFile) -> String {
+    file.path().display().to_string()
 }
 
-/// A column of the training data or of an earlier period.
-struct BaselineColumn<'a> {
-    summary: Summary,
-    /// Numbers of rows with and without a value.
-    present: u64,
-    missing: u64,
-    source: &'a str,
-}
-
-impl DriftReport {
-    /// Compares the values of a column, and its share of missing ones.
-    fn add(
-        &mut self,
-        column: &str,
-        baseline: &BaselineColumn<'_>,
-        current: &Feature,
-    ) -> Result<(), ScoringError> {
-        let mut compare = |name: String, summary: &Summary, rows: u64, current: &ColumnValues| {
-            let found = summary.drift(rows, current).map_err(|error| failed(&name, &error))?;
-            let (shares, psi) = (BinShares::of(summary, current), summary.psi(current).unwrap_or_default());
-            let (column, source) = (column.to_owned(), baseline.source.to_owned());
-            self.columns.extend(found.map(|drift| ComparedColumn {
-                column,
-                name,
-                drift,
-                is_alarming: false,
-                psi,
-                source,
-                shares,
-            }));
-            Ok::<_, ScoringError>(found.is_some())
-        };
-        let (present, values) =
-            (count(&current.values), baseline.summary.in_common_precision(&current.values));
-        if !compare(column.to_owned(), &baseline.summary, baseline.present, &values)? && present > 0 {
-            let reason = match baseline.summary {
-                Summary::Numbers(_) => "the reference has numbers, and the inference log has strings",
-                Summary::Categories { .. } => "no value is frequent enough in the reference",
-            };
-            self.left_out.insert(column.to_owned(), reason.to_owned());
-        }
-        if baseline.missing + current.missing > 0 {
-            let mut named = BTreeMap::from([PRESENT, MISSING].map(|name| (name.to_owned(), 0)));
-            named.extend(presence(baseline.present, baseline.missing));
-            let (summary, rows) =
-                (Summary::Categories { named, other: 0 }, baseline.present + baseline.missing);
-            let current = ColumnValues::Words(presence(present, current.missing));
-            compare(format!("{column}{IS_MISSING}"), &summary, rows, &current)?;
-        }
-        Ok(())
-    }
-
-    fn beyond_chance(mut self) -> Self {
-        let tests = self.columns.len();
-        for column in &mut self.columns {
-            column.drift = column.drift.beyond_chance(tests);
-            column.is_alarming = column.drift.is_alarming(tests);
-        }
-        self
-    }
-
-    /// Adds the columns that this report lacks.
-    pub fn with_other_columns(mut self, of: Self) -> Self {
-        let known: BTreeSet<&String> = self.columns.iter().map(|compared| &compared.column).collect();
-        self.other_columns = of.columns.into_iter().filter(|other| !known.contains(&other.column)).collect();
-        self
-    }
-
-    pub fn verdict(&self) -> DriftVerdict {
-        let mut by_column = BTreeMap::new();
-        for compared in self.columns.iter().chain(&self.other_columns) {
-            *by_column.entry(&compared.column).or_insert(false) |= compared.is_alarming;
-        }
-        let drifted =
-            by_column.iter().filter(|(_, is_alarming)| **is_alarming).map(|(name, _)| (*name).clone());
-        DriftVerdict { columns: by_column.len() as u32, drifted: drifted.collect() }
-    }
-
-    pub fn into_response(self) -> DriftResponse {
-        let alert = Some(self.verdict());
-        let Self { columns, other_columns, rows, baseline_rows, left_out, periods } = self;
-        let [columns, other_columns] = [columns, other_columns].map(|mut columns| {
-            columns.sort_by_key(|column| !column.drift.has_drifted);
-            columns.into_iter().map(ComparedColumn::into_wire).collect()
-        });
-        DriftResponse {
-            columns,
-            other_columns,
-            alert,
-            rows,
-            baseline_rows,
-            left_out,
-            periods,
-            ..DriftResponse::default()
-        }
-    }
-}
-
-impl ComparedColumn {
-    fn into_wire(self) -> ColumnDrift {
-        let Self { name, drift, is_alarming, psi, source, shares, .. } = self;
-        let measure = match drift.measure {
-            DriftMethod::KolmogorovSmirnov => "Kolmogorov-Smirnov p",
-            DriftMethod::KolmogorovSmirnovDistance => "Kolmogorov-Smirnov distance",
-            DriftMethod::ChiSquared => "chi-squared p",
-            DriftMethod::JensenShannon => "Jensen-Shannon distance",
-        };
-        let (drifted, measure, score, p_value) =
-            (drift.has_drifted, measure.to_owned(), drift.score, drift.chance);
-        let mut wire = ColumnDrift {
-            name,
-            source,
-            drifted,
-            measure,
-            score,
-            p_value,
-            threshold: drift.threshold,
-            psi,
-            alarming: is_alarming,
-            ..ColumnDrift::default()
-        };
-        let share = |category, [baseline, current]: [f64; 2]| DriftShare { category, baseline, current };
-        match shares {
-            None => {}
-            Some(BinShares::Numbers { low, high, bins }) => {
-                (wire.low, wire.high) = (low, high);
-                wire.bins = bins.into_iter().map(|bin| share(None, bin)).collect();
-            }
-            Some(BinShares::Categories { named, other }) => {
-                wire.categories = named.into_iter().map(|(name, shares)| share(Some(name), shares)).collect();
-                wire.categories.extend((other != [0.0; 2]).then(|| share(None, other)));
-            }
-        }
-        wire
-    }
+fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }

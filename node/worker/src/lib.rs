@@ -5,6 +5,7 @@
 mod cases;
 mod drift;
 pub mod drift_comparison;
+pub mod drift_report;
 pub mod explain;
 mod forget;
 pub mod idle_priority;

@@ -7,8 +7,10 @@ use datafusion::arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
 use datafusion::arrow::compute::{filter, filter_record_batch};
 use starling_statistics::drift::summary::scrambled;
 use starling_tensors::missing::without_missing_texts;
+use starling_tensors::{bytes_elements, media};
 
-use super::FeatureSet;
+use super::measured::Survey;
+use super::{FeatureSet, files};
 use crate::RowsError;
 use crate::mapping::to_tensors::{self, InputValues};
 use crate::mapping::{InputColumns, Mapping, from_tensors};
@@ -18,6 +20,8 @@ use crate::source::{PlacedBatch, Source};
 
 /// Of a larger table, a random sample of between half this size and this size is read.
 const ROWS_MAX: usize = 100_000;
+/// The same for rows with files, each of which is decoded.
+const FILE_ROWS_MAX: usize = 2_000;
 const BYTES_MAX: usize = 256 << 20;
 
 #[derive(Debug)]
@@ -41,20 +45,24 @@ pub async fn read(
     source: Source,
     inputs: &[ColumnSpec],
     mapping: &Mapping,
+    embeddings: &[String],
     quarantine: &Quarantine,
 ) -> Result<TableInputs, RowsError> {
     let mut batches = source.read(&mapping.fed(inputs), &[]).await?;
     let (mut parts, mut limit, mut seen) = (Vec::new(), u64::MAX, 0);
-    let (mut rows, mut bytes) = (0, 0);
+    let (mut rows, mut bytes, mut rows_max) = (0, 0, ROWS_MAX);
     while let Some(batch) = batches.next().await {
         let batch = batch?;
         let draws: Vec<u64> = (seen..seen + batch.len() as u64).map(scrambled).collect();
         seen += batch.len() as u64;
         for part in convert(&batch, &draws, limit, (inputs, &mapping.feeds), quarantine)? {
             (rows, bytes) = (rows + part.draws.len(), bytes + part.bytes());
+            if part.columns.iter().any(|(_, column)| files::are_facts(column)) {
+                rows_max = FILE_ROWS_MAX;
+            }
             parts.push(part);
         }
-        while rows > ROWS_MAX || bytes > BYTES_MAX && rows > 1 {
+        while rows > rows_max || bytes > BYTES_MAX && rows > 1 {
             limit /= 2;
             parts = parts.into_iter().map(|part| part.thinned(limit)).collect::<Result<_, _>>()?;
             parts.retain(|part| !part.draws.is_empty());
@@ -62,19 +70,21 @@ pub async fn read(
             bytes = parts.iter().map(Part::bytes).sum();
         }
     }
-    let mut features = FeatureSet::default();
-    for (name, column) in parts.into_iter().flat_map(|part| part.columns) {
-        features.add(&name, &column)?;
-    }
-    features.leave_names_out();
-    let mut sources = BTreeMap::new();
+    let (mut sources, mut tables) = (BTreeMap::new(), Vec::new());
     for (input, feed) in inputs.iter().zip(&mapping.feeds) {
         if let InputColumns::Columns(columns) = feed {
+            tables.push(input.name.as_str());
             sources.extend(
                 (1..).zip(columns).map(|(place, name)| (format!("{}[{place}]", input.name), name.clone())),
             );
         }
     }
+    let (mut survey, mut features) = (Survey::default(), FeatureSet::default());
+    let columns = || parts.iter().flat_map(|part| &part.columns);
+    columns().try_for_each(|(name, column)| survey.add(name, column))?;
+    let kinds = survey.kinds(embeddings, &tables)?;
+    columns().try_for_each(|(name, column)| features.add(name, column, kinds.get(name)))?;
+    features.settle();
     Ok(TableInputs { features, rows: rows as u64, sources })
 }
 
@@ -125,9 +135,18 @@ fn parts(values: &[InputValues<'_>], inputs: &[ColumnSpec], draws: &[u64]) -> Re
             }
             tensor
         };
-        let tensors: Vec<Tensor> = values.iter().map(tensor).collect();
+        let has_files = |tensor: &Tensor| {
+            tensor.element == Element::Bytes
+                && !lists.contains(&tensor.name)
+                && 2 * media::binary_elements(&tensor.raw) > rows
+        };
+        let (of_files, tensors): (Vec<Tensor>, Vec<Tensor>) = values.iter().map(tensor).partition(has_files);
         let columns = from_tensors::columns(&tensors, rows, &[], &lists).map_err(RowsError::Refused)?;
-        let columns = columns.into_iter().map(|(field, column)| (field.name().clone(), column)).collect();
+        let mut columns =
+            Vec::from_iter(columns.into_iter().map(|(field, column)| (field.name().clone(), column)));
+        for tensor in of_files {
+            columns.push((tensor.name, files::facts(bytes_elements::slices(&tensor.raw).map(Some))?));
+        }
         parts.push(Part { draws: draws[begin..begin + rows].to_vec(), columns });
         begin += rows;
     }

@@ -352,6 +352,7 @@ pub(super) fn context(folder: &Folder) -> Result<SessionContext, RowsError> {
         .build_arc()?;
     let context = SessionContext::new_with_config_rt(config, runtime);
     context.register_udaf(super::auc::function());
+    crate::features::files::functions().into_iter().for_each(|function| context.register_udf(function));
     if let Some(bucket) = folder.bucket()? {
         context.register_object_store(&bucket.url, bucket.store);
     }

@@ -12,6 +12,7 @@ use datafusion::physical_plan::stream::RecordBatchReceiverStream;
 use datafusion::physical_plan::streaming::PartitionStream;
 use datafusion::scalar::ScalarValue;
 use serde_json::{Map, Value};
+use starling_tensors::media::{ImageFormat, SIGNATURE_BYTES};
 
 use super::catalog::CatalogTable;
 use super::files::InputFile;
@@ -29,8 +30,6 @@ const IMAGE_BYTES_MAX: u64 = 64 << 20;
 const PATH: &str = "path";
 const IMAGE: &str = "image";
 const EXTENSIONS: [&str; 10] = ["avif", "bmp", "gif", "heic", "jpeg", "jpg", "png", "tif", "tiff", "webp"];
-/// First bytes of JPEG, PNG and GIF, for files without an extension.
-const SIGNATURES: [&[u8]; 4] = [b"\xff\xd8\xff", b"\x89PNG", b"GIF87a", b"GIF89a"];
 
 /// Whether the name is that of a photo, although it begins with `_` like a marker file.
 pub(super) fn is_camera_name(name: &str) -> bool {
@@ -44,10 +43,16 @@ fn has_image_extension(name: &str) -> bool {
 }
 
 fn is_image(file: &InputFile) -> bool {
-    let has_signature = |head: Bytes| SIGNATURES.iter().any(|signature| head.starts_with(signature));
+    let has_signature = |head: Bytes| ImageFormat::of(&head).is_some();
     match Path::new(&file.name).extension() {
         Some(_) => has_image_extension(&file.name),
-        None => !file.file.is_remote() && file.file.read_at(0, 8).is_ok_and(has_signature),
+        None => {
+            !file.file.is_remote()
+                && file
+                    .file
+                    .read_at(0, SIGNATURE_BYTES.min(file.file.size() as _) as _)
+                    .is_ok_and(has_signature)
+        }
     }
 }
 

@@ -93,6 +93,18 @@ impl Summary {
         Cow::Owned(ColumnValues::Numbers(numbers.iter().map(common).collect()))
     }
 
+    /// The mean of numbers. Of categories, only those with a number as their name count.
+    pub fn mean(&self) -> f64 {
+        let groups: Vec<(f64, u64)> = match self {
+            Self::Numbers(bins) => bins.iter().map(|bin| (bin.mean, bin.count)).collect(),
+            Self::Categories { named, .. } => {
+                named.iter().filter_map(|(name, count)| Some((name.parse().ok()?, *count))).collect()
+            }
+        };
+        let sum: f64 = groups.iter().map(|(value, count)| value * *count as f64).sum();
+        sum / groups.iter().map(|(_, count)| *count as f64).sum::<f64>()
+    }
+
     /// Compares values with the summary of a reference of `rows` rows. `None` if either has no values to compare, or
     /// if the values are strings and the reference has numbers.
     pub fn drift(&self, rows: u64, current: &ColumnValues) -> Result<Option<Drift>, InferenceError> {

@@ -80,7 +80,9 @@ pub(super) fn time_for(job: &Job, text: &str) -> Option<Timestamp> {
         Err(_) => text.parse().ok()?,
     };
     // Rounding up could lead into the next day.
-    Timestamp::from_second(at.as_second()).ok().filter(|_| at.to_zoned(job.zone()).year() >= 1970)
+    Timestamp::from_second(at.as_second())
+        .ok()
+        .filter(|_| (1970..=9998).contains(&at.to_zoned(job.zone()).year()))
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -31,6 +31,9 @@ pub struct Run {
     /// The caller's own id of the run. It is only compared, and never enters a path or a query.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub run_id: String,
+    /// The date that the caller has named, which a changed manifest may resolve to another `at`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub day: String,
     /// Time at which `StartJobRun` last started the run; empty for all other runs.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub asked: String,

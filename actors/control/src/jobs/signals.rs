@@ -9,7 +9,7 @@ use starling_raft::health::ClusterHealth;
 
 use super::controller::worker_nodes;
 use super::protocol::StreamReport;
-use super::run::{Partition, RunStage, active_run, runs_of};
+use super::run::{Partition, Run, RunStage, active_run, runs_of};
 use super::scheduler::{WorkerNode, access_problem};
 use super::{Job, cron, progress};
 use crate::resources::all_of;
@@ -18,6 +18,7 @@ use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
 
 /// A stream is blocked after this many failures. After the first one it restarts at once.
 const FAILURES_MIN: u32 = 2;
+const FAILED_DATE_SHOWN: jiff::SignedDuration = jiff::SignedDuration::from_hours(24);
 
 impl Monitored for Job {
     const SIGNALS: &'static [(Signal, Probe)] = &[
@@ -34,9 +35,19 @@ fn subject(job: &Resource) -> String {
 
 fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let failed = |job: &Arc<Resource>| {
-        let last = runs_of(job).into_iter().rfind(|run| run.run.state.is_over())?.run;
-        let since = last.ended.parse().ok();
-        (last.state == RunStage::Failed).then(|| Reading { since, ..Reading::fact(subject(job), last.why) })
+        let runs = runs_of(job);
+        let ended = Vec::from_iter(runs.iter().map(|stored| &stored.run).filter(|run| run.state.is_over()));
+        // The success of another date does not make up for a date of a backfill.
+        let still_counts = |run: &Run, later: &[&Run]| {
+            let is_recent =
+                run.ended.parse().is_ok_and(|ended| cluster.now.duration_since(ended) < FAILED_DATE_SHOWN);
+            let is_asked_date = run.is_dated && !run.asked.is_empty();
+            later.is_empty() || (is_asked_date && is_recent && later.iter().all(|later| later.at != run.at))
+        };
+        let is_failure =
+            |(at, run): &(usize, &&Run)| run.state == RunStage::Failed && still_counts(run, &ended[at + 1..]);
+        let (_, run) = ended.iter().enumerate().rfind(is_failure)?;
+        Some(Reading { since: run.ended.parse().ok(), ..Reading::fact(subject(job), run.why.clone()) })
     };
     all_of::<Job>(cluster.state).filter_map(failed).collect()
 }

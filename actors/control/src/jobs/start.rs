@@ -57,23 +57,26 @@ pub fn decide(
     let (key, runs) = (&resource.key, runs_of(resource));
     let wanted = wanted_run(job, request, now)?;
     let known = runs.iter().rfind(|known| request.run_id == Some(&known.run.run_id));
-    let overwrites =
-        wanted.is_dated && job.write == Some(Write::Replace) && job.fill(&job.to, &wanted) == job.to;
-    let warning = overwrites.then(|| {
-        format!("{key} replaces {} in every run, whatever its date; a placeholder such as {{date}} in `to` keeps each", job.to)
-    });
+    let warning = wanted.is_dated.then(|| ignored_date(job)).flatten().map(|why| format!("{key} {why}"));
     let start = |id: &str, updates| Ok(Start { id: id.to_owned(), updates, warning: warning.clone() });
+    let has_failed = |run: &Run| matches!(run.state, RunStage::Failed | RunStage::Cancelled);
+    if wanted.is_dated && job.only_new && known.is_none_or(|known| has_failed(&known.run)) {
+        let why =
+            "`for` cannot be used with `onlyNew`, which skips the files that any earlier run has scored";
+        return Err(StartError::Conflict(why.to_owned()));
+    }
     let mut run = wanted;
     if let Some(known) = known {
         let (earlier, name) = (&known.run, &known.run.run_id);
-        if earlier.is_dated != run.is_dated || (run.is_dated && earlier.at != run.at) {
+        let is_same_time = earlier.at == run.at || (!run.day.is_empty() && earlier.day == run.day);
+        if earlier.is_dated != run.is_dated || (run.is_dated && !is_same_time) {
             let time =
                 if earlier.is_dated { format!("for {}", earlier.at) } else { "without a date".to_owned() };
             return Err(StartError::Conflict(format!(
                 "run '{name}' of {key} was started {time}; ask for the same, or choose another run id"
             )));
         }
-        if !matches!(earlier.state, RunStage::Failed | RunStage::Cancelled) {
+        if !has_failed(earlier) {
             return start(&known.id, Vec::new());
         }
         run.at.clone_from(&earlier.at);
@@ -118,22 +121,41 @@ fn wanted_run(
         let why = "the job is a stream, which has no dates or run ids; `starling job run NAME` starts one that has ended";
         return Err(StartError::Conflict(why.to_owned()));
     }
-    if time.is_some() && job.only_new {
-        let why =
-            "`for` cannot be used with `onlyNew`, which skips the files that any earlier run has scored";
-        return Err(StartError::Conflict(why.to_owned()));
-    }
     if run_id.is_some_and(|id| !is_run_id(id)) {
         return Err(StartError::Invalid(format!(
             "a run id has 1 to {RUN_ID_CHARACTERS_MAX} letters, digits and `_.~:+-`, begins with a letter or digit, and does not look like 20261226T030000Z"
         )));
     }
     let at = time.map_or(Some(now), |time| cron::time_for(job, time)).ok_or_else(|| {
-        let why = "`for` must be a date such as 2026-12-26, or a time with its offset such as 2026-12-26T03:00:00Z, from 1970 on";
+        let why = "`for` must be a date such as 2026-12-26, or a time with its offset such as 2026-12-26T03:00:00Z, in the years 1970 to 9998";
         StartError::Invalid(why.to_owned())
     })?;
     let (is_dated, run_id) = (time.is_some(), run_id.unwrap_or_default().to_owned());
-    Ok(Run { at: format_time(at), is_dated, run_id, asked: format_time(now), ..Run::default() })
+    let day = time.filter(|time| time.len() == "2026-12-26".len()).unwrap_or_default().to_owned();
+    Ok(Run { at: format_time(at), day, is_dated, run_id, asked: format_time(now), ..Run::default() })
+}
+
+/// Warns if the date of a run makes less of a difference than its caller expects. Follows the name of the job.
+fn ignored_date(job: &Job) -> Option<String> {
+    let has_placeholder = |text: &String| job.fill(text, &Run::default()) != *text;
+    if job.placeholders.is_none() && job.query.iter().chain(&job.filter).any(has_placeholder) {
+        Some("does not fill the placeholders of its `query` or `where`; set `placeholders: true`".to_owned())
+    } else if !job
+        .from
+        .as_slice()
+        .iter()
+        .chain(job.sql_with_placeholders().map(|(_, sql)| sql))
+        .any(has_placeholder)
+    {
+        Some("reads the same rows for every date, because it has no placeholder such as {date} in `from`, `query` or `where`".to_owned())
+    } else if job.write == Some(Write::Replace) && !has_placeholder(&job.to) {
+        Some(format!(
+            "replaces {} in every run, whatever its date; a placeholder such as {{date}} in `to` keeps each",
+            job.to
+        ))
+    } else {
+        None
+    }
 }
 
 fn is_run_id(id: &str) -> bool {

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -16,6 +18,8 @@ use crate::resources::{FieldError, Kind, Subject, all_of};
 use crate::signals::{Monitored, Probe, Signal};
 
 pub const DRIFT_REFERENCES_SINCE: FeatureLevel = FeatureLevel::new(14);
+/// For columns that are compared by measurements.
+pub const MEASUREMENTS_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// The reason why an input that `capture` drops or hashes is not compared.
 pub const IS_REDACTED: &str = "the inference log drops or hashes this input";
 const NAME_BYTES_MAX: usize = 128;
@@ -43,7 +47,7 @@ pub struct DriftReference {
     pub left_out: BTreeMap<String, String>,
 }
 
-/// The distribution of one column: `bins` for numbers, or else `categories`.
+/// The distribution of one column: `bins` for numbers, or else `categories`, or `measurements`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ReferenceColumn {
@@ -67,6 +71,24 @@ pub struct ReferenceColumn {
     /// The count of all other values.
     #[serde(skip_serializing_if = "is_zero")]
     other: u64,
+    /// Set if the column is compared by measurements.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kind: Option<ColumnKind>,
+    /// Of a text: a Bloom filter of the words that several texts share, in base64.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub vocabulary: String,
+    /// A summary for each measurement, such as `length`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub measurements: BTreeMap<String, Self>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum ColumnKind {
+    Text,
+    Image,
+    Bytes,
+    Embedding,
 }
 
 fn is_zero(count: &u64) -> bool {
@@ -93,6 +115,14 @@ impl ReferenceColumn {
         Self { count: column.count.saturating_sub(empty), missing: column.missing + empty, ..column }
     }
 
+    pub fn vocabulary(&self) -> Option<Vec<u8>> {
+        STANDARD.decode(&self.vocabulary).ok()
+    }
+
+    pub fn with_vocabulary(self, filter: &[u8]) -> Self {
+        Self { vocabulary: STANDARD.encode(filter), ..self }
+    }
+
     pub fn summary(&self) -> Summary {
         if self.bins.is_empty() {
             return Summary::Categories { named: self.categories.clone(), other: self.other };
@@ -108,6 +138,12 @@ impl ReferenceColumn {
         let numbers = self.bins.iter().flat_map(|bin| [bin.1, bin.2]).chain(self.edges.iter().copied());
         if counts.chain([self.count, self.missing, self.other]).any(|count| count > ROWS_MAX) {
             Some("has a count that is too large")
+        } else if self.vocabulary().is_none() {
+            Some("has a vocabulary that is not base64")
+        } else if self.kind.is_some() || !self.measurements.is_empty() {
+            let is_whole = self.kind.is_some() && !self.measurements.is_empty();
+            let incomplete = (!is_whole).then_some("must have both a kind and measurements");
+            incomplete.or_else(|| self.measurements.values().find_map(Self::problem))
         } else if !numbers.into_iter().all(f64::is_finite) {
             Some("has numbers that are too large")
         } else if self.bins.is_empty() {
@@ -201,6 +237,14 @@ impl Kind for DriftReference {
                 format!("{problem}; `starling drift {} --reference FILE` writes it anew", self.model);
             Err(FieldError::new(format!("spec.columns.{name}"), problem))
         })
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        if self.columns.values().any(|column| column.kind.is_some()) {
+            MEASUREMENTS_SINCE
+        } else {
+            Self::SINCE
+        }
     }
 
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {

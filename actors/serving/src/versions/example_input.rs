@@ -8,15 +8,25 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::oversize::SplitRequest;
 use starling_engine::probe_request::is_small;
 use starling_engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use starling_proto::admin::ModelSampleResponse;
 use starling_proto::admin::model_sample_response::Input;
+use starling_tensors::media::binary_elements;
 use starling_tensors::missing::without_missing_texts;
 
 #[derive(Default)]
-pub(crate) struct ExampleInput(OnceLock<Vec<Input>>);
+pub(crate) struct ExampleInput {
+    first_row: OnceLock<Vec<Input>>,
+    /// The names of the inputs whose sample has bytes that are no text.
+    binary: OnceLock<Vec<String>>,
+}
 
 impl ExampleInput {
     /// Keeps the first row of this sample, unless the row is too large or another one is kept already.
     pub(crate) fn offer(&self, signature: &Signature, sample: &CheckedRequest) {
+        let binary = signature.inputs.iter().zip(&sample.inputs).filter(|(spec, input)| {
+            matches!(&input.data, InputData::Raw(raw) if spec.data_type == DataType::Bytes && binary_elements(raw) > 0)
+        });
+        self.binary.get_or_init(|| binary.map(|(spec, _)| spec.name.clone()).collect());
         let first_row =
             sample.concatenable.then(|| SplitRequest::new(sample, signature).parts(1).next()).flatten();
         let sample = first_row.as_ref().unwrap_or(sample);
@@ -35,12 +45,14 @@ impl ExampleInput {
             InputData::Typed(_) | InputData::Floats(_) | InputData::Packed(..) | InputData::Absent => None,
         };
         if is_small(sample) {
-            self.0.get_or_init(|| signature.inputs.iter().zip(&sample.inputs).filter_map(input).collect());
+            self.first_row
+                .get_or_init(|| signature.inputs.iter().zip(&sample.inputs).filter_map(input).collect());
         }
     }
 
-    /// Empty if the version has no sample.
-    pub(crate) fn inputs(&self) -> Vec<Input> {
-        self.0.get().cloned().unwrap_or_default()
+    /// `declared` names the inputs that are binary whatever the sample has.
+    pub(crate) fn response(&self, declared: &[String]) -> ModelSampleResponse {
+        let binary_inputs = self.binary.get().into_iter().flatten().chain(declared).cloned().collect();
+        ModelSampleResponse { inputs: self.first_row.get().cloned().unwrap_or_default(), binary_inputs }
     }
 }

@@ -109,7 +109,7 @@ impl LoadedVersion {
 
     /// The sample that was pushed with the version.
     pub(crate) fn example_input(&self) -> ModelSampleResponse {
-        ModelSampleResponse { inputs: self.version.example_input.inputs() }
+        self.version.example_input.response(&self.version.plan.input_rules.binary)
     }
 
     /// Restores a request for which this node had no room, so that another node can run it.

@@ -7,13 +7,15 @@ mod tests;
 
 use std::collections::HashMap;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 pub use snippets::{SnippetTarget, Snippets};
 use starling_domain::models::DataType;
 use starling_engine::named_columns;
 use starling_engine::text::PROMPT_NAME;
-use starling_proto::admin::Tensor;
 use starling_proto::admin::model_sample_response::Input;
+use starling_proto::admin::{ModelSampleResponse, Tensor};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
@@ -31,6 +33,8 @@ pub struct Example<'a> {
     sample: Vec<Input>,
     /// Indices into `sample`, by name.
     places: HashMap<String, usize>,
+    /// The names of the inputs that take files.
+    binary: Vec<String>,
 }
 
 /// One row as plain JSON, in the order of the model's inputs.
@@ -49,7 +53,26 @@ impl<'a> Example<'a> {
         let sample: Vec<Input> = by_field.filter(is_in_examples).collect();
         let places =
             sample.iter().enumerate().rev().map(|(place, input)| (input.name.clone(), place)).collect();
-        Self { schema, sample, places }
+        Self { schema, sample, places, binary: Vec::new() }
+    }
+
+    pub fn of_response(schema: &'a RequestSchema, response: ModelSampleResponse) -> Self {
+        Self { binary: response.binary_inputs, ..Self::new(schema, response.inputs) }
+    }
+
+    /// Whether a field takes files. Only plain JSON has a form for them, `{"b64": …}`.
+    pub fn is_binary(&self, field: &RequestField) -> bool {
+        field.data_type == Some(DataType::Bytes) && self.binary.contains(&field.name)
+    }
+
+    fn has_files(&self) -> bool {
+        self.fields().any(|field| self.is_binary(field))
+    }
+
+    /// The request for `starling predict --input`.
+    pub fn for_commands(&self) -> Value {
+        let row = self.has_files().then(|| self.row()).flatten();
+        row.map_or_else(|| self.tensors(), |row| Value::Object(row.into_iter().collect()))
     }
 
     pub fn sample(&self) -> &[Input] {
@@ -93,9 +116,9 @@ impl<'a> Example<'a> {
         self.fields().fold(0, |sum: i64, field| sum.saturating_add(element_count(&self.shape(field))))
     }
 
-    /// Whether the protocol's JSON can hold the request, which it cannot for FP16 and BF16.
+    /// Whether the protocol's JSON can hold the request, which it cannot for FP16, BF16 and files.
     pub fn fits_protocol_json(&self) -> bool {
-        !self.fields().any(|field| field.data_type.is_some_and(DataType::is_half))
+        !self.has_files() && !self.fields().any(|field| field.data_type.is_some_and(DataType::is_half))
     }
 
     /// Asks the reader to replace the placeholders for lookup keys; `None` if there are none.
@@ -122,10 +145,23 @@ impl<'a> Example<'a> {
     fn values(&self, field: &RequestField, shape: &[i64], write: Writer) -> Value {
         let sampled = self.sampled(field);
         let sampled = sampled.and_then(|input| write(&input.contents, &input.datatype, shape).ok());
-        sampled.unwrap_or_else(|| {
+        let mut values = sampled.unwrap_or_else(|| {
             let repeat = |inner: Value, length: &i64| Value::Array(vec![inner; *length as usize]);
             shape.iter().rev().fold(placeholder(field), repeat)
-        })
+        });
+        if self.is_binary(field) {
+            mark_as_bytes(&mut values);
+        }
+        values
+    }
+}
+
+/// Writes the bytes that happen to be UTF-8 like all others.
+fn mark_as_bytes(values: &mut Value) {
+    match values {
+        Value::String(text) => *values = json!({ "b64": STANDARD.encode(text) }),
+        Value::Array(values) => values.iter_mut().for_each(mark_as_bytes),
+        _ => {}
     }
 }
 

@@ -39,7 +39,14 @@ enum Language {
 
 impl Snippets {
     pub fn new(example: &Example<'_>, target: &SnippetTarget<'_>) -> Self {
-        let notes = example.key_note().into_iter().chain(target.notes()).collect();
+        let notes: Vec<String> = example.key_note().into_iter().chain(target.notes()).collect();
+        if example.has_files() && target.takes_rows {
+            let snippets = match example.fields().count() == 1 && example.size() == 1 {
+                true => Self::with_upload(target),
+                false => Self::with_file(example, target),
+            };
+            return Self { notes: [snippets.notes, notes].concat(), ..snippets };
+        }
         let is_small = example.size() <= INLINE_BYTES_MAX as i64 / 2;
         let row = (is_small && target.takes_rows).then(|| example.row()).flatten();
         let (url, body) = match row {
@@ -58,6 +65,20 @@ impl Snippets {
         Self { commands: vec![target.curl(&url, &format!("'{json}'"))], python: Some(python), notes }
     }
 
+    fn with_upload(target: &SnippetTarget<'_>) -> Self {
+        const TYPE: &str = "application/octet-stream";
+        let url = target.url("v1", ":predict");
+        let data = format!("body, {{\"Content-Type\": \"{TYPE}\"}}");
+        Self {
+            commands: vec![format!(
+                "{} -H 'Content-Type: {TYPE}' --data-binary @FILE",
+                target.bare_curl(&url)
+            )],
+            python: Some(target.python_sending(&url, "open(\"FILE\", \"rb\").read()", &data)),
+            notes: vec!["Replace FILE with the path of your file.".to_owned()],
+        }
+    }
+
     fn with_file(example: &Example<'_>, target: &SnippetTarget<'_>) -> Self {
         let model = word(target.model);
         let (described, of_version) = match target.version.map(word) {
@@ -65,11 +86,12 @@ impl Snippets {
             None => (format!("model {model}"), String::new()),
         };
         let describe = format!("starling describe {described} --example");
-        if !example.fits_protocol_json() {
+        let is_row = example.has_files() && target.takes_rows;
+        if !example.fits_protocol_json() && !is_row {
             let command = format!("{describe} | starling predict {model} --input -{of_version}");
             return Self { commands: vec![command], ..Self::default() };
         }
-        let url = target.url("v2", "/infer");
+        let url = if is_row { target.url("v1", ":predict") } else { target.url("v2", "/infer") };
         Self {
             commands: vec![format!("{describe} > request.json"), target.curl(&url, "@request.json")],
             python: Some(target.python(&url, "json.load(open(\"request.json\"))")),
@@ -99,20 +121,29 @@ impl SnippetTarget<'_> {
     }
 
     fn curl(&self, url: &str, data: &str) -> String {
+        format!("{} -d {data}", self.bare_curl(url))
+    }
+
+    fn bare_curl(&self, url: &str) -> String {
         // curl ignores the variable if it is empty, and then trusts the authorities of the system.
         let authority = if self.has_tls() { "CURL_CA_BUNDLE=\"$STARLING_CA\" " } else { "" };
         let token = if self.needs_token { " -H \"Authorization: Bearer $STARLING_TOKEN\"" } else { "" };
-        format!("{authority}curl {}{token} -d {data}", word(url))
+        format!("{authority}curl {}{token}", word(url))
     }
 
     fn python(&self, url: &str, body: &str) -> String {
+        self.python_sending(url, body, "json.dumps(body).encode()")
+    }
+
+    /// `data` are the arguments of the request after its address.
+    fn python_sending(&self, url: &str, body: &str, data: &str) -> String {
         let modules = [("json", true), ("os", self.needs_token || self.has_tls()), ("ssl", self.has_tls())];
         let modules: Vec<&str> =
             modules.into_iter().filter_map(|(name, is_used)| is_used.then_some(name)).collect();
         let mut lines = vec![
             format!("import {}, urllib.request", modules.join(", ")),
             format!("body = {body}"),
-            format!("request = urllib.request.Request({}, json.dumps(body).encode())", string(url)),
+            format!("request = urllib.request.Request({}, {data})", string(url)),
         ];
         if self.needs_token {
             lines.push(

@@ -16,8 +16,8 @@ use starling_tensors::tensor_json::TensorJson;
 use starling_tensors::{DataType, bytes_elements, python_json};
 
 use super::parameters_json::ParametersJson;
+use crate::RequestError;
 use crate::unsupported::Unsupported;
-use crate::{RequestError, image_request};
 
 pub(super) const BINARY_DATA_SIZE: &str = "binary_data_size";
 /// Larger than the number of tensors of any model.
@@ -178,13 +178,6 @@ pub fn decode_raw(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody,
     request.push_raw(&input.name, &input.datatype, shape, contents);
     let form = OutputForm { default_binary: true, by_output: HashMap::new() };
     Ok(DecodedBody { request, form })
-}
-
-/// Sends an image file to the model's bytes input. The outputs are returned as JSON.
-pub fn decode_image(body: Bytes, inputs: &[TensorMetadata]) -> Result<DecodedBody, RequestError> {
-    let mut request = ModelInferRequest::default();
-    image_request::add_images(&mut request, inputs, &[body])?;
-    Ok(DecodedBody { request, form: OutputForm::default() })
 }
 
 /// The first dynamic axis is the batch. The size of the data determines one more dynamic axis.

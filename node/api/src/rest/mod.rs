@@ -3,3 +3,4 @@
 pub mod decode;
 pub mod encode;
 mod parameters_json;
+pub mod uploads;

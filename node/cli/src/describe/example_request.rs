@@ -1,10 +1,9 @@
 //! Fetches the fields of a model's requests and the sample of a version, from which an example request is made.
 
 use starling_api::client::connection::admin;
-use starling_proto::admin::model_sample_response::Input;
 use starling_proto::admin::request_schema_response::{Field, TensorType};
 use starling_proto::admin::{
-    ModelSampleRequest, RequestSchemaRequest, RequestSchemaResponse, Tensor, Version,
+    ModelSampleRequest, ModelSampleResponse, RequestSchemaRequest, RequestSchemaResponse, Tensor, Version,
 };
 use starling_serving::request_schema::RequestSchema;
 use tonic::Code;
@@ -13,7 +12,7 @@ use super::super::{CliError, output};
 
 pub struct ExampleSource {
     pub schema: RequestSchema,
-    pub sample: Vec<Input>,
+    pub sample: ModelSampleResponse,
     /// False for a node of a release without plain JSON.
     pub takes_rows: bool,
 }
@@ -29,11 +28,11 @@ pub async fn fetch(server: &str, version: &Version, is_pinned: bool) -> Result<E
         Err(status) => (of_signature(version), status.code() != Code::Unimplemented),
     };
     let request = ModelSampleRequest { model: version.model.clone(), ordinal: version.ordinal };
-    let sample = client.model_sample(request).await.map(|sample| sample.into_inner().inputs);
+    let sample = client.model_sample(request).await.map(tonic::Response::into_inner);
     let sample = sample.unwrap_or_else(|status| {
         let reason = status.message();
         output::remark(&format!("the example has made-up values, because no sample could be read: {reason}"));
-        Vec::new()
+        ModelSampleResponse::default()
     });
     Ok(ExampleSource { schema: RequestSchema::from_wire(schema), sample, takes_rows })
 }

@@ -12,7 +12,7 @@ use starling_tensors::nested_json::to_json_with_names;
 
 use super::super::admin_client::AdminApi;
 use super::super::view::PageContext;
-use super::try_it::{INPUT, elements, shape};
+use super::try_it::{FILE, INPUT, elements, shape};
 
 /// The page does not wait longer for another node.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,6 +26,8 @@ pub(super) struct Trial {
     /// The sample as a browser would send it. Empty if there is none, or if it cannot be read.
     pub fields: Vec<(String, String)>,
     pub snippets: Snippets,
+    /// Sent for the inputs for which no file is chosen.
+    pub sample: Vec<Input>,
 }
 
 pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) -> Trial {
@@ -35,8 +37,12 @@ pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) ->
     };
     let request = ModelSampleRequest { model: model.name.clone(), ordinal: schema.ordinal.get() };
     let sample = tokio::time::timeout(TIMEOUT, api.model_sample(request)).await;
-    let example = Example::new(&schema, sample.ok().and_then(Result::ok).unwrap_or_default().inputs);
+    let example = Example::of_response(&schema, sample.ok().and_then(Result::ok).unwrap_or_default());
     let sample = example.sample();
+    let tensor = |field: &RequestField| match tensor(field) {
+        input if example.is_binary(field) => Tensor { datatype: FILE.to_owned(), ..input },
+        input => input,
+    };
     // A required field that the sample lacks keeps its placeholder.
     let is_filled =
         |field: &&RequestField| !is_needed(field) || sample.iter().any(|input| input.name == field.name);
@@ -53,13 +59,14 @@ pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) ->
         inputs: offered_fields(&schema).map(tensor).collect(),
         fields: if sample.is_empty() { Vec::new() } else { fields(&filled, sample) },
         snippets: Snippets::new(&example, &target),
+        sample: sample.to_vec(),
     }
 }
 
 fn fields(tensors: &[Tensor], sample: &[Input]) -> Vec<(String, String)> {
     let field = |tensor: &Tensor| {
         let input = sample.iter().find(|input| input.name == tensor.name);
-        let input = input.filter(|input| input.contents.len() <= INPUT_BYTES_MAX);
+        let input = input.filter(|input| input.contents.len() <= INPUT_BYTES_MAX && tensor.datatype != FILE);
         let text = input.and_then(|input| text(tensor, input)).unwrap_or_default();
         // A browser does not send a checkbox that is off.
         let is_off = tensor.datatype == "BOOL" && elements(tensor) == 1 && text != "true";

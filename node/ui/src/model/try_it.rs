@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::extract::{Form, Path, State};
+use axum::body::Body;
+use axum::extract::{Form, FromRequest as _, Path, State};
 use bytes::Bytes;
-use http::Extensions;
+use http::{Extensions, HeaderMap, Method, Request};
 use maud::{Markup, html};
 use serde_json::{Value, json};
 use starling_api::example_request::Snippets;
+use starling_api::rest::uploads::{FormPart, Upload, form_parts};
 use starling_control::tokens::Role;
 use starling_proto::admin::{Model, Tensor, Version};
 use starling_proto::inference::model_infer_response::InferOutputTensor;
@@ -16,10 +18,11 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_server::servers::{self, Node};
 use starling_tensors::missing::NULL_REFUSED;
 use starling_tensors::nested_json::{self, RawTensor};
-use starling_tensors::python_json;
+use starling_tensors::{bytes_elements, python_json};
+use tonic::Status;
 
 use super::super::formatting::latency;
-use super::super::frame::{Page, PageRequest};
+use super::super::frame::{FORM_BYTES_MAX, Page, PageRequest};
 use super::super::layout;
 use super::super::parts::{self, Tone, command, state};
 use super::super::view::{PageContext, encoded};
@@ -35,6 +38,8 @@ const NUMBER_BYTES_MAX: usize = 20;
 const VERSIONS_MAX: usize = 8;
 /// Begins the names of fields with an input.
 pub(super) const INPUT: &str = "input.";
+/// In place of the type of an input that takes files.
+pub(super) const FILE: &str = "file";
 /// Stands for each version. No version is called so.
 const EACH: &str = "*";
 /// Longer requests are not shown as a command.
@@ -111,7 +116,8 @@ pub(super) fn form(model: &Model, inputs: &[Tensor], fields: &Fields, view: &Pag
     let chosen = fields.iter().find(|(name, _)| name == "version").map_or(EACH, |(_, value)| value.as_str());
     html! {
         // The page never changes a form that is there, so other inputs need another id.
-        form method="post" action=(view.link(&["models", name, "try"])) id=(format!("try-{}-{}", version.ordinal, inputs.len())) {
+        @let encoding = inputs.iter().any(|input| input.datatype == FILE).then_some("multipart/form-data");
+        form method="post" enctype=[encoding] action=(view.link(&["models", name, "try"])) id=(format!("try-{}-{}", version.ordinal, inputs.len())) {
             div.fields {
                 @for tensor in inputs { (input(tensor, fields)) }
                 label {
@@ -163,7 +169,11 @@ fn input(tensor: &Tensor, fields: &Fields) -> Markup {
     html! {
         label {
             (tensor.name) " " span.small { (tensor.datatype) @if !is_single { " " (format!("{:?}", tensor.shape)) } }
-            @if is_single && tensor.datatype == "BOOL" {
+            @if tensor.datatype == FILE {
+                input type="file" name=(name) multiple[!is_single];
+                span.small { "Up to " (FORM_BYTES_MAX >> 20) " MiB. Without a file, the model's sample is sent." }
+                canvas hidden role="img" aria-label="The chosen image" {}
+            } @else if is_single && tensor.datatype == "BOOL" {
                 input type="checkbox" name=(name) checked[sent.is_some()];
             } @else if elements(tensor) > ELEMENTS_MAX {
                 textarea name=(name) rows="4" spellcheck="false" placeholder="JSON, such as [[0.5, 1], [2, 3]]" {
@@ -218,7 +228,7 @@ pub(super) fn shape(tensor: &Tensor, count: usize) -> Vec<i64> {
 /// The request, and the same as JSON for the command line.
 pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferRequest, String), String> {
     let (mut request, mut parts) = (ModelInferRequest::default(), Vec::with_capacity(inputs.len()));
-    for tensor in inputs {
+    for tensor in inputs.iter().filter(|input| input.datatype != FILE) {
         let Tensor { name, datatype, .. } = tensor;
         let wrong = |why: String| format!("{name}: {why}");
         let Some(data) = typed(tensor, sent(fields, tensor)).map_err(wrong)? else { continue };
@@ -243,8 +253,44 @@ pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferR
     Ok((request, format!(r#"{{"inputs":[{}]}}"#, parts.join(","))))
 }
 
+/// Returns the texts and the files of a form.
+async fn read_form(
+    headers: &HeaderMap,
+    body: Bytes,
+) -> Result<(Vec<(String, String)>, Vec<FormPart>), Status> {
+    let Some(Upload::Form(content_type)) = Upload::of(headers, &body) else {
+        let mut request = Request::new(Body::from(body));
+        (*request.method_mut(), *request.headers_mut()) = (Method::POST, headers.clone());
+        let fields = Form::from_request(request, &()).await;
+        return Ok((fields.map_err(|error| Status::invalid_argument(error.body_text()))?.0, Vec::new()));
+    };
+    let parts = form_parts(content_type, body).await.map_err(Status::invalid_argument)?;
+    let (files, texts): (Vec<_>, Vec<_>) = parts.into_iter().partition(|part| part.is_file);
+    let text = |part: FormPart| (part.name, String::from_utf8_lossy(&part.content).into_owned());
+    Ok((texts.into_iter().map(text).collect(), files))
+}
+
+fn add_files(request: &mut ModelInferRequest, trial: &sample::Trial, files: &[FormPart]) {
+    for tensor in trial.inputs.iter().filter(|input| input.datatype == FILE) {
+        // A browser sends an empty file if none is chosen.
+        let is_chosen = |file: &&FormPart| {
+            file.name.strip_prefix(INPUT) == Some(&tensor.name) && !file.content.is_empty()
+        };
+        let chosen = Vec::from_iter(files.iter().filter(is_chosen).map(|file| &file.content[..]));
+        if !chosen.is_empty() {
+            let raw = bytes_elements::join(chosen.iter().copied()).0;
+            request.push_raw(&tensor.name, "BYTES", shape(tensor, chosen.len()), raw);
+        } else if let Some(input) = trial.sample.iter().find(|input| input.name == tensor.name) {
+            request.push_raw(&input.name, &input.datatype, input.shape.clone(), input.contents.clone());
+        }
+    }
+}
+
 fn said(answer: &ModelInferResponse) -> Result<TrialOutput, String> {
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let text = |value: &Value| match value["b64"].as_str() {
+        Some(encoded) => format!("({} bytes)", encoded.trim_end_matches('=').len() * 3 / 4),
+        None => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
+    };
     let output = |(output, raw): (&InferOutputTensor, &Bytes)| {
         let count = output.shape.iter().product();
         let values = nested_json::to_json_with_names(raw, &output.datatype, &[count]);
@@ -345,12 +391,17 @@ pub(crate) async fn submit(
     visit: PageRequest,
     Path(name): Path<String>,
     extensions: Extensions,
-    Form(fields): Form<Vec<(String, String)>>,
+    headers: HeaderMap,
+    body: Bytes,
 ) -> Page {
+    let (fields, files) = read_form(&headers, body).await?;
     let model = find(&visit.api, &name).await?;
-    let inputs = sample::gather(&visit.api, &model, &visit.view).await.inputs;
-    let answers = match request(&inputs, &fields) {
-        Ok((request, body)) => {
+    let trial = sample::gather(&visit.api, &model, &visit.view).await;
+    let inputs = &trial.inputs;
+    let answers = match request(inputs, &fields) {
+        Ok((mut request, body)) => {
+            add_files(&mut request, &trial, &files);
+            let shown = if files.is_empty() { by_command(&name, &body) } else { by_hand(&name) };
             let mut answers = Vec::new();
             for version in asked(&model, &fields) {
                 let (model_name, model_version, began) = (name.clone(), version.clone(), Instant::now());
@@ -361,12 +412,12 @@ pub(crate) async fn submit(
             }
             html! {
                 (show_answers(&answers, &visit.view))
-                div.after { (command(&by_command(&name, &body))) }
+                div.after { (command(&shown)) }
             }
         }
         Err(wrong) => html! { p.wrong.long { (wrong) } },
     };
-    Ok(layout::page(&visit.view, &name, false, &show(&model, &inputs, &fields, &answers, &visit.view)))
+    Ok(layout::page(&visit.view, &name, false, &show(&model, inputs, &fields, &answers, &visit.view)))
 }
 
 /// The versions that the form means. An empty one is left to the route.

@@ -13,7 +13,7 @@ use starling_control::duration;
 use starling_control::periods::Every;
 use starling_control::record::drift_reference::DriftReference;
 use starling_proto::admin::{DriftRequest, DriftResponse};
-use starling_worker::drift_comparison::{LoggedRows, SqlPeriod, default_reach};
+use starling_worker::drift_comparison::{DeclaredColumns, LoggedRows, SqlPeriod, default_reach};
 use tonic::Code;
 
 use self::reference::TableArgs;
@@ -67,12 +67,21 @@ pub struct DriftArgs {
     /// Columns whose numbers are categories, such as postal codes. A stored reference remembers them
     #[arg(long, value_name = "COLUMN,…", value_delimiter = ',', requires = "baseline")]
     categorical: Vec<String>,
+    /// Lists of numbers that get one verdict each, as embeddings. A stored reference remembers them
+    #[arg(long, value_name = "COLUMN,…", value_delimiter = ',', requires = "baseline")]
+    embedding: Vec<String>,
     /// Use only logged rows that match this SQL condition
     #[arg(long, value_name = "CONDITION")]
     r#where: Option<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: ReportFormat,
+}
+
+impl DriftArgs {
+    fn declared(&self) -> DeclaredColumns {
+        DeclaredColumns { categorical: self.categorical.clone(), embeddings: self.embedding.clone() }
+    }
 }
 
 pub fn run(server: &str, args: DriftArgs) -> Result<(), CliError> {
@@ -115,7 +124,14 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
             found => found?,
         },
     };
-    report::show(&found, &args.model, args.output, periods)
+    report::show(&found, &args.model, args.output, periods)?;
+    match found.columns.is_empty() && found.other_columns.is_empty() {
+        true => Err(CliError::No(format!(
+            "no column of {} could be compared, so its drift is unknown",
+            args.model
+        ))),
+        false => Ok(()),
+    }
 }
 
 /// Returns `None` if the reference was stored and there is nothing to compare with it yet.
@@ -127,7 +143,7 @@ async fn with_table(
 ) -> Result<Option<DriftResponse>, CliError> {
     let version = args.version.as_deref().unwrap_or_default();
     let made =
-        reference::summarize(server, &args.model, version, table, &args.table, &args.categorical).await?;
+        reference::summarize(server, &args.model, version, table, &args.table, &args.declared()).await?;
     if !args.no_save {
         reference::store(server, &made).await?;
     }
@@ -193,5 +209,5 @@ async fn with_earlier_period(
         SqlPeriod::before(until_us, against, args.last),
         SqlPeriod::before(until_us, args.last, Duration::ZERO),
     );
-    Ok(logged.against_period(&before, &now, &parts, &args.categorical).await?.into_response())
+    Ok(logged.against_period(&before, &now, &parts, &args.declared()).await?.into_response())
 }

@@ -6,20 +6,24 @@ use std::sync::Arc;
 use clap::Args;
 use starling_api::client::ClientError;
 use starling_api::client::connection::{admin, new_request_id};
-use starling_control::record::drift_reference::{DriftReference, IS_REDACTED, ReferenceColumn};
+use starling_control::record::drift_reference::{DriftReference, IS_REDACTED, MEASUREMENTS_SINCE};
 use starling_control::record::{Capture, names};
 use starling_control::resources::Kind;
 use starling_domain::Signature;
 use starling_domain::resources::DOCUMENT_BYTES_MAX;
 use starling_proto::admin::pull_version_response::{Header, Part};
-use starling_proto::admin::{GetResourceRequest, PullVersionRequest, PutResourceRequest};
+use starling_proto::admin::{
+    ClusterStatusRequest, GetResourceRequest, PullVersionRequest, PutResourceRequest,
+};
 use starling_rows::RowsError;
+use starling_rows::features::Feature;
 use starling_rows::features::inputs::{self, TableInputs};
 use starling_rows::mapping::{MapOptions, Mapping, plan};
 use starling_rows::model::{ColumnSpec, Element};
 use starling_rows::quarantine::Quarantine;
 use starling_rows::source::{CsvForm, Selection, Source};
-use starling_worker::drift_comparison::{BINS_MAX, ROWS_MIN, count, require_columns, summary};
+use starling_worker::drift_comparison::{DeclaredColumns, ROWS_MIN, require_columns};
+use starling_worker::drift_report::{self, BINS_MAX};
 use starling_worker::scoring::table_request;
 use tonic::Code;
 
@@ -53,7 +57,7 @@ pub(super) async fn summarize(
     version: &str,
     table: &str,
     args: &TableArgs,
-    categorical: &[String],
+    DeclaredColumns { categorical, embeddings }: &DeclaredColumns,
 ) -> Result<DriftReference, CliError> {
     let Header { label, sha256, signature_json, .. } = version_header(server, model, version).await?;
     let signature: Signature = serde_json::from_str(&signature_json).map_err(|_| {
@@ -63,7 +67,22 @@ pub(super) async fn summarize(
     let declared = redacted_names(server, model).await?;
     let redacted = names::matching(&declared, inputs.iter().map(|input| input.name.as_str()));
     let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
-    let read = read(table, &inputs, is_redacted, args).await?;
+    let mut read = read(table, &inputs, is_redacted, args, embeddings).await?;
+    if read.features.by_name.values().any(|feature| feature.measured.is_some()) {
+        let level = admin(server)
+            .await?
+            .cluster_status(ClusterStatusRequest::default())
+            .await?
+            .into_inner()
+            .feature_level;
+        let is_too_new = |_: &String, feature: &mut Feature| {
+            feature.measured.is_some() && level < MEASUREMENTS_SINCE.get()
+        };
+        for (name, _) in read.features.by_name.extract_if(.., is_too_new) {
+            let reason = "texts, files and embeddings are compared only once all nodes are upgraded";
+            read.features.left_out.insert(name, reason.to_owned());
+        }
+    }
     let mut reference = DriftReference {
         model: model.to_owned(),
         version: label,
@@ -134,6 +153,7 @@ async fn read(
     inputs: &[ColumnSpec],
     is_redacted: impl Fn(&ColumnSpec) -> bool,
     args: &TableArgs,
+    embeddings: &[String],
 ) -> Result<TableInputs, CliError> {
     starling_rows::database::configure(databases()?);
     let options = MapOptions { maps: args.map.clone(), keep: args.ignore.clone() };
@@ -163,7 +183,7 @@ async fn read(
         return Err(CliError::No("the inference log drops or hashes all inputs of the model".to_owned()));
     }
     output::remark(&format!("{table}: reading {}", mapping.describe(&wanted)));
-    let read = inputs::read(source, &wanted, &mapping, &quarantine).await?;
+    let read = inputs::read(source, &wanted, &mapping, embeddings, &quarantine).await?;
     if let Some(first) = quarantine.first() {
         let skipped = quarantine.count();
         output::remark(&format!(
@@ -194,13 +214,8 @@ fn add_columns(reference: &mut DriftReference, read: &TableInputs, categorical: 
             let source = read.sources.get(name).cloned();
             let is_categorical =
                 categorical.iter().any(|named| named == name || Some(named) == source.as_ref());
-            let summary = summary(&feature.values, bins, is_categorical);
-            let column = ReferenceColumn::new(
-                summary,
-                count(&feature.values),
-                feature.missing,
-                source.unwrap_or_default(),
-            );
+            let mut column = drift_report::summarize(feature, bins, is_categorical);
+            column.source = source.unwrap_or_default();
             match column.problem() {
                 None => drop(reference.columns.insert(name.clone(), column)),
                 Some(problem) => drop(reference.left_out.insert(name.clone(), format!("it {problem}"))),

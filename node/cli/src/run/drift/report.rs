@@ -60,7 +60,7 @@ fn document(found: &DriftResponse, periods: &ReportPeriods) -> Value {
     };
     let left_out = found.left_out.iter().map(|(name, reason)| json!({ "column": name, "reason": reason }));
     let mut answer = json!({
-        "drifted": 2 * drifted(columns) >= columns.len() && !(has_reference && columns.is_empty()),
+        "drifted": 2 * drifted(columns) >= columns.len() && !columns.is_empty(),
         "columns": columns.iter().map(column).collect::<Vec<_>>(),
         "left_out": left_out.collect::<Vec<_>>(),
     });
@@ -151,8 +151,11 @@ fn table(found: &DriftResponse, model: &str) -> Vec<String> {
             columns.iter().map(row).collect(),
         )
     };
-    let mut lines = table(columns);
-    lines.push(format!("\n{} of {} columns have drifted", drifted(columns), columns.len()));
+    let mut lines = vec!["no column was compared".to_owned()];
+    if !columns.is_empty() {
+        lines = table(columns);
+        lines.push(format!("\n{} of {} columns have drifted", drifted(columns), columns.len()));
+    }
     if columns.iter().any(|column| {
         is_distance(column) && !column.drifted && column.threshold > 0.0 && column.score >= column.threshold
     }) {

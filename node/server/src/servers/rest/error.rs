@@ -50,7 +50,8 @@ impl RestError {
             Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
-        Self::new(http, status.message())
+        let retry_after = (http == StatusCode::TOO_MANY_REQUESTS).then_some(Duration::from_secs(10));
+        Self { retry_after, ..Self::new(http, status.message()) }
     }
 
     /// Writes the text as the clients of OpenAI and Cohere read it.

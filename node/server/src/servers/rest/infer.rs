@@ -11,9 +11,11 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
 use bytes::Bytes;
+use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, header};
 use hyper::body::Body as HttpBody;
-use starling_api::rest::decode::{DecodedBody, decode, decode_image, decode_raw};
+use starling_api::rest::decode::{DecodedBody, decode, decode_raw};
+use starling_api::rest::uploads::Upload;
 use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::explaining::{FACTORS, MISSING};
@@ -58,7 +60,7 @@ where
     }
     if let Some(target) = plain_prediction(&request) {
         let (head, body) = request.into_parts();
-        let answer = predict(node, target, caller, &head.headers, body).await;
+        let answer = predict(node, target, caller, &head, body).await;
         return Ok(finish(answer, caller, &head.headers).await);
     }
     let Some(path) = RowsPath::parse(request.uri().path()).filter(|_| needs_no_router(&request)) else {
@@ -81,7 +83,7 @@ pub(super) async fn answer_routed(
     let (head, body) = request.into_parts();
     let traced = head.extensions.get::<Arc<OpenSpan>>();
     let caller = Caller { auth, peer: &peer, request_id: &request_id, traced };
-    let answer = predict(&node, target, &caller, &head.headers, body).await;
+    let answer = predict(&node, target, &caller, &head, body).await;
     finish(answer, &caller, &head.headers).await.map(Body::new)
 }
 
@@ -103,7 +105,7 @@ async fn predict<B>(
     node: &Node,
     target: ModelPath,
     caller: &Caller<'_>,
-    headers: &HeaderMap,
+    Parts { headers, uri, .. }: &Parts,
     body: B,
 ) -> Result<Response<Bytes>, RestError>
 where
@@ -113,14 +115,22 @@ where
     let body = read_body(node, headers, body).await?;
     let inference = &node.running()?.inference;
     let json_bytes = json_bytes(headers)?;
-    let DecodedBody { mut request, form } = match json_bytes {
-        Some(0) => {
+    let upload = json_bytes.is_none().then(|| Upload::of(headers, &body)).flatten();
+    // Here an image has always been a file, whatever its first bytes are.
+    let upload = upload.or_else(|| (json_bytes.is_none() && is_image(headers)).then_some(Upload::File));
+    let DecodedBody { mut request, form } = match (json_bytes, upload) {
+        (Some(0), _) => {
             let metadata = inference.model_metadata(&target.model, &target.version)?;
             decode_raw(body, &metadata.inputs)?
         }
-        None if is_image(headers) => {
-            let metadata = inference.model_metadata(&target.model, &target.version)?;
-            decode_image(body, &metadata.inputs)?
+        (_, Some(upload)) => {
+            // Errors about fields describe the model.
+            caller.auth.models.check(&target.model).map_err(InferError::from)?;
+            let min_epoch = starling_headers::min_epoch(headers)?;
+            let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;
+            let mut request = Box::pin(upload.read(body, &schema)).await?.request;
+            rows::add_query(uri, &mut request)?;
+            DecodedBody { request, form: Default::default() }
         }
         _ => {
             // The JSON is dropped as soon as it is decoded.
@@ -227,7 +237,7 @@ fn takes_long<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
     let headers = request.headers();
     let json_bytes = headers.get(JSON_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
     let json_bytes = json_bytes.or_else(|| is_image(headers).then_some(0));
-    // Below /v1, the whole body is JSON whatever the headers say.
+    // Below /v1, the whole body may be JSON whatever the headers say.
     let json_bytes = json_bytes.filter(|_| !request.uri().path().starts_with("/v1/"));
     let body_bytes = request.body().size_hint().exact();
     let is_read = body_bytes.is_none_or(|bytes| bytes <= limit_bytes);

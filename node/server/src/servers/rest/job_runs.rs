@@ -40,7 +40,11 @@ pub(super) async fn start(
 ) -> Result<Response, RestError> {
     limits::check_head(&headers, BODY_MAX)?;
     let body = limits::read(body, BODY_MAX, node.settings.header_read_timeout).await?;
-    let wanted = if body.is_empty() { Ok(Wanted::default()) } else { serde_json::from_slice(&body) };
+    let wanted = if body.is_empty() {
+        Ok(Wanted::default())
+    } else {
+        serde_json::from_slice(&body).map(Value::Object).and_then(serde_json::from_value)
+    };
     let Wanted { time, run_id } = wanted.map_err(|error| {
         RestError::bad_request(format!("the body must be a JSON object with `for`, `runId` or both: {error}"))
     })?;

@@ -157,7 +157,10 @@ fn distributions(found: &DriftResponse, every: Every, view: &PageContext) -> Mar
     html! {
         (over_time::show(&found.periods, every, view))
         section {
-            header { h2 { (drifted) " of " (several(found.columns.len(), "column")) (if drifted == 1 { " has" } else { " have" }) " drifted" } }
+            header { h2 {
+                @if found.columns.is_empty() { "No column could be compared" }
+                @else { (drifted) " of " (several(found.columns.len(), "column")) (if drifted == 1 { " has" } else { " have" }) " drifted" }
+            } }
             p.soft.long {
                 (count(found.rows)) " logged rows "
                 @if found.version.is_empty() {

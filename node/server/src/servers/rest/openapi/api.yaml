@@ -9,6 +9,7 @@ operations:
     summary: Predict from rows of plain JSON, or from a request of KServe V1 or TensorFlow Serving
     parameters: [key, factors]
     request: PredictRequest
+    uploads: true
     response: PredictResponse
     predicts: true
   - method: post

@@ -13,9 +13,8 @@ use axum::Extension;
 use axum::extract::State;
 use axum::response::Response;
 use http::StatusCode;
-use starling_proto::admin::ModelSampleRequest;
 use starling_proto::admin::admin_server::Admin;
-use starling_proto::admin::model_sample_response::Input;
+use starling_proto::admin::{ModelSampleRequest, ModelSampleResponse};
 
 use super::error::RestError;
 use super::json_response;
@@ -46,11 +45,16 @@ pub(super) async fn of_model(
 }
 
 /// A sample may be real data, so a viewer gets placeholders.
-async fn sample(node: Arc<Node>, auth: AuthContext, request: ModelSampleRequest) -> Option<Vec<Input>> {
-    least_role("ModelSample").filter(|least| auth.role >= *least)?;
+async fn sample(
+    node: Arc<Node>,
+    auth: AuthContext,
+    request: ModelSampleRequest,
+) -> Option<ModelSampleResponse> {
+    let may_read = least_role("ModelSample").is_some_and(|least| auth.role >= least);
     let mut request = tonic::Request::new(request);
     request.extensions_mut().insert(auth);
     let service = AdminService::new(node);
     let sample = tokio::time::timeout(SAMPLE_TIMEOUT, service.model_sample(request)).await;
-    Some(sample.ok()?.ok()?.into_inner().inputs)
+    let sample = sample.ok()?.ok()?.into_inner();
+    Some(if may_read { sample } else { ModelSampleResponse { inputs: Vec::new(), ..sample } })
 }

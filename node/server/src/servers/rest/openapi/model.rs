@@ -4,7 +4,7 @@
 use serde_json::{Map, Value, json};
 use starling_api::example_request::Example;
 use starling_domain::models::{DataType, TensorSpec};
-use starling_proto::admin::model_sample_response::Input;
+use starling_proto::admin::ModelSampleResponse;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 
 use super::super::target::ModelPath;
@@ -19,9 +19,9 @@ pub(super) fn document(
     server: &Value,
     target: &ModelPath,
     schema: &RequestSchema,
-    sample: Vec<Input>,
+    sample: ModelSampleResponse,
 ) -> Value {
-    let example = Example::new(schema, sample);
+    let example = Example::of_response(schema, sample);
     let row = (example.size() <= EXAMPLE_VALUES_MAX).then(|| example.row()).flatten();
     let row = row.map(|row| Value::Object(row.into_iter().collect()));
     let is_small = example.size() <= REPEATED_VALUES_MAX;
@@ -31,6 +31,7 @@ pub(super) fn document(
     let version =
         if target.version.is_empty() { String::new() } else { format!("/versions/{}", target.version) };
     let mut paths = Map::new();
+    let takes_files = schema.fields.iter().any(|field| example.is_binary(field));
     for (api, action, request, response, example) in [
         ("v1", ":predict", "Row", "Prediction", row),
         ("v1", "/invocations", "Records", "Predictions", records),
@@ -43,6 +44,9 @@ pub(super) fn document(
         operation["requestBody"]["content"]["application/json"]["schema"] = reference("schemas", request);
         operation["responses"]["200"]["content"]["application/json"]["schema"] =
             reference("schemas", response);
+        if let Some(forms) = operation["requestBody"]["content"].as_object_mut().filter(|_| !takes_files) {
+            forms.retain(|media_type, _| media_type == "application/json");
+        }
         if action == ":predict" {
             operation["summary"] = json!("Predict from one row");
         }
@@ -54,7 +58,7 @@ pub(super) fn document(
     }
 
     let mut components = server["components"].clone();
-    components["schemas"]["Row"] = row_schema(schema);
+    components["schemas"]["Row"] = row_schema(schema, &example);
     components["schemas"]["Prediction"] = prediction_schema(schema);
     components["schemas"]["Records"] = json!({
         "type": "object",
@@ -82,10 +86,10 @@ pub(super) fn document(
     })
 }
 
-fn row_schema(schema: &RequestSchema) -> Value {
+fn row_schema(schema: &RequestSchema, example: &Example<'_>) -> Value {
     let fields = || schema.fields.iter().filter(|field| field.is_in_examples() || may_override(field));
     let property = |field: &RequestField| {
-        let mut described = field_schema(field);
+        let mut described = field_schema(field, example.is_binary(field));
         if let Some(description) = description(field) {
             described["description"] = json!(description);
         }
@@ -116,12 +120,16 @@ fn description(field: &RequestField) -> Option<String> {
     sentences.into_iter().flatten().reduce(|text, sentence| format!("{text} {sentence}"))
 }
 
-fn field_schema(field: &RequestField) -> Value {
-    match (field.data_type, &field.shape[..]) {
-        (None, _) => json!({}),
-        (Some(data_type), [-1 | 1, 1]) => element_schema(data_type),
-        (Some(data_type), shape) => value_schema(element_schema(data_type), shape),
-    }
+fn field_schema(field: &RequestField, is_binary: bool) -> Value {
+    let element = match field.data_type {
+        None => return json!({}),
+        Some(_) if is_binary => {
+            let content = json!({ "type": "string", "format": "byte", "description": "The file in base64." });
+            json!({ "type": "object", "required": ["b64"], "properties": { "b64": content } })
+        }
+        Some(data_type) => element_schema(data_type),
+    };
+    if matches!(field.shape[..], [-1 | 1, 1]) { element } else { value_schema(element, &field.shape) }
 }
 
 fn prediction_schema(schema: &RequestSchema) -> Value {
@@ -139,7 +147,7 @@ fn prediction_schema(schema: &RequestSchema) -> Value {
         .fields
         .iter()
         .filter(|field| field.is_kept)
-        .map(|field| (field.name.clone(), field_schema(field)));
+        .map(|field| (field.name.clone(), field_schema(field, false)));
     json!({
         "type": "object",
         "properties": schema.outputs.iter().map(output).chain(kept).collect::<Map<_, _>>(),

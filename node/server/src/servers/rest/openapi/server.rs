@@ -39,6 +39,9 @@ struct Operation {
     /// Whether a successful response has the headers about the decision.
     #[serde(default)]
     predicts: bool,
+    /// Whether the body may also be a file, or a form with files.
+    #[serde(default)]
+    uploads: bool,
 }
 
 pub(super) fn document() -> Result<&'static Value, RestError> {
@@ -100,6 +103,13 @@ impl Operation {
         }
         if let Some(schema) = &self.request {
             described["requestBody"] = json!({ "required": true, "content": content(schema) });
+        }
+        if self.uploads {
+            let (forms, file) =
+                (&mut described["requestBody"]["content"], json!({ "type": "string", "format": "binary" }));
+            forms["image/*"] = json!({ "schema": file });
+            let parts = json!({ "type": "object", "description": "A part for each field.", "additionalProperties": file });
+            forms["multipart/form-data"] = json!({ "schema": parts });
         }
         let responses = &mut described["responses"];
         if let Some(schema) = &self.response {

@@ -17,6 +17,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
 use hyper::body::Body as HttpBody;
 use starling_api::json_rows::{self, Dialect, PARAMETERS_MAX, RowsRequest};
+use starling_api::rest::uploads::Upload;
 use starling_engine::InferError;
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -78,7 +79,11 @@ where
     let dialect = if verb == Verb::Invocations { Dialect::Mlflow } else { Dialect::Predict };
     let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;
     let RowsRequest { request, form, rows, mut kept, has_joined_columns } =
-        json_rows::read(&body, &schema, dialect).map_err(|problem| refusal(problem.into(), &head.headers))?;
+        match Upload::of(&head.headers, &body).filter(|_| dialect == Dialect::Predict) {
+            Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
+            None => json_rows::read(&body, &schema, dialect)
+                .map_err(|problem| refusal(problem.into(), &head.headers))?,
+        };
     // An output of the model wins over a pass-through field of the same name.
     kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
     // The model may take long.
@@ -108,7 +113,7 @@ fn refusal(problem: String, headers: &HeaderMap) -> RestError {
 }
 
 /// Adds the query string to the parameters, because a bare row has no place for them. It overrides the body.
-fn add_query(uri: &Uri, request: &mut ModelInferRequest) -> Result<(), RestError> {
+pub(super) fn add_query(uri: &Uri, request: &mut ModelInferRequest) -> Result<(), RestError> {
     if uri.query().is_none() {
         return Ok(());
     }

@@ -1,0 +1,185 @@
+//! Reads bodies that are a file, or a form with files. They become the same request as plain JSON with `{"b64": …}`.
+
+use std::convert::Infallible;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::{HeaderMap, header};
+use starling_domain::models::DataType;
+use starling_proto::inference::ModelInferRequest;
+use starling_proto::inference::model_metadata_response::TensorMetadata;
+use starling_serving::request_schema::{RequestField, RequestSchema};
+use starling_tensors::json_text::Json;
+use starling_tensors::json_writer::push_quoted;
+use starling_tensors::media::{MediaKind, kind_of};
+
+use crate::RequestError;
+use crate::example_request::{is_needed, tensor};
+use crate::image_request::add_images;
+use crate::json_rows::{self, AnswerForm, Dialect, RowsRequest};
+
+const PARTS_MAX: usize = 1_024;
+/// Most bytes by which a request grows when single values are repeated for its rows.
+const REPEATED_BYTES_MAX: usize = 16 << 20;
+const FILE_TYPES: [&str; 4] = ["image/", "audio/", "video/", "application/pdf"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Upload<'a> {
+    File,
+    /// With its content type.
+    Form(&'a str),
+}
+
+pub struct FormPart {
+    pub name: String,
+    /// The name of the file is not kept.
+    pub is_file: bool,
+    pub content: Bytes,
+}
+
+impl<'a> Upload<'a> {
+    /// Decides by the content type and the bytes; `None` for JSON, also if it is broken.
+    pub fn of(headers: &'a HeaderMap, body: &[u8]) -> Option<Self> {
+        let content_type =
+            headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
+        let is =
+            |wanted: &str| content_type.get(..wanted.len()).is_some_and(|it| it.eq_ignore_ascii_case(wanted));
+        let is_declared = FILE_TYPES.into_iter().any(is);
+        let begins_like_json = matches!(body.trim_ascii_start().first(), Some(b'{' | b'[') | None);
+        if begins_like_json && !is_declared {
+            return None;
+        }
+        if is("multipart/form-data") {
+            return Some(Self::Form(content_type));
+        }
+        let is_file = match kind_of(body) {
+            MediaKind::Image(_) => true,
+            MediaKind::Other => is_declared || is("application/octet-stream"),
+            MediaKind::Text => is_declared && !begins_like_json,
+        };
+        is_file.then_some(Self::File)
+    }
+
+    pub async fn read(self, body: Bytes, schema: &RequestSchema) -> Result<RowsRequest, RequestError> {
+        let parts = match self {
+            Self::File => vec![FormPart { name: String::new(), is_file: true, content: body }],
+            Self::Form(content_type) => form_parts(content_type, body).await?,
+        };
+        from_parts(parts, schema)
+    }
+}
+
+pub async fn form_parts(content_type: &str, body: Bytes) -> Result<Vec<FormPart>, RequestError> {
+    // The errors of the parser may repeat the name of a file.
+    let broken = |_: multer::Error| {
+        "the body is not a complete multipart form with the boundary of its Content-Type".to_owned()
+    };
+    let body = futures::stream::iter([Ok::<_, Infallible>(body)]);
+    let (mut form, mut parts) =
+        (multer::Multipart::new(body, multer::parse_boundary(content_type).map_err(broken)?), Vec::new());
+    while let Some(field) = form.next_field().await.map_err(broken)? {
+        if parts.len() == PARTS_MAX {
+            return Err(format!("the form has more than {PARTS_MAX} parts").into());
+        }
+        let (name, is_file) = (field.name().unwrap_or_default().to_owned(), field.file_name().is_some());
+        parts.push(FormPart { name, is_file, content: field.bytes().await.map_err(broken)? });
+    }
+    Ok(parts)
+}
+
+/// Each part fills the field of its name, and repeated parts are rows.
+fn from_parts(parts: Vec<FormPart>, schema: &RequestSchema) -> Result<RowsRequest, RequestError> {
+    let field_of =
+        |name: &str| schema.position(name).or_else(|| schema.meant_by(name)).map(|at| &schema.fields[at]);
+    let mut columns: Vec<(String, Vec<FormPart>)> = Vec::new();
+    for part in parts {
+        let name = field_of(&part.name).map_or_else(|| part.name.clone(), |field| field.name.clone());
+        match columns.iter_mut().find(|(known, _)| *known == name) {
+            Some((_, column)) => column.push(part),
+            None => columns.push((name, vec![part])),
+        }
+    }
+    if let Some(at) = columns.iter().position(|(name, parts)| parts[0].is_file && !schema.knows(name)) {
+        columns[at].0 = field_for_files(&columns, schema)?.name.clone();
+    }
+    let rows = columns.iter().map(|(_, parts)| parts.len()).max().unwrap_or(1);
+    // Files alone need no JSON, and may also fill a vector of UINT8.
+    if let [(name, parts)] = &columns[..]
+        && let Some(field) =
+            schema.field(name).filter(|it| it.is_input() && !it.is_kept && parts.iter().all(|it| it.is_file))
+    {
+        let (mut request, input) = (ModelInferRequest::default(), tensor(field));
+        let input = TensorMetadata { name: input.name, datatype: input.datatype, shape: input.shape };
+        add_images(&mut request, &[input], &Vec::from_iter(parts.iter().map(|part| part.content.clone())))?;
+        let form = if rows == 1 { AnswerForm::Row } else { AnswerForm::Rows };
+        return Ok(RowsRequest { request, form, rows, kept: Vec::new(), has_joined_columns: false });
+    }
+    let read = json_rows::read(as_json(&columns, rows, schema)?.as_bytes(), schema, Dialect::Predict)?;
+    Ok(RowsRequest { form: if rows == 1 { AnswerForm::Row } else { read.form }, ..read })
+}
+
+/// The only input that files without the name of a field can be for.
+fn field_for_files<'a>(
+    columns: &[(String, Vec<FormPart>)],
+    schema: &'a RequestSchema,
+) -> Result<&'a RequestField, String> {
+    let is_open = |field: &&RequestField| {
+        field.is_input() && field.is_in_examples() && columns.iter().all(|(name, _)| *name != field.name)
+    };
+    let mut open = Vec::from_iter(schema.fields.iter().filter(is_open));
+    for is_preferred in [is_needed, |field: &RequestField| field.data_type == Some(DataType::Bytes)] {
+        if open.iter().any(|field| is_preferred(field)) {
+            open.retain(|field| is_preferred(field));
+        }
+    }
+    match open[..] {
+        [field] => Ok(field),
+        [] => Err("the model has no input left for a file".to_owned()),
+        _ => Err(format!(
+            "a file fills one input, and the model needs {}; send a multipart form whose parts have these names",
+            Vec::from_iter(open.iter().map(|field| field.name.as_str())).join(", ")
+        )),
+    }
+}
+
+/// A list of rows. A single part belongs to all of them.
+fn as_json(
+    columns: &[(String, Vec<FormPart>)],
+    rows: usize,
+    schema: &RequestSchema,
+) -> Result<String, String> {
+    if columns.iter().any(|(_, parts)| parts.len() != 1 && parts.len() != rows) {
+        return Err(format!("one field has {rows} parts, so each other field must have as many, or one"));
+    }
+    let repeated = columns
+        .iter()
+        .filter(|(_, parts)| parts.len() == 1)
+        .map(|(name, parts)| name.len() + parts[0].content.len());
+    if repeated.sum::<usize>() * (rows - 1) > REPEATED_BYTES_MAX {
+        return Err(format!(
+            "the single parts are too large to be repeated for {rows} rows; send fewer rows"
+        ));
+    }
+    let mut json = String::from("[");
+    for row in 0..rows {
+        json.push_str(if row == 0 { "{" } else { ",{" });
+        for (at, (name, parts)) in columns.iter().enumerate() {
+            let part = parts.get(row).unwrap_or(&parts[0]);
+            let takes_strings =
+                schema.field(name).and_then(|it| it.data_type).is_none_or(|it| it == DataType::Bytes);
+            json.push_str(if at == 0 { "" } else { "," });
+            push_quoted(name, &mut json);
+            json.push(':');
+            match str::from_utf8(&part.content).ok().filter(|_| !part.is_file) {
+                None => json.extend(["{\"b64\":\"", &STANDARD.encode(&part.content), "\"}"]),
+                Some("") if !takes_strings => json.push_str("null"),
+                // Only a whole value passes, so a part cannot add fields.
+                Some(text) if !takes_strings && Json::parse(&part.content).is_ok() => json.push_str(text),
+                Some(text) => push_quoted(text, &mut json),
+            }
+        }
+        json.push('}');
+    }
+    Ok(json + "]")
+}

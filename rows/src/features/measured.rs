@@ -1,0 +1,218 @@
+//! Texts, files and embeddings are compared by measurements, and not by their values. The baseline decides which columns
+//! are of these kinds.
+
+use std::collections::BTreeMap;
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, Float64Type};
+use starling_statistics::drift::{ColumnValues, embedding};
+
+use super::files::{FORMAT, LENGTH, NO_IMAGE};
+use super::texts::{self, TextSurvey, VOCABULARY_BYTES_MAX, Vocabulary};
+use super::{ELEMENTS_MAX, Feature};
+use crate::RowsError;
+
+/// Only a rise of this measurement is drift, because the training texts themselves have fewer.
+pub const UNKNOWN_WORDS: &str = "unknown words";
+/// Unit vectors with fewer dimensions are compared element by element.
+const DIMENSIONS_MIN: usize = 32;
+/// The vocabularies of all columns must fit into a reference.
+const VOCABULARIES_BYTES_MAX: usize = 24 << 10;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Kind {
+    Text(Vocabulary),
+    Image,
+    Bytes,
+    Embedding,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct Measured {
+    pub kind: Kind,
+    /// The number of values that are present.
+    pub count: u64,
+    pub by_name: BTreeMap<String, ColumnValues>,
+}
+
+/// The first look at a baseline.
+#[derive(Debug, Default)]
+pub(super) struct Survey {
+    texts: BTreeMap<String, TextSurvey>,
+    vectors: BTreeMap<String, VectorSurvey>,
+}
+
+#[derive(Debug, Default)]
+struct VectorSurvey {
+    count: u64,
+    with_unit_norm: u64,
+    /// The least and the most.
+    lengths: Option<(usize, usize)>,
+}
+
+fn are_vectors(column: &ArrayRef) -> bool {
+    column.as_list_opt::<i32>().is_some_and(|lists| lists.values().data_type().is_numeric())
+}
+
+/// A vector with a missing or infinite element is missing.
+fn for_each_vector(column: &ArrayRef, mut take: impl FnMut(Option<&[f64]>)) -> Result<(), RowsError> {
+    for list in column.as_list::<i32>().iter() {
+        let numbers = list.map(|list| cast(&list, &DataType::Float64)).transpose()?;
+        let vector = numbers
+            .as_ref()
+            .filter(|it| it.null_count() == 0)
+            .map(|it| &it.as_primitive::<Float64Type>().values()[..]);
+        take(vector.filter(|it| !it.is_empty() && it.iter().all(|number| number.is_finite())));
+    }
+    Ok(())
+}
+
+/// An empty text is missing.
+fn for_each_text(column: &ArrayRef, take: impl FnMut(Option<&str>)) -> Result<(), RowsError> {
+    let texts = cast(column, &DataType::LargeUtf8)?;
+    texts.as_string::<i64>().iter().map(|text| text.filter(|text| !text.is_empty())).for_each(take);
+    Ok(())
+}
+
+impl Survey {
+    pub(super) fn add(&mut self, name: &str, column: &ArrayRef) -> Result<(), RowsError> {
+        if column.data_type().is_string() {
+            let survey = self.texts.entry(name.to_owned()).or_default();
+            return for_each_text(column, |text| text.into_iter().for_each(|text| survey.add(text)));
+        }
+        if !are_vectors(column) {
+            return Ok(());
+        }
+        let survey = self.vectors.entry(name.to_owned()).or_default();
+        if !column.as_list::<i32>().values().data_type().is_floating() {
+            return Ok(());
+        }
+        for_each_vector(column, |vector| {
+            let Some(vector) = vector else { return };
+            let (least, most) = survey.lengths.unwrap_or((usize::MAX, 0));
+            survey.lengths = Some((least.min(vector.len()), most.max(vector.len())));
+            survey.count += 1;
+            survey.with_unit_norm += u64::from(embedding::norm(vector) == 1.0);
+        })
+    }
+
+    /// `embeddings` names lists that the user has declared as such. The lists of `tables` have an element for each column
+    /// of a table, and stay so unless they are named.
+    pub(super) fn kinds(
+        &self,
+        embeddings: &[String],
+        tables: &[&str],
+    ) -> Result<BTreeMap<String, Kind>, RowsError> {
+        if let Some(unknown) = embeddings.iter().find(|name| !self.vectors.contains_key(*name)) {
+            return Err(RowsError::Refused(format!(
+                "--embedding: '{unknown}' is not a compared list of numbers"
+            )));
+        }
+        let texts = Vec::from_iter(self.texts.iter().filter(|(_, survey)| survey.is_free_text()));
+        let bytes_max = VOCABULARY_BYTES_MAX.min(VOCABULARIES_BYTES_MAX / texts.len().max(1));
+        let texts =
+            texts.into_iter().map(|(name, survey)| (name.clone(), Kind::Text(survey.vocabulary(bytes_max))));
+        let is_embedding = |(name, survey): &(&String, &VectorSurvey)| {
+            let dimensions =
+                survey.lengths.filter(|(least, most)| least == most).map_or(0, |(least, _)| least);
+            let are_unit_vectors = 2 * survey.with_unit_norm > survey.count;
+            let is_recognized = dimensions > ELEMENTS_MAX || dimensions >= DIMENSIONS_MIN && are_unit_vectors;
+            embeddings.contains(name) || is_recognized && !tables.contains(&name.as_str())
+        };
+        let vectors =
+            self.vectors.iter().filter(is_embedding).map(|(name, _)| (name.clone(), Kind::Embedding));
+        Ok(texts.chain(vectors).collect())
+    }
+}
+
+impl Kind {
+    /// Whether a column has values of this kind.
+    pub(super) fn fits(&self, column: &ArrayRef) -> bool {
+        match self {
+            Self::Text(_) => column.data_type().is_string(),
+            Self::Embedding => are_vectors(column),
+            Self::Image | Self::Bytes => super::files::are_facts(column),
+        }
+    }
+}
+
+impl Feature {
+    /// Measures a column that fits the kind.
+    pub(super) fn measure(
+        &mut self,
+        kind: &Kind,
+        column: &ArrayRef,
+        is_current: bool,
+    ) -> Result<(), RowsError> {
+        let measured = self.measured.get_or_insert_with(|| Measured {
+            kind: kind.clone(),
+            count: 0,
+            by_name: BTreeMap::new(),
+        });
+        let present_before = measured.count;
+        match kind {
+            Kind::Text(vocabulary) => for_each_text(column, |text| {
+                let Some(text) = text else { return };
+                measured.number(LENGTH, Some(text.chars().count() as f64));
+                measured.word("script", texts::main_script(text));
+                if is_current || !texts::builds_vocabulary(measured.count) {
+                    measured.number(UNKNOWN_WORDS, vocabulary.unknown_share(text));
+                }
+                measured.count += 1;
+            })?,
+            Kind::Embedding => {
+                let name = |at: usize| if at == 0 { "norm".to_owned() } else { format!("projection {at}") };
+                let names: [String; embedding::MEASUREMENTS] = std::array::from_fn(name);
+                for_each_vector(column, |vector| {
+                    let Some(vector) = vector else { return };
+                    names
+                        .iter()
+                        .zip(embedding::measure(vector))
+                        .for_each(|(name, it)| measured.number(name, Some(it)));
+                    measured.count += 1;
+                })?;
+            }
+            Kind::Image | Kind::Bytes => {
+                let facts = column.as_struct();
+                for (name, values) in facts.column_names().into_iter().zip(facts.columns()) {
+                    match values.as_primitive_opt::<Float64Type>() {
+                        Some(numbers) => numbers.iter().for_each(|number| measured.number(name, number)),
+                        None => for_each_text(values, |format| {
+                            format.into_iter().for_each(|format| measured.word(name, format));
+                            measured.count += u64::from(format.is_some());
+                        })?,
+                    }
+                }
+            }
+        }
+        self.missing += column.len() as u64 - (measured.count - present_before);
+        Ok(())
+    }
+}
+
+impl Measured {
+    fn number(&mut self, name: &str, number: Option<f64>) {
+        let Some(number) = number.filter(|number| number.is_finite()) else { return };
+        match self.by_name.get_mut(name) {
+            Some(ColumnValues::Numbers(numbers)) => numbers.push(number),
+            _ => drop(self.by_name.insert(name.to_owned(), ColumnValues::Numbers(vec![number]))),
+        }
+    }
+
+    fn word(&mut self, name: &str, word: &str) {
+        let values =
+            self.by_name.entry(name.to_owned()).or_insert_with(|| ColumnValues::Words(BTreeMap::new()));
+        if let ColumnValues::Words(words) = values {
+            *words.entry(word.to_owned()).or_default() += 1;
+        }
+    }
+
+    /// Decides whether the files of a baseline are images, and keeps only the measurements of their kind.
+    pub(super) fn settle_files(&mut self) {
+        let Some(ColumnValues::Words(formats)) = self.by_name.get(FORMAT) else { return };
+        let are_images = 2 * formats.get(NO_IMAGE).copied().unwrap_or_default() < self.count;
+        self.kind = if are_images { Kind::Image } else { Kind::Bytes };
+        self.by_name.retain(|name, _| (name == LENGTH) != are_images);
+    }
+}

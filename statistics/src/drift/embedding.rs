@@ -1,0 +1,38 @@
+//! Reduces a vector to a few measurements, so that an embedding gets one verdict however its dimensions are correlated.
+
+use super::Drift;
+use super::summary::scrambled;
+
+const PROJECTIONS: usize = 16;
+pub const MEASUREMENTS: usize = PROJECTIONS + 1;
+/// Bins in the summary of each measurement.
+pub const BINS: usize = 16;
+/// Rounding moves the norm of a unit vector by less, also in half precision.
+const UNIT_TOLERANCE: f64 = 0.01;
+
+/// Returns the norm, and the projections on fixed directions. Stored references depend on these directions.
+pub fn measure(vector: &[f64]) -> [f64; MEASUREMENTS] {
+    let mut measured = [0.0; MEASUREMENTS];
+    for (dimension, value) in vector.iter().enumerate() {
+        let signs = scrambled(dimension as u64);
+        for (direction, sum) in measured[1..].iter_mut().enumerate() {
+            *sum += if signs >> direction & 1 == 0 { *value } else { -*value };
+        }
+    }
+    measured[0] = norm(vector);
+    measured
+}
+
+/// Exactly 1 for a unit vector, so that its rounding errors cannot drift.
+pub fn norm(vector: &[f64]) -> f64 {
+    let norm = vector.iter().map(|value| value * value).sum::<f64>().sqrt();
+    if (norm - 1.0).abs() < UNIT_TOLERANCE { 1.0 } else { norm }
+}
+
+impl Drift {
+    /// The verdict of an embedding whose worst measurement has this result (Bonferroni).
+    pub fn of_embedding(self) -> Self {
+        let chance = (self.chance * MEASUREMENTS as f64).min(1.0);
+        self.measure.found(if self.measure.is_test() { chance } else { self.score }, chance)
+    }
+}
