@@ -313,11 +313,11 @@ impl Principal {
     }
 }
 
-/// SHA-256 of an artefact's bytes, which identifies the artefact everywhere.
+/// SHA-256 of an artifact's bytes, which identifies the artifact everywhere.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub struct ArtefactDigest([u8; 32]);
+pub struct ArtifactDigest([u8; 32]);
 
-impl ArtefactDigest {
+impl ArtifactDigest {
     pub const fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -327,7 +327,7 @@ impl ArtefactDigest {
     }
 }
 
-impl TryFrom<&[u8]> for ArtefactDigest {
+impl TryFrom<&[u8]> for ArtifactDigest {
     type Error = InvalidName;
 
     fn try_from(bytes: &[u8]) -> Result<Self, InvalidName> {
@@ -335,19 +335,19 @@ impl TryFrom<&[u8]> for ArtefactDigest {
     }
 }
 
-impl fmt::Display for ArtefactDigest {
+impl fmt::Display for ArtifactDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&hex::encode(self.0))
     }
 }
 
-impl fmt::Debug for ArtefactDigest {
+impl fmt::Debug for ArtifactDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-impl FromStr for ArtefactDigest {
+impl FromStr for ArtifactDigest {
     type Err = InvalidName;
 
     fn from_str(text: &str) -> Result<Self, InvalidName> {
@@ -357,7 +357,7 @@ impl FromStr for ArtefactDigest {
     }
 }
 
-impl Serialize for ArtefactDigest {
+impl Serialize for ArtifactDigest {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }

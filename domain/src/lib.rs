@@ -31,7 +31,7 @@ pub use clock::{LogTime, WallTime};
 pub use cluster::{Cluster, ClusterCommand, ClusterEvent};
 use codec::{Decode, Encode};
 pub use identifiers::{
-    ArmName, ArtefactDigest, ClusterId, Epoch, FeatureLevel, KindName, LogIndex, MetricName, ModelName,
+    ArmName, ArtifactDigest, ClusterId, Epoch, FeatureLevel, KindName, LogIndex, MetricName, ModelName,
     NodeId, NodeUuid, Ordinal, PartsPerMillion, Principal, RequestId, ResourceName, RolloutName, RuleName,
     VersionLabel, VersionRef,
 };

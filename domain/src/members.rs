@@ -32,7 +32,7 @@ pub const WORD_BYTES_MAX: usize = 256;
 /// Addresses of a node, as `host:port`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode, Serialize)]
 pub struct Addresses {
-    /// For other nodes: Raft, gossip, artefacts, forwarded predictions.
+    /// For other nodes: Raft, gossip, artifacts, forwarded predictions.
     pub peer: String,
     /// For clients over gRPC: predictions and administration.
     pub grpc: String,

@@ -11,7 +11,7 @@ mod cuda_libraries;
 pub mod declared_batching;
 pub mod devices;
 pub mod error;
-pub mod factors;
+pub mod explanations;
 pub mod golden;
 pub mod gpu_context;
 pub mod gpu_options;

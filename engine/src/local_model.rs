@@ -32,7 +32,7 @@ use super::tensor::respond::{keep_lists, respond, shape_of};
 use super::tensor::scores;
 use super::trees::TreeSession;
 use super::{probe_request, signature, trial};
-use crate::factors::{Attribution, Explainer, ModelRunner};
+use crate::explanations::{Attribution, Explainer, ModelRunner};
 use crate::remote::REMOTE_ROWS;
 use crate::row_batching::row_ranges;
 use crate::{InferError, Inspection, LoadError, OnnxRuntime};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use starling_domain::Signature;
 
-use crate::factors::classes_in_graph;
+use crate::explanations::classes_in_graph;
 use crate::session::RunOutput;
 use crate::tensor::respond::class_names;
 
@@ -33,7 +33,7 @@ impl NamedClasses {
         }
         // A text classifier names the columns of its logits too.
         let (output, classes) =
-            named.into_iter().min_by_key(|(output, _)| !crate::factors::is_probability(&output.name))?;
+            named.into_iter().min_by_key(|(output, _)| !crate::explanations::is_probability(&output.name))?;
         let bytes: usize = classes.iter().map(|class| class.len() + 1).sum();
         (classes.len() > 1 && bytes <= BYTES_MAX).then(|| Self { output: output.name.clone(), classes })
     }

@@ -1,5 +1,5 @@
 //! Combines the parts through which a node takes part in a cluster: identity, log, Raft, gossip, peers,
-//! artefacts, and the server that peers dial.
+//! artifacts, and the server that peers dial.
 
 pub mod backup;
 mod data_dir;
@@ -27,7 +27,7 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use uuid::Uuid;
 
-use crate::artefacts::ArtefactStore;
+use crate::artifacts::ArtifactStore;
 use crate::cluster_node::backup::BackupSource;
 use crate::cluster_node::peer_server::PeerServer;
 use crate::cluster_node::watchdog::Watchdog;
@@ -174,7 +174,7 @@ struct Condition {
 /// A running member of a cluster.
 pub struct ClusterNode {
     pub consensus: Consensus,
-    pub artefacts: ArtefactStore,
+    pub artifacts: ArtifactStore,
     /// Channels to the other nodes.
     pub peers: Peers,
     history: SharedHistory,
@@ -317,7 +317,7 @@ impl ClusterNode {
             consensus: self.consensus.clone(),
             snapshots: self.snapshots.clone(),
             history: self.history.clone(),
-            artefacts: self.artefacts.clone(),
+            artifacts: self.artifacts.clone(),
         }
     }
 
@@ -340,7 +340,7 @@ impl ClusterNode {
             self.consensus.wait_for_settled_membership(SETTLES_WITHIN).await;
             if voted
                 && !votes()
-                && let Err(error) = model_files::copy_to_voters(&self.consensus, &self.artefacts).await
+                && let Err(error) = model_files::copy_to_voters(&self.consensus, &self.artifacts).await
             {
                 tracing::warn!(%error, "not all model files were copied to the voters that stay");
             }

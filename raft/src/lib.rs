@@ -1,7 +1,7 @@
 //! Replicates, stores and publishes what [`starling_domain`] decides: Raft's log, its files, votes, gossip,
-//! and the artefact store. The rest of the system holds a [`cluster_node::ClusterNode`] and does not depend on Raft.
+//! and the artifact store. The rest of the system holds a [`cluster_node::ClusterNode`] and does not depend on Raft.
 
-pub mod artefacts;
+pub mod artifacts;
 pub mod atomic_file;
 pub mod cluster_node;
 pub mod consensus;

@@ -76,7 +76,7 @@ pub struct PeerUnavailable {
 enum Lane {
     /// Raft's appends, votes and heartbeats.
     Raft,
-    /// Snapshots, artefacts, forwarded predictions.
+    /// Snapshots, artifacts, forwarded predictions.
     Bulk,
 }
 

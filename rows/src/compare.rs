@@ -10,8 +10,8 @@ use datafusion::arrow::datatypes::{DataType, Float64Type};
 use starling_tensors::names::letters;
 
 use crate::RowsError;
+use crate::inference_log::parameters::PARAMETERS_INPUT;
 use crate::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
-use crate::record::parameters::PARAMETERS_INPUT;
 use crate::scoring::RowReceiver;
 use crate::sink::as_json;
 

@@ -155,11 +155,11 @@ impl FeatureSet {
         let known = self
             .by_name
             .entry(name.to_owned())
-            .or_insert_with(|| Feature::of(ColumnValues::Words(BTreeMap::new())));
+            .or_insert_with(|| Feature::of(ColumnValues::Categories(BTreeMap::new())));
         // Models without missing values get an empty string for one, and the inference log may have either.
         let present = || texts.as_string::<i32>().iter().flatten().filter(|text| !text.is_empty());
         known.missing += (texts.len() - present().count()) as u64;
-        if let ColumnValues::Words(words) = &mut known.values {
+        if let ColumnValues::Categories(words) = &mut known.values {
             for text in present() {
                 let word = match text {
                     _ if words.len() <= WORDS_MAX => text,
@@ -177,8 +177,7 @@ impl FeatureSet {
     /// Draws the conclusions that need all rows of a baseline.
     fn settle(&mut self) {
         self.by_name.values_mut().flat_map(|feature| &mut feature.measured).for_each(Measured::settle_files);
-        let has_names =
-            |values: &ColumnValues| matches!(values, ColumnValues::Words(words) if words.len() > WORDS_MAX);
+        let has_names = |values: &ColumnValues| matches!(values, ColumnValues::Categories(words) if words.len() > WORDS_MAX);
         for (name, _) in self.by_name.extract_if(.., |_, feature| has_names(&feature.values)) {
             let reason = format!("it has more than {WORDS_MAX} different texts, as names have");
             self.left_out.insert(name, reason);

@@ -16,11 +16,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::RowsError;
+use crate::inference_log::scored_runs::{RunLog, log_run};
 use crate::mapping::to_tensors::{self, InputValues};
 use crate::mapping::{InputColumns, Mapping, from_tensors};
 use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
 use crate::quarantine::{BadRow, Quarantine};
-use crate::record::scored_runs::{RunLog, log_run};
 use crate::source::{PlacedBatch, Source};
 
 /// Largest size of the inputs for one run: many rows of numbers, or a few images.

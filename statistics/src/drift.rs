@@ -14,7 +14,7 @@ use crate::distribution::chi_squared_upper_tail;
 /// Largest reference for which a statistical test is used. With more values, even tiny differences are
 /// significant, so the size of the difference decides.
 const SMALL_MAX: usize = 1_000;
-const IMPROBABLE: f64 = 0.05;
+const SIGNIFICANCE_LEVEL: f64 = 0.05;
 /// The Jensen–Shannon distance from which categories have drifted.
 const CATEGORIES_APART: f64 = 0.1;
 /// The Kolmogorov–Smirnov distance from which numbers have drifted. A normal distribution reaches it when it moves by
@@ -33,15 +33,15 @@ const PAIRS_MAX: usize = 20_000_000;
 pub enum ColumnValues {
     /// Finite numbers.
     Numbers(Vec<f64>),
-    /// Count of each word.
-    Words(BTreeMap<String, u64>),
+    /// Count of each category.
+    Categories(BTreeMap<String, u64>),
 }
 
 impl ColumnValues {
     pub fn count(&self) -> u64 {
         match self {
             Self::Numbers(numbers) => numbers.len() as u64,
-            Self::Words(words) => words.values().sum(),
+            Self::Categories(words) => words.values().sum(),
         }
     }
 }
@@ -67,7 +67,7 @@ pub struct Drift {
     /// Whether the difference is significant, or the distance large enough.
     pub has_drifted: bool,
     /// Probability of a difference at least as large if nothing has changed. It also holds for few rows.
-    pub chance: f64,
+    pub p_value: f64,
     /// A p-value must be below it for drift, and a distance must reach it.
     pub threshold: f64,
 }
@@ -75,7 +75,7 @@ pub struct Drift {
 impl Drift {
     /// Whether to report the drift, if this number of columns is checked repeatedly.
     pub fn is_alarming(&self, columns: usize) -> bool {
-        self.has_drifted && self.chance * columns as f64 * LOOKS_PER_FALSE_ALARM < 1.0
+        self.has_drifted && self.p_value * columns as f64 * LOOKS_PER_FALSE_ALARM < 1.0
     }
 }
 
@@ -84,14 +84,14 @@ impl DriftMethod {
         matches!(self, Self::KolmogorovSmirnov | Self::ChiSquared)
     }
 
-    fn found(self, score: f64, chance: f64) -> Drift {
+    fn found(self, score: f64, p_value: f64) -> Drift {
         let threshold = match self {
-            Self::KolmogorovSmirnov | Self::ChiSquared => IMPROBABLE,
+            Self::KolmogorovSmirnov | Self::ChiSquared => SIGNIFICANCE_LEVEL,
             Self::KolmogorovSmirnovDistance => NUMBERS_APART,
             Self::JensenShannon => CATEGORIES_APART,
         };
         let has_drifted = if self.is_test() { score < threshold } else { score >= threshold };
-        Drift { measure: self, score, has_drifted, chance, threshold }
+        Drift { measure: self, score, has_drifted, p_value, threshold }
     }
 }
 
@@ -229,7 +229,7 @@ mod tests {
     }
 
     fn counts(counts: &[(&str, u64)]) -> ColumnValues {
-        ColumnValues::Words(counts.iter().map(|(word, count)| ((*word).to_owned(), *count)).collect())
+        ColumnValues::Categories(counts.iter().map(|(word, count)| ((*word).to_owned(), *count)).collect())
     }
 
     #[test]
@@ -276,7 +276,7 @@ mod tests {
                 for number in numbers {
                     *words.entry(format!("{number}")).or_default() += 1;
                 }
-                ColumnValues::Words(words)
+                ColumnValues::Categories(words)
             };
             [ColumnValues::Numbers(numbers), count(words), count(of(&|drawn| drawn))]
         };

@@ -16,7 +16,7 @@ use starling_domain::rollouts::spec::{
 };
 use starling_domain::rollouts::{FeedbackDelta, RewardSum, RewardTotals};
 use starling_domain::{
-    Addresses, ArtefactDigest, ClusterCommand, ClusterId, Command, EntryContext, FeatureLevel, LogIndex,
+    Addresses, ArtifactDigest, ClusterCommand, ClusterId, Command, EntryContext, FeatureLevel, LogIndex,
     LogTime, MemberCommand, ModelCommand, NodeId, NodeUuid, Ordinal, PartsPerMillion, Principal, RequestId,
     Rollout, RolloutCommand, Signature, State, VersionRef, WallTime,
 };
@@ -112,7 +112,7 @@ fn start(log: &mut Log, number: usize) -> Result<()> {
             packages: None,
             model: model.parse()?,
             label: None,
-            digest: ArtefactDigest::new([7; 32]),
+            digest: ArtifactDigest::new([7; 32]),
             size_bytes: 3,
             signature: signature(),
             settings: VersionSettings::default(),

@@ -18,7 +18,7 @@ use starling_domain::rollouts::spec::{
 use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};
 use starling_domain::routes::shadows::{Agreement, Comparison, Shadow};
 use starling_domain::{
-    ArtefactDigest, ClusterCommand, ClusterId, Command, EntryContext, FeatureLevel, LogIndex, LogTime,
+    ArtifactDigest, ClusterCommand, ClusterId, Command, EntryContext, FeatureLevel, LogIndex, LogTime,
     ModelCommand, NodeId, Ordinal, PartsPerMillion, Principal, RequestId, RolloutCommand, RouteCommand,
     Signature, State, VersionRef, WallTime,
 };
@@ -67,7 +67,7 @@ impl Log {
                 packages: None,
                 model: MODEL.parse().unwrap(),
                 label: None,
-                digest: ArtefactDigest::new([7; 32]),
+                digest: ArtifactDigest::new([7; 32]),
                 size_bytes: 3,
                 signature: signature(),
                 settings: VersionSettings { instances: ordinal as u32, ..VersionSettings::default() },

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::request::decision_records::RecordLimits;
+use super::request::recent_decisions::RecordLimits;
 use super::request::serve::{Inference, InferenceConfig, PeerInferenceService, Prediction};
 use super::scheduling::load_gate::QueueTime;
 use super::shadowing::ShadowLimits;
@@ -169,12 +169,12 @@ impl Node {
 
     fn push_with(&self, model: &str, file: &str, settings: VersionSettings) -> Ordinal {
         let bytes = std::fs::read(model_file(file)).unwrap();
-        let artefacts = &self.cluster.artefacts;
+        let artifacts = &self.cluster.artifacts;
         let (digest, size_bytes) = self.runtime.block_on(async {
-            let mut upload = artefacts.upload(0).await.unwrap();
+            let mut upload = artifacts.upload(0).await.unwrap();
             upload.write(bytes.into()).await.unwrap();
             let (digest, size_bytes) = upload.keep(None).await.unwrap();
-            artefacts.replicate_to_majority(digest, size_bytes, PATIENCE, PATIENCE).await.unwrap();
+            artifacts.replicate_to_majority(digest, size_bytes, PATIENCE, PATIENCE).await.unwrap();
             (digest, size_bytes)
         });
         let created = self.propose(Command::Model(ModelCommand::RegisterVersion {

@@ -1,4 +1,4 @@
-//! Says what `starling forget` erases from the stores that hold request data. `starling_control::record::stores`
+//! Says what `starling forget` erases from the stores that hold request data. `starling_control::inference_log::stores`
 //! lists them.
 
 use std::collections::HashMap;

@@ -6,14 +6,14 @@
 //!               ↘ forward                                   (another node)
 //! ```
 
-pub mod capturing;
 #[cfg(test)]
 mod cluster_tests;
 mod deferred_counts;
 pub mod erasure;
-pub mod explaining;
+pub mod explanations;
 pub mod fault;
 pub mod fence;
+pub mod inference_log;
 pub mod lookups;
 pub mod machine;
 pub mod node_reports;

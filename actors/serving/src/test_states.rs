@@ -15,7 +15,7 @@ use starling_domain::routes::fence::{FenceCommand, WhenCutOff, Witnesses};
 use starling_domain::routes::rules::Rule;
 use starling_domain::routes::shadows::{Agreement, Comparison, Shadow};
 use starling_domain::{
-    Addresses, ArtefactDigest, ClusterCommand, ClusterId, Command, EntryContext, Event, FeatureLevel,
+    Addresses, ArtifactDigest, ClusterCommand, ClusterId, Command, EntryContext, Event, FeatureLevel,
     LogIndex, LogTime, MemberCommand, ModelCommand, NodeId, NodeUuid, Ordinal, PartsPerMillion, Principal,
     RequestId, RouteCommand, Signature, State, VersionRef, WallTime,
 };
@@ -77,7 +77,7 @@ impl TestState {
             packages: None,
             model: model.parse().unwrap(),
             label: None,
-            digest: ArtefactDigest::new([7; 32]),
+            digest: ArtifactDigest::new([7; 32]),
             size_bytes,
             signature: signature(),
             settings,

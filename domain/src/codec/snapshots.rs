@@ -8,7 +8,7 @@ use super::numbers::{Numbered, PartReader};
 use super::settings::SettingsV1;
 use super::{CodecError, Stored, freeze};
 use crate::{
-    ArtefactDigest, Member, Model, ModelName, Ordinal, Phase, Signature, State, Version, VersionLabel,
+    ArtifactDigest, Member, Model, ModelName, Ordinal, Phase, Signature, State, Version, VersionLabel,
 };
 
 const STATE: u16 = 0x0601;
@@ -16,7 +16,7 @@ const STATE: u16 = 0x0601;
 /// Id, name, next ordinal, replicas and versions.
 type ModelOf<V> = (u64, ModelName, Ordinal, u32, Vec<V>);
 /// A version of a model with the settings of feature level 1.
-type VersionV1 = (Ordinal, VersionLabel, ArtefactDigest, u64, Signature, SettingsV1, Phase);
+type VersionV1 = (Ordinal, VersionLabel, ArtifactDigest, u64, Signature, SettingsV1, Phase);
 
 impl Numbered for State {
     fn known() -> Vec<(u16, u16)> {

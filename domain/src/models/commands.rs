@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::super::{ArtefactDigest, ModelName, Ordinal, VersionLabel, VersionRef};
+use super::super::{ArtifactDigest, ModelName, Ordinal, VersionLabel, VersionRef};
 use super::origin::Origin;
 use super::settings::VersionSettings;
 use super::signature::Signature;
@@ -10,13 +10,13 @@ use super::signature::Signature;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "models change rarely")]
 pub enum ModelCommand {
-    /// Proposed once a majority of voters hold the artefact.
+    /// Proposed once a majority of voters hold the artifact.
     RegisterVersion {
         /// The model is created if it does not exist.
         model: ModelName,
         /// `None` assigns the label `v` and the ordinal.
         label: Option<VersionLabel>,
-        digest: ArtefactDigest,
+        digest: ArtifactDigest,
         size_bytes: u64,
         /// Signature that the runtime read from the file.
         signature: Signature,
@@ -82,12 +82,12 @@ pub enum ModelCommand {
 #[serde(untagged)]
 #[allow(clippy::large_enum_variant, reason = "models change rarely")]
 pub enum ModelEvent {
-    /// A majority of voters hold the artefact.
+    /// A majority of voters hold the artifact.
     VersionRegistered {
         model: ModelName,
         ordinal: Ordinal,
         label: VersionLabel,
-        digest: ArtefactDigest,
+        digest: ArtifactDigest,
         size_bytes: u64,
         signature: Signature,
         settings: VersionSettings,
@@ -103,7 +103,7 @@ pub enum ModelEvent {
         ordinal: Ordinal,
         reason: String,
     },
-    /// The version is loaded again: its artefact was pushed again after a failure, or it was retired and is
+    /// The version is loaded again: its artifact was pushed again after a failure, or it was retired and is
     /// needed.
     VersionRetried {
         model: ModelName,

@@ -3,7 +3,7 @@
 use super::super::placement::IDLE_MILLIS_MAX;
 use super::super::rollouts;
 use super::super::{
-    ArtefactDigest, Event, ModelName, Ordinal, PartsPerMillion, Rejection, RouteEvent, State, VersionLabel,
+    ArtifactDigest, Event, ModelName, Ordinal, PartsPerMillion, Rejection, RouteEvent, State, VersionLabel,
     VersionRef,
 };
 use super::commands::{ModelCommand, ModelEvent};
@@ -123,7 +123,7 @@ fn decide_register(
     state: &State,
     model: &ModelName,
     label: Option<&VersionLabel>,
-    digest: ArtefactDigest,
+    digest: ArtifactDigest,
     size_bytes: u64,
     signature: &Signature,
     settings: &VersionSettings,
@@ -178,7 +178,7 @@ fn with_packages(mut events: Vec<Event>, packages: Option<&str>) -> Result<Vec<E
     Ok(events)
 }
 
-/// Handles a push of an artefact that is already registered. If the version failed or was retired, it is
+/// Handles a push of an artifact that is already registered. If the version failed or was retired, it is
 /// loaded again under the same ordinal.
 fn retry_if_unloaded(model: &ModelName, version: &Version) -> Vec<Event> {
     match version.phase {

@@ -1,4 +1,4 @@
-//! Models and their versions: immutable artefacts with a typed signature.
+//! Models and their versions: immutable artifacts with a typed signature.
 
 mod commands;
 mod deciding;
@@ -33,7 +33,7 @@ pub(crate) use standing::set_standing;
 pub use standing::{STANDINGS_SINCE, Standing, TrafficLoss};
 
 use super::changes::differences;
-use super::{ArtefactDigest, ModelName, Ordinal, VersionLabel, VersionRef};
+use super::{ArtifactDigest, ModelName, Ordinal, VersionLabel, VersionRef};
 
 pub const MODELS_MAX: usize = 10_000;
 /// Most deleted model names whose ordinals are remembered.
@@ -43,7 +43,7 @@ pub const VERSIONS_PER_MODEL_MAX: usize = 1_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// A majority of voters hold the artefact, and nodes are loading it.
+    /// A majority of voters hold the artifact, and nodes are loading it.
     Registered,
     /// The version is loaded and warm on its nodes. Routes may name it.
     Ready,
@@ -58,7 +58,7 @@ pub struct Version {
     pub ordinal: Ordinal,
     /// Unique within the model.
     pub label: VersionLabel,
-    pub digest: ArtefactDigest,
+    pub digest: ArtifactDigest,
     pub size_bytes: u64,
     pub signature: Signature,
     pub settings: VersionSettings,
@@ -137,8 +137,8 @@ impl Models {
         self.by_name.insert(model.name.clone(), Arc::new(model));
     }
 
-    /// Whether any version of any model uses this artefact.
-    pub fn refers_to(&self, digest: ArtefactDigest) -> bool {
+    /// Whether any version of any model uses this artifact.
+    pub fn refers_to(&self, digest: ArtifactDigest) -> bool {
         self.iter().any(|model| model.versions.values().any(|version| version.digest == digest))
     }
 

@@ -1,4 +1,4 @@
-//! Where the artefact of a version came from.
+//! Where the artifact of a version came from.
 
 use serde::{Serialize, Serializer};
 

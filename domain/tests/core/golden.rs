@@ -13,7 +13,7 @@ use starling_domain::models::{DataType, DeviceKind, InstanceMode, Oversize, Tens
 use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};
 use starling_domain::routes::shadows::{Agreement, Comparison, Shadow};
 use starling_domain::{
-    Accepted, ArtefactDigest, ClusterCommand, ClusterEvent, Command, EntryContext, Epoch, Event, EventClass,
+    Accepted, ArtifactDigest, ClusterCommand, ClusterEvent, Command, EntryContext, Epoch, Event, EventClass,
     FeatureLevel, LogIndex, LogTime, MemberCommand, MemberEvent, ModelCommand, ModelEvent, NodeId, Ordinal,
     Outcome, Principal, Rejection, RouteCommand, RouteEvent, Signature, State, VersionRef, WallTime,
 };
@@ -113,10 +113,10 @@ fn local_settings() -> VersionSettings {
     VersionSettings { mode: InstanceMode::Local, device: DeviceKind::Cpu, ..VersionSettings::default() }
 }
 
-fn digest() -> ArtefactDigest {
+fn digest() -> ArtifactDigest {
     let mut bytes = [0; 32];
     bytes.iter_mut().zip(0..).for_each(|(byte, number)| *byte = number);
-    ArtefactDigest::new(bytes)
+    ArtifactDigest::new(bytes)
 }
 
 fn commands() -> Vec<(&'static str, Command)> {

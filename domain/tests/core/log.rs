@@ -6,7 +6,7 @@ use starling_domain::models::{DataType, TensorSpec, VersionSettings};
 use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};
 use starling_domain::routes::shadows::{Agreement, Comparison, Shadow};
 use starling_domain::{
-    Accepted, Addresses, ArtefactDigest, ClusterCommand, ClusterId, Command, EntryContext, Event,
+    Accepted, Addresses, ArtifactDigest, ClusterCommand, ClusterId, Command, EntryContext, Event,
     FeatureLevel, LogIndex, LogTime, MemberCommand, ModelCommand, ModelName, NodeId, NodeUuid, Ordinal,
     Outcome, PartsPerMillion, Principal, Rejection, RequestId, RouteCommand, Signature, State, VersionLabel,
     VersionRef, WallTime,
@@ -210,7 +210,7 @@ pub fn register_with(
         packages: None,
         model: model(name),
         label: version.map(label),
-        digest: ArtefactDigest::new([digest; 32]),
+        digest: ArtifactDigest::new([digest; 32]),
         size_bytes: 1_000 + u64::from(digest),
         signature,
         settings,

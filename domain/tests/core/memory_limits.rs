@@ -3,7 +3,7 @@
 use starling_domain::codec::{decode_state, encode_state};
 use starling_domain::models::VersionSettings;
 use starling_domain::{
-    ArtefactDigest, Command, Event, FeatureLevel, ModelEvent, Ordinal, Rejection, State, VersionRef,
+    ArtifactDigest, Command, Event, FeatureLevel, ModelEvent, Ordinal, Rejection, State, VersionRef,
 };
 
 use crate::log::{Log, join, label, model, raise, register, register_with, signature};
@@ -22,7 +22,7 @@ pub fn events() -> Vec<(String, Event)> {
         model: model("digits"),
         ordinal: Ordinal::new(2),
         label: label("v2"),
-        digest: ArtefactDigest::new([7; 32]),
+        digest: ArtifactDigest::new([7; 32]),
         size_bytes: 1_007,
         signature: signature(),
         settings: limited(),

@@ -3,7 +3,7 @@
 use starling_domain::models::{DataType, NamedMatrix, TensorSpec, VersionSettings};
 use starling_domain::rollouts::first_difference;
 use starling_domain::{
-    ArtefactDigest, Command, Event, FeatureLevel, ModelEvent, Ordinal, Rejection, Signature, State,
+    ArtifactDigest, Command, Event, FeatureLevel, ModelEvent, Ordinal, Rejection, Signature, State,
 };
 
 use crate::log::{Log, join, label, model, raise, register_with};
@@ -34,7 +34,7 @@ pub fn events() -> Vec<(String, Event)> {
         model: model("churn"),
         ordinal: Ordinal::new(1),
         label: label("v1"),
-        digest: ArtefactDigest::new([7; 32]),
+        digest: ArtifactDigest::new([7; 32]),
         size_bytes: 1_007,
         signature: named(&["age", "income"]),
         settings: VersionSettings { max_memory_bytes: Some(2 << 30), ..VersionSettings::default() },

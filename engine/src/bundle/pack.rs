@@ -16,7 +16,7 @@ use crate::named_columns::naming;
 use crate::output_map::OutputMap;
 use crate::{SAMPLE_TABLES, text, trees};
 
-/// Files that are sent as one artefact.
+/// Files that are sent as one artifact.
 #[derive(Debug, Clone)]
 pub struct Contents {
     model: PathBuf,

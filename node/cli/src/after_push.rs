@@ -3,17 +3,17 @@
 use starling_api::{embedding_mix, version_settings};
 use starling_proto::admin::{Model, Version, VersionSettings};
 
-use super::artefact::LocalArtefact;
+use super::artifact::LocalArtifact;
 use super::get::weights;
 
 /// Returns the newest version with the same bytes and settings.
 pub fn same_version<'a>(
     versions: &'a [Version],
-    artefact: &LocalArtefact,
+    artifact: &LocalArtifact,
     settings: &VersionSettings,
 ) -> Option<&'a Version> {
     versions.iter().rev().find(|version| {
-        version.sha256 == artefact.sha256
+        version.sha256 == artifact.sha256
             && version_settings::are_same(&version.settings.unwrap_or_default(), settings)
     })
 }
@@ -97,14 +97,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("model.onnx");
         std::fs::write(&file, b"\x08\x08").unwrap();
-        let artefact = LocalArtefact::read(&file, &[]).unwrap();
+        let artifact = LocalArtifact::read(&file, &[]).unwrap();
         let version = |label: &str, sha256: &str, instances| Version {
             label: label.into(),
             sha256: sha256.into(),
             settings: Some(VersionSettings { instances, ..VersionSettings::default() }),
             ..Version::default()
         };
-        let sha256 = artefact.sha256.as_str();
+        let sha256 = artifact.sha256.as_str();
         let versions = [
             version("first", sha256, 0),
             version("second", sha256, 0),
@@ -115,7 +115,7 @@ mod tests {
         let defaults =
             VersionSettings { batching: Some(BatchingSettings::default()), ..VersionSettings::default() };
         let found = |settings: &VersionSettings| {
-            same_version(&versions, &artefact, settings).map(|version| version.label.as_str())
+            same_version(&versions, &artifact, settings).map(|version| version.label.as_str())
         };
         assert_eq!(found(&defaults), Some("second"));
         assert_eq!(found(&VersionSettings { instances: 2, ..defaults }), Some("two-instances"));

@@ -12,8 +12,8 @@ use serde_json::Value;
 use starling_api::client::connection::new_request_id;
 use starling_control::alerts::{Alert, Silence};
 use starling_control::catalog::KINDS;
+use starling_control::inference_log::Capture;
 use starling_control::pass_through::PassThrough;
-use starling_control::record::Capture;
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::{
     GetResourceRequest, PutResourceRequest, TestAlertRequest, TestAlertResponse, TestContactRequest,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use starling_api::client::connection::admin;
-use starling_engine::factors::FactorSign;
+use starling_engine::explanations::FactorSign;
 use starling_proto::admin::{
     DecisionFactorsRequest, DecisionFactorsResponse, ModelFactorsRequest, ModelFactorsResponse, RowFactors,
 };

@@ -6,7 +6,7 @@
 mod after_push;
 mod alert;
 mod apply;
-mod artefact;
+mod artifact;
 mod automation;
 mod bars;
 mod bench;
@@ -287,7 +287,7 @@ impl Cli {
             #[cfg(feature = "tables")]
             CliCommand::Work => starling_worker::jobs::run().map_err(Into::into),
             #[cfg(feature = "tables")]
-            CliCommand::RecordWork => starling_worker::record::run().map_err(Into::into),
+            CliCommand::RecordWork => starling_worker::inference_log::run().map_err(Into::into),
             #[cfg(feature = "tables")]
             CliCommand::ExplainWork => starling_worker::explain::run().map_err(Into::into),
             #[cfg(feature = "tables")]

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use starling_control::catalog::{KINDS, find_kind};
-use starling_control::factors::Factors;
+use starling_control::explanations::Factors;
 use starling_control::resources::{Kind, KindInfo};
 
 #[derive(Debug, Clone, Copy)]

@@ -25,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::after_push::{same_version, traffic_hint};
-use super::artefact::LocalArtefact;
+use super::artifact::LocalArtifact;
 use super::export_onnx::{self, ExportOnnxArgs};
 use super::golden::{self, GoldenArgs};
 use super::import_triton::{self, ImportTritonArgs};
@@ -169,8 +169,8 @@ async fn push_source(server: &str, args: &PushArgs, source: &ModelSource) -> Res
 
 async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(), CliError> {
     let mut file = match &args.remote {
-        Some(name) => LocalArtefact::of_remote(name, &args.version, Path::new(""))?,
-        None => LocalArtefact::of_version(&local.path, &args.version, Path::new(""))?,
+        Some(name) => LocalArtifact::of_remote(name, &args.version, Path::new(""))?,
+        None => LocalArtifact::of_version(&local.path, &args.version, Path::new(""))?,
     };
     file.origin =
         local.source.as_ref().map(|source| model_sources::origin(source, args.version.adds_files()));
@@ -291,17 +291,17 @@ pub async fn upload(
     model: &str,
     label: &str,
     settings: VersionSettings,
-    artefact: &LocalArtefact,
+    artifact: &LocalArtifact,
 ) -> Result<PushVersionResponse, CliError> {
-    if artefact.names_columns {
+    if artifact.names_columns {
         require_level(client, NAMED_COLUMNS_SINCE, "columns (--columns)", "named columns").await?;
     }
-    if artefact.maps_outputs {
+    if artifact.maps_outputs {
         require_level(client, OUTPUT_MAP_SINCE, "outputs (--map-output)", "this option").await?;
     }
-    artefact.remarks().iter().for_each(|line| output::remark(line));
-    let answer = send(model, label, settings, artefact, |parts| client.push_version(parts)).await?;
-    if let Some(unused) = artefact.unused {
+    artifact.remarks().iter().for_each(|line| output::remark(line));
+    let answer = send(model, label, settings, artifact, |parts| client.push_version(parts)).await?;
+    if let Some(unused) = artifact.unused {
         output::remark(&format!("warning: {model} {}: {unused}", answer.label));
     }
     if !answer.notice.is_empty() {
@@ -310,28 +310,28 @@ pub async fn upload(
     Ok(answer)
 }
 
-/// Streams the artefact to a call that takes the messages of a push.
+/// Streams the artifact to a call that takes the messages of a push.
 pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<Answer>>>>(
     model: &str,
     label: &str,
     settings: VersionSettings,
-    artefact: &LocalArtefact,
+    artifact: &LocalArtifact,
     call: impl FnOnce(ReceiverStream<PushVersionRequest>) -> Call,
 ) -> Result<Answer, CliError> {
     let header = push_version_request::Header {
         model: model.to_owned(),
         label: label.to_owned(),
         settings: Some(settings),
-        sha256: artefact.sha256.clone(),
-        size_bytes: artefact.size_bytes,
+        sha256: artifact.sha256.clone(),
+        size_bytes: artifact.size_bytes,
         request_id: new_request_id(),
-        origin: artefact.origin.clone(),
+        origin: artifact.origin.clone(),
     };
     let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
-    let bar = progress_bar(artefact.size_bytes, &format!("{model} {label}"));
+    let bar = progress_bar(artifact.size_bytes, &format!("{model} {label}"));
     let reader = {
-        let (artefact, bar) = (artefact.clone(), bar.clone());
-        tokio::task::spawn_blocking(move || send_chunks(&artefact, header, &sender, &bar))
+        let (artifact, bar) = (artifact.clone(), bar.clone());
+        tokio::task::spawn_blocking(move || send_chunks(&artifact, header, &sender, &bar))
     };
     let answer = call(ReceiverStream::new(receiver)).await;
     bar.finish_and_clear();
@@ -360,7 +360,7 @@ async fn require_level(
 /// Ends early and without an error if the node has closed the stream, because the node's answer has the
 /// reason.
 fn send_chunks(
-    artefact: &LocalArtefact,
+    artifact: &LocalArtifact,
     header: push_version_request::Header,
     sender: &mpsc::Sender<PushVersionRequest>,
     bar: &ProgressBar,
@@ -370,7 +370,7 @@ fn send_chunks(
     }
     let mut hung_up = false;
     let chunks = Chunks { sender, bar, hung_up: &mut hung_up };
-    let sent = artefact.write_to(BufWriter::with_capacity(CHUNK_BYTES, chunks));
+    let sent = artifact.write_to(BufWriter::with_capacity(CHUNK_BYTES, chunks));
     if hung_up { Ok(()) } else { sent }
 }
 

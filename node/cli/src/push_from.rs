@@ -160,7 +160,7 @@ pub fn existing_version<'a>(
     })
 }
 
-/// Chooses the label for an artefact. The push replaces a version that could not be loaded.
+/// Chooses the label for an artifact. The push replaces a version that could not be loaded.
 pub fn label_for(
     versions: &[Version],
     resolved: &ResolvedSource,

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_control::feedback::FeedbackConfig;
+use starling_control::inference_log::InferenceLogConfig;
 use starling_control::jobs::JobsConfig;
-use starling_control::record::RecordConfig;
 use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::members::LABELS_MAX;
 use starling_domain::placement::{CAPACITIES_SINCE, GPUS_LABEL, MEMORY_LABEL};
@@ -19,7 +19,7 @@ use starling_server::config::Settings;
 use starling_server::data_plane;
 use starling_server::servers::Node;
 use starling_serving::InferenceConfig;
-use starling_serving::request::decision_records::RecordLimits;
+use starling_serving::request::recent_decisions::RecordLimits;
 use starling_serving::scheduling::load_gate::QueueTime;
 use starling_serving::shadowing::ShadowLimits;
 
@@ -132,8 +132,8 @@ pub(super) fn feedback_config(settings: &Settings) -> FeedbackConfig {
     }
 }
 
-pub(super) fn record_config(settings: &Settings) -> RecordConfig {
-    RecordConfig {
+pub(super) fn record_config(settings: &Settings) -> InferenceLogConfig {
+    InferenceLogConfig {
         place: settings.record_place.clone(),
         interval: settings.record_interval,
         is_non_voting: settings.non_voting,

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use serde_json::Value;
-use starling_control::factors::Factors;
+use starling_control::explanations::Factors;
 use starling_control::resources::Kind;
 use starling_proto::admin::{AnswerFactors, GetResourceRequest, RowFactors};
 

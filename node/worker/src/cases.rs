@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use prost::Message;
-use starling_control::record::worker_protocol::RowFilter;
+use starling_control::inference_log::worker_protocol::RowFilter;
 use starling_domain::models::TensorSpec;
 use starling_proto::record::Cases;
 use starling_rows::RowsError;
+use starling_rows::inference_log::cases;
 use starling_rows::model::ColumnSpec;
-use starling_rows::record::cases;
 
 use super::forget;
 use crate::scoring::table_request::{column, request};

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use prost::Message;
-use starling_control::record::drift_reference::DriftReference;
-use starling_control::record::worker_protocol::{Baseline, DriftQuestion, DriftResult, RecordReply};
+use starling_control::inference_log::drift_reference::DriftReference;
+use starling_control::inference_log::worker_protocol::{Baseline, DriftQuestion, DriftResult, RecordReply};
 use starling_proto::admin::{DriftResponse, DriftVerdict};
 use starling_rows::RowsError;
-use starling_rows::record::query::{ExtraTables, Recording, answer};
+use starling_rows::inference_log::query::{ExtraTables, Recording, answer};
 use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use starling_control::duration;
-use starling_control::record::drift_reference::{DriftReference, ReferenceColumn, split_element};
+use starling_control::inference_log::drift_reference::{DriftReference, ReferenceColumn, split_element};
 use starling_rows::RowsError;
 use starling_rows::features::{self, Feature, FeatureSet, Kind};
+use starling_rows::inference_log::reruns::{OF_JOBS, Superseded};
 use starling_rows::mapping::plan::listed;
-use starling_rows::record::reruns::{OF_JOBS, Superseded};
 use starling_statistics::drift::ColumnValues;
 use starling_statistics::quality::Period;
 use starling_tensors::names::are_one;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_control::record::drift_reference::{ColumnKind, ReferenceColumn, split_element};
+use starling_control::inference_log::drift_reference::{ColumnKind, ReferenceColumn, split_element};
 use starling_proto::admin::{ColumnDrift, DriftPeriod, DriftResponse, DriftShare, DriftVerdict};
 use starling_rows::features::{Feature, Kind, Measured, UNKNOWN_WORDS, Vocabulary};
 use starling_statistics::drift::shares::BinShares;
@@ -123,7 +123,7 @@ fn compare_measurements(
         return Ok(all);
     }
     let worst = all.into_iter().min_by(|one, other| {
-        one.drift.chance.total_cmp(&other.drift.chance).then(other.psi.total_cmp(&one.psi))
+        one.drift.p_value.total_cmp(&other.drift.p_value).then(other.psi.total_cmp(&one.psi))
     });
     Ok(Vec::from_iter(worst.map(|it| ComparedColumn {
         name: column.to_owned(),
@@ -178,7 +178,7 @@ impl DriftReport {
             let (summary, rows) =
                 (Summary::Categories { named, other: 0 }, baseline.count + baseline.missing);
             let baseline = ReferenceColumn::new(summary, rows, 0, baseline.source.clone());
-            let current = ColumnValues::Words(presence(present, current.missing));
+            let current = ColumnValues::Categories(presence(present, current.missing));
             self.columns.extend(compare(column, format!("{column}{IS_MISSING}"), &baseline, &current)?);
         }
         Ok(())
@@ -256,7 +256,7 @@ impl ComparedColumn {
             DriftMethod::JensenShannon => "Jensen-Shannon distance",
         };
         let (drifted, measure, score, p_value) =
-            (drift.has_drifted, measure.to_owned(), drift.score, drift.chance);
+            (drift.has_drifted, measure.to_owned(), drift.score, drift.p_value);
         let mut wire = ColumnDrift {
             name,
             source,

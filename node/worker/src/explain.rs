@@ -6,13 +6,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message;
-use starling_control::factors::worker_protocol::{BACKGROUND, ExplainReply, ExplainTask, FACTORS, REQUEST};
+use starling_control::explanations::worker_protocol::{
+    BACKGROUND, ExplainReply, ExplainTask, FACTORS, REQUEST,
+};
 use starling_engine::devices::Device;
-use starling_engine::factors::{Background, Explainer, fit_gaps};
+use starling_engine::explanations::{Background, Explainer, fit_gaps};
 use starling_engine::local_model::LocalModel;
 use starling_engine::{OnnxRuntime, OrtOptions, preload};
 use starling_proto::inference::ModelInferRequest;
-use starling_serving::explaining::to_wire;
+use starling_serving::explanations::to_wire;
 
 use super::{emit, read_request};
 use crate::ScoringError;

@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_control::record::worker_protocol::{MatchedDecisions, MatchedRequest, RowFilter};
-use starling_control::record::{Hasher, journal};
+use starling_control::inference_log::worker_protocol::{MatchedDecisions, MatchedRequest, RowFilter};
+use starling_control::inference_log::{Hasher, journal};
 use starling_rows::RowsError;
-use starling_rows::record::table::RecordTable;
-use starling_rows::record::{FoundRequest, RowCondition, SearchResult, find as find_rows, matches_in};
+use starling_rows::inference_log::table::InferenceLogTable;
+use starling_rows::inference_log::{FoundRequest, RowCondition, SearchResult, find as find_rows, matches_in};
 
-use super::record::{read, table_of};
+use super::inference_log::{read, table_of};
 
 /// The condition also finds values that were recorded as hashes.
 pub(super) fn condition(which: RowFilter) -> Result<RowCondition, RowsError> {
@@ -25,7 +25,7 @@ pub(super) async fn find(
     which: RowFilter,
     out: &Path,
 ) -> Result<u64, RowsError> {
-    let tables = tables.iter().map(|table| RecordTable::at(table)).collect::<Result<Vec<_>, _>>()?;
+    let tables = tables.iter().map(|table| InferenceLogTable::at(table)).collect::<Result<Vec<_>, _>>()?;
     let mut rows = Vec::new();
     for piece in pieces {
         rows.extend(read(piece)?.remove(name));

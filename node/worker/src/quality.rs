@@ -4,15 +4,15 @@ use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::sync::Arc;
 
-use starling_control::record::Hasher;
-use starling_control::record::quality::{ComparisonRequest, QualityWork, why_not_replayed};
+use starling_control::inference_log::Hasher;
+use starling_control::inference_log::quality::{ComparisonRequest, QualityWork, why_not_replayed};
 use starling_domain::Signature;
-use starling_engine::factors::{is_label, is_probability, score_rank};
+use starling_engine::explanations::{is_label, is_probability, score_rank};
 use starling_engine::{OrtOptions, preload};
+use starling_rows::inference_log::query::Recording;
+use starling_rows::inference_log::replay::ReplayedModel;
+use starling_rows::inference_log::scan::LogFiles;
 use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement};
-use starling_rows::record::query::Recording;
-use starling_rows::record::replay::ReplayedModel;
-use starling_rows::record::scan::LogFiles;
 use starling_rows::{RowsError, database};
 
 use crate::scoring::local_scorer::{LocalScorer, ModelFile};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 
-use crate::artefacts::ArtefactStore;
+use crate::artifacts::ArtifactStore;
 use crate::consensus::Consensus;
 use crate::consensus::state_machine::SharedHistory;
 use crate::log::snapshots::{Snapshot, SnapshotDir};
@@ -27,7 +27,7 @@ pub struct BackupSource {
     pub(super) consensus: Consensus,
     pub(super) snapshots: SnapshotDir,
     pub(super) history: SharedHistory,
-    pub(super) artefacts: ArtefactStore,
+    pub(super) artifacts: ArtifactStore,
 }
 
 /// The files are open, so they stay readable even if the node deletes them in the meantime.
@@ -93,14 +93,14 @@ impl BackupSource {
         }
         let mut missing = Vec::new();
         // Fetching such a file would wait for a node to come back.
-        let unavailable = self.artefacts.unavailable(versions.keys().copied()).await;
+        let unavailable = self.artifacts.unavailable(versions.keys().copied()).await;
         for (digest, (size_bytes, name)) in versions {
             if unavailable.contains(&digest) {
                 missing.push(format!("{name}: push it again after a restore"));
                 continue;
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            let found = self.artefacts.ensure_local(digest, size_bytes, left).await;
+            let found = self.artifacts.ensure_local(digest, size_bytes, left).await;
             let file = found.map_err(|error| error.to_string()).and_then(|path| {
                 let file = File::open(path).map_err(|error| error.to_string())?;
                 Ok(BackupFile { name: digest.to_string(), file, size_bytes })

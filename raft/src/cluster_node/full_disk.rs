@@ -1,10 +1,10 @@
-//! Makes room on a full disk, on which a node could not open its log. Deletes artefacts to which no version
+//! Makes room on a full disk, on which a node could not open its log. Deletes artifacts to which no version
 //! refers, according to the newest snapshot and the events after it.
 
 use std::io;
 use std::path::Path;
 
-use crate::artefacts::ArtefactStore;
+use crate::artifacts::ArtifactStore;
 use crate::log::history::{History, HistoryOptions, HistoryRecord};
 use crate::log::snapshots::SnapshotDir;
 use starling_domain::{EntryContext, Event, EventClass, LogIndex, State};
@@ -14,14 +14,14 @@ const PAGE_EVENTS: usize = 1_000;
 
 /// Does nothing if there is enough room. Logs a failure; the part that needs the room then reports its own
 /// error.
-pub(super) fn free_space_for_log(dir: &Path, artefacts: &ArtefactStore, snapshots: &SnapshotDir) {
+pub(super) fn free_space_for_log(dir: &Path, artifacts: &ArtifactStore, snapshots: &SnapshotDir) {
     let make_room = || {
-        if artefacts.is_too_full_to_start()? {
+        if artifacts.is_too_full_to_start()? {
             tracing::warn!(dir = %dir.display(), "the disk is full; what no version refers to is removed");
-            follow_history(dir, artefacts, snapshots)?;
-            artefacts.free_space_to_start()?;
+            follow_history(dir, artifacts, snapshots)?;
+            artifacts.free_space_to_start()?;
         }
-        artefacts.is_too_full_to_start()
+        artifacts.is_too_full_to_start()
     };
     match make_room() {
         Ok(false) => {}
@@ -34,13 +34,13 @@ pub(super) fn free_space_for_log(dir: &Path, artefacts: &ArtefactStore, snapshot
 }
 
 /// Tells the store which versions were added and removed. Entries that are only in the log are not known
-/// here, so an artefact that never had a version may be about to get one.
-fn follow_history(dir: &Path, artefacts: &ArtefactStore, snapshots: &SnapshotDir) -> io::Result<()> {
+/// here, so an artifact that never had a version may be about to get one.
+fn follow_history(dir: &Path, artifacts: &ArtifactStore, snapshots: &SnapshotDir) -> io::Result<()> {
     let (mut state, mut next) = match snapshots.load_newest()? {
         Some(snapshot) => (snapshot.state, snapshot.meta.last_log_id.map_or(0, |log_id| log_id.index) + 1),
         None => (State::default(), 0),
     };
-    artefacts.follow(&state.models);
+    artifacts.follow(&state.models);
     let events = History::open(dir.join("history"), HistoryOptions::default())?.view_of(EventClass::Audit);
     loop {
         let page = events.read(LogIndex::new(next), PAGE_EVENTS)?;
@@ -50,7 +50,7 @@ fn follow_history(dir: &Path, artefacts: &ArtefactStore, snapshots: &SnapshotDir
             if matches!(event, Event::Model(_)) {
                 let context = EntryContext { log_index, log_time, wall_time, principal, request_id };
                 state.evolve(&context, &event);
-                artefacts.follow(&state.models);
+                artifacts.follow(&state.models);
             }
         }
     }

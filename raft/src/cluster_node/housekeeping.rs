@@ -1,4 +1,4 @@
-//! Deletes old telemetry, and artefacts to which no version refers, at intervals.
+//! Deletes old telemetry, and artifacts to which no version refers, at intervals.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::task::spawn_blocking;
 
-use crate::artefacts::ArtefactStore;
+use crate::artifacts::ArtifactStore;
 use crate::consensus::state_machine::{Applied, SharedHistory};
 use crate::peers::Peers;
 use crate::test_speedup::shortened;
@@ -21,7 +21,7 @@ pub(super) async fn run(
     applied: Applied,
     own_log_end: LogIndex,
     history: SharedHistory,
-    artefacts: ArtefactStore,
+    artifacts: ArtifactStore,
     peers: Peers,
 ) {
     let mut newest = applied.watch();
@@ -31,7 +31,7 @@ pub(super) async fn run(
     let mut clock = tokio::time::interval(shortened(INTERVAL));
     loop {
         let state = newest.borrow_and_update().state.clone();
-        artefacts.follow(&state.models);
+        artifacts.follow(&state.models);
         tokio::select! {
             changed = newest.changed() => if changed.is_err() { return },
             _ = clock.tick() => {
@@ -40,14 +40,14 @@ pub(super) async fn run(
                     continue;
                 };
                 // The panic is logged, and the next round begins afresh.
-                let cleaning = clean(now.min(state.cluster.wall_time), &history, &artefacts);
+                let cleaning = clean(now.min(state.cluster.wall_time), &history, &artifacts);
                 let _ = AssertUnwindSafe(cleaning).catch_unwind().await;
             }
         }
     }
 }
 
-async fn clean(now: WallTime, history: &SharedHistory, artefacts: &ArtefactStore) {
+async fn clean(now: WallTime, history: &SharedHistory, artifacts: &ArtifactStore) {
     let history = history.clone();
     match spawn_blocking(move || history.lock().expire(now)).await {
         Ok(Ok(removed)) if removed.is_empty() => {}
@@ -55,7 +55,7 @@ async fn clean(now: WallTime, history: &SharedHistory, artefacts: &ArtefactStore
         Ok(Err(error)) => tracing::warn!(%error, "old history segments could not be removed"),
         Err(error) => tracing::error!(%error, "removing old history segments panicked"),
     }
-    match artefacts.collect_garbage().await {
+    match artifacts.collect_garbage().await {
         Ok(0) => {}
         Ok(removed) => tracing::info!(removed, "removed artefacts that no version refers to"),
         Err(error) => tracing::warn!(%error, "unused artefacts could not be removed"),

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
 
-use crate::artefacts::{ArtefactError, ArtefactStore};
+use crate::artifacts::{ArtifactError, ArtifactStore};
 use crate::consensus::{Consensus, RaftStatus};
-use starling_domain::ArtefactDigest;
+use starling_domain::ArtifactDigest;
 
 const COPY_TIME_MIN: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
@@ -19,7 +19,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// Fetches the missing files whenever this node is one of a new set of voters. Returns when Raft has stopped.
-pub(super) async fn fetch_while_voting(consensus: Consensus, artefacts: ArtefactStore) {
+pub(super) async fn fetch_while_voting(consensus: Consensus, artifacts: ArtifactStore) {
     let (this_node, mut status) = (consensus.node_id(), consensus.watch_status());
     let mut done_for = vec![this_node];
     loop {
@@ -30,7 +30,7 @@ pub(super) async fn fetch_while_voting(consensus: Consensus, artefacts: Artefact
         let Ok(voters) = status.wait_for(is_due).await.map(|status| status.voters.clone()) else { return };
         let mut failed = 0;
         for (digest, size_bytes) in files(&consensus) {
-            let fetched = artefacts.ensure_local(digest, size_bytes, copy_time(size_bytes)).await;
+            let fetched = artifacts.ensure_local(digest, size_bytes, copy_time(size_bytes)).await;
             failed += usize::from(fetched.is_err());
         }
         if failed == 0 {
@@ -46,18 +46,18 @@ pub(super) async fn fetch_while_voting(consensus: Consensus, artefacts: Artefact
 /// Returns when a majority of the voters has every file that this node has.
 pub(super) async fn copy_to_voters(
     consensus: &Consensus,
-    artefacts: &ArtefactStore,
-) -> Result<(), ArtefactError> {
+    artifacts: &ArtifactStore,
+) -> Result<(), ArtifactError> {
     let held: Vec<_> =
-        files(consensus).into_iter().filter(|(digest, _)| artefacts.path(*digest).is_some()).collect();
-    let copy = |(digest, size_bytes): (ArtefactDigest, u64)| {
-        artefacts.replicate_to_majority(digest, size_bytes, copy_time(size_bytes), SILENCE_MAX)
+        files(consensus).into_iter().filter(|(digest, _)| artifacts.path(*digest).is_some()).collect();
+    let copy = |(digest, size_bytes): (ArtifactDigest, u64)| {
+        artifacts.replicate_to_majority(digest, size_bytes, copy_time(size_bytes), SILENCE_MAX)
     };
     futures::stream::iter(held).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect().await
 }
 
 /// The files of all versions, with their sizes.
-fn files(consensus: &Consensus) -> BTreeMap<ArtefactDigest, u64> {
+fn files(consensus: &Consensus) -> BTreeMap<ArtifactDigest, u64> {
     let state = consensus.applied().state;
     let versions = state.models.iter().flat_map(|model| model.versions.values());
     versions.map(|version| (version.digest, version.size_bytes)).collect()

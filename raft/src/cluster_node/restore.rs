@@ -10,7 +10,7 @@ use std::path::Path;
 use bytes::Bytes;
 use openraft::{BasicNode, Membership};
 use starling_domain::{
-    ArtefactDigest, ClusterEvent, ClusterId, Command, EntryContext, Event, LogIndex, MemberCommand, NodeId,
+    ArtifactDigest, ClusterEvent, ClusterId, Command, EntryContext, Event, LogIndex, MemberCommand, NodeId,
     Principal, Rejection, RequestId, State, WallTime, predecessors,
 };
 use starling_proto::peer;
@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::backup::{END_NAME, SNAPSHOT_NAME};
 use super::{ClusterNodeConfig, StartError, data_dir};
-use crate::artefacts::ArtefactStore;
+use crate::artifacts::ArtifactStore;
 use crate::atomic_file;
 use crate::consensus::wire::{SnapshotMeta, StoredMembership, log_id_from_wire};
 use crate::log::history::{History, HistoryOptions, HistoryRecord};
@@ -67,10 +67,10 @@ pub(super) async fn restore(
         return Err(refused(format!("{} is not empty", dir.display())));
     }
     fs::create_dir_all(&unfinished).map_err(unusable)?;
-    let artefacts =
-        ArtefactStore::open(dir, config.max_artefact_bytes).map_err(|error| refused(error.to_string()))?;
+    let artifacts =
+        ArtifactStore::open(dir, config.max_artefact_bytes).map_err(|error| refused(error.to_string()))?;
     let (file, runtime) = (backup.to_owned(), Handle::current());
-    let unpacked = spawn_blocking(move || unpack(&file, &unfinished, &artefacts, &runtime)).await;
+    let unpacked = spawn_blocking(move || unpack(&file, &unfinished, &artifacts, &runtime)).await;
     unpacked.map_err(|panic| refused(panic.to_string()))?.map_err(unusable)?;
 
     let identity = IdentityStore::open(dir)?;
@@ -113,8 +113,8 @@ fn clear(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Moves model files to the artefact store and all other files to `folder`. Blocks.
-fn unpack(backup: &Path, folder: &Path, artefacts: &ArtefactStore, runtime: &Handle) -> io::Result<()> {
+/// Moves model files to the artifact store and all other files to `folder`. Blocks.
+fn unpack(backup: &Path, folder: &Path, artifacts: &ArtifactStore, runtime: &Handle) -> io::Result<()> {
     let mut archive = tar::Archive::new(File::open(backup)?);
     let mut is_complete = false;
     for entry in archive.entries()? {
@@ -127,9 +127,9 @@ fn unpack(backup: &Path, folder: &Path, artefacts: &ArtefactStore, runtime: &Han
         if !is_plain || name.starts_with('.') {
             return Err(io::Error::other(format!("'{name}' is in no backup of Starling")));
         }
-        match name.parse::<ArtefactDigest>() {
+        match name.parse::<ArtifactDigest>() {
             Ok(digest) => {
-                let kept = keep(&mut entry, digest, artefacts, runtime);
+                let kept = keep(&mut entry, digest, artifacts, runtime);
                 kept.map_err(|error| {
                     io::Error::other(format!(
                         "model file {digest} is not whole: take another backup ({error})"
@@ -145,11 +145,11 @@ fn unpack(backup: &Path, folder: &Path, artefacts: &ArtefactStore, runtime: &Han
 
 fn keep(
     file: &mut impl Read,
-    digest: ArtefactDigest,
-    artefacts: &ArtefactStore,
+    digest: ArtifactDigest,
+    artifacts: &ArtifactStore,
     runtime: &Handle,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let mut upload = runtime.block_on(artefacts.upload(0))?;
+    let mut upload = runtime.block_on(artifacts.upload(0))?;
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let length = file.read(&mut chunk)?;

@@ -17,7 +17,7 @@ use super::peer_acceptor::PeerAcceptor;
 use super::peer_server::PeerServer;
 use super::watchdog::{self, Watchdog};
 use super::{ClusterNode, ClusterNodeConfig, Condition, Fatal, FatalKind, StartError, model_files, restore};
-use crate::artefacts::ArtefactPeers;
+use crate::artifacts::ArtifactPeers;
 use crate::cluster_node::housekeeping::run;
 use crate::cluster_node::storage::Storage;
 use crate::consensus::network::RaftNetwork;
@@ -81,7 +81,7 @@ pub(super) async fn start(
     let services = peer_services
         .add_service(raft_service.server())
         .add_service(membership_service.server())
-        .add_service(storage.artefacts.server());
+        .add_service(storage.artifacts.server());
     let listener = config.peer_listener.try_clone().map_err(other)?;
     let door = PeerAcceptor { forwarding: config.forwarding.clone(), tls: config.tls.clone() };
     let server = PeerServer::start(listener, services, door, own.clone(), &watchdog).map_err(other)?;
@@ -105,7 +105,7 @@ pub(super) async fn start(
         snapshots,
         state_machine,
         applied,
-        artefacts,
+        artifacts,
     } = storage;
     let own_log_end = log.store.last_index();
     let acknowledged = Acknowledgements::default();
@@ -149,7 +149,7 @@ pub(super) async fn start(
     });
     let admission = Arc::new(LogAdmission::new(consensus.clone()));
     membership_service.enter(seat.cluster_id, seat.node_id, admission, gossip.inlet());
-    artefacts.connect(Arc::new(PeerSource { consensus: consensus.clone(), peers: peers.clone() }));
+    artifacts.connect(Arc::new(PeerSource { consensus: consensus.clone(), peers: peers.clone() }));
     if seat.entry == Entry::Founder {
         found(&raft, &consensus, &identity_store, &config).await?;
     }
@@ -175,7 +175,7 @@ pub(super) async fn start(
         watchdog.watch(gossip_has_ended(gossip.clone())),
         watchdog.watch(was_removed(consensus.clone(), condition.clone())),
         watchdog.spawn("the leader's heartbeats", heartbeats::send(consensus.clone())),
-        tokio::spawn(model_files::fetch_while_voting(consensus.clone(), artefacts.clone())),
+        tokio::spawn(model_files::fetch_while_voting(consensus.clone(), artifacts.clone())),
         watchdog.spawn("the health checks", health.clone().run()),
         announce(&config, &identity_store, &consensus, seat.entry, &watchdog),
         watchdog.watch(async move { stale_disk.unrecoverable().await.map(Fatal::transient) }),
@@ -183,11 +183,11 @@ pub(super) async fn start(
             "what tells the others how this node is",
             report_condition(gossip.clone(), applied.clone(), condition.clone()),
         ),
-        tokio::spawn(run(applied, own_log_end, history.clone(), artefacts.clone(), peers.clone())),
+        tokio::spawn(run(applied, own_log_end, history.clone(), artifacts.clone(), peers.clone())),
     ];
     Ok(ClusterNode {
         consensus,
-        artefacts,
+        artifacts,
         peers,
         history,
         snapshots,
@@ -422,7 +422,7 @@ struct PeerSource {
     peers: Peers,
 }
 
-impl ArtefactPeers for PeerSource {
+impl ArtifactPeers for PeerSource {
     fn this_node(&self) -> NodeId {
         self.consensus.node_id()
     }

@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 
 use super::data_dir::{self, DataDirLock};
 use super::{ClusterNodeConfig, StartError, full_disk};
-use crate::artefacts::ArtefactStore;
+use crate::artifacts::ArtifactStore;
 use crate::consensus::state_machine::{Applied, SharedHistory, StateMachine};
 use crate::log::history::{History, HistoryOptions};
 use crate::log::log_store;
@@ -26,7 +26,7 @@ pub(super) struct Storage {
     pub(super) snapshots: SnapshotDir,
     pub(super) state_machine: StateMachine,
     pub(super) applied: Applied,
-    pub(super) artefacts: ArtefactStore,
+    pub(super) artifacts: ArtifactStore,
 }
 
 impl Storage {
@@ -39,15 +39,15 @@ impl Storage {
 
     fn open_now(dir: &Path, log: LogStoreOptions, max_artefact_bytes: u64) -> Result<Self, StartError> {
         let data_dir = data_dir::lock(dir)?;
-        // Snapshots and artefacts are opened first. Both delete unfinished files, and the other parts may
+        // Snapshots and artifacts are opened first. Both delete unfinished files, and the other parts may
         // need that space.
         let snapshots = SnapshotDir::open(&dir.join("snapshots")).map_err(|error| unusable(dir, error))?;
-        let open_artefacts = || {
-            ArtefactStore::open(dir, max_artefact_bytes)
+        let open_artifacts = || {
+            ArtifactStore::open(dir, max_artefact_bytes)
                 .map_err(|error| StartError::DataDir { path: dir.to_owned(), reason: error.to_string() })
         };
-        full_disk::free_space_for_log(dir, &open_artefacts()?, &snapshots);
-        let artefacts = open_artefacts()?;
+        full_disk::free_space_for_log(dir, &open_artifacts()?, &snapshots);
+        let artifacts = open_artifacts()?;
         let identity = IdentityStore::open(dir)?;
         let log = log_store::open(&dir.join("log"), log).map_err(|error| log_unusable(dir, error))?;
         let history = History::open(dir.join("history"), HistoryOptions::default())
@@ -55,7 +55,7 @@ impl Storage {
         let history = Arc::new(Mutex::new(history));
         let (state_machine, applied) =
             StateMachine::open(snapshots.clone(), history.clone()).map_err(|error| unusable(dir, error))?;
-        Ok(Self { data_dir, identity, log, history, snapshots, state_machine, applied, artefacts })
+        Ok(Self { data_dir, identity, log, history, snapshots, state_machine, applied, artifacts })
     }
 }
 

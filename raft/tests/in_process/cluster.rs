@@ -99,7 +99,7 @@ async fn a_stopping_leader_hands_over_its_vote_and_the_new_voter_gets_the_model_
     second.cluster.shutdown(Duration::ZERO).await;
     // Two of the three former voters are gone.
     third.checkpoint().await;
-    eventually("the file on the new voter", || spare.cluster.artefacts.path(digest).is_some()).await;
+    eventually("the file on the new voter", || spare.cluster.artifacts.path(digest).is_some()).await;
     third.cluster.shutdown(Duration::ZERO).await;
     spare.cluster.shutdown(Duration::ZERO).await;
 }

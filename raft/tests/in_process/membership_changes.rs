@@ -241,18 +241,18 @@ async fn a_newcomer_that_is_too_old_ends_its_start_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_artefact_pushed_to_one_node_is_held_by_a_majority_and_had_by_all() {
+async fn an_artifact_pushed_to_one_node_is_held_by_a_majority_and_had_by_all() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = three_voters(dir.path()).await;
     let bytes = Bytes::from(vec![7; 3_000_000]);
-    let mut upload = nodes[0].cluster.artefacts.upload(0).await.unwrap();
+    let mut upload = nodes[0].cluster.artifacts.upload(0).await.unwrap();
     upload.write(bytes.clone()).await.unwrap();
     let (digest, size_bytes) = upload.keep(None).await.unwrap();
-    nodes[0].cluster.artefacts.replicate_to_majority(digest, size_bytes, PATIENCE, PATIENCE).await.unwrap();
-    let holders = nodes.iter().filter(|node| node.cluster.artefacts.path(digest).is_some()).count();
+    nodes[0].cluster.artifacts.replicate_to_majority(digest, size_bytes, PATIENCE, PATIENCE).await.unwrap();
+    let holders = nodes.iter().filter(|node| node.cluster.artifacts.path(digest).is_some()).count();
     assert!(holders >= 2, "{holders}");
     for node in &nodes {
-        let path = node.cluster.artefacts.ensure_local(digest, size_bytes, PATIENCE).await.unwrap();
+        let path = node.cluster.artifacts.ensure_local(digest, size_bytes, PATIENCE).await.unwrap();
         assert_eq!(std::fs::read(path).unwrap(), bytes);
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use starling_domain::models::{InstanceMode, VersionSettings};
 use starling_domain::{
-    Accepted, Addresses, ArtefactDigest, ClusterCommand, Command, FeatureLevel, ModelCommand, NodeId,
+    Accepted, Addresses, ArtifactDigest, ClusterCommand, Command, FeatureLevel, ModelCommand, NodeId,
     Principal, RequestId, Signature,
 };
 use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Durability, StartError};
@@ -109,7 +109,7 @@ impl TestNode {
             packages: None,
             model: "digits".parse().unwrap(),
             label: None,
-            digest: ArtefactDigest::new([1; 32]),
+            digest: ArtifactDigest::new([1; 32]),
             size_bytes: 1,
             signature: Signature { inputs: vec![], outputs: vec![], batchable: false, matrix: None },
             settings: VersionSettings { mode: InstanceMode::Local, ..VersionSettings::default() },
@@ -119,8 +119,8 @@ impl TestNode {
     }
 
     /// Registers a version whose file no other node has.
-    pub async fn register_file_held_only_here(&self) -> ArtefactDigest {
-        let mut upload = self.cluster.artefacts.upload(0).await.unwrap();
+    pub async fn register_file_held_only_here(&self) -> ArtifactDigest {
+        let mut upload = self.cluster.artifacts.upload(0).await.unwrap();
         upload.write("weights".into()).await.unwrap();
         let (digest, size_bytes) = upload.keep(None).await.unwrap();
         let register = ModelCommand::RegisterVersion {

@@ -202,15 +202,15 @@ impl Measured {
 
     fn word(&mut self, name: &str, word: &str) {
         let values =
-            self.by_name.entry(name.to_owned()).or_insert_with(|| ColumnValues::Words(BTreeMap::new()));
-        if let ColumnValues::Words(words) = values {
+            self.by_name.entry(name.to_owned()).or_insert_with(|| ColumnValues::Categories(BTreeMap::new()));
+        if let ColumnValues::Categories(words) = values {
             *words.entry(word.to_owned()).or_default() += 1;
         }
     }
 
     /// Decides whether the files of a baseline are images, and keeps only the measurements of their kind.
     pub(super) fn settle_files(&mut self) {
-        let Some(ColumnValues::Words(formats)) = self.by_name.get(FORMAT) else { return };
+        let Some(ColumnValues::Categories(formats)) = self.by_name.get(FORMAT) else { return };
         let are_images = 2 * formats.get(NO_IMAGE).copied().unwrap_or_default() < self.count;
         self.kind = if are_images { Kind::Image } else { Kind::Bytes };
         self.by_name.retain(|name, _| (name == LENGTH) != are_images);

@@ -45,7 +45,7 @@ const HEARTBEAT_EVERY: (&str, u32) = ("heartbeat.interval.ms", 3_000);
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for each poll that looks for a refusal. The client reports a refusal only when it is polled, and
 /// repeats the request until then.
-const HEAR_TIMEOUT: Duration = Duration::from_millis(200);
+const POLL_TIMEOUT: Duration = Duration::from_millis(200);
 const COMMITTED_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest time for reading the newest messages of a topic.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -249,7 +249,7 @@ impl<'a> Setup<'a> {
         reader.assign(&partitions)?;
         let (mut messages, mut bytes) = (Vec::new(), 0);
         while unfinished > 0 && bytes < SAMPLE_BYTES_MAX && Instant::now() < deadline {
-            match reader.poll(HEAR_TIMEOUT) {
+            match reader.poll(POLL_TIMEOUT) {
                 Some(Ok(message)) => {
                     bytes += message.payload_len() + message.key_len();
                     messages.push(message.detach());
@@ -372,7 +372,7 @@ fn has_committed(reader: &KafkaConsumer, topic: &str, watchdog: &ClientWatchdog)
     let asked = Instant::now();
     loop {
         // Polling also fetches a token.
-        let heard = watchdog.watch(|| reader.poll(HEAR_TIMEOUT));
+        let heard = watchdog.watch(|| reader.poll(POLL_TIMEOUT));
         let refused = Some(RDKafkaErrorCode::GroupAuthorizationFailed);
         if heard.is_some_and(|heard| heard.is_err_and(|error| error.rdkafka_error_code() == refused)) {
             return Ok(false);

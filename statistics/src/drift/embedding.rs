@@ -32,7 +32,7 @@ pub fn norm(vector: &[f64]) -> f64 {
 impl Drift {
     /// The verdict of an embedding whose worst measurement has this result (Bonferroni).
     pub fn of_embedding(self) -> Self {
-        let chance = (self.chance * MEASUREMENTS as f64).min(1.0);
-        self.measure.found(if self.measure.is_test() { chance } else { self.score }, chance)
+        let p_value = (self.p_value * MEASUREMENTS as f64).min(1.0);
+        self.measure.found(if self.measure.is_test() { p_value } else { self.score }, p_value)
     }
 }

@@ -20,7 +20,7 @@ impl Summary {
                     .for_each(|number| counts[edges.partition_point(|edge| edge < number)][1] += 1.0);
                 counts
             }
-            (Self::Numbers(_), ColumnValues::Words(_)) => return None,
+            (Self::Numbers(_), ColumnValues::Categories(_)) => return None,
             (Self::Categories { named, other }, _) => {
                 let (reference, current) = with_other(named, *other, category_counts(current));
                 let both = |(name, count): (&String, &u64)| {
@@ -67,7 +67,8 @@ mod tests {
         let expected = 5.0 * 0.1 * 2_f64.ln() + 5.0 * (SHARE_MIN - 0.1) * (SHARE_MIN / 0.1).ln();
         assert!((reference.psi(&evenly(500)).unwrap() - expected).abs() < 1e-12);
 
-        let words = |a: u64, b: u64| ColumnValues::Words([("a".to_owned(), a), ("b".to_owned(), b)].into());
+        let words =
+            |a: u64, b: u64| ColumnValues::Categories([("a".to_owned(), a), ("b".to_owned(), b)].into());
         let expected = 0.25 * 1.5_f64.ln() - 0.25 * 0.5_f64.ln();
         assert!((Summary::of(&words(50, 50), 50).psi(&words(30, 10)).unwrap() - expected).abs() < 1e-12);
     }

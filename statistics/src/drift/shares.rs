@@ -23,7 +23,7 @@ impl BinShares {
     pub fn of(reference: &Summary, current: &ColumnValues) -> Option<Self> {
         match (reference, current) {
             (Summary::Numbers(bins), ColumnValues::Numbers(numbers)) => histogram(bins, &sorted(numbers)),
-            (Summary::Numbers(_), ColumnValues::Words(_)) => None,
+            (Summary::Numbers(_), ColumnValues::Categories(_)) => None,
             (Summary::Categories { named, other }, _) => {
                 let current = category_counts(current);
                 let sums = [named.values().sum::<u64>() + other, current.values().sum()];
@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn a_new_category_is_shown_by_name() {
-        let words = |name: &str| ColumnValues::Words([("car".to_owned(), 30), (name.to_owned(), 10)].into());
+        let words =
+            |name: &str| ColumnValues::Categories([("car".to_owned(), 30), (name.to_owned(), 10)].into());
         let named = [("car", [0.75, 0.75]), ("bus", [0.25, 0.0]), ("tram", [0.0, 0.25])];
         let named = named.map(|(name, shares)| (name.to_owned(), shares)).to_vec();
         let found = BinShares::of(&Summary::of(&words("bus"), 64), &words("tram"));

@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
 use super::{
-    ColumnValues, Drift, DriftMethod, EXPECTED_MIN, IMPROBABLE, SMALL_MAX, WORDS_MAX, deviation,
+    ColumnValues, Drift, DriftMethod, EXPECTED_MIN, SIGNIFICANCE_LEVEL, SMALL_MAX, WORDS_MAX, deviation,
     distance_p_value, has_more_values, homogeneity, jensen_shannon, sorted,
 };
 use crate::InferenceError;
@@ -113,10 +113,10 @@ impl Summary {
             (Self::Numbers(bins), ColumnValues::Numbers(numbers)) if !numbers.is_empty() => {
                 let numbers = sorted(numbers);
                 let distance = largest_gap(bins, &numbers);
-                let chance = distance_p_value(distance, total(bins) as usize, numbers.len());
+                let p_value = distance_p_value(distance, total(bins) as usize, numbers.len());
                 Some(match is_small {
-                    true => DriftMethod::KolmogorovSmirnov.found(chance, chance),
-                    false => DriftMethod::KolmogorovSmirnovDistance.found(distance, chance),
+                    true => DriftMethod::KolmogorovSmirnov.found(p_value, p_value),
+                    false => DriftMethod::KolmogorovSmirnovDistance.found(distance, p_value),
                 })
             }
             (Self::Numbers(_), _) => None,
@@ -126,10 +126,10 @@ impl Summary {
                     return Ok(None);
                 }
                 let (reference, current) = with_other(named, *other, current);
-                let chance = categories_p_value(&reference, &current)?;
+                let p_value = categories_p_value(&reference, &current)?;
                 Some(match is_small {
-                    true => DriftMethod::ChiSquared.found(chance, chance),
-                    false => DriftMethod::JensenShannon.found(jensen_shannon(&reference, &current), chance),
+                    true => DriftMethod::ChiSquared.found(p_value, p_value),
+                    false => DriftMethod::JensenShannon.found(jensen_shannon(&reference, &current), p_value),
                 })
             }
         })
@@ -140,10 +140,11 @@ impl Drift {
     /// Keeps the verdict only if chance alone would mark any of this many columns in less than 5% of all comparisons
     /// (Bonferroni). A distance alone is not enough, because it is large by chance if there are few rows.
     pub fn beyond_chance(self, columns: usize) -> Self {
-        let threshold = if self.measure.is_test() { IMPROBABLE / columns as f64 } else { self.threshold };
+        let threshold =
+            if self.measure.is_test() { SIGNIFICANCE_LEVEL / columns as f64 } else { self.threshold };
         Self {
             threshold,
-            has_drifted: self.has_drifted && self.chance * (columns as f64) < IMPROBABLE,
+            has_drifted: self.has_drifted && self.p_value * (columns as f64) < SIGNIFICANCE_LEVEL,
             ..self
         }
     }
@@ -213,7 +214,7 @@ fn largest_gap(bins: &[Bin], sorted: &[f64]) -> f64 {
 
 pub(super) fn category_counts(values: &ColumnValues) -> BTreeMap<String, u64> {
     match values {
-        ColumnValues::Words(words) => words.clone(),
+        ColumnValues::Categories(words) => words.clone(),
         ColumnValues::Numbers(numbers) => {
             let numbers = sorted(numbers);
             // Adding 0 turns -0 into 0.
@@ -312,7 +313,7 @@ mod tests {
         };
         let numbers =
             |column, shape: &dyn Fn(f64) -> f64| ColumnValues::Numbers(uniform(column).map(shape).collect());
-        let words = |numbers: ColumnValues| ColumnValues::Words(category_counts(&numbers));
+        let words = |numbers: ColumnValues| ColumnValues::Categories(category_counts(&numbers));
         vec![
             numbers(0, &|drawn| shift - (1.0 - drawn).ln()),
             numbers(1, &|drawn| 1.7e9 + (drawn + shift / 2.0) * 1e4),
@@ -371,15 +372,17 @@ mod tests {
     fn one_row_of_a_new_category_is_no_drift() {
         let known = [("car".to_owned(), 300), ("bus".to_owned(), 200)];
         let current = known.iter().cloned().chain([("tram".to_owned(), 1)]).collect();
-        let found =
-            Summary::of(&ColumnValues::Words(known.into()), 64).drift(500, &ColumnValues::Words(current));
+        let found = Summary::of(&ColumnValues::Categories(known.into()), 64)
+            .drift(500, &ColumnValues::Categories(current));
         assert!(!found.unwrap().unwrap().has_drifted);
     }
 
     #[test]
     fn a_new_category_is_found_in_few_rows_beside_a_large_reference() {
         let words = |counts: &[(&str, u64)]| {
-            ColumnValues::Words(counts.iter().map(|(word, count)| ((*word).to_owned(), *count)).collect())
+            ColumnValues::Categories(
+                counts.iter().map(|(word, count)| ((*word).to_owned(), *count)).collect(),
+            )
         };
         let reference = Summary::of(&words(&[("DE", 30_000), ("FR", 20_000)]), 64);
         let found = reference.drift(50_000, &words(&[("DE", 48), ("FR", 32), ("de", 20)])).unwrap().unwrap();
@@ -398,7 +401,7 @@ mod tests {
         let counts = [("common".to_owned(), 900), ("rare".to_owned(), 4), ("x".repeat(101), 5)];
         let named = BTreeMap::from([("common".to_owned(), 900)]);
         assert_eq!(
-            Summary::of(&ColumnValues::Words(counts.into()), 64),
+            Summary::of(&ColumnValues::Categories(counts.into()), 64),
             Summary::Categories { named, other: 9 }
         );
     }

@@ -13,13 +13,13 @@ fn values(input: &Value, whose: &str) -> ColumnValues {
     let counts = input[format!("{whose}_counts")].as_object().unwrap();
     let counts: BTreeMap<String, u64> =
         counts.iter().map(|(word, count)| (word.clone(), count.as_u64().unwrap())).collect();
-    ColumnValues::Words(counts)
+    ColumnValues::Categories(counts)
 }
 
 fn repeated(values: &ColumnValues, times: usize) -> ColumnValues {
     match values {
         ColumnValues::Numbers(numbers) => ColumnValues::Numbers(numbers.repeat(times)),
-        ColumnValues::Words(words) => ColumnValues::Words(
+        ColumnValues::Categories(words) => ColumnValues::Categories(
             words.iter().map(|(word, count)| (word.clone(), count * times as u64)).collect(),
         ),
     }
@@ -38,7 +38,7 @@ fn distances_are_those_of_the_reference() {
         // Within a bin, the summary does not know the distribution.
         let (distance, lost) = match reference {
             ColumnValues::Numbers(_) => (&expected["ks_statistic"], 1.2 / BINS as f64),
-            ColumnValues::Words(_) => (&expected["js_distance"]["value"], 0.0),
+            ColumnValues::Categories(_) => (&expected["js_distance"]["value"], 0.0),
         };
         let distance = distance.as_f64().unwrap();
         let allowed = distance - lost - 1e-6..distance + 1e-6;

@@ -56,7 +56,7 @@ struct Worker {
 impl AutomationController {
     pub fn new(cluster: &ClusterNode, deploy: Arc<dyn Deploy>) -> Self {
         let consensus = cluster.consensus.clone();
-        let sources = SourceSteps::new(cluster.artefacts.clone(), Arc::clone(&deploy));
+        let sources = SourceSteps::new(cluster.artifacts.clone(), Arc::clone(&deploy));
         let (posts, news, stop) = (Webhooks::default(), Notify::new(), CancellationToken::new());
         Self {
             worker: Arc::new(Worker { consensus, sources, deploy, posts, news, stop }),

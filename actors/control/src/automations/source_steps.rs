@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_domain::{LogIndex, ModelName, Phase, State};
-use starling_raft::artefacts::{ArtefactStore, ScratchFolder};
+use starling_raft::artifacts::{ArtifactStore, ScratchFolder};
 
 use super::next::{AutomationState, RETRY_AFTER_MAX};
 use super::{Deploy, NewVersion, PushOutcome, StepError, secrets};
@@ -18,7 +18,7 @@ const QUIET_MIN: Duration = Duration::from_secs(10);
 const QUIET_MAX: Duration = Duration::from_mins(1);
 
 pub(super) struct SourceSteps {
-    artefacts: ArtefactStore,
+    artifacts: ArtifactStore,
     deploy: Arc<dyn Deploy>,
     /// By the revision of the automation's document. The next leader begins without them.
     polls: Mutex<BTreeMap<LogIndex, PollState>>,
@@ -32,8 +32,8 @@ struct PollState {
 }
 
 impl SourceSteps {
-    pub(super) fn new(artefacts: ArtefactStore, deploy: Arc<dyn Deploy>) -> Self {
-        Self { artefacts, deploy, polls: Mutex::default() }
+    pub(super) fn new(artifacts: ArtifactStore, deploy: Arc<dyn Deploy>) -> Self {
+        Self { artifacts, deploy, polls: Mutex::default() }
     }
 
     /// Forgets the documents that were changed or deleted.
@@ -112,8 +112,8 @@ impl SourceSteps {
     }
 
     async fn scratch_folder(&self) -> Result<ScratchFolder, StepError> {
-        let artefacts = self.artefacts.clone();
-        let folder = tokio::task::spawn_blocking(move || artefacts.scratch_folder(0)).await;
+        let artifacts = self.artifacts.clone();
+        let folder = tokio::task::spawn_blocking(move || artifacts.scratch_folder(0)).await;
         let folder = folder.map_err(std::io::Error::other).flatten();
         folder.map_err(|error| {
             StepError::transient(format!("there is no folder for the model's files: {error}"))

@@ -6,9 +6,9 @@ use starling_domain::{ResourceKey, State};
 use crate::alerts::{self, Alert, Silence};
 use crate::contacts::Contact;
 use crate::contacts::outbox::CONTACT;
+use crate::inference_log::Capture;
+use crate::inference_log::names::BUILT_IN_TABLES;
 use crate::pass_through::PassThrough;
-use crate::record::Capture;
-use crate::record::names::BUILT_IN_TABLES;
 use crate::resources::Kind;
 use crate::resources::document::spec;
 

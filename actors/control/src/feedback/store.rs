@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::Credits;
 use starling_domain::{LogIndex, LogTime, NodeId};
-use starling_raft::artefacts::check_space;
+use starling_raft::artifacts::check_space;
 use starling_serving::erasure::{Erasure, Extent};
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::draw_counts::DrawCell;

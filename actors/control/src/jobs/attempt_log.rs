@@ -13,10 +13,10 @@ use tempfile::TempDir;
 use super::assignment::Assignment;
 use super::logged_attempts::{first_decision, folder_name};
 use super::protocol::{ScoreTask, WorkError};
+use crate::inference_log::Capture;
+use crate::inference_log::batch_entries::BatchLogSettings;
+use crate::inference_log::node_log::hash_key;
 use crate::pass_through::PassThrough;
-use crate::record::Capture;
-use crate::record::batch_entries::BatchLogSettings;
-use crate::record::inference_log::hash_key;
 use crate::resources::document::spec_of;
 use crate::resources::{Kind, all_of};
 

@@ -14,7 +14,7 @@ use super::Job;
 use super::assignment::Assignment;
 use super::run::{Partition, Run, RunStage, StoredRun, partition_name, run_name, set_detail};
 use crate::feedback::label::BATCH_NODE;
-use crate::record::batch_logs::AttemptOutcome;
+use crate::inference_log::batch_logs::AttemptOutcome;
 use crate::resources::all_of;
 
 /// The details with the tokens begin with this word. The dot hides them from users.

@@ -14,8 +14,8 @@ use starling_engine::PythonSettings;
 
 pub use super::plan::EncodedPlan;
 pub use super::row_ranges::RowRange;
+use crate::inference_log::batch_entries::BatchLogSettings;
 use crate::lookups::LookedUpColumns;
-use crate::record::batch_entries::BatchLogSettings;
 
 /// The node's settings for jobs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use starling_domain::{Command, Principal, Rejection, RequestId, ResourceCommand,
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Work;
 use starling_proto::peer::node_report::work::Progress;
-use starling_raft::artefacts::ArtefactStore;
+use starling_raft::artifacts::ArtifactStore;
 use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::{AppliedState, Consensus, ProposeError};
 use starling_serving::Inference;
@@ -31,8 +31,8 @@ use super::protocol::{
 };
 use super::run::{Assignee, run_number};
 use super::supervisor::{JobSupervisor, JobSupervisorMessage};
+use crate::inference_log::batch_logs;
 use crate::lookups::LookedUpColumns;
-use crate::record::batch_logs;
 use crate::worker_process::{self, ProcessError};
 
 /// A process that is silent for this long is ended. A single run of a large model may take a while.
@@ -43,7 +43,7 @@ const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
 /// Implements [`JobHost`] for a real node.
 pub(crate) struct JobRunner {
     consensus: Consensus,
-    artefacts: ArtefactStore,
+    artifacts: ArtifactStore,
     config: JobsConfig,
     readiness: watch::Receiver<Arc<ReadinessView>>,
     /// Folder for the predictions that go into the inference log.
@@ -63,12 +63,12 @@ impl Drop for KillOnDrop {
 
 impl JobRunner {
     pub(crate) fn new(cluster: &ClusterNode, inference: &Inference, mut config: JobsConfig) -> Arc<Self> {
-        let (consensus, artefacts) = (cluster.consensus.clone(), cluster.artefacts.clone());
+        let (consensus, artifacts) = (cluster.consensus.clone(), cluster.artifacts.clone());
         config.places.extend(config.databases.keys().map(|name| format!("db://{name}")));
         let batches = batch_logs::folder(cluster.data_dir());
         let readiness = inference.watch_readiness();
         let runner =
-            Arc::new(Self { consensus, artefacts, config, readiness, batches, progress: Mutex::default() });
+            Arc::new(Self { consensus, artifacts, config, readiness, batches, progress: Mutex::default() });
         let reported = Arc::clone(&runner);
         inference.reports().add_section(move |report| {
             let progress = reported.progress.lock().values().flatten().cloned().collect();
@@ -118,7 +118,7 @@ impl JobRunner {
             (WorkerTask::Consume { .. }, _) => PathBuf::new(),
             (_, Some(version)) => {
                 let fetched =
-                    self.artefacts.ensure_local(version.digest, version.size_bytes, config.load_timeout);
+                    self.artifacts.ensure_local(version.digest, version.size_bytes, config.load_timeout);
                 fetched.await.map_err(|error| WorkError::Transient(error.to_string()))?
             }
             (_, None) => {

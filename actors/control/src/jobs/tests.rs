@@ -14,7 +14,7 @@ use super::scheduler::{
     ParsedJob, SchedulerTime, WorkerNode, cancel_run, new_run, next_steps, removed_consumers,
 };
 use super::signals::blocker;
-use crate::record::batch_logs::AttemptOutcome;
+use crate::inference_log::batch_logs::AttemptOutcome;
 
 pub(super) fn job(spec: &str) -> Job {
     serde_json::from_str(spec).unwrap()

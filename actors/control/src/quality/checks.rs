@@ -4,7 +4,7 @@ use starling_domain::{Model, State};
 use starling_serving::request_schema::RequestSchema;
 
 use super::{LabelSource, Quality, document_of};
-use crate::record::{Capture, names};
+use crate::inference_log::{Capture, names};
 use crate::resources::FieldError;
 use crate::suggestions::did_you_mean;
 

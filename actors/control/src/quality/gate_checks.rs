@@ -8,8 +8,8 @@ use starling_statistics::verdict::COMPARED_SHARE_MIN;
 
 use super::meaning::{Meaning, Output};
 use super::{Quality, QualityTask, document_of};
-use crate::record::quality::why_not_replayed;
-use crate::record::{Capture, names};
+use crate::inference_log::quality::why_not_replayed;
+use crate::inference_log::{Capture, names};
 
 impl Quality {
     /// The error says what would keep a gate from deciding.

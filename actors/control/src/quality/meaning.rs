@@ -2,11 +2,11 @@
 //! then the version's signature and its own names for its classes. Pure.
 
 use starling_domain::Signature;
-use starling_engine::factors::{is_label, is_probability, score_rank};
+use starling_engine::explanations::{is_label, is_probability, score_rank};
 use starling_engine::named_classes::NamedClasses;
 
 use super::{Quality, QualityTask};
-use crate::factors::ClassLabel;
+use crate::explanations::ClassLabel;
 
 /// Most classes that a description lists.
 const LISTED_MAX: usize = 10;

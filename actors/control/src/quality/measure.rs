@@ -13,10 +13,10 @@ use tokio::sync::Semaphore;
 use super::Quality;
 use super::meaning::Meaning;
 use super::response::{self, Confidence};
+use crate::inference_log::node_log::{InferenceLog, InferenceLogError};
+use crate::inference_log::quality::{ComparisonRequest, QualityRequest as WorkerRequest};
 use crate::periods::{self, Every, PeriodError};
 use crate::ranking::Ranking;
-use crate::record::inference_log::{InferenceLog, RecordError};
-use crate::record::quality::{ComparisonRequest, QualityRequest as WorkerRequest};
 use crate::resources::FieldError;
 
 const PERIODS_MAX: usize = 1_000;
@@ -37,7 +37,7 @@ pub enum QualityError {
     #[error(transparent)]
     Periods(#[from] PeriodError),
     #[error(transparent)]
-    Record(RecordError),
+    Record(InferenceLogError),
 }
 
 /// A request whose versions are given by their labels, with what this node may read and run for it.

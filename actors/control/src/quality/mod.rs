@@ -27,7 +27,7 @@ use starling_statistics::quality::{LabelTable, Pick, QualityQuery, Task};
 
 use crate::alerts::QUALITY_SINCE;
 use crate::duration::Lasting;
-use crate::factors::ClassLabel;
+use crate::explanations::ClassLabel;
 use crate::jobs::{Csv, OneOrMany, check_table, covers};
 use crate::ranking::Ranking;
 use crate::resources::document::spec_of;

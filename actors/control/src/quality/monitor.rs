@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::Quality;
 use crate::alerts::{Alert, AlertCondition};
-use crate::record::{Capture, INTERVALS_AFTER_FAILURE};
+use crate::inference_log::{Capture, INTERVALS_AFTER_FAILURE};
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
 use crate::signals::{ClusterView, Monitored, Per, Probe, QUALITY_WINDOW, Reading, Signal};

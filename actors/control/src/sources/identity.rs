@@ -46,7 +46,7 @@ impl ResolvedSource {
         label.strip_prefix(&self.default_label).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
     }
 
-    /// Chooses the label for an artefact with this SHA-256: the one that it already has, or else a free one.
+    /// Chooses the label for an artifact with this SHA-256: the one that it already has, or else a free one.
     /// `taken` lists the labels in use, each with whether that version has the same files and settings.
     pub fn label_for(&self, sha256: &str, taken: &[(&str, bool)]) -> String {
         if let Some((label, _)) = taken.iter().find(|(label, is_same)| *is_same && self.has_named(label)) {

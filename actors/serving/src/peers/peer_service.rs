@@ -25,7 +25,7 @@ use tonic::{Request, Response, Status};
 use super::direct_forwarding;
 use super::forward::FORWARD_BYTES_MAX;
 use super::forward_status::to_status;
-use crate::explaining::Explaining;
+use crate::explanations::Explaining;
 use crate::fence::LeaseManager;
 use crate::node_reports::NodeReports;
 use crate::placement::readiness::{ANNOUNCE_INTERVAL, ReadinessBoard};

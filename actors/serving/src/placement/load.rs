@@ -7,7 +7,7 @@ use std::time::Duration;
 use starling_domain::models::VersionSettings;
 use starling_engine::InferError;
 use starling_engine::thread_priority::in_background;
-use starling_raft::artefacts::{ArtefactError, ArtefactStore};
+use starling_raft::artifacts::{ArtifactError, ArtifactStore};
 
 use super::placement_plan::{LoadOrder, Urgency};
 use super::readiness_view::LoadFailure;
@@ -17,7 +17,7 @@ use crate::{InferenceConfig, LoadedVersion, VersionHost};
 
 /// Returns the version once a probe through its queue has worked.
 pub(super) async fn load(
-    artefacts: ArtefactStore,
+    artifacts: ArtifactStore,
     host: VersionHost,
     order: LoadOrder,
     settings: VersionSettings,
@@ -27,8 +27,8 @@ pub(super) async fn load(
     let version = &order.version;
     let again = |reason: String| LoadFailure { reason, refused: false };
     let digest = version.digest;
-    let file = sound_file(&artefacts, &order, timeout).await.map_err(again)?;
-    let path = tokio::task::spawn_blocking(move || unpack::settle(&artefacts, digest, file))
+    let file = sound_file(&artifacts, &order, timeout).await.map_err(again)?;
+    let path = tokio::task::spawn_blocking(move || unpack::settle(&artifacts, digest, file))
         .await
         .map_err(|error| again(format!("unpacking panicked: {error}")))?
         .map_err(|error| again(error.to_string()))?;
@@ -63,17 +63,17 @@ pub(super) async fn load(
     }
 }
 
-/// Returns the artefact after comparing it with its digest, because a disk may have changed it since it was
+/// Returns the artifact after comparing it with its digest, because a disk may have changed it since it was
 /// written.
 async fn sound_file(
-    artefacts: &ArtefactStore,
+    artifacts: &ArtifactStore,
     order: &LoadOrder,
     timeout: Duration,
 ) -> Result<PathBuf, String> {
     let LoadOrder { key, version, .. } = order;
-    let ensure = || artefacts.ensure_local(version.digest, version.size_bytes, timeout);
+    let ensure = || artifacts.ensure_local(version.digest, version.size_bytes, timeout);
     let file = ensure().await.map_err(|error| error.to_string())?;
-    let (store, digest) = (artefacts.clone(), version.digest);
+    let (store, digest) = (artifacts.clone(), version.digest);
     let check = move || store.check(digest);
     let checked = match order.urgency {
         Urgency::Requested => tokio::task::spawn_blocking(check).await,
@@ -81,7 +81,7 @@ async fn sound_file(
     };
     match checked.map_err(|panic| format!("checking its file panicked: {panic}"))? {
         Ok(()) => Ok(file),
-        Err(damaged @ ArtefactError::Damaged { .. }) => {
+        Err(damaged @ ArtifactError::Damaged { .. }) => {
             tracing::error!(model = %key.model, version = %version.label, %damaged, "the file of a version is fetched anew from a peer");
             ensure().await.map_err(|error| error.to_string())
         }
@@ -101,7 +101,7 @@ pub(super) fn with_node_defaults(settings: VersionSettings, config: &InferenceCo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::decision_records::RecordLimits;
+    use crate::request::recent_decisions::RecordLimits;
     use crate::scheduling::load_gate::QueueTime;
     use crate::shadowing::ShadowLimits;
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 use starling_domain::{ModelName, NodeId};
 use starling_engine::VersionKey;
 use starling_engine::trees::TREE_ENGINE_SINCE;
-use starling_raft::artefacts::ArtefactStore;
+use starling_raft::artifacts::ArtifactStore;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
 use starling_timing::Backoff;
@@ -38,7 +38,7 @@ use super::readiness::ReadinessBoard;
 use super::readiness_view::{LoadFailure, NodeReadiness};
 use super::timers::{Timers, sleep_until};
 use super::usage::VersionUsage;
-use crate::explaining::Explaining;
+use crate::explanations::Explaining;
 use crate::request::catching_up::CatchingUp;
 use crate::routing::routing_table::VersionId;
 use crate::versions::crashes::CrashHistory;
@@ -85,7 +85,7 @@ pub(crate) struct PlacementFollower {
     pub peers: Peers,
     pub catching_up: Arc<CatchingUp>,
     /// Holds the files of the versions.
-    pub artefacts: ArtefactStore,
+    pub artifacts: ArtifactStore,
     /// Loads the versions.
     pub host: VersionHost,
     /// Is told which versions take requests.
@@ -539,15 +539,15 @@ impl PlacementFollower {
             }
             work.memory.set(order.id, work.footprint_of(&order).while_loading());
             tracing::info!(model = %order.key.model, version = %order.version.label, "loading version");
-            let (artefacts, host, timeout) =
-                (self.artefacts.clone(), self.host.clone(), self.config.load_timeout);
+            let (artifacts, host, timeout) =
+                (self.artifacts.clone(), self.host.clone(), self.config.load_timeout);
             let settings = with_node_defaults(order.version.settings, &self.config);
             let (model, id) = (order.key.model.clone(), order.id);
             let state = self.consensus.applied().state;
             let has_tree_engine =
                 state.members.iter().all(|member| member.max_feature_level >= TREE_ENGINE_SINCE);
             work.spawn(model, id, async move {
-                Done::Load(load(artefacts, host, order, settings, timeout, has_tree_engine).await)
+                Done::Load(load(artifacts, host, order, settings, timeout, has_tree_engine).await)
             });
         }
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use starling_domain::changes::differences;
-use starling_domain::{ArtefactDigest, NodeId, Phase, State};
+use starling_domain::{ArtifactDigest, NodeId, Phase, State};
 use starling_engine::named_classes::NamedClasses;
 use tokio_util::sync::CancellationToken;
 
@@ -199,7 +199,7 @@ impl ReadinessView {
 
     /// Whether some node serves these files in the environment that they describe. A worker process must then not
     /// fall back to another one.
-    pub fn serves_as_declared(&self, state: &State, digest: ArtefactDigest) -> bool {
+    pub fn serves_as_declared(&self, state: &State, digest: ArtifactDigest) -> bool {
         state.models.iter().any(|model| {
             let mut same = model.versions.values().filter(|version| version.digest == digest);
             same.any(|it| {

@@ -2,22 +2,22 @@
 
 use std::path::PathBuf;
 
-use starling_domain::ArtefactDigest;
+use starling_domain::ArtifactDigest;
 use starling_engine::bundle::{BundleError, is_bundle, is_unpacked_in, unpack};
-use starling_raft::artefacts::ArtefactStore;
+use starling_raft::artifacts::ArtifactStore;
 
-/// Returns the path from which an artefact can be read as a model: the file itself or, for a bundle, the
+/// Returns the path from which an artifact can be read as a model: the file itself or, for a bundle, the
 /// folder into which it is unpacked. A bundle is unpacked only once, unless the files in the folder have
 /// changed since. Blocking.
 pub fn settle(
-    artefacts: &ArtefactStore,
-    digest: ArtefactDigest,
+    artifacts: &ArtifactStore,
+    digest: ArtifactDigest,
     file: PathBuf,
 ) -> Result<PathBuf, BundleError> {
     if !is_bundle(&file)? {
         return Ok(file);
     }
-    let place = artefacts.unpacked_place(digest);
+    let place = artifacts.unpacked_place(digest);
     let io = |error| BundleError::io(&place, error);
     if place.is_dir() {
         if is_unpacked_in(&file, &place)? {
@@ -27,7 +27,7 @@ pub fn settle(
         std::fs::remove_dir_all(&place).map_err(io)?;
     }
     let size_bytes = file.metadata().map_err(io)?.len();
-    let scratch = artefacts.scratch_folder(size_bytes).map_err(io)?;
+    let scratch = artifacts.scratch_folder(size_bytes).map_err(io)?;
     unpack(&file, scratch.path())?;
     scratch.settle(&place).map_err(|error| BundleError::io(&place, error))?;
     Ok(place)
@@ -43,20 +43,20 @@ mod tests {
     use crate::testing::{inspect, model_file};
 
     #[tokio::test]
-    async fn an_artefact_is_unpacked_once_and_again_if_its_folder_is_gone() {
+    async fn an_artifact_is_unpacked_once_and_again_if_its_folder_is_gone() {
         let data = tempfile::tempdir().unwrap();
-        let artefacts = ArtefactStore::open(data.path(), 1 << 20).unwrap();
+        let artifacts = ArtifactStore::open(data.path(), 1 << 20).unwrap();
         let keep = async |bytes: Vec<u8>| {
-            let mut upload = artefacts.upload(0).await.unwrap();
+            let mut upload = artifacts.upload(0).await.unwrap();
             upload.write(bytes.into()).await.unwrap();
             upload.keep(None).await.unwrap().0
         };
         let mut tar = Vec::new();
         Contents::of(model_file("external/model").parent().unwrap(), &[]).unwrap().write(&mut tar).unwrap();
         let digest = keep(tar).await;
-        let settled = || settle(&artefacts, digest, artefacts.path(digest).unwrap()).unwrap();
+        let settled = || settle(&artifacts, digest, artifacts.path(digest).unwrap()).unwrap();
         let place = settled();
-        assert_eq!(place, artefacts.unpacked_place(digest));
+        assert_eq!(place, artifacts.unpacked_place(digest));
         let unpacked_at = place.metadata().unwrap().modified().unwrap();
         assert_eq!(settled(), place);
         assert_eq!(place.metadata().unwrap().modified().unwrap(), unpacked_at);
@@ -79,7 +79,7 @@ mod tests {
         assert_eq!(fs::read_dir(scratch).unwrap().count(), 0);
 
         let whole_in_itself = keep(fs::read(model_file("matmul")).unwrap()).await;
-        let file = artefacts.path(whole_in_itself).unwrap();
-        assert_eq!(settle(&artefacts, whole_in_itself, file.clone()).unwrap(), file);
+        let file = artifacts.path(whole_in_itself).unwrap();
+        assert_eq!(settle(&artifacts, whole_in_itself, file.clone()).unwrap(), file);
     }
 }

@@ -8,12 +8,12 @@ use starling_proto::inference::ModelInferRequest;
 use tonic::Code;
 
 use super::decision_parameters::text_parameter;
-use super::decision_records::PendingRecord;
 use super::dispatch::NodeResponse;
+use super::recent_decisions::PendingRecord;
 use super::recent_fields::SentFields;
 use super::serve::{COUNT_WITH, InferenceInner};
 use crate::RequestContext;
-use crate::capturing::PendingCapture;
+use crate::inference_log::PendingLogEntry;
 use crate::routing::router::Routed;
 use crate::traffic::LookupOutcome;
 use crate::traffic::request_counts::CountGuard;
@@ -39,7 +39,7 @@ pub(super) struct Arrived<'a> {
 pub(super) struct Account<'a> {
     pub count: CountGuard<'a>,
     record: Option<PendingRecord<'a>>,
-    capture: Option<Box<PendingCapture<'a>>>,
+    capture: Option<Box<PendingLogEntry<'a>>>,
     arrived: Arrived<'a>,
     is_directed: bool,
     is_of_stream: bool,
@@ -84,7 +84,7 @@ impl Account<'_> {
             return Ok(());
         }
         count.end(latency, answer.err());
-        let logged = PendingCapture::end(capture, latency, answer).await;
+        let logged = PendingLogEntry::end(capture, latency, answer).await;
         if logged.as_ref().is_err_and(comes_again) {
             count.discard();
         }

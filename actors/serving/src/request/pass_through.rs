@@ -18,10 +18,10 @@ pub const KEPT_PARAMETER: &str = "starling_kept";
 
 /// The pass-through fields of one request, in its order.
 #[derive(Debug, Default)]
-pub(crate) struct KeptFields(Vec<KeptField>);
+pub(crate) struct PassThroughTensors(Vec<PassThroughTensor>);
 
 #[derive(Debug)]
-struct KeptField {
+struct PassThroughTensor {
     name: String,
     data_type: DataType,
     shape: Vec<i64>,
@@ -30,7 +30,7 @@ struct KeptField {
     missing: Option<InferParameter>,
 }
 
-impl KeptFields {
+impl PassThroughTensors {
     /// Checks and copies the fields. If the request lists one among the outputs that it wants, removes it there,
     /// because the version has only `outputs`.
     pub(crate) fn of(
@@ -38,7 +38,7 @@ impl KeptFields {
         outputs: &[TensorSpec],
         request: &mut ModelInferRequest,
     ) -> Result<Self, InferError> {
-        let mut kept: Vec<KeptField> = Vec::new();
+        let mut kept: Vec<PassThroughTensor> = Vec::new();
         if !schema.has_extra_fields() {
             return Ok(Self(kept));
         }
@@ -63,7 +63,7 @@ impl KeptFields {
                 check_values(input, rows).map_err(refuse)?;
             }
             let missing = input.parameters.get(MISSING_PARAMETER).cloned();
-            kept.push(KeptField {
+            kept.push(PassThroughTensor {
                 name: field.name.clone(),
                 data_type,
                 shape: input.shape.clone(),
@@ -79,7 +79,7 @@ impl KeptFields {
 
     /// Adds the fields after the outputs. An output of the model wins over a field of the same name.
     pub(crate) fn add_to(self, outputs: &[TensorSpec], response: &mut ModelInferResponse) {
-        for KeptField { name, data_type, shape, raw, missing } in self.0 {
+        for PassThroughTensor { name, data_type, shape, raw, missing } in self.0 {
             if outputs.iter().any(|output| output.name == name) {
                 continue;
             }

@@ -4,7 +4,7 @@
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use starling_domain::models::TensorSpec;
-use starling_engine::factors::{OutputChoice, find_output};
+use starling_engine::explanations::{OutputChoice, find_output};
 use starling_engine::row_batches::{keep_rows, repeat_single_rows};
 use starling_engine::{InferError, message_tensors};
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -14,7 +14,7 @@ use starling_tensors::elements::{self, Elements};
 use starling_tensors::ranks::best_first;
 
 use crate::COUNT_WITH;
-use crate::explaining::FACTORS;
+use crate::explanations::FACTORS;
 use crate::request_schema::RequestSchema;
 
 /// Kind of the document that holds the `rank` of the model with the same name.

@@ -3,8 +3,8 @@
 use starling_domain::decision::Decision;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
-use super::decision_records::DecisionRecord;
 use super::error_texts::ErrorText;
+use super::recent_decisions::DecisionRecord;
 use super::serve::Inference;
 use crate::erasure::{ErasedRequests, Extent};
 use crate::routing::router::find_model;

@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use super::accounting::Arrived;
 use super::decision_parameters::ParameterMap;
 use super::dispatch::NodeResponse;
-use super::pass_through::KeptFields;
+use super::pass_through::PassThroughTensors;
 use super::recent_fields::SentFields;
 use super::serve::{Inference, Prediction};
 use crate::lookups::{DEFAULTS_PARAMETER, Fetched, FetchedRow, FilledRequest, ROWS_PARAMETER};
@@ -27,7 +27,7 @@ use crate::routing::router::Routed;
 use crate::scheduling::admission::AdmissionPermit;
 use crate::traffic::LookupOutcome;
 use crate::versions::request_timer::SHARED_RUN_PARAMETER;
-use crate::{RequestContext, RequestTimer, RoutingKey, explaining};
+use crate::{RequestContext, RequestTimer, RoutingKey, explanations};
 
 /// Most runs of one version and one call that wait or run at the same time.
 const RUNS_AT_ONCE: usize = 4;
@@ -101,7 +101,8 @@ impl Ready {
         defaults: Vec<(String, String)>,
     ) -> Option<Self> {
         request.parameters.retain(|name, _| name != DEFAULTS_PARAMETER && name != ROWS_PARAMETER);
-        KeptFields::of(&routed.model.schema, &routed.version.version.signature.outputs, &mut request).ok()?;
+        PassThroughTensors::of(&routed.model.schema, &routed.version.version.signature.outputs, &mut request)
+            .ok()?;
         Some(Self { request: RequestRows::new(request, places.len())?, places, defaults })
     }
 }
@@ -178,7 +179,7 @@ impl<'a> Call<'a> {
         let (schema, run_rows) =
             (&routed.model.schema, inner.board.view().max_batch(routed.version.id).unwrap_or(1) as usize);
         let is_plain =
-            frame.outputs.is_empty() && !explaining::is_wanted(frame) && routed.model.shadows.is_empty();
+            frame.outputs.is_empty() && !explanations::is_wanted(frame) && routed.model.shadows.is_empty();
         let mut request = self.request.take(&Vec::from_iter(rows.iter().map(|row| row.index)));
         schema.correct_names(&mut request);
         let sent = SentFields::of(schema, &request);

@@ -19,17 +19,17 @@ use super::accounting::Arrived;
 use super::catching_up::CatchingUp;
 use super::classification::Classification;
 use super::decision_parameters::{DecisionParameters, boolean_parameter};
-use super::decision_records::{DecisionRecord, DecisionRecorder, DecisionRing, RecordFilter, RecordLimits};
 use super::dispatch::{NodeResponse, WAITERS_MAX};
 use super::error_texts::{ErrorText, ErrorTexts};
 use super::model_config::is_batched;
-use super::pass_through::KeptFields;
+use super::pass_through::PassThroughTensors;
 use super::ranking::Candidates;
+use super::recent_decisions::{DecisionRecord, DecisionRing, RecentDecisions, RecordFilter, RecordLimits};
 use super::recent_fields::SentFields;
-use crate::capturing::CaptureRecorder;
-use crate::explaining::{self, Explaining};
+use crate::explanations::{self, Explaining};
 use crate::fence::renewal::LeaseDeps as LeaseParts;
 use crate::fence::{self, LeaseManager};
+use crate::inference_log::InferenceLogger;
 use crate::lookups::{FeatureStores, FetchedRow};
 use crate::node_reports::NodeReports;
 use crate::peers::direct_forwarding::DirectPool;
@@ -143,7 +143,7 @@ pub(crate) struct InferenceInner {
     pub(crate) host: VersionHost,
     pub(crate) admission: Arc<Admission>,
     pub(crate) decisions: DecisionIds,
-    pub(crate) recorder: DecisionRecorder,
+    pub(crate) recorder: RecentDecisions,
     pub(crate) records: Arc<DecisionRing>,
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) local: Arc<LocalVersions>,
@@ -155,7 +155,7 @@ pub(crate) struct InferenceInner {
     pub(crate) leases: Arc<LeaseManager>,
     pub(crate) metrics: Arc<RequestMetrics>,
     pub(crate) shadowing: Shadowing,
-    pub(crate) capturing: Arc<CaptureRecorder>,
+    pub(crate) capturing: Arc<InferenceLogger>,
     pub(crate) explaining: Arc<Explaining>,
     pub(crate) feature_stores: Arc<FeatureStores>,
     pub(crate) error_texts: ErrorTexts,
@@ -209,7 +209,7 @@ impl Inference {
             report.fallbacks =
                 of_node.view().node(this_node).map(|own| own.fallbacks_to_wire()).unwrap_or_default();
         });
-        let capturing = Arc::new(CaptureRecorder::default());
+        let capturing = Arc::new(InferenceLogger::default());
         let site = ShadowDeps {
             capturing: Arc::clone(&capturing),
             recorder: Arc::clone(&reports.traffic.shadows),
@@ -235,7 +235,7 @@ impl Inference {
             )),
             host,
             decisions: DecisionIds::new(this_node, consensus.boot()),
-            recorder: DecisionRecorder::new(config.decision_records, Arc::clone(&records) as _),
+            recorder: RecentDecisions::new(config.decision_records, Arc::clone(&records) as _),
             records,
             local,
             forwarder,
@@ -327,7 +327,7 @@ impl Inference {
                 true => None,
                 false => Candidates::of(schema, outputs, &mut request).inspect_err(refused)?,
             };
-        let kept = KeptFields::of(schema, outputs, &mut request).inspect_err(refused)?;
+        let kept = PassThroughTensors::of(schema, outputs, &mut request).inspect_err(refused)?;
         let to_explain = inner.explaining.begin(&request, routed.version.id).inspect_err(refused)?;
         if let Some(span) = context.traced {
             span.set_routed(&routed);
@@ -389,7 +389,7 @@ impl Inference {
                     // Boxed, because every request holds space for the largest of its futures.
                     Box::pin(explained).await;
                 }
-                false => explaining::note_if_missing(&mut response),
+                false => explanations::note_if_missing(&mut response),
             }
         }
         let best = candidates.and_then(|candidates| candidates.cut(&mut response));
@@ -516,7 +516,7 @@ impl Inference {
     }
 
     /// Access for the component that records predictions.
-    pub fn capturing(&self) -> &CaptureRecorder {
+    pub fn capturing(&self) -> &InferenceLogger {
         &self.inner.capturing
     }
 
@@ -596,7 +596,7 @@ impl InferenceInner {
             catching_up: Arc::clone(&self.catching_up),
             usage: Arc::clone(&self.usage),
             explaining: Arc::clone(&self.explaining),
-            artefacts: cluster.artefacts.clone(),
+            artifacts: cluster.artifacts.clone(),
             host: self.host.clone(),
             local: Arc::clone(&self.local),
             board: Arc::clone(&self.board),

@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use starling_domain::models::VersionSettings;
-use starling_domain::{ArtefactDigest, Signature};
+use starling_domain::{ArtifactDigest, Signature};
 use starling_engine::message_tensors::push_input;
 use starling_proto::inference::ModelInferRequest;
 
@@ -21,7 +21,7 @@ fn version(inputs: &[&str]) -> Version {
     Version {
         ordinal: Ordinal::new(1),
         label: "v1".parse().unwrap(),
-        digest: ArtefactDigest::new([7; 32]),
+        digest: ArtifactDigest::new([7; 32]),
         size_bytes: 3,
         signature: Signature { inputs, outputs: Vec::new(), batchable: true, matrix: None },
         settings: VersionSettings::default(),

@@ -17,7 +17,7 @@ use crate::request::recent_fields::RecentFields;
 use crate::request_schema::{DeclaredFields, RequestSchema, declared};
 
 /// Identifies a version across the cluster. Model ids and ordinals are never reused, so an id always means
-/// the same artefact.
+/// the same artifact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VersionId {
     pub model_id: u64,

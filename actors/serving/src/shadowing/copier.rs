@@ -24,8 +24,8 @@ use super::comparison::{OutputMismatch, OutputVerdict, compare};
 use super::examples::{Disagreement, ShadowExamples};
 use super::pending::PendingCopy;
 use super::queue::{Inbox, QueuedCopy, ShadowQueues};
-use crate::capturing::{CaptureEntry, CaptureRecorder, CapturedShadow};
 use crate::fault::Fault;
+use crate::inference_log::{CaptureEntry, CapturedShadow, InferenceLogger};
 use crate::peers::forward::{Forwarded, Forwarder};
 use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::VersionId;
@@ -43,7 +43,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(2);
 const FORWARDED_ONE_IN: usize = 4;
 
 pub(super) struct Copier {
-    pub(super) capturing: Arc<CaptureRecorder>,
+    pub(super) capturing: Arc<InferenceLogger>,
     pub(super) inbox: Arc<Inbox<PendingCopy>>,
     pub(super) recorder: Arc<ShadowRecorder>,
     pub(super) examples: Arc<ShadowExamples>,

@@ -32,7 +32,7 @@ use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 use tokio_util::sync::CancellationToken;
 
-use super::capturing::CaptureRecorder;
+use super::inference_log::InferenceLogger;
 use super::peers::forward::Forwarder;
 use super::routing::router::Routed;
 use super::routing::routing_feed::RoutingFeed;
@@ -70,7 +70,7 @@ impl Default for ShadowLimits {
 }
 
 pub(super) struct ShadowDeps {
-    pub(super) capturing: Arc<CaptureRecorder>,
+    pub(super) capturing: Arc<InferenceLogger>,
     pub(super) recorder: Arc<ShadowRecorder>,
     pub(super) local: Arc<LocalVersions>,
     pub(super) routing: Arc<RoutingFeed>,

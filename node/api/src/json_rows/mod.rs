@@ -68,19 +68,19 @@ pub struct RowsRequest {
     pub request: ModelInferRequest,
     pub form: AnswerForm,
     pub rows: usize,
-    pub kept: Vec<KeptField>,
+    pub kept: Vec<PassThroughJson>,
     /// Whether the request has one matrix for fields that the body names.
     pub has_joined_columns: bool,
 }
 
 /// A pass-through field with the JSON text of each row's value, so that the answer repeats it exactly.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeptField {
+pub struct PassThroughJson {
     pub name: String,
     pub values: Vec<String>,
 }
 
-impl KeptField {
+impl PassThroughJson {
     /// `None` for an input that has lists or bytes. The answer repeats its tensor instead.
     fn new(name: &str, values: &[Json<'_>]) -> Option<Self> {
         let text = |value: &Json<'_>| match (value.kind(), value.text()) {

@@ -13,7 +13,7 @@ use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::missing::{UNREAD_PARAMETER, UNREAD_TYPE};
 
 use super::sent_field::{SentField, located};
-use super::{Dialect, KeptField, shortened};
+use super::{Dialect, PassThroughJson, shortened};
 
 /// Most names of fields that an error lists.
 const LISTED_MAX: usize = 20;
@@ -227,7 +227,10 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     /// Adds the tensors to a request. Returns the number of rows, and the pass-through fields.
-    pub(super) fn finish(self, request: &mut ModelInferRequest) -> Result<(usize, Vec<KeptField>), String> {
+    pub(super) fn finish(
+        self,
+        request: &mut ModelInferRequest,
+    ) -> Result<(usize, Vec<PassThroughJson>), String> {
         self.check_required(Some(1))?;
         request.inputs.reserve_exact(self.width);
         request.raw_input_contents.reserve_exact(self.width);
@@ -247,7 +250,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 request.raw_input_contents.push(Default::default());
             }
             if field.described.is_some_and(|field| field.is_kept) {
-                kept.extend(KeptField::new(field.name, &field.values));
+                kept.extend(PassThroughJson::new(field.name, &field.values));
             }
         }
         Ok((self.rows, kept))

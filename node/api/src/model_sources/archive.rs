@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use flate2::bufread::MultiGzDecoder;
 use starling_control::sources::SourceError;
 use starling_engine::bundle;
-use starling_raft::artefacts::check_space;
+use starling_raft::artifacts::check_space;
 
 /// The free space is checked again after this many bytes, because an archive does not say how large it is.
 const CHUNK_BYTES: u64 = 64 << 20;

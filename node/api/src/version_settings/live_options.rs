@@ -14,7 +14,7 @@ const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone)]
 pub struct LiveOptions {
-    /// Kept as it is, so that the same files make the same artefact again.
+    /// Kept as it is, so that the same files make the same artifact again.
     text: String,
     /// Whether the file came with the model, and not from flags. Then a newer file of the source overrides it.
     is_from_source: bool,

@@ -36,7 +36,7 @@ pub struct VersionSpec {
     /// The file or folder of the model, relative to this file; or a source such as mlflow:churn@champion
     #[arg(skip)]
     #[serde(alias = "artifact", default)]
-    pub artefact: PathBuf,
+    pub artifact: PathBuf,
     /// In place of an artifact: the service that answers this version, or the name of its `Remote` document
     #[arg(skip)]
     #[schemars(with = "Option<NamedOrDeclared>")]

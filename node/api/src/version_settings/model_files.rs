@@ -1,4 +1,4 @@
-//! The contents of a version's artefact, so that an unchanged model is recognized whatever samples come with it.
+//! The contents of a version's artifact, so that an unchanged model is recognized whatever samples come with it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,13 +23,13 @@ pub struct ModelFiles {
 
 impl ModelFiles {
     /// Also returns the name of the file with example rows, which is copied into `samples`. Blocking.
-    pub fn read(artefact: &Path, samples: Option<&Path>) -> io::Result<(Self, Option<String>)> {
+    pub fn read(artifact: &Path, samples: Option<&Path>) -> io::Result<(Self, Option<String>)> {
         let (mut files, mut sample) = (Self::default(), None);
-        if !is_bundle(artefact).map_err(io::Error::other)? {
-            files.digests.insert(String::new(), digest(File::open(artefact)?)?);
+        if !is_bundle(artifact).map_err(io::Error::other)? {
+            files.digests.insert(String::new(), digest(File::open(artifact)?)?);
             return Ok((files, None));
         }
-        for member in tar::Archive::new(File::open(artefact)?).entries_with_seek()? {
+        for member in tar::Archive::new(File::open(artifact)?).entries_with_seek()? {
             let mut member = member?;
             let name = member.path()?.to_string_lossy().trim_start_matches("./").to_owned();
             if name == OPTIONS_FILE {

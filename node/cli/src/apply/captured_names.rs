@@ -1,8 +1,8 @@
 //! Reports names in captures that no input or output of their model has.
 
 use starling_api::client::connection::Channel;
+use starling_control::inference_log::Capture;
 use starling_control::pass_through::PassThrough;
-use starling_control::record::Capture;
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::admin_client::AdminClient;
 

@@ -71,7 +71,7 @@ fn describe_wanted(manifest: &ModelManifest, current: Option<&Model>, plan: &App
         _ => None,
     });
     let pushed =
-        pushed.map(|version| (version.label.as_str(), version.artefact.sha256.as_str(), version.settings));
+        pushed.map(|version| (version.label.as_str(), version.artifact.sha256.as_str(), version.settings));
     lines.versions(existing.chain(pushed));
     if let Some(route) = &manifest.route {
         lines.route(route.iter().map(|(version, percent)| (version.as_str(), *percent)));

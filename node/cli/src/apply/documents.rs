@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use futures::StreamExt;
 use similar::TextDiff;
 use starling_api::client::connection::{Channel, new_request_id};
-use starling_control::record::Capture;
+use starling_control::inference_log::Capture;
 use starling_control::resources::Document;
 use starling_control::resources::Kind;
 use starling_proto::admin::resources_client::ResourcesClient;

@@ -28,7 +28,7 @@ pub async fn execute(
         match step {
             ApplyStep::Push { position, label } => {
                 let Some(desired) = manifest.versions.get(*position) else { continue };
-                let answer = model::upload(client, name, label, desired.settings, &desired.artefact).await?;
+                let answer = model::upload(client, name, label, desired.settings, &desired.artifact).await?;
                 output::print_done(&format!("model {name}: pushed {label} (ordinal {})", answer.ordinal))?;
             }
             ApplyStep::SetPlacement { replicas, idle_millis } => {

@@ -7,19 +7,19 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use starling_control::catalog::KINDS;
-use starling_control::factors::Factors;
+use starling_control::explanations::Factors;
+use starling_control::inference_log::Capture;
 use starling_control::lookups::Inputs;
 use starling_control::pass_through::PassThrough;
 use starling_control::percent::Percent;
 use starling_control::quality::Quality;
 use starling_control::ranking::Ranking;
-use starling_control::record::Capture;
 use starling_control::remotes::Remote;
 use starling_control::resources::document::{self, API_VERSION};
 use starling_control::resources::{Document, FieldError, Kind};
 use starling_proto::admin::{RouteRule, RouteShadow, VersionSettings, WhenCutOff};
 
-use super::super::artefact::LocalArtefact;
+use super::super::artifact::LocalArtifact;
 use super::super::text_input;
 use super::lines::LineIndex;
 use super::reader::Parsed;
@@ -72,7 +72,7 @@ pub struct ModelManifest {
 
 pub struct DesiredVersion {
     pub label: String,
-    pub artefact: LocalArtefact,
+    pub artifact: LocalArtifact,
     pub settings: VersionSettings,
     /// Set until `artefact` has been made from its source.
     pub to_fetch: Option<Box<super::sources::ToFetch>>,
@@ -121,7 +121,7 @@ pub fn read(path: &Path) -> Result<Vec<ParsedManifest>, CliError> {
     Ok(manifests)
 }
 
-/// Paths of artefacts are relative to `folder`.
+/// Paths of artifacts are relative to `folder`.
 fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, CliError> {
     let wrong = |reason: String| CliError::Local(format!("{}: {reason}", file.display()));
     let cannot_parse = |error: &serde_saphyr::Error| wrong(in_words(error));
@@ -293,7 +293,7 @@ mod tests {
 
     use super::*;
 
-    fn parse_with_artefact(text: &str) -> Result<Vec<ModelManifest>, String> {
+    fn parse_with_artifact(text: &str) -> Result<Vec<ModelManifest>, String> {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("a.onnx"), b"\x08\x08").unwrap();
         let manifests = parse(text, Path::new("m.yaml"), folder.path()).map_err(|error| error.to_string())?;
@@ -305,7 +305,7 @@ mod tests {
     }
 
     fn refusal(text: &str) -> String {
-        match parse_with_artefact(text) {
+        match parse_with_artifact(text) {
             Ok(_) => "accepted".to_owned(),
             Err(reason) => reason,
         }
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn a_whole_manifest_is_read_in_its_own_order() {
-        let manifests = parse_with_artefact(
+        let manifests = parse_with_artifact(
             "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\nspec:\n  versions:\n    \
              z: { artefact: ./a.onnx, batching: { maxBatch: 32, maxQueueDelay: 2ms }, instances: 2, maxRunTime: 10s }\n    \
              a: { artefact: ./a.onnx }\n  route: { z: 90%, a: 10 }\n  placement: { replicas: 2, idle: 1h }\n",
@@ -325,7 +325,7 @@ mod tests {
         let labels: Vec<&str> = manifest.versions.iter().map(|version| version.label.as_str()).collect();
         assert_eq!(labels, ["z", "a"]);
         let z = &manifest.versions[0];
-        assert_eq!(z.artefact.sha256, "0b57459772db2f3f6986a135824545af8690c536a865454c3c664767dc2b73f0");
+        assert_eq!(z.artifact.sha256, "0b57459772db2f3f6986a135824545af8690c536a865454c3c664767dc2b73f0");
         let batching = z.settings.batching.unwrap();
         assert_eq!((batching.max_batch, batching.max_queue_delay_us), (32, 2_000));
         assert_eq!((z.settings.instances, z.settings.max_run_time_ms), (2, 10_000));
@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     fn every_setting_of_a_version_can_be_written() {
-        let manifests = parse_with_artefact(
+        let manifests = parse_with_artifact(
             "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\nspec:\n  versions:\n    v1:\n      \
              artefact: ./a.onnx\n      batching: { maxBatch: 32, maxQueueDelay: 2ms, oversize: refuse }\n      \
              mode: local\n      device: cpu\n      instances: 2\n      threads: 3\n      spinning: true\n      \
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn texts_are_taken_as_they_are_written_and_numbers_as_numbers() {
-        let manifests = parse_with_artefact(
+        let manifests = parse_with_artifact(
             "apiVersion: starling/v1\nkind: Model\nmetadata: { name: no }\nspec:\n  versions:\n    \
              1.10: { artefact: a.onnx, threads: 1_0, quiet: yes }\n  route: { 1.10: 100.0 }\n  rules:\n    \
              - { name: 2026.10, when: [{ parameter: country, in: [SE, NO, 7] }], version: 1.10 }\n",
@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn weights_may_be_decimals() {
-        let manifests = parse_with_artefact(
+        let manifests = parse_with_artifact(
             "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\nspec:\n  versions:\n    \
              v1: { artefact: a.onnx }\n  route: { v3: 0.5, v1: 99.5 }\n",
         )
@@ -411,7 +411,7 @@ mod tests {
         let one = "apiVersion: starling/v1\nkind: Model\nmetadata: { name: NAME }\nspec:\n  versions:\n    v1: { artefact: a.onnx }\n";
         let text = format!("{}---\n{}", one.replace("NAME", "a"), one.replace("NAME", "b"));
         let names: Vec<String> =
-            parse_with_artefact(&text).unwrap().into_iter().map(|manifest| manifest.name).collect();
+            parse_with_artifact(&text).unwrap().into_iter().map(|manifest| manifest.name).collect();
         assert_eq!(names, ["a", "b"]);
     }
 

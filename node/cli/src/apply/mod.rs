@@ -31,9 +31,9 @@ use serde_json::Value;
 use starling_api::client::connection::admin;
 use starling_control::alerts::Alert;
 use starling_control::automations::Template;
+use starling_control::inference_log::Capture;
 use starling_control::manifest::rollout::{self, RolloutForm, RolloutManifest};
 use starling_control::manifest::{comparison, conditions, envelope, fence, reader, values};
-use starling_control::record::Capture;
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::{ListRequest, Model, Version};
 
@@ -323,7 +323,7 @@ fn warn_of_embedding_mix(manifest: &ModelManifest, current: Option<&Model>, plan
             known.iter().find(|version| version.label == *name || version.ordinal.to_string() == *name);
         let planned = manifest.versions.iter().find(|version| version.label == *name);
         found.cloned().or_else(|| {
-            let (sha256, outputs) = (planned?.artefact.sha256.clone(), known.last()?.outputs.clone());
+            let (sha256, outputs) = (planned?.artifact.sha256.clone(), known.last()?.outputs.clone());
             Some(Version { label: name.clone(), sha256, outputs, ..Version::default() })
         })
     };

@@ -9,19 +9,19 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use starling_api::version_settings::{self, VersionSpec};
 use starling_control::duration::Lasting;
-use starling_control::factors::Factors;
+use starling_control::explanations::Factors;
+use starling_control::inference_log::Capture;
+use starling_control::inference_log::drift_reference::DriftReference;
 use starling_control::lookups::Inputs;
 use starling_control::percent::Percent;
 use starling_control::quality::Quality;
 use starling_control::ranking::Ranking;
-use starling_control::record::Capture;
-use starling_control::record::drift_reference::DriftReference;
 use starling_control::resources::FieldError;
 use starling_domain::placement::IDLE_MILLIS_MAX;
 use starling_domain::{ModelName, VersionLabel};
 use starling_proto::admin::WhenCutOff;
 
-use super::super::artefact::LocalArtefact;
+use super::super::artifact::LocalArtifact;
 use super::super::push_from::source_in;
 use super::fence::Fence;
 use super::manifest::{DesiredVersion, ModelManifest};
@@ -149,12 +149,12 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
     let settings = form.settings();
     version_settings::check(&settings).map_err(|refused| FieldError::new("", refused.to_string()))?;
     let wrong = |error: CliError| FieldError::new("", error.to_string());
-    let (label, path) = (label.to_string(), folder.join(&form.artefact));
-    match (&form.remote, form.artefact.as_os_str().is_empty()) {
+    let (label, path) = (label.to_string(), folder.join(&form.artifact));
+    match (&form.remote, form.artifact.as_os_str().is_empty()) {
         (Some(remote), true) => {
             let name = remote.as_str().map_or_else(|| name_of_remote(model, &label), str::to_owned);
-            let artefact = LocalArtefact::of_remote(&name, &form, folder).map_err(wrong)?;
-            return Ok(DesiredVersion { label, artefact, settings, to_fetch: None });
+            let artifact = LocalArtifact::of_remote(&name, &form, folder).map_err(wrong)?;
+            return Ok(DesiredVersion { label, artifact, settings, to_fetch: None });
         }
         (Some(_), false) => return Err(FieldError::new("", "has both `artifact` and `remote`; remove one")),
         (None, true) => {
@@ -162,11 +162,11 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
         }
         (None, false) => {}
     }
-    let source = if path.exists() { None } else { source_in(&form.artefact).map_err(wrong)? };
+    let source = if path.exists() { None } else { source_in(&form.artifact).map_err(wrong)? };
     let Some(source) = source else {
-        let artefact = LocalArtefact::of_version(&path, &form, folder).map_err(wrong)?;
-        return Ok(DesiredVersion { label, artefact, settings, to_fetch: None });
+        let artifact = LocalArtifact::of_version(&path, &form, folder).map_err(wrong)?;
+        return Ok(DesiredVersion { label, artifact, settings, to_fetch: None });
     };
     let to_fetch = Some(Box::new(ToFetch { source, spec: form, folder: folder.to_owned() }));
-    Ok(DesiredVersion { label, artefact: LocalArtefact::in_cluster(String::new()), settings, to_fetch })
+    Ok(DesiredVersion { label, artifact: LocalArtifact::in_cluster(String::new()), settings, to_fetch })
 }

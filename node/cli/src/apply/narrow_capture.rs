@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 use starling_control::catalog::KINDS;
-use starling_control::record::names;
+use starling_control::inference_log::names;
 use starling_control::resources::Document;
 
 /// `None` if the `stored` document keeps out enough.

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 use starling_control::catalog::KINDS;
+use starling_control::inference_log::Capture;
 use starling_control::lookups::{Inputs, Lookup};
 use starling_control::quality::Quality;
-use starling_control::record::Capture;
 use starling_control::remotes::Remote;
 use starling_control::resources::{Document, Kind};
 

@@ -206,7 +206,7 @@ fn require_possible(model: &str, desired: &DesiredVersion) -> Result<(), PlanErr
 fn require_equal(model: &str, desired: &DesiredVersion, existing: &Version) -> Result<(), PlanError> {
     let differs =
         |what| PlanError::VersionDiffers { model: model.to_owned(), label: desired.label.clone(), what };
-    if desired.artefact.sha256 != existing.sha256 {
+    if desired.artifact.sha256 != existing.sha256 {
         return Err(differs("bytes".to_owned()));
     }
     let found = existing.settings.unwrap_or_default();
@@ -238,18 +238,18 @@ mod tests {
     use starling_proto::admin::{Route, VersionSettings};
 
     use super::*;
-    use crate::artefact::LocalArtefact;
+    use crate::artifact::LocalArtifact;
 
     fn desired(label: &str, bytes: &[u8]) -> DesiredVersion {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("model.onnx");
         // A minimal model, which has only an IR version.
         std::fs::write(&path, [b"\x08", bytes].concat()).unwrap();
-        let artefact = LocalArtefact::read(&path, &[]).unwrap();
+        let artifact = LocalArtifact::read(&path, &[]).unwrap();
         DesiredVersion {
             to_fetch: None,
             label: label.to_owned(),
-            artefact,
+            artifact,
             settings: VersionSettings::default(),
         }
     }
@@ -275,7 +275,7 @@ mod tests {
         let version = |(position, desired): (usize, &DesiredVersion)| Version {
             ordinal: position as u64 + 1,
             label: desired.label.clone(),
-            sha256: desired.artefact.sha256.clone(),
+            sha256: desired.artifact.sha256.clone(),
             settings: Some(desired.settings),
             ..Version::default()
         };

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use starling_api::client::connection::admin;
+use starling_control::inference_log::Capture;
 use starling_control::quality::Quality;
-use starling_control::record::Capture;
 use starling_control::resources::document::spec;
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::ListRequest;

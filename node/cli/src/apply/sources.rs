@@ -7,7 +7,7 @@ use starling_api::version_settings::VersionSpec;
 use starling_control::sources::ModelSource;
 use starling_proto::admin::Model;
 
-use super::super::artefact::LocalArtefact;
+use super::super::artifact::LocalArtifact;
 use super::super::push_from::{self, LocalCopy};
 use super::CliError;
 use super::manifest::ModelManifest;
@@ -33,13 +33,13 @@ pub async fn fetch(
         let resolved = push_from::resolve(&source).await?;
         let existing = push_from::existing_version(known, &resolved, Some(&version.label), &version.settings);
         if let Some(existing) = existing.filter(|_| !spec.adds_files()) {
-            version.artefact = LocalArtefact::in_cluster(existing.sha256.clone());
+            version.artifact = LocalArtifact::in_cluster(existing.sha256.clone());
             continue;
         }
         let copy = push_from::fetch(&source, resolved, trust_code).await?;
-        version.artefact =
-            LocalArtefact::of_version(&copy.path, &spec, &folder).map_err(|error| copy.name_source(error))?;
-        version.artefact.origin =
+        version.artifact =
+            LocalArtifact::of_version(&copy.path, &spec, &folder).map_err(|error| copy.name_source(error))?;
+        version.artifact.origin =
             copy.source.as_ref().map(|source| model_sources::origin(source, spec.adds_files()));
         copies.push(copy);
     }

@@ -6,7 +6,7 @@ use starling_api::client::connection::admin;
 use starling_api::client::credentials::UserAuth;
 use starling_api::example_request::{Example, SnippetTarget, Snippets, offered_fields, tensor};
 use starling_api::{route_text, version_settings};
-use starling_control::record::Capture;
+use starling_control::inference_log::Capture;
 use starling_control::resources::Kind;
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{

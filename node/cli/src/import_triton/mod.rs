@@ -16,7 +16,7 @@ use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{ListRequest, SetRouteRequest, WeightedVersion};
 
 use self::repository::{Candidate, ImportPlan};
-use super::artefact::LocalArtefact;
+use super::artifact::LocalArtifact;
 use super::model::upload;
 use super::route::print_notice;
 use super::wait_ready::wait_until_ready;
@@ -195,8 +195,8 @@ async fn push(
     let mut is_news = false;
     for version in &plan.versions {
         let label = label(version.number);
-        let artefact = LocalArtefact::read(&version.file, &[])?;
-        let answer = upload(client, name, &label, plan.mapped.settings, &artefact).await?;
+        let artifact = LocalArtifact::read(&version.file, &[])?;
+        let answer = upload(client, name, &label, plan.mapped.settings, &artifact).await?;
         is_news |= answer.changed;
         *warnings += usize::from(!answer.notice.is_empty());
         wait_until_ready(client, name, &label, timeout).await?;

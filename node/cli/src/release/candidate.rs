@@ -14,13 +14,13 @@ use starling_proto::admin::{InspectVersionResponse, Version, VersionSettings};
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-use super::super::artefact::{Declared, LocalArtefact};
+use super::super::artifact::{Declared, LocalArtifact};
 use super::super::push_from::{self, LocalCopy};
 use super::super::{CliError, model, output, pull};
 use super::ReleaseArgs;
 
 pub(super) struct Candidate {
-    pub(super) artefact: LocalArtefact,
+    pub(super) artifact: LocalArtifact,
     pub(super) settings: VersionSettings,
     /// Has no signature if the node runs an older release.
     pub(super) inspected: InspectVersionResponse,
@@ -94,15 +94,15 @@ impl Candidate {
             heritage = Box::pin(maker.confirmed(offered.clone(), live, &files)).await?;
             (live_files, lacks_sample) = (Some(files), offered.sample != heritage.sample);
         }
-        let artefact = maker.artefact(&heritage)?;
-        let inspected = maker.inspect(&artefact).await.map_err(|error| heritage.named_in(error))?;
+        let artifact = maker.artifact(&heritage)?;
+        let inspected = maker.inspect(&artifact).await.map_err(|error| heritage.named_in(error))?;
         let inspected = match inspected {
             Some(inspected) => inspected,
             None => {
                 output::remark(
                     "warning: the node runs an older release, so inputs and outputs are checked only after the push",
                 );
-                let is_live = live_files == Some(maker.files_of(&artefact)?);
+                let is_live = live_files == Some(maker.files_of(&artifact)?);
                 let same_versions =
                     live.filter(|_| is_live).map(|live| live.label.clone()).into_iter().collect();
                 InspectVersionResponse { same_versions, ..InspectVersionResponse::default() }
@@ -115,12 +115,12 @@ impl Candidate {
         let mut inherited: Vec<String> = options.keys().map(|key| format!("the option {key}")).collect();
         inherited.extend(heritage.sample.map(|_| "the example rows".to_owned()));
         inherited.extend(Some(version_settings::describe(&base)).filter(|words| !words.is_empty()));
-        Ok(Self { artefact, settings, inspected, inherited, lacks_sample, copy, _folder: folder })
+        Ok(Self { artifact, settings, inspected, inherited, lacks_sample, copy, _folder: folder })
     }
 
     /// Whether the version would answer the same, and has the same settings.
     pub(super) fn is(&self, version: &Version) -> bool {
-        (version.sha256 == self.artefact.sha256 || self.inspected.same_versions.contains(&version.label))
+        (version.sha256 == self.artifact.sha256 || self.inspected.same_versions.contains(&version.label))
             && version_settings::are_same(&version.settings.unwrap_or_default(), &self.settings)
     }
 }
@@ -166,8 +166,8 @@ impl Maker<'_> {
         }
         let mut heritage = offered.clone().without(CATEGORIES);
         let bare = Heritage { sample: None, ..heritage.clone().without(COLUMNS) };
-        let artefact = self.artefact(&bare)?;
-        let files = self.files_of(&artefact)?;
+        let artifact = self.artifact(&bare)?;
+        let files = self.files_of(&artifact)?;
         if files.has_model_of(live_files) {
             return Ok(offered);
         }
@@ -180,24 +180,24 @@ impl Maker<'_> {
         if heritage.sample.is_none() && !heritage.has(COLUMNS) {
             return Ok(heritage);
         }
-        let own = self.names(&artefact, "").await?.feature_names;
+        let own = self.names(&artifact, "").await?.feature_names;
         let holds = own.is_empty()
             || keep_names(
                 &own,
-                &self.names(&self.artefact(&heritage)?, "").await?.feature_names,
+                &self.names(&self.artifact(&heritage)?, "").await?.feature_names,
                 heritage.has(COLUMNS),
             )
-            || own == self.names(&artefact, &live.label).await?.compared_feature_names;
+            || own == self.names(&artifact, &live.label).await?.compared_feature_names;
         Ok(if holds { heritage } else { bare })
     }
 
     /// A model that cannot be read in this form has no names.
     async fn names(
         &self,
-        artefact: &LocalArtefact,
+        artifact: &LocalArtifact,
         compared: &str,
     ) -> Result<InspectVersionResponse, CliError> {
-        match self.call(artefact, compared).await {
+        match self.call(artifact, compared).await {
             Err(CliError::Refused(status))
                 if matches!(status.code(), Code::InvalidArgument | Code::Unimplemented) =>
             {
@@ -208,8 +208,8 @@ impl Maker<'_> {
     }
 
     /// `None` if the node does not know the call.
-    async fn inspect(&self, artefact: &LocalArtefact) -> Result<Option<InspectVersionResponse>, CliError> {
-        match self.call(artefact, "").await {
+    async fn inspect(&self, artifact: &LocalArtifact) -> Result<Option<InspectVersionResponse>, CliError> {
+        match self.call(artifact, "").await {
             Err(CliError::Refused(status)) if status.code() == Code::Unimplemented => Ok(None),
             other => other.map(Some).map_err(|error| self.copy.name_source(error)),
         }
@@ -217,17 +217,17 @@ impl Maker<'_> {
 
     async fn call(
         &self,
-        artefact: &LocalArtefact,
+        artifact: &LocalArtifact,
         compared: &str,
     ) -> Result<InspectVersionResponse, CliError> {
         let mut client = admin(self.server).await?;
-        model::send(&self.args.model, compared, self.settings, artefact, |parts| {
+        model::send(&self.args.model, compared, self.settings, artifact, |parts| {
             client.inspect_version(parts)
         })
         .await
     }
 
-    fn artefact(&self, heritage: &Heritage) -> Result<LocalArtefact, CliError> {
+    fn artifact(&self, heritage: &Heritage) -> Result<LocalArtifact, CliError> {
         let (version, copy, flags) = (&self.args.version, self.copy, self.args.version.all_options());
         let declared = match Declared::by(&flags) {
             Declared::Nothing if heritage.has("task") => Declared::Text,
@@ -235,18 +235,18 @@ impl Maker<'_> {
         };
         let sample = version.sample.as_deref().or(heritage.sample.as_deref());
         let read =
-            LocalArtefact::read_as(&copy.path, &version.golden.clone().unwrap_or_default(), sample, declared);
-        let mut artefact = read
+            LocalArtifact::read_as(&copy.path, &version.golden.clone().unwrap_or_default(), sample, declared);
+        let mut artifact = read
             .and_then(|read| read.with_options_over(&flags, heritage.options.as_ref()))
             .map_err(|error| copy.name_source(error))?;
         let has_additions = version.adds_files() || sample.is_some() || heritage.options.is_some();
-        artefact.origin = copy.source.as_ref().map(|source| model_sources::origin(source, has_additions));
-        Ok(artefact)
+        artifact.origin = copy.source.as_ref().map(|source| model_sources::origin(source, has_additions));
+        Ok(artifact)
     }
 
-    fn files_of(&self, artefact: &LocalArtefact) -> Result<ModelFiles, CliError> {
+    fn files_of(&self, artifact: &LocalArtifact) -> Result<ModelFiles, CliError> {
         let scratch = self.folder.join("new");
-        artefact.write_to(File::create(&scratch).map_err(local)?)?;
+        artifact.write_to(File::create(&scratch).map_err(local)?)?;
         Ok(ModelFiles::read(&scratch, None).map_err(local)?.0)
     }
 }

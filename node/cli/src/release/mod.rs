@@ -290,8 +290,8 @@ async fn release_first(
 
 /// Two runs at once choose the same label, so the second push changes nothing. Empty if an older node is to choose.
 fn label_for(args: &ReleaseArgs, known: &Known, candidate: &Candidate) -> String {
-    let Candidate { artefact, settings, copy, inspected, .. } = candidate;
-    let of_source = |source| push_from::label_for(&known.model.versions, source, &artefact.sha256, settings);
+    let Candidate { artifact, settings, copy, inspected, .. } = candidate;
+    let of_source = |source| push_from::label_for(&known.model.versions, source, &artifact.sha256, settings);
     let pushed = known.pushed(candidate, args.label.as_deref()).map(|version| version.label.clone());
     let label = pushed.or_else(|| args.label.clone()).or_else(|| copy.source.as_ref().map(of_source));
     label.unwrap_or_else(|| inspected.next_label.clone())
@@ -304,10 +304,10 @@ async fn push(
     known: &Known,
     candidate: &Candidate,
 ) -> Result<String, CliError> {
-    let (mut client, Candidate { artefact, settings, copy, .. }) = (admin(server).await?, candidate);
+    let (mut client, Candidate { artifact, settings, copy, .. }) = (admin(server).await?, candidate);
     let mut label = label_for(args, known, candidate);
     if known.pushed(candidate, args.label.as_deref()).is_none() {
-        let uploaded = model::upload(&mut client, &args.model, &label, *settings, artefact).await;
+        let uploaded = model::upload(&mut client, &args.model, &label, *settings, artifact).await;
         label = uploaded.map_err(|error| copy.name_source(error))?.label;
     }
     model::print_ready(&wait_until_ready(&mut client, &args.model, &label, args.load_timeout).await?)?;

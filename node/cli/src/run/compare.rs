@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::HumanCount;
 use starling_control::duration;
-use starling_control::record::{Capture, names};
+use starling_control::inference_log::{Capture, names};
 use starling_control::resources::Kind;
 use starling_engine::devices::Device;
 use starling_proto::admin::{AnswerFormat, GetResourceRequest};

@@ -11,7 +11,7 @@ use starling_engine::devices::Device;
 use starling_worker::scoring::local_scorer::ModelFile;
 
 use super::{open_model, runtime_options};
-use crate::artefact::LocalArtefact;
+use crate::artifact::LocalArtifact;
 use crate::interruption::unless_interrupted;
 use crate::{CliError, output, push_from};
 
@@ -63,8 +63,8 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
     let folder =
         tempfile::tempdir().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
     let (name, path) = (model.to_string(), folder.path().join("model"));
-    let artefact = LocalArtefact::read_with_options(&model.path, &[], args.sample.as_deref(), &options);
-    artefact.map_err(|error| model.name_source(error))?.save(&path)?;
+    let artifact = LocalArtifact::read_with_options(&model.path, &[], args.sample.as_deref(), &options);
+    artifact.map_err(|error| model.name_source(error))?.save(&path)?;
     let file = ModelFile { name: name.clone(), ..ModelFile::at(&path) };
     let scorer = open_model::load(file, runtime_options(Device::Cpu)?).await?;
     let (model, cannot) =

@@ -9,7 +9,7 @@ use indicatif::HumanCount;
 use prost::Message;
 use starling_api::client::ClientError;
 use starling_api::client::connection::admin;
-use starling_engine::factors::{Background, Explainer, FactorOptions, FactorSign};
+use starling_engine::explanations::{Background, Explainer, FactorOptions, FactorSign};
 use starling_proto::admin::{FactorBackgroundRequest, RowFactors};
 use starling_proto::inference::ModelInferRequest;
 use starling_rows::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};

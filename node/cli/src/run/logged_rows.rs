@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use indicatif::HumanCount;
 use starling_rows::RowsError;
+use starling_rows::inference_log::replay::{FetchedLog, ReplayedModel, Skipped};
 use starling_rows::model::{RowModel, Tensor};
-use starling_rows::record::replay::{FetchedLog, ReplayedModel, Skipped};
 use starling_rows::scoring::RowReceiver;
 use starling_worker::scoring::local_scorer::LocalScorer;
 use tempfile::NamedTempFile;

@@ -48,7 +48,7 @@ use starling_worker::{ScoringError, idle_priority};
 use self::explained::{ExplainedModel, FactorArgs, FactorPlan};
 use self::progress::RunProgress;
 use self::stream_progress::StreamProgress;
-use super::artefact::LocalArtefact;
+use super::artifact::LocalArtifact;
 use super::enum_arg::enum_parser;
 use super::interruption::unless_interrupted;
 use super::parameter_arg::{ParameterArg, name_and_value};
@@ -236,8 +236,8 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     if !args.options.is_empty() || steps.is_some() {
         let model = steps.unwrap_or_else(|| LocalCopy::at(Path::new(&args.model)));
         let bundle = scratch.join("model.tar");
-        let artefact = LocalArtefact::read_with_options(&model.path, &[], None, &args.options);
-        artefact.map_err(|error| model.name_source(error))?.save(&bundle)?;
+        let artifact = LocalArtifact::read_with_options(&model.path, &[], None, &args.options);
+        artifact.map_err(|error| model.name_source(error))?.save(&bundle)?;
         args.bundle = Some(bundle.display().to_string());
     }
     let target = target(&args)?;

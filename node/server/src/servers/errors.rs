@@ -8,7 +8,7 @@ use starling_control::feedback::FeedbackError;
 use starling_domain::Rejection;
 use starling_engine::InferError;
 use starling_engine::error::{RunFault, bounded};
-use starling_raft::artefacts::ArtefactError;
+use starling_raft::artifacts::ArtifactError;
 use starling_raft::consensus::{ProposeError, ReadError};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
@@ -131,14 +131,14 @@ pub(super) fn read_status(error: &ReadError) -> Status {
     }
 }
 
-pub(super) fn artefact_status(error: &ArtefactError) -> Status {
+pub(super) fn artifact_status(error: &ArtifactError) -> Status {
     let text = error.to_string();
     match error {
-        ArtefactError::Io { .. } => Status::internal(text),
-        ArtefactError::DigestMismatch { .. } | ArtefactError::Damaged { .. } => Status::data_loss(text),
-        ArtefactError::NoRoom(_) => Status::resource_exhausted(text),
-        ArtefactError::TooLarge { .. } => Status::invalid_argument(text),
-        ArtefactError::NotFetched { .. } | ArtefactError::NoMajority { .. } => Status::unavailable(text),
+        ArtifactError::Io { .. } => Status::internal(text),
+        ArtifactError::DigestMismatch { .. } | ArtifactError::Damaged { .. } => Status::data_loss(text),
+        ArtifactError::NoRoom(_) => Status::resource_exhausted(text),
+        ArtifactError::TooLarge { .. } => Status::invalid_argument(text),
+        ArtifactError::NotFetched { .. } | ArtifactError::NoMajority { .. } => Status::unavailable(text),
     }
 }
 

@@ -12,7 +12,7 @@ use starling_control::feedback::FeedbackError;
 use starling_control::feedback::item::Receipt;
 use starling_control::feedback::label::ParsedFeedback;
 use starling_control::feedback::wire::answer_to_wire;
-use starling_control::record::FeedbackEntries;
+use starling_control::inference_log::FeedbackEntries;
 use starling_proto::feedback::feedback_server::{Feedback as FeedbackCalls, FeedbackServer};
 use starling_proto::feedback::{CountRequest, CountResponse, RecordRequest, RecordResponse};
 use tokio::sync::mpsc;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use starling_control::catalog::ResourceControllers;
 use starling_control::feedback::FeedbackHandle;
-use starling_control::record::InferenceLog;
+use starling_control::inference_log::InferenceLog;
 use starling_control::rollout::RolloutTasks;
 use starling_engine::OnnxRuntime;
-use starling_raft::artefacts::ArtefactStore;
+use starling_raft::artifacts::ArtifactStore;
 use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
 use starling_raft::health::ClusterHealth;
@@ -65,7 +65,7 @@ pub struct Node {
 /// The parts of a node that has joined a cluster.
 pub struct RunningNode {
     pub consensus: Consensus,
-    pub(crate) artefacts: ArtefactStore,
+    pub(crate) artifacts: ArtifactStore,
     pub(crate) peers: Peers,
     pub inference: Inference,
     /// Decides the next steps of rollouts while this node leads.
@@ -145,7 +145,7 @@ impl Node {
     ) -> &RunningNode {
         self.running.get_or_init(|| RunningNode {
             consensus: cluster.consensus.clone(),
-            artefacts: cluster.artefacts.clone(),
+            artifacts: cluster.artifacts.clone(),
             peers: cluster.peers.clone(),
             inference,
             resources,

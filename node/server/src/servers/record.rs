@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
-use starling_control::record::inference_log::{QueryInfo, RecordError, RecordQuery};
+use starling_control::inference_log::node_log::{InferenceLogError, InferenceLogQuery, QueryInfo};
 use starling_proto::admin::AnswerFormat;
 use tempfile::TempDir;
 use tokio::fs::File;
@@ -39,7 +39,7 @@ pub(super) async fn query(
     sql: String,
     format: AnswerFormat,
     timeout: Option<Duration>,
-) -> Result<QueryFile, RecordError> {
+) -> Result<QueryFile, InferenceLogError> {
     let timeout = timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
     let answer = async {
         // Other users of this machine must not read the predictions.
@@ -53,25 +53,25 @@ pub(super) async fn query(
             write_events(running, &path).await?;
             events = Some(path);
         }
-        let question = RecordQuery { sql, format, out: out.clone(), sees_all, may_quote: true, events };
+        let question = InferenceLogQuery { sql, format, out: out.clone(), sees_all, may_quote: true, events };
         let may_see = |model: &str| models.have(model);
         let QueryInfo { rows, columns, notes } = running.record.query(question, may_see).await?;
         Ok(QueryFile { file: File::open(out).await?, rows, columns, notes, _folder: folder })
     };
     let ended = tokio::time::timeout(timeout, answer).await;
     ended.unwrap_or_else(|_| {
-        Err(RecordError::Mistake(format!(
+        Err(InferenceLogError::Mistake(format!(
             "there is no answer within {timeout:?}: ask for less, such as one day, or give it more time"
         )))
     })
 }
 
 /// Writes the event history with one JSON object on each line.
-async fn write_events(running: &RunningNode, path: &Path) -> Result<(), RecordError> {
+async fn write_events(running: &RunningNode, path: &Path) -> Result<(), InferenceLogError> {
     let (mut file, mut from) = (BufWriter::new(std::fs::File::create(path)?), 0);
     loop {
         let page = page(running, EventFilter::Audit, from, EVENTS_AT_ONCE).await;
-        let page = page.map_err(|status| RecordError::Failed(status.message().to_owned()))?;
+        let page = page.map_err(|status| InferenceLogError::Failed(status.message().to_owned()))?;
         let Some(last) = page.last() else { break };
         from = last.log_index.get() + 1;
         for event in &page {

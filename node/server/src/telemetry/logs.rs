@@ -26,7 +26,7 @@ const FORMER_TARGETS: [(&str, &str); 11] = [
     ("starling::", "starling_node::"),
     ("starling_serving=", "starling_engine="),
     ("starling_serving::engine", "starling_engine"),
-    ("starling_serving::factors", "starling_engine::factors"),
+    ("starling_serving::factors", "starling_engine::explanations"),
     ("starling_node=", "starling_server="),
     ("starling_node=", "starling_ui="),
     ("starling_node::", "starling_server::"),

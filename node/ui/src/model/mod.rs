@@ -22,7 +22,7 @@ use http::header;
 use jiff::Timestamp;
 use maud::{Markup, html};
 use starling_control::alerts::Alert;
-use starling_control::record::Capture;
+use starling_control::inference_log::Capture;
 use starling_control::resources::Kind;
 use starling_proto::admin::{
     self, Finding, GetResourceRequest, ListErrorsRequest, ListErrorsResponse, ListRequest, SeriesResponse,

@@ -6,23 +6,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use starling_control::inference_log::names::NameSet;
 use starling_control::jobs::CallOptions;
-use starling_control::record::names::NameSet;
 use starling_control::remotes::through_node::RemoteAccess;
 use starling_domain::models::NamedMatrix;
 use starling_domain::rollouts::first_difference;
 use starling_engine::bundle::{self, ModelKind};
 use starling_engine::devices::Device;
-use starling_engine::factors::{Background, Explainer, FactorOptions};
+use starling_engine::explanations::{Background, Explainer, FactorOptions};
 use starling_engine::local_model::{LocalModel, OutputColumn, TableInput};
 use starling_engine::tensor::input_rules::parameter_of;
 use starling_engine::tensor::written_parameters;
 use starling_engine::{InferError, OnnxRuntime, OrtOptions, named_columns};
 use starling_proto::admin::AnswerFactors;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_rows::inference_log::parameters::WithParameters;
 use starling_rows::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
-use starling_rows::record::parameters::WithParameters;
-use starling_serving::explaining::to_wire;
+use starling_serving::explanations::to_wire;
 use starling_tensors::missing::MISSING_TEXT;
 use tempfile::TempDir;
 

@@ -21,7 +21,7 @@ use starling_rows::mapping::MapOptions;
 use starling_rows::messages;
 use starling_rows::model::RowModel;
 use starling_rows::stream::{BeforeCommit, Incoming, MessageScorer, Outgoing, OutputRanks};
-use starling_serving::capturing::MAPPED_PARAMETER;
+use starling_serving::inference_log::MAPPED_PARAMETER;
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::missing::MISSING_PARAMETER;
 use tokio::runtime::Handle;

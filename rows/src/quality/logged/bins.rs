@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::codes::Codes;
 use crate::RowsError;
-use crate::record::scan::{LogField, LogFiles, RowGroup, for_each_batch};
+use crate::inference_log::scan::{LogField, LogFiles, RowGroup, for_each_batch};
 
 /// A field with at most this many different numbers has a segment for each.
 const VALUES_MAX: usize = 20;

@@ -17,8 +17,8 @@ use super::reading::QueryReader;
 use super::replay::replay;
 use super::{NO_LABELS, QualityMeasurement, add_unusable, integers};
 use crate::RowsError;
-use crate::record::replay::{ChosenRow, ReplayedModel, Skipped};
-use crate::record::scan::{LogField, LogFiles, RowGroup, for_each_batch};
+use crate::inference_log::replay::{ChosenRow, ReplayedModel, Skipped};
+use crate::inference_log::scan::{LogField, LogFiles, RowGroup, for_each_batch};
 
 /// Loads the baseline (0) or the candidate (1), or says why it cannot be replayed.
 #[allow(async_fn_in_trait)]

@@ -14,9 +14,9 @@ use super::labels::LabelIndex;
 use super::outputs::{ChosenOutputs, OutputBatch, Predictions};
 use super::{Budget, HashFunction, Periods, integers};
 use crate::RowsError;
+use crate::inference_log::reruns::Superseded;
+use crate::inference_log::scan::{LogBatch, LogField, RowGroup, for_each_batch};
 use crate::quality::score_range::largest;
-use crate::record::reruns::Superseded;
-use crate::record::scan::{LogBatch, LogField, RowGroup, for_each_batch};
 
 /// Most counters, which bounds the size of the report too.
 const COUNTERS_MAX: usize = 50_000;

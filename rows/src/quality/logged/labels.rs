@@ -17,12 +17,12 @@ use super::label_entries::{DAY_US, Entry, LabelEntries};
 use super::label_times::{LabelTime, TimeReader};
 use super::{Budget, integers};
 use crate::RowsError;
+use crate::inference_log::query::Recording;
+use crate::inference_log::scan::feedback_labels;
 use crate::mapping::UsedColumn;
 use crate::mapping::plan::{alike, listed};
 use crate::quality::plain;
 use crate::quarantine::Quarantine;
-use crate::record::query::Recording;
-use crate::record::scan::feedback_labels;
 use crate::source::{CsvForm, Selection, Source};
 use crate::typing::is_missing;
 

@@ -22,7 +22,7 @@ use super::label_entries::LabelMatch;
 use super::labels::Value;
 use super::{ModelLoader, Pair, QualityMeasurement, integers, overlap};
 use crate::RowsError;
-use crate::record::scan::{LogBatch, LogField, RowGroup, for_each_batch};
+use crate::inference_log::scan::{LogBatch, LogField, RowGroup, for_each_batch};
 
 /// Memory for a request without its items, and for one item.
 const REQUEST_BYTES: usize = 200;

@@ -46,9 +46,9 @@ use self::labels::{JoinRules, LabelIndex};
 pub use self::lists::Draw;
 use self::outputs::ChosenOutputs;
 use self::reading::QueryReader;
-use crate::record::query::Recording;
-use crate::record::reruns::Superseded;
-use crate::record::scan::{LogField, LogFiles};
+use crate::inference_log::query::Recording;
+use crate::inference_log::reruns::Superseded;
+use crate::inference_log::scan::{LogField, LogFiles};
 use crate::{RowsError, memory};
 
 const SEGMENTS_MAX: usize = 8;

@@ -12,7 +12,7 @@ use super::key_fields::KeyField;
 use super::keys::{FastMap, JoinKey, combined, with_row};
 use super::labels::LabelIndex;
 use crate::RowsError;
-use crate::record::scan::{LogField, RowGroup, for_each_batch};
+use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
 
 /// Most unknown keys that are tried again.
 const KEYS_MAX: usize = 100_000;

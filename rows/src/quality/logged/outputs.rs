@@ -9,9 +9,9 @@ use starling_statistics::quality::{QualityQuery, Task};
 use super::OutputNames;
 use super::codes::{Codes, NONE, VALUES_MAX};
 use crate::RowsError;
+use crate::inference_log::scan::LogField;
 use crate::mapping::plan::{alike, listed};
 use crate::quality::single_score::ScoresByClass;
-use crate::record::scan::LogField;
 
 /// The names of the outputs that may hold the score and the class, the most likely first. Versions may have
 /// different outputs, so the first that has a value in a row counts.

@@ -14,8 +14,8 @@ use super::outputs::ChosenOutputs;
 use super::replay::replay;
 use super::{ModelLoader, Pair, QualityMeasurement, integers};
 use crate::RowsError;
-use crate::record::replay::ChosenRow;
-use crate::record::scan::{LogField, RowGroup, for_each_batch};
+use crate::inference_log::replay::ChosenRow;
+use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
 
 /// Only so many of the newest candidates are scored again.
 const CANDIDATES_MAX: usize = 20_000;

@@ -9,9 +9,9 @@ use super::QualityMeasurement;
 use super::codes::Dictionary;
 use super::outputs::ChosenOutputs;
 use crate::RowsError;
+use crate::inference_log::replay::{self, ChosenRow, INDEX, ReplayedModel, Skipped};
+use crate::inference_log::scan::RowGroup;
 use crate::quality::one_column_per_output;
-use crate::record::replay::{self, ChosenRow, INDEX, ReplayedModel, Skipped};
-use crate::record::scan::RowGroup;
 use crate::scoring::RowReceiver;
 
 /// Calls `keep` with the index into `chosen`, the score and the class of each row.

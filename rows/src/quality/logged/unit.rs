@@ -7,7 +7,7 @@ use starling_statistics::quality::QualityQuery;
 
 use super::keys::fingerprints;
 use crate::RowsError;
-use crate::record::scan::{LogField, LogFiles, RowGroup, for_each_batch};
+use crate::inference_log::scan::{LogField, LogFiles, RowGroup, for_each_batch};
 
 /// With fewer values, a routing key stands for something like a region, and no metric could be computed by it.
 const ROUTING_KEYS_MIN: usize = 20;

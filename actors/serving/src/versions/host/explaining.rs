@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use starling_engine::InferError;
 use starling_engine::bundle::ModelKind;
 use starling_engine::error::RunFault;
-use starling_engine::factors::{
+use starling_engine::explanations::{
     Attribution, Background, Explainer, ExplainerError, FactorOptions, ModelRunner,
 };
 use starling_engine::remote::REMOTE_ROWS;

@@ -1,7 +1,7 @@
 //! Limits for the quality of answers, such as `--min auc=0.8`.
 
 use starling_domain::models::TensorSpec;
-use starling_engine::factors::{OutputChoice, find_output, is_label, score_rank};
+use starling_engine::explanations::{OutputChoice, find_output, is_label, score_rank};
 use starling_rows::quality::{MeasuredOutputs, Measurement, QualityMetric, ScoreCollector};
 
 use super::report::Check;

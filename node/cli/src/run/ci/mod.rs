@@ -35,7 +35,7 @@ use tonic::Code;
 use self::finite::FiniteOutputs;
 use self::limits::Limit;
 use self::report::{Check, Report};
-use super::super::artefact::LocalArtefact;
+use super::super::artifact::LocalArtifact;
 use super::super::output::{self, OutputFormat};
 use super::super::push_from::{self, LocalCopy};
 use super::compare;
@@ -346,15 +346,15 @@ async fn open(
     runtime_options: OrtOptions,
     report: &mut Report,
 ) -> Result<Arc<LocalScorer>, CliError> {
-    let artefact =
-        LocalArtefact::read_with_options(model, &args.golden, args.sample.as_deref(), &args.options)?;
-    report.digest.clone_from(&artefact.sha256);
-    artefact.save(pushed)?;
+    let artifact =
+        LocalArtifact::read_with_options(model, &args.golden, args.sample.as_deref(), &args.options)?;
+    report.digest.clone_from(&artifact.sha256);
+    artifact.save(pushed)?;
     let (pushed, typed) = (pushed.display().to_string(), model.display().to_string());
     let opened =
         LocalScorer::open(ModelFile::at(pushed.as_ref()), runtime_options, pipeline::threads()).await;
     let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&pushed, &typed)))?;
-    let samples = match artefact.golden_samples() {
+    let samples = match artifact.golden_samples() {
         Some(0) => "has no golden samples".to_owned(),
         Some(samples) => format!("golden samples that it reproduces: {samples}"),
         None => "reproduces the golden samples that it has".to_owned(),

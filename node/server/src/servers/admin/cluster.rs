@@ -7,7 +7,7 @@ use futures::future::join_all;
 use starling_domain::{Models, NodeId};
 use starling_proto::admin::cluster_verify_response::{FileFault, NodeDigest};
 use starling_proto::admin::{ClusterStatusResponse, ClusterVerifyResponse};
-use starling_raft::artefacts::{ArtefactStore, FileToCheck};
+use starling_raft::artifacts::{ArtifactStore, FileToCheck};
 use starling_raft::consensus::RaftStatus;
 use tokio::time::Instant;
 use tonic::Status;
@@ -101,21 +101,21 @@ pub(super) async fn verify(
         .collect();
     if deep {
         let state = consensus.applied().state;
-        let checks = digests.iter_mut().map(|node| check_files(&running.artefacts, &state.models, node));
+        let checks = digests.iter_mut().map(|node| check_files(&running.artifacts, &state.models, node));
         join_all(checks).await;
     }
     Ok(ClusterVerifyResponse { checkpoint_index: index.get(), equal: equal(&digests), digests })
 }
 
 /// Asks a node to verify its model files, and notes the versions with damaged files.
-async fn check_files(artefacts: &ArtefactStore, models: &Models, node: &mut NodeDigest) {
+async fn check_files(artifacts: &ArtifactStore, models: &Models, node: &mut NodeDigest) {
     let versions =
         || models.iter().flat_map(|model| model.versions.values().map(move |version| (model, version)));
     let sizes: BTreeMap<_, _> = versions().map(|(_, version)| (version.digest, version.size_bytes)).collect();
     let files: Vec<_> =
         sizes.into_iter().map(|(digest, size_bytes)| FileToCheck { digest, size_bytes }).collect();
     let deadline = Instant::now() + DEEP_CHECK_MAX;
-    let checked = artefacts.check_on(NodeId::new(node.node_id), &files, deadline).await;
+    let checked = artifacts.check_on(NodeId::new(node.node_id), &files, deadline).await;
     node.files_checked = checked.files;
     node.files_error = checked.given_up.unwrap_or_default();
     for (digest, fault) in checked.faults {

@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_control::record::names::is_match;
-use starling_control::record::redacted_names;
+use starling_control::inference_log::names::is_match;
+use starling_control::inference_log::redacted_names;
 use starling_proto::admin::decision_variable::Value;
 use starling_proto::admin::{
     DecisionRecord as DecisionRecordWire, DecisionVariable, ListDecisionsRequest, ListDecisionsResponse,
 };
 use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_serving::request::decision_records::{DecisionRecord, KeyOrigin, RecordFilter};
+use starling_serving::request::recent_decisions::{DecisionRecord, KeyOrigin, RecordFilter};
 use tonic::Status;
 
 use super::other_nodes::{OtherNode, query_selected};

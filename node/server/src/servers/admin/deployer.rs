@@ -28,7 +28,7 @@ use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FI
 use starling_proto::admin::push_version_request::{Header, Part};
 use starling_proto::admin::rollouts_server::Rollouts;
 use starling_proto::admin::{PushVersionRequest, StartRolloutRequest};
-use starling_raft::artefacts::ArtefactStore;
+use starling_raft::artifacts::ArtifactStore;
 use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status};
@@ -84,7 +84,7 @@ impl Deploy for Deployer {
             let caller = AdminService::new(node.clone()).caller(&request_by(by, ())).map_err(step_error)?;
             let (caller, mut options) = (Caller { timeout, code, ..caller }, None);
             if let Some(live) = &live
-                && let Some(all) = options_of(live, &running.artefacts, timeout).await?
+                && let Some(all) = options_of(live, &running.artifacts, timeout).await?
             {
                 options = Box::pin(confirmed(&node, &caller, live, all, &version)).await?;
             }
@@ -186,13 +186,13 @@ fn request_by<T>(automation: &str, message: T) -> Request<T> {
 
 async fn options_of(
     live: &Version,
-    artefacts: &ArtefactStore,
+    artifacts: &ArtifactStore,
     timeout: Duration,
 ) -> Result<Option<LiveOptions>, StepError> {
     let unreadable = |error: String| {
         StepError::transient(format!("the options of {} cannot be read: {error}", live.label))
     };
-    let file = artefacts.ensure_local(live.digest, live.size_bytes, timeout).await;
+    let file = artifacts.ensure_local(live.digest, live.size_bytes, timeout).await;
     let file = file.map_err(|error| unreadable(error.to_string()))?;
     let is_from_source =
         live.origin.as_ref().is_some_and(|origin| identity::is_unmodified(origin.fingerprint()));

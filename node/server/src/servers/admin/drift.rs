@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::json;
+use starling_control::inference_log::drift_reference::DriftReference;
+use starling_control::inference_log::node_log::InferenceLogError;
+use starling_control::inference_log::worker_protocol::{Baseline, DriftQuestion};
 use starling_control::periods::{self, Every};
-use starling_control::record::drift_reference::DriftReference;
-use starling_control::record::inference_log::RecordError;
-use starling_control::record::worker_protocol::{Baseline, DriftQuestion};
 use starling_control::resources::Kind;
 use starling_domain::State;
 use starling_proto::admin::{DriftRequest, DriftResponse};
@@ -66,7 +66,7 @@ pub(super) async fn compare(
         condition: Some(request.condition).filter(|condition| !condition.is_empty()),
     };
     let found = running.record.compare_drift(request.model, question).await.map_err(|error| match error {
-        RecordError::NothingRecorded(why) => Status::failed_precondition(why),
+        InferenceLogError::NothingRecorded(why) => Status::failed_precondition(why),
         other => other.into(),
     })?;
     let (version, reference) =

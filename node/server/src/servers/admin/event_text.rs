@@ -372,7 +372,7 @@ mod tests {
     use starling_domain::rollouts::spec::{RolloutSpec, Strategy};
     use starling_domain::routes::fence::{PendingNode, WhenCutOff, Witnesses};
     use starling_domain::{
-        Addresses, ArtefactDigest, ClusterId, FeatureLevel, LogIndex, NodeId, NodeUuid, Signature,
+        Addresses, ArtifactDigest, ClusterId, FeatureLevel, LogIndex, NodeId, NodeUuid, Signature,
     };
     use uuid::Uuid;
 
@@ -429,7 +429,7 @@ mod tests {
             model: model.clone(),
             ordinal,
             label: "autumn".parse().unwrap(),
-            digest: ArtefactDigest::new([7; 32]),
+            digest: ArtifactDigest::new([7; 32]),
             size_bytes: 3,
             signature: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: true, matrix: None },
             settings: VersionSettings::default(),

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use prost::Message;
-use starling_control::factors::worker_protocol::{ExplainTask, explain};
-use starling_control::record::{RecordedRows, VersionBackground, recorded_inputs};
+use starling_control::explanations::worker_protocol::{ExplainTask, explain};
+use starling_control::inference_log::{RecordedRows, VersionBackground, recorded_inputs};
 use starling_domain::decision::Decision;
 use starling_domain::{Model, State, Version, VersionRef};
 use starling_engine::PythonSettings;
 use starling_engine::devices::Device;
-use starling_engine::factors::FactorOptions;
+use starling_engine::explanations::FactorOptions;
 use starling_proto::admin::factor_background_response::Group;
 use starling_proto::admin::model_factors_response::Version as OfVersion;
 use starling_proto::admin::{
@@ -20,12 +20,12 @@ use starling_proto::admin::{
     FactorBackgroundResponse, ModelFactorsRequest, ModelFactorsResponse, RowFactors,
 };
 use starling_proto::inference::ModelInferRequest;
-use starling_serving::explaining::seed_of;
+use starling_serving::explanations::seed_of;
 use tonic::Status;
 
 use super::{Caller, invalid};
 use crate::servers::Node;
-use crate::servers::errors::artefact_status;
+use crate::servers::errors::artifact_status;
 use crate::servers::node::RunningNode;
 
 /// Rows of which the mean is taken, drawn by chance from the newest.
@@ -186,11 +186,11 @@ async fn asked_again(
 
 /// Returns the file or folder of a version on this node, and fetches it first if needed.
 pub(super) async fn local_model(node: &Node, version: &Version) -> Result<PathBuf, Status> {
-    let (artefacts, digest) = (node.running()?.artefacts.clone(), version.digest);
-    let file = artefacts.ensure_local(digest, version.size_bytes, node.settings.load_timeout).await;
-    let file = file.map_err(|error| artefact_status(&error))?;
+    let (artifacts, digest) = (node.running()?.artifacts.clone(), version.digest);
+    let file = artifacts.ensure_local(digest, version.size_bytes, node.settings.load_timeout).await;
+    let file = file.map_err(|error| artifact_status(&error))?;
     let model = tokio::task::spawn_blocking(move || {
-        starling_serving::placement::unpack::settle(&artefacts, digest, file)
+        starling_serving::placement::unpack::settle(&artifacts, digest, file)
     })
     .await;
     let failed =

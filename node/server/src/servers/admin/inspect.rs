@@ -11,18 +11,18 @@ use serde_json::{Map, Value};
 use starling_api::version_settings::facts::{COLUMNS, feature_names};
 use starling_api::version_settings::model_files::{ModelFiles, is_sample};
 use starling_domain::models::{TrafficLoss, VersionSettings};
-use starling_domain::{ArtefactDigest, Version, VersionRef};
+use starling_domain::{ArtifactDigest, Version, VersionRef};
 use starling_engine::bundle::{GOLDEN_FOLDER, OPTIONS_FILE};
 use starling_proto::admin::{InspectVersionResponse, PushVersionRequest};
 use tonic::{Code, Status};
 
 use super::{Caller, lists, push};
 use crate::servers::Node;
-use crate::servers::errors::artefact_status;
+use crate::servers::errors::artifact_status;
 
 const FILES_KEPT_MAX: usize = 4_096;
 /// A weekly release would otherwise hash all earlier ones again.
-static FILES: Mutex<BTreeMap<ArtefactDigest, Arc<ModelFiles>>> = Mutex::new(BTreeMap::new());
+static FILES: Mutex<BTreeMap<ArtifactDigest, Arc<ModelFiles>>> = Mutex::new(BTreeMap::new());
 
 pub(super) async fn inspect(
     node: Arc<Node>,
@@ -30,7 +30,7 @@ pub(super) async fn inspect(
     parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
 ) -> Result<InspectVersionResponse, Status> {
     let (announced, mut upload) = push::take_in(&node, &caller, parts).await?;
-    let file = upload.flushed_path().await.map_err(|error| artefact_status(&error))?;
+    let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
     let signature = push::inspect(
         &node,
         &caller,
@@ -111,8 +111,8 @@ fn remove_facts(folder: &Path) -> io::Result<()> {
 
 pub(super) async fn local_file(node: &Node, caller: &Caller, version: &Version) -> Result<PathBuf, Status> {
     let file =
-        node.running()?.artefacts.ensure_local(version.digest, version.size_bytes, caller.timeout).await;
-    file.map_err(|error| artefact_status(&error))
+        node.running()?.artifacts.ensure_local(version.digest, version.size_bytes, caller.timeout).await;
+    file.map_err(|error| artifact_status(&error))
 }
 
 pub(super) async fn files_of(

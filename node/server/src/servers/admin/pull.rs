@@ -16,7 +16,7 @@ use tonic::Status;
 use super::{ResponseStream, invalid, lists, streams};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
-use crate::servers::errors::{artefact_status, propose_status};
+use crate::servers::errors::{artifact_status, propose_status};
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
@@ -31,10 +31,10 @@ pub(super) fn stream(
         let applied = lists::state(running, false, timeout).await?;
         let version = version(&applied.state, &request.model, &request.version)?;
         let path = running
-            .artefacts
+            .artifacts
             .ensure_local(version.digest, version.size_bytes, node.settings.load_timeout)
             .await
-            .map_err(|error| artefact_status(&error))?;
+            .map_err(|error| artifact_status(&error))?;
         let header = Header {
             ordinal: version.ordinal.get(),
             label: version.label.to_string(),

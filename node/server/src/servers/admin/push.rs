@@ -17,14 +17,14 @@ use starling_domain::models::{
 };
 use starling_domain::placement::MEMORY_RANKS_SINCE;
 use starling_domain::{
-    ArtefactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, Rejection, RequestId,
+    ArtifactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, Rejection, RequestId,
     Signature, State, VersionLabel, VersionRef,
 };
 use starling_engine::bundle::{self, ModelKind};
 use starling_engine::{Inspection, OnnxRuntime};
 use starling_proto::admin::push_version_request::{Header, Part};
 use starling_proto::admin::{PushVersionRequest, PushVersionResponse};
-use starling_raft::artefacts::{ArtefactError, ArtefactStore, Upload};
+use starling_raft::artifacts::{ArtifactError, ArtifactStore, Upload};
 use starling_raft::consensus::ProposeError;
 use starling_serving::placement::assignment::Assignments;
 use starling_serving::placement::nodes::candidates;
@@ -33,7 +33,7 @@ use uuid::Uuid;
 
 use super::{Caller, invalid, pushed_kind, request_id};
 use crate::servers::Node;
-use crate::servers::errors::{artefact_status, propose_status, read_status};
+use crate::servers::errors::{artifact_status, propose_status, read_status};
 use crate::servers::node::RunningNode;
 
 /// The checked first message of the stream.
@@ -42,7 +42,7 @@ pub(super) struct Announcement {
     pub(super) model: ModelName,
     pub(super) label: Option<VersionLabel>,
     pub(super) settings: VersionSettings,
-    digest: Option<ArtefactDigest>,
+    digest: Option<ArtifactDigest>,
     size_bytes: u64,
     request_id: RequestId,
     origin: Option<Origin>,
@@ -62,10 +62,10 @@ pub(super) async fn take_in(
     caller.models.check(announced.model.as_str())?;
     let mut upload = node
         .running()?
-        .artefacts
+        .artifacts
         .upload(announced.size_bytes)
         .await
-        .map_err(|error| artefact_status(&error))?;
+        .map_err(|error| artifact_status(&error))?;
     receive(&mut upload, parts, announced.size_bytes).await?;
     Ok((announced, upload))
 }
@@ -77,7 +77,7 @@ pub(super) async fn push(
 ) -> Result<PushVersionResponse, Status> {
     let running = node.running()?;
     let (announced, mut upload) = take_in(&node, &caller, parts).await?;
-    let file = upload.flushed_path().await.map_err(|error| artefact_status(&error))?;
+    let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
     let settings = announced.settings;
     let Inspection { signature, notice, process_bytes, native_bytes, packages } =
         inspect(&node, &caller, Some(announced.model.as_str()), file, settings, |_| Ok(())).await?;
@@ -95,12 +95,12 @@ pub(super) async fn push(
         tracing::warn!(model = %announced.model, label, notice, "check the batching and the settings of the pushed version");
     }
     let (digest, size_bytes) =
-        upload.keep(announced.digest).await.map_err(|error| artefact_status(&error))?;
+        upload.keep(announced.digest).await.map_err(|error| artifact_status(&error))?;
     running
-        .artefacts
+        .artifacts
         .replicate_to_majority(digest, size_bytes, caller.timeout, node.settings.admin_timeout)
         .await
-        .map_err(|error| artefact_status(&error))?;
+        .map_err(|error| artifact_status(&error))?;
     let replaced = replace_failed(running, &caller, &announced, digest).await?;
     let origin = announced.origin.clone();
     let pushed = register(running, &caller, announced, digest, size_bytes, signature, packages).await?;
@@ -180,7 +180,7 @@ async fn replace_failed(
     running: &RunningNode,
     caller: &Caller,
     announced: &Announcement,
-    digest: ArtefactDigest,
+    digest: ArtifactDigest,
 ) -> Result<Option<String>, Status> {
     let Some(label) = &announced.label else { return Ok(None) };
     let consensus = &running.consensus;
@@ -206,7 +206,7 @@ fn failed_under(
     state: &State,
     model: &ModelName,
     label: &VersionLabel,
-    digest: ArtefactDigest,
+    digest: ArtifactDigest,
     settings: &VersionSettings,
 ) -> Option<Ordinal> {
     let version = state.models.get(model.as_str())?.version(&VersionRef::Label(label.clone()))?;
@@ -216,8 +216,8 @@ fn failed_under(
 
 fn announcement(header: Header, max_artefact_bytes: u64) -> Result<Announcement, Status> {
     if header.size_bytes > max_artefact_bytes {
-        let error = ArtefactError::TooLarge { limit_bytes: max_artefact_bytes };
-        return Err(artefact_status(&error));
+        let error = ArtifactError::TooLarge { limit_bytes: max_artefact_bytes };
+        return Err(artifact_status(&error));
     }
     let optional = |text: String| Some(text).filter(|text| !text.is_empty());
     let wanted = header.settings.unwrap_or_default();
@@ -246,7 +246,7 @@ async fn receive(
             return Err(Status::invalid_argument("after the header a push has only chunks"));
         };
         received_bytes += chunk.len() as u64;
-        upload.write(chunk).await.map_err(|error| artefact_status(&error))?;
+        upload.write(chunk).await.map_err(|error| artifact_status(&error))?;
     }
     if received_bytes == 0 {
         return Err(Status::invalid_argument("the model file is empty"));
@@ -270,14 +270,14 @@ pub(super) async fn inspect(
     prepare: fn(&Path) -> io::Result<()>,
 ) -> Result<Inspection, Status> {
     let running = node.running()?;
-    let artefacts = running.artefacts.clone();
+    let artifacts = running.artifacts.clone();
     // The cluster's own level follows a moment after a node has started.
     let levels = |state: &State| state.members.iter().map(|member| member.max_feature_level).min();
     let readable = levels(&running.consensus.applied().state).unwrap_or_default();
     let (onnx, code) = (node.onnx.clone().for_cluster_at(readable).for_model(model), caller.code);
     let check = move |kind: &ModelKind| pushed_kind::check(kind, &settings, code, readable);
     let inspected = tokio::task::spawn_blocking(move || {
-        inspect_unpacked(&onnx, &artefacts, &file, &settings, check, prepare)
+        inspect_unpacked(&onnx, &artifacts, &file, &settings, check, prepare)
     })
     .await;
     match inspected {
@@ -312,7 +312,7 @@ fn readable_at(current: FeatureLevel, mut inspection: Inspection) -> Result<Insp
 
 fn inspect_unpacked(
     onnx: &OnnxRuntime,
-    artefacts: &ArtefactStore,
+    artifacts: &ArtifactStore,
     file: &Path,
     settings: &VersionSettings,
     check: impl Fn(&ModelKind) -> Result<(), Status>,
@@ -328,7 +328,7 @@ fn inspect_unpacked(
         return read(file);
     }
     let size_bytes = file.metadata().map_or(0, |metadata| metadata.len());
-    let scratch = artefacts.scratch_folder(size_bytes).map_err(|error| {
+    let scratch = artifacts.scratch_folder(size_bytes).map_err(|error| {
         let text = format!("a folder to unpack into cannot be made: {error}");
         match error.kind() {
             ErrorKind::StorageFull => Status::resource_exhausted(text),
@@ -344,7 +344,7 @@ async fn register(
     running: &RunningNode,
     caller: &Caller,
     announced: Announcement,
-    digest: ArtefactDigest,
+    digest: ArtifactDigest,
     size_bytes: u64,
     signature: Signature,
     packages: Option<String>,

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use starling_control::alerts::AlertCondition;
+use starling_control::inference_log::node_log::InferenceLogError;
+use starling_control::inference_log::quality::{ComparisonRequest, VersionToCompare};
 use starling_control::quality::Quality;
 use starling_control::quality::meaning::{Meaning, Output};
 use starling_control::quality::measure::{Measurement, QualityError};
 use starling_control::quality::monitor::{QualityMonitor, for_alerts};
 use starling_control::quality::response::Confidence;
-use starling_control::record::inference_log::RecordError;
-use starling_control::record::quality::{ComparisonRequest, VersionToCompare};
 use starling_domain::rollouts::newly_required;
 use starling_domain::{ModelName, Rollout, State, Version};
 use starling_proto::admin::{QualityRequest, QualityResponse};
@@ -198,7 +198,7 @@ fn status(error: QualityError) -> Status {
             super::invalid(error)
         }
         // The cause may be the label table, which the usual message about the inference log would hide.
-        QualityError::Record(RecordError::Failed(why)) => Status::unavailable(why),
+        QualityError::Record(InferenceLogError::Failed(why)) => Status::unavailable(why),
         QualityError::Record(error) => error.into(),
     }
 }

@@ -6,8 +6,8 @@
 use serde_json::Value;
 use starling_control::alerts::{Silence, matches_pattern};
 use starling_control::automations::Automation;
+use starling_control::inference_log::drift_reference::DriftReference;
 use starling_control::jobs::Job;
-use starling_control::record::drift_reference::DriftReference;
 use starling_control::resources::Kind;
 use starling_control::resources::document::spec_of;
 use starling_control::tokens::{Role, Token};

@@ -253,7 +253,7 @@ fn require_stand_in(one: &Version, other: &Version, difference: Difference) -> R
 #[cfg(test)]
 mod tests {
     use starling_domain::models::{DataType, TensorSpec, VersionSettings};
-    use starling_domain::{ArtefactDigest, Ordinal, Phase};
+    use starling_domain::{ArtifactDigest, Ordinal, Phase};
 
     use starling_domain::Signature;
 
@@ -265,7 +265,7 @@ mod tests {
         Version {
             ordinal: Ordinal::new(1),
             label: label.parse().unwrap(),
-            digest: ArtefactDigest::new([7; 32]),
+            digest: ArtifactDigest::new([7; 32]),
             size_bytes: 3,
             signature: Signature { inputs: vec![input], outputs: Vec::new(), batchable: false, matrix: None },
             settings: VersionSettings::default(),

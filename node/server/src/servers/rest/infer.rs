@@ -18,7 +18,7 @@ use starling_api::rest::decode::{DecodedBody, decode, decode_raw};
 use starling_api::rest::uploads::Upload;
 use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
-use starling_serving::explaining::{FACTORS, MISSING};
+use starling_serving::explanations::{FACTORS, MISSING};
 use starling_serving::spans::OpenSpan;
 use starling_serving::{Prediction, RequestContext, RequestTimer};
 

@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
-use starling_control::record::inference_log::RecordError;
+use starling_control::inference_log::node_log::InferenceLogError;
 use starling_proto::admin::AnswerFormat;
 use tokio_util::io::ReaderStream;
 
@@ -77,10 +77,10 @@ pub(super) async fn answer(
     Ok(response)
 }
 
-fn refused(error: RecordError) -> RestError {
+fn refused(error: InferenceLogError) -> RestError {
     let status = match error {
-        RecordError::Mistake(_) | RecordError::NothingRecorded(_) => StatusCode::BAD_REQUEST,
-        RecordError::Failed(_) | RecordError::Died(_) => StatusCode::SERVICE_UNAVAILABLE,
+        InferenceLogError::Mistake(_) | InferenceLogError::NothingRecorded(_) => StatusCode::BAD_REQUEST,
+        InferenceLogError::Failed(_) | InferenceLogError::Died(_) => StatusCode::SERVICE_UNAVAILABLE,
     };
     RestError::new(status, error.to_string())
 }

@@ -1,7 +1,7 @@
 //! Tests that answers are explained, and that explanations let requests go first.
 
 use starling_domain::models::InstanceMode;
-use starling_engine::factors::{Attribution, Explainer, FactorOptions, Scale};
+use starling_engine::explanations::{Attribution, Explainer, FactorOptions, Scale};
 
 use super::*;
 use crate::testing::{PATIENCE, host, host_for_a_core, load};

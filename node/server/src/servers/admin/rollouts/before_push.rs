@@ -1,7 +1,7 @@
 //! Makes the checks of a rollout's start for a version that `starling release` has only inspected, in a copy of the state.
 
 use starling_api::signature_diff::differences;
-use starling_control::record::drift_reference::DriftReference;
+use starling_control::inference_log::drift_reference::DriftReference;
 use starling_domain::models::VersionSettings;
 use starling_domain::rollouts::{NUMBER_TYPES_SINCE, difference_at};
 use starling_domain::{

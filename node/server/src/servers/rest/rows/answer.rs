@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
-use starling_api::json_rows::{AnswerForm, Dialect, KeptField};
+use starling_api::json_rows::{AnswerForm, Dialect, PassThroughJson};
 use starling_api::rest::encode::{DecisionFields, Encoded};
 use starling_domain::models::DataType;
 use starling_engine::tensor::respond::{MLFLOW_FORM_PARAMETER, marked_contents};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
-use starling_serving::explaining::{FACTORS, MISSING};
+use starling_serving::explanations::{FACTORS, MISSING};
 use starling_serving::request::pass_through::KEPT_PARAMETER;
 use starling_serving::request::ranking::{RANKED_ROWS_PARAMETER, ranked_rows};
 use starling_tensors::json_writer::{JsonWriter, Style, push_quoted, write_list};
@@ -26,7 +26,7 @@ pub(super) struct RowsAnswer {
     pub(super) form: AnswerForm,
     pub(super) dialect: Dialect,
     pub(super) rows: usize,
-    pub(super) kept: Vec<KeptField>,
+    pub(super) kept: Vec<PassThroughJson>,
     pub(super) has_joined_columns: bool,
 }
 
@@ -57,12 +57,12 @@ impl ResponseFormat for RowsAnswer {
 
     fn encode(&self, answer: &ModelInferResponse, _: DecisionFields<'_>) -> Result<Encoded, String> {
         let Some(best) = ranked_rows(answer) else { return self.encode_rows(answer) };
-        let of_best = |KeptField { name, values }: &KeptField| {
+        let of_best = |PassThroughJson { name, values }: &PassThroughJson| {
             let values = match values.len() == self.rows {
                 true => best.iter().filter_map(|row| values.get(*row).cloned()).collect(),
                 false => values.clone(),
             };
-            KeptField { name: name.clone(), values }
+            PassThroughJson { name: name.clone(), values }
         };
         Self { rows: best.len(), kept: self.kept.iter().map(of_best).collect(), ..*self }.encode_rows(answer)
     }
@@ -113,7 +113,7 @@ impl RowsAnswer {
                 fields.push(Field { name: &output.name, values: Values::Tensor(Tensor::new(output, raw)?) });
             }
         }
-        for KeptField { name, values } in &self.kept {
+        for PassThroughJson { name, values } in &self.kept {
             fields.push(Field { name, values: Values::Texts(values) });
         }
         Ok(fields)

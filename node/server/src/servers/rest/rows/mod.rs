@@ -22,7 +22,7 @@ use starling_engine::InferError;
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_serving::explaining::WANTED;
+use starling_serving::explanations::WANTED;
 use starling_serving::spans::OpenSpan;
 
 use self::answer::RowsAnswer;

@@ -1,0 +1,209 @@
+//! `kind: Factors`: which inputs moved an answer. The resource is called like its model.
+//!
+//! ```text
+//! SQL on the record ──► background of each version, on every node ──► serving computes the factors
+//! ```
+
+pub mod frozen;
+pub mod worker_protocol;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer};
+use starling_domain::{FeatureLevel, State};
+use starling_engine::explanations::{FactorOptions, FactorSign};
+
+use crate::resources::{FieldError, Kind, Subject};
+use crate::signals::{Monitored, Probe, Signal};
+
+pub const FACTORS_SINCE: FeatureLevel = FeatureLevel::new(10);
+/// Older nodes cannot read a document with `output`, `class` or `direction`.
+const TARGET_SINCE: FeatureLevel = FeatureLevel::new(13);
+pub const TOP_MAX: u32 = 100;
+
+/// How answers of a model are explained. It is called like the model.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Factors {
+    /// How many factors an answer names at most, the strongest first.
+    #[serde(default = "usual_top")]
+    pub top: u32,
+    /// The recorded cases that each answer is compared with, such as
+    /// `SELECT * FROM churn WHERE outputs.score < 0.5`.
+    pub background: String,
+    /// Inputs that count as one factor, by its name, such as `address: [zip, city]`.
+    #[serde(default)]
+    pub groups: BTreeMap<String, Vec<String>>,
+    /// The output to explain, or a column of it such as `quantiles[2]`. The default is the probability output.
+    #[serde(default, deserialize_with = "present")]
+    pub output: Option<String>,
+    /// The class to explain. The default is the second of two classes, or else the most likely one.
+    #[serde(default, deserialize_with = "present")]
+    pub class: Option<ClassLabel>,
+    /// List only factors that raised (`positive`) or lowered (`negative`) the explained number.
+    #[serde(default, deserialize_with = "present")]
+    #[schemars(with = "Option<String>", extend("enum" = ["both", "positive", "negative"]))]
+    pub direction: Option<FactorSign>,
+}
+
+/// A class as the model names it, or its index from 0 if the model names none.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "must be the name or the number of a class")]
+pub enum ClassLabel {
+    Text(String),
+    Number(serde_json::Number),
+    Boolean(bool),
+}
+
+impl ClassLabel {
+    pub fn text(&self) -> String {
+        match self {
+            Self::Text(text) => text.clone(),
+            Self::Number(number) => number.to_string(),
+            Self::Boolean(boolean) => boolean.to_string(),
+        }
+    }
+}
+
+/// Refuses `null`. It would be stored although it sets nothing, and older nodes could not read the document.
+fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(value: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(value).map(Some)
+}
+
+fn usual_top() -> u32 {
+    4
+}
+
+impl Factors {
+    pub fn options(&self) -> FactorOptions {
+        let class = self.class.as_ref().map(ClassLabel::text);
+        let (output, groups) = (self.output.clone(), self.groups.clone());
+        FactorOptions { output, class, direction: self.direction.unwrap_or_default(), groups }
+    }
+
+    /// Says which member of a group is no input of a model, nor an element of one, such as `x[3]`.
+    pub fn unknown_member(&self, inputs: &[&str]) -> Option<String> {
+        let is_known = |member: &str| {
+            let element = member.strip_suffix(']').and_then(|element| element.rsplit_once('['));
+            inputs.contains(&member) || element.is_some_and(|(input, _)| inputs.contains(&input))
+        };
+        self.groups.iter().find_map(|(group, members)| {
+            let unknown = members.iter().find(|member| !is_known(member.as_str()))?;
+            let known = inputs.join(", ");
+            Some(format!("the group '{group}' names '{unknown}', which is no input; these are: {known}"))
+        })
+    }
+}
+
+impl Monitored for Factors {
+    const SIGNALS: &'static [(Signal, Probe)] = &[];
+}
+
+impl Kind for Factors {
+    const NAME: &'static str = "Factors";
+    const PLURAL: &'static str = "factors";
+    const SINCE: FeatureLevel = FACTORS_SINCE;
+
+    fn check(&self) -> Result<(), FieldError> {
+        if !(1..=TOP_MAX).contains(&self.top) {
+            let problem = format!("is {} and must be from 1 to {TOP_MAX}", self.top);
+            return Err(FieldError::new("spec.top", problem));
+        }
+        if self.background.trim().is_empty() {
+            let problem =
+                "is empty and must be a query on the inference log, such as SELECT * FROM churn".to_owned();
+            return Err(FieldError::new("spec.background", problem));
+        }
+        let mut grouped = BTreeSet::new();
+        for (name, inputs) in &self.groups {
+            if inputs.is_empty() {
+                let problem = "names no inputs".to_owned();
+                return Err(FieldError::new(format!("spec.groups.{name}"), problem));
+            }
+            if let Some(twice) = inputs.iter().find(|input| !grouped.insert(input.as_str())) {
+                let problem = format!("has '{twice}' a second time; an input belongs to one group");
+                return Err(FieldError::new(format!("spec.groups.{name}"), problem));
+            }
+        }
+        Ok(())
+    }
+
+    fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::model(name)
+    }
+
+    fn summary(&self) -> String {
+        let FactorOptions { output, class, direction, .. } = self.options();
+        let sign =
+            if direction == FactorSign::Both { String::new() } else { format!(" {}", direction.name()) };
+        let output = output.map(|output| format!(" of {output}")).unwrap_or_default();
+        let class = class.map(|class| format!(" for class {class}")).unwrap_or_default();
+        format!("top {}{sign} SHAP values{output}{class}; background data: {}", self.top, self.background)
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        let has_target = self.output.is_some() || self.class.is_some() || self.direction.is_some();
+        if has_target { TARGET_SINCE } else { Self::SINCE }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn what_cannot_be_meant_is_refused_with_its_path() {
+        let read = |spec: serde_json::Value| serde_json::from_value::<Factors>(spec).unwrap();
+        let all = "SELECT * FROM churn";
+        let usual = read(json!({ "background": all }));
+        assert_eq!(
+            (usual.check(), usual.summary()),
+            (Ok(()), "top 4 SHAP values; background data: SELECT * FROM churn".to_owned())
+        );
+        for (spec, refusal) in [
+            (json!({ "top": 0, "background": all }), "spec.top: is 0 and must be from 1 to 100"),
+            (
+                json!({ "background": " " }),
+                "spec.background: is empty and must be a query on the inference log, such as SELECT * FROM churn",
+            ),
+            (
+                json!({ "background": all, "groups": { "address": [] } }),
+                "spec.groups.address: names no inputs",
+            ),
+            (
+                json!({ "background": all, "groups": { "address": ["zip", "city"], "place": ["city"] } }),
+                "spec.groups.place: has 'city' a second time; an input belongs to one group",
+            ),
+        ] {
+            assert_eq!(read(spec).check().unwrap_err().to_string(), refusal);
+        }
+    }
+
+    #[test]
+    fn a_document_that_older_nodes_cannot_read_waits_for_the_upgrade() {
+        let read = |field: &str, value: serde_json::Value| {
+            serde_json::from_value::<Factors>(json!({ "background": "SELECT * FROM churn", field: value }))
+        };
+        assert_eq!(read("top", json!(3)).unwrap().needs(), FACTORS_SINCE);
+        for (field, value) in [("output", json!("risk")), ("class", json!(0)), ("direction", json!("both"))] {
+            assert_eq!(read(field, value).unwrap().needs(), TARGET_SINCE, "{field}");
+            assert!(read(field, json!(null)).is_err(), "{field}");
+        }
+        let summary = read("direction", json!("negative")).unwrap().summary();
+        assert_eq!(summary, "top 4 negative SHAP values; background data: SELECT * FROM churn");
+    }
+
+    #[test]
+    fn groups_name_inputs_of_the_model() {
+        let unknown = |members: serde_json::Value| {
+            let spec = json!({ "background": "SELECT * FROM churn", "groups": { "address": members } });
+            serde_json::from_value::<Factors>(spec).unwrap().unknown_member(&["zip", "x"])
+        };
+        assert_eq!(unknown(json!(["zip", "x[3]"])), None);
+        let refusal = "the group 'address' names 'zipp', which is no input; these are: zip, x";
+        assert_eq!(unknown(json!(["zip", "zipp"])).as_deref(), Some(refusal));
+    }
+}

@@ -1,0 +1,79 @@
+//! The task for the process that explains recorded answers, and its reply. The process loads the model
+//! itself, so it can also explain answers of versions that no node serves any more.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use starling_domain::Signature;
+use starling_engine::PythonSettings;
+use starling_engine::explanations::FactorOptions;
+use starling_proto::admin::AnswerFactors;
+use starling_proto::inference::ModelInferRequest;
+
+use crate::remotes::through_node::RemoteAccess;
+use crate::worker_process;
+
+/// Argument that starts this program as that process.
+pub const COMMAND: &str = "explain-work";
+const SILENT_MAX: Duration = Duration::from_mins(5);
+
+/// The encoded requests with the rows to explain and with the background, and the encoded [`AnswerFactors`].
+pub const REQUEST: &str = "request";
+pub const BACKGROUND: &str = "background";
+pub const FACTORS: &str = "factors";
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ExplainTask {
+    /// File or folder of the version.
+    pub model: PathBuf,
+    /// The folder with the files [`REQUEST`], [`BACKGROUND`] and [`FACTORS`]. [`explain`] sets it.
+    pub folder: PathBuf,
+    pub options: FactorOptions,
+    /// Most factors of each row.
+    pub top: usize,
+    /// Seed of the decision.
+    pub seed: u64,
+    pub preload_libraries: Vec<PathBuf>,
+    pub custom_op_libraries: Vec<PathBuf>,
+    /// For models of Python; `None` if this node runs none.
+    pub python: Option<PythonSettings>,
+    /// The signature that the version was registered with.
+    pub signature: Signature,
+    pub remote: Option<RemoteAccess>,
+}
+
+/// Reply of the process.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ExplainReply {
+    Explained,
+    Failed(String),
+}
+
+/// Explains the prediction in a worker process. The digest of the background is left empty.
+pub async fn explain(
+    mut task: ExplainTask,
+    request: &ModelInferRequest,
+    background: &ModelInferRequest,
+) -> Result<AnswerFactors, String> {
+    let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
+    folder.path().clone_into(&mut task.folder);
+    for (name, rows) in [(REQUEST, request), (BACKGROUND, background)] {
+        std::fs::write(task.folder.join(name), rows.encode_to_vec()).map_err(|error| error.to_string())?;
+    }
+    let mut said = None;
+    let hear = |line: &str| said = serde_json::from_str(line).ok();
+    let secret_file = task.remote.as_ref().and_then(|remote| remote.secret_file.as_deref());
+    let ended = worker_process::run(COMMAND, None, &task, secret_file, SILENT_MAX, hear).await;
+    ended.map_err(|lost| format!("the process that explains answers has failed: {lost}"))?;
+    match said {
+        Some(ExplainReply::Explained) => {}
+        Some(ExplainReply::Failed(why)) => return Err(why),
+        None => return Err("the process that explains answers ended without a reply".to_owned()),
+    }
+    let factors = tokio::fs::read(task.folder.join(FACTORS)).await.map_err(|error| error.to_string())?;
+    AnswerFactors::decode(&*factors).map_err(|error| error.to_string())
+}

@@ -1,0 +1,158 @@
+//! On the leader, gives each version its background: a sample of the recorded rows that its model's `Factors` name.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Instant;
+
+use serde_json::json;
+use starling_domain::resources::{DetailUpdate, StatusUpdate};
+use starling_domain::{LogIndex, Model, Ordinal, Phase, Resource, State, Version};
+use starling_engine::explanations::find_output;
+use starling_timing::Backoff;
+
+use super::backgrounds::{declared, has_changed};
+use super::cases::recorded_inputs;
+use super::node_log::{InferenceLogError, InferenceLogInner};
+use crate::explanations::Factors;
+use crate::explanations::frozen::{self, StoredBackground};
+use crate::resources::all_of;
+use crate::resources::controller::{propose, set_statuses, status_update};
+
+/// Rows of a background, drawn by chance. More make explanations slower, and hardly change them.
+const ROWS: usize = 50;
+/// Fewest rows of a background.
+const ROWS_MIN: u64 = 20;
+/// Longest pause between two tries, as a multiple of the interval in which the record is written.
+const PAUSE_MAX: u32 = 60;
+
+/// A model whose rows did not suffice. A new version or declaration is tried at once.
+struct FailedSample {
+    what: (LogIndex, Vec<Ordinal>),
+    again_at: Instant,
+    pauses: Backoff,
+}
+
+impl InferenceLogInner {
+    pub(super) async fn run_sampler(self: Arc<Self>) {
+        let (mut applied, mut tried) = (self.consensus.watch_applied(), HashMap::new());
+        loop {
+            let state = Arc::clone(&applied.borrow_and_update().state);
+            if self.consensus.status().is_leader {
+                let _sampling = self.sampling.lock().await;
+                self.freeze_all(&state, &mut tried).await;
+            }
+            let news = applied.wait_for(|applied| has_changed(&state, applied));
+            tokio::select! {
+                news = news => if news.is_err() { return },
+                () = tokio::time::sleep(self.config.interval) => {}
+            }
+        }
+    }
+
+    async fn freeze_all(&self, state: &State, tried: &mut HashMap<u64, FailedSample>) {
+        let of = |declared: &Arc<Resource>| {
+            frozen::obsolete(declared, state.models.get(declared.key.name.as_str()).map(|model| &**model))
+        };
+        let mut details: Vec<DetailUpdate> = all_of::<Factors>(state).flat_map(of).collect();
+        let mut statuses = Vec::new();
+        for (declared, factors, model) in declared(state) {
+            let missing = frozen::missing(&declared, &factors, &model);
+            let what = (declared.revision, missing.iter().map(|version| version.ordinal).collect::<Vec<_>>());
+            let mut before = tried.remove(&model.id).filter(|before| before.what == what);
+            if let Some(waiting) = before.take_if(|before| Instant::now() < before.again_at) {
+                tried.insert(model.id, waiting);
+                continue;
+            }
+            for version in model.versions.values() {
+                if let Some(frozen) = frozen::of_version(&declared, version)
+                    && self.is_lost(&frozen.sha256).await
+                {
+                    details.extend(frozen::removal(&declared, version));
+                }
+            }
+            let frozen = match missing.is_empty() {
+                true => Ok(Vec::new()),
+                false => self.freeze(state, &declared, &factors, &model, &missing).await,
+            };
+            let why = match frozen {
+                Ok(frozen) => {
+                    details.extend(frozen);
+                    None
+                }
+                Err(why) => {
+                    let pause = self.config.interval;
+                    let mut pauses =
+                        before.map_or_else(|| Backoff::new(pause, pause * PAUSE_MAX), |before| before.pauses);
+                    let again_at = Instant::now() + pauses.next_wait();
+                    tried.insert(model.id, FailedSample { what, again_at, pauses });
+                    Some(why.to_string())
+                }
+            };
+            let why =
+                why.or_else(|| unknown_member(&factors, &model).or_else(|| unknown_output(&factors, &model)));
+            statuses.extend(status(&declared, why.as_deref()));
+        }
+        self.set_backgrounds(&details).await;
+        for command in set_statuses(&statuses) {
+            propose(&self.consensus, command).await;
+        }
+    }
+
+    /// Draws one sample for all these versions.
+    async fn freeze(
+        &self,
+        state: &State,
+        declared: &Resource,
+        factors: &Factors,
+        model: &Model,
+        versions: &[Arc<Version>],
+    ) -> Result<Vec<DetailUpdate>, InferenceLogError> {
+        let query = factors.background.trim().trim_end_matches(';');
+        // A comment may end the query.
+        let sql = format!("SELECT * FROM (\n{query}\n) ORDER BY random() LIMIT {ROWS}");
+        let rows = self.rows(model.name.as_str(), sql).await?;
+        let mut updates = Vec::with_capacity(versions.len());
+        for version in versions {
+            let cases = rows.cases(recorded_inputs(state, model.name.as_str(), version)).await?;
+            let count = cases.decisions.len() as u64;
+            if count < ROWS_MIN {
+                let unfit = match cases.unfit.as_str() {
+                    "" => String::new(),
+                    why => format!("; some do not fit version {}: {why}", version.label),
+                };
+                return Err(InferenceLogError::Mistake(format!(
+                    "the query gives {count} rows, and a background has {ROWS_MIN} at least{unfit}"
+                )));
+            }
+            let sha256 = self.save_background(&cases)?;
+            updates.extend(StoredBackground::new(version, factors, sha256, count).update(version, declared));
+        }
+        Ok(updates)
+    }
+}
+
+/// Says what no version takes, because versions may take different inputs.
+fn unknown_member(factors: &Factors, model: &Model) -> Option<String> {
+    let ready = model.versions.values().filter(|version| version.phase == Phase::Ready);
+    let inputs = ready.flat_map(|version| version.signature.inputs.iter());
+    let inputs: BTreeSet<&str> = inputs.map(|input| input.name.as_str()).collect();
+    let inputs: Vec<&str> = inputs.into_iter().collect();
+    if inputs.is_empty() { None } else { factors.unknown_member(&inputs) }
+}
+
+/// Reports a declared output that no version has.
+fn unknown_output(factors: &Factors, model: &Model) -> Option<String> {
+    let wanted = factors.output.as_deref()?;
+    let ready = model.versions.values().filter(|version| version.phase == Phase::Ready);
+    let problems = ready.map(|version| find_output(&version.signature.outputs, wanted).err());
+    Some(problems.collect::<Option<Vec<_>>>()?.pop()?.to_string())
+}
+
+/// The status, if it has changed. `why` says what is in the way of a background.
+fn status(declared: &Resource, why: Option<&str>) -> Option<StatusUpdate> {
+    let status = match why {
+        None => json!({ "state": "ready" }),
+        Some(why) => json!({ "state": "waiting", "reason": why }),
+    };
+    status_update(declared, status.to_string())
+}

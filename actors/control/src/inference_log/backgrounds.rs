@@ -1,0 +1,349 @@
+//! Keeps the backgrounds with which answers are compared: a file for each version, on every node. The log names the
+//! files by their digests. A file that it no longer names is deleted at once, because people may have to be
+//! forgotten.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+use sha2::{Digest, Sha256};
+use starling_domain::resources::{DetailUpdate, STATUSES_MAX};
+use starling_domain::{LogIndex, Model, Resource, ResourceCommand, State, Version};
+use starling_engine::explanations::Background;
+use starling_engine::tensor::input_rules::InputRules;
+use starling_proto::inference::ModelInferRequest;
+use starling_proto::record::Cases;
+use starling_raft::consensus::AppliedState;
+use starling_serving::Inference;
+use starling_serving::explanations::ExplanationSetup;
+use starling_serving::routing::routing_table::VersionId;
+
+use super::cases::{recorded_inputs, redacted_inputs, take};
+use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner};
+use super::{Capture, peers};
+use crate::explanations::Factors;
+use crate::explanations::frozen::{self, StoredBackground};
+use crate::resources::all_of;
+use crate::resources::controller::propose;
+use crate::resources::document::spec_of;
+
+/// Subfolder of the record, and of the paths by which peers ask. No model has such a name.
+pub(super) const BACKGROUNDS: &str = "_backgrounds";
+/// Pause before a file that no peer had is asked for again.
+const TRY_AGAIN: Duration = Duration::from_secs(5);
+/// Pause of a node that is still catching up with the cluster.
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Identifies the sources of a basis: the background's digest, and the revisions of `Factors` and `Capture`.
+type MadeOf = (String, LogIndex, Option<LogIndex>);
+type BackgroundCache = HashMap<VersionId, (MadeOf, Arc<ExplanationSetup>)>;
+
+/// The background of a version, with the declaration of its factors.
+pub struct VersionBackground {
+    pub factors: Factors,
+    pub sha256: String,
+    /// The inputs of all its rows.
+    pub inputs: ModelInferRequest,
+}
+
+impl InferenceLog {
+    /// Returns the background of a version, or the reason why there is none.
+    pub async fn background(
+        &self,
+        state: &State,
+        model: &Model,
+        version: &Version,
+    ) -> Result<VersionBackground, String> {
+        let of_model = declared(state).into_iter().find(|(.., declared)| declared.id == model.id);
+        let Some((declared, factors, _)) = of_model else {
+            return Err(format!(
+                "model '{}' declares no factors; add `explanations` to its manifest",
+                model.name
+            ));
+        };
+        let frozen = frozen::of_version(&declared, version);
+        let frozen = frozen.ok_or_else(|| why_not_frozen(&declared, version))?;
+        let cases = self.record.read_background(&frozen.sha256).await?;
+        let inputs = allowed(cases, &redacted_inputs(state, model.name.as_str(), version));
+        Ok(VersionBackground { factors, sha256: frozen.sha256, inputs })
+    }
+}
+
+/// Models that declare factors, with the declarations.
+pub(super) fn declared(state: &State) -> Vec<(Arc<Resource>, Factors, Arc<Model>)> {
+    let of_model = |declared: &Arc<Resource>| {
+        let model = state.models.get(declared.key.name.as_str())?;
+        Some((Arc::clone(declared), spec_of(declared)?, Arc::clone(model)))
+    };
+    all_of::<Factors>(state).filter_map(of_model).collect()
+}
+
+pub(super) fn has_changed(before: &State, applied: &AppliedState) -> bool {
+    !applied.state.resources.is_same(&before.resources) || applied.state.models != before.models
+}
+
+impl InferenceLogInner {
+    fn background(&self, sha256: &str) -> PathBuf {
+        self.folder.join(BACKGROUNDS).join(sha256)
+    }
+
+    /// Writes a background that the log is to name next. Returns its digest.
+    pub(super) fn save_background(&self, cases: &Cases) -> io::Result<String> {
+        let content = cases.encode_to_vec();
+        let sha256 = digest(&content);
+        let place = self.background(&sha256);
+        let aside = place.with_extension("new");
+        fs::create_dir_all(self.folder.join(BACKGROUNDS))?;
+        let mut file = File::create(&aside)?;
+        file.write_all(&content)?;
+        file.sync_all()?;
+        fs::rename(aside, place)?;
+        Ok(sha256)
+    }
+
+    pub(super) fn drop_background(&self, sha256: &str) -> io::Result<()> {
+        match fs::remove_file(self.background(sha256)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether no member has a background any more, as after a restored backup.
+    pub(super) async fn is_lost(&self, sha256: &str) -> bool {
+        let (_, silent) = self.others();
+        !self.background(sha256).is_file() && silent.is_empty() && self.read_background(sha256).await.is_err()
+    }
+
+    /// Returns a background, if need be from another node. The error says why there is none.
+    pub(super) async fn read_background(&self, sha256: &str) -> Result<Cases, String> {
+        let place = self.background(sha256);
+        let (heard, _) = self.others();
+        for node in heard {
+            let _fetching = self.fetching.lock().await;
+            if place.is_file() {
+                break;
+            }
+            if let Err(error) = peers::fetch_background(&self.peers, node, sha256, &self.folder).await {
+                tracing::debug!(%node, %error, "a background was not fetched");
+            }
+        }
+        let content = match tokio::fs::read(&place).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err("no node that is heard has its background".to_owned());
+            }
+            content => content.map_err(|error| format!("its background cannot be read: {error}"))?,
+        };
+        if digest(&content) != sha256 {
+            let _ = self.drop_background(sha256);
+            return Err("the file of its background is damaged, and is fetched anew".to_owned());
+        }
+        Cases::decode(&*content).map_err(|error| format!("its background cannot be read: {error}"))
+    }
+
+    /// Hands the backgrounds to the node's inference, and deletes files that the log no longer names. Runs
+    /// forever.
+    pub(super) async fn follow_backgrounds(self: Arc<Self>, inference: Inference) {
+        // An older state would not name the newest files.
+        while !inference.has_caught_up() {
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+        let mut named = self.backgrounds().unwrap_or_else(|error| {
+            tracing::warn!(%error, "backgrounds of factors cannot be listed");
+            BTreeSet::new()
+        });
+        let (mut applied, mut known) = (self.consensus.watch_applied(), BackgroundCache::default());
+        loop {
+            let state = Arc::clone(&applied.borrow_and_update().state);
+            let now: BTreeSet<String> = all_of::<Factors>(&state)
+                .flat_map(|declared| frozen::all(declared).into_values().map(|frozen| frozen.sha256))
+                .collect();
+            for gone in named.difference(&now) {
+                if let Err(error) = self.drop_background(gone) {
+                    tracing::error!(%error, sha256 = gone, "a background that is to be gone cannot be deleted");
+                }
+            }
+            named = now;
+            let is_whole = self.give_bases(&state, &inference, &mut known).await;
+            let news = applied.wait_for(|applied| has_changed(&state, applied));
+            tokio::select! {
+                news = news => if news.is_err() { return },
+                () = tokio::time::sleep(TRY_AGAIN), if !is_whole => {}
+            }
+        }
+    }
+
+    fn backgrounds(&self) -> io::Result<BTreeSet<String>> {
+        match fs::read_dir(self.folder.join(BACKGROUNDS)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+            files => files?.map(|file| Ok(file?.file_name().to_string_lossy().into_owned())).collect(),
+        }
+    }
+
+    /// Returns false if a background is missing that the log names.
+    async fn give_bases(&self, state: &State, inference: &Inference, known: &mut BackgroundCache) -> bool {
+        let captures: BTreeMap<&str, LogIndex> =
+            all_of::<Capture>(state).map(|capture| (capture.key.name.as_str(), capture.revision)).collect();
+        let (mut bases, mut still_known, mut is_whole) = (HashMap::new(), BackgroundCache::default(), true);
+        for (declared, factors, model) in declared(state) {
+            let capture = captures.get(model.name.as_str()).copied();
+            for version in model.versions.values() {
+                let id = VersionId { model_id: model.id, ordinal: version.ordinal };
+                let Some(frozen) = frozen::of_version(&declared, version) else {
+                    bases.insert(id, Err(why_not_frozen(&declared, version)));
+                    continue;
+                };
+                let made_of = (frozen.sha256.clone(), declared.revision, capture);
+                let basis = match known.remove(&id).filter(|(before, _)| *before == made_of) {
+                    Some((_, basis)) => Ok(basis),
+                    None => self.basis(state, &factors, &model, version, &frozen).await,
+                };
+                match &basis {
+                    Ok(basis) => drop(still_known.insert(id, (made_of, Arc::clone(basis)))),
+                    Err(_) => is_whole = false,
+                }
+                bases.insert(id, basis.map_err(|why| format!("version {}: {why}", version.label)));
+            }
+        }
+        *known = still_known;
+        inference.explaining().set_rules(bases);
+        is_whole
+    }
+
+    async fn basis(
+        &self,
+        state: &State,
+        factors: &Factors,
+        model: &Model,
+        version: &Version,
+        frozen: &StoredBackground,
+    ) -> Result<Arc<ExplanationSetup>, String> {
+        let cases = self.read_background(&frozen.sha256).await?;
+        let background = allowed(cases, &redacted_inputs(state, model.name.as_str(), version));
+        // Only the loaded model knows whether it takes gaps, but all other faults show here already.
+        let any_gaps = InputRules { is_table: true, ..InputRules::default() };
+        Background::of_request(&version.signature, &any_gaps, background.clone())
+            .map_err(|error| error.to_string())?;
+        Ok(Arc::new(ExplanationSetup::new(
+            factors.top as usize,
+            factors.options(),
+            frozen.sha256.clone(),
+            background,
+        )))
+    }
+
+    /// Writes changed backgrounds to the log. Returns false if that fails; their new files are then gone.
+    pub(super) async fn set_backgrounds(&self, details: &[DetailUpdate]) -> bool {
+        for details in details.chunks(STATUSES_MAX) {
+            let command = ResourceCommand::SetDetails { details: details.to_vec() };
+            if propose(&self.consensus, command).await.is_some() {
+                continue;
+            }
+            let new = details.iter().filter(|update| !update.is_last);
+            for frozen in new.filter_map(|update| serde_json::from_str::<StoredBackground>(&update.text).ok())
+            {
+                let _ = self.drop_background(&frozen.sha256);
+            }
+            return false;
+        }
+        true
+    }
+
+    /// Repeats the erasure for backgrounds that the leader has drawn while the rows were still in the tables.
+    pub(super) async fn forget_in_new_backgrounds(
+        &self,
+        model: &str,
+        condition: &str,
+    ) -> Result<u64, InferenceLogError> {
+        if declared(&self.consensus.applied().state).is_empty() {
+            return Ok(0);
+        }
+        self.consensus.linearize(READ_TIMEOUT).await.map_err(|error| {
+            InferenceLogError::Failed(format!("the newest background data cannot be looked up: {error}"))
+        })?;
+        self.forget_in_backgrounds(model, condition).await
+    }
+
+    /// Takes the rows for which the condition holds out of all backgrounds of a model. Returns their number.
+    pub(super) async fn forget_in_backgrounds(
+        &self,
+        model: &str,
+        condition: &str,
+    ) -> Result<u64, InferenceLogError> {
+        let (state, mut erased) = (self.consensus.applied().state, 0);
+        let of_model = declared(&state).into_iter().filter(|(.., declared)| declared.name.as_str() == model);
+        for (declared, _, model) in of_model {
+            for version in model.versions.values() {
+                let Some(frozen) = frozen::of_version(&declared, version) else { continue };
+                let before = self.read_background(&frozen.sha256).await.map_err(InferenceLogError::Failed)?;
+                let file = tempfile::NamedTempFile::new()?;
+                fs::write(file.path(), &before.rows)?;
+                let which = Some(self.which(condition.to_owned()));
+                let left =
+                    take(file.path(), which, recorded_inputs(&state, model.name.as_str(), version)).await?;
+                if left.decisions.len() == before.decisions.len() {
+                    continue;
+                }
+                let update = match left.decisions.len() as u64 {
+                    0 => frozen::removal(&declared, version),
+                    rows => {
+                        let sha256 = self.save_background(&left)?;
+                        StoredBackground { sha256, rows, ..frozen }.update(version, &declared)
+                    }
+                };
+                if !self.set_backgrounds(update.as_slice()).await {
+                    let why = format!("the background of version {} still has rows", version.label);
+                    return Err(InferenceLogError::Failed(why));
+                }
+                erased += before.decisions.len().saturating_sub(left.decisions.len()) as u64;
+            }
+        }
+        Ok(erased)
+    }
+}
+
+fn digest(content: &[u8]) -> String {
+    Sha256::digest(content).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The inputs without those that the record must not keep any more.
+fn allowed(cases: Cases, kept_out: &HashSet<&str>) -> ModelInferRequest {
+    let ModelInferRequest { inputs, raw_input_contents, .. } = cases.inputs.unwrap_or_default();
+    let both = inputs.into_iter().zip(raw_input_contents);
+    let (inputs, raw_input_contents) =
+        both.filter(|(input, _)| !kept_out.contains(input.name.as_str())).unzip();
+    ModelInferRequest { inputs, raw_input_contents, ..ModelInferRequest::default() }
+}
+
+/// Repeats the reason in the status of the declaration.
+fn why_not_frozen(declared: &Resource, version: &Version) -> String {
+    let status = declared.status.as_ref().and_then(|status| serde_json::from_str(status).ok());
+    let status: serde_json::Value = status.unwrap_or_default();
+    let why = status["reason"].as_str().map(|why| format!(": {why}")).unwrap_or_default();
+    format!("version {} has no background yet{why}", version.label)
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::inference::model_infer_request::InferInputTensor;
+
+    use super::*;
+
+    #[test]
+    fn what_a_newer_capture_keeps_out_is_not_compared_with_any_more() {
+        let input = |name: &str| InferInputTensor { name: name.to_owned(), ..InferInputTensor::default() };
+        let inputs = ModelInferRequest {
+            inputs: vec![input("age"), input("ssn"), input("debt")],
+            raw_input_contents: vec!["a".into(), "s".into(), "d".into()],
+            ..ModelInferRequest::default()
+        };
+        let cases = Cases { inputs: Some(inputs), ..Cases::default() };
+        let left = allowed(cases, &HashSet::from(["ssn"]));
+        let names: Vec<&str> = left.inputs.iter().map(|input| input.name.as_str()).collect();
+        assert_eq!((names, left.raw_input_contents), (vec!["age", "debt"], vec!["a".into(), "d".into()]));
+    }
+}

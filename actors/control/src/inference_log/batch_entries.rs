@@ -1,0 +1,231 @@
+//! Writes the predictions of a batch job as journal files, in the job's worker process. Each row is a prediction with
+//! its own id, so that it can be sampled, labelled and erased alone.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use starling_domain::decision::Decision;
+use starling_domain::models::Signature;
+use starling_engine::message_tensors::MessageTensor;
+use starling_proto::inference::{InferParameter, ModelInferRequest};
+use starling_proto::record::entry::Entry as OneOf;
+use starling_proto::record::{Entry, Prediction, Tensor};
+use starling_raft::artifacts::check_space;
+use starling_serving::inference_log::CaptureRules;
+use starling_tensors::bytes_elements;
+
+use super::Capture;
+use super::entry::{Hasher, Redactor, unix_micros};
+use super::input_gaps::InputGaps;
+use super::resolved_rules::ResolvedRules;
+use crate::frames::{self, RECORD_BYTES_MAX};
+
+/// A file is finished at this size. The process that writes the tables holds a whole file in memory.
+const FILE_BYTES: usize = 32 << 20;
+
+/// Tells a worker process where and how to log the rows of a partition.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct BatchLogSettings {
+    /// An empty folder for the files.
+    pub folder: PathBuf,
+    pub model: String,
+    pub version: String,
+    pub job: String,
+    pub run: String,
+    /// The time that the run is for, if a later run for it supersedes these rows.
+    pub scheduled_for: Option<String>,
+    /// The node that scores.
+    pub node: u64,
+    /// The prediction id of the partition's first row. Those of later rows count up from it.
+    pub first_decision: String,
+    /// The `spec` of the model's `Capture`.
+    pub capture: serde_json::Value,
+    /// The model's pass-through fields.
+    pub pass_through: Vec<String>,
+    /// Key that values are hashed with.
+    pub hash_key: Vec<u8>,
+}
+
+/// Tensors by name, each with the rows on its first axis.
+pub type NamedTensors<'a> = Vec<(&'a str, MessageTensor<'a>)>;
+
+/// The rows of one call of the model.
+pub struct BatchRows<'a> {
+    /// Position of each row in its partition.
+    pub positions: Vec<u64>,
+    pub inputs: &'a ModelInferRequest,
+    pub outputs: NamedTensors<'a>,
+    /// Columns that are logged beside the inputs.
+    pub kept: NamedTensors<'a>,
+    /// For each of these columns, whether each row has a value.
+    pub is_present: HashMap<&'a str, &'a [bool]>,
+}
+
+pub struct BatchLog {
+    folder: PathBuf,
+    rules: CaptureRules,
+    hasher: Hasher,
+    resolved: ResolvedRules,
+    first_decision: Decision,
+    /// The fields that all rows share.
+    common: Prediction,
+    /// The entries that are in no file yet, and the number of files.
+    buffer: Mutex<(Vec<u8>, u32)>,
+}
+
+impl BatchLog {
+    /// `parameters` are those that the job gives the model.
+    pub fn new(
+        settings: BatchLogSettings,
+        signature: &Signature,
+        parameters: HashMap<String, InferParameter>,
+    ) -> io::Result<Self> {
+        let BatchLogSettings { folder, model, version, job, run, scheduled_for, node, .. } = settings;
+        let rules = serde_json::from_value::<Capture>(settings.capture)?.rules();
+        let resolved = ResolvedRules::new(&rules, signature, signature.matrix.as_slice());
+        let hasher =
+            Hasher::new(&settings.hash_key).ok_or_else(|| io::Error::other("the cluster's id is no key"))?;
+        let first_decision = settings.first_decision.parse().map_err(io::Error::other)?;
+        let principal = format!("job:{job}");
+        let redactor = Redactor { rules: &resolved, hasher: &hasher };
+        let parameters = [("job", job), ("run", run)]
+            .into_iter()
+            .chain(scheduled_for.map(|time| ("scheduled_for", time)))
+            .map(|(name, text)| (name.to_owned(), InferParameter::text(text)))
+            .chain(parameters)
+            .filter_map(|(name, value)| redactor.parameter(&name, &value));
+        let common = Prediction {
+            model,
+            version,
+            propensity: 1.0,
+            node,
+            answered_by: node,
+            principal,
+            outcome: "OK".to_owned(),
+            rows: 1,
+            parameters: parameters.collect(),
+            ..Prediction::default()
+        };
+        Ok(Self { folder, rules, hasher, resolved, first_decision, common, buffer: Mutex::default() })
+    }
+
+    /// Logs the rows that are in the sample. Several threads may call this at the same time.
+    pub fn add(&self, mut rows: BatchRows<'_>) -> io::Result<()> {
+        let (count, arrived_unix_us) = (rows.positions.len(), unix_micros(SystemTime::now()));
+        let redactor = Redactor { rules: &self.resolved, hasher: &self.hasher };
+        let declared = |name: &str| Some(self.resolved.inputs.get(name)?.data_type);
+        let (gaps, inputs) = InputGaps::of(rows.inputs, declared);
+        let mut inputs = redactor.all(inputs, &self.resolved.inputs, true);
+        gaps.mark(&mut inputs);
+        let gaps = InputGaps::take_from(&mut rows.outputs);
+        let mut outputs = redactor.all(rows.outputs, &self.resolved.outputs, true);
+        gaps.mark(&mut outputs);
+        let [inputs, outputs, kept] = [inputs, outputs, self.kept(rows.kept)]
+            .map(|tensors| Vec::from_iter(tensors.into_iter().map(|it| SplitTensor::new(it, count))));
+        let mut content = Vec::new();
+        for (row, position) in rows.positions.iter().enumerate() {
+            let sequence = self.first_decision.sequence.wrapping_add(*position);
+            let decision = Decision { sequence, ..self.first_decision };
+            if !self.rules.is_sampled(&decision) {
+                continue;
+            }
+            let of_row =
+                |tensors: &[SplitTensor]| Vec::from_iter(tensors.iter().filter_map(|it| it.row(row)));
+            let mut prediction = Prediction {
+                decision: decision.to_string(),
+                arrived_unix_us,
+                inputs: of_row(&inputs),
+                outputs: of_row(&outputs),
+                kept: of_row(&kept),
+                ..self.common.clone()
+            };
+            let has_value =
+                |name: &str| rows.is_present.get(name).and_then(|rows| rows.get(row)) == Some(&true);
+            prediction.kept.retain(|tensor| has_value(&tensor.name));
+            let record = Entry { entry: Some(OneOf::Prediction(prediction)) }.encode_to_vec();
+            if record.len() > RECORD_BYTES_MAX {
+                let limit = RECORD_BYTES_MAX >> 20;
+                return Err(io::Error::other(format!(
+                    "a row has more than {limit} MiB; `drop` its largest input"
+                )));
+            }
+            frames::push(&mut content, &record);
+        }
+        self.append(&content, FILE_BYTES)
+    }
+
+    /// Afterwards, all rows are on disk.
+    pub fn finish(&self) -> io::Result<()> {
+        self.append(&[], 1)
+    }
+
+    /// Writes a file once the buffer has `file_bytes`.
+    fn append(&self, content: &[u8], file_bytes: usize) -> io::Result<()> {
+        let (buffer, files) = &mut *self.buffer.lock();
+        buffer.extend_from_slice(content);
+        if buffer.len() < file_bytes {
+            return Ok(());
+        }
+        check_space(&self.folder, buffer.len() as u64)?
+            .map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
+        *files += 1;
+        let mut file = File::create_new(self.folder.join(format!("{files:06}")))?;
+        file.write_all(buffer)?;
+        buffer.clear();
+        file.sync_data()
+    }
+
+    /// Applies `drop` and `hash` to the columns that are logged beside the inputs.
+    fn kept(&self, tensors: NamedTensors<'_>) -> Vec<Tensor> {
+        let redactor = Redactor { rules: &self.resolved, hasher: &self.hasher };
+        let logged = tensors.into_iter().filter_map(|(name, tensor)| {
+            let form = self.resolved.other_form(name, tensor.data_type()?, &[1]);
+            redactor.tensor(name, tensor, form)
+        });
+        logged.collect()
+    }
+}
+
+struct SplitTensor {
+    /// Name, type and shape of a single row.
+    form: Tensor,
+    rows: Vec<Bytes>,
+    /// Positions of the gaps among the elements of all rows.
+    missing: Vec<u64>,
+}
+
+impl SplitTensor {
+    fn new(mut form: Tensor, rows: usize) -> Self {
+        let (raw, missing) = (std::mem::take(&mut form.raw), std::mem::take(&mut form.missing));
+        // The answer to a single row may lack the axis of rows.
+        let Some(first) = form.shape.first_mut().filter(|_| rows > 1) else {
+            return Self { form, rows: vec![raw], missing };
+        };
+        *first = 1;
+        let lengths: Vec<usize> = if form.datatype == "BYTES" {
+            let elements: Vec<usize> =
+                bytes_elements::split(&raw).map(|text| size_of::<u32>() + text.len()).collect();
+            elements.chunks((elements.len() / rows).max(1)).map(|row| row.iter().sum()).collect()
+        } else {
+            vec![raw.len() / rows; rows]
+        };
+        let mut rest = raw;
+        Self { form, rows: lengths.into_iter().map(|length| rest.split_to(length)).collect(), missing }
+    }
+
+    fn row(&self, row: usize) -> Option<Tensor> {
+        let width: u64 = self.form.shape.iter().product();
+        let first = row as u64 * width;
+        let from_first = &self.missing[self.missing.partition_point(|position| *position < first)..];
+        let missing =
+            from_first.iter().map(|position| position - first).take_while(|it| *it < width).collect();
+        Some(Tensor { raw: self.rows.get(row)?.clone(), missing, ..self.form.clone() })
+    }
+}

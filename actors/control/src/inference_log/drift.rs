@@ -1,0 +1,181 @@
+//! Runs drift comparisons in the worker process: on request, and on the leader at intervals for the models that
+//! alerts watch.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use prost::Message;
+use serde_json::json;
+use starling_domain::{LogIndex, Model, ResourceCommand, State};
+use starling_proto::admin::DriftResponse;
+use starling_proto::peer::node_report::Drift;
+use tokio::time::Instant;
+
+use super::drift_reference::{DriftReference, orphans};
+use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, call_worker, captures, work};
+use super::worker_protocol::{DriftQuestion, DriftResult, RecordReply, RecordRequest};
+use super::{Capture, INTERVALS_AFTER_FAILURE};
+use crate::alerts::Alert;
+use crate::resources::all_of;
+use crate::resources::controller::propose;
+use crate::resources::document::spec_of;
+use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use starling_serving::node_reports::NodeReports;
+use starling_serving::task_supervisor::TaskSupervisor;
+
+/// Each check reads a month of the record, so it runs only once in this many intervals of the journal.
+const INTERVALS_BETWEEN: u32 = 60;
+const NAMED_MAX: usize = 3;
+
+#[derive(Debug)]
+struct Check {
+    at: Instant,
+    /// The revision of the reference that was used. A model is checked again at once if it changes.
+    reference: Option<LogIndex>,
+    found: DriftResult,
+    /// The check failed, or the predictions of a node could not be read.
+    is_incomplete: bool,
+}
+
+/// The last check of each model, by its id; empty unless this node leads.
+#[derive(Debug, Default)]
+struct DriftResults(Mutex<BTreeMap<u64, Check>>);
+
+impl InferenceLog {
+    /// Fails with [`InferenceLogError::NothingRecorded`] if a period has too few rows.
+    pub async fn compare_drift(
+        &self,
+        model: String,
+        question: DriftQuestion,
+    ) -> Result<DriftResponse, InferenceLogError> {
+        // Other users of this machine must not read the result.
+        let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
+        let (out, mut notes) = (folder.path().join("drift"), Vec::new());
+        let tables = self.record.tables_of(&model, &mut notes).await;
+        work(&RecordRequest::CompareDrift { model, tables, question, out: out.clone() }).await?;
+        let found = DriftResponse::decode(&*tokio::fs::read(out).await?);
+        Ok(DriftResponse { notes, ..found.map_err(|error| InferenceLogError::Failed(error.to_string()))? })
+    }
+}
+
+impl DriftResults {
+    fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Check>) -> T) -> T {
+        change(&mut self.0.lock())
+    }
+
+    /// The results for the leader's report.
+    fn to_wire(&self) -> Vec<Drift> {
+        let to_wire = |(model_id, Check { found, is_incomplete, .. }): (&u64, &Check)| Drift {
+            model_id: *model_id,
+            rows: found.rows,
+            columns: found.columns,
+            named: found.drifted.iter().take(NAMED_MAX).cloned().collect(),
+            drifted: u32::try_from(found.drifted.len()).unwrap_or(u32::MAX),
+            incomplete: *is_incomplete,
+        };
+        self.change(|looks| looks.iter().map(to_wire).collect())
+    }
+}
+
+/// Keeps looking, and adds the results to the node's reports.
+pub(super) fn start(record: &Arc<InferenceLogInner>, reports: &NodeReports, tasks: &TaskSupervisor) {
+    let (record, looks) = (Arc::clone(record), Arc::new(DriftResults::default()));
+    let reported = Arc::clone(&looks);
+    reports.add_section(move |report| report.drifts = reported.to_wire());
+    tasks.supervise("drift", move || keep_looking(Arc::clone(&record), Arc::clone(&looks)));
+}
+
+impl Monitored for Capture {
+    const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::Drift, readings)];
+}
+
+/// Returns the drift of each model, from the reports of the nodes. It has no value if the drift is unknown.
+fn readings(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let (state, reports) = (cluster.state, cluster.live_reports());
+    let known: BTreeMap<u64, &Drift> =
+        reports.flat_map(|report| &report.drifts).map(|drift| (drift.model_id, drift)).collect();
+    let logged: BTreeSet<&str> = all_of::<Capture>(state).map(|capture| capture.key.name.as_str()).collect();
+    let reading = |model: &Model| {
+        let about = format!("model {}", model.name);
+        let is_incomplete = known.get(&model.id).is_some_and(|drift| drift.incomplete);
+        let Some(drift) = known.get(&model.id).filter(|drift| drift.rows > 0 && drift.columns > 0) else {
+            let why = match logged.contains(model.name.as_str()) {
+                true => "too few predictions have been logged and compared so far",
+                false => "inference logging (`capture`) is off for this model",
+            };
+            return Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
+        };
+        let more = (drift.drifted as usize).saturating_sub(drift.named.len());
+        let why = match drift.named.join(", ") {
+            named if named.is_empty() => "no column has drifted".to_owned(),
+            named if more > 0 => format!("{named} and {more} more"),
+            named => named,
+        };
+        let value = Some(f64::from(drift.drifted) / f64::from(drift.columns));
+        Reading { requests: drift.rows, why, is_incomplete, ..Reading::amount(about, value) }
+    };
+    state.models.iter().map(|model| reading(model)).collect()
+}
+
+/// Runs forever.
+async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) {
+    loop {
+        tokio::time::sleep(record.config.interval).await;
+        let state = Arc::clone(&record.consensus.applied().state);
+        let is_leader = record.consensus.status().is_leader;
+        let watched = if is_leader { watched(&state) } else { BTreeMap::new() };
+        looks.change(|looks| looks.retain(|model_id, _| watched.contains_key(model_id)));
+        let orphans = if is_leader { orphans(&state) } else { Vec::new() };
+        for orphan in orphans {
+            let (key, uid) = (orphan.key.clone(), Some(orphan.uid));
+            propose(&record.consensus, ResourceCommand::Delete { key, uid, at_once: true }).await;
+        }
+        for (model_id, model) in watched {
+            let stored = main_reference(&state, &model);
+            let (reference, spec) =
+                stored.map(|(revision, spec)| (revision, json!(spec).to_string())).unzip();
+            let is_recent = |check: &Check| {
+                let intervals = if check.is_incomplete { INTERVALS_AFTER_FAILURE } else { INTERVALS_BETWEEN };
+                check.reference == reference && check.at.elapsed() < record.config.interval * intervals
+            };
+            if looks.change(|looks| looks.get(&model_id).is_some_and(is_recent)) {
+                continue;
+            }
+            let mut gaps = Vec::new();
+            let tables = record.tables_of(&model, &mut gaps).await;
+            let reply =
+                call_worker(&RecordRequest::Drift { model: model.clone(), tables, reference: spec }).await;
+            let is_incomplete = !gaps.is_empty() || reply.is_err();
+            let found = match reply {
+                Ok(RecordReply::Looked(found)) => found,
+                Ok(_) => DriftResult::default(),
+                Err(error) => {
+                    tracing::warn!(model, %error, "whether it has drifted is not known");
+                    DriftResult::default()
+                }
+            };
+            let check = Check { at: Instant::now(), reference, found, is_incomplete };
+            looks.change(|looks| looks.insert(model_id, check));
+        }
+    }
+}
+
+/// Returns the reference of the version with the most traffic, with the revision of its resource.
+fn main_reference(state: &State, model: &str) -> Option<(LogIndex, DriftReference)> {
+    let model = state.models.get(model)?;
+    let version = state.favoured_version(model)?;
+    let (revision, reference) = DriftReference::of_version(state, model, &version)?;
+    Some((revision, reference.without_redacted(state, &version)))
+}
+
+/// Returns the recorded models that an alert on drift covers, by their ids.
+fn watched(state: &State) -> BTreeMap<u64, String> {
+    let conditions = all_of::<Alert>(state).filter_map(|alert| spec_of::<Alert>(alert)?.when.read().ok());
+    let conditions: Vec<_> = conditions.filter(|condition| condition.signal == Signal::Drift).collect();
+    let is_watched = |model: &str| conditions.iter().any(|condition| condition.applies_to(model));
+    let recorded = captures(state).filter(|(model, _)| is_watched(model));
+    recorded.filter_map(|(model, _)| Some((state.models.get(&model)?.id, model))).collect()
+}

@@ -1,0 +1,442 @@
+//! Builds the record of one prediction. Leaves out what must not be recorded, and hashes what may only be
+//! recorded as a hash.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use hmac::{Hmac, Mac};
+use sha2::Sha256;
+use starling_domain::models::DataType;
+use starling_engine::error::bounded;
+use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
+use starling_engine::named_columns::to_listed_form;
+use starling_engine::row_batches::{REPEATED_PARAMETER, repeat_single_rows, rows_beside_single};
+use starling_engine::tensor::input_rules::missing_positions;
+use starling_engine::tensor::written_parameters;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_infer_request::InferInputTensor;
+use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_proto::record::entry::Entry as OneOf;
+use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
+use starling_reason::Reason;
+use starling_serving::COUNT_WITH;
+use starling_serving::inference_log::{
+    CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MAPPED_PARAMETER, MessageCopy,
+};
+use starling_serving::request::ranking::{RANKED_ROWS_PARAMETER, ranked_rows};
+use starling_serving::request_schema::RequestSchema;
+use starling_serving::routing::routing_table::RoutedVersion;
+use starling_tensors::bytes_elements;
+use starling_tensors::elements::{Elements, integer, text};
+use starling_tensors::missing::MISSING_PARAMETER;
+
+use super::input_gaps::{self, InputGaps};
+use super::names::{self, NameSet};
+use super::resolved_rules::{LoggedForm, LoggedForms, ResolvedRules, RulesCache};
+
+const HASH_BYTES: usize = 16;
+/// Parameters that only say how to answer, and contain nothing about the case.
+const OF_THE_PROTOCOL: [&str; 5] =
+    ["routing_key", "binary_data_output", "triton_enable_empty_final_response", "starling_quiet", COUNT_WITH];
+
+/// Makes hashes that only this cluster can make.
+#[derive(Clone)]
+pub struct Hasher(Hmac<Sha256>);
+
+impl Hasher {
+    /// `key` is the id of the cluster in bytes.
+    pub fn new(key: &[u8]) -> Option<Self> {
+        Hmac::new_from_slice(key).ok().map(Self)
+    }
+
+    /// Returns the hash in the form in which it is recorded.
+    pub fn hash(&self, text: &[u8]) -> String {
+        let hash = self.0.clone().chain_update(text).finalize().into_bytes();
+        URL_SAFE_NO_PAD.encode(&hash[..HASH_BYTES])
+    }
+}
+
+pub(super) fn entry(noted: CaptureEntry, hasher: &Hasher, cache: &mut RulesCache) -> Entry {
+    let entry = match noted {
+        CaptureEntry::Prediction(captured) => OneOf::Prediction(prediction(*captured, hasher, cache)),
+        CaptureEntry::Shadow(captured) => OneOf::Shadow(shadow(*captured, hasher, cache)),
+    };
+    Entry { entry: Some(entry) }
+}
+
+fn shadow(captured: CapturedShadow, hasher: &Hasher, cache: &mut RulesCache) -> Shadow {
+    let CapturedShadow { rules, decision, shadow, live, response, difference, latency } = captured;
+    let kept = Redactor { rules: cache.get(&rules, &shadow), hasher };
+    let tensors = kept.declared_outputs(&response);
+    let first = tensors.first().and_then(|(_, tensor)| tensor.shape.first().copied());
+    let rows = first.filter(|_| kept.rules.has_rows).and_then(|rows| u32::try_from(rows).ok());
+    let mut logged_outputs = kept.all(tensors, &kept.rules.outputs, false);
+    InputGaps::of_outputs(&response).mark(&mut logged_outputs);
+    Shadow {
+        model: shadow.key.model.to_string(),
+        decision: decision.to_string(),
+        unix_us: unix_micros(SystemTime::now()),
+        version: shadow.version.label.to_string(),
+        live_version: live.version.label.to_string(),
+        latency_us: starling_timing::as_micros(latency),
+        difference: logged(&difference, &rules, rows.unwrap_or(1)),
+        rows: rows.unwrap_or(1),
+        outputs: logged_outputs,
+    }
+}
+
+fn logged(reason: &Reason, rules: &CaptureRules, rows: u32) -> String {
+    bounded(if rules.allows_quotation(rows) {
+        reason.with_quotation().to_owned()
+    } else {
+        reason.to_string()
+    })
+}
+
+pub(super) fn unix_micros(time: SystemTime) -> u64 {
+    u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
+}
+
+fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -> Prediction {
+    let (mut request, response) =
+        (captured.request.take_inputs(), captured.response.take().map(MessageCopy::into_response));
+    let schema = &captured.version.schema;
+    if response.as_ref().is_some_and(|response| response.parameters.contains_key(REPEATED_PARAMETER))
+        && let Some(rows) = rows_beside_single(&request, |input| schema.input_type(&input.name).is_some())
+    {
+        // The version has repeated as much.
+        let _ = repeat_single_rows(&mut request, rows, |input| schema.input_type(&input.name).is_some());
+    }
+    let redactor = Redactor { rules: cache.get(&captured.rules, &captured.version), hasher };
+    let Prediction { rows, inputs, outputs, kept, .. } =
+        redactor.without_mapped(&captured, redactor.values(&captured.version, &request, response.as_ref()));
+    let ranked = response.and_then(|response| ranked(&captured.version, &request, &response, hasher));
+    let (ranks, item_keys) = ranked.filter(|(ranks, _)| ranks.len() == rows as usize).unwrap_or_default();
+    Prediction { inputs, outputs, kept, ranks, item_keys, ..without_values(&captured, rows, &redactor) }
+}
+
+/// The rank of each row, and the hashed ids of the returned items. `None` if the request was not ranked.
+fn ranked(
+    version: &RoutedVersion,
+    request: &ModelInferRequest,
+    response: &ModelInferResponse,
+    hasher: &Hasher,
+) -> Option<(Vec<u32>, Vec<String>)> {
+    let (rules, returned) = (version.schema.ranking.as_ref()?, ranked_rows(response)?);
+    let order = rules.order(&version.version.signature.outputs, response).ok()?;
+    let (mut ranks, mut item_keys) = (vec![0; order.len()], vec![String::new(); order.len()]);
+    order.into_iter().zip(1..).for_each(|(row, rank)| ranks[row] = rank);
+    let (_, items) = inputs(request).into_iter().find(|(name, _)| *name == rules.items)?;
+    let (data_type, raw) = (items.data_type()?, items.raw?);
+    let items = Elements::of(data_type, &raw);
+    for row in returned {
+        *item_keys.get_mut(row)? = hasher.hash(&text(data_type, items.get(row)?));
+    }
+    Some((ranks, item_keys))
+}
+
+/// Everything about a request except its inputs, outputs and pass-through fields.
+pub(super) fn without_values(captured: &Captured, rows: u32, redactor: &Redactor<'_>) -> Prediction {
+    let Captured { request, rules, decision, version, rollout, .. } = captured;
+    let parameters = request.parameters.iter().filter(|(name, _)| {
+        !OF_THE_PROTOCOL.contains(&name.as_str())
+            // It is logged where it may be the reason for a missing input.
+            && (*name != MAPPED_PARAMETER || rules.hides_values())
+            && !written_parameters::is_redundant(&request.parameters, name)
+    });
+    let (rollout, arm) = rollout.clone().unwrap_or_default();
+    Prediction {
+        model: version.key.model.to_string(),
+        decision: decision.to_string(),
+        arrived_unix_us: unix_micros(captured.arrived),
+        version: version.version.label.to_string(),
+        epoch: decision.epoch.get(),
+        rollout,
+        arm: arm.unwrap_or_default(),
+        propensity: captured.propensity,
+        node: decision.node.get(),
+        answered_by: captured.answered_by.map_or(0, |node| node.get()),
+        request_id: bounded(request.id.clone()),
+        principal: captured.principal.as_str().to_owned(),
+        key: match (&captured.key, rules.key) {
+            (Some(key), KeyCapture::Plain) => key.clone(),
+            (Some(key), KeyCapture::Hash) => redactor.hasher.hash(key.as_bytes()),
+            _ => String::new(),
+        },
+        latency_us: starling_timing::as_micros(captured.latency),
+        outcome: captured.outcome.to_owned(),
+        error: captured.error.as_ref().map(|error| logged(error, rules, rows)).unwrap_or_default(),
+        rows,
+        parameters: parameters.filter_map(|(name, value)| redactor.parameter(name, value)).collect(),
+        ..Prediction::default()
+    }
+}
+
+pub(super) struct Redactor<'a> {
+    pub(super) rules: &'a ResolvedRules,
+    pub(super) hasher: &'a Hasher,
+}
+
+impl Redactor<'_> {
+    /// Fills only the inputs, outputs and pass-through fields of a prediction, and their number of rows.
+    pub(super) fn values(
+        &self,
+        version: &RoutedVersion,
+        request: &ModelInferRequest,
+        response: Option<&ModelInferResponse>,
+    ) -> Prediction {
+        let (schema, signature) = (&*version.schema, &version.version.signature);
+        let respelled = schema.respelled(request, &version.version);
+        let listed = to_listed_form(&respelled, signature, schema.matrices_for(&version.version));
+        let is_own = |name: &str| self.rules.inputs.contains_key(name) || !schema.knows(name);
+        let own_type = |name: &str| Some(self.rules.inputs.get(name)?.data_type);
+        let (mut gaps, mut all) =
+            InputGaps::of(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
+        if let Some(response) = response {
+            input_gaps::decode(&mut all, &listed, response);
+            gaps.resolve_cells(&mut all, response);
+        }
+        let (mut tensors, of_others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, _)| is_own(name));
+        let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
+        let first = tensors.first().and_then(axis);
+        let answered = response.map(|response| self.declared_outputs(response)).unwrap_or_default();
+        let is_ranked =
+            response.is_some_and(|response| response.parameters.contains_key(RANKED_ROWS_PARAMETER));
+        let is_batch = (self.rules.has_rows || is_ranked)
+            && tensors.iter().all(|one| axis(one) == first)
+            && answered.iter().all(|(_, tensor)| tensor.shape.first().copied() == first);
+        // A refused request may claim any number of rows, so the number is limited by the bytes that are there.
+        let bytes = tensors.iter().filter_map(|(_, tensor)| tensor.raw.as_ref()).map(Bytes::len).max();
+        let is_there = |rows: &u32| *rows as usize <= bytes.unwrap_or_default().max(gaps.list_rows());
+        let rows = first.filter(|_| is_batch).and_then(|rows| u32::try_from(rows).ok());
+        let rows = rows.filter(is_there).unwrap_or(1);
+        tensors.retain(|(name, tensor)| {
+            !self.rules.hidden_matrices.iter().any(|matrix| matrix.is(name, tensor.shape))
+        });
+        if response.is_none() {
+            let form = |name: &str| self.rules.inputs.get(name);
+            tensors.retain(|(name, it)| {
+                form(name).is_none_or(|form| form.fits(it.shape, rows, gaps.has_lists(name)))
+            });
+        }
+        let mut logged_inputs = self.all(tensors, &self.rules.inputs, response.is_some());
+        logged_inputs.extend(of_others.into_iter().filter_map(|(name, tensor)| {
+            self.other_input(schema, name, tensor, (rows, gaps.has_lists(name)))
+        }));
+        gaps.mark(&mut logged_inputs);
+        let mut logged_outputs = self.all(answered, &self.rules.outputs, false);
+        if let Some(response) = response {
+            InputGaps::of_outputs(response).mark(&mut logged_outputs);
+        }
+        let is_extra =
+            |name: &str| schema.field(name).is_some_and(|field| field.is_kept || field.is_lookup_key);
+        let extra = if schema.has_extra_fields() { inputs(request) } else { Vec::new() };
+        let extra = extra.into_iter().zip(&request.inputs).filter(|((name, _), _)| is_extra(name));
+        let kept = extra.filter_map(|((_, tensor), input)| self.pass_through(input, tensor)).collect();
+        Prediction { rows, inputs: logged_inputs, outputs: logged_outputs, kept, ..Prediction::default() }
+    }
+
+    /// Leaves out the `values` that a stream has made from fields that are dropped or hashed.
+    pub(super) fn without_mapped(&self, captured: &Captured, mut values: Prediction) -> Prediction {
+        let mapped =
+            captured.request.parameters.get(MAPPED_PARAMETER).filter(|_| captured.rules.hides_values());
+        let maps =
+            mapped.and_then(|it| serde_json::from_str::<Vec<(Vec<String>, String)>>(it.as_text()?).ok());
+        let Some(mut maps) = maps else { return values };
+        maps.retain(|(fields, input)| {
+            names::reveals(input, fields, (&self.rules.dropped, &self.rules.hashed))
+        });
+        let (inputs, matrices) =
+            (Vec::from_iter(maps.into_iter().map(|(_, input)| input)), &captured.version.schema.matrices);
+        let hidden = NameSet::new(&names::with_columns(&inputs, matrices));
+        let has_hidden_column = |name: &str| {
+            matrices
+                .iter()
+                .any(|it| it.input.name == name && it.columns.iter().any(|column| hidden.has(column)))
+        };
+        for tensors in [&mut values.inputs, &mut values.kept] {
+            tensors.retain(|tensor| !hidden.has(&tensor.name) && !has_hidden_column(&tensor.name));
+        }
+        values
+    }
+
+    /// Leaves out the tensors that are dropped or have no form. `is_accepted` also keeps those of other types than
+    /// declared, because some models accept them, such as fractions for integers.
+    pub(super) fn all<'a>(
+        &self,
+        tensors: impl IntoIterator<Item = (&'a str, MessageTensor<'a>)>,
+        forms: &LoggedForms,
+        is_accepted: bool,
+    ) -> Vec<WireTensor> {
+        let logged = tensors.into_iter().filter_map(|(name, tensor)| {
+            let form = *forms.get(name)?;
+            let data_type = if is_accepted { tensor.data_type()? } else { form.data_type };
+            self.tensor(name, tensor, LoggedForm { data_type, ..form })
+        });
+        logged.collect()
+    }
+
+    /// Leaves out requested scores and other outputs that the signature does not have.
+    fn declared_outputs<'a>(&self, response: &'a ModelInferResponse) -> Vec<(&'a str, MessageTensor<'a>)> {
+        outputs(response).into_iter().filter(|(name, _)| self.rules.outputs.contains_key(*name)).collect()
+    }
+
+    /// Redacts an input that only other versions take. It is logged so that they can be tried on this request later.
+    fn other_input(
+        &self,
+        schema: &RequestSchema,
+        name: &str,
+        tensor: MessageTensor<'_>,
+        (rows, has_lists): (u32, bool),
+    ) -> Option<WireTensor> {
+        let field = schema.field(name)?;
+        let form = self.rules.other_form(name, field.data_type?, &field.shape);
+        form.fits(tensor.shape, rows, has_lists).then(|| self.tensor(name, tensor, form))?
+    }
+
+    /// Redacts a pass-through field or a lookup key. Whole numbers become INT64, so that they share a column whichever
+    /// type each client sends.
+    fn pass_through(&self, input: &InferInputTensor, tensor: MessageTensor<'_>) -> Option<WireTensor> {
+        let name = &input.name;
+        if self.rules.dropped.has(name) {
+            return None;
+        }
+        let shape = match tensor.shape {
+            [] | [1] | [1, 1] => Vec::new(),
+            [rows] | [rows, 1] => vec![rows.unsigned_abs()],
+            _ => return None,
+        };
+        let (mut datatype, mut raw) = (tensor.data_type()?, tensor.raw?);
+        if self.rules.hashed.has(name) {
+            (datatype, raw) = (DataType::Bytes, self.hashed(datatype, &raw));
+        } else if let Some(widened) = as_int64(datatype, &raw) {
+            (datatype, raw) = (DataType::Int64, widened);
+        }
+        let missing = input.parameters.get(MISSING_PARAMETER).and_then(missing_positions).unwrap_or_default();
+        let missing = missing.into_iter().map(|position| position as u64).collect();
+        let datatype = datatype.name().to_owned();
+        Some(WireTensor { name: name.clone(), datatype, shape, depth: 0, raw, missing, lengths: Vec::new() })
+    }
+
+    fn hashed(&self, datatype: DataType, raw: &Bytes) -> Bytes {
+        let hashes: Vec<String> = Elements::of(datatype, raw)
+            .iter()
+            .map(|element| self.hasher.hash(&text(datatype, element)))
+            .collect();
+        bytes_elements::join(hashes.iter().map(String::as_bytes)).0
+    }
+
+    pub(super) fn parameter(&self, name: &str, value: &InferParameter) -> Option<(String, InferParameter)> {
+        let subject = written_parameters::subject(name);
+        if self.rules.dropped.has(subject) {
+            return None;
+        }
+        let mut value = value.clone();
+        if self.rules.hashed.has(subject) {
+            let text = value.parameter_choice?.to_text().into_owned();
+            value.parameter_choice = Some(ParameterChoice::StringParam(self.hasher.hash(text.as_bytes())));
+        }
+        Some((name.to_owned(), value))
+    }
+
+    /// Also returns `None` if the contents do not fit type and shape, or if the type is not that of the form.
+    /// Otherwise a mistake would become a permanent column.
+    pub(super) fn tensor(
+        &self,
+        name: &str,
+        tensor: MessageTensor<'_>,
+        form: LoggedForm,
+    ) -> Option<WireTensor> {
+        let LoggedForm { data_type, depth, is_dropped, is_hashed } = form;
+        let (mut datatype, mut raw) = (tensor.data_type()?, tensor.raw?);
+        if is_dropped || datatype != data_type {
+            return None;
+        }
+        if is_hashed {
+            (datatype, raw) = (DataType::Bytes, self.hashed(datatype, &raw));
+        }
+        let shape = tensor.shape.iter().map(|length| length.unsigned_abs()).collect();
+        let datatype = datatype.name().to_owned();
+        Some(WireTensor {
+            name: name.to_owned(),
+            datatype,
+            shape,
+            depth,
+            raw,
+            missing: Vec::new(),
+            lengths: Vec::new(),
+        })
+    }
+}
+
+/// Converts whole numbers of another type. `None` for other elements, and if a number is too large.
+fn as_int64(datatype: DataType, raw: &Bytes) -> Option<Bytes> {
+    let size = datatype
+        .element_bytes()
+        .filter(|_| !datatype.is_float() && !matches!(datatype, DataType::Bool | DataType::Int64))?;
+    let number = |element| i64::try_from(integer(datatype, element)?).ok().map(i64::to_le_bytes);
+    Some(raw.chunks_exact(size).map(number).collect::<Option<Vec<_>>>()?.into_flattened().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_domain::PartsPerMillion;
+    use starling_domain::models::{Signature, TensorSpec};
+
+    use super::*;
+
+    #[test]
+    fn numbers_are_hashed_as_people_write_them() {
+        let hasher = Hasher::new(b"key").unwrap();
+        let one = |datatype, bytes: &[u8]| {
+            String::from_utf8(text(datatype, Elements::of(datatype, bytes).get(0).unwrap()).into()).unwrap()
+        };
+        assert_eq!(one(DataType::Int32, &(-7_i32).to_le_bytes()), "-7");
+        assert_eq!(one(DataType::Int64, &42_i64.to_le_bytes()), "42");
+        assert_eq!(one(DataType::Uint8, &[200]), "200");
+        assert_eq!(one(DataType::Fp32, &42_f32.to_le_bytes()), "42");
+        assert_eq!(one(DataType::Bytes, b"\x02\0\0\x0042"), "42");
+        assert_eq!(hasher.hash(b"42"), hasher.hash(b"42"));
+        assert_ne!(hasher.hash(b"42"), Hasher::new(b"other").unwrap().hash(b"42"));
+        assert_eq!(hasher.hash(b"42").len(), 22);
+    }
+
+    #[test]
+    fn what_may_not_be_written_down_is_found_in_upper_and_lower_case() {
+        let spec = |name: &str| TensorSpec {
+            name: name.to_owned(),
+            data_type: DataType::Int64,
+            shape: vec![-1],
+            optional: false,
+        };
+        let inputs = vec![spec("ssn"), spec("customer_id"), spec("age")];
+        let signature = Signature { inputs, outputs: Vec::new(), batchable: true, matrix: None };
+        let rules = CaptureRules {
+            sample: PartsPerMillion::WHOLE,
+            is_required: false,
+            drop: vec!["SSN".to_owned()],
+            hash: vec!["CustomerId".to_owned()],
+            key: KeyCapture::Nothing,
+        };
+        let hasher = Hasher::new(b"key").unwrap();
+        let rules = ResolvedRules::new(&rules, &signature, &[]);
+        let kept = Redactor { rules: &rules, hasher: &hasher };
+        let seven = |name| {
+            let raw = Some(Bytes::copy_from_slice(&7_i64.to_le_bytes()));
+            (name, MessageTensor { datatype: "INT64", shape: &[1], raw })
+        };
+        let tensors = kept.all(["ssn", "customer_id", "age"].map(seven), &rules.inputs, false);
+        let found: Vec<(&str, &str)> =
+            tensors.iter().map(|tensor| (tensor.name.as_str(), tensor.datatype.as_str())).collect();
+        assert_eq!(found, [("customer_id", "BYTES"), ("age", "INT64")]);
+
+        let number = ParameterChoice::StringParam("078-05-1120".to_owned());
+        let number = InferParameter { parameter_choice: Some(number) };
+        assert_eq!(kept.parameter("Ssn", &number), None);
+        assert_eq!(kept.parameter("starling_written_Ssn", &number), None);
+        assert_ne!(kept.parameter("customerId", &number).unwrap().1, number);
+        assert_eq!(kept.parameter("age", &number), Some(("age".to_owned(), number)));
+    }
+}

@@ -1,0 +1,362 @@
+//! `starling forget`: deletes rows from every part of the record, on all members of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::{fs, io};
+
+use futures::future::join_all;
+use serde::{Deserialize, Serialize};
+use starling_domain::{ModelName, NodeId};
+use starling_serving::erasure::{ErasedRow, Erasure};
+use uuid::Uuid;
+
+use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, hash_key, table, work};
+use super::stores::{ErasedCounts, Origin, Store};
+use super::worker_protocol::{MatchedDecisions, RecordRequest, RowFilter};
+use super::{erased_rows, peers};
+
+/// Subfolder of the record with the erasures that other nodes still have to carry out.
+const OWED: &str = "owed";
+
+/// An erasure for a node that cannot be reached. It is stored, because once the predictions are deleted, nothing else
+/// tells what belongs to them.
+#[derive(Debug, Serialize, Deserialize)]
+struct PendingErasure {
+    node: NodeId,
+    #[serde(default)]
+    erasure: Option<Erasure>,
+    /// Earlier releases wrote these three instead, and erased whole requests.
+    #[serde(default)]
+    decisions: Vec<String>,
+    #[serde(default)]
+    model: Option<String>,
+    #[serde(default)]
+    request_ids: Vec<String>,
+}
+
+impl PendingErasure {
+    /// Leaves out the ids that the condition names, which are the very data to erase.
+    fn new(node: NodeId, erasure: &Erasure) -> Self {
+        let erasure = Some(Erasure { ids: Vec::new(), ..erasure.clone() });
+        Self { node, erasure, decisions: Vec::new(), model: None, request_ids: Vec::new() }
+    }
+
+    fn into_erasure(self) -> Erasure {
+        let Self { erasure, decisions, model, request_ids, .. } = self;
+        let rows =
+            decisions.into_iter().map(|decision| ErasedRow { decision, ..ErasedRow::default() }).collect();
+        erasure.unwrap_or_else(|| Erasure {
+            model: model.unwrap_or_default(),
+            rows,
+            request_ids,
+            ..Erasure::default()
+        })
+    }
+}
+
+/// The nodes that may still have rows, each with the reason.
+type Problems = BTreeMap<NodeId, String>;
+
+impl InferenceLog {
+    /// Erases a model's rows for which the condition holds, and everything that belongs to them, from every store of
+    /// all nodes. Fails if a node may still have some; the other nodes then have none.
+    pub async fn forget(
+        &self,
+        model: &ModelName,
+        condition: String,
+    ) -> Result<ErasedCounts, InferenceLogError> {
+        let (record, me, model) = (&self.record, self.record.consensus.node_id(), model.as_str());
+        let (heard, mut problems) = record.others();
+        let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(heard).collect());
+        let mut members = [non_voting, ordinary].concat();
+        let mut found = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
+        // A misspelt name must not look as if the rows were deleted.
+        if !found.is_recorded && record.consensus.applied().state.models.get(model).is_none() {
+            return Err(InferenceLogError::Mistake(format!("no model '{model}' is known or was recorded")));
+        }
+        // Another node may have the column. Otherwise only the other stores are searched, and only for the ids that the
+        // log lacks: the rest of the condition cannot be judged, and `typo IS NULL` would match every row.
+        let missing = found.missing.first().filter(|_| problems.is_empty()).cloned();
+        let is_understood = found.requests.is_empty()
+            && found.missing.iter().all(|missing| found.ids.iter().any(|(column, _)| column == missing));
+        if missing.is_some() {
+            found.requests.clear();
+            found.ids.retain(|(column, _)| found.missing.contains(column));
+        }
+        let mut namesakes = MatchedDecisions::default();
+        for condition in erased_rows::namesakes(&found) {
+            namesakes.add(record.find_everywhere(&mut members, model, &condition, &mut problems).await?);
+        }
+        let mut counts = ErasedCounts::from(Store::ALL.map(|store| (store, 0)));
+        let everyone: Vec<NodeId> = members.iter().chain(problems.keys()).copied().collect();
+        for erasure in erased_rows::erasures(model, &found, &namesakes) {
+            for node in &everyone {
+                if members.contains(node) {
+                    match record.erase_on(*node, &erasure, &mut counts).await {
+                        Ok(()) => continue,
+                        Err(error) => drop(problems.insert(*node, still_has_rows(*node, &error))),
+                    }
+                }
+                record.owe(&PendingErasure::new(*node, &erasure))?;
+            }
+        }
+        if let Some(column) = missing {
+            let is_found = counts.iter().any(|(store, erased)| *store != Store::Caches && *erased > 0);
+            return (is_understood && is_found && problems.is_empty()).then_some(counts).ok_or_else(|| {
+                InferenceLogError::Mistake(format!(
+                    "no prediction of {model} has '{column}'; `starling query 'DESCRIBE \"{model}\"'` shows the columns"
+                ))
+            });
+        }
+        let predictions =
+            Erasure { model: model.to_owned(), condition: Some(condition.clone()), ..Erasure::default() };
+        for node in &members {
+            if let Err(error) = record.erase_on(*node, &predictions, &mut counts).await {
+                problems.insert(*node, still_has_rows(*node, &error));
+            }
+        }
+        // A query may have run in the meantime, and copied the rows from a node that still had them.
+        for node in &members {
+            if let Err(error) = record.drop_copies_on(*node).await {
+                problems.entry(*node).or_insert_with(|| format!("node {node} still has copies: {error}"));
+            }
+        }
+        match record.forget_in_new_backgrounds(model, &condition).await {
+            Ok(erased) => *counts.entry(Store::Backgrounds).or_default() += erased,
+            Err(error) => drop(problems.insert(me, still_has_rows(me, &error))),
+        }
+        if problems.is_empty() {
+            return Ok(counts);
+        }
+        let problems: Vec<String> = problems.into_values().collect();
+        Err(InferenceLogError::Failed(format!(
+            "{} rows are gone, but there may be more: {}; repeat the command once that is mended, or remove the node",
+            counts.get(&Store::Predictions).copied().unwrap_or_default(),
+            problems.join("; ")
+        )))
+    }
+}
+
+fn still_has_rows(node: NodeId, error: &InferenceLogError) -> String {
+    format!("node {node} still has rows: {error}")
+}
+
+impl InferenceLogInner {
+    /// A node that cannot be searched moves from `nodes` to `problems`.
+    async fn find_everywhere(
+        &self,
+        nodes: &mut Vec<NodeId>,
+        model: &str,
+        condition: &str,
+        problems: &mut Problems,
+    ) -> Result<MatchedDecisions, InferenceLogError> {
+        let (non_voting, ordinary) = self.non_voting_first(std::mem::take(nodes));
+        let search = |node: NodeId| async move { (node, self.find_on(node, model, condition).await) };
+        let mut results = join_all(non_voting.into_iter().map(search)).await;
+        results.extend(join_all(ordinary.into_iter().map(search)).await);
+        let mut found = MatchedDecisions::default();
+        for (node, searched) in results {
+            match searched {
+                Ok(of_node) => {
+                    found.add(of_node);
+                    nodes.push(node);
+                }
+                Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
+                Err(error) => drop(problems.insert(node, format!("node {node} cannot be searched: {error}"))),
+            }
+        }
+        Ok(found)
+    }
+
+    async fn find_on(
+        &self,
+        node: NodeId,
+        model: &str,
+        condition: &str,
+    ) -> Result<MatchedDecisions, InferenceLogError> {
+        if node == self.consensus.node_id() {
+            return self.find(model, condition.to_owned()).await;
+        }
+        peers::find(&self.peers, node, model, condition).await
+    }
+
+    async fn erase_on(
+        &self,
+        node: NodeId,
+        erasure: &Erasure,
+        counts: &mut ErasedCounts,
+    ) -> Result<(), InferenceLogError> {
+        if node == self.consensus.node_id() {
+            return self.erase(erasure.clone(), Origin::ThisNode, counts).await;
+        }
+        for (store, erased) in
+            peers::erase(&self.peers, node, erasure).await.map_err(InferenceLogError::Failed)?
+        {
+            *counts.entry(store).or_default() += erased;
+        }
+        Ok(())
+    }
+
+    async fn drop_copies_on(&self, node: NodeId) -> Result<(), InferenceLogError> {
+        if node == self.consensus.node_id() {
+            return self.drop_copies().await;
+        }
+        peers::drop_copies(&self.peers, node).await.map_err(InferenceLogError::Failed)
+    }
+
+    fn owe(&self, erasure: &PendingErasure) -> io::Result<()> {
+        let folder = self.folder.join(OWED);
+        fs::create_dir_all(&folder)?;
+        let owed = serde_json::to_vec(erasure)?;
+        let (path, whole) = (folder.join("new"), folder.join(format!("{}.json", Uuid::now_v7())));
+        fs::write(&path, owed)?;
+        fs::File::open(&path)?.sync_all()?;
+        fs::rename(path, whole)
+    }
+
+    /// Sends nodes that are back the erasures that they have missed.
+    pub(super) async fn settle(&self) -> Result<(), InferenceLogError> {
+        let files = match fs::read_dir(self.folder.join(OWED)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            files => files?.collect::<Result<Vec<_>, _>>()?,
+        };
+        for path in files.into_iter().map(|file| file.path()) {
+            if path.extension().is_none() {
+                continue;
+            }
+            let owed: PendingErasure = serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from)?;
+            let (heard, silent) = self.others();
+            if silent.contains_key(&owed.node) {
+                continue;
+            }
+            // A node that was removed is not asked any more, so there is nothing to do.
+            if heard.contains(&owed.node) || owed.node == self.consensus.node_id() {
+                self.erase_on(owed.node, &owed.into_erasure(), &mut ErasedCounts::new()).await?;
+            }
+            match fs::remove_file(path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn which(&self, condition: String) -> RowFilter {
+        RowFilter { condition, hash_key: hash_key(&self.consensus) }
+    }
+
+    /// Searches everything on this node: its tables, its journal, and the copies of nodes that are not heard.
+    pub(super) async fn find(
+        &self,
+        model: &str,
+        condition: String,
+    ) -> Result<MatchedDecisions, InferenceLogError> {
+        // An erasure that still fails must not prevent a new one.
+        if let Err(error) = self.settle().await {
+            tracing::warn!(%error, "an earlier erasure is still incomplete");
+        }
+        // Entries that cannot be written to the tables are searched in the journal.
+        let _ = self.write().await;
+        let _writing = self.writing.lock().await;
+        let _copying = self.copying.lock().await;
+        self.drop_copies_of_heard()?;
+        let places = self.copies()?.into_iter().map(|copy| copy.display().to_string()).chain([self.place()]);
+        let tables = places.map(|place| table(&place, model)).collect();
+        let which = self.which(condition);
+        let mut found = self.found(model, tables, Vec::new(), &which).await?;
+        for piece in self.unwritten()? {
+            match self.found(model, Vec::new(), vec![piece], &which).await {
+                Ok(of_piece) => found.add(of_piece),
+                Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
+                // `forget` meets the same piece, and reports the error.
+                Err(error) => tracing::warn!(%error, "a piece of the record's journal cannot be searched"),
+            }
+        }
+        Ok(found)
+    }
+
+    async fn found(
+        &self,
+        model: &str,
+        tables: Vec<String>,
+        pieces: Vec<PathBuf>,
+        which: &RowFilter,
+    ) -> Result<MatchedDecisions, InferenceLogError> {
+        let folder = tempfile::tempdir()?;
+        let out = folder.path().join("found");
+        let (name, which) = (model.to_owned(), which.clone());
+        work(&RecordRequest::Find { name, tables, pieces, which, out: out.clone() }).await?;
+        let found = serde_json::from_slice(&tokio::fs::read(out).await?);
+        found.map_err(|error| InferenceLogError::Failed(error.to_string()))
+    }
+
+    /// Deletes rows from everything that this node has under a name. Goes on after a failure, and returns the
+    /// first error.
+    pub(super) async fn forget(&self, name: &str, condition: String) -> Result<u64, InferenceLogError> {
+        // Entries that cannot be written to the tables are deleted from the journal.
+        let _ = self.write().await;
+        let _writing = self.writing.lock().await;
+        let _copying = self.copying.lock().await;
+        self.drop_copies_of_heard()?;
+        let (which, is_shared) = (self.which(condition), self.config.place.is_some());
+        let is_clock_trusted = self.peers.trusted_time().is_some();
+        let (mut forgotten, mut outcome) = (0, Ok(()));
+        for piece in self.unwritten()? {
+            let path = piece.display().to_string();
+            match work(&RecordRequest::ForgetPiece { piece, name: name.to_owned(), which: which.clone() })
+                .await
+            {
+                Ok(rows) => forgotten += rows,
+                Err(InferenceLogError::Mistake(why)) => {
+                    outcome = outcome.and(Err(InferenceLogError::Failed(why)))
+                }
+                Err(error) => {
+                    let why = format!("{path} cannot be searched, and is in no table; delete it: {error}");
+                    outcome = outcome.and(Err(InferenceLogError::Failed(why)));
+                }
+            }
+        }
+        for copy in self.copies()? {
+            // The copy may be all that is left of its node, so it is changed instead of deleted.
+            peers::mark_changed(&copy)?;
+            let table = table(&copy.display().to_string(), name);
+            let done = work(&RecordRequest::Forget {
+                table,
+                is_shared: false,
+                is_clock_trusted,
+                which: which.clone(),
+            })
+            .await;
+            if outcome.is_ok() {
+                outcome = done.map(drop);
+            }
+        }
+        let done = work(&RecordRequest::Forget {
+            table: table(&self.place(), name),
+            is_shared,
+            is_clock_trusted,
+            which,
+        })
+        .await;
+        outcome.and(done).map(|rows| forgotten + rows)
+    }
+
+    /// Deletes the copies of other nodes' tables that the next query makes again.
+    pub(super) async fn drop_copies(&self) -> Result<(), InferenceLogError> {
+        // A background that is being drawn may have erased rows. It can be searched once the log names it.
+        drop(self.sampling.lock().await);
+        let _copying = self.copying.lock().await;
+        Ok(self.drop_copies_of_heard()?)
+    }
+
+    fn drop_copies_of_heard(&self) -> io::Result<()> {
+        let (heard, _) = self.others();
+        let heard: BTreeSet<String> = heard.iter().map(ToString::to_string).collect();
+        for copy in self.copies()? {
+            if copy.file_name().and_then(|name| name.to_str()).is_some_and(|name| heard.contains(name)) {
+                fs::remove_dir_all(copy)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,95 @@
+//! Moves the journal of a non-voting node into the tables of an ordinary one. Without a shared `record_place`,
+//! tables on a non-voting node would disappear with it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use starling_domain::NodeId;
+use starling_proto::peer::StoreSegmentRequest;
+use tokio::io::AsyncWriteExt;
+use tonic::{Code, Status, Streaming};
+
+use super::journal;
+use super::node_log::{InferenceLogError, InferenceLogInner};
+use super::peers::{CHUNK_BYTES, client};
+use crate::peer_health::{custodian, while_healthy};
+
+const STORED_WITHIN: Duration = Duration::from_mins(5);
+/// More than a file of the journal can have: it is finished at 64 MiB, and as much again may be in the queue.
+const SEGMENT_BYTES_MAX: u64 = 512 << 20;
+
+impl InferenceLogInner {
+    /// Whether this node keeps no tables, and has its journal written by another node.
+    pub(super) fn forwards_journal(&self) -> bool {
+        self.config.is_non_voting && self.config.place.is_none()
+    }
+
+    /// Returns once the rows of a journal file are in the tables of an ordinary node. That node stores them
+    /// once, however often the call is repeated.
+    pub(super) async fn forward(&self, piece: &Path) -> Result<(), InferenceLogError> {
+        let me = self.consensus.node_id();
+        let health = self.peers.health().borrow().clone();
+        let to =
+            custodian(&self.consensus.applied().state, &health, me).map_err(InferenceLogError::Failed)?;
+        // The process that writes tables skips such a file too.
+        let Some((boot, number)) = journal::number_of(piece) else { return Ok(()) };
+        let content = Bytes::from(tokio::fs::read(piece).await?);
+        let size_bytes = content.len() as u64;
+        let part = |chunk: &[u8]| {
+            let chunk = content.slice_ref(chunk);
+            StoreSegmentRequest { node_id: me.get(), boot, number, size_bytes, chunk }
+        };
+        let parts: Vec<StoreSegmentRequest> = content.chunks(CHUNK_BYTES).map(part).collect();
+        if parts.is_empty() {
+            return Ok(());
+        }
+        let failed =
+            |why: String| InferenceLogError::Failed(format!("node {to} has not stored the rows: {why}"));
+        let mut client = client(&self.peers, to).map_err(failed)?;
+        let call = tokio::time::timeout(STORED_WITHIN, client.store_segment(futures::stream::iter(parts)));
+        match while_healthy(&self.peers, to, Box::pin(call)).await.map_err(failed)? {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(status)) if status.code() == Code::InvalidArgument => {
+                Err(InferenceLogError::Mistake(status.message().to_owned()))
+            }
+            Ok(Err(status)) => Err(failed(status.message().to_owned())),
+            Err(_) => Err(failed(format!("no answer within {STORED_WITHIN:?}"))),
+        }
+    }
+
+    /// Writes a journal file of a non-voting node to this node's tables. INVALID_ARGUMENT means that the file
+    /// itself is the cause.
+    pub(super) async fn store_forwarded(
+        &self,
+        mut parts: Streaming<StoreSegmentRequest>,
+    ) -> Result<(), Status> {
+        let unavailable = |error: std::io::Error| Status::unavailable(error.to_string());
+        let first = parts.message().await?.ok_or_else(|| Status::unavailable("no rows have arrived"))?;
+        let StoreSegmentRequest { node_id, boot, number, size_bytes, chunk } = first;
+        if size_bytes > SEGMENT_BYTES_MAX {
+            return Err(Status::invalid_argument(format!(
+                "a journal file of {size_bytes} bytes is too large"
+            )));
+        }
+        let folder = tempfile::tempdir().map_err(unavailable)?;
+        let piece = folder.path().join(format!("{boot:010}-{number:010}"));
+        let mut file = tokio::fs::File::create(&piece).await.map_err(unavailable)?;
+        let mut received = chunk.len() as u64;
+        file.write_all(&chunk).await.map_err(unavailable)?;
+        while received < size_bytes {
+            // A call that its sender has cancelled looks like one that is complete.
+            let part =
+                parts.message().await?.ok_or_else(|| Status::unavailable("the rows are incomplete"))?;
+            received += part.chunk.len() as u64;
+            file.write_all(&part.chunk).await.map_err(unavailable)?;
+        }
+        file.flush().await.map_err(unavailable)?;
+        self.write_for(NodeId::new(node_id), piece).await.map_err(|error| match error {
+            InferenceLogError::Mistake(_) | InferenceLogError::Died(_) => {
+                Status::invalid_argument(error.to_string())
+            }
+            _ => Status::unavailable(error.to_string()),
+        })
+    }
+}

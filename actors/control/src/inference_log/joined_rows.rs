@@ -1,0 +1,197 @@
+//! Joins consecutive requests of one row into one entry of the journal, with a tensor for each column. The rules of
+//! the inference log, and the move into the tables, then handle each column once instead of once for each request.
+
+use std::sync::Arc;
+
+use starling_domain::FeatureLevel;
+use starling_domain::models::DataType;
+use starling_engine::tensor::{feast_times, respond};
+use starling_proto::record::entry::Entry as OneOf;
+use starling_proto::record::{Entry, JoinedPredictions, Prediction, Tensor};
+use starling_serving::inference_log::{CaptureEntry, Captured, Column, MAPPED_PARAMETER, MessageCopy};
+use starling_tensors::bytes_elements;
+
+use super::entry::{Hasher, Redactor, entry, without_values};
+use super::resolved_rules::{ResolvedRules, RulesCache};
+
+/// A node of an earlier release would skip such an entry in a forwarded file.
+pub(super) const JOINED_SINCE: FeatureLevel = FeatureLevel::new(17);
+/// Keeps an entry far below the largest record of the journal.
+const JOINED_BYTES_MAX: u64 = 4 << 20;
+
+/// Returns the entries with the number of predictions in each. Those of one model stay in their order.
+pub(super) fn entries(
+    all: Vec<CaptureEntry>,
+    hasher: &Hasher,
+    cache: &mut RulesCache,
+) -> impl Iterator<Item = (Entry, u64)> {
+    let mut runs: Vec<Run> = Vec::new();
+    // The positions in `runs` of the last run of each model.
+    let mut last_runs = std::collections::HashMap::<u64, usize>::new();
+    let mut shadows = Vec::new();
+    for noted in all {
+        let bytes = noted.bytes();
+        let CaptureEntry::Prediction(one) = noted else {
+            shadows.push((entry(noted, hasher, cache), 1));
+            continue;
+        };
+        let last = last_runs.entry(one.decision.model_id).or_insert(runs.len());
+        match runs.get_mut(*last).filter(|run| run.takes(&one, bytes, cache)) {
+            Some(run) => {
+                run.bytes += bytes;
+                run.requests.push(*one);
+            }
+            None => {
+                *last = runs.len();
+                runs.push(Run { requests: vec![*one], bytes });
+            }
+        }
+    }
+    runs.into_iter().map(move |run| run.into_entry(hasher, cache)).chain(shadows)
+}
+
+struct Run {
+    /// Never empty.
+    requests: Vec<Captured>,
+    bytes: u64,
+}
+
+impl Run {
+    fn takes(&self, next: &Captured, bytes: u64, cache: &mut RulesCache) -> bool {
+        let first = &self.requests[0];
+        let (Some(own), Some(other)) = (columns(first), columns(next)) else { return false };
+        let is_same = |one: &[Column], other: &[Column]| std::ptr::eq(one, other) || one == other;
+        Arc::ptr_eq(&first.version, &next.version)
+            && Arc::ptr_eq(&first.rules, &next.rules)
+            && first.request.parameters.get(MAPPED_PARAMETER) == next.request.parameters.get(MAPPED_PARAMETER)
+            && self.bytes + bytes <= JOINED_BYTES_MAX
+            && own.into_iter().zip(other).all(|(own, other)| is_same(own, other))
+            && (self.requests.len() > 1
+                || needs_no_conversion(first, own[0], cache.get(&first.rules, &first.version)))
+    }
+
+    fn into_entry(mut self, hasher: &Hasher, cache: &mut RulesCache) -> (Entry, u64) {
+        if self.requests.len() == 1 {
+            return (entry(CaptureEntry::Prediction(Box::new(self.requests.remove(0))), hasher, cache), 1);
+        }
+        let Captured { rules, version, .. } = &self.requests[0];
+        let redactor = Redactor { rules: cache.get(rules, version), hasher };
+        let request = MessageCopy::join(self.requests.iter().map(|one| &one.request)).take_inputs();
+        let response = MessageCopy::join(self.requests.iter().filter_map(|one| one.response.as_ref()));
+        let values = redactor.values(version, &request, Some(&response.into_response()));
+        let Prediction { inputs, outputs, kept, .. } = redactor.without_mapped(&self.requests[0], values);
+        let requests = self.requests.iter().map(|one| without_values(one, 1, &redactor)).collect();
+        let joined = JoinedPredictions { requests, inputs, outputs, kept };
+        (Entry { entry: Some(OneOf::Joined(joined)) }, self.requests.len() as u64)
+    }
+}
+
+/// The inputs and the outputs of an answered request of one row, unless its values have to be decoded.
+fn columns(one: &Captured) -> Option<[&[Column]; 2]> {
+    let response = one.response.as_ref()?;
+    let encodings = [respond::MLFLOW_BINARY_PARAMETER, feast_times::FEAST_PARAMETER];
+    let is_plain = !encodings.iter().any(|name| response.parameters.contains_key(*name));
+    Some([one.request.columns()?, response.columns()?]).filter(|_| is_plain)
+}
+
+/// A conversion succeeds or fails for a whole tensor, so it would let one request change how another is logged.
+fn needs_no_conversion(one: &Captured, inputs: &[Column], rules: &ResolvedRules) -> bool {
+    let is_as_logged = |input: &Column| {
+        let field = one.version.schema.field(&input.name);
+        let declared = rules.inputs.get(&input.name).map(|form| form.data_type).or_else(|| field?.data_type);
+        let is_extra = field.is_some_and(|field| field.is_kept || field.is_lookup_key);
+        // Pass-through fields become INT64 if they can.
+        declared.map_or(is_extra, |declared| declared == input.data_type)
+            && !(is_extra && input.data_type == DataType::Uint64)
+    };
+    rules.has_rows
+        && !one.version.schema.has_respelled_inputs()
+        && !inputs.is_empty()
+        && inputs.iter().all(is_as_logged)
+}
+
+/// Divides a joined entry into one for each request. Any other entry stays as it is.
+pub(super) fn split(entry: Entry) -> Vec<Entry> {
+    let Some(OneOf::Joined(JoinedPredictions { mut requests, inputs, outputs, kept })) = entry.entry else {
+        return vec![entry];
+    };
+    type List = fn(&mut Prediction) -> &mut Vec<Tensor>;
+    let lists: [(Vec<Tensor>, List); 3] =
+        [(inputs, |one| &mut one.inputs), (outputs, |one| &mut one.outputs), (kept, |one| &mut one.kept)];
+    for (tensors, list) in lists {
+        for tensor in &tensors {
+            requests.iter_mut().zip(rows_of(tensor)).for_each(|(request, row)| list(request).push(row));
+        }
+    }
+    requests.into_iter().map(|one| Entry { entry: Some(OneOf::Prediction(one)) }).collect()
+}
+
+/// Ends early if the tensor is malformed.
+fn rows_of(tensor: &Tensor) -> impl Iterator<Item = Tensor> {
+    let inner = tensor.shape.get(1..).unwrap_or_default();
+    let elements = inner.iter().fold(1, |count: u64, length| count.saturating_mul(*length));
+    let size = DataType::from_name(&tensor.datatype).and_then(DataType::element_bytes);
+    let starts = if size.is_none() { bytes_elements::starts(&tensor.raw) } else { Vec::new() };
+    let start = move |element: u64| match size {
+        Some(size) => (element as usize).checked_mul(size).filter(|start| *start <= tensor.raw.len()),
+        None => starts.get(element as usize).copied(),
+    };
+    (0..tensor.shape.first().copied().unwrap_or_default()).map_while(move |row| {
+        let own = row.checked_mul(elements)?..(row + 1).checked_mul(elements)?;
+        Some(Tensor {
+            name: tensor.name.clone(),
+            datatype: tensor.datatype.clone(),
+            shape: [&[1], inner].concat(),
+            depth: tensor.depth,
+            raw: tensor.raw.slice(start(own.start)?..start(own.end)?),
+            missing: tensor.missing.iter().filter(|it| own.contains(it)).map(|it| it - own.start).collect(),
+            lengths: Vec::new(),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::frames;
+    use crate::inference_log::journal;
+
+    fn texts(shape: &[u64], texts: &[&str], missing: &[u64]) -> Tensor {
+        let raw = bytes_elements::join(texts.iter().map(|text| text.as_bytes())).0;
+        let (shape, missing) = (shape.to_vec(), missing.to_vec());
+        Tensor { name: "tags".into(), datatype: "BYTES".into(), shape, raw, missing, ..Tensor::default() }
+    }
+
+    fn scores(scores: &[u8]) -> Tensor {
+        let (shape, raw) = (vec![scores.len() as u64], scores.to_vec().into());
+        Tensor { name: "score".into(), datatype: "UINT8".into(), shape, raw, ..Tensor::default() }
+    }
+
+    #[test]
+    fn one_request_is_erased_from_joined_ones_and_the_others_keep_their_values() {
+        let request =
+            |decision: &str| Prediction { decision: decision.into(), rows: 1, ..Prediction::default() };
+        let joined = JoinedPredictions {
+            requests: ["A", "B", "C"].map(request).into(),
+            inputs: vec![texts(&[3, 2], &["a", "", "secret", "b", "", "cc"], &[1, 4])],
+            outputs: vec![scores(&[1, 2, 3])],
+            kept: Vec::new(),
+        };
+        let folder = tempfile::tempdir().unwrap();
+        let (piece, mut content) = (folder.path().join("0000000001-0000000001"), Vec::new());
+        frames::push(&mut content, &Entry { entry: Some(OneOf::Joined(joined)) }.encode_to_vec());
+        std::fs::write(&piece, content).unwrap();
+
+        let is_b =
+            |entry: &Entry| matches!(&entry.entry, Some(OneOf::Prediction(one)) if one.decision == "B");
+        assert_eq!(journal::erase(&piece, is_b).unwrap(), 1);
+        let left = |decision, tags: [&str; 2], gap, score| {
+            let (inputs, outputs) = (vec![texts(&[1, 2], &tags, &[gap])], vec![scores(&[score])]);
+            Entry { entry: Some(OneOf::Prediction(Prediction { inputs, outputs, ..request(decision) })) }
+        };
+        let found: Vec<Entry> = journal::read(&std::fs::read(&piece).unwrap().into()).collect();
+        assert_eq!(found, [left("A", ["a", ""], 1, 1), left("C", ["", "cc"], 0, 3)]);
+    }
+}

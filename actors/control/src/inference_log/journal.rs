@@ -1,0 +1,590 @@
+//! The way of predictions to the tables: a bounded queue, a thread that writes the queue to one file after
+//! the other, and the finished files.
+
+use std::collections::VecDeque;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
+use prometheus::{IntCounter, IntCounterVec, Registry};
+use prost::Message;
+use starling_domain::FeatureLevel;
+use starling_proto::record::Entry;
+use starling_raft::artifacts::check_space;
+use tokio::sync::oneshot;
+
+use super::entry::{Hasher, entry};
+use super::joined_rows::{self, JOINED_SINCE};
+use super::resolved_rules::RulesCache;
+use crate::frames::{self, RECORD_BYTES_MAX};
+use starling_serving::inference_log::{CaptureEntry, CaptureSink};
+use starling_serving::register_metrics::RegisterMetrics;
+
+/// Most bytes of requests and answers that may wait in the queue.
+const WAITING_BYTES_MAX: u64 = 64 << 20;
+/// After the first entry, the thread waits this long for more.
+const GATHER: Duration = Duration::from_millis(10);
+/// Written data survives a crash of the process at once, and a power loss after this time.
+const SYNC_EVERY: Duration = Duration::from_secs(1);
+/// A file of this size is finished, and the next one begins.
+const PIECE_BYTES_MAX: u64 = 64 << 20;
+/// Most bytes that may wait on disk while the tables cannot be written.
+const JOURNAL_BYTES_MAX: u64 = 8 << 30;
+const OF_LATE: Duration = Duration::from_mins(5);
+/// Suffix of the file that is being written.
+const OPEN: &str = ".open";
+/// Extension of a file that cannot be written to any table.
+const ASIDE: &str = "aside";
+/// Extension of a new version of a file, until it replaces the old one.
+const ANEW: &str = "anew";
+
+/// Why predictions can be missing, as the metric names it.
+const REASONS: [&str; 5] = ["closed", "queue_full", "too_large", "disk", "put_aside"];
+
+/// Stores predictions on disk before they are written to the tables.
+pub(super) struct Journal {
+    waiting: Mutex<Waiting>,
+    something_came: Condvar,
+    folder: PathBuf,
+    hasher: Mutex<Hasher>,
+    /// Whether all nodes can read joined predictions.
+    may_join: AtomicBool,
+    dropped: IntCounterVec,
+    recorded: IntCounter,
+    /// Numbers of missing predictions at the times when they were requested.
+    marks: Mutex<VecDeque<(Instant, u64)>>,
+    began: Instant,
+}
+
+#[derive(Default)]
+struct Waiting {
+    entries: Vec<(Queued, Option<Ack>)>,
+    bytes: u64,
+    /// Whether a caller waits until its entry is on disk.
+    is_urgent: bool,
+    /// Callers that wait until the present file is finished.
+    seal: Vec<Seal>,
+    is_closed: bool,
+    /// The writer finishes the last file and takes no more.
+    has_ended: bool,
+}
+
+type Ack = oneshot::Sender<Result<(), String>>;
+
+enum Queued {
+    /// The thread builds the entry, so that the request does not pay for it.
+    Captured(CaptureEntry),
+    /// The predictions of a stream's transaction. Their caller waits for the write, but not for a sync.
+    Group(Vec<CaptureEntry>),
+    Built(Vec<Entry>),
+}
+
+/// A request to finish the present file.
+struct Seal {
+    /// Finished files that are moved into the journal afterwards.
+    adopted: Vec<PathBuf>,
+    done: oneshot::Sender<io::Result<()>>,
+}
+
+impl Journal {
+    /// `boot` is part of the names of the files. Files that an earlier start has left open are finished.
+    pub(super) fn start(
+        folder: PathBuf,
+        boot: u32,
+        hasher: Hasher,
+        registry: &Registry,
+    ) -> io::Result<Arc<Self>> {
+        fs::create_dir_all(&folder)?;
+        for left in fs::read_dir(&folder)? {
+            let left = left?.path();
+            if let Some(whole) = left.to_str().and_then(|path| path.strip_suffix(OPEN)) {
+                fs::rename(&left, whole)?;
+            }
+        }
+        let help =
+            "Predictions, answers of shadows and rewards that this node has written down for the record";
+        let recorded =
+            registry.counter("starling_recorded_predictions_total", help).map_err(io::Error::other)?;
+        let help = "Predictions that should be in the record and are not, by reason";
+        let dropped = registry.counters("starling_unrecorded_predictions_total", &["reason"], help);
+        let dropped = dropped.map_err(io::Error::other)?;
+        // An alert on a rise needs the zero before it.
+        for reason in REASONS {
+            dropped.with_label_values(&[reason]);
+        }
+        let journal = Arc::new(Self {
+            waiting: Mutex::default(),
+            something_came: Condvar::new(),
+            folder,
+            hasher: Mutex::new(hasher),
+            may_join: AtomicBool::new(false),
+            dropped,
+            recorded,
+            marks: Mutex::default(),
+            began: Instant::now(),
+        });
+        let writer = Writer { journal: Arc::clone(&journal), boot, number: 0, piece: None };
+        thread::Builder::new().name("record".to_owned()).spawn(move || writer.run())?;
+        Ok(journal)
+    }
+
+    pub(super) fn set_hasher(&self, hasher: Hasher) {
+        *self.hasher.lock() = hasher;
+    }
+
+    pub(super) fn set_feature_level(&self, level: FeatureLevel) {
+        self.may_join.store(level >= JOINED_SINCE, Ordering::Relaxed);
+    }
+
+    /// Returns once the entries are on disk. An error is the reason why some may not be.
+    pub(super) async fn store(&self, entries: Vec<Entry>) -> Result<(), String> {
+        let (ack, stored) = oneshot::channel();
+        self.put(Queued::Built(entries), Some(ack));
+        stored.await.unwrap_or_else(|_| Err("the journal is closed".to_owned()))
+    }
+
+    fn put(&self, noted: Queued, told: Option<Ack>) {
+        let (bytes, count) = match &noted {
+            // Its caller limits its memory.
+            Queued::Group(group) => (0, group.len()),
+            Queued::Captured(captured) => (captured.bytes(), 1),
+            Queued::Built(entries) => {
+                (entries.iter().map(|it| (size_of::<Entry>() + it.encoded_len()) as u64).sum(), 1)
+            }
+        };
+        let mut waiting = self.waiting.lock();
+        let why = match waiting {
+            _ if waiting.is_closed => "closed",
+            _ if waiting.bytes.saturating_add(bytes) > WAITING_BYTES_MAX && waiting.bytes.min(bytes) > 0 => {
+                "queue_full"
+            }
+            _ => {
+                waiting.bytes += bytes;
+                waiting.is_urgent |= told.is_some();
+                waiting.entries.push((noted, told));
+                let wakes = waiting.entries.len() == 1 || waiting.is_urgent;
+                drop(waiting);
+                if wakes {
+                    self.something_came.notify_one();
+                }
+                return;
+            }
+        };
+        drop(waiting);
+        self.dropped.with_label_values(&[why]).inc_by(count as u64);
+        if let Some(told) = told {
+            let _ = told.send(Err("too many wait for the disk; try again later".to_owned()));
+        }
+    }
+
+    /// Finishes the present file. Everything that was taken before the call is in finished files afterwards.
+    pub(super) async fn seal(&self) {
+        let _ = self.adopt(Vec::new()).await;
+    }
+
+    /// Finishes the present file, and moves finished files from elsewhere on the same disk into the journal.
+    pub(super) async fn adopt(&self, adopted: Vec<PathBuf>) -> io::Result<()> {
+        let closed = || io::Error::other("the journal is closed");
+        let (done, is_done) = oneshot::channel();
+        {
+            let mut waiting = self.waiting.lock();
+            // The last file was finished when the writer ended.
+            if waiting.has_ended {
+                return Err(closed());
+            }
+            waiting.seal.push(Seal { adopted, done });
+        }
+        self.something_came.notify_one();
+        is_done.await.map_err(|_| closed())?
+    }
+
+    /// Finished files, the oldest first.
+    pub(super) fn pieces(&self) -> io::Result<Vec<PathBuf>> {
+        pieces_in(&self.folder)
+    }
+
+    /// Finished files whose predictions may be in no table, those that were put aside included.
+    pub(super) fn left(&self) -> io::Result<Vec<PathBuf>> {
+        left_in(&self.folder)
+    }
+
+    /// Puts a file aside that cannot be written to the tables, so that later files are not blocked. The file
+    /// stays on disk so that the cause can be found.
+    pub(super) fn quarantine(&self, piece: &Path, why: &impl std::fmt::Display) -> io::Result<()> {
+        let count = read(&fs::read(piece)?.into()).flat_map(joined_rows::split).count() as u64;
+        let aside = piece.with_extension(ASIDE);
+        fs::rename(piece, &aside)?;
+        tracing::error!(path = %aside.display(), count, %why, "predictions come into no table and are put aside");
+        self.dropped.with_label_values(&["put_aside"]).inc_by(count);
+        Ok(())
+    }
+
+    /// Takes nothing more, and returns once everything in the queue is written.
+    pub(super) async fn close(&self) {
+        self.waiting.lock().is_closed = true;
+        // The writer ends only when its queue is empty, so a refusal also means that everything is written.
+        self.seal().await;
+    }
+
+    /// Number of predictions that are missing in the record since this node started.
+    pub(super) fn dropped(&self) -> u64 {
+        REASONS.iter().map(|reason| self.dropped.with_label_values(&[reason]).get()).sum()
+    }
+
+    /// Number of predictions that went missing in the last minutes. Must be called from time to time to be
+    /// exact.
+    pub(super) fn dropped_of_late(&self) -> u64 {
+        let (now, dropped) = (Instant::now(), self.dropped());
+        let mut marks = self.marks.lock();
+        while marks.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > OF_LATE) {
+            marks.pop_front();
+        }
+        marks.push_back((now, dropped));
+        // Before the first call, nothing was missing.
+        let before = if now.saturating_duration_since(self.began) > OF_LATE { marks.front() } else { None };
+        dropped - before.map_or(0, |(_, dropped)| *dropped)
+    }
+
+    /// Waits for entries. Returns `None` if the journal is closed and the queue is empty.
+    fn next(&self) -> Option<Waiting> {
+        let is_idle = |waiting: &mut Waiting| {
+            waiting.entries.is_empty() && waiting.seal.is_empty() && !waiting.is_closed
+        };
+        let mut waiting = self.waiting.lock();
+        self.something_came.wait_while_for(&mut waiting, is_idle, SYNC_EVERY);
+        let may_gather = |waiting: &mut Waiting| {
+            !waiting.entries.is_empty() && !waiting.is_urgent && waiting.seal.is_empty() && !waiting.is_closed
+        };
+        self.something_came.wait_while_for(&mut waiting, may_gather, GATHER);
+        waiting.has_ended = waiting.is_closed && waiting.entries.is_empty() && waiting.seal.is_empty();
+        let left = Waiting { is_closed: waiting.is_closed, ..Waiting::default() };
+        (!waiting.has_ended).then(|| std::mem::replace(&mut *waiting, left))
+    }
+}
+
+impl CaptureSink for Journal {
+    fn take(&self, noted: CaptureEntry) {
+        self.put(Queued::Captured(noted), None);
+    }
+
+    fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>> {
+        let (told, receiver) = oneshot::channel();
+        self.put(Queued::Captured(noted), Some(told));
+        receiver
+    }
+
+    fn take_group(&self, group: Vec<CaptureEntry>) -> oneshot::Receiver<Result<(), String>> {
+        let (told, receiver) = oneshot::channel();
+        self.put(Queued::Group(group), Some(told));
+        receiver
+    }
+}
+
+/// State of the thread.
+struct Writer {
+    journal: Arc<Journal>,
+    boot: u32,
+    number: u64,
+    piece: Option<Piece>,
+}
+
+/// The file that is being written.
+struct Piece {
+    file: File,
+    path: PathBuf,
+    bytes: u64,
+    synced: Instant,
+    is_synced: bool,
+}
+
+/// The records of one write.
+#[derive(Default)]
+struct Encoded {
+    content: Vec<u8>,
+    told: Vec<Ack>,
+    needs_sync: bool,
+    /// Number of predictions, answers of shadows, rewards and labels in it.
+    count: u64,
+}
+
+impl Encoded {
+    /// Returns `count` if the entry is left out because it is too large, and otherwise 0.
+    fn push(&mut self, entry: &Entry, count: u64) -> u64 {
+        let record = entry.encode_to_vec();
+        if record.len() > RECORD_BYTES_MAX {
+            return count;
+        }
+        frames::push(&mut self.content, &record);
+        self.count += count;
+        0
+    }
+}
+
+impl Writer {
+    fn run(mut self) {
+        let mut rules = RulesCache::default();
+        while let Some(waiting) = self.journal.next() {
+            let Encoded { content, told, count, needs_sync } = self.encode(waiting.entries, &mut rules);
+            let written = self.write(&content, needs_sync).map_err(|error| error.to_string());
+            match &written {
+                Ok(()) => self.journal.recorded.inc_by(count),
+                Err(error) => {
+                    tracing::warn!(error, count, "predictions are missing in the record");
+                    self.journal.dropped.with_label_values(&["disk"]).inc_by(count);
+                }
+            }
+            for waiter in told {
+                let _ = waiter.send(written.clone());
+            }
+            if !waiting.seal.is_empty()
+                || self.piece.as_ref().is_some_and(|piece| piece.bytes >= PIECE_BYTES_MAX)
+            {
+                self.seal();
+            }
+            for Seal { adopted, done } in waiting.seal {
+                let _ = done.send(self.adopt(&adopted));
+            }
+        }
+        self.seal();
+    }
+
+    fn encode(&self, queued: Vec<(Queued, Option<Ack>)>, rules: &mut RulesCache) -> Encoded {
+        let hasher = self.journal.hasher.lock().clone();
+        let may_join = self.journal.may_join.load(Ordering::Relaxed);
+        let (mut encoded, mut to_join) = (Encoded::default(), Vec::new());
+        let mut queued = queued.into_iter().peekable();
+        while let Some((noted, waiter)) = queued.next() {
+            encoded.needs_sync |= waiter.is_some() && !matches!(noted, Queued::Group(_));
+            let mut entries_of = |all: Vec<CaptureEntry>| match may_join {
+                true => joined_rows::entries(all, &hasher, rules).collect(),
+                false => all.into_iter().map(|noted| (entry(noted, &hasher, rules), 1)).collect(),
+            };
+            let entries: Vec<(Entry, u64)> = match noted {
+                Queued::Built(entries) => entries.into_iter().map(|entry| (entry, 1)).collect(),
+                Queued::Group(group) => entries_of(group),
+                Queued::Captured(noted) => {
+                    to_join.push(noted);
+                    if waiter.is_none() && matches!(queued.peek(), Some((Queued::Captured(_), None))) {
+                        continue;
+                    }
+                    entries_of(std::mem::take(&mut to_join))
+                }
+            };
+            let too_large: u64 = entries.into_iter().map(|(entry, count)| encoded.push(&entry, count)).sum();
+            if too_large == 0 {
+                encoded.told.extend(waiter);
+                continue;
+            }
+            self.journal.dropped.with_label_values(&["too_large"]).inc_by(too_large);
+            if let Some(waiter) = waiter {
+                let _ = waiter.send(Err(format!("it is larger than {} MiB", RECORD_BYTES_MAX >> 20)));
+            }
+        }
+        encoded
+    }
+
+    /// The tables skip a file unless its number is higher than all that they have, so the files get new numbers.
+    fn adopt(&mut self, files: &[PathBuf]) -> io::Result<()> {
+        for file in files {
+            fs::rename(file, self.next_path())?;
+        }
+        let folders = files.iter().filter_map(|file| file.parent());
+        let journal = files.first().map(|_| self.journal.folder.as_path());
+        journal.into_iter().chain(folders).try_for_each(|folder| File::open(folder)?.sync_all())
+    }
+
+    fn next_path(&mut self) -> PathBuf {
+        self.number += 1;
+        self.journal.folder.join(format!("{:010}-{:010}", self.boot, self.number))
+    }
+
+    fn write(&mut self, content: &[u8], is_urgent: bool) -> io::Result<()> {
+        let written = self.try_to_write(content, is_urgent);
+        if written.is_err() {
+            // Records after an incomplete one would not be found.
+            if let Some(piece) = &self.piece {
+                let _ = piece.file.set_len(piece.bytes);
+            }
+            self.seal();
+        }
+        written
+    }
+
+    fn try_to_write(&mut self, content: &[u8], is_urgent: bool) -> io::Result<()> {
+        if !content.is_empty() {
+            let folder = &self.journal.folder;
+            check_space(folder, content.len() as u64)?
+                .map_err(|full| io::Error::new(io::ErrorKind::StorageFull, full))?;
+            if self.piece.is_none() {
+                if journal_bytes(folder)? > JOURNAL_BYTES_MAX {
+                    let why = format!(
+                        "{} GiB wait for the tables, which cannot be written",
+                        JOURNAL_BYTES_MAX >> 30
+                    );
+                    return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+                }
+                let path = self.next_path().with_extension(&OPEN[1..]);
+                let file = OpenOptions::new().create_new(true).append(true).open(&path)?;
+                // Makes the name of the file durable.
+                File::open(&self.journal.folder)?.sync_all()?;
+                self.piece = Some(Piece { file, path, bytes: 0, synced: Instant::now(), is_synced: true });
+            }
+        }
+        let Some(piece) = &mut self.piece else { return Ok(()) };
+        if !content.is_empty() {
+            piece.file.write_all(content)?;
+            piece.is_synced = false;
+        }
+        if !piece.is_synced && (is_urgent || piece.synced.elapsed() >= SYNC_EVERY) {
+            piece.file.sync_data()?;
+            (piece.is_synced, piece.synced) = (true, Instant::now());
+        }
+        piece.bytes += content.len() as u64;
+        Ok(())
+    }
+
+    /// Finishes the present file.
+    fn seal(&mut self) {
+        let Some(piece) = self.piece.take() else { return };
+        let whole = piece.path.with_extension("");
+        let sealed = piece.file.sync_data().and_then(|()| fs::rename(&piece.path, &whole));
+        if let Err(error) = sealed {
+            // The next start finishes the file.
+            tracing::warn!(path = %piece.path.display(), %error, "a piece of the record waits for a restart");
+        }
+    }
+}
+
+/// The finished files in a folder, the oldest first.
+pub(super) fn pieces_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut pieces = Vec::new();
+    for file in fs::read_dir(folder)? {
+        let path = file?.path();
+        if path.extension().is_none() {
+            pieces.push(path);
+        }
+    }
+    pieces.sort();
+    Ok(pieces)
+}
+
+/// The finished files in a folder, and those that were put aside.
+pub(super) fn left_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut left = pieces_in(folder)?;
+    for file in fs::read_dir(folder)? {
+        let path = file?.path();
+        match path.extension().and_then(|extension| extension.to_str()) {
+            Some(ASIDE) => left.push(path),
+            // The process was killed while it wrote this file.
+            Some(ANEW) => fs::remove_file(path)?,
+            _ => {}
+        }
+    }
+    Ok(left)
+}
+
+fn journal_bytes(folder: &Path) -> io::Result<u64> {
+    fs::read_dir(folder)?.map(|file| Ok(file?.metadata()?.len())).sum()
+}
+
+/// Returns the entries in a file, up to the first incomplete record.
+pub fn read(content: &Bytes) -> impl Iterator<Item = Entry> + '_ {
+    frames::all(content).filter_map(|record| Message::decode(content.slice_ref(record)).ok())
+}
+
+/// Deletes entries from a file of the journal, and everything in it that cannot be read. Returns the number
+/// of deleted entries. `is_meant` sees joined predictions one by one.
+pub fn erase(piece: &Path, mut is_meant: impl FnMut(&Entry) -> bool) -> io::Result<u64> {
+    let content = fs::read(piece)?;
+    let (mut kept, mut gone) = (Vec::new(), 0);
+    for record in frames::all(&content) {
+        let mut entries = Entry::decode(record).map(joined_rows::split).unwrap_or_default();
+        let before = entries.len();
+        entries.retain(|entry| !is_meant(entry));
+        gone += (before - entries.len()) as u64;
+        match entries.len() {
+            left if left == before && left > 0 => frames::push(&mut kept, record),
+            _ => entries.iter().for_each(|entry| frames::push(&mut kept, &entry.encode_to_vec())),
+        }
+    }
+    if kept.is_empty() {
+        fs::remove_file(piece)?;
+    } else if kept != content {
+        let anew = piece.with_extension(ANEW);
+        let mut file = File::create(&anew)?;
+        file.write_all(&kept)?;
+        file.sync_all()?;
+        fs::rename(anew, piece)?;
+    }
+    Ok(gone)
+}
+
+/// Whether the file was put aside, so that its rows will never be in a table.
+pub fn is_put_aside(piece: &Path) -> bool {
+    piece.extension().is_some_and(|extension| extension == ASIDE)
+}
+
+/// Returns the node's boot that a file belongs to, and its number within the boot.
+pub fn number_of(path: &Path) -> Option<(u32, i64)> {
+    let (boot, number) = path.file_name()?.to_str()?.split_once('-')?;
+    Some((boot.parse().ok()?, number.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::record::Reward;
+    use starling_proto::record::entry::Entry as OneOf;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn nobody_waits_for_the_files_of_a_journal_that_has_ended() {
+        let folder = tempfile::tempdir().unwrap();
+        let hasher = Hasher::new(b"key").unwrap();
+        let journal = Journal::start(folder.path().to_owned(), 1, hasher, &Registry::new()).unwrap();
+        journal.close().await;
+        while !journal.waiting.lock().has_ended {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        tokio::time::timeout(Duration::from_secs(10), journal.seal()).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn queued_entries_are_written_when_close_returns() {
+        let folder = tempfile::tempdir().unwrap();
+        let hasher = Hasher::new(b"key").unwrap();
+        let journal = Journal::start(folder.path().to_owned(), 1, hasher, &Registry::new()).unwrap();
+        let entry = Entry { entry: Some(OneOf::Reward(Reward::default())) };
+        journal.put(Queued::Built(vec![entry; 10_000]), None);
+        journal.close().await;
+        assert_eq!(journal.recorded.get(), 10_000);
+    }
+
+    #[test]
+    fn what_is_taken_out_of_a_piece_is_gone_with_its_torn_end() {
+        let folder = tempfile::tempdir().unwrap();
+        let piece = folder.path().join("0000000001-0000000001.aside");
+        let of = |decision: &str| {
+            let reward = Reward { decision: decision.to_owned(), ..Reward::default() };
+            Entry { entry: Some(OneOf::Reward(reward)) }
+        };
+        let mut content = Vec::new();
+        for decision in ["A", "B", "A"] {
+            frames::push(&mut content, &of(decision).encode_to_vec());
+        }
+        content.extend_from_slice(b"torn");
+        fs::write(&piece, content).unwrap();
+        assert_eq!(erase(&piece, |entry| *entry == of("A")).unwrap(), 2);
+        let left = Bytes::from(fs::read(&piece).unwrap());
+        assert_eq!(read(&left).collect::<Vec<_>>(), [of("B")]);
+        assert_eq!(left.len(), frames::HEAD_BYTES + of("B").encoded_len());
+        assert_eq!(erase(&piece, |_| true).unwrap(), 1);
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,207 @@
+//! Turns feedback and labels into entries of the inference log.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
+
+use starling_domain::State;
+use starling_domain::decision::Decision;
+use starling_proto::record::entry::Entry as OneOf;
+use starling_proto::record::{Entry, Label as LabelEntry, Reward};
+
+use super::entry::{Hasher, unix_micros};
+use crate::feedback::item::{Disposition, Feedback, Receipt, RewardInput};
+use crate::feedback::label::{LABELS_SINCE, Label, ParsedFeedback, RequestRef};
+use crate::ranking::Ranking;
+use starling_serving::inference_log::InferenceLogger;
+
+/// The entries for the items of one request. Rewards wait here until their verdicts are known.
+#[derive(Debug, Default)]
+pub struct FeedbackEntries {
+    /// Each with the index of its item.
+    entries: Vec<(usize, OneOf)>,
+}
+
+impl FeedbackEntries {
+    /// Prepares the entries for the items, which may be about the models for which `is_allowed` returns true. Also
+    /// returns the items for the judges of rewards. There, an item that needs no judge is replaced by its answer.
+    pub fn prepare(
+        items: Vec<Result<ParsedFeedback, Receipt>>,
+        state: &State,
+        (capturing, hasher): (&InferenceLogger, Option<&Hasher>),
+        is_allowed: Option<&dyn Fn(&str) -> bool>,
+    ) -> (Self, Vec<Result<Feedback, Receipt>>) {
+        let visible = state.models.iter().filter(|model| is_allowed.is_none_or(|is| is(model.name.as_str())));
+        let names = visible.map(|model| (model.id, model.name.as_str())).collect();
+        let models = Models { names, is_limited: is_allowed.is_some(), state, capturing, hasher };
+        let mut entries = Vec::new();
+        let judged = items.into_iter().enumerate().map(|(index, item)| {
+            let mut add = |entry| entries.push((index, entry));
+            match item? {
+                ParsedFeedback::Feedback(feedback) => models.feedback(&feedback, &mut add).map(|()| feedback),
+                ParsedFeedback::Label(label) => Err(models.label(&label, &mut add)),
+                ParsedFeedback::Click(label, feedback) => {
+                    let receipt = models.label(&label, &mut add);
+                    // The reward needs no inference log.
+                    let model = models.names.get(&feedback.decision.model_id);
+                    match model.is_some_and(|model| Ranking::of_model(state, model).is_some()) {
+                        true => models.feedback(&feedback, &mut add).map(|()| feedback),
+                        false => Err(receipt),
+                    }
+                }
+            }
+        });
+        let judged = judged.collect();
+        (Self { entries }, judged)
+    }
+
+    /// Completes the entries with the answers to the items.
+    pub fn finish(self, answers: &[Receipt]) -> Vec<Entry> {
+        let complete = |(index, mut entry): (usize, OneOf)| {
+            let verdict = answers.get(index)?.verdict;
+            match &mut entry {
+                OneOf::Reward(reward) => reward.verdict = verdict.name().to_owned(),
+                _ if matches!(verdict, Disposition::Invalid | Disposition::Unknown) => return None,
+                _ => {}
+            }
+            Some(Entry { entry: Some(entry) })
+        };
+        self.entries.into_iter().filter_map(complete).collect()
+    }
+}
+
+/// The models that the caller may send feedback about.
+struct Models<'a> {
+    /// By the id of the model.
+    names: std::collections::HashMap<u64, &'a str>,
+    /// Whether the caller's token is limited to some models.
+    is_limited: bool,
+    state: &'a State,
+    capturing: &'a InferenceLogger,
+    hasher: Option<&'a Hasher>,
+}
+
+impl Models<'_> {
+    fn feedback(&self, feedback: &Feedback, add: &mut impl FnMut(OneOf)) -> Result<(), Receipt> {
+        let Some(model) = self.names.get(&feedback.decision.model_id) else {
+            return if self.is_limited { Err(foreign_decision()) } else { Ok(()) };
+        };
+        if self.capturing.rules_for(&feedback.decision).is_none() {
+            return Ok(());
+        }
+        let (value, label) = value_and_label(&feedback.said);
+        add(OneOf::Reward(Reward {
+            model: (*model).to_owned(),
+            decision: feedback.decision.to_string(),
+            unix_us: feedback.observed_unix_micros.unwrap_or_else(arrival),
+            metric: feedback.metric.as_ref().map(ToString::to_string).unwrap_or_default(),
+            value,
+            label,
+            retracted: feedback.retract,
+            verdict: String::new(),
+        }));
+        // A reward has only one time. A correction with the same `observed_at` is recognised by its later arrival.
+        let observed_unix_micros = feedback.observed_unix_micros;
+        if observed_unix_micros.is_some() && feedback.metric.is_none() && self.has_labels() {
+            let said = if feedback.retract { RewardInput::Nothing } else { feedback.said.clone() };
+            let request = RequestRef::Decision(feedback.decision);
+            add(self
+                .label_entry(model, &Label { request, row: None, item: None, said, observed_unix_micros }));
+        }
+        Ok(())
+    }
+
+    fn label(&self, label: &Label, add: &mut impl FnMut(OneOf)) -> Receipt {
+        let (id, decision): (Option<u64>, Option<&Decision>) = match &label.request {
+            RequestRef::Decision(decision) => (Some(decision.model_id), Some(decision)),
+            RequestRef::RequestId { model, .. } => {
+                (self.state.models.get(model.as_str()).map(|it| it.id), None)
+            }
+        };
+        let Some((id, model)) = id.and_then(|id| self.names.get_key_value(&id)) else {
+            return match &label.request {
+                RequestRef::Decision(_) => foreign_decision(),
+                RequestRef::RequestId { .. } => {
+                    Receipt::because(Disposition::Unknown, "'model' names no model that you may ask about")
+                }
+            };
+        };
+        if !self.has_labels() {
+            let reason =
+                "labels for a row or a request id, and `label_only`, need all nodes to run this release";
+            return Receipt::because(Disposition::Invalid, reason);
+        }
+        if label.item.is_some() && Ranking::of_model(self.state, model).is_none() {
+            return Receipt::because(
+                Disposition::Invalid,
+                format!("model '{model}' has no `rank`, so it has no items; name the 'row' instead"),
+            );
+        }
+        if !self.capturing.is_logged(*id) {
+            let reason = format!(
+                "model '{model}' has no inference log to store labels in; `capture: {{}}` in its spec turns it on"
+            );
+            return Receipt::because(Disposition::Invalid, reason);
+        }
+        if decision.is_some_and(|decision| self.capturing.rules_for(decision).is_none()) {
+            return Receipt::because(
+                Disposition::NotInExperiment,
+                "the prediction is not in the logged sample",
+            );
+        }
+        add(self.label_entry(model, label));
+        Receipt::plain(match label.said {
+            RewardInput::Nothing => Disposition::Retracted,
+            _ => Disposition::NotInExperiment,
+        })
+    }
+
+    fn label_entry(&self, model: &str, label: &Label) -> OneOf {
+        let (decision, request_id) = match &label.request {
+            RequestRef::Decision(decision) => (decision.to_string(), String::new()),
+            RequestRef::RequestId { id, .. } => (String::new(), id.clone()),
+        };
+        let (value, name) = value_and_label(&label.said);
+        OneOf::Label(LabelEntry {
+            model: model.to_owned(),
+            decision,
+            request_id,
+            row: label.row,
+            item_key: label
+                .item
+                .as_ref()
+                .zip(self.hasher)
+                .map(|(id, hasher)| hasher.hash(id.as_bytes()))
+                .unwrap_or_default(),
+            arrived_unix_us: arrival(),
+            observed_unix_us: label.observed_unix_micros,
+            value,
+            label: name,
+            retracted: label.said == RewardInput::Nothing,
+        })
+    }
+
+    fn has_labels(&self) -> bool {
+        self.state.cluster.feature_level >= LABELS_SINCE
+    }
+}
+
+fn foreign_decision() -> Receipt {
+    Receipt::because(Disposition::Unknown, "it is no decision about a model that you may ask about")
+}
+
+fn value_and_label(said: &RewardInput) -> (Option<f64>, String) {
+    match said {
+        RewardInput::Nothing => (None, String::new()),
+        RewardInput::Number(number) => (Some(*number), String::new()),
+        RewardInput::Flag(flag) => (Some(f64::from(u8::from(*flag))), flag.to_string()),
+        RewardInput::Label(label) => (None, label.clone()),
+    }
+}
+
+/// Returns the time in microseconds since 1970. It increases with every call, so that the items of a request keep
+/// their order.
+fn arrival() -> u64 {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    LAST.fetch_max(unix_micros(SystemTime::now()), Ordering::Relaxed);
+    LAST.fetch_add(1, Ordering::Relaxed)
+}

@@ -1,0 +1,183 @@
+//! The record of predictions. A `Capture` declares what is kept. The predictions are written to a journal
+//! after the answer, and a separate process writes them to tables.
+//!
+//! ```text
+//! request ──► capturing ──► journal ──► pieces ──► starling record-work ──► Delta tables ──► SQL
+//! ```
+
+mod background_sampler;
+mod backgrounds;
+pub mod batch_entries;
+pub mod batch_logs;
+mod cases;
+pub(crate) mod drift;
+pub mod drift_reference;
+mod entry;
+mod erased_rows;
+mod erasure;
+mod forwarding;
+pub mod input_gaps;
+mod joined_rows;
+pub mod journal;
+mod labels;
+pub mod names;
+pub mod node_log;
+mod peers;
+pub mod quality;
+mod resolved_rules;
+pub mod stores;
+mod table_writer;
+pub mod worker_protocol;
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use starling_domain::resources::RESOURCES_SINCE;
+use starling_domain::{FeatureLevel, PartsPerMillion, State};
+
+use crate::duration::Lasting;
+use crate::resources::aliases::with_aliases;
+use crate::resources::{FieldError, Kind, Subject};
+use crate::signals::Unit;
+use starling_serving::inference_log::{CaptureRules, KeyCapture};
+
+pub use backgrounds::VersionBackground;
+pub use cases::{RecordedRows, recorded_inputs, redacted_names};
+pub use entry::Hasher;
+pub use labels::FeedbackEntries;
+pub use node_log::{InferenceLog, InferenceLogConfig};
+pub use peers::PeerRecordService;
+
+/// A measurement of drift or quality that failed, or that lacked the predictions of a node, is repeated after this many
+/// intervals of the journal.
+pub(crate) const INTERVALS_AFTER_FAILURE: u32 = 5;
+
+/// Inference logging: which predictions of a model are logged. The resource has the name of its model.
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+#[schemars(transform = with_aliases)]
+pub struct Capture {
+    /// Share of the predictions to log, such as `1%`. They are sampled by prediction id, so feedback can be
+    /// joined to them.
+    #[serde(default = "everything")]
+    pub sample: String,
+    /// Inputs, outputs and parameters that are never logged. Names are not case-sensitive.
+    #[serde(default)]
+    pub drop: Vec<String>,
+    /// Inputs, outputs and parameters that are stored as keyed hashes. You can join on them, but not read
+    /// them.
+    #[serde(default)]
+    pub hash: Vec<String>,
+    /// Log the routing key too.
+    #[serde(default)]
+    pub key: Option<Key>,
+    /// Retention: how long rows are kept, such as `90d`. Default: until they are deleted.
+    #[serde(default, alias = "retention")]
+    pub keep: Option<Lasting>,
+    /// Fail a request if its prediction cannot be logged.
+    #[serde(default)]
+    pub audit: Option<Audit>,
+}
+
+/// In which form routing keys are kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum Key {
+    /// As the client sent them.
+    Plain,
+    /// As keyed hashes.
+    Hash,
+}
+
+/// Whether a response waits until its log entry is on disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum Audit {
+    /// The response waits.
+    Required,
+}
+
+fn everything() -> String {
+    "100%".to_owned()
+}
+
+impl Capture {
+    pub(crate) fn sampled(&self) -> Result<PartsPerMillion, String> {
+        let part = Unit::Ratio.read(&self.sample)?;
+        let parts = PartsPerMillion::new((part * 1e6).round() as u32);
+        parts.map_err(|_| format!("is '{}' and must be a part of all, from 0% to 100%", self.sample))
+    }
+
+    /// The rules for the nodes that answer requests.
+    pub fn rules(&self) -> CaptureRules {
+        CaptureRules {
+            sample: self.sampled().unwrap_or(PartsPerMillion::WHOLE),
+            is_required: self.audit.is_some(),
+            drop: self.drop.clone(),
+            hash: self.hash.clone(),
+            key: match self.key {
+                None => KeyCapture::Nothing,
+                Some(Key::Plain) => KeyCapture::Plain,
+                Some(Key::Hash) => KeyCapture::Hash,
+            },
+        }
+    }
+}
+
+impl Kind for Capture {
+    const NAME: &'static str = "Capture";
+    const PLURAL: &'static str = "captures";
+    const SINCE: FeatureLevel = RESOURCES_SINCE;
+    const ALIASED: &'static [&'static str] = &["keep"];
+
+    fn check(&self) -> Result<(), FieldError> {
+        let sampled = self.sampled().map_err(|problem| FieldError::new("spec.sample", problem))?;
+        if self.audit.is_some() && sampled != PartsPerMillion::WHOLE {
+            let problem = "is less than 100%, and `audit: required` wants all of them";
+            return Err(FieldError::new("spec.sample", problem.to_owned()));
+        }
+        if let Some(twice) = self.drop.iter().find(|name| self.hash.contains(name)) {
+            let problem = format!("has '{twice}', which `drop` leaves out");
+            return Err(FieldError::new("spec.hash", problem));
+        }
+        Ok(())
+    }
+
+    fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::model(name)
+    }
+
+    fn summary(&self) -> String {
+        let keep = self.keep.map(|keep| format!(" for {keep}")).unwrap_or_default();
+        let audit = if self.audit.is_some() { ", or no answer" } else { "" };
+        format!("{}{keep}{audit}", self.sample)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn nothing_said_means_everything_and_what_contradicts_itself_is_refused() {
+        let read = |spec: serde_json::Value| serde_json::from_value::<Capture>(spec).unwrap();
+        let all = read(json!({}));
+        assert_eq!((all.check(), all.rules().sample), (Ok(()), PartsPerMillion::WHOLE));
+        assert_eq!(read(json!({ "sample": "2.5%", "keep": "90d" })).summary(), "2.5% for 90d");
+        for (spec, refusal) in [
+            (json!({ "sample": "half" }), "spec.sample: is 'half' and must be written as 1%"),
+            (
+                json!({ "sample": "120%" }),
+                "spec.sample: is '120%' and must be a part of all, from 0% to 100%",
+            ),
+            (
+                json!({ "sample": "5%", "audit": "required" }),
+                "spec.sample: is less than 100%, and `audit: required` wants all of them",
+            ),
+            (json!({ "drop": ["ssn"], "hash": ["ssn"] }), "spec.hash: has 'ssn', which `drop` leaves out"),
+        ] {
+            assert_eq!(read(spec).check().unwrap_err().to_string(), refusal);
+        }
+    }
+}

@@ -1,0 +1,442 @@
+//! Keeps the record on one node: sets what is captured, has the journal written to the tables, and has
+//! queries answered.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use prometheus::Registry;
+use starling_domain::{LogIndex, NodeId, State};
+use starling_proto::admin::AnswerFormat;
+use starling_proto::record::Entry;
+use starling_raft::cluster_node::ClusterNode;
+use starling_raft::consensus::Consensus;
+use starling_raft::membership::is_non_voting;
+use starling_raft::peers::Peers;
+use tokio::sync::Mutex;
+
+use super::Capture;
+use super::batch_logs::{self, AttemptOutcomeOf};
+use super::drift;
+use super::entry::Hasher;
+use super::journal::Journal;
+use super::peers::{self, PeerRecordService};
+use super::table_writer::WriterState;
+use super::worker_protocol::{REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths};
+use crate::feedback::FeedbackHandle;
+use crate::peer_health::obstacle;
+use crate::resources::all_of;
+use crate::resources::document::spec_of;
+use crate::worker_process::{self, ProcessError};
+use starling_serving::Inference;
+use starling_serving::task_supervisor::TaskSupervisor;
+
+/// Argument that starts this program as the process that works on the record.
+pub const COMMAND: &str = "record-work";
+const SILENT_MAX: Duration = Duration::from_mins(10);
+/// Longest time that the end of a node waits for its journal.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Subfolders of the record: the node's own tables, and copies of other nodes' tables.
+const TABLES: &str = "tables";
+const COPIES: &str = "copies";
+
+#[derive(Debug, Clone)]
+pub struct InferenceLogConfig {
+    /// A bucket that all nodes share; `None` if each node keeps its tables on its own disk.
+    pub place: Option<String>,
+    /// Time between two writes of the journal to the tables.
+    pub interval: Duration,
+    /// Whether this node leaves the cluster when it stops, and so must not keep tables on its own disk.
+    pub is_non_voting: bool,
+    /// Decides which predictions of batch jobs are logged.
+    pub batch_judge: AttemptOutcomeOf,
+}
+
+pub struct InferenceLogQuery {
+    pub sql: String,
+    pub format: AnswerFormat,
+    /// File for the answer.
+    pub out: PathBuf,
+    /// Whether the caller may see all rows of the tables that models share: rewards, and answers of shadows.
+    pub sees_all: bool,
+    /// False if an error is stored, and not shown to the user who sent the query.
+    pub may_quote: bool,
+    /// A file with the events of the cluster, if the query needs them.
+    pub events: Option<PathBuf>,
+}
+
+pub struct QueryInfo {
+    pub rows: u64,
+    /// Name and type of each column.
+    pub columns: Vec<(String, String)>,
+    /// Warnings about rows that the answer may lack.
+    pub notes: Vec<String>,
+}
+
+/// Keeps the record until the last clone is dropped. Cheap to clone.
+#[derive(Clone)]
+pub struct InferenceLog {
+    pub(super) record: Arc<InferenceLogInner>,
+    tasks: Arc<TaskSupervisor>,
+}
+
+pub(super) struct InferenceLogInner {
+    pub(super) consensus: Consensus,
+    pub(super) peers: Peers,
+    pub(super) inference: Inference,
+    pub(super) feedback: FeedbackHandle,
+    pub(super) journal: Arc<Journal>,
+    pub(super) folder: PathBuf,
+    /// Folder with the predictions of batch jobs that are not in the journal yet.
+    pub(super) batches: PathBuf,
+    pub(super) config: InferenceLogConfig,
+    /// Only one process writes at a time.
+    pub(super) writing: Mutex<WriterState>,
+    /// Two copies of the same files at the same time would damage each other.
+    pub(super) copying: Mutex<()>,
+    /// The same for backgrounds. A damaged one would look lost.
+    pub(super) fetching: Mutex<()>,
+    /// Held from reading the rows for a background until the log names it.
+    pub(super) sampling: Mutex<()>,
+}
+
+/// Reason why a query has no answer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InferenceLogError {
+    /// The query is wrong.
+    #[error("{0}")]
+    Mistake(String),
+    /// There is no record that could be queried.
+    #[error("{0}")]
+    NothingRecorded(String),
+    /// The disk, the bucket or the process failed.
+    #[error("the inference log cannot be read or written now: {0}")]
+    Failed(String),
+    /// The process crashed during the work.
+    #[error("this was too much for the process that works on the inference log: {0}")]
+    Died(String),
+}
+
+impl From<ProcessError> for InferenceLogError {
+    fn from(lost: ProcessError) -> Self {
+        match lost {
+            ProcessError::Died(why) => Self::Died(why),
+            ProcessError::Spawn(_) | ProcessError::Silent(_) => Self::Failed(lost.to_string()),
+        }
+    }
+}
+
+impl From<io::Error> for InferenceLogError {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl InferenceLog {
+    /// Hashes values as this log does.
+    pub fn hasher(&self) -> Option<Hasher> {
+        Hasher::new(&hash_key(&self.record.consensus))
+    }
+
+    /// The tasks run on the runtime of the caller.
+    pub fn start(
+        cluster: &ClusterNode,
+        inference: &Inference,
+        feedback: &FeedbackHandle,
+        peer_service: &PeerRecordService,
+        config: InferenceLogConfig,
+        registry: &Registry,
+    ) -> io::Result<Self> {
+        let consensus = cluster.consensus.clone();
+        let folder = cluster.data_dir().join("record");
+        let hasher = Hasher::new(&hash_key(&consensus))
+            .ok_or_else(|| io::Error::other("the cluster's id is no key"))?;
+        let journal = Journal::start(folder.join("journal"), consensus.boot(), hasher, registry)?;
+        inference.capturing().set_sink(Arc::clone(&journal) as _);
+        let missing = Arc::clone(&journal);
+        let reports = inference.reports();
+        reports.add_section(move |report| {
+            report.machine.get_or_insert_default().unrecorded = Some(missing.dropped_of_late());
+        });
+        let peers = cluster.peers.clone();
+        let record = Arc::new(InferenceLogInner {
+            consensus,
+            peers,
+            inference: inference.clone(),
+            feedback: feedback.clone(),
+            journal,
+            folder,
+            batches: batch_logs::folder(cluster.data_dir()),
+            config,
+            writing: Mutex::default(),
+            copying: Mutex::default(),
+            fetching: Mutex::default(),
+            sampling: Mutex::default(),
+        });
+        peer_service.attach(&record);
+        let tasks = TaskSupervisor::default();
+        let (backgrounds, explaining) = (Arc::clone(&record), inference.clone());
+        tasks.supervise("backgrounds", move || {
+            Arc::clone(&backgrounds).follow_backgrounds(explaining.clone())
+        });
+        let freezing = Arc::clone(&record);
+        tasks.supervise("new backgrounds", move || Arc::clone(&freezing).run_sampler());
+        let following = Arc::clone(&record);
+        tasks.supervise("captures", move || follow(Arc::clone(&following)));
+        let writing = Arc::clone(&record);
+        tasks.supervise("record", move || Arc::clone(&writing).run_writer());
+        let batches = Arc::clone(&record);
+        tasks.supervise("batch logs", move || Arc::clone(&batches).follow_batches());
+        drift::start(&record, reports, &tasks);
+        Ok(Self { record, tasks: Arc::new(tasks) })
+    }
+
+    /// Answers a query about the models for which `is_allowed` returns true. The answer includes everything
+    /// that any node has answered until now. Returns the number of rows, and notes about missing data.
+    pub async fn query(
+        &self,
+        question: InferenceLogQuery,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Result<QueryInfo, InferenceLogError> {
+        self.record.query(question, is_allowed).await
+    }
+
+    /// Stores feedback and labels. Returns once they are on this node's disk.
+    pub async fn store(&self, entries: Vec<Entry>) -> Result<(), InferenceLogError> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        self.record.journal.store(entries).await.map_err(InferenceLogError::Failed)
+    }
+
+    /// Writes all predictions that were logged until now to the tables. Call it before [`Self::stop`].
+    pub async fn flush(&self) -> Result<(), InferenceLogError> {
+        self.record.write().await
+    }
+
+    /// Writes the queued predictions to the journal, and takes no more.
+    pub async fn stop(&self) {
+        self.tasks.stop();
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.record.journal.close()).await.is_err() {
+            tracing::warn!(
+                "the disk does not respond, so the newest predictions may be missing in the inference log"
+            );
+        }
+    }
+}
+
+/// Updates the rules for capturing whenever they change. Runs until the node stops.
+async fn follow(record: Arc<InferenceLogInner>) {
+    let InferenceLogInner { consensus, inference, journal, .. } = &*record;
+    let mut applied = consensus.watch_applied();
+    loop {
+        let state = Arc::clone(&applied.borrow_and_update().state);
+        // A node that has just joined a restored cluster learns the key together with the rules.
+        if let Some(hasher) = Hasher::new(&hash_key(consensus)) {
+            journal.set_hasher(hasher);
+        }
+        journal.set_feature_level(state.cluster.feature_level);
+        let rules = captures(&state)
+            .filter_map(|(model, capture)| Some((state.models.get(&model)?.id, Arc::new(capture.rules()))));
+        inference.capturing().set_rules(rules.collect::<HashMap<_, _>>());
+        let is_other = |applied: &starling_raft::consensus::AppliedState| {
+            let id = |state: &State, name: &str| state.models.get(name).map(|model| model.id);
+            let mut changed = applied.state.models.changed_since(&state.models);
+            !applied.state.resources.is_same(&state.resources)
+                || applied.state.cluster.feature_level != state.cluster.feature_level
+                || changed.any(|name| id(&applied.state, name.as_str()) != id(&state, name.as_str()))
+        };
+        if applied.wait_for(is_other).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The key of the hashes in the inference log. It stays the same across a backup and a restore.
+pub(crate) fn hash_key(consensus: &Consensus) -> Vec<u8> {
+    consensus.cluster_id_at(LogIndex::default()).uuid().as_bytes().to_vec()
+}
+
+pub(super) fn captures(state: &State) -> impl Iterator<Item = (String, Capture)> {
+    all_of::<Capture>(state).filter_map(|resource| Some((resource.key.name.to_string(), spec_of(resource)?)))
+}
+
+impl InferenceLogInner {
+    /// Returns the other members: first the healthy ones, then the rest, each with a message that says what is
+    /// wrong.
+    pub(super) fn others(&self) -> (Vec<NodeId>, BTreeMap<NodeId, String>) {
+        let (me, health) = (self.consensus.node_id(), self.peers.health().borrow().clone());
+        let state = self.consensus.applied().state;
+        let (mut healthy, mut unhealthy) = (Vec::new(), BTreeMap::new());
+        for node in state.members.iter().map(|member| member.node_id).filter(|id| *id != me) {
+            match obstacle(&health, me, node) {
+                None => healthy.push(node),
+                Some(why) => drop(unhealthy.insert(node, format!("node {node} is not heard ({why})"))),
+            }
+        }
+        (healthy, unhealthy)
+    }
+
+    /// Splits nodes into the non-voting and the ordinary ones. Rows move from the first to the second, so work
+    /// that must see every row visits them in this order.
+    pub(super) fn non_voting_first(&self, nodes: Vec<NodeId>) -> (Vec<NodeId>, Vec<NodeId>) {
+        let state = self.consensus.applied().state;
+        nodes.into_iter().partition(|node| state.members.get(*node).is_some_and(|one| is_non_voting(one)))
+    }
+
+    pub(super) async fn query(
+        &self,
+        question: InferenceLogQuery,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Result<QueryInfo, InferenceLogError> {
+        let InferenceLogQuery { sql, format, out, sees_all, may_quote, events } = question;
+        let mut notes = Vec::new();
+        if let Err(error) = self.write().await {
+            notes.push(format!("the newest predictions of this node are missing: {error}"));
+        }
+        let (copies, missing_elsewhere) = self.copy_others(&mut notes).await;
+        let missing = self.missing() + missing_elsewhere;
+        if missing > 0 {
+            notes.push(format!("{missing} predictions could not be recorded since their nodes started"));
+        }
+        let mut places = vec![self.place()];
+        places.extend(copies);
+        let tables = |name: &str| places.iter().map(|place| table(place, name)).collect::<Vec<_>>();
+        let models = self.recorded_models(&places)?.into_iter().filter(|model| is_allowed(model));
+        let tables = TablePaths {
+            predictions: models.map(|model| (model.clone(), tables(&model))).collect(),
+            rewards: tables(REWARDS),
+            shadows: tables(SHADOWS),
+            is_limited: !sees_all,
+            events,
+        };
+        let (rows, columns) =
+            match call_worker(&RecordRequest::Query { sql, tables, format, out, may_quote }).await? {
+                RecordReply::Done { rows, columns } => (rows, columns),
+                _ => (0, Vec::new()),
+            };
+        Ok(QueryInfo { rows, columns, notes })
+    }
+
+    /// Copies the tables of other nodes. Returns the path of each copy, and the number of predictions that
+    /// the other nodes could not log.
+    async fn copy_others(&self, notes: &mut Vec<String>) -> (Vec<String>, u64) {
+        let copies = self.folder.join(COPIES);
+        let (heard, silent) = self.others();
+        notes.extend(silent.values().map(|problem| format!("{problem}: what is new there is missing")));
+        let copy = |node: NodeId| {
+            let folder = copies.join(node.to_string());
+            async move { (node, peers::copy(&self.peers, node, &folder).await) }
+        };
+        // Non-voting nodes have no files to copy, but the call makes them pass on their journals. This node
+        // may be the receiver, so it must hold no lock meanwhile.
+        let (non_voting, ordinary) = self.non_voting_first(heard);
+        let mut results = join_all(non_voting.into_iter().map(copy)).await;
+        let _copying = self.copying.lock().await;
+        results.extend(join_all(ordinary.into_iter().map(copy)).await);
+        let mut missing = 0;
+        for (node, copied) in results {
+            match copied {
+                Ok(of_node) => missing += of_node,
+                Err(error) => notes.push(format!("what is new on node {node} is missing: {error}")),
+            }
+        }
+        // Copies of removed nodes are included, because they may be all that is left.
+        let known = self.copies().unwrap_or_default().into_iter().map(|copy| copy.display().to_string());
+        (if self.config.place.is_some() { Vec::new() } else { known.collect() }, missing)
+    }
+
+    /// Returns `None` if the tables are in a bucket.
+    pub(super) fn own_tables(&self) -> Option<PathBuf> {
+        self.config.place.is_none().then(|| self.folder.join(TABLES))
+    }
+
+    /// Number of predictions that are missing in the record since this node started.
+    pub(super) fn missing(&self) -> u64 {
+        self.journal.dropped()
+    }
+
+    /// Returns the copies of other nodes' tables on this node.
+    pub(super) fn copies(&self) -> io::Result<Vec<PathBuf>> {
+        match fs::read_dir(self.folder.join(COPIES)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            copies => copies?.map(|copy| Ok(copy?.path())).collect(),
+        }
+    }
+
+    /// Returns the copies of nodes that were removed. No other node maintains them.
+    pub(super) fn left_copies(&self) -> io::Result<Vec<PathBuf>> {
+        let state = &self.consensus.applied().state;
+        let is_left =
+            |copy: &PathBuf| !state.members.iter().any(|member| copy.ends_with(member.node_id.to_string()));
+        Ok(self.copies()?.into_iter().filter(is_left).collect())
+    }
+
+    /// Returns the paths of a model's tables on all nodes, and adds notes about the rows that they lack.
+    pub(super) async fn tables_of(&self, model: &str, notes: &mut Vec<String>) -> Vec<String> {
+        self.places(notes).await.iter().map(|place| table(place, model)).collect()
+    }
+
+    /// Like [`Self::tables_of`], for the folders that hold the tables of all models.
+    pub(super) async fn places(&self, notes: &mut Vec<String>) -> Vec<String> {
+        if let Err(error) = self.write().await {
+            notes.push(format!("the newest predictions of this node are missing: {error}"));
+        }
+        let mut places = vec![self.place()];
+        places.extend(self.copy_others(notes).await.0);
+        places
+    }
+
+    pub(super) fn place(&self) -> String {
+        let own = || self.folder.join(TABLES).display().to_string();
+        self.config.place.clone().unwrap_or_else(own)
+    }
+
+    /// Includes models that are not captured any more, as far as this node can see them.
+    fn recorded_models(&self, places: &[String]) -> io::Result<BTreeSet<String>> {
+        let state = &self.consensus.applied().state;
+        let mut models: BTreeSet<String> = captures(state).map(|(model, _)| model).collect();
+        for place in places.iter().filter(|_| self.config.place.is_none()) {
+            match fs::read_dir(place) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+                Ok(tables) => {
+                    for table in tables {
+                        models.extend(table?.file_name().into_string());
+                    }
+                }
+            }
+        }
+        // These tables hold rewards, labels, answers of shadows, and marks.
+        models.retain(|model| !model.starts_with('_'));
+        Ok(models)
+    }
+}
+
+pub(super) fn table(place: &str, name: &str) -> String {
+    format!("{}/{name}", place.trim_end_matches('/'))
+}
+
+pub(super) async fn work(order: &RecordRequest) -> Result<u64, InferenceLogError> {
+    match call_worker(order).await? {
+        RecordReply::Done { rows, .. } => Ok(rows),
+        _ => Ok(0),
+    }
+}
+
+pub(super) async fn call_worker(order: &RecordRequest) -> Result<RecordReply, InferenceLogError> {
+    let mut said = None;
+    let hear = |line: &str| said = serde_json::from_str(line).ok();
+    worker_process::run(COMMAND, order.model(), order, order.secret_file(), SILENT_MAX, hear).await?;
+    match said {
+        Some(RecordReply::NothingRecorded { why }) => Err(InferenceLogError::NothingRecorded(why)),
+        Some(RecordReply::Failed { why, is_mistake: true }) => Err(InferenceLogError::Mistake(why)),
+        Some(RecordReply::Failed { why, is_mistake: false }) => Err(InferenceLogError::Failed(why)),
+        Some(said) => Ok(said),
+        None => Err(InferenceLogError::Failed("the process ended without a word".to_owned())),
+    }
+}

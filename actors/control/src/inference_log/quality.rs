@@ -1,0 +1,124 @@
+//! Measures a model's quality: the worker process joins the logged predictions with their labels.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use starling_domain::Signature;
+use starling_engine::PythonSettings;
+use starling_statistics::quality::{QualityQuery, QualityReport};
+
+use super::names;
+use super::node_log::{InferenceLog, InferenceLogError, captures, hash_key, table, work};
+use super::worker_protocol::{RecordRequest, SHADOWS};
+use crate::remotes::through_node::RemoteAccess;
+
+/// The input of [`InferenceLog::quality`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct QualityRequest {
+    pub model: String,
+    pub query: QualityQuery,
+    /// The node's `job_places`. The caller has checked that they cover the label table; the worker process also
+    /// refuses links that lead out of them.
+    pub places: Vec<String>,
+    /// The node's `databases`.
+    pub databases: BTreeMap<String, PathBuf>,
+    /// Compare two versions on the same rows, instead of reporting each version on its own.
+    pub comparison: Option<ComparisonRequest>,
+    /// Whether a person waits for the report. Otherwise the process runs only on idle cores.
+    pub is_waited_for: bool,
+}
+
+/// A version's prediction for a labelled row is taken from the inference log if the version served the request
+/// or ran as its shadow. Otherwise the request is replayed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ComparisonRequest {
+    pub baseline: VersionToCompare,
+    pub candidate: VersionToCompare,
+    /// The most rows that each version replays, newest first.
+    pub replay_rows_max: usize,
+    /// Inputs that a running rollout between the two versions newly requires, each with the time of its start. The
+    /// start has checked that callers send them.
+    pub new_inputs: Vec<(String, i64)>,
+    pub preload_libraries: Vec<PathBuf>,
+    pub custom_op_libraries: Vec<PathBuf>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VersionToCompare {
+    /// The label of the version.
+    pub version: String,
+    /// The version's file or folder on this node, with its registered signature, or the reason why it cannot be
+    /// replayed.
+    pub model: Result<(PathBuf, Signature), String>,
+    /// The settings for this version; `None` if this node runs no Python models.
+    pub python: Option<PythonSettings>,
+    pub remote: Option<RemoteAccess>,
+}
+
+/// A request together with everything that only the inference log knows.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct QualityWork {
+    pub request: QualityRequest,
+    /// Paths of the tables with the model's predictions, and with the predictions of shadows.
+    pub predictions: Vec<String>,
+    pub shadows: Vec<String>,
+    /// The key that logged values were hashed with.
+    pub hash_key: Vec<u8>,
+    /// The names that `capture` logs as hashes.
+    pub hashed: Vec<String>,
+    /// The names that it does not log.
+    pub dropped: Vec<String>,
+    /// The file to which the [`QualityReport`] is written as JSON.
+    pub out: PathBuf,
+}
+
+/// The reason why a version cannot be replayed on a log that has these names only as hashes, or not at all.
+pub fn why_not_replayed(signature: &Signature, hashed: &[String], dropped: &[String]) -> Option<String> {
+    let inputs = || signature.inputs.iter();
+    let hashed = names::matching(hashed, inputs().map(|input| input.name.as_str())).into_iter().min();
+    let required = inputs().filter(|input| !input.optional).map(|input| input.name.as_str());
+    let (input, how) = match hashed {
+        Some(input) => (input, "is logged only as a hash"),
+        None => (names::matching(dropped, required).into_iter().min()?, "is not logged"),
+    };
+    Some(format!("its input '{input}' {how}; run the version as a shadow instead"))
+}
+
+impl InferenceLog {
+    /// The report includes everything that any node has logged until now. Errors in the label table or the query
+    /// are a [`InferenceLogError::Mistake`].
+    pub async fn quality(&self, request: QualityRequest) -> Result<QualityReport, InferenceLogError> {
+        let (record, mut notes) = (&self.record, Vec::new());
+        let predictions = record.tables_of(&request.model, &mut notes).await;
+        let places = predictions.iter().filter_map(|predictions| predictions.rsplit_once('/'));
+        let shadows = places.map(|(place, _)| table(place, SHADOWS)).collect();
+        let state = record.consensus.applied().state;
+        let capture = captures(&state).find(|(model, _)| *model == request.model);
+        let (hashed, dropped) = capture.map(|(_, capture)| (capture.hash, capture.drop)).unwrap_or_default();
+        let hash_key = hash_key(&record.consensus);
+        let file = tempfile::NamedTempFile::new()?;
+        let task = QualityWork {
+            request,
+            predictions,
+            shadows,
+            hash_key,
+            hashed,
+            dropped,
+            out: file.path().to_owned(),
+        };
+        let mut report: QualityReport = match work(&RecordRequest::Quality(Box::new(task))).await {
+            Err(InferenceLogError::NothingRecorded(_)) => QualityReport::default(),
+            Err(error) => return Err(error),
+            Ok(_) => serde_json::from_slice(&tokio::fs::read(file.path()).await?)
+                .map_err(|error| InferenceLogError::Failed(error.to_string()))?,
+        };
+        report.is_incomplete = !notes.is_empty();
+        report.notes.extend(notes);
+        Ok(report)
+    }
+}

@@ -1,0 +1,108 @@
+//! Resolves `drop` and `hash` against a version's names, once for all its requests.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use starling_domain::models::{DataType, NamedMatrix, Signature, TensorSpec};
+use starling_serving::inference_log::CaptureRules;
+use starling_serving::routing::routing_table::RoutedVersion;
+
+use super::names::{self, NameSet};
+
+/// How an input or output is logged.
+#[derive(Clone, Copy)]
+pub(super) struct LoggedForm {
+    pub(super) data_type: DataType,
+    /// Depth of the nested lists in one row.
+    pub(super) depth: u32,
+    pub(super) is_dropped: bool,
+    pub(super) is_hashed: bool,
+}
+
+impl LoggedForm {
+    /// Whether a tensor that no version has accepted would go into the column that the signature describes. Otherwise
+    /// a caller's mistake could make a column of another type, and take the input's name for good.
+    pub(super) fn fits(self, shape: &[i64], rows: u32, has_packed_lists: bool) -> bool {
+        match (self.depth, shape.first()) {
+            (depth, _) if has_packed_lists => depth == 1,
+            (depth, None) => depth == 0,
+            (0, _) => starling_tensors::element_count(shape) == Some(rows as usize),
+            _ => true,
+        }
+    }
+}
+
+pub(super) type LoggedForms = HashMap<String, LoggedForm>;
+
+pub(super) struct ResolvedRules {
+    /// Whether one request may contain several rows. This also holds for models in which rows change each other's
+    /// answers.
+    pub(super) has_rows: bool,
+    pub(super) dropped: NameSet,
+    pub(super) hashed: NameSet,
+    pub(super) inputs: LoggedForms,
+    pub(super) outputs: LoggedForms,
+    /// Matrices with a column that is dropped or hashed. Such a matrix cannot be logged.
+    pub(super) hidden_matrices: Vec<NamedMatrix>,
+}
+
+impl ResolvedRules {
+    /// A rule for one of the `matrices` applies to its named columns too.
+    pub(super) fn new(rules: &CaptureRules, signature: &Signature, matrices: &[NamedMatrix]) -> Self {
+        let [drop, hash] = [&rules.drop, &rules.hash].map(|declared| names::with_columns(declared, matrices));
+        let mut all = signature.inputs.iter().chain(&signature.outputs);
+        let has_rows = signature.batchable || all.all(|spec| spec.shape.first() == Some(&-1));
+        let forms = |specs: &[TensorSpec]| -> LoggedForms {
+            let known = specs.iter().map(|spec| spec.name.as_str());
+            let (dropped, hashed) = (names::matching(&drop, known.clone()), names::matching(&hash, known));
+            let form = |spec: &TensorSpec| LoggedForm {
+                data_type: spec.data_type,
+                depth: depth(&spec.shape, has_rows),
+                is_dropped: dropped.contains(spec.name.as_str()),
+                is_hashed: hashed.contains(spec.name.as_str()),
+            };
+            specs.iter().map(|spec| (spec.name.clone(), form(spec))).collect()
+        };
+        let (inputs, outputs) = (forms(&signature.inputs), forms(&signature.outputs));
+        let (dropped, hashed) = (NameSet::new(&drop), NameSet::new(&hash));
+        let is_hidden = |column: &String| dropped.has(column) || hashed.has(column);
+        let hidden_matrices =
+            matrices.iter().filter(|it| it.columns.iter().any(is_hidden)).cloned().collect();
+        Self { has_rows, dropped, hashed, inputs, outputs, hidden_matrices }
+    }
+
+    /// For a value that the signature does not have.
+    pub(super) fn other_form(&self, name: &str, data_type: DataType, shape: &[i64]) -> LoggedForm {
+        let (is_dropped, is_hashed) = (self.dropped.has(name), self.hashed.has(name));
+        LoggedForm { data_type, depth: depth(shape, self.has_rows), is_dropped, is_hashed }
+    }
+}
+
+fn depth(shape: &[i64], has_rows: bool) -> u32 {
+    let axes = match shape {
+        [first, inner @ ..] if has_rows || *first == 1 => inner,
+        whole => whole,
+    };
+    if matches!(axes, [] | [1]) { 0 } else { axes.len() as u32 }
+}
+
+/// The weak pointers keep the addresses in the key from being used again.
+type Cached = (Weak<CaptureRules>, Weak<RoutedVersion>, ResolvedRules);
+
+/// Holds the resolved rules of the versions and rule sets that are in use, by their addresses.
+#[derive(Default)]
+pub(super) struct RulesCache(HashMap<(usize, usize), Cached>);
+
+impl RulesCache {
+    pub(super) fn get(&mut self, rules: &Arc<CaptureRules>, routed: &Arc<RoutedVersion>) -> &ResolvedRules {
+        let key = (Arc::as_ptr(rules).addr(), Arc::as_ptr(routed).addr());
+        if !self.0.contains_key(&key) {
+            self.0.retain(|_, (rules, routed, _)| rules.strong_count() > 0 && routed.strong_count() > 0);
+        }
+        let resolve = || {
+            let resolved = ResolvedRules::new(rules, &routed.version.signature, &routed.schema.matrices);
+            (Arc::downgrade(rules), Arc::downgrade(routed), resolved)
+        };
+        &self.0.entry(key).or_insert_with(resolve).2
+    }
+}

@@ -1,0 +1,217 @@
+//! The list of the stores that hold request data, in memory or on disk, with the erasure and the retention of each.
+//! A new store must be added here, to docs/guides/operate/data-protection.md and to tests/interop/test_privacy.py.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use starling_serving::erasure::{ErasedRow, Erasure};
+use starling_serving::request::recent_data::Unwanted;
+
+use super::erased_rows::{self, MICROS, any_of, is_one_of};
+use super::node_log::{InferenceLogError, InferenceLogInner};
+use super::worker_protocol::{ExpiredRows, REWARDS, SHADOWS, labels_table};
+
+/// In the order of erasure. The predictions come last, because only they tell what belongs to the matching rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Store {
+    RecentDecisions,
+    ShadowExamples,
+    RequestErrors,
+    Caches,
+    FeedbackJournal,
+    Feedback,
+    Labels,
+    Shadows,
+    Backgrounds,
+    /// The tables, their journal, and the copies on other nodes.
+    Predictions,
+}
+
+/// The number of entries that were erased from each store.
+pub type ErasedCounts = BTreeMap<Store, u64>;
+
+/// For each logged model, the time before which its data has expired, in microseconds since 1970. `None` if it is kept
+/// for ever.
+pub(super) type Cutoffs = BTreeMap<String, Option<i64>>;
+
+impl Store {
+    pub const ALL: [Self; 10] = [
+        Self::RecentDecisions,
+        Self::ShadowExamples,
+        Self::RequestErrors,
+        Self::Caches,
+        Self::FeedbackJournal,
+        Self::Feedback,
+        Self::Labels,
+        Self::Shadows,
+        Self::Backgrounds,
+        Self::Predictions,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::RecentDecisions => "recent predictions",
+            Self::ShadowExamples => "shadow examples",
+            Self::RequestErrors => "quotations in request errors",
+            Self::Caches => "caches",
+            Self::FeedbackJournal => "feedback journal",
+            Self::Feedback => "feedback",
+            Self::Labels => "labels",
+            Self::Shadows => "shadow predictions",
+            Self::Backgrounds => "background data",
+            Self::Predictions => "inference log",
+        }
+    }
+}
+
+/// Backgrounds are replicated, so only the node that runs the command erases from them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    ThisNode,
+    Peer,
+}
+
+impl InferenceLogInner {
+    /// Erases from all stores of this node. Goes on after a failure, and returns the first error. What was erased is
+    /// added to `counts` in any case.
+    pub(super) async fn erase(
+        &self,
+        mut erasure: Erasure,
+        origin: Origin,
+        counts: &mut ErasedCounts,
+    ) -> Result<(), InferenceLogError> {
+        let mut outcome = Ok(());
+        for store in Store::ALL {
+            match Box::pin(self.erase_from(store, &mut erasure, origin)).await {
+                Ok(erased) => *counts.entry(store).or_default() += erased,
+                Err(error) => outcome = outcome.and(Err(error)),
+            }
+        }
+        outcome
+    }
+
+    async fn erase_from(
+        &self,
+        store: Store,
+        erasure: &mut Erasure,
+        origin: Origin,
+    ) -> Result<u64, InferenceLogError> {
+        let (inference, model, requests) = (&self.inference, erasure.model.as_str(), erasure.requests());
+        let has_requests =
+            !(erasure.rows.is_empty() && erasure.request_ids.is_empty() && erasure.ids.is_empty());
+        let (table, conditions) = match store {
+            Store::RecentDecisions => {
+                let removed = inference.remove_decision_records(model, Unwanted::Erased(&requests));
+                // A request that is not logged may be known to the other stores by its decision alone.
+                let whole = |decision| ErasedRow { decision, ..ErasedRow::default() };
+                erasure.rows.extend(removed.iter().map(ToString::to_string).map(whole));
+                return Ok(removed.len() as u64);
+            }
+            Store::ShadowExamples => {
+                return Ok(inference.remove_shadow_examples(model, Unwanted::Erased(&requests)) as u64);
+            }
+            Store::RequestErrors => {
+                return Ok(inference.remove_error_quotations(model, Unwanted::Erased(&requests)) as u64);
+            }
+            Store::Caches | Store::FeedbackJournal if !has_requests => return Ok(0),
+            Store::Caches => return Ok(inference.clear_caches(model) as u64),
+            Store::FeedbackJournal => {
+                let model_id = self.consensus.applied().state.models.get(model).map(|model| model.id);
+                let erased = self.feedback.erase(erasure.clone(), model_id).await;
+                return erased.map_err(|error| InferenceLogError::Failed(error.to_string()));
+            }
+            Store::Feedback => (REWARDS.to_owned(), erased_rows::whole_requests(erasure)),
+            Store::Labels if model.is_empty() => return Ok(0),
+            Store::Labels => (labels_table(model), erased_rows::labels(erasure)),
+            Store::Shadows => (SHADOWS.to_owned(), erased_rows::rows(erasure)),
+            Store::Backgrounds => match erasure.condition.as_ref().filter(|_| origin == Origin::ThisNode) {
+                Some(condition) => return self.forget_in_backgrounds(model, condition).await,
+                None => return Ok(0),
+            },
+            Store::Predictions => (model.to_owned(), Vec::from_iter(erasure.condition.clone())),
+        };
+        let mut erased = 0;
+        for condition in conditions {
+            erased += self.forget(&table, condition).await?;
+        }
+        Ok(erased)
+    }
+
+    /// Removes expired entries from memory. Returns all tables, each with its expired rows.
+    pub(super) fn expire(&self, cutoffs: &Cutoffs) -> Vec<(String, Option<ExpiredRows>)> {
+        let in_memory = |remove: &dyn Fn(&str, Unwanted<'_>) -> usize| {
+            for (model, before) in cutoffs.iter().filter_map(|(model, before)| Some((model, (*before)?))) {
+                remove(model, Unwanted::Before(before.max(0).unsigned_abs()));
+            }
+        };
+        let (inference, mut tables) = (&self.inference, Vec::new());
+        for store in Store::ALL {
+            match store {
+                Store::RecentDecisions => {
+                    in_memory(&|model, old| inference.remove_decision_records(model, old).len())
+                }
+                Store::ShadowExamples => {
+                    in_memory(&|model, old| inference.remove_shadow_examples(model, old))
+                }
+                Store::RequestErrors => {
+                    in_memory(&|model, old| inference.remove_error_quotations(model, old))
+                }
+                // A lookup's cache has a lifetime of its own, but a probe's request has none.
+                Store::Caches => in_memory(&|model, _| inference.drop_probe_requests(model)),
+                // It has values only while they wait for another node, and drops the rest after `feedback_horizon`.
+                Store::FeedbackJournal => {}
+                // These go with their predictions: see `OutcomeRetention`.
+                Store::Feedback => tables.push((REWARDS.to_owned(), None)),
+                Store::Labels => tables.extend(cutoffs.keys().map(|model| (labels_table(model), None))),
+                Store::Shadows => tables.push((SHADOWS.to_owned(), by_model(cutoffs))),
+                // A background lasts as long as its version, so that explanations can be reproduced.
+                Store::Backgrounds => {}
+                Store::Predictions => {
+                    tables.extend(
+                        cutoffs.iter().map(|(model, before)| (model.clone(), before.map(all_before))),
+                    );
+                }
+            }
+        }
+        tables
+    }
+}
+
+fn all_before(before: i64) -> ExpiredRows {
+    ExpiredRows { condition: format!("{MICROS} < {before}"), before }
+}
+
+/// The expired rows of a table that all models share. Those of models that are no longer logged stay, as their predictions do.
+fn by_model(cutoffs: &Cutoffs) -> Option<ExpiredRows> {
+    let mut by_cutoff: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
+    for (model, before) in cutoffs {
+        before.iter().for_each(|before| by_cutoff.entry(*before).or_default().push(model));
+    }
+    let of_models = |(before, models): (&i64, &Vec<&str>)| {
+        Some(format!("{MICROS} < {before} AND {}", is_one_of("model", models)?))
+    };
+    let alternatives = Vec::from_iter(by_cutoff.iter().filter_map(of_models));
+    Some(ExpiredRows { condition: any_of(&alternatives), before: *by_cutoff.last_key_value()?.0 })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_without_a_retention_keeps_no_rows_of_other_models() {
+        let cutoffs =
+            |kept_for_ever| Cutoffs::from([("a".to_owned(), Some(90)), ("b".to_owned(), kept_for_ever)]);
+        let expired = by_model(&cutoffs(None)).unwrap();
+        assert_eq!((expired.condition, expired.before), (format!("{MICROS} < 90 AND model IN ('a')"), 90));
+        assert!(
+            by_model(&cutoffs(Some(10)))
+                .unwrap()
+                .condition
+                .split(" OR ")
+                .all(|part| part.contains("AND model IN"))
+        );
+        assert_eq!(by_model(&Cutoffs::from([("b".to_owned(), None)])), None);
+    }
+}

@@ -1,0 +1,257 @@
+//! Explains answers to requests that ask for it, on the node that gives the answer. The factors stand beside the
+//! answer, as parameters. If there are none, the answer comes all the same, with the reason.
+//!
+//! ```text
+//! request with `factors: 4` ──► answer ──► explanation, behind all requests ──► parameters of the answer
+//! ```
+
+mod wire;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use starling_domain::decision::Decision;
+use starling_engine::InferError;
+use starling_engine::explanations::{Explainer, ExplainerError, FactorOptions};
+use starling_proto::admin::AnswerFactors;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use tokio::sync::OnceCell;
+pub use wire::to_wire;
+
+use crate::LoadedVersion;
+use crate::request::decision_parameters::ParameterMap;
+use crate::request::dispatch::bounded_by;
+use crate::routing::routing_table::VersionId;
+
+/// Parameter of a request that asks for this many factors, or with `true` for as many as the model declares.
+pub const WANTED: &str = "factors";
+/// Parameters of an answer: the factors as JSON, or the reason why there are none.
+pub const FACTORS: &str = "starling_factors";
+pub const MISSING: &str = "starling_factors_missing";
+/// Longest time for an explanation.
+const EXPLAINED_WITHIN: Duration = Duration::from_secs(10);
+/// Share of the caller's remaining time that an explanation may take, so that the answer is sent in time.
+const SHARE_OF_TIME: f64 = 0.8;
+/// Most rows of a request that are explained.
+const ROWS_MAX: i64 = 100;
+
+/// The background of a version, and the settings for explaining its answers.
+#[derive(Debug)]
+pub struct ExplanationSetup {
+    /// Most factors that an answer names.
+    top: usize,
+    options: FactorOptions,
+    /// SHA-256 of the background, which answers repeat.
+    digest: String,
+    background: ModelInferRequest,
+    /// Made for the first answer after the version was loaded.
+    explainer: ArcSwap<OnceCell<Result<Arc<Explainer>, ExplainerError>>>,
+}
+
+/// The bases of all versions whose models declare factors. Without one, the reason is known.
+type Bases = HashMap<VersionId, Result<Arc<ExplanationSetup>, String>>;
+
+#[derive(Default)]
+pub struct Explaining {
+    bases: ArcSwap<Bases>,
+}
+
+/// A request whose answer is to be explained.
+pub(crate) struct PendingExplanation {
+    pub(crate) request: ModelInferRequest,
+    /// Number of factors that the request asks for.
+    wanted: usize,
+}
+
+impl ExplanationSetup {
+    pub fn new(top: usize, options: FactorOptions, digest: String, background: ModelInferRequest) -> Self {
+        Self { top, options, digest, background, explainer: ArcSwap::default() }
+    }
+
+    async fn explainer(&self, version: &LoadedVersion) -> Result<Arc<Explainer>, String> {
+        let open =
+            async || version.explainer(self.background.clone(), self.options.clone()).await.map(Arc::new);
+        let explainer = self.explainer.load_full();
+        explainer.get_or_init(open).await.clone().map_err(|error| error.to_string())
+    }
+}
+
+impl Explaining {
+    pub fn set_rules(&self, bases: Bases) {
+        self.bases.store(Arc::new(bases));
+    }
+
+    /// Frees the explainer of a version that is being unloaded.
+    pub(crate) fn release(&self, version: VersionId) {
+        if let Some(Ok(basis)) = self.bases.load().get(&version) {
+            basis.explainer.store(Arc::default());
+        }
+    }
+
+    /// Copies what the explanation needs of a request. `None` if the request asks for none. Other callers may
+    /// use the parameter for their own purposes, so only a model that declares factors refuses odd values.
+    pub(crate) fn begin(
+        &self,
+        request: &ModelInferRequest,
+        version: VersionId,
+    ) -> Result<Option<Box<PendingExplanation>>, InferError> {
+        if !is_wanted(request) {
+            return Ok(None);
+        }
+        match wanted(&request.parameters) {
+            Ok(0) => Ok(None),
+            Ok(wanted) => Ok(Some(Box::new(PendingExplanation { request: request.clone(), wanted }))),
+            Err(error) if self.bases.load().contains_key(&version) => Err(error),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Adds the factors of an answer that was given here. `version` is `None` if it was unloaded since.
+    pub(crate) async fn explain(
+        &self,
+        pending: PendingExplanation,
+        (id, version): (VersionId, Option<Arc<LoadedVersion>>),
+        decision: &Decision,
+        deadline: Option<Instant>,
+        response: &mut ModelInferResponse,
+    ) {
+        let remaining = bounded_by(deadline, EXPLAINED_WITHIN.div_f64(SHARE_OF_TIME));
+        let until = Instant::now() + remaining.mul_f64(SHARE_OF_TIME);
+        let factors = self.factors(pending, (id, version), seed_of(decision), until).await;
+        let factors =
+            factors.and_then(|factors| serde_json::to_string(&factors).map_err(|error| error.to_string()));
+        match factors {
+            Ok(factors) => note(FACTORS, factors, response),
+            Err(why) => note(MISSING, why, response),
+        }
+    }
+
+    async fn factors(
+        &self,
+        PendingExplanation { request, wanted }: PendingExplanation,
+        (id, version): (VersionId, Option<Arc<LoadedVersion>>),
+        seed: u64,
+        until: Instant,
+    ) -> Result<AnswerFactors, String> {
+        let basis = match self.bases.load().get(&id) {
+            Some(basis) => basis.clone()?,
+            None => {
+                return Err("the model declares no factors; add `explanations` to its manifest".to_owned());
+            }
+        };
+        let version = version.ok_or("the version was unloaded here; ask again")?;
+        let rows = request.inputs.first().and_then(|input| input.shape.first()).copied().unwrap_or(1);
+        if version.signature.batchable && rows > ROWS_MAX {
+            return Err(format!("{rows} rows are too many to explain at once; at most {ROWS_MAX} are"));
+        }
+        let explainer = match tokio::time::timeout_at(until.into(), basis.explainer(&version)).await {
+            Ok(explainer) => explainer?,
+            Err(_) => return Err("explanations of this version are still being prepared".to_owned()),
+        };
+        let explained = version.explain(Arc::clone(&explainer), &request, seed, until).await;
+        let factors = explained.map_err(|error| error.to_string())?;
+        Ok(to_wire(&version.signature, &explainer, &basis.digest, factors, basis.top.min(wanted)))
+    }
+}
+
+pub(crate) fn is_wanted(request: &ModelInferRequest) -> bool {
+    request.parameters.contains_key(WANTED)
+}
+
+/// Says why an answer of a peer has no factors, if the peer does not say it.
+pub(crate) fn note_if_missing(response: &mut ModelInferResponse) {
+    if ![FACTORS, MISSING].iter().any(|told| response.parameters.contains_key(*told)) {
+        note(MISSING, "the node that answered runs an older release".to_owned(), response);
+    }
+}
+
+/// Returns the seed for explaining a decision. It is always the same, so that the explanation can be
+/// repeated.
+pub fn seed_of(decision: &Decision) -> u64 {
+    decision.node.get().rotate_left(48) ^ u64::from(decision.boot).rotate_left(32) ^ decision.sequence
+}
+
+fn note(name: &str, text: String, response: &mut ModelInferResponse) {
+    response.parameters.insert(name.to_owned(), InferParameter::text(text));
+}
+
+/// Number of factors that a request asks for.
+fn wanted(parameters: &ParameterMap) -> Result<usize, InferError> {
+    let number = match parameters.get(WANTED).and_then(|parameter| parameter.parameter_choice.as_ref()) {
+        Some(ParameterChoice::BoolParam(wanted)) => Some(if *wanted { usize::MAX } else { 0 }),
+        Some(ParameterChoice::Int64Param(number)) => usize::try_from(*number).ok(),
+        Some(ParameterChoice::Uint64Param(number)) => usize::try_from(*number).ok(),
+        _ => None,
+    };
+    let odd = || "parameter 'factors' must be a whole number, 0 or more, or true".to_owned();
+    number.ok_or_else(|| InferError::InvalidArgument(odd()))
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_domain::{Epoch, NodeId, Ordinal};
+
+    use super::*;
+
+    #[test]
+    fn only_a_model_with_factors_has_a_meaning_for_the_parameter() {
+        let (declared, other) = (
+            VersionId { model_id: 1, ordinal: Ordinal::new(1) },
+            VersionId { model_id: 2, ordinal: Ordinal::new(1) },
+        );
+        let explaining = Explaining::default();
+        explaining.set_rules(HashMap::from([(declared, Err("it has no background yet".to_owned()))]));
+        let begun = |version, choice: ParameterChoice| {
+            let parameter = InferParameter { parameter_choice: Some(choice) };
+            let parameters = HashMap::from([(WANTED.to_owned(), parameter)]);
+            let request = ModelInferRequest { parameters, ..ModelInferRequest::default() };
+            explaining.begin(&request, version).map(|pending| pending.map(|pending| pending.wanted))
+        };
+        assert_eq!(begun(declared, ParameterChoice::Int64Param(4)).unwrap(), Some(4));
+        assert_eq!(begun(declared, ParameterChoice::Uint64Param(0)).unwrap(), None);
+        assert_eq!(begun(declared, ParameterChoice::BoolParam(true)).unwrap(), Some(usize::MAX));
+        for odd in [ParameterChoice::Int64Param(-1), ParameterChoice::StringParam("gold".to_owned())] {
+            assert_eq!(
+                begun(declared, odd.clone()).unwrap_err().to_string(),
+                "parameter 'factors' must be a whole number, 0 or more, or true"
+            );
+            assert_eq!(begun(other, odd).unwrap(), None);
+        }
+        assert_eq!(
+            explaining.begin(&ModelInferRequest::default(), declared).unwrap().map(|one| one.wanted),
+            None
+        );
+    }
+
+    #[tokio::test]
+    async fn an_answer_without_factors_says_why() {
+        let declared = VersionId { model_id: 1, ordinal: Ordinal::new(1) };
+        let explaining = Explaining::default();
+        explaining.set_rules(HashMap::from([(declared, Err("it has no background yet".to_owned()))]));
+        let other = VersionId { ordinal: Ordinal::new(2), ..declared };
+        for (version, expected) in [
+            (declared, "it has no background yet"),
+            (other, "the model declares no factors; add `explanations` to its manifest"),
+        ] {
+            let pending = PendingExplanation { request: ModelInferRequest::default(), wanted: 4 };
+            let mut response = ModelInferResponse::default();
+            let decision = Decision {
+                node: NodeId::new(1_000),
+                boot: 1,
+                sequence: 7,
+                model_id: 1,
+                epoch: Epoch::new(3),
+                rule: None,
+                enrolment: None,
+                arm: None,
+                drawn: None,
+            };
+            explaining.explain(pending, (version, None), &decision, None, &mut response).await;
+            let told = response.parameters[MISSING].parameter_choice.clone().unwrap();
+            assert_eq!(told, ParameterChoice::StringParam(expected.to_owned()));
+        }
+    }
+}

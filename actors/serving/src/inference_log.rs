@@ -1,0 +1,442 @@
+//! Copies requests and their answers for the inference log. The copies are handed over once the outcome is known.
+
+mod message_copy;
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use arc_swap::ArcSwap;
+use starling_domain::bucket::Bucket;
+use starling_domain::decision::Decision;
+use starling_domain::{NodeId, PartsPerMillion, Principal};
+use starling_engine::InferError;
+use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_reason::Reason;
+use tokio::sync::{Semaphore, oneshot};
+
+pub use self::message_copy::{Column, MessageCopy};
+use super::COUNT_WITH;
+use super::deferred_counts::DeferredCounts;
+use super::request::decision_parameters::text_parameter;
+use super::request::dispatch::NodeResponse;
+use super::routing::decision_ids::DecisionSerial;
+use super::routing::request_context::{RequestContext, RoutingKey};
+use super::routing::router::Routed;
+use super::routing::routing_table::RoutedVersion;
+use super::traffic::request_metrics::code_of;
+
+/// Request parameter in which a stream says from which fields it has made inputs, as a JSON list of
+/// `[[field, ...], input]`. What the log hides of a field, it then hides of the input.
+pub const MAPPED_PARAMETER: &str = "starling_mapped";
+const SALT: &[u8] = b"capture";
+/// Approximate size of a request and an answer without their tensors.
+const ENVELOPE_BYTES: u64 = 1_024;
+/// Longest time that an answer is held back until it is recorded.
+const RECORDED_WITHIN: Duration = Duration::from_secs(10);
+/// Most bytes of predictions that are held back for streams, which may still discard them.
+const HELD_BYTES_MAX: u64 = 64 << 20;
+/// Most groups of such predictions that the sink has at the same time.
+const GROUPS_AT_ONCE: usize = 4;
+
+/// Rules for recording the predictions of a model.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CaptureRules {
+    /// Share of the decisions that are recorded.
+    pub sample: PartsPerMillion,
+    /// If a prediction cannot be recorded, its caller gets an error instead of the answer.
+    pub is_required: bool,
+    /// Inputs, outputs and parameters that are never recorded.
+    pub drop: Vec<String>,
+    /// Inputs, outputs and parameters of which only a hash is recorded.
+    pub hash: Vec<String>,
+    /// Form in which routing keys are recorded.
+    pub key: KeyCapture,
+}
+
+impl CaptureRules {
+    /// Whether a text that quotes values may be logged with a request of this many rows. It could quote a dropped or
+    /// hashed value, and it is repeated in every row, where erasing the row that it quotes would not reach it.
+    pub fn allows_quotation(&self, rows: u32) -> bool {
+        !self.hides_values() && rows <= 1
+    }
+
+    pub fn hides_values(&self) -> bool {
+        !self.drop.is_empty() || !self.hash.is_empty()
+    }
+
+    /// Whether the decision is in the sample. The result is the same on every node.
+    pub fn is_sampled(&self, decision: &Decision) -> bool {
+        let Decision { node, boot, sequence, .. } = *decision;
+        let drawn = || Bucket::of(SALT, &DecisionSerial { node, boot, sequence }.as_key()).get();
+        self.sample == PartsPerMillion::WHOLE || drawn() < self.sample.get()
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum KeyCapture {
+    /// Keys are left out, because they may name people.
+    #[default]
+    Nothing,
+    /// Equal keys have equal hashes.
+    Hash,
+    Plain,
+}
+
+/// A routed request with its outcome.
+#[derive(Debug)]
+pub struct Captured {
+    pub rules: Arc<CaptureRules>,
+    /// The request as it arrived.
+    pub request: MessageCopy,
+    /// The answer, if there is one.
+    pub response: Option<MessageCopy>,
+    pub decision: Decision,
+    /// The version that answered, or should have.
+    pub version: Arc<RoutedVersion>,
+    /// Name of the rollout that drew the version, and of the version's arm in it.
+    pub rollout: Option<(String, Option<String>)>,
+    /// Probability of this choice.
+    pub propensity: f64,
+    pub principal: Principal,
+    /// The routing key; `None` if the request had none or the rules exclude it.
+    pub key: Option<String>,
+    /// By this node's clock.
+    pub arrived: SystemTime,
+    /// Time from the arrival to the answer.
+    pub latency: Duration,
+    /// `OK` or the status code.
+    pub outcome: &'static str,
+    /// The error that the caller got instead of an answer.
+    pub error: Option<Reason>,
+    /// The node that ran the request.
+    pub answered_by: Option<NodeId>,
+}
+
+/// A shadow's answer to the copy of a recorded request.
+#[derive(Debug)]
+pub struct CapturedShadow {
+    pub rules: Arc<CaptureRules>,
+    pub decision: Decision,
+    /// The version that gave this answer.
+    pub shadow: Arc<RoutedVersion>,
+    /// The version that answered the caller.
+    pub live: Arc<RoutedVersion>,
+    pub response: ModelInferResponse,
+    /// Description of the difference; empty if the answers agree.
+    pub difference: Reason,
+    pub latency: Duration,
+}
+
+#[derive(Debug)]
+pub enum CaptureEntry {
+    /// A request with its answer.
+    Prediction(Box<Captured>),
+    /// A shadow's answer to such a request.
+    Shadow(Box<CapturedShadow>),
+}
+
+impl CaptureEntry {
+    /// Approximate size in memory.
+    pub fn bytes(&self) -> u64 {
+        ENVELOPE_BYTES
+            + match self {
+                Self::Prediction(one) => {
+                    one.request.bytes() + one.response.as_ref().map_or(0, MessageCopy::bytes)
+                }
+                Self::Shadow(one) => {
+                    one.response.raw_output_contents.iter().map(|raw| raw.len() as u64).sum()
+                }
+            }
+    }
+}
+
+/// Stores the record. Called while requests are served, so it must not block.
+pub trait CaptureSink: Send + Sync {
+    /// Stores an entry, or drops it and counts that.
+    fn take(&self, noted: CaptureEntry);
+
+    /// Stores an entry and reports when it is on disk, or the reason why it is not.
+    fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>>;
+
+    /// Stores entries however many others wait. Reports when they, and all earlier ones, would survive the end of
+    /// the process or are counted as missing.
+    fn take_group(&self, group: Vec<CaptureEntry>) -> oneshot::Receiver<Result<(), String>>;
+}
+
+pub struct InferenceLogger {
+    /// By the id of the model.
+    rules: ArcSwap<HashMap<u64, Arc<CaptureRules>>>,
+    sink: OnceLock<Arc<dyn CaptureSink>>,
+    /// By the value of [`COUNT_WITH`].
+    held: DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
+    group_turns: Arc<Semaphore>,
+}
+
+impl Default for InferenceLogger {
+    fn default() -> Self {
+        let group_turns = Arc::new(Semaphore::new(GROUPS_AT_ONCE));
+        Self {
+            rules: ArcSwap::default(),
+            sink: OnceLock::new(),
+            held: DeferredCounts::default(),
+            group_turns,
+        }
+    }
+}
+
+impl InferenceLogger {
+    /// Replaces the rules. The keys are model ids.
+    pub fn set_rules(&self, rules: HashMap<u64, Arc<CaptureRules>>) {
+        self.rules.store(Arc::new(rules));
+    }
+
+    /// Sets the destination. Only the first call has an effect.
+    pub fn set_sink(&self, sink: Arc<dyn CaptureSink>) {
+        let _ = self.sink.set(sink);
+    }
+
+    /// Copies what the record needs from a request. `None` if it is not recorded. If the result is dropped
+    /// before the request has ended, the request is recorded as cancelled.
+    pub(super) fn begin<'a>(
+        &'a self,
+        request: &ModelInferRequest,
+        context: &'a RequestContext<'_>,
+        routed: &'a Routed,
+    ) -> Option<Box<PendingLogEntry<'a>>> {
+        let rules = self.rules_for(&routed.decision)?;
+        let sink = &**self.sink.get()?;
+        let group = text_parameter(&request.parameters, COUNT_WITH).map(str::to_owned);
+        let (held, request) = (&self.held, Some(MessageCopy::of_request(request)));
+        Some(Box::new(PendingLogEntry { sink, held, group, rules, request, context, routed }))
+    }
+
+    /// Rules for recording this decision; `None` if it is not recorded. The result is the same on every node.
+    pub fn rules_for(&self, decision: &Decision) -> Option<Arc<CaptureRules>> {
+        let rules = self.rules.load();
+        let rules = rules.get(&decision.model_id)?;
+        rules.is_sampled(decision).then(|| Arc::clone(rules))
+    }
+
+    /// Whether the model with this id has an inference log.
+    pub fn is_logged(&self, model_id: u64) -> bool {
+        self.rules.load().contains_key(&model_id)
+    }
+
+    /// Records the predictions that were held back for this group, and returns once they are written.
+    pub(super) async fn record_held(&self, group: &str) -> Result<(), InferError> {
+        let Some(sink) = self.sink.get() else { return Ok(()) };
+        let written = async {
+            let turn = Arc::clone(&self.group_turns).acquire_owned().await;
+            let held = self.held.take(group);
+            // Predictions that did not fit into the buffer may still be in the sink's queue.
+            if !held.is_empty() || !self.rules.load().is_empty() {
+                let written = sink.take_group(held);
+                // The group keeps its turn if the caller leaves. The sink counts what it cannot write.
+                let _ = tokio::spawn(async move { (written.await, drop(turn)) }).await;
+            }
+        };
+        tokio::time::timeout(RECORDED_WITHIN, written).await.map_err(|_| {
+            InferError::Unavailable(format!(
+                "the inference log has not written the predictions within {RECORDED_WITHIN:?}"
+            ))
+        })
+    }
+
+    pub fn record(&self, noted: CaptureEntry) {
+        if let Some(sink) = self.sink.get() {
+            sink.take(noted);
+        }
+    }
+}
+
+/// A recorded request that has not ended yet.
+pub(super) struct PendingLogEntry<'a> {
+    sink: &'a dyn CaptureSink,
+    held: &'a DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
+    /// The group with which the request is recorded; `None` to record it at once.
+    group: Option<String>,
+    rules: Arc<CaptureRules>,
+    /// `None` once the request has ended.
+    request: Option<MessageCopy>,
+    context: &'a RequestContext<'a>,
+    routed: &'a Routed,
+}
+
+impl PendingLogEntry<'_> {
+    pub(super) fn discard(mut self) {
+        self.request = None;
+    }
+
+    /// Records the outcome, if the request is recorded. An error means that the caller must not get the
+    /// answer, because it could not be recorded.
+    pub(super) async fn end(
+        pending: Option<Box<Self>>,
+        latency: Duration,
+        answer: Result<&NodeResponse, &InferError>,
+    ) -> Result<(), InferError> {
+        let Some(mut pending) = pending else { return Ok(()) };
+        let is_answered = answer.is_ok();
+        let Some(captured) = pending.captured(latency, answer) else { return Ok(()) };
+        if !pending.rules.is_required {
+            pending.record(captured);
+            return Ok(());
+        }
+        // This includes predictions for streams, because their answers may not leave before they are
+        // recorded. Boxed, because every request holds space for the largest of its futures.
+        let recorded = tokio::time::timeout(
+            RECORDED_WITHIN,
+            pending.sink.take_surely(CaptureEntry::Prediction(captured)),
+        );
+        let recorded = Box::pin(recorded).await;
+        let why = match recorded {
+            Ok(Ok(Ok(()))) => return Ok(()),
+            Ok(Ok(Err(why))) => why,
+            Ok(Err(_)) => "the record is closed".to_owned(),
+            Err(_) => format!("the disk has not taken it within {RECORDED_WITHIN:?}"),
+        };
+        // If the request has already failed, the caller gets that error, which says more.
+        if !is_answered {
+            return Ok(());
+        }
+        Err(InferError::Unavailable(format!(
+            "the answer is held back, because this model's predictions must be recorded and this one cannot be: {why}"
+        )))
+    }
+
+    fn record(&self, captured: Box<Captured>) {
+        let noted = CaptureEntry::Prediction(captured);
+        let now = match &self.group {
+            Some(group) => {
+                let bytes = noted.bytes();
+                self.held.hold(group, noted, bytes, Instant::now())
+            }
+            None => Some(noted),
+        };
+        if let Some(noted) = now {
+            self.sink.take(noted);
+        }
+    }
+
+    fn captured(
+        &mut self,
+        latency: Duration,
+        answer: Result<&NodeResponse, &InferError>,
+    ) -> Option<Box<Captured>> {
+        let (context, routed) = (self.context, self.routed);
+        let answered = answer.ok();
+        let version = answered.and_then(|answered| answered.retried_on.as_ref()).unwrap_or(&routed.version);
+        let rollout = routed.rollout();
+        let key = context.routing_key.as_ref().filter(|_| self.rules.key != KeyCapture::Nothing);
+        Some(Box::new(Captured {
+            rules: Arc::clone(&self.rules),
+            request: self.request.take()?,
+            response: answered.map(|it| MessageCopy::of_response(&it.response)),
+            decision: routed.decision,
+            version: Arc::clone(version),
+            rollout: rollout.map(|rollout| (rollout.name.to_string(), routed.arm_name().map(str::to_owned))),
+            propensity: routed.propensity,
+            principal: context.principal.clone(),
+            key: key.map(RoutingKey::as_str).map(str::to_owned),
+            arrived: SystemTime::now().checked_sub(latency).unwrap_or(UNIX_EPOCH),
+            latency,
+            outcome: answer.err().map_or("OK", code_of),
+            error: answer.err().map(InferError::reason),
+            answered_by: answered.map(|answered| answered.by),
+        }))
+    }
+}
+
+impl Drop for PendingLogEntry<'_> {
+    fn drop(&mut self) {
+        let latency = self.context.arrived.elapsed();
+        if let Some(captured) = self.captured(latency, Err(&InferError::Cancelled)) {
+            self.record(captured);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use parking_lot::Mutex;
+    use starling_proto::inference::InferParameter;
+    use starling_proto::inference::infer_parameter::ParameterChoice;
+
+    use super::*;
+    use crate::routing::decision_ids::DecisionIds;
+    use crate::routing::router::{RouteRequest, route};
+    use crate::routing::routing_table::RoutingTable;
+    use crate::routing::rule_matching::Attributes;
+    use crate::test_states::TestState;
+
+    /// Stores the ids of recorded requests.
+    #[derive(Default)]
+    struct Sink(Mutex<Vec<String>>);
+
+    impl CaptureSink for Sink {
+        fn take(&self, noted: CaptureEntry) {
+            if let CaptureEntry::Prediction(one) = noted {
+                self.0.lock().push(one.request.id);
+            }
+        }
+
+        fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>> {
+            self.take(noted);
+            oneshot::channel().1
+        }
+
+        fn take_group(&self, group: Vec<CaptureEntry>) -> oneshot::Receiver<Result<(), String>> {
+            group.into_iter().for_each(|noted| self.take(noted));
+            oneshot::channel().1
+        }
+    }
+
+    #[tokio::test]
+    async fn what_a_stream_asks_is_recorded_once_its_answers_are_kept() {
+        let mut cluster = TestState::default();
+        let version = cluster.register("digits");
+        cluster.ready("digits", version);
+        let table = RoutingTable::default().updated(&cluster.state).unwrap();
+        let ids = DecisionIds::new(NodeId::new(1_000), 1);
+        let asked =
+            RouteRequest { model: "digits", version: "", key: None, attributes: Attributes::default() };
+        let routed = route(&table, asked, || ids.next()).unwrap();
+        let context = RequestContext {
+            principal: Principal::named("ada"),
+            deadline: None,
+            routing_key: None,
+            min_epoch: None,
+            quiet: false,
+            arrived: Instant::now(),
+            metadata: None,
+            traced: None,
+            request_id: "",
+            has_joined_columns: false,
+        };
+        let (capturing, sink) = (InferenceLogger::default(), Arc::new(Sink::default()));
+        let rules = CaptureRules {
+            sample: PartsPerMillion::WHOLE,
+            is_required: false,
+            drop: Vec::new(),
+            hash: Vec::new(),
+            key: KeyCapture::Nothing,
+        };
+        capturing.set_rules([(routed.decision.model_id, Arc::new(rules))].into());
+        capturing.set_sink(Arc::clone(&sink) as _);
+        let ask = |id: &str, group: Option<&str>| {
+            let mut request = ModelInferRequest { id: id.to_owned(), ..ModelInferRequest::default() };
+            if let Some(group) = group {
+                let parameter_choice = Some(ParameterChoice::StringParam(group.to_owned()));
+                request.parameters.insert(COUNT_WITH.to_owned(), InferParameter { parameter_choice });
+            }
+            drop(capturing.begin(&request, &context, &routed));
+        };
+        // The first transaction fails, and the second repeats its message.
+        ask("in vain", Some("first"));
+        ask("again", Some("second"));
+        assert!(sink.0.lock().is_empty());
+        capturing.record_held("second").await.unwrap();
+        ask("by itself", None);
+        assert_eq!(*sink.0.lock(), ["again", "by itself"]);
+    }
+}

@@ -1,0 +1,122 @@
+//! Shapley values of one sum of an ensemble, exactly, for a row against all rows of a background at once. Pure.
+//!
+//! On the way to a leaf, a column decides nothing for as long as the row and a background row go the same way.
+//! Where they part, each branch is followed with the column of the one that takes it. So a leaf is reached by
+//! the coalitions that have some columns and lack some others, and [`ShapleyWeights`] says what it counts for each.
+
+use std::ops::Add;
+
+use starling_trees::{Branch, Ensemble};
+
+use crate::explanations::shares::ShapleyWeights;
+
+/// A set of background rows.
+pub(super) type Rows = u128;
+
+/// The row whose value of a column leads to the current split.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Either,
+    Row,
+    Background,
+}
+
+pub(super) struct ShapleyWalk<'a> {
+    pub trees: &'a Ensemble,
+    pub shares: &'a ShapleyWeights,
+    /// The background rows that pass each split.
+    pub passing: &'a [Rows],
+    pub row: &'a [f64],
+    /// The player of each column. The columns of a group are one player, and always come from the same row.
+    pub players: &'a [usize],
+    pub sum: usize,
+}
+
+/// The columns on the way to the current split.
+struct Way {
+    sides: Vec<Side>,
+    from_row: usize,
+    from_background: usize,
+    /// The result: for each column, summed over the background rows.
+    values: Vec<f64>,
+}
+
+/// Share of the leaves below a split in the value of a column, by the column's side on the way.
+#[derive(Debug, Clone, Copy, Default)]
+struct Below {
+    for_row: f64,
+    against_background: f64,
+}
+
+impl Add for Below {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            for_row: self.for_row + other.for_row,
+            against_background: self.against_background + other.against_background,
+        }
+    }
+}
+
+impl ShapleyWalk<'_> {
+    /// Returns the value of each player as the sum over these background rows.
+    pub(super) fn values(&self, background: Rows) -> Vec<f64> {
+        let columns = self.players.iter().map(|player| player + 1).fold(self.row.len(), usize::max);
+        let mut way = Way {
+            sides: vec![Side::Either; columns],
+            from_row: 0,
+            from_background: 0,
+            values: vec![0.0; columns],
+        };
+        for root in &self.trees.roots {
+            self.below(*root, background, &mut way);
+        }
+        way.values
+    }
+
+    fn below(&self, next: Branch, rows: Rows, way: &mut Way) -> Below {
+        if rows == 0 {
+            return Below::default();
+        }
+        let index = match next {
+            Branch::Split(index) => index,
+            Branch::Leaf(leaf) => {
+                let weight = self.trees.weight(leaf, self.sum) * f64::from(rows.count_ones());
+                return Below {
+                    for_row: weight * self.shares.of(way.from_row, way.from_background),
+                    against_background: weight * self.shares.of(way.from_background, way.from_row),
+                };
+            }
+        };
+        let split = &self.trees.splits[index];
+        let passing = self.passing[index] & rows;
+        let (own, other, together) = match split.passes(self.row) {
+            true => (split.passed, split.failed, passing),
+            false => (split.failed, split.passed, rows & !passing),
+        };
+        let apart = rows & !together;
+        let player = self.players[split.column];
+        match way.sides[player] {
+            Side::Row => self.below(own, rows, way),
+            Side::Background => self.below(own, together, way) + self.below(other, apart, way),
+            Side::Either => {
+                let undecided = self.below(own, together, way);
+                if apart == 0 {
+                    return undecided;
+                }
+                way.sides[player] = Side::Row;
+                way.from_row += 1;
+                let with_row = self.below(own, apart, way);
+                way.from_row -= 1;
+                way.sides[player] = Side::Background;
+                way.from_background += 1;
+                let with_background = self.below(other, apart, way);
+                way.from_background -= 1;
+                way.sides[player] = Side::Either;
+                way.values[player] += with_row.for_row - with_background.against_background;
+                undecided + with_row + with_background
+            }
+        }
+    }
+}

@@ -1,0 +1,456 @@
+//! Artefacts for `model push` and `apply`: a file as it is, or one tar of a model with all that belongs to it.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde_json::{Map, Value};
+use sha2::{Digest, Sha256};
+use starling_api::version_settings::{LiveOptions, ModelOptions, VersionSpec};
+use starling_control::sources;
+use starling_engine::SAMPLE_TABLES;
+use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
+use starling_engine::output_map::OUTPUT_MAP_OPTION;
+use starling_engine::remote::{REMOTE_FILE, RemoteFile};
+use starling_proto::admin::Origin;
+use tempfile::{NamedTempFile, TempDir};
+
+use super::{CliError, text_input};
+
+/// A file that only models for texts have.
+const MODEL_CONFIG: &str = "config.json";
+
+/// A model on this machine, hashed before it is sent.
+#[derive(Clone)]
+pub struct LocalArtifact {
+    source: Source,
+    /// In lower-case hexadecimal digits.
+    pub sha256: String,
+    pub size_bytes: u64,
+    /// Tells of a file that its owner may take for the model.
+    pub unused: Option<&'static str>,
+    /// Where it came from, if that is to be kept with the version.
+    pub origin: Option<Origin>,
+    /// Whether the options name its columns, which a node of an earlier release would ignore.
+    pub names_columns: bool,
+    /// The same for the option `outputs`.
+    pub maps_outputs: bool,
+    _options_file: Option<Arc<NamedTempFile>>,
+    _folder: Option<Arc<TempDir>>,
+}
+
+#[derive(Clone)]
+enum Source {
+    File(PathBuf),
+    /// Packed again each time it is read. The bytes are the same each time.
+    Bundle(Contents),
+    /// It was not fetched, because the cluster has it.
+    InCluster,
+}
+
+/// The kind of model that the options show, where the files alone may not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Declared {
+    Nothing,
+    Text,
+    Steps,
+}
+
+impl Declared {
+    pub fn by(options: &ModelOptions) -> Self {
+        match options.added_to(Map::new()).contains_key("task") {
+            _ if options.has_steps() => Self::Steps,
+            true => Self::Text,
+            false => Self::Nothing,
+        }
+    }
+}
+
+impl LocalArtifact {
+    /// `path` is a model file, a folder with a model, or a tar of such a folder. `golden` are golden samples.
+    /// Reads everything once, for digest and size.
+    pub fn read(path: &Path, golden: &[PathBuf]) -> Result<Self, CliError> {
+        Self::with_sample(path, golden, None)
+    }
+
+    /// Reads a model like [`Self::read`]. `sample` is a file with a request, for a Python model that does not
+    /// say itself what its requests look like.
+    pub fn with_sample(path: &Path, golden: &[PathBuf], sample: Option<&Path>) -> Result<Self, CliError> {
+        Self::read_as(path, golden, sample, Declared::Nothing)
+    }
+
+    /// Reads the model at `path` with the samples and options of a version, whose files are relative to `folder`.
+    pub fn of_version(path: &Path, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
+        let golden: Vec<PathBuf> = spec.golden.iter().flatten().map(|sample| folder.join(sample)).collect();
+        let sample = spec.sample.as_ref().map(|sample| folder.join(sample));
+        Self::read_with_options(path, &golden, sample.as_deref(), &spec.all_options())
+    }
+
+    /// The files of a version that the service with this name answers.
+    pub fn of_remote(name: &str, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
+        let unwritten =
+            |error: io::Error| CliError::Local(format!("no temporary file can be written: {error}"));
+        let own = TempDir::new().map_err(unwritten)?;
+        let text = serde_json::json!(RemoteFile { remote: name.to_owned() }).to_string();
+        std::fs::write(own.path().join(REMOTE_FILE), text).map_err(unwritten)?;
+        let artifact = Self::of_version(own.path(), spec, folder)?;
+        Ok(Self { _folder: Some(Arc::new(own)), ..artifact })
+    }
+
+    /// Reads a model like [`Self::with_sample`], and adds the options.
+    pub fn read_with_options(
+        path: &Path,
+        golden: &[PathBuf],
+        sample: Option<&Path>,
+        options: &ModelOptions,
+    ) -> Result<Self, CliError> {
+        Self::read_as(path, golden, sample, Declared::by(options))?.with_options(options)
+    }
+
+    /// Reads a model like [`Self::with_sample`].
+    pub fn read_as(
+        path: &Path,
+        golden: &[PathBuf],
+        sample: Option<&Path>,
+        declared: Declared,
+    ) -> Result<Self, CliError> {
+        if declared == Declared::Text && sample.is_none() {
+            let contents = Contents::of_text_model(path, golden);
+            let contents =
+                contents.map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
+            return Self::of(Source::Bundle(contents));
+        }
+        let artifact = Self::of(source_of(path, golden, sample, declared == Declared::Steps)?)?;
+        Ok(Self { unused: bundle::unused_code(path).filter(|_| declared != Declared::Steps), ..artifact })
+    }
+
+    /// Adds the options to the `starling.json` of the model's folder.
+    pub fn with_options(self, options: &ModelOptions) -> Result<Self, CliError> {
+        self.with_options_over(options, None)
+    }
+
+    /// Adds the options of the live version too, as far as `options` does not replace them.
+    pub fn with_options_over(
+        self,
+        options: &ModelOptions,
+        live: Option<&LiveOptions>,
+    ) -> Result<Self, CliError> {
+        if options.is_empty() && live.is_none() {
+            return Ok(self);
+        }
+        let mut contents = match self.source {
+            Source::Bundle(contents) => contents,
+            Source::InCluster => return Ok(self),
+            Source::File(path) => Contents::of(&path, &[])
+                .map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?,
+        };
+        if options.has_text_options() && contents.file(MODEL_CONFIG).is_none() {
+            let reason = "--pooling and --prompt are for models that read texts, in folders as Hugging Face has them; so are --task and --max-tokens";
+            return Err(CliError::Local(reason.to_owned()));
+        }
+        let known = match contents.file(OPTIONS_FILE) {
+            Some(path) => serde_json::from_str(&text_input::read(path)?)
+                .map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?,
+            None => Map::new(),
+        };
+        let inherited = live.map(|live| live.merged_with(&known)).transpose();
+        let inherited = inherited
+            .map_err(|error| CliError::Local(format!("the live version's {OPTIONS_FILE}: {error}")))?;
+        let merged = options.added_to(inherited.unwrap_or(known));
+        let maps_outputs = merged.contains_key(OUTPUT_MAP_OPTION);
+        let (names_columns, text) = (merged.contains_key("columns"), Value::Object(merged).to_string());
+        let file = NamedTempFile::new()
+            .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file))
+            .map_err(|error| CliError::Local(format!("no temporary file can be written: {error}")))?;
+        contents.add(OPTIONS_FILE, file.path());
+        Ok(Self {
+            unused: self.unused,
+            names_columns,
+            maps_outputs,
+            _options_file: Some(Arc::new(file)),
+            ..Self::of(Source::Bundle(contents))?
+        })
+    }
+
+    fn of(source: Source) -> Result<Self, CliError> {
+        let mut counted = Counted { hasher: Sha256::new(), size_bytes: 0 };
+        source.write_to(&mut counted)?;
+        Ok(Self {
+            source,
+            size_bytes: counted.size_bytes,
+            ..Self::in_cluster(hex::encode(counted.hasher.finalize()))
+        })
+    }
+
+    /// Stands for the artifact with this digest, and cannot be sent.
+    pub fn in_cluster(sha256: String) -> Self {
+        let source = Source::InCluster;
+        Self {
+            source,
+            sha256,
+            size_bytes: 0,
+            unused: None,
+            origin: None,
+            names_columns: false,
+            maps_outputs: false,
+            _options_file: None,
+            _folder: None,
+        }
+    }
+
+    /// Number of golden samples; `None` for a tar, which is sent without being looked into.
+    #[cfg(feature = "tables")]
+    pub fn golden_samples(&self) -> Option<usize> {
+        match &self.source {
+            Source::Bundle(contents) => Some(contents.golden_samples()),
+            Source::InCluster => None,
+            Source::File(path) => (!bundle::is_bundle(path).unwrap_or(false)).then_some(0),
+        }
+    }
+
+    /// Writes all bytes to a new file. Blocks the thread.
+    #[cfg(feature = "tables")]
+    pub fn save(&self, path: &Path) -> Result<(), CliError> {
+        let file =
+            File::create(path).map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
+        self.write_to(file)
+    }
+
+    /// Lines that tell the user what is packed; none for a file that is sent as it is. Blocks the thread.
+    pub fn remarks(&self) -> Vec<String> {
+        match &self.source {
+            Source::Bundle(contents) => super::packed_files::remarks(contents.files()),
+            Source::File(_) | Source::InCluster => Vec::new(),
+        }
+    }
+
+    /// Writes all bytes. Blocks the thread.
+    pub fn write_to(&self, out: impl Write) -> Result<(), CliError> {
+        self.source.write_to(out)
+    }
+}
+
+impl Source {
+    fn write_to(&self, mut out: impl Write) -> Result<(), CliError> {
+        match self {
+            Self::Bundle(contents) => contents.write(out).map_err(|error| CliError::Local(error.to_string())),
+            Self::InCluster => {
+                Err(CliError::Local("the model was not fetched; run the command again".to_owned()))
+            }
+            Self::File(path) => File::open(path)
+                .and_then(|mut file| io::copy(&mut file, &mut out))
+                .and_then(|_| out.flush())
+                .map_err(|error| CliError::Local(format!("{} cannot be read: {error}", path.display()))),
+        }
+    }
+}
+
+fn source_of(
+    path: &Path,
+    golden: &[PathBuf],
+    sample: Option<&Path>,
+    has_steps: bool,
+) -> Result<Source, CliError> {
+    let wrong = |error: BundleError| CliError::Local(format!("{}: {error}", path.display()));
+    let file = || Source::File(path.to_owned());
+    if path.is_file() && bundle::is_bundle(path).map_err(wrong)? {
+        if golden.is_empty() && sample.is_none() {
+            return Ok(file());
+        }
+        let reason = "is a bundle already; put the samples into it, or push the folder it was made of";
+        return Err(CliError::Local(format!("{} {reason}", path.display())));
+    }
+    let read = if has_steps && path.is_dir() { Contents::of_steps } else { Contents::of };
+    let mut contents = match read(path, golden) {
+        Ok(contents) => contents,
+        Err(BundleError::Io { path: missing, source }) => {
+            let advice = if path == missing { where_it_may_be(path) } else { String::new() };
+            return Err(CliError::Local(format!("{} cannot be read: {source}{advice}", missing.display())));
+        }
+        Err(error) => return Err(wrong(error)),
+    };
+    if let Some(sample) = sample {
+        let takes_one =
+            has_steps || matches!(ModelKind::of(path).map_err(wrong)?, ModelKind::Python | ModelKind::Remote);
+        // The code of an MLflow model is called like that too.
+        let has_own = !has_steps && path.join("model.py").is_file() && !path.join("MLmodel").is_file();
+        if !takes_one || has_own {
+            let reason = "says itself what its requests look like; leave the sample out";
+            return Err(CliError::Local(format!("{} {reason}", path.display())));
+        }
+        contents.add_sample(sample_name(sample)?, sample);
+    }
+    Ok(if contents.single_file() == Some(path) { file() } else { Source::Bundle(contents) })
+}
+
+/// Name of the sample in the folder of the model, where the node looks for it.
+fn sample_name(sample: &Path) -> Result<&'static str, CliError> {
+    let ending = sample.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+    let mut names = SAMPLE_TABLES.into_iter().chain(["sample.json"]);
+    match (names.find(|name| name.strip_prefix("sample.") == Some(ending.as_str())), sample.is_file()) {
+        (Some(name), true) => Ok(name),
+        (None, true) => Err(CliError::Local(format!(
+            "{} must end in .csv or .json, or in .tsv, .parquet, .ndjson, .jsonl or .xlsx",
+            sample.display()
+        ))),
+        (_, false) => Err(CliError::Local(format!("{} is no file", sample.display()))),
+    }
+}
+
+const OF_A_HUB: &str =
+    "; what is pushed is a file or folder here: `--from hf:OWNER/NAME/FILE` gets one from Hugging Face";
+
+/// Says how to push what is not on this machine. Empty if the path looks like a mistyped one.
+fn where_it_may_be(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    match sources::ModelSource::parse(&text) {
+        // An address of a web server is often that of a page about the model.
+        Ok(source) if !matches!(source, sources::ModelSource::Web(_)) => {
+            format!("; `--from {source}` fetches it")
+        }
+        _ if is_of_a_hub(path) => OF_A_HUB.to_owned(),
+        _ => String::new(),
+    }
+}
+
+/// Whether the path looks like the URL of a model, or like OWNER/NAME on a hub, and not like a mistyped path.
+fn is_of_a_hub(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    let owner = text.split_once('/').map(|(owner, _)| owner);
+    let is_name = text.matches('/').count() == 1 && !text.ends_with(".onnx");
+    text.contains("://")
+        || is_name && owner.is_some_and(|owner| !owner.is_empty() && !Path::new(owner).exists())
+}
+
+struct Counted {
+    hasher: Sha256,
+    size_bytes: u64,
+}
+
+impl Write for Counted {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.hasher.update(bytes);
+        self.size_bytes += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn testdata(name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../models/testdata").join(name)
+    }
+
+    fn refusal(path: &Path, golden: &[PathBuf]) -> String {
+        match LocalArtifact::read(path, golden) {
+            Err(CliError::Local(reason)) => reason,
+            _ => panic!("{} must be refused", path.display()),
+        }
+    }
+
+    #[test]
+    fn a_model_that_is_whole_in_itself_goes_as_it_is() {
+        let artifact = LocalArtifact::read(&testdata("matmul.onnx"), &[]).unwrap();
+        let mut sent = Vec::new();
+        artifact.write_to(&mut sent).unwrap();
+        assert_eq!(sent, std::fs::read(testdata("matmul.onnx")).unwrap());
+        assert_eq!(artifact.size_bytes, sent.len() as u64);
+        assert_eq!(artifact.sha256, hex::encode(Sha256::digest(&sent)));
+    }
+
+    #[test]
+    fn what_is_sent_of_a_folder_is_what_was_hashed() {
+        let of_folder = LocalArtifact::read(&testdata("external"), &[]).unwrap();
+        let mut sent = Vec::new();
+        of_folder.write_to(&mut sent).unwrap();
+        assert_eq!(of_folder.sha256, hex::encode(Sha256::digest(&sent)));
+        let of_file = LocalArtifact::read(&testdata("external/model.onnx"), &[]).unwrap();
+        assert_eq!(of_file.sha256, of_folder.sha256);
+    }
+
+    #[test]
+    fn what_leads_out_of_the_folder_or_is_missing_is_refused_here_already() {
+        let reason = refusal(&testdata("external_parent.onnx"), &[]);
+        assert!(reason.contains("'../../etc/passwd', which leaves its folder by '..'"), "{reason}");
+        let reason = refusal(&testdata("no_such.onnx"), &[]);
+        assert!(reason.contains("no_such.onnx cannot be read"), "{reason}");
+        assert!(!reason.contains("--from"), "{reason}");
+        for of_a_hub in ["Xenova/all-MiniLM-L6-v2", "https://huggingface.co/Xenova/all-MiniLM-L6-v2"] {
+            let reason = refusal(Path::new(of_a_hub), &[]);
+            assert!(reason.contains("`--from hf:OWNER/NAME/FILE`"), "{reason}");
+        }
+        for source in ["mlflow:churn@champion", "s3://models/churn"] {
+            let reason = refusal(Path::new(source), &[]);
+            assert!(reason.ends_with(&format!("; `--from {source}` fetches it")), "{reason}");
+        }
+    }
+
+    #[test]
+    fn what_is_no_model_is_named_before_it_is_sent() {
+        let folder = tempfile::tempdir().unwrap();
+        let keras = folder.path().join("churn.h5");
+        std::fs::write(&keras, b"\x89HDF\r\n\x1a\n\0").unwrap();
+        let reason = refusal(&keras, &[]);
+        assert!(reason.contains("churn.h5: the file is no ONNX model: it is a Keras file"), "{reason}");
+        let reason = refusal(&testdata("truncated.onnx"), &[]);
+        assert!(reason.contains("truncated.onnx: the file is cut off"), "{reason}");
+    }
+
+    #[test]
+    fn settings_of_texts_go_with_folders_of_such_models_only() {
+        let folder = testdata("texts/vectors");
+        let artifact = LocalArtifact::read(&folder, &[]).unwrap();
+        let without = artifact.sha256.clone();
+        let artifact = artifact.with_options(&ModelOptions::default()).unwrap();
+        assert_eq!(artifact.sha256, without);
+        let settings = serde_json::from_str(r#"{"pooling": "cls"}"#).unwrap();
+        let artifact = artifact.with_options(&settings).unwrap();
+        assert_ne!(artifact.sha256, without);
+        let mut sent = Vec::new();
+        artifact.write_to(&mut sent).unwrap();
+        assert_eq!(artifact.sha256, hex::encode(Sha256::digest(&sent)));
+        let refused = LocalArtifact::read(&testdata("matmul.onnx"), &[])
+            .unwrap()
+            .with_options(&settings)
+            .err()
+            .unwrap();
+        assert!(refused.to_string().starts_with("--pooling and --prompt are for models that read texts"));
+    }
+
+    #[test]
+    fn a_sample_is_for_python_models_that_have_none() {
+        let folder = tempfile::tempdir().unwrap();
+        let sample = folder.path().join("customers.CSV");
+        std::fs::write(&sample, "age\n7\n").unwrap();
+        std::fs::write(folder.path().join("model.py"), "").unwrap();
+        for path in [testdata("matmul.onnx"), folder.path().to_owned()] {
+            let refused = LocalArtifact::with_sample(&path, &[], Some(&sample)).err().unwrap().to_string();
+            assert!(refused.ends_with("what its requests look like; leave the sample out"), "{refused}");
+        }
+        assert_eq!(sample_name(&sample).ok(), Some("sample.csv"));
+        let endings = "must end in .csv or .json, or in .tsv, .parquet, .ndjson, .jsonl or .xlsx";
+        for (name, problem) in [("model.py", endings), ("none.json", "is no file")] {
+            let refused = sample_name(&folder.path().join(name)).err().unwrap().to_string();
+            assert!(refused.ends_with(problem), "{refused}");
+        }
+    }
+
+    #[test]
+    fn samples_do_not_go_beside_a_tar() {
+        let folder = tempfile::tempdir().unwrap();
+        let tar = folder.path().join("model.tar");
+        let mut bytes = Vec::new();
+        LocalArtifact::read(&testdata("external"), &[]).unwrap().write_to(&mut bytes).unwrap();
+        std::fs::write(&tar, &bytes).unwrap();
+        let whole = LocalArtifact::read(&tar, &[]).unwrap();
+        assert_eq!(whole.size_bytes, bytes.len() as u64);
+        assert!(refusal(&tar, std::slice::from_ref(&tar)).contains("is a bundle already"));
+    }
+}

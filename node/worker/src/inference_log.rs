@@ -1,0 +1,294 @@
+//! `starling record-work`: a process that a node starts for its record of predictions. It reads one request
+//! from standard input, and writes the result to standard output.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use starling_control::inference_log::journal;
+use starling_control::inference_log::worker_protocol::{
+    ExpiredRows, OutcomeRetention, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths, labels_table,
+};
+use starling_proto::admin::AnswerFormat;
+use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::record::entry::Entry;
+use starling_proto::record::{JoinedPredictions, Prediction, Tensor};
+use starling_raft::test_speedup::speedup;
+use starling_rows::RowsError;
+use starling_rows::inference_log::outcomes::RetainedLog;
+use starling_rows::inference_log::query::{ExtraTables, QuerySummary, Recording, answer};
+use starling_rows::inference_log::table::{Expired, InferenceLogTable, Writers};
+use starling_rows::inference_log::{
+    InferenceLogRows, LoggedRequest, RecordedLabel, RecordedReward, RecordedValue, RowCondition, ShadowOutput,
+};
+use starling_rows::model::Element;
+use starling_rows::sink::{self, RunKey};
+use starling_tensors::bytes_elements;
+
+use super::{cases, drift, emit, forget, log, logged, quality, read_request};
+use crate::ScoringError;
+
+/// Reads a request, carries it out and reports the result.
+pub fn run() -> Result<(), ScoringError> {
+    // Only a replay needs the locale, so other work goes on without it.
+    let _ = crate::prepare_locale();
+    let request: RecordRequest = read_request(RecordRequest::is_waited_for)?;
+    let may_quote = request.may_quote();
+    crate::limit_memory();
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = runtime.map_err(ScoringError::setup)?;
+    emit(&match runtime.block_on(execute(request)) {
+        Ok(reply) => reply,
+        Err(error @ RowsError::NothingRecorded) => RecordReply::NothingRecorded { why: error.to_string() },
+        Err(error) => RecordReply::Failed {
+            why: if may_quote { error.to_string() } else { logged(&error.reason()) },
+            is_mistake: !matches!(error, RowsError::Storage { .. }),
+        },
+    });
+    runtime.shutdown_background();
+    Ok(())
+}
+
+async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
+    let rows = match request {
+        RecordRequest::Query { sql, tables, format, out, .. } => {
+            let format = match format {
+                AnswerFormat::Table => None,
+                AnswerFormat::Json => Some(sink::SinkFormat::Ndjson),
+                AnswerFormat::Csv => Some(sink::SinkFormat::Csv),
+                AnswerFormat::Parquet => Some(sink::SinkFormat::Parquet),
+            };
+            let TablePaths { predictions, rewards, shadows, is_limited, events } = tables;
+            let recordings = predictions.into_iter().map(|(model, tables)| Recording { model, tables });
+            let extra_tables =
+                ExtraTables { rewards: Some(rewards), shadows: Some(shadows), events, is_limited };
+            let recordings: Vec<_> = recordings.collect();
+            let QuerySummary { rows, columns } =
+                answer(&sql, &recordings, &extra_tables, format, &out).await?;
+            return Ok(RecordReply::Done { rows, columns });
+        }
+        RecordRequest::Drift { model, tables, reference } => {
+            let found = Box::pin(drift::for_alerts(Recording { model, tables }, reference.as_deref())).await;
+            return found.map(RecordReply::Looked);
+        }
+        RecordRequest::CompareDrift { model, tables, question, out } => {
+            return Box::pin(drift::compare(Recording { model, tables }, question, &out)).await;
+        }
+        RecordRequest::Quality(task) => Box::pin(quality::measure(*task)).await.map(|()| 0)?,
+        RecordRequest::Find { name, tables, pieces, which, out } => {
+            forget::find(&name, &tables, &pieces, which, &out).await?
+        }
+        RecordRequest::TakeCases { rows, left_out, inputs, out } => {
+            cases::take(&rows, left_out, &inputs, &out).await?
+        }
+        RecordRequest::Forget { table, is_shared, is_clock_trusted, which } => {
+            let writers = if is_shared { Writers::AllNodes { is_clock_trusted } } else { Writers::ThisNode };
+            InferenceLogTable::at(&table)?.forget(&forget::condition(which)?, writers).await?
+        }
+        RecordRequest::ForgetPiece { piece, name, which } => forget::take_out(&piece, &name, which).await?,
+        RecordRequest::Write { pieces, writer, place } => {
+            let mut rows = 0;
+            for piece in &pieces {
+                for (model, found) in read(piece)? {
+                    let Some((boot, number)) = journal::number_of(piece) else { continue };
+                    let piece = RunKey { job: format!("{writer}-{boot}"), number };
+                    let left_out = table(&place, &model)?.append(&piece, found).await?;
+                    if left_out > 0 {
+                        log(&format!(
+                            "{left_out} request parameters of model '{model}' are not logged: their names are too long, or its table has the most columns for parameters"
+                        ));
+                    }
+                    rows += 1;
+                }
+            }
+            rows
+        }
+        RecordRequest::Tidy { place, tables, outcomes } => {
+            let mut outcome = Box::pin(expire_outcomes(&place, outcomes)).await;
+            for (name, expired) in tables {
+                // A damaged table must not delay the deletion of old rows in the other tables.
+                outcome = outcome.and(Box::pin(compact(&place, &name, expired)).await);
+            }
+            outcome?;
+            0
+        }
+    };
+    Ok(RecordReply::Done { rows, columns: Vec::new() })
+}
+
+fn table(place: &str, name: &str) -> Result<InferenceLogTable, RowsError> {
+    Ok(InferenceLogTable::at(&format!("{}/{name}", place.trim_end_matches('/')))?.with_speedup(speedup()))
+}
+
+async fn expire_outcomes(place: &str, retention: OutcomeRetention) -> Result<(), RowsError> {
+    let mut logs = BTreeMap::new();
+    for (model, (tables, before)) in retention.logs {
+        let tables = tables.iter().map(|table| InferenceLogTable::at(table)).collect::<Result<_, _>>()?;
+        logs.insert(model, RetainedLog { tables, before });
+    }
+    let mut outcome = Ok(());
+    let shared = (!logs.is_empty()).then(|| REWARDS.to_owned());
+    for name in logs.keys().map(|model| labels_table(model)).chain(shared) {
+        outcome =
+            outcome.and(table(place, &name)?.remove_expired_outcomes(&logs, retention.complete_until).await);
+    }
+    outcome
+}
+
+async fn compact(place: &str, name: &str, expired: Option<ExpiredRows>) -> Result<(), RowsError> {
+    // The condition compares no hashed field.
+    let parse = |ExpiredRows { condition, before }| {
+        RowCondition::parse(&condition, |_| String::new()).map(|condition| Expired { condition, before })
+    };
+    table(place, name)?.compact(expired.map(parse).transpose()?.as_ref()).await
+}
+
+/// Returns the table of an entry, and the number of its rows there.
+pub(super) fn table_of(entry: &starling_proto::record::Entry) -> Option<(String, usize)> {
+    Some(match entry.entry.as_ref()? {
+        Entry::Prediction(one) => (one.model.clone(), one.rows as usize),
+        Entry::Joined(all) => (all.requests.first()?.model.clone(), all.requests.len()),
+        Entry::Shadow(one) => (SHADOWS.to_owned(), one.rows as usize),
+        Entry::Reward(_) => (REWARDS.to_owned(), 1),
+        Entry::Label(one) => (labels_table(&one.model), 1),
+    })
+}
+
+/// Returns the rows in a piece of the journal, by table.
+pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, InferenceLogRows>, RowsError> {
+    let content = std::fs::read(piece)?.into();
+    let (mut by_model, mut shadows, mut rewards) =
+        (BTreeMap::<_, Vec<LoggedRequest>>::new(), Vec::new(), Vec::new());
+    let mut labels = BTreeMap::<_, Vec<RecordedLabel>>::new();
+    for entry in journal::read(&content).filter_map(|entry| entry.entry) {
+        match entry {
+            Entry::Prediction(one) => by_model.entry(one.model.clone()).or_default().push(recorded(one)),
+            Entry::Joined(JoinedPredictions { requests, inputs, outputs, kept }) => {
+                let mut requests = requests.into_iter();
+                let Some(first) = requests.next() else { continue };
+                let all = by_model.entry(first.model.clone()).or_default();
+                let first = recorded(Prediction { inputs, outputs, kept, ..first });
+                all.push(LoggedRequest { joined: requests.len(), ..first });
+                all.extend(requests.map(recorded));
+            }
+            Entry::Shadow(one) => shadows.push(ShadowOutput {
+                time: one.unix_us.cast_signed(),
+                decision: one.decision,
+                model: one.model,
+                version: one.version,
+                live_version: one.live_version,
+                latency_us: one.latency_us,
+                difference: given(one.difference),
+                rows: one.rows as usize,
+                outputs: one.outputs.into_iter().filter_map(value).collect(),
+            }),
+            Entry::Reward(one) => rewards.push(RecordedReward {
+                time: one.unix_us.cast_signed(),
+                decision: one.decision,
+                model: one.model,
+                metric: given(one.metric),
+                value: one.value,
+                label: given(one.label),
+                retracted: one.retracted,
+                verdict: one.verdict,
+            }),
+            Entry::Label(one) => labels.entry(labels_table(&one.model)).or_default().push(RecordedLabel {
+                time: one.arrived_unix_us.cast_signed(),
+                decision: given(one.decision),
+                request_id: given(one.request_id),
+                row: one.row.map(u32::cast_signed),
+                item_key: given(one.item_key),
+                model: one.model,
+                observed_at: one.observed_unix_us.map(u64::cast_signed),
+                value: one.value,
+                label: given(one.label),
+                retracted: one.retracted,
+            }),
+        }
+    }
+    let mut tables: BTreeMap<String, InferenceLogRows> = by_model
+        .into_iter()
+        .map(|(model, recorded)| (model, InferenceLogRows::Predictions(recorded)))
+        .collect();
+    tables.extend(labels.into_iter().map(|(table, labels)| (table, InferenceLogRows::Labels(labels))));
+    if !shadows.is_empty() {
+        tables.insert(SHADOWS.to_owned(), InferenceLogRows::Shadows(shadows));
+    }
+    if !rewards.is_empty() {
+        tables.insert(REWARDS.to_owned(), InferenceLogRows::Rewards(rewards));
+    }
+    Ok(tables)
+}
+
+fn given(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
+}
+
+fn recorded(prediction: Prediction) -> LoggedRequest {
+    let mut parameters: Vec<RecordedValue> = prediction
+        .parameters
+        .into_iter()
+        .filter_map(|(name, value)| parameter(name, value.parameter_choice?))
+        .collect();
+    parameters.sort_by(|one, other| one.name.cmp(&other.name));
+    LoggedRequest {
+        time: prediction.arrived_unix_us.cast_signed(),
+        decision: prediction.decision,
+        version: prediction.version,
+        epoch: prediction.epoch,
+        rollout: given(prediction.rollout),
+        arm: given(prediction.arm),
+        propensity: prediction.propensity,
+        node: prediction.node,
+        answered_by: Some(prediction.answered_by).filter(|node| *node > 0),
+        request_id: given(prediction.request_id),
+        principal: prediction.principal,
+        key: given(prediction.key),
+        latency_us: prediction.latency_us,
+        outcome: prediction.outcome,
+        error: given(prediction.error),
+        rows: prediction.rows as usize,
+        joined: 0,
+        ranks: prediction.ranks.into_iter().zip(prediction.item_keys.into_iter().map(given)).collect(),
+        parameters,
+        inputs: prediction.inputs.into_iter().filter_map(value).collect(),
+        outputs: prediction.outputs.into_iter().filter_map(value).collect(),
+        kept: prediction.kept.into_iter().filter_map(value).collect(),
+    }
+}
+
+fn value(tensor: Tensor) -> Option<RecordedValue> {
+    let Tensor { name, datatype, shape, depth, raw, missing, lengths } = tensor;
+    let shape = shape.into_iter().map(|length| length as usize).collect();
+    Some(RecordedValue {
+        name,
+        element: Element::from_name(datatype.strip_suffix("[]").unwrap_or(&datatype))?,
+        depth: depth as usize,
+        shape,
+        raw,
+        missing,
+        lengths: lengths.into_iter().map(|length| usize::try_from(length).ok()).collect(),
+    })
+}
+
+/// A parameter has one value for all rows of its request.
+fn parameter(name: String, choice: ParameterChoice) -> Option<RecordedValue> {
+    let (element, raw) = match choice {
+        ParameterChoice::BoolParam(value) => (Element::Bool, vec![value.into()]),
+        ParameterChoice::Int64Param(value) => (Element::Int64, value.to_le_bytes().to_vec()),
+        // Clients send whole numbers in either type.
+        ParameterChoice::Uint64Param(value) => {
+            (Element::Int64, i64::try_from(value).ok()?.to_le_bytes().to_vec())
+        }
+        ParameterChoice::DoubleParam(value) => (Element::Fp64, value.to_le_bytes().to_vec()),
+        ParameterChoice::StringParam(text) => (Element::Bytes, bytes_elements::single(text)),
+    };
+    Some(RecordedValue {
+        name,
+        element,
+        depth: 0,
+        shape: Vec::new(),
+        raw: raw.into(),
+        missing: Vec::new(),
+        lengths: Vec::new(),
+    })
+}

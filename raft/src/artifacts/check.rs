@@ -1,0 +1,129 @@
+//! Checks the files of a node for damage and repairs them, one file after the other, at half the possible
+//! speed.
+
+use std::time::Duration;
+
+use futures::{Stream, StreamExt, pin_mut, stream};
+use starling_proto::peer::artefacts_client::ArtefactsClient;
+use starling_proto::peer::check_request::File;
+use starling_proto::peer::{CheckRequest, CheckResponse};
+use tokio::time::{Instant, timeout_at};
+use tonic::Code;
+
+use super::local_store::ReadSpeed;
+use super::transfer::FetchTarget;
+use super::{ArtifactError, ArtifactStore, blocking};
+use crate::peers::PeerChannel;
+use starling_domain::{ArtifactDigest, NodeId};
+
+/// Time limit for fetching a good copy of a damaged file from a peer.
+const MENDED_WITHIN: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileToCheck {
+    pub digest: ArtifactDigest,
+    pub size_bytes: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FilesChecked {
+    /// Number of files that were read.
+    pub files: u32,
+    /// Damaged files, each with the fault and what was done about it.
+    pub faults: Vec<(ArtifactDigest, String)>,
+    /// The reason if some files could not be checked.
+    pub given_up: Option<String>,
+}
+
+impl ArtifactStore {
+    /// Makes a node check those of these files that it holds.
+    pub async fn check_on(&self, node: NodeId, files: &[FileToCheck], deadline: Instant) -> FilesChecked {
+        let mut checked = FilesChecked::default();
+        let asked = async {
+            let Some(artifact_peers) =
+                self.inner.artifact_peers.get().filter(|mates| mates.this_node() != node)
+            else {
+                let found = self.clone().check_each(files.to_vec());
+                pin_mut!(found);
+                while let Some((digest, fault)) = found.next().await {
+                    checked.add(digest, fault);
+                }
+                return Ok(());
+            };
+            let channel = artifact_peers.channel(node).map_err(|unavailable| unavailable.reason)?;
+            let request = request(files);
+            let in_words = |status: tonic::Status| match status.code() {
+                Code::Unimplemented => "it runs an older starling, which cannot check files".to_owned(),
+                _ => status.message().to_owned(),
+            };
+            let mut found =
+                ArtefactsClient::new(channel).check(request).await.map_err(in_words)?.into_inner();
+            while let Some(CheckResponse { sha256, fault }) = found.message().await.map_err(in_words)? {
+                if let Ok(digest) = ArtifactDigest::try_from(&sha256[..]) {
+                    checked.add(digest, Some(fault).filter(|fault| !fault.is_empty()));
+                }
+            }
+            Ok(())
+        };
+        let given_up = match timeout_at(deadline, asked).await {
+            Ok(asked) => asked.err(),
+            Err(_) => Some("not all files were read in time".to_owned()),
+        };
+        FilesChecked { given_up, ..checked }
+    }
+
+    /// Checks those of these files that are on this node. `None` for an intact file, else its fault.
+    pub(crate) fn check_each(
+        self,
+        files: Vec<FileToCheck>,
+    ) -> impl Stream<Item = (ArtifactDigest, Option<String>)> + Send {
+        stream::iter(files).filter_map(move |file| {
+            let store = self.clone();
+            async move { Some((file.digest, store.check_and_mend(file).await?)) }
+        })
+    }
+
+    /// Returns `None` if the file is not on this node.
+    async fn check_and_mend(&self, file: FileToCheck) -> Option<Option<String>> {
+        let FileToCheck { digest, size_bytes } = file;
+        self.path(digest)?;
+        let _turn = self.inner.checks.acquire().await.ok()?;
+        let shelf = self.inner.shelf.clone();
+        let aside = match blocking(move || shelf.quarantine_if_damaged(digest, ReadSpeed::Leisurely)).await {
+            Ok(None) => return Some(None),
+            Ok(Some(aside)) => aside,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
+            Err(error) => return Some(Some(format!("its file cannot be read: {error}"))),
+        };
+        let damaged = ArtifactError::Damaged { digest, aside };
+        tracing::error!(%damaged, "a file is fetched anew from a peer");
+        Some(Some(match self.ensure_local(digest, size_bytes, MENDED_WITHIN).await {
+            Ok(_) => "its file was damaged, and was fetched anew from a peer".to_owned(),
+            Err(error) => format!("its file is damaged: {error}; push the model again"),
+        }))
+    }
+}
+
+impl FilesChecked {
+    fn add(&mut self, digest: ArtifactDigest, fault: Option<String>) {
+        self.files += 1;
+        self.faults.extend(fault.map(|fault| (digest, fault)));
+    }
+}
+
+/// Tells a peer that it sent wrong bytes. Nobody waits for the answer.
+pub(super) fn request_repair(mut peer: ArtefactsClient<PeerChannel>, wanted: &FetchTarget) {
+    let request = request(&[FileToCheck { digest: wanted.digest, size_bytes: wanted.size_bytes }]);
+    tokio::spawn(async move {
+        let mending = async { peer.check(request).await?.into_inner().message().await };
+        let _ = tokio::time::timeout(MENDED_WITHIN, mending).await;
+    });
+}
+
+fn request(files: &[FileToCheck]) -> CheckRequest {
+    let file = |file: &FileToCheck| File {
+        sha256: file.digest.bytes().to_vec().into(),
+        size_bytes: file.size_bytes,
+    };
+    CheckRequest { files: files.iter().map(file).collect() }
+}

@@ -1,0 +1,128 @@
+//! Remembers which artifacts have had a version since they were last pushed. Once no version refers to such
+//! an artifact, it can be deleted at once. The versions of other artifacts may still be on their way into the
+//! log.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use starling_domain::{ArtifactDigest, Models};
+
+#[derive(Debug, Default)]
+pub(super) struct ArtifactRefs {
+    /// The models from the last look.
+    models: Option<Models>,
+    /// Number of versions made from each artifact.
+    versions: BTreeMap<ArtifactDigest, usize>,
+    since_their_push: HashSet<ArtifactDigest>,
+}
+
+impl ArtifactRefs {
+    pub(super) fn update_refs(&mut self, models: &Models) {
+        let before = self.models.replace(models.clone()).unwrap_or_default();
+        let changed: BTreeSet<_> = models.changed_since(&before).collect();
+        let mut gained: BTreeMap<ArtifactDigest, isize> = BTreeMap::new();
+        for (models, change) in [(&before, -1), (models, 1)] {
+            let changed = changed.iter().filter_map(|name| models.get(name.as_str()));
+            for version in changed.flat_map(|model| model.versions.values()) {
+                *gained.entry(version.digest).or_default() += change;
+            }
+        }
+        for (digest, gained) in gained {
+            if gained > 0 {
+                self.since_their_push.insert(digest);
+            }
+            match self.versions.get(&digest).copied().unwrap_or_default().saturating_add_signed(gained) {
+                0 => self.versions.remove(&digest),
+                count => self.versions.insert(digest, count),
+            };
+        }
+    }
+
+    /// Called when the artifact was pushed: its next version is still to come.
+    pub(super) fn pushed(&mut self, digest: ArtifactDigest) {
+        self.since_their_push.remove(&digest);
+    }
+
+    pub(super) fn is_synced(&self) -> bool {
+        self.models.is_some()
+    }
+
+    /// Whether a version is made from the artifact.
+    pub(super) fn is_needed(&self, digest: ArtifactDigest) -> bool {
+        self.versions.contains_key(&digest)
+    }
+
+    /// Whether the artifact had a version and has none any more.
+    pub(super) fn is_over(&self, digest: ArtifactDigest) -> bool {
+        !self.is_needed(digest) && self.since_their_push.contains(&digest)
+    }
+
+    pub(super) fn deleted(&mut self, digest: ArtifactDigest) {
+        self.since_their_push.remove(&digest);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use starling_domain::models::VersionSettings;
+    use starling_domain::{Model, Ordinal, Phase, Signature, Version};
+
+    const DIGEST: ArtifactDigest = ArtifactDigest::new([7; 32]);
+
+    /// A model with this many versions, all made from the same artifact.
+    fn models(versions: u64) -> Models {
+        let version = |ordinal| Version {
+            ordinal: Ordinal::new(ordinal),
+            label: format!("v{ordinal}").parse().expect("a label"),
+            digest: DIGEST,
+            size_bytes: 1,
+            signature: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: false, matrix: None },
+            settings: VersionSettings::default(),
+            phase: Phase::Registered,
+            origin: None,
+            process_bytes: 0,
+            shared_bytes: None,
+            standing: None,
+            packages: None,
+        };
+        let mut models = Models::default();
+        models.insert(Model {
+            id: 1,
+            name: "digits".parse().expect("a name"),
+            next_ordinal: Ordinal::new(versions + 1),
+            replicas: 0,
+            idle_millis: 0,
+            versions: (1..=versions)
+                .map(|number| (Ordinal::new(number), Arc::new(version(number))))
+                .collect(),
+        });
+        models
+    }
+
+    #[test]
+    fn an_artifact_is_over_when_its_last_version_goes_and_not_while_it_waits_for_its_first() {
+        let mut registered = ArtifactRefs::default();
+        registered.pushed(DIGEST);
+        assert!(!registered.is_over(DIGEST), "its version is still to come");
+        registered.update_refs(&models(1));
+        assert!(registered.is_needed(DIGEST) && !registered.is_over(DIGEST));
+        registered.update_refs(&Models::default());
+        assert!(registered.is_over(DIGEST));
+    }
+
+    #[test]
+    fn what_is_pushed_again_waits_for_another_version() {
+        let mut registered = ArtifactRefs::default();
+        registered.update_refs(&models(1));
+        registered.pushed(DIGEST);
+        registered.update_refs(&Models::default());
+        assert!(!registered.is_over(DIGEST), "the second version is still to come");
+        registered.update_refs(&models(1));
+        registered.pushed(DIGEST);
+        registered.update_refs(&models(2));
+        registered.update_refs(&Models::default());
+        assert!(registered.is_over(DIGEST));
+    }
+}

@@ -1,0 +1,131 @@
+//! Copies an artifact to a majority of voters before the log may refer to it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use starling_proto::peer::artefacts_client::ArtefactsClient;
+use starling_proto::peer::{HoldsRequest, ReplicateRequest};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::Code;
+
+use super::{ArtifactError, ArtifactPeers};
+use starling_domain::{ArtifactDigest, NodeId};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Pause between two roll calls, which show whether the voters answer.
+const ROLL_CALL_PAUSE: Duration = Duration::from_secs(1);
+const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Asks the other voters, all at once, to fetch the artifact from this node, and returns once a majority of
+/// all voters holds it. Transfers that are still under way then continue. A copy may take until `deadline`.
+/// If fewer voters than a majority needs have answered for `silence_max`, the function gives up.
+pub(super) async fn replicate(
+    artifact_peers: &Arc<dyn ArtifactPeers>,
+    digest: ArtifactDigest,
+    size_bytes: u64,
+    deadline: Instant,
+    silence_max: Duration,
+) -> Result<(), ArtifactError> {
+    let (own, voters) = (artifact_peers.this_node(), artifact_peers.voters());
+    let needed = voters.len() / 2 + 1;
+    let mut holders = usize::from(voters.contains(&own));
+    if !voters.is_empty() && holders >= needed {
+        return Ok(());
+    }
+    let request =
+        ReplicateRequest { sha256: digest.bytes().to_vec().into(), size_bytes, holders: vec![own.get()] };
+    let others: Vec<NodeId> = voters.iter().copied().filter(|voter| *voter != own).collect();
+    let mut answers: FuturesUnordered<_> =
+        others.iter().map(|voter| ask_until(artifact_peers, *voter, request.clone(), deadline)).collect();
+    let silence = silence(artifact_peers, &others, needed - holders, silence_max);
+    tokio::pin!(silence);
+    let mut faults = Vec::new();
+    loop {
+        let (voter, answer) = tokio::select! {
+            answer = answers.next() => match answer {
+                Some(answer) => answer,
+                None => break,
+            },
+            silent = &mut silence => {
+                faults.extend(silent);
+                break;
+            }
+        };
+        match answer {
+            Ok(()) => holders += 1,
+            Err(fault) => faults.push(format!("node {voter}: {fault}")),
+        }
+        if holders >= needed {
+            return Ok(());
+        }
+    }
+    if voters.is_empty() {
+        faults.push("this node does not know who votes yet; try again".to_owned());
+    }
+    Err(ArtifactError::NoMajority { digest, holders, voters: voters.len(), reason: faults.join("; ") })
+}
+
+/// Repeats the request until the voter holds the artifact, since the voter may just be restarting.
+async fn ask_until(
+    artifact_peers: &Arc<dyn ArtifactPeers>,
+    voter: NodeId,
+    request: ReplicateRequest,
+    deadline: Instant,
+) -> (NodeId, Result<(), String>) {
+    loop {
+        let fault = match artifact_peers.channel(voter) {
+            Err(unavailable) => unavailable.reason,
+            Ok(channel) => {
+                let mut client = ArtefactsClient::new(channel);
+                match timeout_at(deadline, client.replicate(request.clone())).await {
+                    Ok(Ok(_)) => return (voter, Ok(())),
+                    // The voter has no room, even after it has tried to make some.
+                    Ok(Err(status)) if status.code() == Code::ResourceExhausted => {
+                        return (voter, Err(status.message().to_owned()));
+                    }
+                    Ok(Err(status)) => status.message().to_owned(),
+                    Err(_) => "no answer in time".to_owned(),
+                }
+            }
+        };
+        if Instant::now() + RETRY_PAUSE >= deadline {
+            return (voter, Err(fault));
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Returns once fewer than `needed` of these voters have answered for `silence_max`, with the faults of the
+/// last roll call.
+async fn silence(
+    artifact_peers: &Arc<dyn ArtifactPeers>,
+    voters: &[NodeId],
+    needed: usize,
+    silence_max: Duration,
+) -> Vec<String> {
+    let mut enough_at = Instant::now();
+    loop {
+        let answers = join_all(voters.iter().map(|voter| roll_call(artifact_peers, *voter))).await;
+        let silent: Vec<String> = answers.into_iter().filter_map(Result::err).collect();
+        if voters.len() - silent.len() >= needed {
+            enough_at = Instant::now();
+        } else if enough_at.elapsed() >= silence_max {
+            return silent;
+        }
+        sleep(ROLL_CALL_PAUSE.min(silence_max)).await;
+    }
+}
+
+/// Whether a voter answers at all. Its artifacts do not matter.
+async fn roll_call(artifact_peers: &Arc<dyn ArtifactPeers>, voter: NodeId) -> Result<(), String> {
+    let channel = artifact_peers.channel(voter).map_err(|unavailable| unavailable.to_string())?;
+    let mut client = ArtefactsClient::new(channel);
+    match timeout(ROLL_CALL_TIMEOUT, client.holds(HoldsRequest::default())).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(status)) => Err(format!("node {voter}: {}", status.message())),
+        Err(_) => Err(format!("node {voter}: no answer within {ROLL_CALL_TIMEOUT:?}")),
+    }
+}

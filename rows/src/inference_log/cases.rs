@@ -1,0 +1,198 @@
+//! Takes whole rows of the record out of an answer, so that a model can be asked about them again.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, StructArray};
+use datafusion::arrow::compute::kernels::zip::zip;
+use datafusion::arrow::compute::{cast, concat_batches, filter_record_batch, is_not_null, not};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema};
+use datafusion::parquet::arrow::ArrowWriter;
+use datafusion::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
+use datafusion::parquet::errors::ParquetError;
+use indexmap::IndexMap;
+
+use super::column_names::{Holding, folded, holding, own_name};
+use super::condition::RowCondition;
+use super::search::matches;
+use crate::RowsError;
+use crate::mapping::{MapOptions, plan, to_tensors};
+use crate::model::{ColumnSpec, Tensor};
+
+/// Recorded rows with the inputs that a model takes from them.
+#[derive(Debug, Default)]
+pub struct Cases {
+    /// The rows as Parquet, with all their columns.
+    pub rows: Vec<u8>,
+    /// The decision of each row.
+    pub decisions: Vec<String>,
+    /// The version that answered each row.
+    pub versions: Vec<String>,
+    /// The inputs of all rows; empty without rows.
+    pub inputs: Vec<Tensor>,
+    /// Reason why the model does not take some of the rows, which are left out.
+    pub unfit: Option<String>,
+}
+
+/// Reads rows from a Parquet file with the answer to `SELECT *`. Leaves out requests with a row that the
+/// condition means.
+pub async fn take(
+    file: &Path,
+    left_out: Option<&RowCondition>,
+    inputs: &[ColumnSpec],
+) -> Result<Cases, RowsError> {
+    let mut rows = read(file)?;
+    if let Some(condition) = left_out {
+        rows = without(&rows, condition).await?;
+    }
+    let Some(given) = rows.column_by_name("inputs").and_then(|column| column.as_struct_opt()) else {
+        let columns = "the query must give whole rows of the model's table: begin it with SELECT *";
+        return Err(RowsError::Refused(columns.to_owned()));
+    };
+    // The model has defaults for these.
+    let optional: HashSet<&str> =
+        inputs.iter().filter(|input| input.optional).map(|input| input.name.as_str()).collect();
+    let (fields, columns): (Vec<FieldRef>, Vec<ArrayRef>) = by_own_names(given, inputs)?
+        .into_iter()
+        .filter(|(name, values)| values.null_count() < rows.num_rows() || !optional.contains(name.as_str()))
+        .map(|(name, values)| (Arc::new(Field::new(name, values.data_type().clone(), true)), values))
+        .unzip();
+    let options = MapOptions { maps: Vec::new(), keep: Some(Vec::new()) };
+    let feeds = plan::plan(&fields, inputs, &options)?.feeds;
+    let mut asked = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
+    let mut unfit = None;
+    while rows.num_rows() > 0 {
+        let wrong = match to_tensors::convert(&asked, inputs, &feeds, &mut 0)? {
+            Err(wrong) => wrong,
+            Ok(values) => {
+                if values.iter().any(|values| values.alike_from(0, rows.num_rows()) < rows.num_rows()) {
+                    let reason =
+                        "the rows have lists of different lengths, or a gap beside integers beyond 2^53";
+                    return Err(RowsError::Refused(reason.to_owned()));
+                }
+                let inputs = values.iter().map(|values| values.tensor(0..rows.num_rows())).collect();
+                let (decisions, versions) = (texts(&rows, "decision")?, texts(&rows, "version")?);
+                return Ok(Cases { rows: as_parquet(&rows)?, decisions, versions, inputs, unfit });
+            }
+        };
+        let first = wrong
+            .first_key_value()
+            .map(|(_, (column, _))| format!("a value of '{column}' has another type or shape"));
+        unfit = unfit.or(first);
+        let fits: BooleanArray = (0..rows.num_rows()).map(|row| Some(!wrong.contains_key(&row))).collect();
+        (rows, asked) = (filter_record_batch(&rows, &fits)?, filter_record_batch(&asked, &fits)?);
+    }
+    Ok(Cases { unfit, ..Cases::default() })
+}
+
+/// Gives each input one column, from all that have held its name. The logged columns that feed none keep their names.
+fn by_own_names(given: &StructArray, inputs: &[ColumnSpec]) -> Result<IndexMap<String, ArrayRef>, RowsError> {
+    let named = given.fields().iter().map(|field| field.name().clone());
+    let (mut others, mut columns) =
+        (named.zip(given.columns().iter().cloned()).collect::<IndexMap<_, _>>(), IndexMap::new());
+    for input in inputs {
+        let Holding { own, respelled } = holding(given.fields(), &input.name);
+        // Another spelling may be another input.
+        let respelled = respelled
+            .into_iter()
+            .filter(|it| inputs.iter().all(|other| folded(&other.name) != folded(it.name())));
+        let held = Vec::from_iter(own.into_iter().chain(respelled));
+        held.iter().for_each(|field| drop(others.shift_remove(field.name())));
+        let mut held = Vec::from_iter(held.iter().filter_map(|field| given.column_by_name(field.name())));
+        held.sort_by_key(|values| values.null_count() == values.len());
+        let Some((first, later)) = held.split_first() else { continue };
+        let mut all = Arc::clone(first);
+        for values in later.iter().filter(|values| values.data_type() == first.data_type()) {
+            all = zip(&is_not_null(&all)?, &all, values)?;
+        }
+        columns.insert(input.name.clone(), all);
+    }
+    for (column, values) in others {
+        columns.entry(own_name(&column).unwrap_or(column)).or_insert(values);
+    }
+    Ok(columns)
+}
+
+fn read(file: &Path) -> Result<RecordBatch, RowsError> {
+    let wrong = |error: ParquetError| RowsError::rejected(file.display(), error);
+    let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(file)?).map_err(wrong)?;
+    let schema = Arc::clone(reader.schema());
+    let batches = reader.build().map_err(wrong)?.collect::<Result<Vec<_>, _>>()?;
+    Ok(concat_batches(&schema, &batches)?)
+}
+
+async fn without(rows: &RecordBatch, condition: &RowCondition) -> Result<RecordBatch, RowsError> {
+    Ok(filter_record_batch(rows, &not(&matches(rows.clone(), condition).await?)?)?)
+}
+
+fn texts(rows: &RecordBatch, name: &str) -> Result<Vec<String>, RowsError> {
+    let missing =
+        || RowsError::Refused(format!("the rows have no column '{name}'; begin the query with SELECT *"));
+    let column = cast(rows.column_by_name(name).ok_or_else(missing)?, &DataType::Utf8)?;
+    Ok(column.as_string::<i32>().iter().map(|text| text.unwrap_or_default().to_owned()).collect())
+}
+
+fn as_parquet(rows: &RecordBatch) -> Result<Vec<u8>, RowsError> {
+    let wrong = |error: ParquetError| RowsError::unusable(error);
+    let mut parquet = Vec::new();
+    let mut writer = ArrowWriter::try_new(&mut parquet, rows.schema(), None).map_err(wrong)?;
+    writer.write(rows).map_err(wrong)?;
+    writer.close().map_err(wrong)?;
+    Ok(parquet)
+}
+
+#[cfg(test)]
+mod tests {
+    use datafusion::arrow::datatypes::Schema;
+
+    use super::*;
+    use crate::inference_log::InferenceLogRows;
+    use crate::inference_log::requests::tests::{one, singles, text};
+    use crate::model::Element;
+    use crate::model::spec;
+
+    #[tokio::test]
+    async fn a_model_is_asked_again_what_was_recorded_without_those_who_are_forgotten() {
+        let of = |decision: &str, age: f32| {
+            let mut of =
+                one(decision, 1, vec![singles("age", 0, &[1, 1], &[age]), text("job", &[1], "cook")]);
+            of.version = "v2".to_owned();
+            of
+        };
+        let rows = InferenceLogRows::Predictions(vec![
+            of("A", 41.0),
+            of("B", 7.5),
+            one("C", 1, vec![text("job", &[1], "c-17")]),
+        ]);
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("answer");
+        std::fs::write(&file, as_parquet(&rows.batch(&Schema::empty()).unwrap()).unwrap()).unwrap();
+        let inputs = [spec("age", Element::Fp32, &[-1, 1])];
+        let all = take(&file, None, &inputs).await.unwrap();
+        assert_eq!(
+            (all.decisions, all.versions),
+            (vec!["A".into(), "B".into(), "C".into()], vec!["v2".into(), "v2".into(), String::new()])
+        );
+        assert_eq!(all.inputs[0].shape, [3, 1]);
+        assert_eq!(all.inputs[0].raw[..8], [41.0_f32.to_le_bytes(), 7.5_f32.to_le_bytes()].concat());
+
+        let condition = RowCondition::parse("inputs.job = 'c-17'", |_| String::new()).unwrap();
+        let left = take(&file, Some(&condition), &inputs).await.unwrap();
+        assert_eq!(left.decisions, ["A", "B"]);
+        // The remaining rows can be read again.
+        std::fs::write(&file, &left.rows).unwrap();
+        let whole = [spec("age", Element::Int64, &[-1, 1])];
+        let again = take(&file, None, &whole).await.unwrap();
+        assert_eq!(
+            (again.decisions, again.inputs[0].raw.to_vec()),
+            (vec!["A".to_owned()], 41_i64.to_le_bytes().to_vec())
+        );
+        assert_eq!(again.unfit.unwrap(), "a value of 'age' has another type or shape");
+
+        let unknown = [spec("income", Element::Fp32, &[-1, 1]), spec("x", Element::Fp32, &[-1, 1])];
+        let refused = take(&file, None, &unknown);
+        assert!(refused.await.unwrap_err().to_string().contains("income, x"));
+    }
+}

@@ -1,0 +1,135 @@
+//! Builds the SQL table `labels`: the newest label of each prediction row, from all labels that were sent.
+//!
+//! Labels come from two stored tables. `_feedback` has those for a whole request, including all that earlier releases
+//! stored. `_labels/MODEL` has those that `_feedback` cannot describe.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
+use datafusion::catalog::TableProvider;
+use datafusion::logical_expr::{Expr, JoinType, cast, ident, lit};
+use datafusion::prelude::{DataFrame, SessionContext};
+use datafusion::scalar::ScalarValue;
+
+use super::query::{Recording, files_table, joined_or_empty};
+use super::requests::InferenceLogRows;
+use crate::RowsError;
+
+/// Names of the stored tables, beside those of the models. The node's `worker_protocol` has the same names.
+const FEEDBACK_TABLE: &str = "_feedback";
+const LABELS_FOLDER: &str = "_labels";
+const NEWEST: &str = include_str!("labels.sql");
+/// More rows than any table has.
+const ALL_ROWS: usize = 1 << 48;
+
+/// Returns the labels of one model, with the columns of `labels`. `predictions` is the table of the model. The
+/// result may contain labels whose prediction is not logged.
+pub async fn of_model(
+    context: &SessionContext,
+    recording: &Recording,
+    predictions: Arc<dyn TableProvider>,
+) -> Result<DataFrame, RowsError> {
+    newest(
+        context,
+        std::slice::from_ref(recording),
+        logged(&recording.model, context.read_table(predictions)?)?,
+    )
+    .await
+}
+
+/// The columns of a model's predictions by which labels find their rows.
+pub(super) fn logged(model: &str, predictions: DataFrame) -> Result<DataFrame, RowsError> {
+    let columns = ["time", "decision", "row", "request_id", "outcome", "arm"].map(ident);
+    let of_rankings =
+        [or_null(&predictions, "rank", DataType::Int32), or_null(&predictions, "item_key", DataType::Utf8)];
+    Ok(predictions
+        .select(Vec::from_iter([lit(model).alias("model")].into_iter().chain(columns).chain(of_rankings)))?)
+}
+
+/// A column that not all tables have.
+pub(super) fn or_null(rows: &DataFrame, name: &str, data_type: DataType) -> Expr {
+    let is_there = rows.schema().has_column_with_unqualified_name(name);
+    cast(if is_there { ident(name) } else { lit(ScalarValue::Null) }, data_type).alias(name)
+}
+
+/// Returns the table `labels`. `predictions` has the [`logged`] rows of all these models. A label disappears together with its
+/// prediction.
+pub(super) async fn table(
+    context: &SessionContext,
+    recordings: &[Recording],
+    predictions: DataFrame,
+) -> Result<Arc<dyn TableProvider>, RowsError> {
+    let keys = vec![ident("decision").alias("logged_decision"), ident("row").alias("logged_row")];
+    let logged = predictions.clone().select(keys)?;
+    let is_logged = [ident("decision").eq(ident("logged_decision")), ident("row").eq(ident("logged_row"))];
+    let labels = newest(context, recordings, predictions).await?;
+    Ok(labels.join_on(logged, JoinType::LeftSemi, is_logged)?.into_view())
+}
+
+/// Returns a table with the columns of `labels` and no rows.
+pub(super) fn empty() -> Result<Arc<dyn TableProvider>, RowsError> {
+    let columns = [
+        ("time", DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into()))),
+        ("decision", DataType::Utf8),
+        ("row", DataType::Int32),
+        ("model", DataType::Utf8),
+        ("value", DataType::Float64),
+        ("label", DataType::Utf8),
+    ];
+    let fields = columns.map(|(name, data_type)| Field::new(name, data_type, true));
+    files_table(Vec::new(), Arc::new(Schema::new(fields.to_vec())))
+}
+
+async fn newest(
+    context: &SessionContext,
+    recordings: &[Recording],
+    predictions: DataFrame,
+) -> Result<DataFrame, RowsError> {
+    let (mut labels, mut feedback) = (Vec::new(), BTreeSet::new());
+    for Recording { model, tables } in recordings {
+        for (place, _) in tables.iter().filter_map(|table| table.rsplit_once('/')) {
+            labels.push(format!("{place}/{LABELS_FOLDER}/{model}"));
+            feedback.insert(format!("{place}/{FEEDBACK_TABLE}"));
+        }
+    }
+    let labels = joined_or_empty(context, &labels, &InferenceLogRows::Labels(Vec::new()), &[]).await?;
+    let labels = context.read_table(labels)?;
+    let item_key = or_null(&labels, "item_key", DataType::Utf8);
+    let labels = labels.with_column("item_key", item_key)?;
+    let feedback = Vec::from_iter(feedback);
+    let feedback = joined_or_empty(context, &feedback, &InferenceLogRows::Rewards(Vec::new()), &[]).await?;
+    let feedback = of_models(context.read_table(feedback)?, recordings)?;
+
+    // Each of these steps scans the predictions, so it is left out if it would find nothing.
+    let names_an_item = || ident("item_key").is_not_null();
+    let mut sql = NEWEST.to_owned();
+    for (placeholder, rows, condition) in [
+        ("{has_request_ids}", &labels, ident("request_id").is_not_null()),
+        ("{has_row_labels}", &labels, ident("row").is_not_null().or(names_an_item())),
+        ("{has_item_labels}", &labels, names_an_item()),
+        ("{has_further_rows}", &predictions, ident("row").gt(lit(0_i32))),
+        ("{has_ranks}", &predictions, ident("rank").is_not_null()),
+    ] {
+        sql = sql.replace(placeholder, &has_any(rows, condition).await?.to_string());
+    }
+
+    // These names must not meet those of models, so another session plans the query.
+    let planner = SessionContext::new();
+    for (name, rows) in [("sent_labels", labels), ("sent_feedback", feedback), ("logged", predictions)] {
+        planner.register_table(name, rows.into_view())?;
+    }
+    let plan = planner.state().create_logical_plan(&sql).await?;
+    Ok(DataFrame::new(context.state(), plan))
+}
+
+/// Keeps the rows of these models, in a table that all models share.
+pub(super) fn of_models(rows: DataFrame, recordings: &[Recording]) -> Result<DataFrame, RowsError> {
+    let models = recordings.iter().map(|recording| lit(recording.model.as_str())).collect();
+    // The limit keeps a caller's conditions away from the rows of other models, which their errors could quote.
+    Ok(rows.filter(ident("model").in_list(models, false))?.limit(0, Some(ALL_ROWS))?)
+}
+
+async fn has_any(rows: &DataFrame, condition: Expr) -> Result<bool, RowsError> {
+    Ok(rows.clone().filter(condition)?.limit(0, Some(1))?.count().await? > 0)
+}

@@ -1,0 +1,215 @@
+//! Removes feedback and labels whose prediction has expired. They have no time that could say so: the sender chooses
+//! `observed_at`, and they may arrive at any node, long after their prediction.
+
+use std::collections::{BTreeMap, HashMap};
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, new_null_array};
+use datafusion::arrow::compute::{cast, filter_record_batch};
+use datafusion::arrow::datatypes::{DataType, Int64Type};
+use deltalake_core::kernel::LogicalFileView;
+use futures::{StreamExt, TryStreamExt};
+
+use super::query::{context, files_table};
+use super::table::InferenceLogTable;
+use crate::RowsError;
+
+/// The predictions are read once for about this many ids, which are in memory meanwhile.
+const IDS_AT_ONCE: usize = 1 << 20;
+/// A label may be sent by request id before its request. It waits this long.
+const EARLY_LABEL_MICROS: i64 = 24 * 3_600 * 1_000_000;
+
+/// The inference log of a model that has a retention. Times are in microseconds since 1970.
+pub struct RetainedLog {
+    /// Those of all nodes.
+    pub tables: Vec<InferenceLogTable>,
+    /// Earlier predictions have expired.
+    pub before: i64,
+}
+
+/// An id by which feedback or a label names its prediction.
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum Id {
+    Decision(String),
+    Request(String),
+}
+
+/// What the log has under an id. Clients may give several requests the same one.
+#[derive(Debug, Default, Clone, Copy)]
+struct Found {
+    has_expired: bool,
+    oldest_kept: Option<i64>,
+}
+
+/// By model.
+type Index = HashMap<String, HashMap<Id, Found>>;
+
+/// One row of a table of feedback or labels.
+struct Outcome {
+    model: String,
+    id: Id,
+    time: i64,
+}
+
+impl Found {
+    /// Whether an outcome with this id goes. `is_overdue` says that its prediction would be in the log by now.
+    fn takes_along(self, outcome: &Outcome, is_overdue: bool) -> bool {
+        match (self.oldest_kept, &outcome.id) {
+            (Some(_), Id::Decision(_)) => false,
+            // A label belongs to the last request with its id before it, or else to the first one after it.
+            (Some(kept), Id::Request(_)) => self.has_expired && kept > outcome.time,
+            (None, _) => self.has_expired || is_overdue,
+        }
+    }
+}
+
+impl InferenceLogTable {
+    /// Removes the rows of these models whose prediction has expired or is gone. Call this before the predictions are
+    /// removed. The logs have all predictions from before `complete_until`; `None` if a node's may be missing.
+    pub async fn remove_expired_outcomes(
+        &self,
+        logs: &BTreeMap<String, RetainedLog>,
+        complete_until: Option<i64>,
+    ) -> Result<(), RowsError> {
+        let mut files = self.named_files().await?.into_iter().peekable();
+        while files.peek().is_some() {
+            let (mut index, mut indexed) = (Index::new(), Vec::new());
+            while let Some(file) =
+                files.next_if(|_| index.values().map(HashMap::len).sum::<usize>() < IDS_AT_ONCE)
+            {
+                let mut batches = self.read(std::slice::from_ref(&file)).await?.execute_stream().await?;
+                while let Some(batch) = batches.next().await {
+                    for Outcome { model, id, .. } in outcomes(&batch?)?.into_iter().flatten() {
+                        if logs.contains_key(&model) {
+                            index.entry(model).or_default().insert(id, Found::default());
+                        }
+                    }
+                }
+                indexed.push(file);
+            }
+            for (model, ids) in &mut index {
+                logs[model].look_up(ids).await?;
+            }
+            for file in indexed.into_iter().filter(|_| !index.is_empty()) {
+                self.remove_from(file, &index, logs, complete_until).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_from(
+        &self,
+        file: LogicalFileView,
+        index: &Index,
+        logs: &BTreeMap<String, RetainedLog>,
+        complete_until: Option<i64>,
+    ) -> Result<(), RowsError> {
+        let written = file.modification_time().saturating_mul(1_000);
+        let goes = |outcome: &Outcome| {
+            let found = index.get(&outcome.model)?.get(&outcome.id)?;
+            let is_overdue = complete_until.is_some_and(|until| match outcome.id {
+                Id::Decision(_) => written < until,
+                Id::Request(_) => {
+                    outcome.time < logs[&outcome.model].before.max(until - EARLY_LABEL_MICROS).min(until)
+                }
+            });
+            Some(found.takes_along(outcome, is_overdue))
+        };
+        let staying = |batch: &RecordBatch| -> Result<BooleanArray, RowsError> {
+            let stays = |outcome: &Option<Outcome>| Some(outcome.as_ref().and_then(goes) != Some(true));
+            Ok(outcomes(batch)?.iter().map(stays).collect())
+        };
+        let files = [file];
+        let (rows, mut has_expired) = (self.read(&files).await?, false);
+        let mut batches = rows.clone().execute_stream().await?;
+        while !has_expired && let Some(batch) = batches.next().await {
+            has_expired = staying(&batch?)?.false_count() > 0;
+        }
+        if !has_expired {
+            return Ok(());
+        }
+        let left = rows.execute_stream().await?.err_into::<RowsError>().map(|batch| {
+            let batch = batch?;
+            Ok(filter_record_batch(&batch, &staying(&batch)?)?)
+        });
+        self.replace(&files, left, true).await
+    }
+}
+
+impl RetainedLog {
+    async fn look_up(&self, ids: &mut HashMap<Id, Found>) -> Result<(), RowsError> {
+        for table in &self.tables {
+            let Some((files, schema)) = table.files().await? else { continue };
+            let rows = context(table.folder())?.read_table(files_table(files, schema)?)?;
+            let mut batches =
+                rows.select_columns(&["decision", "request_id", "outcome", "time"])?.execute_stream().await?;
+            while let Some(batch) = batches.next().await {
+                let batch = batch?;
+                let [decisions, requests, statuses] = texts(&batch, ["decision", "request_id", "outcome"])?;
+                let times = column(&batch, "time", &DataType::Int64)?;
+                for (row, time) in times.as_primitive::<Int64Type>().values().iter().enumerate() {
+                    let request =
+                        text(&requests, row).filter(|_| text(&statuses, row).as_deref() == Some("OK"));
+                    for id in
+                        text(&decisions, row).map(Id::Decision).into_iter().chain(request.map(Id::Request))
+                    {
+                        match ids.get_mut(&id) {
+                            Some(found) if *time < self.before => found.has_expired = true,
+                            Some(found) => {
+                                found.oldest_kept = Some(found.oldest_kept.map_or(*time, |it| it.min(*time)))
+                            }
+                            None => {}
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `None` for a row without an id.
+fn outcomes(batch: &RecordBatch) -> Result<Vec<Option<Outcome>>, RowsError> {
+    let [models, decisions, requests] = texts(batch, ["model", "decision", "request_id"])?;
+    let times = column(batch, "time", &DataType::Int64)?;
+    let outcome = |(row, time): (usize, &i64)| {
+        let id = text(&decisions, row).map(Id::Decision).or_else(|| text(&requests, row).map(Id::Request))?;
+        Some(Outcome { model: text(&models, row)?, id, time: *time })
+    };
+    Ok(times.as_primitive::<Int64Type>().values().iter().enumerate().map(outcome).collect())
+}
+
+/// A column that the table lacks is null.
+fn column(batch: &RecordBatch, name: &str, kind: &DataType) -> Result<ArrayRef, RowsError> {
+    Ok(batch
+        .column_by_name(name)
+        .map_or_else(|| Ok(new_null_array(kind, batch.num_rows())), |it| cast(it, kind))?)
+}
+
+fn texts(batch: &RecordBatch, names: [&str; 3]) -> Result<[ArrayRef; 3], RowsError> {
+    let [first, second, third] = names.map(|name| column(batch, name, &DataType::Utf8));
+    Ok([first?, second?, third?])
+}
+
+fn text(texts: &ArrayRef, row: usize) -> Option<String> {
+    texts.is_valid(row).then(|| texts.as_string::<i32>().value(row).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outcome_lives_as_long_as_the_prediction_that_it_belongs_to() {
+        let goes = |id: fn(String) -> Id, has_expired, oldest_kept, is_overdue| {
+            let outcome = Outcome { model: String::new(), id: id(String::new()), time: 50 };
+            Found { has_expired, oldest_kept }.takes_along(&outcome, is_overdue)
+        };
+        for id in [Id::Decision, Id::Request] {
+            assert!(goes(id, true, None, false) && goes(id, false, None, true));
+            assert!(!goes(id, false, None, false), "its prediction may be on its way");
+            assert!(!goes(id, false, Some(40), true) && !goes(id, false, Some(60), true));
+        }
+        assert!(goes(Id::Request, true, Some(60), false), "a later request has the same id");
+        assert!(!goes(Id::Request, true, Some(40), false));
+    }
+}

@@ -1,0 +1,527 @@
+//! Answers SQL queries over the record. Each model has a table, and `predictions` has the columns that all
+//! models share.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{BufRead, BufReader, BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef, TimeUnit};
+use datafusion::arrow::json::ReaderBuilder;
+use datafusion::arrow::util::pretty::pretty_format_batches;
+use datafusion::catalog::TableProvider;
+use datafusion::datasource::MemTable;
+use datafusion::datasource::empty::EmptyTable;
+use datafusion::datasource::file_format::parquet::ParquetFormat;
+use datafusion::datasource::listing::{ListingOptions, ListingTable, ListingTableConfig, ListingTableUrl};
+use datafusion::error::DataFusionError;
+use datafusion::execution::context::SQLOptions;
+use datafusion::execution::memory_pool::{FairSpillPool, TrackConsumersPool};
+use datafusion::execution::runtime_env::RuntimeEnvBuilder;
+use datafusion::logical_expr::{col, lit};
+use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
+use datafusion::sql::parser::Statement;
+use futures::StreamExt;
+
+use super::joined_tables::JoinedTables;
+use super::label_joins;
+use super::labels;
+use super::layout;
+use super::requests::InferenceLogRows;
+use super::shadowed;
+use super::spoiled_columns;
+use super::table::InferenceLogTable;
+use super::wildcards;
+use crate::RowsError;
+use crate::memory;
+use crate::sink::{FileEncoder, SinkFormat};
+use crate::storage::Folder;
+use crate::unknown_names;
+
+/// Table with the columns that all models share.
+const PREDICTIONS: &str = "predictions";
+const LABELS: &str = "labels";
+/// Name of the table of labels if a model is called `labels`. Such a model had its table first, and keeps it.
+const LABELS_BESIDE_MODEL: &str = "_labels";
+/// Tables that replace that of a model with the same name.
+const BUILT_IN: [&str; 4] = [PREDICTIONS, "feedback", "shadows", "events"];
+const COMMON: [&str; 16] = [
+    "time",
+    "decision",
+    "row",
+    "version",
+    "epoch",
+    "rollout",
+    "arm",
+    "propensity",
+    "node",
+    "answered_by",
+    "request_id",
+    "principal",
+    "key",
+    "latency_us",
+    "outcome",
+    "error",
+];
+/// Struct columns with a field for each name.
+const NAMED: [&str; 4] = ["parameters", "inputs", "outputs", "kept"];
+/// Most rows that a table for people shows.
+const SHOWN_MAX: usize = 1_000;
+
+/// The recorded tables of one model, one for each node that keeps its own.
+pub struct Recording {
+    pub model: String,
+    pub tables: Vec<String>,
+}
+
+/// Further tables besides the predictions.
+#[derive(Debug, Clone, Default)]
+pub struct ExtraTables {
+    /// Addresses of the tables with feedback, as `feedback`.
+    pub rewards: Option<Vec<String>>,
+    /// Addresses of the tables with answers of shadows, as `shadows`.
+    pub shadows: Option<Vec<String>>,
+    /// A file with the events of the cluster, one JSON object on each line, as `events`.
+    pub events: Option<PathBuf>,
+    /// Whether `feedback` and `shadows` have only the rows of the models that have a [`Recording`].
+    pub is_limited: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct QuerySummary {
+    pub rows: u64,
+    /// Name and type of each column, such as `latency_us` and `integer`.
+    pub columns: Vec<(String, String)>,
+}
+
+/// Writes the result of a query to a file. Without a format, it is a table for people; JSON is written as one
+/// array.
+pub async fn answer(
+    sql: &str,
+    recordings: &[Recording],
+    beside: &ExtraTables,
+    format: Option<SinkFormat>,
+    out: &Path,
+) -> Result<QuerySummary, RowsError> {
+    let (context, mut schemas, for_labels) = with_tables(recordings).await?;
+    let others = [
+        ("feedback", &beside.rewards, InferenceLogRows::Rewards(Vec::new()), &[][..]),
+        ("shadows", &beside.shadows, InferenceLogRows::Shadows(Vec::new()), &["outputs"][..]),
+    ];
+    for (name, tables, nothing, named) in others {
+        let Some(tables) = tables else { continue };
+        let mut table = joined_or_empty(&context, tables, &nothing, named).await?;
+        if beside.is_limited {
+            table = labels::of_models(context.read_table(table)?, recordings)?.into_view();
+        }
+        schemas.insert(name.to_owned(), table.schema());
+        add(&context, name, table)?;
+    }
+    let has_namesake = recordings.iter().any(|recording| recording.model == LABELS);
+    let labels_name = if has_namesake { LABELS_BESIDE_MODEL } else { LABELS };
+    // Opening the stored labels takes time, so other queries get only their columns.
+    let labels = match sql.contains(labels_name) {
+        true => labels::table(&context, recordings, for_labels).await?,
+        false => labels::empty()?,
+    };
+    add(&context, labels_name, labels)?;
+    if let Some(events) = &beside.events {
+        add(&context, "events", events_table(events)?)?;
+    }
+    let state = context.state();
+    let dialect = state.config().options().sql_parser.dialect;
+    let mut statement = state.sql_to_statement(sql, &dialect)?;
+    if let Statement::Statement(statement) = &mut statement {
+        let is_model = |name: &&str| recordings.iter().any(|recording| recording.model == *name);
+        shadowed::resolve(statement.as_mut(), BUILT_IN.into_iter().filter(is_model).collect());
+        let by_row = schemas
+            .iter()
+            .filter(|(_, schema)| schema.index_of("row").is_ok())
+            .map(|(name, _)| name.as_str());
+        let by_row = by_row.chain([PREDICTIONS, labels_name]).map(str::to_owned).collect();
+        label_joins::match_rows(statement.as_mut(), labels_name, by_row);
+        let mut spoiled = HashMap::new();
+        for name in schemas.keys().filter(|name| sql.contains("inputs") && sql.contains(name.as_str())) {
+            let table = context.table_provider(quoted(name)).await?;
+            spoiled.insert(name.as_str(), Box::pin(spoiled_columns::find(&context, table)).await?);
+        }
+        wildcards::write_out(statement.as_mut(), &schemas, &spoiled);
+    }
+    let plan = state.statement_to_plan(statement).await.map_err(|error| {
+        let missing = unknown_names::table(&context, sql);
+        missing.map_or_else(|| no_column(error, &schemas), |name| no_table(&name, &context))
+    })?;
+    let reading = SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false);
+    reading.verify_plan(&plan)?;
+    let rows = context.execute_logical_plan(plan).await?;
+    let schema: SchemaRef = Arc::clone(rows.schema().inner());
+    let mut rows = rows.execute_stream().await?;
+    let mut writer = Writer::new(format, &schema, out)?;
+    while let Some(batch) = rows.next().await {
+        writer.write(batch?)?;
+    }
+    let column = |field: &FieldRef| (field.name().clone(), type_name(field.data_type()).to_owned());
+    let columns = schema.fields().iter().map(column).collect();
+    Ok(QuerySummary { rows: writer.finish(out)?, columns })
+}
+
+fn type_name(data_type: &DataType) -> &'static str {
+    match data_type {
+        DataType::Timestamp(..) => "timestamp",
+        DataType::Date32 | DataType::Date64 => "date",
+        DataType::Boolean => "boolean",
+        DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => "text",
+        DataType::Dictionary(_, values) => type_name(values),
+        integer if integer.is_integer() => "integer",
+        number if number.is_numeric() => "number",
+        _ => "other",
+    }
+}
+
+fn no_table(name: &str, context: &SessionContext) -> RowsError {
+    let mut known = context
+        .catalog("datafusion")
+        .and_then(|catalog| catalog.schema("public"))
+        .map(|schema| schema.table_names())
+        .unwrap_or_default();
+    known.sort();
+    RowsError::Refused(format!(
+        "table '{name}' is not found; there are {}. A model has a table once its predictions are logged; `capture: {{}}` in its spec turns logging on",
+        known.join(", ")
+    ))
+}
+
+/// Users often name an input without `inputs.`, so the error tells its full name.
+fn no_column(error: DataFusionError, schemas: &HashMap<String, SchemaRef>) -> RowsError {
+    let Some(name) = unknown_names::column(&error) else { return error.into() };
+    let has_it = |column: &&FieldRef| match column.data_type() {
+        DataType::Struct(fields) => fields.find(name).is_some(),
+        _ => false,
+    };
+    match schemas.values().flat_map(|schema| schema.fields()).find(has_it) {
+        Some(column) => {
+            RowsError::Refused(format!("there is no column '{name}'; it is called {}.{name}", column.name()))
+        }
+        None => error.into(),
+    }
+}
+
+/// Also returns the predictions in the form that `labels` needs.
+async fn with_tables(
+    recordings: &[Recording],
+) -> Result<(SessionContext, HashMap<String, SchemaRef>, DataFrame), RowsError> {
+    let (mut context, mut schemas) = (None, HashMap::new());
+    let mut common = None;
+    for Recording { model, tables } in recordings {
+        if let (None, Some(address)) = (&context, tables.first()) {
+            context = Some(self::context(InferenceLogTable::at(address)?.folder())?);
+        }
+        let Some(context) = &context else { continue };
+        let Some((table, schema)) = joined(context, tables, &NAMED).await? else { continue };
+        let all = COMMON.iter().map(|name| col(format!("\"{name}\"")));
+        let of_model = [lit(model.as_str()).alias("model")].into_iter().chain(all).collect::<Vec<_>>();
+        let of_model = context.read_table(Arc::clone(&table))?.select(of_model)?;
+        let for_labels = labels::logged(model, context.read_table(Arc::clone(&table))?)?;
+        common = Some(match common {
+            None => (of_model, for_labels),
+            Some((others, of_others)) => (of_model.union(others)?, for_labels.union(of_others)?),
+        });
+        if BUILT_IN.contains(&model.as_str()) {
+            let name = shadowed::second_name(model);
+            context.register_table(quoted(&name), Arc::clone(&table))?;
+            schemas.insert(name, Arc::clone(&schema));
+        }
+        context.register_table(quoted(model), table)?;
+        schemas.insert(model.clone(), schema);
+    }
+    let (Some(context), Some((common, for_labels))) = (context, common) else {
+        return Err(RowsError::NothingRecorded);
+    };
+    add(&context, PREDICTIONS, common.into_view())?;
+    Ok((context, schemas, for_labels))
+}
+
+/// Replaces the table of a model that has the same name. That table keeps its second name.
+fn add(context: &SessionContext, name: &str, table: Arc<dyn TableProvider>) -> Result<(), RowsError> {
+    context.deregister_table(name)?;
+    context.register_table(name, table)?;
+    Ok(())
+}
+
+/// Combines the tables of several nodes. If all are empty, the result has the columns of `nothing`.
+pub(super) async fn joined_or_empty(
+    context: &SessionContext,
+    tables: &[String],
+    nothing: &InferenceLogRows,
+    named: &[&str],
+) -> Result<Arc<dyn TableProvider>, RowsError> {
+    match joined(context, tables, named).await? {
+        Some((table, _)) => Ok(table),
+        None => files_table(Vec::new(), nothing.batch(&Schema::empty())?.schema()),
+    }
+}
+
+/// Combines the tables of several nodes; `None` if all are empty.
+pub(super) async fn joined(
+    context: &SessionContext,
+    tables: &[String],
+    named: &[&str],
+) -> Result<Option<(Arc<dyn TableProvider>, SchemaRef)>, RowsError> {
+    let (mut files, mut columns) = (Vec::new(), Vec::new());
+    for address in tables {
+        if let Some((of_table, schema)) = InferenceLogTable::at(address)?.files().await? {
+            files.push(of_table);
+            columns.push(Schema::new(schema.fields().clone()));
+        }
+    }
+    // A model that has only returned errors has no outputs yet.
+    let is_missing = |name: &&&str| columns.iter().all(|columns| columns.index_of(name).is_err());
+    let nothing = |name: &&str| Arc::new(Field::new(*name, DataType::Utf8, true));
+    let missing: Vec<FieldRef> = named.iter().filter(is_missing).map(nothing).collect();
+    let Some(last) = columns.last_mut() else { return Ok(None) };
+    *last = Schema::new(last.fields().iter().cloned().chain(missing).collect::<Vec<_>>());
+    let table = match Schema::try_merge(columns.iter().cloned()) {
+        Ok(merged) => files_table(files.concat(), Arc::new(merged))?,
+        Err(_) => in_several_types(context, files, columns)?,
+    };
+    let schema = table.schema();
+    Ok(Some((table, schema)))
+}
+
+/// Combines tables where a column has different types.
+fn in_several_types(
+    context: &SessionContext,
+    files: Vec<Vec<String>>,
+    columns: Vec<Schema>,
+) -> Result<Arc<dyn TableProvider>, RowsError> {
+    let selected = layout::in_one_layout(&columns)?;
+    let mut tables = Vec::with_capacity(files.len());
+    for ((files, columns), selected) in files.into_iter().zip(columns).zip(selected) {
+        let rows = context.read_table(files_table(files, Arc::new(columns))?)?;
+        tables.push(rows.select(selected)?.into_view());
+    }
+    let schema = tables.first().map(|table| table.schema()).ok_or(RowsError::NothingRecorded)?;
+    Ok(Arc::new(JoinedTables { schema, tables }))
+}
+
+fn events_table(path: &Path) -> Result<Arc<dyn TableProvider>, RowsError> {
+    let field = |name: &str, data_type: DataType| Field::new(name, data_type, true);
+    let schema = Arc::new(Schema::new(vec![
+        field("log_index", DataType::Int64),
+        field("time", DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into()))),
+        field("principal", DataType::Utf8),
+        field("class", DataType::Utf8),
+        field("kind", DataType::Utf8),
+        field("event", DataType::Utf8),
+    ]));
+    let lines = BufReader::new(File::open(path)?);
+    let rows = ReaderBuilder::new(Arc::clone(&schema)).build(lines)?.collect::<Result<Vec<_>, _>>()?;
+    Ok(Arc::new(MemTable::try_new(schema, vec![rows])?))
+}
+
+/// Bytes that a query may use on the disk with this folder.
+fn spare_bytes(folder: &Path) -> Result<u64, RowsError> {
+    let disk = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+    Ok(half_of_spare(bytes(disk.f_blocks), bytes(disk.f_bavail)))
+}
+
+/// Half of the free space, after a twentieth of the disk (at most 1 GiB) is reserved for the log of a node.
+fn half_of_spare(disk_bytes: u64, free_bytes: u64) -> u64 {
+    free_bytes.saturating_sub((disk_bytes / 20).min(1 << 30)) / 2
+}
+
+fn quoted(name: &str) -> String {
+    format!("\"{name}\"")
+}
+
+/// A session that uses many cores and limited memory, and can read files in this folder.
+pub(super) fn context(folder: &Folder) -> Result<SessionContext, RowsError> {
+    // `SHOW TABLES` needs the information schema, and people often begin with it.
+    let mut config = SessionConfig::new().with_information_schema(true);
+    // Column names keep their upper and lower case.
+    config.options_mut().sql_parser.enable_ident_normalization = false;
+    config.options_mut().execution.parquet.pushdown_filters = true;
+    let consumers_shown = std::num::NonZeroUsize::MIN;
+    let pool = TrackConsumersPool::new(FairSpillPool::new(memory::for_queries()), consumers_shown);
+    let runtime = RuntimeEnvBuilder::new()
+        .with_memory_pool(Arc::new(pool))
+        .with_max_temp_directory_size(spare_bytes(&std::env::temp_dir())?)
+        .build_arc()?;
+    let context = SessionContext::new_with_config_rt(config, runtime);
+    context.register_udaf(super::auc::function());
+    crate::features::files::functions().into_iter().for_each(|function| context.register_udf(function));
+    if let Some(bucket) = folder.bucket()? {
+        context.register_object_store(&bucket.url, bucket.store);
+    }
+    Ok(context)
+}
+
+/// Combines files into one table. A column that a file lacks is NULL there.
+pub(super) fn files_table(
+    files: Vec<String>,
+    schema: SchemaRef,
+) -> Result<Arc<dyn TableProvider>, RowsError> {
+    if files.is_empty() {
+        return Ok(Arc::new(EmptyTable::new(schema)));
+    }
+    let files = files.iter().map(ListingTableUrl::parse).collect::<Result<Vec<_>, _>>()?;
+    let options = ListingOptions::new(Arc::new(ParquetFormat::default())).with_file_extension("");
+    let config =
+        ListingTableConfig::new_with_multi_paths(files).with_listing_options(options).with_schema(schema);
+    Ok(Arc::new(ListingTable::try_new(config)?))
+}
+
+enum Writer {
+    Shown { rows: Vec<RecordBatch>, schema: SchemaRef, count: u64 },
+    File { encoder: Box<FileEncoder>, file: File, bytes_max: u64, count: u64, is_lines: bool },
+}
+
+impl Writer {
+    fn new(format: Option<SinkFormat>, schema: &SchemaRef, out: &Path) -> Result<Self, RowsError> {
+        let Some(format) = format else {
+            return Ok(Self::Shown { rows: Vec::new(), schema: Arc::clone(schema), count: 0 });
+        };
+        let (file, is_lines) = (File::create(out)?, format == SinkFormat::Ndjson);
+        let encoder = Box::new(FileEncoder::new(format, schema, Path::new(""), Box::new(file.try_clone()?))?);
+        // The array is written to a second file, while the lines still exist.
+        let bytes_max = spare_bytes(out.parent().unwrap_or(out))? / if is_lines { 2 } else { 1 };
+        Ok(Self::File { encoder, file, bytes_max, count: 0, is_lines })
+    }
+
+    fn write(&mut self, batch: RecordBatch) -> Result<(), RowsError> {
+        match self {
+            Self::Shown { rows, count, .. } => {
+                let left = SHOWN_MAX.saturating_sub(*count as usize).min(batch.num_rows());
+                *count += batch.num_rows() as u64;
+                if left > 0 {
+                    rows.push(batch.slice(0, left));
+                }
+                Ok(())
+            }
+            Self::File { encoder, file, bytes_max, count, .. } => {
+                *count += batch.num_rows() as u64;
+                encoder.write(&batch)?;
+                if file.metadata()?.len() > *bytes_max {
+                    let why =
+                        format!("the disk has no room for the answer, {count} rows until here; ask for less");
+                    return Err(RowsError::Refused(why));
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn finish(self, out: &Path) -> Result<u64, RowsError> {
+        match self {
+            Self::Shown { mut rows, schema, count } => {
+                if rows.is_empty() {
+                    rows.push(RecordBatch::new_empty(schema));
+                }
+                let mut text = pretty_format_batches(&rows)?.to_string();
+                if count as usize > SHOWN_MAX {
+                    text += &format!(
+                        "\n{count} rows, of which the first {SHOWN_MAX} are shown; -o csv gives all"
+                    );
+                }
+                std::fs::write(out, text + "\n")?;
+                Ok(count)
+            }
+            Self::File { encoder, count, is_lines, .. } => {
+                encoder.finish()?;
+                if is_lines {
+                    as_array(out)?;
+                }
+                Ok(count)
+            }
+        }
+    }
+}
+
+/// Turns lines with one object each into a JSON array.
+fn as_array(path: &Path) -> Result<(), RowsError> {
+    let lines = BufReader::new(File::open(path)?).lines();
+    let aside = path.with_extension("array");
+    let mut out = BufWriter::new(File::create(&aside)?);
+    let mut before = "[";
+    for line in lines {
+        write!(out, "{before}{}", line?)?;
+        before = ",\n";
+    }
+    writeln!(out, "{}]", if before == "[" { "[" } else { "" })?;
+    out.into_inner().map_err(std::io::IntoInnerError::into_error)?;
+    Ok(std::fs::rename(aside, path)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::inference_log::RecordedValue;
+    use crate::inference_log::requests::tests::{one, singles, text};
+    use crate::model::Element;
+    use crate::sink::RunKey;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn nodes_that_were_told_another_type_first_are_asked_together() {
+        let whole = |name: &str, shape: &[usize], number: i64| RecordedValue {
+            element: Element::Int64,
+            raw: number.to_le_bytes().to_vec().into(),
+            ..singles(name, 0, shape, &[])
+        };
+        let mut first = one("A", 1, vec![singles("age", 0, &[1], &[41.5])]);
+        first.parameters = vec![whole("account", &[], 17)];
+        let mut second = one("B", 1, vec![whole("age", &[1], 7)]);
+        second.parameters = vec![text("account", &[], "a-17")];
+        // The third request had no parameters.
+        let third = one("C", 1, vec![singles("age", 0, &[1], &[3.5])]);
+        let folder = tempfile::tempdir().unwrap();
+        let mut tables = Vec::new();
+        for recorded in [first, second, third] {
+            let address = folder.path().join(&recorded.decision).display().to_string();
+            let piece = RunKey { job: "node".to_owned(), number: 1 };
+            let rows = InferenceLogRows::Predictions(vec![recorded]);
+            InferenceLogTable::at(&address).unwrap().append(&piece, rows).await.unwrap();
+            tables.push(address);
+        }
+        let out = folder.path().join("out.csv");
+        for _ in 0..2 {
+            tables.reverse();
+            let recordings = [Recording { model: "churn".into(), tables: tables.clone() }];
+            for (sql, expected) in [
+                (
+                    "SELECT decision, parameters.account, parameters.account_text FROM churn ORDER BY decision",
+                    "decision,account,account_text\nA,17,\nB,,a-17\nC,,\n",
+                ),
+                ("SELECT inputs.* FROM churn ORDER BY decision", "age\n41.5\n7.0\n3.5\n"),
+                ("SELECT decision FROM churn WHERE parameters.account = 17", "decision\nA\n"),
+                ("SELECT count(*) AS count FROM predictions", "count\n3\n"),
+            ] {
+                answer(sql, &recordings, &ExtraTables::default(), Some(SinkFormat::Csv), &out).await.unwrap();
+                assert_eq!(std::fs::read_to_string(&out).unwrap(), expected, "{sql}");
+            }
+            let sql =
+                "SELECT time, decision, epoch AS since, propensity, epoch > 1 AS later, inputs FROM churn";
+            let answered = answer(sql, &recordings, &ExtraTables::default(), None, &out).await.unwrap();
+            let columns = [
+                ("time", "timestamp"),
+                ("decision", "text"),
+                ("since", "integer"),
+                ("propensity", "number"),
+                ("later", "boolean"),
+                ("inputs", "other"),
+            ];
+            let columns = columns.map(|(name, datatype)| (name.to_owned(), datatype.to_owned())).to_vec();
+            assert_eq!(answered, QuerySummary { rows: 3, columns });
+        }
+    }
+
+    #[test]
+    fn a_question_leaves_the_log_its_part_of_the_disk() {
+        const GIBIBYTE: u64 = 1 << 30;
+        assert_eq!(half_of_spare(1_000 * GIBIBYTE, 101 * GIBIBYTE), 50 * GIBIBYTE);
+        assert_eq!(half_of_spare(20 * GIBIBYTE, 5 * GIBIBYTE), 2 * GIBIBYTE);
+        assert_eq!(half_of_spare(20 * GIBIBYTE, GIBIBYTE / 2), 0);
+    }
+}

@@ -1,0 +1,299 @@
+//! Turns logged fields into a model's inputs. The log may have an input under several spellings, in several types,
+//! as a matrix or by column.
+
+use std::collections::{HashMap, HashSet};
+use std::iter::repeat_n;
+use std::ops::Range;
+use std::sync::Arc;
+
+use datafusion::arrow::array::{
+    Array, ArrayRef, AsArray, Float64Array, ListArray, RecordBatch, RecordBatchOptions, UInt32Array,
+    new_null_array,
+};
+use datafusion::arrow::compute::kernels::zip::zip;
+use datafusion::arrow::compute::{cast, is_not_null, take};
+use datafusion::arrow::datatypes::{DataType, Field, Float64Type, Schema};
+use indexmap::{IndexMap, IndexSet};
+use starling_tensors::names::letters;
+
+use super::requests::Request;
+use super::windows::Window;
+use super::{LeftOut, ReplayedModel, Skipped};
+use crate::RowsError;
+use crate::compare::own_input_name;
+use crate::inference_log::parameters::{self, PARAMETERS_INPUT};
+use crate::inference_log::scan::{LogBatch, LogField, LogFiles};
+use crate::mapping::InputColumns;
+use crate::model::{ColumnSpec, Element, RowModel};
+
+pub(super) struct Feeds<'a> {
+    inputs: &'a [ColumnSpec],
+    feeds: Vec<Feed<'a>>,
+    /// The fields to read. They end with one for each of `parameters`.
+    pub fields: Vec<LogField>,
+    parameters: Vec<&'a str>,
+}
+
+/// The places of one model input among the fields that are read.
+struct Feed<'a> {
+    input: &'a ColumnSpec,
+    own: Option<usize>,
+    /// The input is a named column: each logged matrix, the index of the column, and the number of columns.
+    in_matrices: Vec<(usize, usize, usize)>,
+    /// The input is a matrix: its logged columns.
+    columns: Option<Vec<usize>>,
+    /// From this time on, NULL is a missing value.
+    has_gaps_since: Option<i64>,
+    /// NULL means that the caller has left the input to its default.
+    has_default: bool,
+}
+
+/// The source of an input in one request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Form {
+    /// The index of one of the input's [`kinds`].
+    Kind(usize),
+    /// All values are missing, and no other row has one.
+    Gaps,
+    Default,
+}
+
+/// Requests that have the same inputs in the same types.
+pub(super) struct AlikeRows<'a> {
+    pub requests: Vec<&'a Request>,
+    pub rows: RecordBatch,
+    /// For each input of the model.
+    pub feeds: Vec<InputColumns>,
+}
+
+impl<'a> Feeds<'a> {
+    /// Finds the model's inputs in the log.
+    pub(super) fn of(log: &'a LogFiles, replayed: &'a ReplayedModel) -> Result<Self, RowsError> {
+        let (logged, inputs) = (log.index_of("inputs"), replayed.model.inputs());
+        let wanted = Vec::from_iter(inputs.iter().filter(|input| input.name != PARAMETERS_INPUT));
+        let (mut feeds, mut read) = (Vec::new(), IndexSet::new());
+        let mut find = |name: &str| Some(read.insert_full(logged.find(name)?).0);
+        let mut places = HashMap::<&str, Vec<(&str, usize, usize)>>::new();
+        for (matrix, columns) in &replayed.named_matrices {
+            for (place, column) in columns.iter().enumerate() {
+                places.entry(column).or_default().push((matrix, place, columns.len()));
+            }
+        }
+        let sent: HashMap<&str, i64> =
+            replayed.sent_inputs.iter().rev().map(|(name, since)| (name.as_str(), *since)).collect();
+        let dropped: HashSet<String> = replayed.dropped.iter().map(|name| letters(name)).collect();
+        let own_inputs = |version: &Arc<dyn RowModel>| {
+            version.inputs().iter().filter(|input| input.name != PARAMETERS_INPUT).count()
+        };
+        let is_only = replayed.versions.iter().all(|version| own_inputs(version) == 1);
+        for &input in wanted.iter().filter(|input| !input.is_ignored) {
+            let name = own_input_name(&input.name);
+            let in_matrices = places.get(name).into_iter().flatten();
+            let in_matrices =
+                in_matrices.filter_map(|&(matrix, place, width)| Some((find(matrix)?, place, width)));
+            let in_matrices = Vec::from_iter(in_matrices);
+            let mut matrices = replayed.named_matrices.iter().filter(|(matrix, _)| matrix == name);
+            let columns =
+                matrices.find_map(|(_, columns)| columns.iter().map(|column| find(column)).collect());
+            let is_dropped = dropped.contains(&letters(name));
+            // A missing float is logged as NaN. Other missing values are NULL, like an input that was not sent.
+            let was_no_float = || {
+                let own = logged.find(name).map(|column| log.types_of(&LogField::named("inputs", column)));
+                own.into_iter().flatten().any(|logged| logged.is_integer() || *logged == DataType::Boolean)
+            };
+            let has_gaps = input.takes_gaps && !is_dropped && (!input.element.is_float() || was_no_float());
+            let (has_gaps_since, has_default) =
+                (sent.get(name).copied().filter(|_| has_gaps), input.optional && !is_dropped);
+            let feed = Feed { input, own: find(name), in_matrices, columns, has_gaps_since, has_default };
+            let is_found = feed.own.is_some() || !feed.in_matrices.is_empty() || feed.columns.is_some();
+            match &logged.columns[..] {
+                _ if is_found => feeds.push(feed),
+                // Exporters name a model's only input as they like.
+                [only] if is_only && !is_dropped => feeds.push(Feed { own: find(only), ..feed }),
+                _ if has_default => {}
+                _ => {
+                    let why = if is_dropped { ", which `capture` drops" } else { "" };
+                    return Err(RowsError::Refused(format!(
+                        "the inference log does not have its input '{name}'{why}"
+                    )));
+                }
+            }
+        }
+        // If a version takes two spellings of a name, a gap in one must not be filled from the other.
+        let mut spelled_twice = HashSet::new();
+        for version in &replayed.versions {
+            let mut seen = HashSet::new();
+            let names = version.inputs().iter().map(|input| letters(&input.name));
+            spelled_twice.extend(names.filter(|name| !seen.insert(name.clone())));
+        }
+        let field = |column| {
+            LogField::named("inputs", column).spelled_exactly(spelled_twice.contains(&letters(column)))
+        };
+        let parameters =
+            if wanted.len() < inputs.len() { log.index_of("parameters").columns } else { Vec::new() };
+        let of_parameters = parameters.iter().map(|name| LogField::named("parameters", name));
+        Ok(Self {
+            inputs,
+            feeds,
+            fields: read.into_iter().map(field).chain(of_parameters).collect(),
+            parameters,
+        })
+    }
+
+    /// The inputs of each request. They do not depend on the other requests of the window.
+    pub(super) fn inputs<'r>(
+        &self,
+        window: &Window<'r>,
+        skipped: &mut Skipped,
+    ) -> Result<Vec<AlikeRows<'r>>, RowsError> {
+        let batch = &window.batch;
+        let kinds = self.feeds.iter().map(|feed| kinds(feed.forms(batch)?, feed.input));
+        let kinds: Vec<Vec<ArrayRef>> = kinds.collect::<Result<_, _>>()?;
+        let mut by_forms = IndexMap::<Vec<Form>, Vec<(&Request, Range<usize>)>>::new();
+        for (request, rows) in &window.requests {
+            let forms =
+                self.feeds.iter().zip(&kinds).map(|(feed, kinds)| feed.form(kinds, rows, request.sent_at));
+            match forms.collect() {
+                Ok(forms) => by_forms.entry(forms).or_default().push((request, rows.clone())),
+                Err(cause) => skipped.leave_out(request, &cause),
+            }
+        }
+        let named = self.parameters.iter().zip(&batch.fields[self.fields.len() - self.parameters.len()..]);
+        let named = named.flat_map(|(name, types)| types.iter().map(move |values| (*name, values)));
+        let parameters =
+            (!self.parameters.is_empty()).then(|| parameters::as_input(named, batch.rows)).transpose()?;
+        let alike = |(forms, requests): (Vec<Form>, Vec<(&'r Request, Range<usize>)>)| {
+            let all = requests.iter().flat_map(|(_, rows)| rows.clone());
+            let all = UInt32Array::from_iter_values(all.map(|row| row as u32));
+            let mut columns = IndexMap::<&str, ArrayRef>::new();
+            for ((feed, kinds), form) in self.feeds.iter().zip(&kinds).zip(forms) {
+                let values = match form {
+                    Form::Kind(kind) => take(&kinds[kind], &all, None)?,
+                    Form::Gaps if feed.input.element == Element::Bytes => {
+                        new_null_array(&DataType::Utf8, all.len())
+                    }
+                    Form::Gaps => new_null_array(&DataType::Int64, all.len()),
+                    Form::Default => continue,
+                };
+                columns.insert(&feed.input.name, values);
+            }
+            if let Some(parameters) = &parameters {
+                // Only a request's first row has a large parameter.
+                let firsts = requests.iter().flat_map(|(_, rows)| repeat_n(rows.start as u32, rows.len()));
+                columns.insert(
+                    PARAMETERS_INPUT,
+                    take(parameters, &UInt32Array::from_iter_values(firsts), None)?,
+                );
+            }
+            let feed = |input: &ColumnSpec| match columns.contains_key(input.name.as_str()) {
+                true => InputColumns::Column(input.name.clone()),
+                false => InputColumns::Default,
+            };
+            let feeds = self.inputs.iter().map(feed).collect();
+            let fields =
+                columns.iter().map(|(name, values)| Field::new(*name, values.data_type().clone(), true));
+            let (schema, count) = (Arc::new(Schema::new(Vec::from_iter(fields))), Some(all.len()));
+            let options = RecordBatchOptions::new().with_row_count(count);
+            let rows = RecordBatch::try_new_with_options(schema, columns.into_values().collect(), &options)?;
+            Ok(AlikeRows {
+                requests: requests.into_iter().map(|(request, _)| request).collect(),
+                rows,
+                feeds,
+            })
+        };
+        by_forms.into_iter().map(alike).collect()
+    }
+}
+
+impl Feed<'_> {
+    /// All arrays in which the input may have been logged.
+    fn forms(&self, batch: &LogBatch) -> Result<Vec<ArrayRef>, RowsError> {
+        let mut forms: Vec<ArrayRef> = self.own.map(|own| batch.fields[own].clone()).unwrap_or_default();
+        for &(matrix, column, width) in &self.in_matrices {
+            for values in &batch.fields[matrix] {
+                let Some(lists) = values.as_list_opt::<i32>() else {
+                    // The log stores a matrix of one column as plain values.
+                    forms.extend((width == 1).then(|| Arc::clone(values)));
+                    continue;
+                };
+                let place = |row: usize| {
+                    let is_whole = lists.is_valid(row) && lists.value_length(row) as usize == width;
+                    is_whole.then(|| lists.value_offsets()[row] as u32 + column as u32)
+                };
+                forms.push(take(lists.values(), &(0..batch.rows).map(place).collect::<UInt32Array>(), None)?);
+            }
+        }
+        if let Some(fields) = &self.columns {
+            let mut columns: Vec<Float64Array> = Vec::new();
+            for field in fields {
+                let plain = batch.fields[*field].iter().filter(|values| !values.data_type().is_nested());
+                let numbers =
+                    plain.map(|values| cast(values, &DataType::Float64)).collect::<Result<_, _>>()?;
+                let Some(column) = kinds(numbers, self.input)?.pop() else { return Ok(forms) };
+                columns.push(column.as_primitive::<Float64Type>().clone());
+            }
+            let row = |row: usize| {
+                let is_whole = columns.iter().all(|column| column.is_valid(row));
+                is_whole.then(|| columns.iter().map(move |column| Some(column.value(row))))
+            };
+            forms.push(Arc::new(ListArray::from_iter_primitive::<Float64Type, _, _>(
+                (0..batch.rows).map(row),
+            )));
+        }
+        Ok(forms)
+    }
+
+    fn form(&self, kinds: &[ArrayRef], rows: &Range<usize>, sent_at: Option<i64>) -> Result<Form, LeftOut> {
+        let was_sent = self.has_gaps_since.is_some_and(|since| sent_at >= Some(since));
+        match kinds.iter().position(|values| rows.clone().any(|row| values.is_valid(row))) {
+            Some(kind) if self.input.takes_gaps || rows.clone().all(|row| kinds[kind].is_valid(row)) => {
+                Ok(Form::Kind(kind))
+            }
+            None if was_sent && self.own.is_some() => {
+                Ok(if kinds.is_empty() { Form::Gaps } else { Form::Kind(0) })
+            }
+            None if self.has_default => Ok(Form::Default),
+            Some(_) | None => Err(LeftOut::Input(own_input_name(&self.input.name).to_owned())),
+        }
+    }
+}
+
+/// Merges the arrays of one input as far as their types allow. The kinds that fit the input best come first, and
+/// within a kind the first value of a row counts.
+fn kinds(mut forms: Vec<ArrayRef>, input: &ColumnSpec) -> Result<Vec<ArrayRef>, RowsError> {
+    forms.retain(|values| values.null_count() < values.len());
+    let takes_lists = input.row_axes().iter().any(|length| *length != 1);
+    forms.sort_by_key(|values| {
+        let is_text = matches!(values.data_type(), DataType::Utf8 | DataType::Binary);
+        (
+            is_text != (input.element == Element::Bytes && !takes_lists),
+            values.data_type().is_nested() != takes_lists,
+        )
+    });
+    let mut kinds: Vec<ArrayRef> = Vec::new();
+    for values in forms {
+        let shared = kinds
+            .iter_mut()
+            .find_map(|kind| Some((common_type(kind.data_type(), values.data_type())?, kind)));
+        match shared {
+            Some((common, kind)) => {
+                *kind = zip(&is_not_null(kind)?, &cast(kind, &common)?, &cast(&values, &common)?)?;
+            }
+            None => kinds.push(values),
+        }
+    }
+    Ok(kinds)
+}
+
+/// A type that holds the values of both without loss. Large integers lose digits as floats, so they have none.
+fn common_type(one: &DataType, other: &DataType) -> Option<DataType> {
+    match (one, other) {
+        _ if one == other => Some(one.clone()),
+        (DataType::List(one), DataType::List(other)) => {
+            Some(DataType::new_list(common_type(one.data_type(), other.data_type())?, true))
+        }
+        _ if one.is_signed_integer() && other.is_signed_integer() => Some(DataType::Int64),
+        _ if one.is_floating() && other.is_floating() => Some(DataType::Float64),
+        _ => None,
+    }
+}

@@ -1,0 +1,129 @@
+//! Finds the rows that a replay sends to the model together.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+use datafusion::arrow::array::{ArrayRef, AsArray};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, Int64Type};
+
+use super::{ChosenRow, LeftOut, Skipped};
+use crate::RowsError;
+use crate::inference_log::scan::{LogBatch, LogField, RowGroup};
+
+/// Most rows of whole requests that one replay reads. The newest requests come first.
+pub(super) const ROWS_MAX: usize = 2_000_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Request {
+    /// The row group and the position of each row, in the order of the request.
+    pub rows: Vec<(u32, u32)>,
+    /// The rows whose predictions are wanted, each with its index among the chosen rows.
+    pub chosen: Vec<(u32, usize)>,
+    pub sent_at: Option<i64>,
+}
+
+pub(super) fn each_alone(chosen: &[ChosenRow]) -> Vec<Request> {
+    let alone = |(index, row): (usize, &ChosenRow)| Request {
+        rows: vec![(row.group, row.position)],
+        chosen: vec![(0, index)],
+        sent_at: row.sent_at,
+    };
+    chosen.iter().enumerate().map(alone).collect()
+}
+
+/// Rows of one request that follow each other in a row group.
+#[derive(Debug, Clone, Copy)]
+struct Run {
+    first_row: u32,
+    group: u32,
+    position: u32,
+    length: u32,
+}
+
+/// The requests of the chosen rows, with all their rows.
+pub(super) async fn whole(
+    groups: &[RowGroup],
+    chosen: &[ChosenRow],
+    skipped: &mut Skipped,
+) -> Result<Vec<Request>, RowsError> {
+    let fields = ["decision", "row", "time"].map(LogField::column);
+    let mut order = Vec::from_iter(0..chosen.len());
+    order.sort_unstable_by_key(|index| (chosen[*index].group, chosen[*index].position));
+    let (mut numbers, mut requests) =
+        (HashMap::<String, usize>::new(), Vec::<(i64, Request, Vec<Run>)>::new());
+    for of_group in order.chunk_by(|one, other| chosen[*one].group == chosen[*other].group) {
+        let positions = Vec::from_iter(of_group.iter().map(|index| chosen[*index].position));
+        for batch in groups[chosen[of_group[0]].group as usize].read(&fields, Some(&positions)).await? {
+            let batch = batch?;
+            for_each_row(&batch, |at, decision, row, time| {
+                let index = of_group[batch.position + at];
+                let number = *numbers.entry(decision.to_owned()).or_insert(requests.len());
+                if number == requests.len() {
+                    let request = Request { sent_at: chosen[index].sent_at, ..Request::default() };
+                    requests.push((time, request, Vec::new()));
+                }
+                requests[number].1.chosen.push((row, index));
+            })?;
+        }
+    }
+    for (group, rows) in (0..).zip(groups) {
+        for batch in rows.read(&fields, None).await? {
+            let batch = batch?;
+            for_each_row(&batch, |at, decision, row, _| {
+                let Some(number) = numbers.get(decision) else { return };
+                let (runs, position) = (&mut requests[*number].2, (batch.position + at) as u32);
+                let goes_on = |run: &&mut Run| {
+                    (run.group, run.position + run.length, run.first_row + run.length)
+                        == (group, position, row)
+                };
+                match runs.last_mut().filter(goes_on) {
+                    Some(run) => run.length += 1,
+                    None => runs.push(Run { first_row: row, group, position, length: 1 }),
+                }
+            })?;
+        }
+    }
+    requests.sort_by_key(|(time, ..)| Reverse(*time));
+    let (mut complete, mut room) = (Vec::new(), ROWS_MAX);
+    for (_, request, runs) in requests {
+        match rows_of(runs, room) {
+            Ok(rows) => {
+                room -= rows.len();
+                complete.push(Request { rows, ..request });
+            }
+            Err(cause) => skipped.leave_out(&request, &cause),
+        }
+    }
+    Ok(complete)
+}
+
+/// Puts the rows of a request in order. Of a row that was logged twice, one copy counts.
+fn rows_of(mut runs: Vec<Run>, room: usize) -> Result<Vec<(u32, u32)>, LeftOut> {
+    runs.sort_by_key(|run| run.first_row);
+    let mut rows = Vec::new();
+    for Run { first_row, group, position, length } in runs {
+        let known = (rows.len() as u32).checked_sub(first_row).ok_or(LeftOut::ErasedRows)?;
+        if (first_row + length) as usize > room {
+            return Err(LeftOut::TooManyRows);
+        }
+        rows.extend((known..length).map(|at| (group, position + at)));
+    }
+    Ok(rows)
+}
+
+/// Calls `take` with the place in the batch, the prediction id, the number in its request and the time of each row.
+fn for_each_row(batch: &LogBatch, mut take: impl FnMut(usize, &str, u32, i64)) -> Result<(), RowsError> {
+    let column = |place: usize, data_type: &DataType| -> Result<ArrayRef, RowsError> {
+        let missing =
+            || RowsError::storage("a file of the inference log", "it lacks `decision`, `row` or `time`");
+        Ok(cast(batch.fields[place].first().ok_or_else(missing)?, data_type)?)
+    };
+    let (decisions, rows, times) =
+        (column(0, &DataType::Utf8)?, column(1, &DataType::Int64)?, column(2, &DataType::Int64)?);
+    let (rows, times) = (rows.as_primitive::<Int64Type>(), times.as_primitive::<Int64Type>());
+    for (at, decision) in decisions.as_string::<i32>().iter().enumerate() {
+        take(at, decision.unwrap_or_default(), rows.value(at) as u32, times.value(at));
+    }
+    Ok(())
+}

@@ -1,0 +1,143 @@
+//! Reads the rows of requests from the log, each row group once, and hands them on when a request is complete.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use datafusion::arrow::array::{ArrayRef, UInt32Array, new_null_array};
+use datafusion::arrow::compute::{concat, take};
+use datafusion::arrow::datatypes::DataType;
+use indexmap::IndexSet;
+
+use super::requests::Request;
+use crate::RowsError;
+use crate::inference_log::scan::{Batches, LogBatch, LogField, RowGroup};
+
+/// The rows of small files are scored together, up to this number or size, because each run has a fixed cost.
+const WAITING_ROWS_MAX: usize = 4_096;
+const WAITING_BYTES_MAX: usize = 16 << 20;
+
+/// Complete requests, one after the other.
+pub(super) struct Window<'a> {
+    pub batch: LogBatch,
+    /// Each request, with its rows in the batch.
+    pub requests: Vec<(&'a Request, Range<usize>)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WantedRow {
+    group: u32,
+    position: u32,
+    request: u32,
+    row: u32,
+}
+
+pub(super) struct Windows<'a> {
+    groups: &'a [RowGroup],
+    fields: &'a [LogField],
+    requests: &'a [Request],
+    /// In the order of the log.
+    unread: VecDeque<WantedRow>,
+    /// The number of unread rows of each request.
+    lacking: Vec<usize>,
+    reader: Option<Batches>,
+    /// Rows that have been read, and have not been in a window.
+    waiting: (Vec<LogBatch>, Vec<WantedRow>),
+}
+
+impl<'a> Windows<'a> {
+    pub(super) fn new(groups: &'a [RowGroup], fields: &'a [LogField], requests: &'a [Request]) -> Self {
+        let rows_of = |(request, of): (u32, &'a Request)| {
+            (0..).zip(&of.rows).map(move |(row, &(group, position))| WantedRow {
+                group,
+                position,
+                request,
+                row,
+            })
+        };
+        let mut unread = Vec::from_iter((0..).zip(requests).flat_map(rows_of));
+        unread.sort_unstable();
+        let lacking = requests.iter().map(|request| request.rows.len()).collect();
+        Self {
+            groups,
+            fields,
+            requests,
+            unread: unread.into(),
+            lacking,
+            reader: None,
+            waiting: Default::default(),
+        }
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<Window<'a>>, RowsError> {
+        let (mut rows, mut bytes) = (0, 0);
+        while rows < WAITING_ROWS_MAX && bytes < WAITING_BYTES_MAX {
+            let Some(batch) = self.read().await? else { break };
+            for wanted in self.unread.drain(..batch.rows.min(self.unread.len())) {
+                self.lacking[wanted.request as usize] -= 1;
+                self.waiting.1.push(wanted);
+            }
+            rows += batch.rows;
+            bytes +=
+                batch.fields.iter().flatten().map(|values| values.get_array_memory_size()).sum::<usize>();
+            self.waiting.0.push(batch);
+        }
+        if rows == 0 {
+            return Ok(None);
+        }
+        let (batches, wanted) = std::mem::take(&mut self.waiting);
+        let all = joined(&batches, self.fields.len())?;
+        let (mut ready, others): (Vec<u32>, Vec<u32>) =
+            (0..wanted.len() as u32).partition(|at| self.lacking[wanted[*at as usize].request as usize] == 0);
+        self.waiting.1.extend(others.iter().map(|at| wanted[*at as usize]));
+        self.waiting.0.push(rows_at(&all, others)?);
+        ready.sort_unstable_by_key(|at| (wanted[*at as usize].request, wanted[*at as usize].row));
+        let firsts = ready.iter().map(|at| wanted[*at as usize]).enumerate().filter(|(_, it)| it.row == 0);
+        let requests = firsts.map(|(first, wanted)| {
+            let request = &self.requests[wanted.request as usize];
+            (request, first..first + request.rows.len())
+        });
+        Ok(Some(Window { requests: requests.collect(), batch: rows_at(&all, ready)? }))
+    }
+
+    async fn read(&mut self) -> Result<Option<LogBatch>, RowsError> {
+        if let Some(batch) = self.reader.as_mut().and_then(Iterator::next) {
+            return batch.map(Some);
+        }
+        let Some(group) = self.unread.front().map(|first| first.group) else { return Ok(None) };
+        let of_group = self.unread.iter().take_while(|wanted| wanted.group == group);
+        let positions = Vec::from_iter(of_group.map(|wanted| wanted.position));
+        let reader = self.groups[group as usize].read(self.fields, Some(&positions)).await?;
+        self.reader.insert(reader).next().transpose()
+    }
+}
+
+/// Joins batches of files that may store a field in different types. Each type is NULL in the rows of other files.
+fn joined(batches: &[LogBatch], fields: usize) -> Result<LogBatch, RowsError> {
+    let field = |field: usize| {
+        let types =
+            batches.iter().flat_map(|batch| batch.fields[field].iter().map(|it| it.data_type()).enumerate());
+        let mut types: IndexSet<(usize, &DataType)> = types.collect();
+        types.sort_by(|one, other| one.0.cmp(&other.0));
+        let of_type = |(place, data_type): (usize, &DataType)| {
+            let part = |batch: &LogBatch| {
+                let stored = batch.fields[field].get(place).filter(|values| values.data_type() == data_type);
+                stored.cloned().unwrap_or_else(|| new_null_array(data_type, batch.rows))
+            };
+            let parts: Vec<ArrayRef> = batches.iter().map(part).collect();
+            concat(&Vec::from_iter(parts.iter().map(AsRef::as_ref)))
+        };
+        types.into_iter().map(of_type).collect()
+    };
+    let fields = (0..fields).map(field).collect::<Result<_, _>>()?;
+    Ok(LogBatch { position: 0, rows: batches.iter().map(|batch| batch.rows).sum(), fields })
+}
+
+fn rows_at(batch: &LogBatch, rows: Vec<u32>) -> Result<LogBatch, RowsError> {
+    let rows = UInt32Array::from(rows);
+    let field = |types: &Vec<ArrayRef>| types.iter().map(|values| take(values, &rows, None)).collect();
+    Ok(LogBatch {
+        position: 0,
+        rows: rows.len(),
+        fields: batch.fields.iter().map(field).collect::<Result<_, _>>()?,
+    })
+}

@@ -1,0 +1,191 @@
+//! Finds the rows that a condition matches, before they are forgotten.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use datafusion::arrow::array::{Array, AsArray, BooleanArray, RecordBatch};
+use datafusion::arrow::compute::{cast, concat, prep_null_mask_filter};
+use datafusion::arrow::datatypes::{DataType, Int64Type, Schema};
+use datafusion::logical_expr::ident;
+use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
+use futures::StreamExt;
+
+use super::condition::{RowCondition, TableCondition, refusal};
+use super::query::{context, files_table};
+use super::requests::InferenceLogRows;
+use super::table::InferenceLogTable;
+use crate::RowsError;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct SearchResult {
+    /// Whether the model has a table or a piece of the journal.
+    pub is_recorded: bool,
+    /// Columns in the condition that none of the tables has.
+    pub missing: BTreeSet<String>,
+    /// The requests with at least one matching row, by decision.
+    pub requests: BTreeMap<String, FoundRequest>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct FoundRequest {
+    /// The id that the client gave the request.
+    pub request_id: Option<String>,
+    /// Microseconds since 1970.
+    pub time: i64,
+    /// The matching rows.
+    pub rows: BTreeSet<u32>,
+    /// For those that a ranking has returned, the hash by which labels name them.
+    pub item_keys: BTreeMap<u32, String>,
+    pub has_other_rows: bool,
+}
+
+/// Searches the tables, and the rows that are not in a table yet. Fails if the condition would miss hashed
+/// values or values of other types.
+pub async fn find(
+    tables: &[InferenceLogTable],
+    pieces: &[InferenceLogRows],
+    condition: &RowCondition,
+) -> Result<SearchResult, RowsError> {
+    let mut found = SearchResult::default();
+    for table in tables {
+        let Some((files, schema)) = table.files().await? else { continue };
+        let rows = context(table.folder())?.read_table(files_table(files, schema)?)?;
+        found.add(&rows, condition).await?;
+    }
+    for piece in pieces {
+        found.add(&in_memory(batch_of(piece)?)?, condition).await?;
+    }
+    Ok(found)
+}
+
+/// Returns for each row of a piece of the journal whether it matches.
+pub async fn matches_in(piece: &InferenceLogRows, condition: &RowCondition) -> Result<Vec<bool>, RowsError> {
+    Ok(matches(batch_of(piece)?, condition).await?.values().iter().collect())
+}
+
+/// Returns for each row whether it matches. The result has no nulls.
+pub(super) async fn matches(rows: RecordBatch, condition: &RowCondition) -> Result<BooleanArray, RowsError> {
+    if rows.num_rows() == 0 {
+        return Ok(BooleanArray::new_null(0));
+    }
+    let rows = in_memory(rows)?;
+    let meant = rows.parse_sql_expr(&checked(&rows, condition).await?.sql)?;
+    let parts = rows.select(vec![meant.alias("matches")])?.collect().await?;
+    let parts: Vec<&dyn Array> = parts.iter().map(|part| part.column(0).as_ref()).collect();
+    let all = cast(&concat(&parts)?, &DataType::Boolean)?;
+    Ok(if all.null_count() > 0 { prep_null_mask_filter(all.as_boolean()) } else { all.as_boolean().clone() })
+}
+
+fn batch_of(piece: &InferenceLogRows) -> Result<RecordBatch, RowsError> {
+    // An error here is a fault of the journal, not of the condition.
+    piece.batch(&Schema::empty()).map_err(|error| RowsError::storage("the journal", error))
+}
+
+/// A single partition keeps the rows in their order.
+fn in_memory(rows: RecordBatch) -> Result<DataFrame, RowsError> {
+    let mut config = SessionConfig::new().with_target_partitions(1);
+    config.options_mut().sql_parser.enable_ident_normalization = false;
+    Ok(SessionContext::new_with_config(config).read_batch(rows)?)
+}
+
+/// Translates the condition for these rows. Fails if it would miss hashed values.
+async fn checked(rows: &DataFrame, condition: &RowCondition) -> Result<TableCondition, RowsError> {
+    let meant = translated(rows, condition).await?;
+    for (column, is_hash) in &meant.hashes {
+        let hashes = rows.clone().filter(rows.parse_sql_expr(is_hash)?)?.limit(0, Some(1))?;
+        if hashes.count().await? > 0 {
+            return Err(refusal(column, "has hashed values"));
+        }
+    }
+    Ok(meant)
+}
+
+/// Translates the condition for these rows, among which are all rows of their requests. A large request has its
+/// parameters only in the first row, so that row decides for the others.
+pub(super) async fn translated(
+    rows: &DataFrame,
+    condition: &RowCondition,
+) -> Result<TableCondition, RowsError> {
+    let (schema, mut parts) = (rows.schema().inner(), BTreeMap::new());
+    for part in condition.of(schema)?.of_requests {
+        let decisions = |which: &str, holds: &str| {
+            let condition = rows.parse_sql_expr(&format!("\"row\" {which} 0 AND ({part}) IS {holds}"))?;
+            rows.clone().filter(condition)?.select([ident("decision")])
+        };
+        let mut sql = part.clone();
+        for (first, others, joined) in
+            [("TRUE", "NOT TRUE", "OR decision IN"), ("NOT TRUE", "TRUE", "AND decision NOT IN")]
+        {
+            // The rows that match are usually few, so they are the side that the join keeps in memory.
+            let (firsts, later) = (decisions("=", first)?, decisions(">", others)?);
+            let differing = if first == "TRUE" {
+                firsts.intersect_distinct(later)
+            } else {
+                later.intersect_distinct(firsts)
+            };
+            let mut listed = Vec::new();
+            for batch in differing?.collect().await? {
+                let decisions = cast(batch.column(0), &DataType::Utf8)?;
+                let quoted = decisions
+                    .as_string::<i32>()
+                    .iter()
+                    .flatten()
+                    .map(|it| format!("'{}'", it.replace('\'', "''")));
+                listed.extend(quoted);
+            }
+            if !listed.is_empty() {
+                sql = format!("({sql} {joined} ({}))", listed.join(", "));
+            }
+        }
+        parts.insert(part, sql);
+    }
+    condition.with_parts(schema, &parts)
+}
+
+impl SearchResult {
+    async fn add(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<(), RowsError> {
+        let meant = checked(rows, condition).await?;
+        let are_missing = |column: &String| !self.is_recorded || self.missing.contains(column);
+        self.missing = meant.missing.into_iter().filter(are_missing).collect();
+        self.is_recorded = true;
+        let meant = rows.parse_sql_expr(&meant.sql)?;
+        let columns = ["decision", "request_id", "time", "row"].map(ident).into_iter();
+        let columns =
+            Vec::from_iter(columns.chain([super::labels::or_null(rows, "item_key", DataType::Utf8)]));
+        let mut matching = rows.clone().filter(meant.clone())?.select(columns)?.execute_stream().await?;
+        let mut has_any = false;
+        while let Some(batch) = matching.next().await {
+            let batch = batch?;
+            let (decisions, ids) =
+                (cast(batch.column(0), &DataType::Utf8)?, cast(batch.column(1), &DataType::Utf8)?);
+            let (times, places) =
+                (cast(batch.column(2), &DataType::Int64)?, cast(batch.column(3), &DataType::Int64)?);
+            let texts = decisions.as_string::<i32>().iter().zip(ids.as_string::<i32>());
+            let numbers = times.as_primitive::<Int64Type>().iter().zip(places.as_primitive::<Int64Type>());
+            for (((decision, request_id), (time, row)), item_key) in
+                texts.zip(numbers).zip(batch.column(4).as_string::<i32>())
+            {
+                let request = self.requests.entry(decision.unwrap_or_default().to_owned()).or_default();
+                (request.request_id, request.time) =
+                    (request_id.map(str::to_owned), time.unwrap_or_default());
+                let row = row.and_then(|row| u32::try_from(row).ok());
+                request.rows.extend(row);
+                request.item_keys.extend(row.zip(item_key.map(str::to_owned)));
+                has_any = true;
+            }
+        }
+        if !has_any {
+            return Ok(());
+        }
+        // All rows of a request are in one table.
+        let others = rows.clone().filter(meant.is_not_true())?.select([ident("decision")])?;
+        let mut others = others.execute_stream().await?;
+        while let Some(batch) = others.next().await {
+            for decision in cast(batch?.column(0), &DataType::Utf8)?.as_string::<i32>().iter().flatten() {
+                if let Some(request) = self.requests.get_mut(decision) {
+                    request.has_other_rows = true;
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,383 @@
+//! A Delta table of the record. Each piece of the journal is added only once, small files are merged, and old
+//! rows are removed.
+
+use std::collections::HashSet;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::{Schema, SchemaRef};
+use datafusion::prelude::{DataFrame, ParquetReadOptions};
+use deltalake_core::kernel::engine::arrow_conversion::TryIntoArrow;
+use deltalake_core::kernel::transaction::{CommitBuilder, CommitProperties, TransactionError};
+use deltalake_core::kernel::{Action, Add, LogicalFileView, Transaction};
+use deltalake_core::operations::create::CreateBuilder;
+use deltalake_core::operations::vacuum::{Clock, VacuumMode};
+use deltalake_core::protocol::{DeltaOperation, SaveMode};
+use deltalake_core::writer::{DeltaWriter, RecordBatchWriter, WriteMode};
+use deltalake_core::{DeltaTable, DeltaTableError};
+use futures::{Stream, StreamExt, TryStreamExt};
+use jiff::Timestamp;
+
+use super::condition::RowCondition;
+use super::query::files_table;
+use super::requests::InferenceLogRows;
+use super::search::translated;
+use crate::RowsError;
+use crate::sink::RunKey;
+use crate::sink::delta::{columns, has, register_stores};
+use crate::storage::Folder;
+
+/// Most attempts to commit. An attempt can fail because another node commits at the same time.
+const TRIES_MAX: usize = 4;
+/// Number of files of similar size that are merged into one.
+const FILES_OF_A_SIZE: usize = 10;
+const FILE_BYTES_MAX: i64 = 128 << 20;
+/// Longest time that a query takes. It may still read files that were removed from the table after it began.
+const READ_TIME_MAX: Duration = Duration::from_hours(1);
+/// Longest time that a commit takes, with a wide margin: commits take minutes at most. A younger file that no
+/// commit names may still be committed.
+const COMMIT_TIME_MAX: Duration = Duration::from_hours(1);
+/// How often `forget` waits for commits of other nodes, and how long each time.
+const COMMITS_AWAITED: usize = 3;
+const COMMIT_WAIT: Duration = Duration::from_secs(5);
+/// Commits, and the names of removed files, are kept for one day instead of thirty and seven.
+const HISTORY_KEPT: Duration = Duration::from_hours(24);
+
+pub struct InferenceLogTable {
+    folder: Folder,
+    /// Divides the times for which unused files stay; 1 outside tests.
+    speedup: NonZeroU32,
+}
+
+/// The rows whose retention is over.
+pub struct Expired {
+    pub condition: RowCondition,
+    /// No later row matches. In microseconds since 1970.
+    pub before: i64,
+}
+
+/// Says who else writes to a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Writers {
+    ThisNode,
+    /// Files that no commit names are deleted by their age, so that needs a trusted clock.
+    AllNodes {
+        is_clock_trusted: bool,
+    },
+}
+
+/// Later than the time of any file, whatever the clock of its writer showed.
+#[derive(Debug)]
+struct EndOfTime;
+
+impl Clock for EndOfTime {
+    fn current_timestamp_millis(&self) -> i64 {
+        Timestamp::MAX.as_millisecond()
+    }
+}
+
+impl InferenceLogTable {
+    /// Opens the folder of a table, and creates it if it is local. The first rows create the table.
+    pub fn at(address: &str) -> Result<Self, RowsError> {
+        register_stores();
+        Ok(Self { folder: Folder::open(address)?, speedup: NonZeroU32::MIN })
+    }
+
+    pub fn with_speedup(self, speedup: NonZeroU32) -> Self {
+        Self { speedup, ..self }
+    }
+
+    /// Commits repeat the smallest and largest value of the column `time` only, because values of other columns may
+    /// identify a person.
+    fn properties(&self) -> [(String, Option<String>); 4] {
+        let history = format!("interval {} seconds", (HISTORY_KEPT / self.speedup.get()).as_secs());
+        let properties = [
+            ("delta.logRetentionDuration", history.as_str()),
+            ("delta.deletedFileRetentionDuration", history.as_str()),
+            ("delta.checkpointInterval", "50"),
+            ("delta.dataSkippingStatsColumns", "time"),
+        ];
+        properties.map(|(name, value)| (name.to_owned(), Some(value.to_owned())))
+    }
+
+    fn wrong(&self, error: &DeltaTableError) -> RowsError {
+        RowsError::storage(&self.folder.name, error)
+    }
+
+    async fn open(&self) -> Result<Option<DeltaTable>, RowsError> {
+        if !self.folder.is_table().await? {
+            return Ok(None);
+        }
+        deltalake_core::open_table(self.folder.url.clone())
+            .await
+            .map(Some)
+            .map_err(|error| self.wrong(&error))
+    }
+
+    /// Adds the rows of a piece. If the piece is already in the table, nothing happens. Returns the number of request
+    /// parameters that were left out, because the table has too many columns for them.
+    pub async fn append(&self, piece: &RunKey, mut rows: InferenceLogRows) -> Result<usize, RowsError> {
+        let (mut outcome, mut left_out) = (Ok(()), 0);
+        for _ in 0..TRIES_MAX {
+            // A commit may have succeeded although it returned an error. Each attempt checks that first.
+            outcome = self.try_to_append(piece, &mut rows, &mut left_out).await;
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome.map(|()| left_out)
+    }
+
+    async fn try_to_append(
+        &self,
+        piece: &RunKey,
+        rows: &mut InferenceLogRows,
+        left_out: &mut usize,
+    ) -> Result<(), RowsError> {
+        let wrong = |error| self.wrong(&error);
+        let table = self.open().await?;
+        if let Some(table) = &table
+            && has(table, piece).await.map_err(wrong)?
+        {
+            return Ok(());
+        }
+        let known = table.as_ref().map(schema_of).transpose().map_err(wrong)?;
+        let known = known.unwrap_or_else(|| Arc::new(Schema::empty()));
+        rows.leave_out_stray_bytes(&known);
+        *left_out += rows.limit_parameters(&known);
+        let rows = rows.batch(&known)?;
+        let mut table = match table {
+            Some(table) => table,
+            None => {
+                let columns = columns(&rows.schema()).map_err(wrong)?;
+                let made = CreateBuilder::new()
+                    .with_location(self.folder.url.as_str())
+                    .with_columns(columns)
+                    .with_configuration(self.properties())
+                    .with_save_mode(SaveMode::ErrorIfExists);
+                made.await.map_err(wrong)?
+            }
+        };
+        let transaction = Transaction::new(&piece.job, piece.number);
+        let properties = CommitProperties::default().with_application_transaction(transaction);
+        let mut writer =
+            RecordBatchWriter::for_table(&table).map_err(wrong)?.with_commit_properties(properties);
+        writer.write_with_mode(rows, WriteMode::MergeSchema).await.map_err(wrong)?;
+        let Err(error) = writer.flush_and_commit(&mut table).await else { return Ok(()) };
+        self.remove_uncommitted(&writer.flush().await.unwrap_or_default(), &error).await?;
+        Err(wrong(error))
+    }
+
+    /// Deletes the files of a commit that has lost against another writer. `forget` would have to wait for them.
+    async fn remove_uncommitted(&self, written: &[Add], error: &DeltaTableError) -> Result<(), RowsError> {
+        let DeltaTableError::Transaction { source: TransactionError::CommitConflict(_) } = error else {
+            return Ok(());
+        };
+        // If the store's reply to a commit was lost, the commit conflicts with itself.
+        let named = self.named_files().await?;
+        let unnamed = written.iter().filter(|file| named.iter().all(|named| named.path() != file.path));
+        self.folder.remove(unnamed.map(|file| file.path.clone()).collect()).await
+    }
+
+    /// Removes expired rows, and merges small files. Call this only on a node whose clock is trusted.
+    pub async fn compact(&self, expired: Option<&Expired>) -> Result<(), RowsError> {
+        if let Some(Expired { condition, before }) = expired {
+            for file in self.named_files().await?.into_iter().filter(|file| begins_before(file, *before)) {
+                self.rewrite(&[file], Some(condition)).await?;
+            }
+        }
+        let files = self.named_files().await?;
+        let mut by_size: std::collections::BTreeMap<u32, Vec<LogicalFileView>> = Default::default();
+        for file in files.into_iter().filter(|file| file.size() < FILE_BYTES_MAX) {
+            by_size.entry(file.size().max(1).ilog2() / 3).or_default().push(file);
+        }
+        for files in by_size.into_values().filter(|files| files.len() >= FILES_OF_A_SIZE) {
+            self.rewrite(&files, None).await?;
+        }
+        self.sweep(VacuumMode::Full, READ_TIME_MAX.max(COMMIT_TIME_MAX) / self.speedup.get()).await
+    }
+
+    pub(super) async fn named_files(&self) -> Result<Vec<LogicalFileView>, RowsError> {
+        let Some(table) = self.open().await? else { return Ok(Vec::new()) };
+        Ok(table.snapshot().map_err(|error| self.wrong(&error))?.log_data().iter().collect())
+    }
+
+    /// Deletes the rows that match the condition from all files, including those that no commit names.
+    /// Returns their number.
+    pub async fn forget(&self, condition: &RowCondition, writers: Writers) -> Result<u64, RowsError> {
+        let mut forgotten = 0;
+        for _ in 0..COMMITS_AWAITED {
+            let Some(table) = self.open().await? else { return Ok(forgotten) };
+            let all = table.snapshot().map_err(|error| self.wrong(&error))?.log_data();
+            for file in all.iter() {
+                forgotten += self.rewrite(&[file], Some(condition)).await?;
+            }
+            // Queries that are reading these files fail now. They succeed when repeated.
+            self.sweep(VacuumMode::Lite, Duration::ZERO).await?;
+            if self.sweep_unnamed(condition, writers).await? {
+                return Ok(forgotten);
+            }
+            tokio::time::sleep(COMMIT_WAIT).await;
+        }
+        let reason = format!(
+            "{forgotten} rows are gone, but files of an unfinished commit have more; repeat this in {} minutes, when they can be deleted",
+            COMMIT_TIME_MAX.as_secs() / 60
+        );
+        Err(RowsError::Storage { path: self.folder.name.clone(), reason: reason.into() })
+    }
+
+    /// Deletes files that no commit names. In a shared table, recent files stay, because another node may be
+    /// committing them. Returns whether the files that are left are free of matching rows.
+    async fn sweep_unnamed(&self, condition: &RowCondition, writers: Writers) -> Result<bool, RowsError> {
+        let unnamed_for = if writers == Writers::ThisNode { Duration::ZERO } else { COMMIT_TIME_MAX };
+        if writers != (Writers::AllNodes { is_clock_trusted: false }) {
+            self.sweep(VacuumMode::Full, unnamed_for).await?;
+            self.remove_torn(unnamed_for)?;
+        }
+        let left = self.folder.answers().await?;
+        // The files were listed before the log is read, so the log names those that were committed in
+        // between.
+        let Some(table) = self.open().await? else { return Ok(true) };
+        let files = table.snapshot().map_err(|error| self.wrong(&error))?.log_data();
+        let named: HashSet<String> = files.iter().map(|file| file.path().into_owned()).collect();
+        let is_unnamed = |name: &String| name.ends_with(".parquet") && !named.contains(name);
+        for name in left.into_iter().filter(is_unnamed) {
+            let context = super::query::context(&self.folder)?;
+            let rows = context.read_parquet(self.folder.address_of(&name)?, ParquetReadOptions::default());
+            let rows = rows.await?;
+            let meant = rows.parse_sql_expr(&condition.of(rows.schema().inner())?.sql)?;
+            if rows.filter(meant)?.count().await? > 0 {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Deletes unfinished files of killed processes from a local folder. The store first writes to `NAME#1`,
+    /// and its listings omit such files.
+    fn remove_torn(&self, unnamed_for: Duration) -> Result<(), RowsError> {
+        if self.folder.bucket()?.is_some() {
+            return Ok(());
+        }
+        let Ok(folder) = self.folder.url.to_file_path() else { return Ok(()) };
+        for file in std::fs::read_dir(folder)? {
+            let file = file?;
+            let age = file.metadata()?.modified()?.elapsed().unwrap_or_default();
+            if file.file_name().to_string_lossy().contains('#') && age >= unnamed_for {
+                std::fs::remove_file(file.path())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the files by a single one, without the rows in `left_out`. Returns the number of rows left
+    /// out.
+    async fn rewrite(
+        &self,
+        files: &[LogicalFileView],
+        left_out: Option<&RowCondition>,
+    ) -> Result<u64, RowsError> {
+        let mut rows = self.read(files).await?;
+        let mut gone = 0;
+        if let Some(condition) = left_out {
+            let meant = translated(&rows, condition).await?.sql;
+            gone = rows.clone().filter(rows.parse_sql_expr(&meant)?)?.count().await? as u64;
+            if gone == 0 {
+                return Ok(0);
+            }
+            // Rows for which the condition is NULL stay.
+            rows = rows.clone().filter(rows.parse_sql_expr(&format!("({meant}) IS NOT TRUE"))?)?;
+        }
+        self.replace(files, rows.execute_stream().await?.err_into(), left_out.is_some()).await?;
+        Ok(gone)
+    }
+
+    async fn existing(&self) -> Result<DeltaTable, RowsError> {
+        self.open().await?.ok_or_else(|| RowsError::file(&self.folder.name, "the table is gone"))
+    }
+
+    pub(super) async fn read(&self, files: &[LogicalFileView]) -> Result<DataFrame, RowsError> {
+        let schema = schema_of(&self.existing().await?).map_err(|error| self.wrong(&error))?;
+        let paths =
+            files.iter().map(|file| self.folder.address_of(&file.path())).collect::<Result<_, _>>()?;
+        Ok(super::query::context(&self.folder)?.read_table(files_table(paths, schema)?)?)
+    }
+
+    /// Replaces the files by a single one with these rows. `changes` says that some of theirs are left out.
+    pub(super) async fn replace(
+        &self,
+        files: &[LogicalFileView],
+        mut rows: impl Stream<Item = Result<RecordBatch, RowsError>> + Unpin,
+        changes: bool,
+    ) -> Result<(), RowsError> {
+        let (table, wrong) = (self.existing().await?, |error| self.wrong(&error));
+        let mut writer = RecordBatchWriter::for_table(&table).map_err(wrong)?;
+        while let Some(batch) = rows.next().await {
+            let batch = batch?;
+            if batch.num_rows() > 0 {
+                writer.write(batch).await.map_err(wrong)?;
+            }
+        }
+        let written = writer.flush().await.map_err(wrong)?;
+        let added = written.iter().cloned().map(|mut add| {
+            add.data_change = changes;
+            Action::Add(add)
+        });
+        let removed = files.iter().map(|file| Action::Remove(file.remove_action(changes)));
+        let operation = match changes {
+            // The log must not repeat the condition, which may name the person to be forgotten.
+            true => DeltaOperation::Delete { predicate: None },
+            false => DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX },
+        };
+        let snapshot = table.snapshot().map_err(wrong)?.snapshot();
+        let commit =
+            CommitBuilder::from(CommitProperties::default()).with_actions(removed.chain(added).collect());
+        let Err(error) = commit.build(Some(snapshot), table.log_store(), operation).await else {
+            return Ok(());
+        };
+        self.remove_uncommitted(&written, &error).await?;
+        Err(wrong(error))
+    }
+
+    /// Deletes files that the table has not used for this long. Full mode also deletes files that were never
+    /// committed.
+    async fn sweep(&self, mode: VacuumMode, unnamed_for: Duration) -> Result<(), RowsError> {
+        let Some(table) = self.open().await? else { return Ok(()) };
+        let seconds = i64::try_from(unnamed_for.as_secs()).unwrap_or(i64::MAX);
+        let swept = table
+            .vacuum()
+            .with_mode(mode)
+            .with_retention_period(chrono::Duration::seconds(seconds))
+            .with_enforce_retention_duration(false);
+        let swept = if unnamed_for.is_zero() { swept.with_clock(Arc::new(EndOfTime)) } else { swept };
+        swept.await.map(drop).map_err(|error| self.wrong(&error))
+    }
+
+    /// Files and columns of the table; `None` if nothing is recorded yet.
+    pub(super) async fn files(&self) -> Result<Option<(Vec<String>, SchemaRef)>, RowsError> {
+        let Some(table) = self.open().await? else { return Ok(None) };
+        let schema = schema_of(&table).map_err(|error| self.wrong(&error))?;
+        let files = table.snapshot().map_err(|error| self.wrong(&error))?.log_data();
+        let files =
+            files.iter().map(|file| self.folder.address_of(&file.path())).collect::<Result<_, _>>()?;
+        Ok(Some((files, schema)))
+    }
+
+    pub(super) fn folder(&self) -> &Folder {
+        &self.folder
+    }
+}
+
+fn schema_of(table: &DeltaTable) -> Result<SchemaRef, DeltaTableError> {
+    let schema: Schema = (&table.snapshot()?.metadata().parse_schema()?).try_into_arrow()?;
+    Ok(Arc::new(schema))
+}
+
+/// Whether the file may have a row from before this time, in microseconds since 1970.
+fn begins_before(file: &LogicalFileView, time: i64) -> bool {
+    let stats: Option<serde_json::Value> = file.stats().and_then(|stats| serde_json::from_str(&stats).ok());
+    let oldest = stats.and_then(|stats| stats["minValues"]["time"].as_str()?.parse::<Timestamp>().ok());
+    oldest.is_none_or(|oldest| oldest.as_microsecond() < time)
+}
