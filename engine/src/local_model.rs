@@ -12,13 +12,14 @@ use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec, VersionSettings};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
+use super::batching::oversize::SplitRequest;
+use super::batching::row_influence::RowInfluence;
+use super::batching::single_row_models::RowBatching;
 use super::bundle::{ModelKind, PythonForm};
 use super::devices::Device;
-use super::gpu_options::{GpuOptions, WITHOUT_EFFECT};
+use super::gpu::gpu_options::{GpuOptions, WITHOUT_EFFECT};
 use super::named_columns::checked;
-use super::oversize::SplitRequest;
-use super::row_batching::RowBatching;
-use super::row_influence::RowInfluence;
+use super::native::TreeSession;
 use super::run_error::RunError;
 use super::run_stop::RunStop;
 use super::session::{ModelSession, RunOutput};
@@ -30,18 +31,17 @@ pub use super::tensor::columns_out::OutputColumn;
 use super::tensor::input_rules::InputRules;
 use super::tensor::respond::{keep_lists, respond, shape_of};
 use super::tensor::scores;
-use super::trees::TreeSession;
 use super::{probe_request, signature, trial};
+use crate::batching::single_row_models::row_ranges;
 use crate::explanations::{Attribution, Explainer, ModelRunner};
 use crate::remote::REMOTE_ROWS;
-use crate::row_batching::row_ranges;
-use crate::{InferError, Inspection, LoadError, OnnxRuntime};
+use crate::{EngineContext, InferError, Inspection, LoadError};
 
 /// A model and its sessions, which several threads may use.
 pub struct LocalModel {
     name: String,
     /// Opens further sessions of this model.
-    runtime: OnnxRuntime,
+    runtime: EngineContext,
     signature: Signature,
     /// The same signature in the form that the model takes, which all checked requests have.
     native: Signature,
@@ -90,14 +90,19 @@ impl LocalModel {
     /// Loads the model from its file or folder, and tries whether rows may run together. Allows `runs` runs
     /// at the same time, if the device lets sessions be shared, or there is memory for as many processes.
     /// Python models run on the devices of their own settings, and not on this one. Blocking.
-    pub fn open(runtime: &OnnxRuntime, path: &Path, device: Device, runs: usize) -> Result<Self, LoadError> {
+    pub fn open(
+        runtime: &EngineContext,
+        path: &Path,
+        device: Device,
+        runs: usize,
+    ) -> Result<Self, LoadError> {
         Self::open_with_max_batch(runtime, path, device, runs, None)
     }
 
     /// Like [`Self::open`]. A `max_batch` limits the rows of a run, and declares that they are independent.
     /// Without it, a Python model that may mix rows is limited to what its version declares, or to one row.
     pub fn open_with_max_batch(
-        runtime: &OnnxRuntime,
+        runtime: &EngineContext,
         path: &Path,
         device: Device,
         runs: usize,
@@ -216,7 +221,7 @@ impl LocalModel {
     }
 
     /// The runtime with which explanations open this model.
-    pub fn runtime(&self) -> &OnnxRuntime {
+    pub fn runtime(&self) -> &EngineContext {
         &self.runtime
     }
 

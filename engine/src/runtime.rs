@@ -18,17 +18,17 @@ use starling_domain::{FeatureLevel, Signature};
 
 use super::bundle::{BundleError, ModelKind};
 use super::devices::Device;
-use super::library_search::{self, Candidates};
+use super::native::TREE_ENGINE_SINCE;
+use super::onnx::library_search::{self, Candidates};
+use super::onnx::runtime_log::RuntimeLog;
 use super::python::settings::PythonSettings;
-use super::runtime_log::RuntimeLog;
 use super::session::{Compilation, ModelSession};
 use super::session_options;
 use super::signature::{self, Inspection};
-use super::trees::TREE_ENGINE_SINCE;
-use crate::gpu_options::GpuOptions;
+use crate::gpu::gpu_options::GpuOptions;
+use crate::gpu::tensorrt::{EnginePlan, RunRows};
 use crate::process_groups::ProcessGroups;
 use crate::remote::RemoteServices;
-use crate::tensorrt::{EnginePlan, RunRows};
 use crate::{LoadError, VersionKey};
 
 /// Feature level from which nodes load a version with the signature that it was registered with.
@@ -36,9 +36,9 @@ const REGISTERED_SIGNATURES_SINCE: FeatureLevel = FeatureLevel::new(13);
 
 /// The loaded library, and the equipment of its sessions. Cheap to clone.
 #[derive(Clone)]
-pub struct OnnxRuntime {
+pub struct EngineContext {
     loaded: Arc<Loaded>,
-    runtime_options: Arc<OrtOptions>,
+    runtime_options: Arc<EngineOptions>,
     pub(super) log: Arc<RuntimeLog>,
     /// Counts the texts that were cut for the sessions of one version; `None` outside a node.
     pub(super) texts_cut: Option<IntCounter>,
@@ -64,7 +64,7 @@ pub struct OnnxRuntime {
 
 /// Devices and libraries that the sessions of a node may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OrtOptions {
+pub struct EngineOptions {
     /// Devices in order of preference. There is at least one.
     pub devices: Vec<Device>,
     /// Whether CUDA may compute FP32 products in the faster and less precise format TF32.
@@ -82,7 +82,7 @@ pub struct OrtOptions {
     pub registered: Option<Arc<Signature>>,
 }
 
-impl Default for OrtOptions {
+impl Default for EngineOptions {
     fn default() -> Self {
         let custom_op_libraries = Vec::new();
         Self {
@@ -124,9 +124,9 @@ pub struct RuntimeNotFound {
 }
 
 /// ONNX Runtime allows one environment per process, so all callers get the first one.
-static LOADED: Mutex<Option<OnnxRuntime>> = Mutex::new(None);
+static LOADED: Mutex<Option<EngineContext>> = Mutex::new(None);
 
-impl OnnxRuntime {
+impl EngineContext {
     /// Searches `ORT_DYLIB_PATH`, the folder of the binary, installed `onnxruntime` Python packages and the
     /// system's library path, and loads the first library that works. If `ORT_DYLIB_PATH` is set, no other
     /// place is searched. Blocking: may ask `python3`, for 5 seconds at most.
@@ -139,7 +139,7 @@ impl OnnxRuntime {
     }
 
     /// Returns the same library with this equipment, after trying every device and library. Blocking.
-    pub fn with_options(&self, runtime_options: OrtOptions) -> Result<Self, RuntimeSetupError> {
+    pub fn with_options(&self, runtime_options: EngineOptions) -> Result<Self, RuntimeSetupError> {
         let configured = Self { runtime_options: Arc::new(runtime_options), ..self.clone() };
         session_options::check_custom_operators(&configured).map_err(RuntimeSetupError::CustomOperators)?;
         for device in configured.devices() {
@@ -174,7 +174,7 @@ impl OnnxRuntime {
     /// earlier release.
     pub fn with_registered(self, signature: Arc<Signature>) -> Self {
         let runtime_options =
-            Arc::new(OrtOptions { registered: Some(signature), ..(*self.runtime_options).clone() });
+            Arc::new(EngineOptions { registered: Some(signature), ..(*self.runtime_options).clone() });
         Self { runtime_options, ..self }
     }
 
@@ -271,7 +271,7 @@ impl OnnxRuntime {
 
     /// Loads a model from its file or folder, and reads its signature. Runs rows alone and together, so that
     /// `batchable` says what the trial has shown or the `settings` ask for, and not only what the model
-    /// declares. For a Python model that is not enough: see [`super::declared_batching`]. Then runs the golden
+    /// declares. For a Python model that is not enough: see [`super::batching::declared_batching`]. Then runs the golden
     /// samples of the folder. Blocking; a trial ends after 10 seconds, a sample after 30.
     pub fn inspect(&self, path: &Path, settings: &VersionSettings) -> Result<Inspection, LoadError> {
         self.inspect_and_keep(path, settings).map(|(inspection, _)| inspection)
@@ -301,7 +301,7 @@ impl OnnxRuntime {
     }
 }
 
-fn load_once(candidates: impl FnOnce() -> Candidates) -> Result<OnnxRuntime, RuntimeNotFound> {
+fn load_once(candidates: impl FnOnce() -> Candidates) -> Result<EngineContext, RuntimeNotFound> {
     let mut loaded = LOADED.lock();
     if let Some(runtime) = loaded.as_ref() {
         return Ok(runtime.clone());
@@ -311,7 +311,7 @@ fn load_once(candidates: impl FnOnce() -> Candidates) -> Result<OnnxRuntime, Run
     Ok(runtime)
 }
 
-fn load_first(candidates: Candidates) -> Result<OnnxRuntime, RuntimeNotFound> {
+fn load_first(candidates: Candidates) -> Result<EngineContext, RuntimeNotFound> {
     let mut reason = String::new();
     for path in candidates.found {
         match load(&path) {
@@ -324,7 +324,7 @@ fn load_first(candidates: Candidates) -> Result<OnnxRuntime, RuntimeNotFound> {
 }
 
 /// The binding panics if a file has the right name and the wrong content, so a panic becomes an error.
-fn load(path: &Path) -> Result<OnnxRuntime, String> {
+fn load(path: &Path) -> Result<EngineContext, String> {
     let environment = catch_unwind(|| -> Result<Environment, String> {
         let builder = ort::init_from(path).map_err(|error| error.to_string())?;
         builder
@@ -338,7 +338,7 @@ fn load(path: &Path) -> Result<OnnxRuntime, String> {
     let version = version_of(path);
     tracing::info!(path = %path.display(), version, "loaded ONNX Runtime");
     let loaded = Arc::new(Loaded { environment, path: path.to_owned(), version });
-    Ok(OnnxRuntime {
+    Ok(EngineContext {
         loaded,
         runtime_options: Arc::default(),
         log: Arc::default(),

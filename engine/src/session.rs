@@ -9,10 +9,13 @@ use starling_trees::TreeError;
 
 use super::bundle::ModelKind;
 use super::devices::Device;
-use super::gpu_context::GpuContext;
-use super::gpu_options::GpuOptions;
-use super::onnx_session::{OnnxSession, without_path};
-use super::output_kind::OutputKind;
+use super::gpu::gpu_context::GpuContext;
+use super::gpu::gpu_options::GpuOptions;
+use super::gpu::tensorrt::EnginePlan;
+use super::native::compiled::{self, Opened};
+use super::native::{self, TreeSession};
+use super::onnx::onnx_session::{OnnxSession, without_path};
+use super::onnx::output_kind::OutputKind;
 use super::output_map::{self, OUTPUT_MAP_SINCE, OutputMap};
 use super::python::PythonSession;
 use super::remote::{CallTerms, RemoteLink, RemoteSession};
@@ -24,11 +27,8 @@ use super::tensor::columns_in::SyntheticRow;
 use super::tensor::columns_out::OutputColumn;
 use super::tensor::input_rules::InputRules;
 use super::tensor::scores;
-use super::tensorrt::EnginePlan;
 use super::text::TextSession;
-use super::trees::compiled::{self, Opened};
-use super::trees::{self, TreeSession};
-use crate::{LoadError, OnnxRuntime, category_rows};
+use crate::{EngineContext, LoadError, onnx::category_rows};
 
 pub struct RunOutput {
     /// The outputs of the signature.
@@ -75,7 +75,7 @@ enum Engine {
 impl ModelSession {
     /// Loads a model from its file or folder. Blocking. Errors are the engine's own reasons, without the
     /// path.
-    pub fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, LoadError> {
+    pub fn open(runtime: &EngineContext, path: &Path, options: &SessionOptions) -> Result<Self, LoadError> {
         let map = OutputMap::of(path, runtime.registered())?;
         if map.is_some() && runtime.lowest_level < OUTPUT_MAP_SINCE {
             return Err("some nodes run a release without the option outputs; upgrade all nodes first"
@@ -83,7 +83,7 @@ impl ModelSession {
                 .into());
         }
         if matches!(ModelKind::of(path), Ok(ModelKind::Remote)) {
-            trees::check_requested_engine(path, ModelKind::Remote)?;
+            native::check_requested_engine(path, ModelKind::Remote)?;
             let session = RemoteSession::open(runtime, path, map)?;
             let engine_note = Some(session.engine_name());
             return Ok(Self { engine: Engine::Remote(session), engine_note, gpu: None, mapped: None });
@@ -102,7 +102,11 @@ impl ModelSession {
         Ok(Self { mapped: Some(Arc::new(MappedOutputs { map, places, declared, kinds })), ..session })
     }
 
-    fn open_engine(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, LoadError> {
+    fn open_engine(
+        runtime: &EngineContext,
+        path: &Path,
+        options: &SessionOptions,
+    ) -> Result<Self, LoadError> {
         let gpu_options =
             if options.device.is_gpu() { GpuOptions::read(path)? } else { GpuOptions::default() };
         gpu_options.allows(options.device)?;
@@ -118,7 +122,7 @@ impl ModelSession {
         }
         let kind = ModelKind::of(path).map_err(|error| without_path(&error.to_string(), path))?;
         if runtime.registered().is_none() {
-            trees::check_requested_engine(path, kind)?;
+            native::check_requested_engine(path, kind)?;
         }
         let with = |engine, engine_note| {
             let is_on_gpu = options.device.is_gpu() && matches!(engine, Engine::Onnx(_) | Engine::Text(_));
@@ -162,7 +166,7 @@ impl ModelSession {
                 let mut session = OnnxSession::open(runtime, path, options)?;
                 let is_on_cpu = options.device == Device::Cpu;
                 let trees = is_on_cpu.then(|| {
-                    trees::onnx::take_over(&mut session, path, options.threads, runtime.has_tree_engine)
+                    native::onnx::take_over(&mut session, path, options.threads, runtime.has_tree_engine)
                 });
                 Ok(match trees.flatten().transpose() {
                     Ok(Some(trees)) => with_trees(trees),
@@ -172,10 +176,10 @@ impl ModelSession {
                 })
             }
             ModelKind::Trees => {
-                Ok(with_trees(TreeSession::new(trees::open_compiled(runtime, path)?, options.threads)))
+                Ok(with_trees(TreeSession::new(native::open_compiled(runtime, path)?, options.threads)))
             }
             ModelKind::Python => {
-                let booster = trees::open_booster(path, runtime.registered(), runtime.has_tree_engine);
+                let booster = native::open_booster(path, runtime.registered(), runtime.has_tree_engine);
                 let of_file = match booster.transpose() {
                     Ok(Some(model)) => {
                         model.check_level(runtime.lowest_level)?;

@@ -7,9 +7,9 @@ use ort::ep::{CUDA, ExecutionProviderDispatch, TensorRT};
 use ort::session::Session;
 use ort::session::builder::SessionBuilder;
 
-use super::cuda_libraries;
 use super::devices::Device;
-use crate::OnnxRuntime;
+use super::gpu::cuda_libraries;
+use crate::EngineContext;
 
 const CUDA_LIBRARY: &str = "libonnxruntime_providers_cuda.so";
 const TENSORRT_LIBRARY: &str = "libonnxruntime_providers_tensorrt.so";
@@ -35,13 +35,13 @@ impl SessionOptions {
 
     /// Whether several threads may run the session at the same time. This is allowed on the CPU, if a run
     /// uses only the caller's thread and all operators are the runtime's own.
-    pub fn may_be_shared(&self, runtime: &OnnxRuntime) -> bool {
+    pub fn may_be_shared(&self, runtime: &EngineContext) -> bool {
         self.device == Device::Cpu && self.threads <= 1 && runtime.custom_op_libraries().is_empty()
     }
 
     /// Opens a session for the model in `file`. Blocking. Errors are the runtime's own reasons, and may name
     /// the file.
-    pub(crate) fn open(&self, runtime: &OnnxRuntime, file: &Path) -> Result<Session, String> {
+    pub(crate) fn open(&self, runtime: &EngineContext, file: &Path) -> Result<Session, String> {
         let mut builder = self.builder(runtime).map_err(|error| error.to_string())?;
         builder = with_custom_operators(builder, runtime)?;
         builder = with_device(builder, runtime, self.device)?;
@@ -59,7 +59,7 @@ impl SessionOptions {
     /// link, because the runtime refuses links that lead out of the folder. Blocking.
     pub(crate) fn open_graph(
         &self,
-        runtime: &OnnxRuntime,
+        runtime: &EngineContext,
         graph: &[u8],
         folder: &Path,
     ) -> Result<Session, String> {
@@ -77,7 +77,7 @@ impl SessionOptions {
         })
     }
 
-    fn builder(&self, runtime: &OnnxRuntime) -> ort::Result<SessionBuilder> {
+    fn builder(&self, runtime: &EngineContext) -> ort::Result<SessionBuilder> {
         Ok(Session::builder(runtime.environment())?
             .with_logger(runtime.log.logger())?
             .with_intra_threads(self.threads.max(1))?
@@ -87,22 +87,22 @@ impl SessionOptions {
 }
 
 /// Tries whether sessions can be opened on the device. The error names the missing library. Blocking.
-pub(crate) fn check_device(runtime: &OnnxRuntime, device: Device) -> Result<(), String> {
+pub(crate) fn check_device(runtime: &EngineContext, device: Device) -> Result<(), String> {
     with_device(plain_builder(runtime)?, runtime, device).map(drop)
 }
 
 /// Tries whether all libraries load and register their operators. Blocking.
-pub(crate) fn check_custom_operators(runtime: &OnnxRuntime) -> Result<(), String> {
+pub(crate) fn check_custom_operators(runtime: &EngineContext) -> Result<(), String> {
     with_custom_operators(plain_builder(runtime)?, runtime).map(drop)
 }
 
-fn plain_builder(runtime: &OnnxRuntime) -> Result<SessionBuilder, String> {
+fn plain_builder(runtime: &EngineContext) -> Result<SessionBuilder, String> {
     Session::builder(runtime.environment()).map_err(|error| error.to_string())
 }
 
 fn with_custom_operators(
     mut builder: SessionBuilder,
-    runtime: &OnnxRuntime,
+    runtime: &EngineContext,
 ) -> Result<SessionBuilder, String> {
     for library in runtime.custom_op_libraries() {
         builder = builder.with_operator_library(library).map_err(|error| {
@@ -119,7 +119,7 @@ fn with_custom_operators(
 
 fn with_device(
     builder: SessionBuilder,
-    runtime: &OnnxRuntime,
+    runtime: &EngineContext,
     device: Device,
 ) -> Result<SessionBuilder, String> {
     let (providers, libraries): (Vec<_>, &[&str]) = match device {
@@ -158,7 +158,7 @@ fn loader_message(error: &str) -> &str {
 }
 
 /// ONNX Runtime uses TF32 unless it is told not to, although the documentation of the binding says otherwise.
-fn cuda(runtime: &OnnxRuntime, number: u32) -> CUDA {
+fn cuda(runtime: &EngineContext, number: u32) -> CUDA {
     let cuda = CUDA::default().with_device_id(number.cast_signed()).with_tf32(runtime.cuda_tf32());
     match runtime.gpu_options.as_ref().and_then(|own| own.memory_bytes) {
         Some(bytes) => cuda.with_memory_limit(bytes),
@@ -171,10 +171,10 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::OrtOptions;
+    use crate::EngineOptions;
     use crate::testing::{model_file, runtime};
 
-    fn refusal(runtime_options: OrtOptions) -> String {
+    fn refusal(runtime_options: EngineOptions) -> String {
         runtime().with_options(runtime_options).err().expect("must be refused").to_string()
     }
 
@@ -182,7 +182,8 @@ mod tests {
     #[test]
     fn a_device_whose_provider_is_absent_is_refused_and_the_library_named() {
         for (device, library) in [(Device::Cuda(0), CUDA_LIBRARY), (Device::TensorRt(1), TENSORRT_LIBRARY)] {
-            let reason = refusal(OrtOptions { devices: vec![Device::Cpu, device], ..OrtOptions::default() });
+            let reason =
+                refusal(EngineOptions { devices: vec![Device::Cpu, device], ..EngineOptions::default() });
             let expected = format!("device {device} cannot be used: {library} is not in ");
             assert!(reason.starts_with(&expected), "{reason}");
         }
@@ -191,7 +192,7 @@ mod tests {
     #[test]
     fn tf32_is_switched_off_unless_it_is_asked_for() {
         let asked_for =
-            runtime().with_options(OrtOptions { cuda_tf32: true, ..OrtOptions::default() }).unwrap();
+            runtime().with_options(EngineOptions { cuda_tf32: true, ..EngineOptions::default() }).unwrap();
         for (runtime, option) in [(runtime(), r#""use_tf32": "false""#), (asked_for, r#""use_tf32": "true""#)]
         {
             let options = format!("{:?}", cuda(&runtime, 3));
@@ -209,14 +210,15 @@ mod tests {
     #[test]
     fn a_library_of_operators_that_is_missing_or_none_is_refused_with_the_words_of_the_loader() {
         let missing = PathBuf::from("/nowhere/libops.so");
-        let reason = refusal(OrtOptions { custom_op_libraries: vec![missing], ..OrtOptions::default() });
+        let reason =
+            refusal(EngineOptions { custom_op_libraries: vec![missing], ..EngineOptions::default() });
         assert!(reason.contains("/nowhere/libops.so cannot be loaded: "), "{reason}");
         assert!(reason.contains("cannot open shared object file"), "{reason}");
 
         let folder = tempfile::tempdir().unwrap();
         let text = folder.path().join("libtext.so");
         std::fs::write(&text, b"no library").unwrap();
-        let reason = refusal(OrtOptions { custom_op_libraries: vec![text], ..OrtOptions::default() });
+        let reason = refusal(EngineOptions { custom_op_libraries: vec![text], ..EngineOptions::default() });
         assert!(reason.contains("libtext.so cannot be loaded: "), "{reason}");
     }
 

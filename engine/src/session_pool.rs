@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::session::ModelSession;
 use super::session_options::SessionOptions;
-use crate::OnnxRuntime;
+use crate::EngineContext;
 
 /// Longest time that `stop` waits for terminated runs to end.
 const STOP_TIME_MAX: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ struct Sessions {
 
 /// Says how processes that load the model are started.
 pub(super) struct Processes {
-    pub runtime: OnnxRuntime,
+    pub runtime: EngineContext,
     pub path: PathBuf,
     pub options: SessionOptions,
     pub count_max: usize,

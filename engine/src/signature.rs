@@ -7,20 +7,20 @@ use ort::value::{Outlet, ValueType};
 use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, TensorSpec, VersionSettings};
 
+use super::batching::row_influence::RowInfluence;
 use super::bundle::{self, ModelKind};
 use super::devices::{self, Device};
-use super::gpu_options::{GPU_OPTIONS_SINCE, GpuOptions, WITHOUT_EFFECT};
+use super::gpu::gpu_options::{GPU_OPTIONS_SINCE, GpuOptions, WITHOUT_EFFECT};
 use super::named_columns::naming::{self, ColumnNaming};
-use super::onnx_messages::graph_of;
-use super::output_kind::OutputKind;
-use super::row_influence::RowInfluence;
+use super::onnx::onnx_messages::graph_of;
+use super::onnx::output_kind::OutputKind;
 use super::session::ModelSession;
 use super::session_options::SessionOptions;
 use super::tensor::data_type::from_runtime;
 use super::trial::{self, TrialResult};
-use super::{category_rows, declared_batching, golden, trees, unused_settings};
+use super::{batching::declared_batching, golden, native, onnx::category_rows, unused_settings};
 use crate::remote::RemoteLink;
-use crate::{LoadError, OnnxRuntime};
+use crate::{EngineContext, LoadError};
 
 /// If a model has more inputs with defaults than this, they are its weights.
 const DEFAULT_INPUTS_MAX: usize = 64;
@@ -57,7 +57,7 @@ fn check_remote(link: &RemoteLink, path: &Path, settings: &VersionSettings) -> R
 /// Loads the model from its file or folder, reads the declaration, completes it by trials, and runs its
 /// golden samples. Returns the session as well.
 pub(crate) fn read(
-    runtime: &OnnxRuntime,
+    runtime: &EngineContext,
     path: &Path,
     settings: &VersionSettings,
 ) -> Result<(Inspection, ModelSession), LoadError> {
@@ -133,7 +133,7 @@ pub(crate) fn read(
     golden::try_on(runtime, &mut session, &signature, path)?;
     if runtime.registered().is_none() {
         if session.is_compiled() || session.has_process() {
-            trees::check_load_is_sound(path, &signature)?;
+            native::check_load_is_sound(path, &signature)?;
         }
         let gpu_options = GpuOptions::read(path)?;
         gpu_options.check_shapes(&signature, settings)?;
@@ -159,7 +159,7 @@ pub(crate) fn read(
 }
 
 fn check_gpu_options(
-    runtime: &OnnxRuntime,
+    runtime: &EngineContext,
     path: &Path,
     settings: &VersionSettings,
 ) -> Result<(), LoadError> {
@@ -180,7 +180,7 @@ fn check_gpu_options(
 
 /// An ONNX model is inspected on the CPU, which takes no memory from the GPUs, unless it has operators for GPUs only.
 fn open_to_inspect(
-    runtime: &OnnxRuntime,
+    runtime: &EngineContext,
     path: &Path,
     settings: &VersionSettings,
 ) -> Result<(SessionOptions, ModelSession), LoadError> {
@@ -207,7 +207,7 @@ fn open_to_inspect(
 
 /// A Python model gets the device and the memory that it will have, because its code may need them.
 pub(crate) fn inspection_options(
-    runtime: &OnnxRuntime,
+    runtime: &EngineContext,
     path: &Path,
     settings: &VersionSettings,
 ) -> SessionOptions {

@@ -8,7 +8,7 @@ use starling_domain::{Ordinal, Signature};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 
-use starling_engine::{LoadError, OnnxRuntime, OrtOptions, PythonSettings, VersionKey};
+use starling_engine::{EngineContext, EngineOptions, LoadError, PythonSettings, VersionKey};
 
 fn workspace() -> PathBuf {
     let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
@@ -17,29 +17,29 @@ fn workspace() -> PathBuf {
 
 /// Loads ONNX Runtime from `ORT_DYLIB_PATH` or from the workspace's `.cache/onnxruntime`, where `make` puts
 /// it. Tests that need it fail if it is missing.
-pub(crate) fn runtime() -> OnnxRuntime {
+pub(crate) fn runtime() -> EngineContext {
     use std::sync::OnceLock;
-    static RUNTIME: OnceLock<OnnxRuntime> = OnceLock::new();
+    static RUNTIME: OnceLock<EngineContext> = OnceLock::new();
     RUNTIME
         .get_or_init(|| {
             if std::env::var_os("ORT_DYLIB_PATH").is_some() {
-                return OnnxRuntime::find_and_load().unwrap_or_else(|error| panic!("{error}"));
+                return EngineContext::find_and_load().unwrap_or_else(|error| panic!("{error}"));
             }
             let folder = workspace().join(".cache/onnxruntime");
-            OnnxRuntime::load_from_folder(&folder).or_else(|_| OnnxRuntime::find_and_load()).unwrap_or_else(
-                |error| {
+            EngineContext::load_from_folder(&folder)
+                .or_else(|_| EngineContext::find_and_load())
+                .unwrap_or_else(|error| {
                     panic!("these tests need ONNX Runtime in {} or ORT_DYLIB_PATH: {error}", folder.display())
-                },
-            )
+                })
         })
         .clone()
 }
 
 /// Returns a runtime that also runs Python models, with the `python3` of this machine and its standard
 /// library.
-pub(crate) fn runtime_with_python() -> OnnxRuntime {
+pub(crate) fn runtime_with_python() -> EngineContext {
     let python = PythonSettings::new("python3".into());
-    runtime().with_options(OrtOptions { python: Some(python), ..OrtOptions::default() }).unwrap()
+    runtime().with_options(EngineOptions { python: Some(python), ..EngineOptions::default() }).unwrap()
 }
 
 /// A folder with this `model.py`.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::row_influence::RowInfluence;
+use super::batching::row_influence::RowInfluence;
 use super::session::ModelSession;
 use super::tensor::check::CheckedRequest;
 use super::tensor::columns_in::SyntheticRow;

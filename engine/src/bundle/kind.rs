@@ -7,8 +7,8 @@ use starling_trees::TreeError;
 
 use super::python_form::PythonForm;
 use super::{BundleError, files_in, files_with_extension, is_bundle, text_files};
+use crate::native::{self, compiled_file::is_compiled_file};
 use crate::remote::REMOTE_FILE;
-use crate::trees::{self, compiled_file::is_compiled_file};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ModelKind {
@@ -55,10 +55,10 @@ impl ModelKind {
         has_tree_engine: bool,
     ) -> Result<Self, BundleError> {
         let kind = Self::of(path)?;
-        let booster = (kind == Self::Python).then(|| trees::open_booster(path, registered, has_tree_engine));
+        let booster = (kind == Self::Python).then(|| native::open_booster(path, registered, has_tree_engine));
         Ok(match booster.flatten() {
             Some(Ok(_)) => Self::Trees,
-            Some(Err(TreeError::Invalid(_))) if trees::is_booster_alone(path) => Self::Trees,
+            Some(Err(TreeError::Invalid(_))) if native::is_booster_alone(path) => Self::Trees,
             _ => kind,
         })
     }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::named_columns::naming;
 use crate::output_map::OutputMap;
-use crate::{SAMPLE_TABLES, text, trees};
+use crate::{SAMPLE_TABLES, native, text};
 
 /// Files that are sent as one artifact.
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ impl Contents {
             ModelKind::Onnx => {
                 let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::beside(path)? };
                 let mut members = members_of_graph(&files)?;
-                let has_options = trees::requested_engine(path).is_some()
+                let has_options = native::requested_engine(path).is_some()
                     || naming::option(path) != Ok(None)
                     || OutputMap::of(path, None) != Ok(None);
                 let options = has_options.then(|| path.join(super::OPTIONS_FILE));

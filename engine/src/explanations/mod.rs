@@ -43,12 +43,12 @@ pub use target::{
 };
 use trees::PreparedTrees;
 
+use crate::batching::oversize::SplitRequest;
 use crate::bundle::ModelKind;
 use crate::named_columns::checked;
-use crate::oversize::SplitRequest;
 use crate::remote::RemoteLink;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
-use crate::{InferError, OnnxRuntime, message_tensors};
+use crate::{EngineContext, InferError, message_tensors};
 
 /// Inputs that count as one feature, by the name of that feature. An input with several elements can be named as a
 /// whole (`x`) or by an element, counted from 1 (`x[3]`).
@@ -193,7 +193,7 @@ impl Explainer {
     /// Reads the trees of the model, if it has any and its inputs reach them unchanged, and tries whether they
     /// give the model's answers. Otherwise, answers will be explained by more runs of the model. Blocking.
     pub fn open(
-        runtime: &OnnxRuntime,
+        runtime: &EngineContext,
         path: &Path,
         signature: &Signature,
         background: Background,

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use starling_domain::models::TensorSpec;
 
-use crate::onnx_messages::{AttributeProto, graph_of};
+use crate::onnx::onnx_messages::{AttributeProto, graph_of};
 
 /// An output, or one column of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -29,8 +29,8 @@ use super::session::ModelSession;
 use super::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use super::tensor::input_rules::InputRules;
 use super::tensor::respond::respond;
-use crate::OnnxRuntime;
-use crate::oversize::SplitRequest;
+use crate::EngineContext;
+use crate::batching::oversize::SplitRequest;
 use crate::time_limit::with_time_limit;
 
 /// Longest time of one sample while a model is only inspected.
@@ -87,7 +87,7 @@ fn has_same_contents(one: &CheckedRequest, other: &CheckedRequest) -> bool {
 
 /// Runs the samples of the version at `path` on a session. Blocking.
 pub(crate) fn try_on(
-    runtime: &OnnxRuntime,
+    runtime: &EngineContext,
     session: &mut ModelSession,
     signature: &Signature,
     path: &Path,

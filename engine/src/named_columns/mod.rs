@@ -20,8 +20,8 @@ use super::tensor::check::typed_field;
 use super::tensor::input_rules::make_raw;
 use super::tensor::respond::typed;
 use crate::InferError;
+use crate::batching::request_rows::{repeat_single_rows, rows_beside_single};
 use crate::message_tensors::{self, MessageTensor};
-use crate::row_batches::{repeat_single_rows, rows_beside_single};
 
 /// Converts a request to a form that a version accepts, with the names that other versions of its model have. Columns
 /// are joined for a version that takes their matrix without names, and a matrix that the version does not take is split.

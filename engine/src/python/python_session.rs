@@ -17,7 +17,7 @@ use super::shared_memory::SharedMemory;
 use super::wire::{self, Reply, RunExtras, TensorLocation};
 use super::{Description, ModelProcess, OpenError, Starting};
 use crate::input_lengths::uneven_columns;
-use crate::output_kind::OutputKind;
+use crate::onnx::output_kind::OutputKind;
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
 use crate::session::RunOutput;
@@ -26,7 +26,7 @@ use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::tensor::columns_in::SyntheticRow;
 use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::scores;
-use crate::{OnnxRuntime, message_tensors};
+use crate::{EngineContext, message_tensors};
 
 /// One model. Call `fill` first, then `run`.
 pub(crate) struct PythonSession {
@@ -57,7 +57,11 @@ struct Input {
 impl PythonSession {
     /// Starts the process and has it load a model from its file or folder. Blocking, for some seconds and
     /// more.
-    pub(crate) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, Reason> {
+    pub(crate) fn open(
+        runtime: &EngineContext,
+        path: &Path,
+        options: &SessionOptions,
+    ) -> Result<Self, Reason> {
         let loaded = Starting::begin(runtime, path, options, false).and_then(Starting::load);
         loaded.map(|(session, _)| session).map_err(OpenError::into_reason)
     }

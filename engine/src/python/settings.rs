@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use starling_domain::Version;
 
-use crate::declared_batching::declared_rows;
+use crate::batching::declared_batching::declared_rows;
 use crate::devices::Device;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ use super::run_folder::RunFolder;
 use super::shared_memory::SharedMemory;
 use super::wire::{self, Reply, RunExtras};
 use super::{ModelProcess, PythonSession, sample_file};
-use crate::OnnxRuntime;
+use crate::EngineContext;
 use crate::bundle::PythonForm;
 use crate::session_options::SessionOptions;
 
@@ -73,7 +73,7 @@ pub(crate) struct Starting {
 impl Starting {
     /// Starts the process for a model's file or folder. Blocking.
     pub(crate) fn begin(
-        runtime: &OnnxRuntime,
+        runtime: &EngineContext,
         path: &Path,
         options: &SessionOptions,
         exports_plan: bool,

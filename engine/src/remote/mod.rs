@@ -17,7 +17,7 @@ use starling_domain::models::{DataType, TensorSpec};
 pub use json_values::column_of_json;
 pub(crate) use session::RemoteSession;
 
-use crate::OnnxRuntime;
+use crate::EngineContext;
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
 use crate::tensor::columns_out::OutputColumn;
@@ -127,12 +127,12 @@ impl From<RemoteRefusal> for String {
 
 impl RemoteLink {
     /// The link of the remote version in `folder`. Blocking.
-    pub fn of_version(runtime: &OnnxRuntime, folder: &Path) -> Result<Self, RemoteRefusal> {
+    pub fn of_version(runtime: &EngineContext, folder: &Path) -> Result<Self, RemoteRefusal> {
         Self::named(runtime, name_in(folder).map_err(RemoteRefusal)?)
     }
 
     /// The runtime says for which model the service is wanted.
-    pub fn named(runtime: &OnnxRuntime, name: String) -> Result<Self, RemoteRefusal> {
+    pub fn named(runtime: &EngineContext, name: String) -> Result<Self, RemoteRefusal> {
         let (services, model) = runtime
             .remote_services
             .get()

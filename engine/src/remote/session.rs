@@ -11,7 +11,7 @@ use starling_domain::models::{DataType, TensorSpec};
 use super::sample::Sample;
 use super::{CallTerms, REMOTES_SINCE, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata};
 use crate::input_lengths::uneven_columns;
-use crate::output_kind::OutputKind;
+use crate::onnx::output_kind::OutputKind;
 use crate::output_map::{MappedOutput, OutputMap};
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
@@ -19,7 +19,7 @@ use crate::session::RunOutput;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::input_rules::InputRules;
-use crate::{LoadError, OnnxRuntime, message_tensors};
+use crate::{EngineContext, LoadError, message_tensors};
 
 /// Call `fill` first, then `run`.
 #[derive(Clone)]
@@ -48,7 +48,7 @@ struct RemoteVersion {
 impl RemoteSession {
     /// Only a push calls the service, so a node can load the version during an outage. Blocking.
     pub(crate) fn open(
-        runtime: &OnnxRuntime,
+        runtime: &EngineContext,
         path: &Path,
         map: Option<OutputMap>,
     ) -> Result<Self, LoadError> {

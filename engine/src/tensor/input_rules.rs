@@ -23,7 +23,7 @@ use starling_tensors::{bytes_elements, cast};
 use super::check::{CheckedInput, CheckedRequest, InputData, check};
 use super::feast_times::{self, FEAST_PARAMETER};
 use super::{packed_inputs, scores, written_parameters};
-use crate::row_batches::{repeat_single_rows, rows_beside_single};
+use crate::batching::request_rows::{repeat_single_rows, rows_beside_single};
 use crate::{InferError, message_tensors, named_columns};
 
 /// The default accepts only what the signature says.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 
 use crate::bundle::SafeTensors;
-use crate::onnx_messages::{
+use crate::onnx::onnx_messages::{
     AttributeProto, Dimension, GraphProto, ModelProto, NodeProto, OperatorSet, ShapeProto, StringEntry,
     TensorProto, TensorType, TypeProto, ValueInfo,
 };

@@ -17,10 +17,10 @@ use super::head::Head;
 use super::task::QueryInput;
 use super::tokenizer::{TextTokenizer, TokenizedText};
 use super::{encoder, fields, runs};
-use crate::OnnxRuntime;
+use crate::EngineContext;
 use crate::bundle::{TextFiles, quantises_while_running};
-use crate::onnx_session::OnnxSession;
-use crate::output_kind::OutputKind;
+use crate::onnx::onnx_session::OnnxSession;
+use crate::onnx::output_kind::OutputKind;
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
 use crate::session::RunOutput;
@@ -78,7 +78,11 @@ impl TextSession {
     pub(crate) const SHARED_BYTES_MAX: usize = 2_048;
 
     /// Loads a model from its folder, or from a graph in the folder `onnx` of it. Blocking.
-    pub(crate) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, String> {
+    pub(crate) fn open(
+        runtime: &EngineContext,
+        path: &Path,
+        options: &SessionOptions,
+    ) -> Result<Self, String> {
         let files = TextFiles::at(path).map_err(|error| error.to_string())?;
         let folder = ModelFolder::read(&files, runtime.registered().is_some())?;
         if runtime.registered().is_none() {
@@ -199,7 +203,7 @@ impl TextSession {
 /// Opens the head that the folder describes, unless the version has to keep the signature that release 4f25d02 gave it.
 /// Also returns whether that release made other outputs of the graph's output.
 fn open_head(
-    runtime: &OnnxRuntime,
+    runtime: &EngineContext,
     folder: &ModelFolder<'_>,
     graph: &Signature,
 ) -> Result<(Head, bool), String> {
@@ -230,7 +234,7 @@ fn open_head(
 }
 
 impl TextModel {
-    fn open(runtime: &OnnxRuntime, folder: &ModelFolder<'_>, graph: &Signature) -> Result<Self, String> {
+    fn open(runtime: &EngineContext, folder: &ModelFolder<'_>, graph: &Signature) -> Result<Self, String> {
         let config = &folder.model;
         let feeds = feeds::of(&graph.inputs, config.first_position())?;
         let (head, is_head_corrected) = open_head(runtime, folder, graph)?;

@@ -19,7 +19,7 @@ pub(super) struct TextSettings {
     pub normalize: Option<bool>,
     prompts: Option<BTreeMap<String, Option<String>>>,
     default_prompt_name: Option<String>,
-    /// See [`crate::gpu_options`].
+    /// See [`crate::gpu::gpu_options`].
     #[serde(rename = "gpu_options")]
     _gpu_options: Option<serde::de::IgnoredAny>,
     /// See [`crate::output_map`].

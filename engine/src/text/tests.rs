@@ -10,7 +10,7 @@ use prometheus::IntCounter;
 use starling_proto::inference::ModelInferRequest;
 use starling_tensors::bytes_elements;
 
-use crate::OnnxRuntime;
+use crate::EngineContext;
 use crate::bundle::{Contents, quantises_while_running, unpack};
 use crate::devices::Device;
 use crate::local_model::{LocalModel, TableInput};
@@ -59,7 +59,7 @@ fn request(inputs: &[(&str, &[&str])]) -> ModelInferRequest {
 }
 
 fn run(
-    runtime: &OnnxRuntime,
+    runtime: &EngineContext,
     folder: &Path,
     inputs: &[(&str, &[&str])],
 ) -> Result<Vec<OutputColumn>, String> {

@@ -21,7 +21,7 @@ use std::time::Duration;
 use listen::Listeners;
 use runtime_setup::{LoadedRuntime, load};
 use starling_api::process::{exit, scratch};
-use starling_engine::text_locale;
+use starling_engine::onnx::text_locale;
 use starling_raft::cluster_node::make_data_dir;
 use starling_server::config::{ServeArgs, Settings};
 use starling_server::telemetry::{self, Exporter, Gpus};
@@ -104,7 +104,7 @@ fn start(args: ServeArgs) -> Result<Ending, StartupError> {
         .and_then(|()| text_locale::ensure(&settings.data_dir.join("locale")));
     let scratch = scratch::of_node(&settings.data_dir);
     let gpus = Gpus::find();
-    let visible = starling_engine::gpus::visible(&gpus.as_ref().map(Gpus::uuids).unwrap_or_default());
+    let visible = starling_engine::gpu::gpus::visible(&gpus.as_ref().map(Gpus::uuids).unwrap_or_default());
     let LoadedRuntime { onnx, unusable_gpus } = load(&settings, listeners.host, visible.len() as u32)?;
     let numbers = onnx.gpu_numbers().into_iter();
     let numbered: Vec<_> =

@@ -14,7 +14,7 @@ use starling_control::jobs::JobsConfig;
 use starling_control::remotes::Remotes;
 use starling_control::rollout::RolloutTasks;
 use starling_domain::Addresses;
-use starling_engine::{OnnxRuntime, gpu_context};
+use starling_engine::{EngineContext, gpu::gpu_context};
 use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Fatal, FatalKind, StartError};
 use starling_server::config::Settings;
 use starling_server::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
@@ -48,7 +48,7 @@ pub(super) async fn run(
     settings: Settings,
     listeners: Listeners,
     tls: NodeTls,
-    onnx: OnnxRuntime,
+    onnx: EngineContext,
     gpus: GpuInventory,
     large_messages: Handle,
     exporter: Exporter,

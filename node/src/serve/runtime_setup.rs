@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use starling_api::process::python;
 use starling_engine::devices::Device;
-use starling_engine::{OnnxRuntime, OrtOptions, PythonSettings, preload};
+use starling_engine::{EngineContext, EngineOptions, PythonSettings, preload};
 use starling_server::config::Settings;
 
 use super::StartupError;
 
 /// The runtime, with messages to log once logging has started.
 pub(super) struct LoadedRuntime {
-    pub(super) onnx: OnnxRuntime,
+    pub(super) onnx: EngineContext,
     /// Reasons why ONNX Runtime does not use GPUs of this machine. Empty if the configuration names the devices.
     pub(super) unusable_gpus: Vec<String>,
 }
@@ -26,7 +26,7 @@ pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<Loade
         preload::load_globally(Path::new(library))
             .map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
     }
-    let onnx = OnnxRuntime::find_and_load().map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
+    let onnx = EngineContext::find_and_load().map_err(|error| StartupError::AsItIsSet(error.to_string()))?;
     let mut devices = asked_for(&settings.devices)?;
     let mut unusable_gpus = Vec::new();
     let mut python_devices = devices.clone();
@@ -38,13 +38,13 @@ pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<Loade
     }
     let python = python.map(|python| PythonSettings { devices: python_devices, ..python });
     let custom_op_libraries = settings.custom_op_libraries.iter().map(PathBuf::from).collect();
-    let equipment = OrtOptions {
+    let equipment = EngineOptions {
         devices,
         cuda_tf32: settings.cuda_tf32,
         custom_op_libraries,
         python,
         engine_cache: Some(settings.data_dir.join("tensorrt")),
-        ..OrtOptions::default()
+        ..EngineOptions::default()
     };
     let equipped = onnx.with_options(equipment).map_err(|error| {
         StartupError::AsItIsSet(format!("{error} (config keys `devices` and `custom_op_libraries`)"))

@@ -153,7 +153,7 @@ async fn no_such_page(uri: Uri) -> (StatusCode, String) {
 #[cfg(test)]
 mod tests {
     use axum::body::{Body, HttpBody};
-    use starling_engine::OnnxRuntime;
+    use starling_engine::EngineContext;
     use starling_server::config::{RawSettings, resolve};
     use starling_server::servers::{Security, rest_paths};
     use starling_server::telemetry::Metrics;
@@ -164,7 +164,7 @@ mod tests {
     /// A node that has not joined a cluster.
     pub(crate) fn node_alone() -> Arc<Node> {
         let (settings, metrics) = (resolve(&RawSettings::default()).unwrap(), Metrics::new().unwrap());
-        let (onnx, here) = (OnnxRuntime::find_and_load().unwrap(), tokio::runtime::Handle::current());
+        let (onnx, here) = (EngineContext::find_and_load().unwrap(), tokio::runtime::Handle::current());
         Node::new(settings, metrics, onnx, Security::new(false, false), here.clone(), here, None)
     }
 

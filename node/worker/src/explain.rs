@@ -12,7 +12,7 @@ use starling_control::explanations::worker_protocol::{
 use starling_engine::devices::Device;
 use starling_engine::explanations::{Background, Explainer, fit_gaps};
 use starling_engine::local_model::LocalModel;
-use starling_engine::{OnnxRuntime, OrtOptions, preload};
+use starling_engine::{EngineContext, EngineOptions, preload};
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::explanations::to_wire;
 
@@ -35,10 +35,11 @@ fn execute(task: ExplainTask) -> Result<(), Box<dyn Error>> {
     for library in &task.preload_libraries {
         preload::load_globally(library)?;
     }
-    let runtime = OnnxRuntime::find_and_load()?;
+    let runtime = EngineContext::find_and_load()?;
     let ExplainTask { custom_op_libraries, python, signature, .. } = task;
     let registered = Some(Arc::new(signature));
-    let runtime_options = OrtOptions { custom_op_libraries, python, registered, ..OrtOptions::default() };
+    let runtime_options =
+        EngineOptions { custom_op_libraries, python, registered, ..EngineOptions::default() };
     let runtime = runtime.with_options(runtime_options)?;
     let runtime = match task.remote {
         Some(access) => remote_calls::prepare(runtime, access, &task.model)?,

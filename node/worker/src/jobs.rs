@@ -17,7 +17,7 @@ use starling_control::lookups::LookedUpColumns;
 use starling_control::remotes::through_node::RemoteAccess;
 use starling_domain::models::DeviceKind;
 use starling_engine::devices::Device;
-use starling_engine::{OrtOptions, PythonSettings, preload};
+use starling_engine::{EngineOptions, PythonSettings, preload};
 use starling_reason::Reason;
 use starling_rows::mapping::MapOptions;
 use starling_rows::quarantine::Quarantine;
@@ -212,13 +212,13 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<LocalScor
         let custom_op_libraries = request.config.custom_op_libraries.iter().map(PathBuf::from).collect();
         let python = request.config.python.clone();
         let python = python.map(|python| PythonSettings { devices: vec![device], ..python });
-        let runtime_options = OrtOptions {
+        let runtime_options = EngineOptions {
             devices: vec![device],
             cuda_tf32: request.config.cuda_tf32,
             custom_op_libraries,
             python,
             registered: request.signature.clone().map(Arc::new),
-            ..OrtOptions::default()
+            ..EngineOptions::default()
         };
         let (model, server) = (job_of(request)?.model, request.config.server.clone());
         let remote = Some(RemoteAccess { model, server, secret_file: None });

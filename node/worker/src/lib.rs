@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 use starling_api::client::ClientError;
 use starling_api::process::{exit, scratch};
 use starling_engine::explanations::ExplainerError;
-use starling_engine::text_locale;
+use starling_engine::onnx::text_locale;
 use starling_reason::Reason;
 use starling_rows::RowsError;
 

@@ -8,7 +8,7 @@ use starling_control::inference_log::Hasher;
 use starling_control::inference_log::quality::{ComparisonRequest, QualityWork, why_not_replayed};
 use starling_domain::Signature;
 use starling_engine::explanations::{is_label, is_probability, score_rank};
-use starling_engine::{OrtOptions, preload};
+use starling_engine::{EngineOptions, preload};
 use starling_rows::inference_log::query::Recording;
 use starling_rows::inference_log::replay::ReplayedModel;
 use starling_rows::inference_log::scan::LogFiles;
@@ -92,11 +92,11 @@ impl ModelLoader for Versions {
         for library in preload_libraries {
             preload::load_globally(library).map_err(|error| error.to_string())?;
         }
-        let options = OrtOptions {
+        let options = EngineOptions {
             custom_op_libraries: custom_op_libraries.clone(),
             python: version.python.clone(),
             registered: Some(Arc::new(signature.clone())),
-            ..OrtOptions::default()
+            ..EngineOptions::default()
         };
         let file = ModelFile { remote: version.remote.clone(), ..ModelFile::at(path) };
         let model = Box::pin(LocalScorer::open(file, options, pipeline::threads())).await;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use starling_domain::{ModelName, NodeId};
 use starling_engine::VersionKey;
-use starling_engine::trees::TREE_ENGINE_SINCE;
+use starling_engine::native::TREE_ENGINE_SINCE;
 use starling_raft::artifacts::ArtifactStore;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;

@@ -4,8 +4,8 @@
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use starling_domain::models::TensorSpec;
+use starling_engine::batching::request_rows::{keep_rows, repeat_single_rows};
 use starling_engine::explanations::{OutputChoice, find_output};
-use starling_engine::row_batches::{keep_rows, repeat_single_rows};
 use starling_engine::{InferError, message_tensors};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};

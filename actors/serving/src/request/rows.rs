@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use starling_engine::InferError;
-use starling_engine::row_batches::{RequestRows, ResponseRows, alike_rows, join};
+use starling_engine::batching::request_rows::{RequestRows, ResponseRows, alike_rows, join};
 use starling_engine::tensor::resolved_cells::RESOLVED_PARAMETER;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use tokio::sync::Semaphore;

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_domain::{NodeId, Ordinal, Principal};
-use starling_engine::row_batches::REPEATED_PARAMETER;
+use starling_engine::batching::request_rows::REPEATED_PARAMETER;
 use starling_engine::tensor::resolved_cells::RESOLVED_PARAMETER;
-use starling_engine::{InferError, OnnxRuntime};
+use starling_engine::{EngineContext, InferError};
 use starling_proto::admin::Route;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_raft::cluster_node::ClusterNode;
@@ -170,7 +170,7 @@ impl Inference {
     /// Starts all tasks: they follow the log, load the versions placed on this node, exchange readiness,
     /// report traffic and, on the leader, mark versions ready. The tasks run on the caller's runtime.
     pub async fn start(
-        runtime: OnnxRuntime,
+        runtime: EngineContext,
         cluster: &ClusterNode,
         peer_service: &PeerInferenceService,
         config: InferenceConfig,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt, TryStreamExt, stream};
 use starling_domain::models::Oversize as OversizePolicy;
 use starling_engine::InferError;
-use starling_engine::oversize::{SplitRequest, join, part_rows};
+use starling_engine::batching::oversize::{SplitRequest, join, part_rows};
 use starling_engine::tensor::check::CheckedRequest;
 
 use crate::scheduling::queue::{Arrival, ArrivalKind};

@@ -271,7 +271,8 @@ impl BatchWorker<'_> {
     }
 
     fn responses(&self, jobs: &[QueuedRequest], ran: &RunOutput) -> Vec<ModelInferResponse> {
-        let ranges = starling_engine::row_batching::row_ranges(jobs.iter().map(|job| job.request.rows));
+        let ranges =
+            starling_engine::batching::single_row_models::row_ranges(jobs.iter().map(|job| job.request.rows));
         let alone = jobs.len() == 1;
         let respond_to = |(job, rows): (&QueuedRequest, &Range<usize>)| {
             let rows = (!alone).then_some(rows);

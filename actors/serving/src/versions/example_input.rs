@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
-use starling_engine::oversize::SplitRequest;
+use starling_engine::batching::oversize::SplitRequest;
 use starling_engine::probe_request::is_small;
 use starling_engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use starling_proto::admin::ModelSampleResponse;

@@ -17,7 +17,7 @@ use starling_engine::devices::Device;
 use starling_engine::named_classes::NamedClasses;
 use starling_engine::process_groups::ProcessGroups;
 use starling_engine::version_key::VersionKey;
-use starling_engine::{InferError, OnnxRuntime};
+use starling_engine::{EngineContext, InferError};
 use starling_proto::admin::ModelSampleResponse;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelStatistics};
 use starling_raft::cluster_node::Vital;
@@ -357,7 +357,7 @@ pub struct VersionHost {
 impl VersionHost {
     /// Starts the supervision tree on the tokio runtime of the caller, with the usual bounds for queues.
     /// Every version gets dedicated instances.
-    pub async fn start(runtime: OnnxRuntime, registry: &prometheus::Registry) -> Result<Self, InferError> {
+    pub async fn start(runtime: EngineContext, registry: &prometheus::Registry) -> Result<Self, InferError> {
         Self::start_with(runtime, registry, QueueDefaults::default(), 0, None).await
     }
 
@@ -366,7 +366,7 @@ impl VersionHost {
     /// thread identifies itself by [`crate::scheduling::local::core::enter`]. The supervisor holds
     /// `vital`, because a node without it can load nothing any more.
     pub async fn start_with(
-        runtime: OnnxRuntime,
+        runtime: EngineContext,
         registry: &prometheus::Registry,
         queue_defaults: QueueDefaults,
         cores: usize,

@@ -14,7 +14,7 @@ use starling_engine::runtime::panic_text;
 use starling_engine::session::ModelSession;
 use starling_engine::session_options::SessionOptions;
 use starling_engine::tensor::check::CheckedRequest;
-use starling_engine::{category_rows, declared_batching};
+use starling_engine::{batching::declared_batching, onnx::category_rows};
 
 use super::crashes::CrashSuspect;
 use super::served_version::{INSTANCES_MAX, Unbatched, VersionPlan};
@@ -36,7 +36,7 @@ pub(super) struct Opened {
 }
 
 /// If the file cannot be read, opening it says why.
-pub(super) async fn kind_of(runtime: starling_engine::OnnxRuntime, file: PathBuf) -> ModelKind {
+pub(super) async fn kind_of(runtime: starling_engine::EngineContext, file: PathBuf) -> ModelKind {
     let kind = tokio::task::spawn_blocking(move || runtime.kind_of(&file).ok()).await;
     kind.ok().flatten().unwrap_or(ModelKind::Onnx)
 }

@@ -12,12 +12,12 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, VersionSettings};
+use starling_engine::batching::request_rows::REPEATED_PARAMETER;
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::{self, Device};
-use starling_engine::gpu_options::GpuOptions;
+use starling_engine::gpu::gpu_options::GpuOptions;
 use starling_engine::named_classes::NamedClasses;
 use starling_engine::remote::RemoteLink;
-use starling_engine::row_batches::REPEATED_PARAMETER;
 use starling_engine::session::ModelSession;
 use starling_engine::session_options::SessionOptions;
 use starling_engine::tensor::check::CheckedRequest;
@@ -26,7 +26,7 @@ use starling_engine::tensor::input_rules::InputRules;
 use starling_engine::tensor::resolved_cells;
 use starling_engine::tensor::respond::{keep_lists, note_binary_inputs, note_mlflow_form};
 use starling_engine::version_key::VersionKey;
-use starling_engine::{ExceptionLog, InferError, LoadError, OnnxRuntime};
+use starling_engine::{EngineContext, ExceptionLog, InferError, LoadError};
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::ModelInferRequest;
 
@@ -68,7 +68,7 @@ const REQUESTS_PER_CORE: usize = 2;
 #[derive(Clone)]
 pub(crate) struct VersionPlan {
     pub key: VersionKey,
-    pub runtime: OnnxRuntime,
+    pub runtime: EngineContext,
     pub file: PathBuf,
     /// Set by the actor of the version, because the supervisor must not wait for the disk.
     pub kind: ModelKind,

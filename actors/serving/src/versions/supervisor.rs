@@ -15,11 +15,11 @@ use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, RpcReplyPort, Supervi
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
 use starling_engine::bundle::ModelKind;
-use starling_engine::gpu_options::GpuOptions;
+use starling_engine::gpu::gpu_options::GpuOptions;
+use starling_engine::gpu::tensorrt::RunRows;
 use starling_engine::tensor::input_rules::InputRules;
-use starling_engine::tensorrt::RunRows;
 use starling_engine::version_key::VersionKey;
-use starling_engine::{InferError, OnnxRuntime};
+use starling_engine::{EngineContext, InferError};
 use starling_raft::cluster_node::Vital;
 
 use super::host::LoadedVersion;
@@ -39,7 +39,7 @@ type LoadReply = RpcReplyPort<Result<Arc<LoadedVersion>, InferError>>;
 pub(crate) struct InferenceSupervisor;
 
 pub(crate) struct SupervisorArguments {
-    pub runtime: OnnxRuntime,
+    pub runtime: EngineContext,
     pub metrics: InferenceMetrics,
     pub queue_defaults: QueueDefaults,
     pub table: Arc<VersionTable>,
@@ -75,7 +75,7 @@ pub(crate) struct LoadRequest {
 }
 
 pub(crate) struct SupervisorState {
-    runtime: OnnxRuntime,
+    runtime: EngineContext,
     metrics: InferenceMetrics,
     queue_defaults: QueueDefaults,
     table: Arc<VersionTable>,

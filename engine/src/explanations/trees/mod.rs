@@ -23,17 +23,17 @@ use super::coalitions::{Random, ShapValues};
 use super::columns::Columns;
 use super::shares::ShapleyWeights;
 use super::table::InputRows;
-use crate::OnnxRuntime;
+use crate::EngineContext;
 use crate::bundle::ModelKind;
 use crate::named_columns::checked;
-use crate::onnx_messages::graph_of;
+use crate::native::onnx::operator;
+use crate::native::onnx::source::{self, EnsembleFeatures};
+use crate::native::{CategoryCodes, read_booster};
+use crate::onnx::onnx_messages::graph_of;
 use crate::run_stop::RunStop;
 use crate::session::ModelSession;
 use crate::session_options::SessionOptions;
 use crate::time_limit::with_time_limit;
-use crate::trees::onnx::operator;
-use crate::trees::onnx::source::{self, EnsembleFeatures};
-use crate::trees::{CategoryCodes, read_booster};
 
 /// Rows on which the trees must answer what the model answers.
 const TRIED_ROWS: usize = 100;
@@ -71,7 +71,7 @@ impl PreparedTrees {
     /// Reads the trees of an ONNX graph, a booster file or a compiled Python model, and compares them with the model's
     /// predictions. `None` if they do not explain this output. Blocking.
     pub(super) fn find(
-        runtime: &OnnxRuntime,
+        runtime: &EngineContext,
         path: &Path,
         signature: &Signature,
         background: &InputRows,
@@ -155,7 +155,7 @@ impl PreparedTrees {
     /// background.
     fn try_on(
         &self,
-        runtime: &OnnxRuntime,
+        runtime: &EngineContext,
         path: &Path,
         signature: &Signature,
         background: &InputRows,

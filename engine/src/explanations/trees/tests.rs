@@ -10,7 +10,7 @@ use super::*;
 use crate::explanations::coalitions::{self, Coalition, Draws};
 use crate::explanations::{Background, Groups};
 use crate::local_model::TableInput;
-use crate::onnx_messages::{GraphProto, NodeProto};
+use crate::onnx::onnx_messages::{GraphProto, NodeProto};
 use crate::testing::fp32_bytes;
 
 /// Draws one of a few numbers from 0 to 1, so that rows often have equal ones.

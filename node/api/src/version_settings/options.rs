@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use starling_control::manifest::values::{Size, Word, Words};
 use starling_engine::bundle::STEPS_OPTION;
-use starling_engine::gpu_options::GPU_OPTIONS_KEY;
+use starling_engine::gpu::gpu_options::GPU_OPTIONS_KEY;
+use starling_engine::gpu::tensorrt::ShapeRange;
 use starling_engine::output_map::OUTPUT_MAP_OPTION;
-use starling_engine::tensorrt::ShapeRange;
 
 use super::{size, word};
 

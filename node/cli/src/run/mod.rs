@@ -30,7 +30,7 @@ use starling_control::jobs::{
 };
 use starling_control::lookups::LookedUpColumns;
 use starling_engine::devices::Device;
-use starling_engine::{OrtOptions, PythonSettings, bundle, preload, text_locale};
+use starling_engine::{EngineOptions, PythonSettings, bundle, onnx::text_locale, preload};
 use starling_rows::mapping::MapOptions;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, score};
@@ -297,7 +297,7 @@ fn cache_folder() -> Option<PathBuf> {
 
 /// Reads the custom operators in `STARLING_CUSTOM_OP_LIBRARIES=FILE,…` and what Python models need, as nodes do,
 /// and loads the libraries that the operators need.
-fn runtime_options(device: Device) -> Result<OrtOptions, CliError> {
+fn runtime_options(device: Device) -> Result<EngineOptions, CliError> {
     let named = |variable: &str| -> Vec<PathBuf> {
         let files = std::env::var(variable).unwrap_or_default();
         files.split(',').map(str::trim).filter(|file| !file.is_empty()).map(PathBuf::from).collect()
@@ -344,7 +344,7 @@ fn runtime_options(device: Device) -> Result<OrtOptions, CliError> {
             )));
         }
     };
-    Ok(OrtOptions {
+    Ok(EngineOptions {
         devices: vec![device],
         cuda_tf32,
         custom_op_libraries,

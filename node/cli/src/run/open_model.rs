@@ -6,7 +6,7 @@ use std::sync::Arc;
 use starling_api::client::connection::admin;
 use starling_control::lookups::LookedUpColumns;
 use starling_control::remotes::through_node::RemoteAccess;
-use starling_engine::OrtOptions;
+use starling_engine::EngineOptions;
 use starling_proto::admin::RequestSchemaRequest;
 use starling_serving::request_schema::RequestSchema;
 use starling_worker::scoring::local_scorer::{LocalScorer, ModelFile};
@@ -29,7 +29,7 @@ pub struct ClusterModelOptions<'a> {
 pub async fn open(
     model: &str,
     cluster: ClusterModelOptions<'_>,
-    options: OrtOptions,
+    options: EngineOptions,
 ) -> Result<LocalScorer, CliError> {
     let path = Path::new(model);
     if !(path.exists() || model.contains('/') || path.extension().is_some_and(|ending| ending == "onnx")) {
@@ -40,7 +40,7 @@ pub async fn open(
 }
 
 /// Loads a model on this machine, and prints its warnings.
-pub async fn load(file: ModelFile, options: OrtOptions) -> Result<LocalScorer, CliError> {
+pub async fn load(file: ModelFile, options: EngineOptions) -> Result<LocalScorer, CliError> {
     let name = file.name.clone();
     let scorer = LocalScorer::open(file, options, threads()).await?;
     scorer
@@ -55,7 +55,7 @@ pub async fn load(file: ModelFile, options: OrtOptions) -> Result<LocalScorer, C
 pub async fn download(
     model: &str,
     cluster: ClusterModelOptions<'_>,
-    mut options: OrtOptions,
+    mut options: EngineOptions,
 ) -> Result<LocalScorer, CliError> {
     let ClusterModelOptions { server, version, trusts_code, max_batch } = cluster;
     let no_room = |error: std::io::Error| CliError::Local(format!("no room for the model: {error}"));

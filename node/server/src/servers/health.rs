@@ -63,7 +63,7 @@ pub async fn set_not_serving(reporter: &HealthReporter) {
 /// Returns 200 unless the process has lost a GPU, which only a restart brings back. Other fatal errors end the process
 /// at once.
 pub(super) async fn livez() -> (StatusCode, String) {
-    match starling_engine::gpu_context::loss() {
+    match starling_engine::gpu::gpu_context::loss() {
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
         None => (StatusCode::OK, "ok\n".to_owned()),
     }

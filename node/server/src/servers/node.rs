@@ -9,7 +9,7 @@ use starling_control::catalog::ResourceControllers;
 use starling_control::feedback::FeedbackHandle;
 use starling_control::inference_log::InferenceLog;
 use starling_control::rollout::RolloutTasks;
-use starling_engine::OnnxRuntime;
+use starling_engine::EngineContext;
 use starling_raft::artifacts::ArtifactStore;
 use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
@@ -39,7 +39,7 @@ const HEALTH_AWAITED_MAX: Duration = Duration::from_secs(3);
 pub struct Node {
     pub settings: Settings,
     pub metrics: Metrics,
-    pub onnx: OnnxRuntime,
+    pub onnx: EngineContext,
     pub security: Security,
     /// Logs refused callers, and slows down those that may be guessing tokens.
     pub(super) refusals: Refusals,
@@ -108,7 +108,7 @@ impl Node {
     pub fn new(
         settings: Settings,
         metrics: Metrics,
-        onnx: OnnxRuntime,
+        onnx: EngineContext,
         security: Security,
         control: Handle,
         large_messages: Handle,
@@ -201,7 +201,7 @@ impl Node {
     #[allow(clippy::expect_used)]
     pub(crate) fn alone(settings: Settings) -> Arc<Self> {
         let metrics = Metrics::new().expect("metrics");
-        let onnx = OnnxRuntime::find_and_load().expect("ONNX Runtime");
+        let onnx = EngineContext::find_and_load().expect("ONNX Runtime");
         let (security, here) = (Security::new(false, false), Handle::current());
         Self::new(settings, metrics, onnx, security, here.clone(), here, None)
     }

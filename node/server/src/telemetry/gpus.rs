@@ -9,7 +9,7 @@ use nvml_wrapper::error::NvmlError;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{GaugeVec, Opts};
-use starling_engine::gpus::GPUS_MAX;
+use starling_engine::gpu::gpus::GPUS_MAX;
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Gpu;
 

@@ -17,7 +17,7 @@ use starling_engine::explanations::{Background, Explainer, FactorOptions};
 use starling_engine::local_model::{LocalModel, OutputColumn, TableInput};
 use starling_engine::tensor::input_rules::parameter_of;
 use starling_engine::tensor::written_parameters;
-use starling_engine::{InferError, OnnxRuntime, OrtOptions, named_columns};
+use starling_engine::{EngineContext, EngineOptions, InferError, named_columns};
 use starling_proto::admin::AnswerFactors;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_rows::inference_log::parameters::WithParameters;
@@ -73,7 +73,7 @@ pub struct LocalScorer {
 }
 
 impl LocalScorer {
-    pub async fn open(file: ModelFile, options: OrtOptions, threads: usize) -> Result<Self, ScoringError> {
+    pub async fn open(file: ModelFile, options: EngineOptions, threads: usize) -> Result<Self, ScoringError> {
         let opened = tokio::task::spawn_blocking(move || open(file, options, threads)).await;
         opened.map_err(|error| ScoringError::Setup(format!("the model cannot be loaded: {error}")))?
     }
@@ -259,13 +259,17 @@ fn failure(error: InferError) -> RunFailure {
     }
 }
 
-fn open(file: ModelFile, runtime_options: OrtOptions, threads: usize) -> Result<LocalScorer, ScoringError> {
+fn open(
+    file: ModelFile,
+    runtime_options: EngineOptions,
+    threads: usize,
+) -> Result<LocalScorer, ScoringError> {
     let ModelFile { name, path: file, folder: downloaded, may_be_code, max_batch, remote } = file;
     if !file.exists() {
         return Err(ScoringError::Setup(format!("{name}: there is no such file")));
     }
     let wrong = |reason: String| ScoringError::Setup(format!("{name}: {reason}"));
-    let runtime = OnnxRuntime::find_and_load().map_err(ScoringError::setup)?;
+    let runtime = EngineContext::find_and_load().map_err(ScoringError::setup)?;
     let device = runtime_options.devices.first().copied().unwrap_or(Device::Cpu);
     let (path, unpacked) =
         match file.is_file() && bundle::is_bundle(&file).map_err(|error| wrong(error.to_string()))? {
@@ -287,7 +291,7 @@ fn open(file: ModelFile, runtime_options: OrtOptions, threads: usize) -> Result<
     }
     // ONNX Runtime need not know the device of a Python model.
     let devices = if matches!(kind, ModelKind::Python) { vec![Device::Cpu] } else { runtime_options.devices };
-    let configured = runtime.with_options(OrtOptions { devices, ..runtime_options });
+    let configured = runtime.with_options(EngineOptions { devices, ..runtime_options });
     let runtime = configured.map_err(ScoringError::setup)?;
     let runtime = match remote.filter(|_| kind == ModelKind::Remote) {
         Some(access) => remote_calls::prepare(runtime, access, &path)?,

@@ -362,7 +362,7 @@ mod tests {
                 }
                 assert_eq!(
                     table.request(0..rows.len()),
-                    starling_engine::row_batches::join(&Vec::from_iter(&rows))
+                    starling_engine::batching::request_rows::join(&Vec::from_iter(&rows))
                 );
                 count += rows.len();
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use prost::Message;
 use starling_api::client::connection::{Channel, MESSAGE_BYTES_MAX};
 use starling_api::protocol::{CALL_BYTES_MAX, CALL_REQUESTS_MAX, STREAM_STATUS_CODE};
-use starling_engine::row_batches::{RequestRows, ResponseRows};
+use starling_engine::batching::request_rows::{RequestRows, ResponseRows};
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{

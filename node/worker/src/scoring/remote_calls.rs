@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use starling_api::client::connection::{Channel, admin};
 use starling_control::remotes::through_node::{self, RemoteAccess};
-use starling_engine::OnnxRuntime;
+use starling_engine::EngineContext;
 use starling_engine::local_model::OutputColumn;
 use starling_engine::remote::{RemoteCall, RemoteLink, RemoteService, RemoteServices};
 use starling_engine::run_error::RunError;
@@ -33,10 +33,10 @@ struct ThroughNode {
 
 /// Returns the runtime for the remote version in `folder`, if its service may get such work. Blocking.
 pub(crate) fn prepare(
-    runtime: OnnxRuntime,
+    runtime: EngineContext,
     access: RemoteAccess,
     folder: &Path,
-) -> Result<OnnxRuntime, ScoringError> {
+) -> Result<EngineContext, ScoringError> {
     let RemoteAccess { model, server, .. } = access;
     let runtime = runtime.for_model(Some(&model));
     let node = ThroughNode { server, client: Arc::default(), model, remote: String::new() };

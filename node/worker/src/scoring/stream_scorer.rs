@@ -14,7 +14,7 @@ use starling_api::client::connection::Channel;
 use starling_api::json_rows::message::names_in_messages;
 use starling_api::rest::decode::{decode, decode_raw};
 use starling_control::jobs::{OnOutage, Values};
-use starling_engine::row_batches::{alike_rows, join};
+use starling_engine::batching::request_rows::{alike_rows, join};
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_rows::mapping::MapOptions;

@@ -18,7 +18,7 @@ use starling_control::duration;
 use starling_control::lookups::LookedUpColumns;
 use starling_control::percent::Percent;
 use starling_engine::devices::Device;
-use starling_engine::{OnnxRuntime, OrtOptions};
+use starling_engine::{EngineContext, EngineOptions};
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::{MapOptions, plan};
 use starling_rows::model::{RowModel, Tensor};
@@ -174,8 +174,8 @@ async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
 
 async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Report) -> Result<(), CliError> {
     // A node has only the files that were pushed.
-    let runtime_options = OrtOptions { has_data_beside: false, ..runtime_options(Device::Cpu)? };
-    let found = tokio::task::spawn_blocking(OnnxRuntime::find_and_load).await;
+    let runtime_options = EngineOptions { has_data_beside: false, ..runtime_options(Device::Cpu)? };
+    let found = tokio::task::spawn_blocking(EngineContext::find_and_load).await;
     let found = found.map_err(|error| CliError::Local(error.to_string()))?;
     found.map_err(|error| CliError::Local(error.to_string()))?;
     // Temporary files are deleted when this function returns.
@@ -343,7 +343,7 @@ async fn open(
     model: &Path,
     pushed: &Path,
     args: &CiArgs,
-    runtime_options: OrtOptions,
+    runtime_options: EngineOptions,
     report: &mut Report,
 ) -> Result<Arc<LocalScorer>, CliError> {
     let artifact =

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use starling_domain::{Rejection, State, Version, VersionRef};
-use starling_engine::declared_batching::declared_rows;
+use starling_engine::batching::declared_batching::declared_rows;
 use starling_proto::admin::pull_version_response::{Header, Part};
 use starling_proto::admin::{PullVersionRequest, PullVersionResponse};
 use tokio::fs::File;

@@ -21,7 +21,7 @@ use starling_domain::{
     Signature, State, VersionLabel, VersionRef,
 };
 use starling_engine::bundle::{self, ModelKind};
-use starling_engine::{Inspection, OnnxRuntime};
+use starling_engine::{EngineContext, Inspection};
 use starling_proto::admin::push_version_request::{Header, Part};
 use starling_proto::admin::{PushVersionRequest, PushVersionResponse};
 use starling_raft::artifacts::{ArtifactError, ArtifactStore, Upload};
@@ -311,7 +311,7 @@ fn readable_at(current: FeatureLevel, mut inspection: Inspection) -> Result<Insp
 }
 
 fn inspect_unpacked(
-    onnx: &OnnxRuntime,
+    onnx: &EngineContext,
     artifacts: &ArtifactStore,
     file: &Path,
     settings: &VersionSettings,

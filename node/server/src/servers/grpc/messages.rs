@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::{Stream, StreamExt};
 use starling_api::protocol::{CALL_BYTES_MAX, CALL_REQUESTS_MAX};
-use starling_engine::row_batches::RequestRows;
+use starling_engine::batching::request_rows::RequestRows;
 use starling_proto::messages::messages_server::{Messages, MessagesServer};
 use starling_proto::messages::{InferAllRequest, InferAllResponse, InferRowsRequest, InferRowsResponse};
 use starling_serving::scheduling::local::core::ReadRequest;

@@ -17,7 +17,7 @@ use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, enco
 use super::session::request;
 use super::{CategoryCodes, TREE_ENGINE_SINCE};
 use crate::bundle::{GOLDEN_FOLDER, IgnoreRules, Library, OPTIONS_FILE, PythonForm};
-use crate::output_kind::OutputKind;
+use crate::onnx::output_kind::OutputKind;
 use crate::tensor::input_rules::InputRules;
 
 /// Reading takes several times the file's size in memory.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ort::value::{DynMapValueType, DynValue, IntoTensorElementType};
 use serde::Serialize;
 
-use super::tensor::columns_out::OutputColumn;
+use crate::tensor::columns_out::OutputColumn;
 
 /// Converts maps whose classes are numbers.
 pub(crate) fn numbered(value: &DynValue) -> ort::Result<OutputColumn> {

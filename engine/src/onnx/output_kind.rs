@@ -4,9 +4,9 @@
 use ort::value::{DynTensorValueType, DynValue, TensorElementType, ValueType};
 use starling_domain::models::{DataType, TensorSpec};
 
-use super::tensor::columns_out::OutputColumn;
-use super::tensor::data_type::from_runtime;
-use super::zip_map;
+use crate::onnx::zip_map;
+use crate::tensor::columns_out::OutputColumn;
+use crate::tensor::data_type::from_runtime;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OutputKind {

@@ -4,7 +4,7 @@
 //! ONNX Runtime promises that several threads may call `Run` on one session. The binding asks for
 //! `&mut Session` all the same, because providers for other devices have broken that promise. Sessions are
 //! shared only where it is kept: on the CPU, without custom operators
-//! ([`SessionOptions::may_be_shared`](super::session_options::SessionOptions::may_be_shared)).
+//! ([`SessionOptions::may_be_shared`](crate::session_options::SessionOptions::may_be_shared)).
 
 #![allow(unsafe_code)]
 
@@ -28,7 +28,7 @@ impl SharedSession {
     }
 
     /// Returns a handle for one more user. Both may run at the same time, if the session
-    /// [`may be shared`](super::session_options::SessionOptions::may_be_shared).
+    /// [`may be shared`](crate::session_options::SessionOptions::may_be_shared).
     pub(crate) fn another(&self) -> Self {
         Self::of(Arc::clone(&self.owner))
     }

@@ -19,8 +19,8 @@ use starling_trees::{Ensemble, Precision, Scorer, SplitTest, TreeError, unsuppor
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
 use super::{TREE_ENGINE_SINCE, TreeSession, agree, check_is_wanted};
-use crate::onnx_messages::{NodeProto, graph_of, has_operator};
-use crate::onnx_session::OnnxSession;
+use crate::onnx::onnx_messages::{NodeProto, graph_of, has_operator};
+use crate::onnx::onnx_session::OnnxSession;
 use crate::run_stop::RunStop;
 use crate::tensor::check::CheckedRequest;
 use crate::tensor::columns_out::OutputColumn;

@@ -7,9 +7,9 @@ use ort::value::Tensor;
 use parking_lot::Mutex;
 use prost::Message;
 
-use crate::OnnxRuntime;
+use crate::EngineContext;
 use crate::devices::Device;
-use crate::onnx_messages::{
+use crate::onnx::onnx_messages::{
     GraphProto, ModelProto, NodeProto, OperatorSet, TensorType, TypeProto, ValueInfo,
 };
 use crate::run_error::RunError;
@@ -43,7 +43,7 @@ pub fn loss() -> Option<&'static str> {
 /// The GPU of a session that runs in this process.
 #[derive(Clone)]
 pub(crate) struct GpuContext {
-    pub runtime: OnnxRuntime,
+    pub runtime: EngineContext,
     pub device: Device,
 }
 

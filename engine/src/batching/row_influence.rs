@@ -5,7 +5,7 @@ use bytes::Bytes;
 use starling_domain::models::{DataType, VersionSettings};
 use starling_tensors::elements::{Elements, float};
 
-use super::tensor::columns_out::OutputColumn;
+use crate::tensor::columns_out::OutputColumn;
 
 /// Largest difference that counts as rounding, as a part of the largest number of an output. Kernels may sum
 /// in another order if the number of rows changes. The limit refers to the largest number, because sums that

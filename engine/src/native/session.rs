@@ -13,7 +13,7 @@ use super::model::{Crew, Input, Scoring, TreeModel, float_column, width};
 use super::plan_scoring::PlanScoring;
 use crate::input_lengths::uneven_columns;
 use crate::message_tensors;
-use crate::output_kind::OutputKind;
+use crate::onnx::output_kind::OutputKind;
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
 use crate::session::RunOutput;

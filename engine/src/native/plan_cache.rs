@@ -97,7 +97,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::trees::compiled_file::tests::sound_file;
+    use crate::native::compiled_file::tests::sound_file;
 
     #[test]
     fn a_stored_version_takes_the_entry_of_its_push_and_not_the_other_way_round() {

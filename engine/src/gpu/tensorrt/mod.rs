@@ -11,8 +11,8 @@ use starling_domain::Signature;
 
 pub(crate) use self::shape_profile::ShapeProfile;
 pub use self::shape_profile::ShapeRange;
-use crate::OnnxRuntime;
-use crate::gpu_options::GpuOptions;
+use crate::EngineContext;
+use crate::gpu::gpu_options::GpuOptions;
 
 /// How the runs of a version that answers requests are formed.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +34,7 @@ impl EnginePlan {
     /// `model` is a path in the node's store, which has the model's digest in it. The error says why there is no profile.
     /// Blocking.
     pub(crate) fn new(
-        runtime: &OnnxRuntime,
+        runtime: &EngineContext,
         model: &Path,
         signature: &Signature,
         options: &GpuOptions,

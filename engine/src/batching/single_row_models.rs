@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::bytes_elements;
 
-use super::tensor::check::{CheckedInput, CheckedRequest, InputData};
-use super::tensor::columns_out::OutputColumn;
 use crate::InferError;
+use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use crate::tensor::columns_out::OutputColumn;
 
 /// Number of rows that are also run alone. They are spread over the whole first run.
 const ROWS_TRIED: usize = 16;
@@ -26,21 +26,21 @@ enum Finding {
 }
 
 /// The finding for one model. While a trial is under way, other threads wait for its result.
-pub(super) struct RowBatching(Mutex<Finding>);
+pub(crate) struct RowBatching(Mutex<Finding>);
 
 impl RowBatching {
-    pub(super) fn untried() -> Self {
+    pub(crate) fn untried() -> Self {
         Self(Mutex::new(Finding::Nothing))
     }
 
     /// Returns false once a row has got another answer than alone.
-    pub(super) fn are_allowed(&self) -> bool {
+    pub(crate) fn are_allowed(&self) -> bool {
         *self.0.lock() != Finding::OtherAnswers
     }
 
     /// Answers the rows of a request by calling `run`. An `InvalidArgument` asks for fewer rows; a single row
     /// is always run.
-    pub(super) fn answer(
+    pub(crate) fn answer(
         &self,
         inputs: &[TensorSpec],
         request: &Arc<CheckedRequest>,

@@ -14,7 +14,7 @@ use starling_trees::{FeatureBytes, Link, Scorer, best_class};
 
 use super::CategoryCodes;
 use super::plan_scoring::PlanScoring;
-use crate::output_kind::OutputKind;
+use crate::onnx::output_kind::OutputKind;
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
 use crate::tensor::check::CheckedRequest;

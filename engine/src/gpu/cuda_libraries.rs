@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use super::preload;
+use crate::preload;
 
 const DRIVER_LIBRARY: &str = "libcuda.so.1";
 /// The file in which the package `onnxruntime-gpu` states the version of CUDA that it was built for.
@@ -16,7 +16,7 @@ const SHARED_FOLDER_SINCE: u32 = 13;
 
 /// The result of preloading.
 #[derive(Debug, Default)]
-pub(super) struct CudaLibraries {
+pub(crate) struct CudaLibraries {
     /// The folder `nvidia` of pip; `None` if pip has not installed the runtime.
     searched: Option<PathBuf>,
     /// The loader's reasons for the libraries that exist and cannot be loaded.
@@ -25,7 +25,7 @@ pub(super) struct CudaLibraries {
 
 /// Preloads the libraries for the ONNX Runtime in this folder, once per process. A library that pip has not installed is
 /// left to the system's loader. Blocking.
-pub(super) fn preload_once(runtime_folder: &Path) -> &'static CudaLibraries {
+pub(crate) fn preload_once(runtime_folder: &Path) -> &'static CudaLibraries {
     static PRELOADED: OnceLock<CudaLibraries> = OnceLock::new();
     PRELOADED.get_or_init(|| CudaLibraries::preload(runtime_folder))
 }
@@ -46,7 +46,7 @@ impl CudaLibraries {
     }
 
     /// Adds what to do to the `error` with which a provider has failed to load.
-    pub(super) fn explain(&self, error: &str) -> String {
+    pub(crate) fn explain(&self, error: &str) -> String {
         let advice = if error.contains(DRIVER_LIBRARY) {
             "install the NVIDIA driver, or give the container access to the GPU".to_owned()
         } else if !error.contains("cannot open shared object file") {

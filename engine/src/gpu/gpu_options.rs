@@ -10,7 +10,7 @@ use starling_domain::{FeatureLevel, Signature};
 use crate::LoadError;
 use crate::bundle::{ModelKind, OPTIONS_FILE};
 use crate::devices::Device;
-use crate::tensorrt::{RunRows, ShapeProfile, ShapeRange};
+use crate::gpu::tensorrt::{RunRows, ShapeProfile, ShapeRange};
 
 /// Nodes below this feature level would ignore the options.
 pub(crate) const GPU_OPTIONS_SINCE: FeatureLevel = FeatureLevel::new(16);

@@ -27,7 +27,7 @@ pub(super) use session::TreeSession;
 
 use super::bundle::{ModelKind, OPTIONS_FILE, compiled_file_at};
 use crate::tensor::columns_out::OutputColumn;
-use crate::{OnnxRuntime, output_map};
+use crate::{EngineContext, output_map};
 
 /// Feature level from which every node has the tree engine.
 pub const TREE_ENGINE_SINCE: FeatureLevel = FeatureLevel::new(13);
@@ -104,7 +104,7 @@ pub(super) fn check_load_is_sound(path: &Path, signature: &Signature) -> Result<
 }
 
 /// Opens the file of `starling model compile` that is at or in `path`. Blocking.
-pub(super) fn open_compiled(runtime: &OnnxRuntime, path: &Path) -> Result<TreeModel, String> {
+pub(super) fn open_compiled(runtime: &EngineContext, path: &Path) -> Result<TreeModel, String> {
     if runtime.lowest_level < compiled_file::COMPILED_FILES_SINCE {
         return Err(
             "some nodes run a release that cannot read compiled models; upgrade all nodes first".to_owned()

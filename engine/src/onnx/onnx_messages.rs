@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use prost::Message;
 
-use super::bundle::ModelFiles;
+use crate::bundle::ModelFiles;
 
 /// The graph of a larger file is not read.
 const FILE_BYTES_MAX: u64 = 256 << 20;

@@ -17,7 +17,7 @@ use super::model::{Scoring, TreeModel, width};
 use super::plan_scoring::{self, PlanScoring};
 use super::session::request;
 use crate::error::bounded;
-use crate::output_kind::OutputKind;
+use crate::onnx::output_kind::OutputKind;
 use crate::python::{Description, PLAN_BYTES_MAX};
 use crate::tensor::input_rules::InputRules;
 
@@ -142,8 +142,8 @@ pub(super) mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::native::TreeSession;
     use crate::run_stop::RunStop;
-    use crate::trees::TreeSession;
 
     fn description() -> Value {
         let tensor =

@@ -10,24 +10,24 @@ use ort::value::{Outlet, ValueType};
 use starling_domain::Signature;
 use starling_domain::models::TensorSpec;
 
-use super::bundle::ModelFiles;
-use super::named_axes::{self, InputAxes};
-use super::named_columns::naming::{METADATA_KEYS, parse_metadata};
-use super::output_kind::OutputKind;
-use super::run_error::RunError;
-use super::run_stop::RunStop;
-use super::session::RunOutput;
-use super::session_options::SessionOptions;
-use super::shared_session::SharedSession;
-use super::signature;
-use super::tensor::check::CheckedRequest;
-use super::tensor::columns_in::{InputColumn, SyntheticRow};
-use super::tensorrt::{EnginePlan, ShapeProfile};
-use crate::OnnxRuntime;
+use crate::EngineContext;
+use crate::bundle::ModelFiles;
+use crate::gpu::tensorrt::{EnginePlan, ShapeProfile};
+use crate::named_axes::{self, InputAxes};
+use crate::named_columns::naming::{METADATA_KEYS, parse_metadata};
+use crate::onnx::output_kind::OutputKind;
+use crate::onnx::shared_session::SharedSession;
+use crate::run_error::RunError;
+use crate::run_stop::RunStop;
+use crate::session::RunOutput;
+use crate::session_options::SessionOptions;
+use crate::signature;
+use crate::tensor::check::CheckedRequest;
+use crate::tensor::columns_in::{InputColumn, SyntheticRow};
 
 /// Takes the path of the model out of a reason. The name of a folder here, such as `model`, stays: it may be a
 /// word of the reason.
-pub(super) fn without_path(reason: &str, path: &Path) -> String {
+pub(crate) fn without_path(reason: &str, path: &Path) -> String {
     match path.components().count() == 1 && path.extension().is_none() {
         true => reason.to_owned(),
         false => reason.replace(&*path.to_string_lossy(), "the file"),
@@ -35,7 +35,7 @@ pub(super) fn without_path(reason: &str, path: &Path) -> String {
 }
 
 /// One session. Call `fill` first, then `run`.
-pub(super) struct OnnxSession {
+pub(crate) struct OnnxSession {
     session: SharedSession,
     /// Whether another thread may run the session at the same time.
     may_be_shared: bool,
@@ -49,7 +49,11 @@ pub(super) struct OnnxSession {
 impl OnnxSession {
     /// Loads a model from its file or folder. Blocking. Errors are ONNX Runtime's own reasons, without the
     /// path.
-    pub(super) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Self, String> {
+    pub(crate) fn open(
+        runtime: &EngineContext,
+        path: &Path,
+        options: &SessionOptions,
+    ) -> Result<Self, String> {
         // The files are checked first, because the runtime would read any file that the model names.
         let files = match runtime.has_data_beside() && path.is_file() {
             true => ModelFiles::beside(path),
@@ -62,8 +66,8 @@ impl OnnxSession {
     }
 
     /// Like [`Self::open`], and has TensorRT build the engine or read it from disk.
-    pub(super) fn with_engine(
-        runtime: &OnnxRuntime,
+    pub(crate) fn with_engine(
+        runtime: &EngineContext,
         path: &Path,
         options: &SessionOptions,
         plan: EnginePlan,
@@ -75,12 +79,12 @@ impl OnnxSession {
         Ok(Self { profile: plan.profile.clone(), ..session })
     }
 
-    pub(super) fn rows_max(&self) -> Option<usize> {
+    pub(crate) fn rows_max(&self) -> Option<usize> {
         self.profile.rows_max()
     }
 
     /// Takes a session that is open already.
-    pub(super) fn around(session: Session, may_be_shared: bool) -> Result<Self, String> {
+    pub(crate) fn around(session: Session, may_be_shared: bool) -> Result<Self, String> {
         let outputs = output_kinds(session.outputs())?;
         let declared = signature::declared(&session, &outputs)?;
         Ok(Self {
@@ -95,7 +99,7 @@ impl OnnxSession {
 
     /// Returns the same session with its own buffers, which may run at the same time. Returns `None` if the
     /// session cannot be shared.
-    pub(super) fn another(&self) -> Option<Self> {
+    pub(crate) fn another(&self) -> Option<Self> {
         self.may_be_shared.then(|| Self {
             session: self.session.another(),
             may_be_shared: true,
@@ -107,34 +111,34 @@ impl OnnxSession {
     }
 
     /// Whether a run uses only the thread that calls it.
-    pub(super) fn runs_on_one_thread(&self) -> bool {
+    pub(crate) fn runs_on_one_thread(&self) -> bool {
         self.may_be_shared
     }
 
-    pub(super) fn declared(&self) -> &Signature {
+    pub(crate) fn declared(&self) -> &Signature {
         &self.declared
     }
 
     /// The names that the file's metadata gives the columns of the only required input; empty if there are none.
-    pub(super) fn feature_names(&self) -> Vec<String> {
+    pub(crate) fn feature_names(&self) -> Vec<String> {
         let metadata = self.session.metadata().ok().filter(|_| self.session.inputs().len() == 1);
         let text = metadata.and_then(|metadata| METADATA_KEYS.iter().find_map(|key| metadata.custom(key)));
         text.filter(|text| !text.is_empty()).map(|text| parse_metadata(&text)).unwrap_or_default()
     }
 
     /// Whether the first axis of all inputs is the rows, and their number is open.
-    pub(super) fn takes_any_number_of_rows(&self) -> bool {
+    pub(crate) fn takes_any_number_of_rows(&self) -> bool {
         signature::take_any_number_of_rows(self.session.inputs())
     }
 
     /// Kinds of the outputs, in the model's order.
-    pub(super) fn output_kinds(&self) -> &[OutputKind] {
+    pub(crate) fn output_kinds(&self) -> &[OutputKind] {
         &self.outputs
     }
 
     /// Explains after a failed run which shapes of the request contradict the names of the model's axes;
     /// `None` if the names show no contradiction.
-    pub(super) fn disagreement(&self, request: &CheckedRequest) -> Option<String> {
+    pub(crate) fn disagreement(&self, request: &CheckedRequest) -> Option<String> {
         let inputs = self.session.inputs().iter().zip(&request.inputs);
         named_axes::disagreement(inputs.map(|(declared, came)| InputAxes {
             name: declared.name(),
@@ -147,7 +151,7 @@ impl OnnxSession {
     }
 
     /// Fills the buffers for the next run with the contents of the requests.
-    pub(super) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
+    pub(crate) fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
         for (index, column) in self.inputs.iter_mut().enumerate() {
             column.fill(index, requests);
         }
@@ -155,7 +159,7 @@ impl OnnxSession {
 
     /// Fills the buffers for the next run with made-up rows, one for each item of `kinds`. Other dynamic axes
     /// have length 1, or the usual length of TensorRT's profile.
-    pub(super) fn fill_with_samples<R: Into<SyntheticRow>>(
+    pub(crate) fn fill_with_samples<R: Into<SyntheticRow>>(
         &mut self,
         kinds: impl ExactSizeIterator<Item = R> + Clone,
     ) {
@@ -170,12 +174,12 @@ impl OnnxSession {
     }
 
     /// Runs the model on the filled buffers. Blocking.
-    pub(super) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+    pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
         self.run_with(stop.runtime_options())
     }
 
     /// Like [`Self::run`], and frees the memory of the run, which the runtime otherwise keeps for the next one.
-    pub(super) fn run_and_free_memory(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
+    pub(crate) fn run_and_free_memory(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
         self.run_with(stop.freeing_runtime_options())
     }
 

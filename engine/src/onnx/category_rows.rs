@@ -11,8 +11,10 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::bytes_elements;
 use starling_tensors::categories::KnownCategories;
 
-use super::onnx_messages::{AttributeProto, GraphProto, NodeProto, TensorProto, graph_of, has_operator};
-use super::tensor::check::{CheckedRequest, TableInput, check_rows};
+use crate::onnx::onnx_messages::{
+    AttributeProto, GraphProto, NodeProto, TensorProto, graph_of, has_operator,
+};
+use crate::tensor::check::{CheckedRequest, TableInput, check_rows};
 
 const ROWS: usize = 3;
 /// Most columns of an input, or of a value that is made from inputs.
@@ -41,7 +43,7 @@ pub(crate) fn known_texts(path: &Path, signature: &Signature) -> BTreeMap<usize,
 }
 
 /// Returns requests of one row each, or none if no input reaches an encoder.
-pub(super) fn rows(graph: &GraphProto, signature: &Signature) -> Vec<Arc<CheckedRequest>> {
+pub(crate) fn rows(graph: &GraphProto, signature: &Signature) -> Vec<Arc<CheckedRequest>> {
     let categories = categories(graph, signature);
     let row = |row: usize| {
         let required = signature.inputs.iter().enumerate().filter(|(_, spec)| !spec.optional);

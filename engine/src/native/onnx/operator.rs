@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use starling_trees::{Branch, Ensemble, Link, Score, Split, SplitTest, Weight};
 
-use crate::onnx_messages::{AttributeProto, NodeProto, TensorProto};
+use crate::onnx::onnx_messages::{AttributeProto, NodeProto, TensorProto};
 
 /// Kinds of splits, in the order of the numbers that the new operator has for them.
 const MODES: [&str; 7] =

@@ -3,7 +3,7 @@
 use starling_domain::Signature;
 use starling_domain::models::DataType;
 
-use crate::onnx_messages::{GraphProto, NodeProto};
+use crate::onnx::onnx_messages::{GraphProto, NodeProto};
 
 /// Operators after an ensemble that keep the order of its scores. A trial shows whether they change the
 /// numbers.

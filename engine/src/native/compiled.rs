@@ -13,7 +13,7 @@ use super::compiled_file::{self, Check};
 use super::plan_cache::PlanCache;
 use super::test_rows::{self, TestRows};
 use super::{TreeSession, agree, check_is_wanted, plan_scoring};
-use crate::OnnxRuntime;
+use crate::EngineContext;
 use crate::bundle::PythonForm;
 use crate::python::{Export, OpenError, PythonSession, Starting};
 use crate::run_error::RunError;
@@ -37,7 +37,7 @@ pub(crate) enum Opened {
 }
 
 /// Blocking, for some seconds and more.
-pub(crate) fn open(runtime: &OnnxRuntime, path: &Path, options: &SessionOptions) -> Result<Opened, Reason> {
+pub(crate) fn open(runtime: &EngineContext, path: &Path, options: &SessionOptions) -> Result<Opened, Reason> {
     let in_python = |reason: Option<String>| {
         Ok(Opened::Python(Box::new(PythonSession::open(runtime, path, options)?), reason))
     };
