@@ -241,10 +241,10 @@ deny: packages-linters ## Check licences, sources and bans of all dependencies
 
 .PHONY: models
 models: packages-models ## Train the committed models again and write the bench's
-	PYTHONPATH=$(CACHE)/models python3 models/digits/train.py
-	PYTHONPATH=$(CACHE)/models python3 models/digits/make_faulty.py
-	PYTHONPATH=$(CACHE)/models python3 models/tiny/make.py
-	PYTHONPATH=$(CACHE)/models python3 models/trees/make.py
+	PYTHONPATH=$(CACHE)/models python3 tests/models/digits/train.py
+	PYTHONPATH=$(CACHE)/models python3 tests/models/digits/make_faulty.py
+	PYTHONPATH=$(CACHE)/models python3 tests/models/tiny/make.py
+	PYTHONPATH=$(CACHE)/models python3 tests/models/trees/make.py
 
 .PHONY: clean
 clean: ## Remove what this clone has built; shared dependencies and downloads stay
@@ -266,7 +266,7 @@ PACKAGES_airflow := --requirement tests/outside/requirements-airflow.txt
 PACKAGES_feast := feast==0.68.0
 PACKAGES_kubernetes := kubernetes-validate==1.37.0
 PACKAGES_linters := --requirement tools/requirements.txt
-PACKAGES_models := --requirement models/digits/requirements.txt
+PACKAGES_models := --requirement tests/models/digits/requirements.txt
 PACKAGES_datafusion := datafusion==55.0.0
 PACKAGES_duckdb := duckdb==2.0.1
 # The tests have pandas 2, and all that pandas 3 needs.

@@ -4,7 +4,7 @@ Cargo resolves features for the packages that are named on its command line, so
 `cargo test -p X` would rebuild each dependency that another member uses with more features.
 Every member depends on `workspace-hack`, and this script lists those dependencies there.
 
-    python3 tools/unify_features.py           rewrites workspace-hack/Cargo.toml
+    python3 tools/unify_features.py           rewrites libs/workspace-hack/Cargo.toml
     python3 tools/unify_features.py --check   fails if a member would rebuild a dependency
 
 cargo-hakari does the same, but takes minutes to compile and has no package on PyPI.
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
-MANIFEST = ROOT / "workspace-hack" / "Cargo.toml"
+MANIFEST = ROOT / "libs/workspace-hack" / "Cargo.toml"
 MARKER = "# The rest of this file is written by tools/unify_features.py.\n"
 DEMO = ["--package", "starling-node", "--package", "starling-chaos", "--no-default-features"]
 TREE_LINE = re.compile(r"(?P<indent>[ |`-]*)(?P<name>\S+) v(?P<version>\S+)(?P<notes>.*)@(?P<features>\S*)")

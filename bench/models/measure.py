@@ -27,7 +27,7 @@ import onnx_file
 
 from node import ROOT, Node
 
-TINY = (ROOT / "models/tiny/tiny.onnx").read_bytes()
+TINY = (ROOT / "tests/models/tiny/tiny.onnx").read_bytes()
 INPUT_COLUMNS = 64
 REQUEST = json.dumps(
     {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, INPUT_COLUMNS], "data": [1] * INPUT_COLUMNS}]}

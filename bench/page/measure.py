@@ -30,7 +30,7 @@ PEOPLE = 20
 # As page.js has it.
 UPDATE_SECONDS = 5
 PAGES = {"overview": "", "list of models": "models", "model": "models/model-0001", "rollout": "rollouts/rollout-0001"}
-TINY = ROOT / "models/tiny/tiny.onnx"
+TINY = ROOT / "tests/models/tiny/tiny.onnx"
 MODEL = """
 apiVersion: starling/v1
 kind: Model

@@ -24,7 +24,7 @@ import pyarrow.parquet
 from onnx import TensorProto, helper, numpy_helper
 
 HERE = Path(__file__).resolve().parent
-MODEL = HERE.parents[1] / "models/trees/trees.onnx"
+MODEL = HERE.parents[1] / "tests/models/trees/trees.onnx"
 COLUMNS = 30
 MLP_WIDTHS = [512, 1024, 1024, 16]
 ROWS_AT_ONCE = 100_000

@@ -17,7 +17,7 @@ from redis_server import Redis
 from stores import Kafka
 from sum_model import sum_of
 
-MODEL = "models/tiny/tiny.onnx"
+MODEL = "tests/models/tiny/tiny.onnx"
 PARTITIONS = 4
 MANY_PARTITIONS = 120
 TRANSACTION_MAX = 5_000

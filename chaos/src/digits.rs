@@ -1,4 +1,4 @@
-//! The test images of models/digits, as requests.
+//! The test images of tests/models/digits, as requests.
 
 use std::path::Path;
 
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn the_held_back_images_are_450_digits_of_64_floats() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../models/digits");
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/models/digits");
         let digits = read(&folder).unwrap();
         assert_eq!(digits.len(), 450);
         assert!(digits.iter().all(|digit| digit.label < 10));

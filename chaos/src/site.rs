@@ -41,7 +41,7 @@ impl TestPaths {
             Some(path) => Some(std::path::absolute(PathBuf::from(path))?),
             None => cached_onnxruntime(root),
         };
-        Ok(Self { binary, onnxruntime, models: root.join("models/digits") })
+        Ok(Self { binary, onnxruntime, models: root.join("tests/models/digits") })
     }
 
     /// The weak model, exported with a ZipMap.
@@ -71,8 +71,8 @@ fn checkout() -> Result<PathBuf> {
     [Some(here), built_from]
         .into_iter()
         .flatten()
-        .find(|folder| folder.join("models/digits/held_back.bin").is_file())
-        .context("models/digits is not below the current folder; run this in a checkout of Starling")
+        .find(|folder| folder.join("tests/models/digits/held_back.bin").is_file())
+        .context("tests/models/digits is not below the current folder; run this in a checkout of Starling")
 }
 
 // The binary is in the folder of this program, or in its parent folder if a test runs from `deps`.

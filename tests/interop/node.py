@@ -12,7 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 BINARY = Path(os.environ.get("STARLING_BIN", ROOT / "target/debug/starling"))
-MODELS = ROOT / "models/digits"
+MODELS = ROOT / "tests/models/digits"
 # What `make` has fetched, unless something else is named.
 FETCHED_RUNTIME = next(ROOT.glob(".cache/onnxruntime/*/libonnxruntime.so"), None)
 START_LIMIT_SECONDS = 60

@@ -43,7 +43,7 @@ def without_reader():
 
 class CommandLine(unittest.TestCase):
     def test_predict_names_the_classes(self):
-        node.serve("named", "v1", ROOT / "models/testdata/classifier_text.onnx")
+        node.serve("named", "v1", ROOT / "tests/models/testdata/classifier_text.onnx")
         answer = json.loads(node.run("predict", "named", "--input", folder / "two.json"))
         [(output, parameters)] = answer["output_parameters"].items()
         self.assertEqual((output, json.loads(parameters["classes"])), ("output_probability", ["ham", "junk", "spam"]))

@@ -19,7 +19,7 @@ import tritonclient.grpc as grpcclient
 
 from node import BINARY, FETCHED_RUNTIME, ROOT, Node
 
-TEXT_LABEL = ROOT / "models/testdata/text_label.onnx"
+TEXT_LABEL = ROOT / "tests/models/testdata/text_label.onnx"
 OPERATORS = onnxruntime_extensions.get_library_path()
 LIBPYTHON = f"libpython{sys.version_info.major}.{sys.version_info.minor}.so.1.0"
 INSTALL_LIMIT_SECONDS = 300

@@ -417,7 +417,7 @@ class Counted(unittest.TestCase):
 
 class Config(unittest.TestCase):
     def test_an_optional_input_without_a_batch_axis_is_left_out_where_requests_are_batched(self):
-        node.serve("default", "v1", ROOT / "models/testdata/default_input.onnx")
+        node.serve("default", "v1", ROOT / "tests/models/testdata/default_input.onnx")
         self.addCleanup(node.run, "model", "delete", "default")
         status, _, body = node.ask("GET", "/v2/models/default/config")
         config = json.loads(body)

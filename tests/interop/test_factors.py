@@ -10,7 +10,7 @@ import looks
 import onnx_file
 from node import ROOT, Node, eventually
 
-TESTDATA = ROOT / "models/testdata"
+TESTDATA = ROOT / "tests/models/testdata"
 # Numbers of the Python package shap for the trees of gb.onnx.
 CASE = next(case for case in json.loads((TESTDATA / "factors/factors.json").read_text())["cases"] if case["name"] == "gb-trees")
 BACKGROUND = "factors: { top: 6, background: SELECT * FROM credit }"

@@ -35,7 +35,7 @@ params = {"unit": "px"}
 """
 TEXTS = """
 import numpy as np
-sample = {"text": ["a"], "vector": np.zeros((1, 8), "float32")}
+sample = {"text": [b"a"], "vector": np.zeros((1, 8), "float32")}
 def predict(rows):
     return {"length": [len(text) for text in rows["text"]]}
 """
@@ -165,10 +165,13 @@ class Media(unittest.TestCase):
 
         pd.DataFrame(rows(1, ENGLISH, 0)).to_parquet(self.folder / "train.parquet")
         self.node.post("/v1/models/texts:predict?batch=same", rows(2, ENGLISH, 0))
+        invalid = [{"text": {"b64": "/2Fi"}, "vector": [0] * 8}, *rows(4, ENGLISH, 0)[:100]]
+        self.assertEqual(self.node.post("/v1/models/texts:predict?batch=same", invalid)[0], 200)
         self.node.post("/v1/models/texts:predict?batch=other", rows(3, GERMAN, 1))
         reference = ("--reference", self.folder / "train.parquet", "--embedding", "vector")
         expected = dict.fromkeys(["text length", "text script", "text unknown words", "vector"], False)
-        self.assertEqual(self.drifted("texts", *reference, "--where", "parameters.batch = 'same'"), expected)
+        same = self.drifted("texts", *reference, "--where", "parameters.batch = 'same'")
+        self.assertEqual(same, {**expected, "text is missing": False})
         other = self.drifted("texts", "--where", "parameters.batch = 'other'")
         self.assertEqual(other, {**expected, "text unknown words": True, "vector": True})
         self.assertNotIn("actors", self.node.run("get", "driftreferences", "texts.v1", "-o", "json"))

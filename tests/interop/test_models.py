@@ -29,7 +29,7 @@ from sklearn.svm import SVC
 import onnx_file
 from node import ROOT, Node
 
-TESTDATA = ROOT / "models/testdata"
+TESTDATA = ROOT / "tests/models/testdata"
 RANDOM = np.random.default_rng(5)
 # Between runs of other batches; at one batch composition every bit is equal.
 RELATIVE = 1e-5

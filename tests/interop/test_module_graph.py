@@ -63,9 +63,11 @@ def files_with(pattern: str, *folders: str) -> set[str]:
 
 class ModuleGraph(unittest.TestCase):
     def test_values_depend_on_no_other_crate_and_the_engine_not_on_the_cluster(self) -> None:
-        self.assertEqual(dependencies("tensors") | dependencies("timing"), set())
-        self.assertEqual(dependencies("engine"), {"domain", "proto", "reason", "tensors", "trees"})
-        self.assertEqual(dependencies("rows"), {"reason", "statistics", "tensors", "timing"})
+        self.assertEqual(dependencies("libs/tensors") | dependencies("libs/timing"), set())
+        self.assertEqual(
+            dependencies("libs/engine"), {"libs/domain", "proto", "libs/reason", "libs/tensors", "libs/trees"}
+        )
+        self.assertEqual(dependencies("libs/rows"), {"libs/reason", "libs/statistics", "libs/tensors", "libs/timing"})
 
     def test_no_worker_imports_the_command_line(self) -> None:
         self.assertEqual(parts_of_node_in("node/worker"), {"node/api"})
@@ -74,17 +76,19 @@ class ModuleGraph(unittest.TestCase):
 
     def test_only_the_tensors_crate_and_the_adapters_convert_16_bit_floats(self) -> None:
         adapters = {
-            "engine/src/bundle/safetensors.rs",
-            "engine/src/tensor/columns_in.rs",
-            "engine/src/tensor/columns_out.rs",
-            "rows/src/database/pgvector.rs",
-            "rows/src/mapping/from_tensors.rs",
-            "rows/src/mapping/to_tensors.rs",
+            "libs/engine/src/bundle/safetensors.rs",
+            "libs/engine/src/tensor/columns_in.rs",
+            "libs/engine/src/tensor/columns_out.rs",
+            "libs/rows/src/database/pgvector.rs",
+            "libs/rows/src/mapping/from_tensors.rs",
+            "libs/rows/src/mapping/to_tensors.rs",
         }
-        self.assertEqual(files_with(r"\bhalf::", "actors", "engine", "node", "rows"), adapters)
+        self.assertEqual(files_with(r"\bhalf::", "actors", "libs/engine", "node", "libs/rows"), adapters)
 
     def test_the_public_functions_of_the_values_and_the_engine_return_no_strings_as_errors(self) -> None:
-        self.assertEqual(files_with(r"pub (async )?fn [^{]*-> Result<[^{]*, String> \{", "tensors", "engine"), set())
+        self.assertEqual(
+            files_with(r"pub (async )?fn [^{]*-> Result<[^{]*, String> \{", "libs/tensors", "libs/engine"), set()
+        )
 
     def test_the_control_crate_has_no_cycle(self) -> None:
         graph = imports(ROOT / "actors/control/src")

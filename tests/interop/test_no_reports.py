@@ -46,7 +46,7 @@ class NoReports(unittest.TestCase):
 
     def commands(self):
         ports = [f"--{port}-port=0" for port in ("rest", "grpc", "metrics", "peer")]
-        model = ROOT / "models/digits/digits-v1.onnx"
+        model = ROOT / "tests/models/digits/digits-v1.onnx"
         return {
             "serve": ["serve", "--data-dir", self.folder / "data", *ports],
             "run": ["run", model, "--from", self.folder / "rows.csv", "--to", self.folder / "scores.csv"],

@@ -8,7 +8,7 @@ import openai
 
 from node import ROOT, Node
 
-FOLDERS = ROOT / "models/testdata/texts"
+FOLDERS = ROOT / "tests/models/testdata/texts"
 QUESTION = "Where is my parcel?"
 # By sentence-transformers, for the same folder.
 VECTORS = {

@@ -37,7 +37,7 @@ from sklearn.svm import SVC
 
 from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, ROOT, Node, eventually
 
-INDEPENDENCE = runpy.run_path(str(ROOT / "engine/src/python/runner/independence.py"))
+INDEPENDENCE = runpy.run_path(str(ROOT / "libs/engine/src/python/runner/independence.py"))
 PAY = """
 import pandas as pd
 sample = pd.DataFrame({"hours": [1.0, 2.0], "wage": [10.0, 20.0]})

@@ -22,7 +22,7 @@ from sklearn.tree import DecisionTreeClassifier
 
 from node import BINARY, ROOT, Node, eventually
 
-sys.path.append(str(ROOT / "engine/src/python"))
+sys.path.append(str(ROOT / "libs/engine/src/python"))
 from runner import declared, environments, installer_settings, packages, unread
 from runner.loaded import Version
 from runner.packages import Choice

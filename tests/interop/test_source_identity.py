@@ -19,7 +19,7 @@ from model_server import ARTIFACTS, ModelServer, floats, linear
 from node import BINARY, ROOT, Node, eventually
 
 AT_ONCE = {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "interval": "100ms"}
-TEXT_MODEL = ROOT / "models/testdata/texts/vectors"
+TEXT_MODEL = ROOT / "tests/models/testdata/texts/vectors"
 RELEASED_DATA = ROOT / "tests/released/automations/4f25d02.tar.xz"
 RELEASED_SOURCES = {
     "registry": "mlflow:registry@champion",

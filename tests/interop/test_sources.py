@@ -15,7 +15,7 @@ from stores import Moto, free_port
 
 BYTES = "application/octet-stream"
 # Its weights lie in a file beside it.
-EXTERNAL = ROOT / "models/testdata/external"
+EXTERNAL = ROOT / "tests/models/testdata/external"
 FILES = "/api/2.0/mlflow-artifacts/artifacts/1/models/m-6fceed5aee2b42ce962250be0b15709c/artifacts"
 RUN = "eb04db4220d84bad9f58ad2a6f2fe5ff"
 ALIAS = "/api/2.0/mlflow/registered-models/alias?name={}&alias=champion"

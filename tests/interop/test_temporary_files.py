@@ -9,7 +9,7 @@ from unittest import mock
 
 from node import ROOT, Node, eventually
 
-RECORDED = ROOT / "models/digits/digits-v1.onnx"
+RECORDED = ROOT / "tests/models/digits/digits-v1.onnx"
 MODEL = f"""
 apiVersion: starling/v1
 kind: Model

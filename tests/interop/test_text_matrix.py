@@ -15,8 +15,8 @@ from text_cells import RUN_LIMIT_SECONDS, assert_cells, infer, scored, served, s
 from node import BINARY, ROOT, Node
 
 # One archive for each release of sentence-transformers that saved the folders and gave the answers.
-ARCHIVES = sorted((ROOT / "models/testdata/text_matrix").glob("*.tar.xz"))
-VECTORS = ROOT / "models/testdata/texts/vectors"
+ARCHIVES = sorted((ROOT / "tests/models/testdata/text_matrix").glob("*.tar.xz"))
+VECTORS = ROOT / "tests/models/testdata/texts/vectors"
 SCORED = ("truncate-dim", "entailment", "task-pairs", "decoder")
 MIXED = "'v1' and 'v2' are different embedding models"
 

@@ -26,7 +26,7 @@ def setUpModule():
     node.serve("half", "v1", onnx_file.identity([("x", "y", "FP16", [-1])]))
     node.serve("text", "v1", onnx_file.identity([("x", "y", "BYTES", [-1])]))
     node.serve("big", "v1", onnx_file.identity([("x", "y", "UINT64", [-1])]))
-    node.serve("slow", "v1", ROOT / "models/testdata/slow_loop.onnx")
+    node.serve("slow", "v1", ROOT / "tests/models/testdata/slow_loop.onnx")
 
 
 class Traps(unittest.TestCase):

@@ -127,7 +127,7 @@ class FilesOfOtherReleases(TreeEngineTest):
 
     def scores(self, file, *flags):
         """Returns the scores, and what the release predicted."""
-        file = ROOT / "trees/tests/releases" / file
+        file = ROOT / "libs/trees/tests/releases" / file
         recorded = json.loads((file.parent / "predictions.json").read_text(encoding="utf-8"))[file.name]
         pd.DataFrame(recorded["rows"]).to_csv(self.folder / "rows.csv", index=False)
         command = [BINARY, "run", file, "--from", "rows.csv", "--to", "scores.parquet", *flags]
@@ -195,7 +195,7 @@ class FilesOfOtherReleases(TreeEngineTest):
         self.assert_both_engines(self.rewritten(booster, with_signs), rows, booster.inplace_predict(rows))
 
     def test_a_file_without_its_categories_takes_codes_and_says_so(self):
-        model = self.push(ROOT / "trees/tests/releases/xgboost-2.1.4/categories.ubj")
+        model = self.push(ROOT / "libs/trees/tests/releases/xgboost-2.1.4/categories.ubj")
         described = " ".join(self.node.run("describe", "model", model).split())
         self.assertIn("does not store the categories of 'city', so requests must send their codes", described)
 
@@ -244,7 +244,7 @@ class OnnxGraphs(TreeEngineTest):
 
     def test_describe_says_which_engine_runs_and_why(self):
         scaled = pipeline.make_pipeline(preprocessing.StandardScaler(), tree.DecisionTreeRegressor(max_depth=3))
-        boosted = ROOT / "models/trees/trees.onnx"
+        boosted = ROOT / "tests/models/trees/trees.onnx"
         for file, flags, expected in [
             (boosted, [], "v1: trees ("),
             (boosted, ["--engine", "onnxruntime"], "because the version has engine: onnxruntime"),

@@ -12,7 +12,7 @@ from pathlib import Path
 import onnx_file
 from node import BINARY, COMMAND_LIMIT_SECONDS, ROOT, Node, eventually, listed
 
-TESTDATA = ROOT / "models/testdata"
+TESTDATA = ROOT / "tests/models/testdata"
 
 
 def setUpModule():

@@ -82,7 +82,7 @@ def setUpModule():
     kinds = {"flag": "BOOL", "small": "UINT8", "whole": "INT64", "text": "BYTES", "double": "FP64"}
     node.serve("types", "v1", identity([(name, f"{name}_out", kind, [-1, 2]) for name, kind in kinds.items()]))
     node.serve("digits", "v1", MODELS / "digits-v1.onnx")
-    node.serve("answers", "v1", ROOT / "models/testdata/texts/relevance")
+    node.serve("answers", "v1", ROOT / "tests/models/testdata/texts/relevance")
     keep = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": "churn"}, "spec": {"keep": ["customer"]}}
     (folder / "keep.yaml").write_text(json.dumps(keep))
     node.run("apply", "-f", folder / "keep.yaml")

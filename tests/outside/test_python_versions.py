@@ -20,7 +20,7 @@ from package_index import EDITABLE, Index
 
 from node import BINARY, ROOT, Node
 
-sys.path.append(str(ROOT / "engine/src/python"))
+sys.path.append(str(ROOT / "libs/engine/src/python"))
 from runner import environments, package_lists, versions
 from runner.environments import Recipe
 from runner.errors import NotServable

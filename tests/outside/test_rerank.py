@@ -13,7 +13,7 @@ class RerankTest(unittest.TestCase):
     def test_the_best_documents_come_first_in_both_versions(self):
         node = Node()
         self.addCleanup(node.stop)
-        node.serve("answers", "v1", ROOT / "models/testdata/texts/relevance")
+        node.serve("answers", "v1", ROOT / "tests/models/testdata/texts/relevance")
         address = f"http://{node.rest}"
         for client in (cohere.Client(api_key="any", base_url=address), cohere.ClientV2(api_key="any", base_url=address)):
             asked = {"model": "answers", "query": "where is my parcel", "documents": DOCUMENTS}

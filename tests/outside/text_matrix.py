@@ -3,7 +3,7 @@ sentence-transformers and transformers. tests/interop/text_cells.py compares Sta
 
     python3 tests/outside/text_matrix.py
 
-records a seeded part in models/testdata/text_matrix/, for the tests that run without PyTorch. The archive is named
+records a seeded part in tests/models/testdata/text_matrix/, for the tests that run without PyTorch. The archive is named
 after the release of sentence-transformers. 5.1.tar.xz was recorded with transformers 4.57.
 """
 
@@ -27,7 +27,7 @@ from sentence_transformers import CrossEncoder, SentenceTransformer, models
 
 SEED = 58
 ROOT = Path(__file__).resolve().parents[2]
-EXPORT = ROOT / "engine/src/text/export.py"
+EXPORT = ROOT / "libs/engine/src/text/export.py"
 RELEASE = tuple(map(int, sentence_transformers.__version__.split(".")[:2]))
 HAS_MODULAR_CROSS_ENCODER = RELEASE >= (5, 4)
 # The recorded cells. The seed chooses the architecture of a setting that names none.
@@ -360,7 +360,7 @@ def record():
     def anonymous(member):
         return member.replace(mtime=0, uid=0, gid=0, uname="", gname="", deep=False)
 
-    archive = ROOT / "models/testdata/text_matrix" / f"{RELEASE[0]}.{RELEASE[1]}.tar.xz"
+    archive = ROOT / "tests/models/testdata/text_matrix" / f"{RELEASE[0]}.{RELEASE[1]}.tar.xz"
     archive.parent.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch, tarfile.open(archive, "w:xz") as packed:
         for cell in (RECORDED if HAS_MODULAR_CROSS_ENCODER else RECORDED_WITH_EARLIER_RELEASES).split():

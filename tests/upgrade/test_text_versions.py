@@ -45,7 +45,7 @@ class TextVersions(unittest.TestCase):
 
     def test_stored_versions_load_and_new_pushes_keep_their_inputs_and_outputs(self):
         scratch = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        with tarfile.open(ROOT / "models/testdata/text_matrix/6.3.tar.xz") as packed:
+        with tarfile.open(ROOT / "tests/models/testdata/text_matrix/6.3.tar.xz") as packed:
             packed.extractall(scratch / "cells", filter="data")
         with mock.patch("node.BINARY", Path(os.environ["RELEASED_BIN"])):
             old = Node(data=scratch / "data")

@@ -28,7 +28,7 @@ class Dist(unittest.TestCase):
         unpack = ["tar", "--extract", "--strip-components", "1", "--file", next(DIST.glob("*.tar.gz"))]
         subprocess.run(unpack, cwd=folder, check=True)
         (folder / "customers.csv").write_text("id,a,b\n7,0.5,1\n")
-        model = CHECKOUT / "models/testdata/classifier_text.onnx"
+        model = CHECKOUT / "tests/models/testdata/classifier_text.onnx"
         run = [folder / "starling", "run", model, "--from", "customers.csv", "--to", "scores.csv", "--keep", "id"]
         subprocess.run(run, env={}, cwd=folder, check=True)
         self.assertTrue((folder / "scores.csv").read_text().splitlines()[1].startswith("7,ham,"))

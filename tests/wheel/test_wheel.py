@@ -30,7 +30,7 @@ class Wheel(unittest.TestCase):
         cls.starling = cls.folder / "env/bin/starling"
 
     def test_it_scores_a_table_with_what_pip_has_installed(self):
-        model = CHECKOUT / "models/testdata/classifier_text.onnx"
+        model = CHECKOUT / "tests/models/testdata/classifier_text.onnx"
         (self.folder / "customers.csv").write_text("id,a,b\n7,0.5,1\n8,-3,2\n")
         command = [self.starling, "run", model, "--from", "customers.csv", "--to", "scores.csv", "--keep", "id"]
         subprocess.run(command, env={}, cwd=self.folder, check=True)
@@ -55,7 +55,7 @@ class Wheel(unittest.TestCase):
         node = subprocess.Popen([self.starling, *arguments], env={}, cwd=self.folder)
         try:
             ready = self.wait_until_ready(node, ready_file)
-            model = CHECKOUT / "models/testdata/matmul.onnx"
+            model = CHECKOUT / "tests/models/testdata/matmul.onnx"
             push = [self.starling, "--server", ready["grpc"], "model", "push", "m", model]
             subprocess.run(push, env={}, check=True)
             body = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 64], "data": [1.0] * 64}]}

@@ -83,7 +83,7 @@ impl Notifier {
         loop {
             applied.mark_unchanged();
             if self.consensus.status().is_leader
-                && let Err(error) = self.tell_while_leading(&mut applied).await
+                && let Err(error) = self.notify_while_leading(&mut applied).await
             {
                 tracing::warn!(%error, "the history cannot be read for webhooks; trying again");
             }
@@ -95,20 +95,20 @@ impl Notifier {
     }
 
     /// Sends one notification at a time to each receiver, so that no receiver waits for another.
-    async fn tell_while_leading(&self, applied: &mut watch::Receiver<AppliedState>) -> std::io::Result<()> {
+    async fn notify_while_leading(&self, applied: &mut watch::Receiver<AppliedState>) -> std::io::Result<()> {
         self.reports.sync_notify_progress().await;
         let mut pending = self.left_over().await?;
         let mut checked_deferred = Instant::now();
         let places = Semaphore::new(AT_ONCE_MAX);
         let mut under_way = FuturesUnordered::new();
         while self.consensus.status().is_leader {
-            self.take_news(&mut pending).await?;
+            self.read_new_events(&mut pending).await?;
             if checked_deferred.elapsed() >= LOOK_AGAIN {
                 self.take_deferred(&mut pending);
                 checked_deferred = Instant::now();
             }
             for due in pending.outbox.take_due() {
-                under_way.push(self.tell(due, &places));
+                under_way.push(self.send(due, &places));
             }
             tokio::select! {
                 Some((notification, answer)) = under_way.next() => {
@@ -141,7 +141,7 @@ impl Notifier {
     }
 
     /// Adds the notifications for all events that are applied by now.
-    async fn take_news(&self, pending: &mut Pending) -> std::io::Result<()> {
+    async fn read_new_events(&self, pending: &mut Pending) -> std::io::Result<()> {
         loop {
             let (applied, told) = (self.consensus.applied(), self.reports.notified.get().through);
             if told >= applied.index.get() {
@@ -184,7 +184,7 @@ impl Notifier {
         }
     }
 
-    async fn tell(
+    async fn send(
         &self,
         due: DueNotice,
         places: &Semaphore,

@@ -162,7 +162,7 @@ impl Node {
         accepted.created
     }
 
-    /// Stores a file of `models/testdata` and registers it as the next version.
+    /// Stores a file of `tests/models/testdata` and registers it as the next version.
     fn push(&self, model: &str, file: &str) -> Ordinal {
         self.push_with(model, file, VersionSettings::default())
     }

@@ -1,6 +1,6 @@
 //! Helpers for the tests of this crate: those of the engine, and hosts that run the small models.
 
-#[path = "../../../engine/src/testing.rs"]
+#[path = "../../../libs/engine/src/testing.rs"]
 #[allow(dead_code)]
 mod models;
 
@@ -49,7 +49,7 @@ pub(crate) async fn on_core<T: Send + 'static>(
     receiver.await.expect("the future panicked on its core")
 }
 
-/// Loads `models/testdata/NAME.onnx` as version 1 of model NAME.
+/// Loads `tests/models/testdata/NAME.onnx` as version 1 of model NAME.
 pub(crate) async fn load(host: &VersionHost, name: &str, settings: VersionSettings) -> Arc<LoadedVersion> {
     let file = model_file(name);
     let signature = Arc::new(runtime().inspect(&file, &settings).unwrap().signature);

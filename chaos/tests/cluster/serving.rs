@@ -32,7 +32,7 @@ const FOR_EVER: i64 = i64::MAX;
 
 pub(crate) fn test_model(name: &str) -> PathBuf {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
-    root.join("models/testdata").join(format!("{name}.onnx"))
+    root.join("tests/models/testdata").join(format!("{name}.onnx"))
 }
 
 /// Runs requests one by one on a single dedicated instance, for half a second at most.

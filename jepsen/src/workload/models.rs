@@ -37,7 +37,10 @@ pub struct TestModel {
 impl TestModel {
     /// One small matrix, so that a run spends its time in the server.
     pub fn built_in() -> Self {
-        Self { bytes: Bytes::from_static(include_bytes!("../../../models/tiny/tiny.onnx")), is_onnx: true }
+        Self {
+            bytes: Bytes::from_static(include_bytes!("../../../tests/models/tiny/tiny.onnx")),
+            is_onnx: true,
+        }
     }
 
     pub fn built_in_request() -> ModelInferRequest {

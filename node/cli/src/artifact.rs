@@ -345,7 +345,7 @@ mod tests {
     use super::*;
 
     fn testdata(name: &str) -> PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../models/testdata").join(name)
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/models/testdata").join(name)
     }
 
     fn refusal(path: &Path, golden: &[PathBuf]) -> String {

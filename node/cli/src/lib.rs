@@ -11,11 +11,19 @@ mod automation;
 mod bars;
 mod bench;
 mod captured_names;
+#[cfg(feature = "tables")]
+mod ci;
 mod cluster;
+#[cfg(feature = "tables")]
+mod compare;
+#[cfg(feature = "tables")]
+mod compile;
 mod completions;
 mod contact;
 mod decisions;
 mod describe;
+#[cfg(feature = "tables")]
+mod drift;
 mod enum_arg;
 mod events;
 mod explain;
@@ -31,6 +39,8 @@ mod import_triton;
 mod interruption;
 mod job;
 mod listing;
+#[cfg(feature = "tables")]
+mod logged_rows;
 mod login;
 mod logs;
 mod lookup;
@@ -76,13 +86,13 @@ use starling_server::config::ServeArgs;
 use starling_worker::scoring::table_request;
 
 pub use self::failure::CliError;
-#[cfg(feature = "tables")]
-use self::run::{RunArgs, ci::CiArgs, compare::CompareArgs, compile::CompileArgs, drift::DriftArgs};
 #[cfg(not(feature = "tables"))]
 use self::without_tables::{
     self as table_request, AnyArgs as RunArgs, AnyArgs as CiArgs, AnyArgs as CompareArgs,
     AnyArgs as CompileArgs, AnyArgs as DriftArgs,
 };
+#[cfg(feature = "tables")]
+use self::{ci::CiArgs, compare::CompareArgs, compile::CompileArgs, drift::DriftArgs, run::RunArgs};
 
 /// The whole command line.
 #[derive(Debug, Parser)]
@@ -293,11 +303,11 @@ impl Cli {
             #[cfg(feature = "tables")]
             CliCommand::SchemaCheckWork => starling_worker::schema_check::run().map_err(Into::into),
             #[cfg(feature = "tables")]
-            CliCommand::Compare(args) => run::compare::run(&server, args),
+            CliCommand::Compare(args) => compare::run(&server, args),
             #[cfg(feature = "tables")]
-            CliCommand::Ci(args) => run::ci::run(&server, *args),
+            CliCommand::Ci(args) => ci::run(&server, *args),
             #[cfg(feature = "tables")]
-            CliCommand::Drift(args) => run::drift::run(&server, args),
+            CliCommand::Drift(args) => drift::run(&server, args),
             #[cfg(not(feature = "tables"))]
             _ => Err(without_tables::left_out()),
         };

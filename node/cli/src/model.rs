@@ -121,7 +121,7 @@ pub async fn run(server: &str, command: ModelSubcommand) -> Result<(), CliError>
         ModelSubcommand::Pull(args) => pull::run(server, args).await,
         ModelSubcommand::Golden(args) => golden::run(server, args).await,
         #[cfg(feature = "tables")]
-        ModelSubcommand::Compile(args) => Box::pin(super::run::compile::run(args)).await,
+        ModelSubcommand::Compile(args) => Box::pin(super::compile::run(args)).await,
         #[cfg(not(feature = "tables"))]
         ModelSubcommand::Compile(_) => Err(super::without_tables::left_out()),
         ModelSubcommand::ExportOnnx(args) => export_onnx::run(&args),

@@ -137,8 +137,8 @@ struct Selected<'a> {
     /// In SQL.
     wildcards: &'a str,
     version: Option<&'a str>,
-    /// Their names, each with whether it has bytes. Empty until a period has had enough rows.
-    columns: Vec<(String, bool)>,
+    /// The expression of each column, its name, and whether it has files. Empty until a period has had enough rows.
+    columns: Vec<(String, String, bool)>,
 }
 
 impl<Query, Error> LoggedRows<'_, Query>
@@ -228,16 +228,45 @@ where
 
     /// Counts all rows, and those of jobs.
     async fn count(&self, table: &str) -> Result<[f64; 2], Error> {
-        let sql =
-            format!("SELECT count(*) AS rows, count(*) FILTER (WHERE {OF_JOBS}) AS of_jobs FROM {table}");
-        let file = (self.query)(sql).await?;
+        self.two_numbers(["count(*)", &format!("count(*) FILTER (WHERE {OF_JOBS})")], table).await
+    }
+
+    async fn two_numbers(&self, [one, other]: [&str; 2], table: &str) -> Result<[f64; 2], Error> {
+        let file = (self.query)(format!("SELECT {one} AS one, {other} AS other FROM {table}")).await?;
         let counted = features::read_current(&[path_of(&file)], |_| None).await?;
-        Ok(["rows", "of_jobs"].map(|name| match counted.by_name.get(name) {
+        Ok(["one", "other"].map(|name| match counted.by_name.get(name) {
             Some(Feature { values: ColumnValues::Numbers(numbers), .. }) => {
                 numbers.first().copied().unwrap_or_default()
             }
             _ => 0.0,
         }))
+    }
+
+    /// Lists the columns of a query. The log keeps strings as bytes if one that is written with them is not UTF-8, so an
+    /// input may have a column of each type. They become one, of the kind that most of its values have.
+    async fn columns(&self, select: &str) -> Result<Vec<(String, String, bool)>, Error> {
+        let first = (self.query)(format!("{select} LIMIT 1")).await?;
+        let all = features::columns(path_of(&first)).await?;
+        let mut columns =
+            Vec::from_iter(all.iter().map(|(name, is_binary)| (quoted(name), name.clone(), *is_binary)));
+        for (binary, _) in all.iter().filter(|(_, is_binary)| *is_binary) {
+            let is_twin = |text: &str| {
+                text.strip_suffix("_text") == Some(binary) || binary.strip_suffix("_binary") == Some(text)
+            };
+            let twin = all.iter().find(|(name, is_binary)| !is_binary && is_twin(name)).map(|(name, _)| name);
+            let (bytes, texts) =
+                (quoted(binary), twin.map_or_else(|| "NULL".to_owned(), |text| quoted(text)));
+            let as_bytes = format!("coalesce({bytes}, CAST({texts} AS BYTEA))");
+            let as_texts = format!("coalesce({texts}, TRY_CAST({bytes} AS VARCHAR))");
+            let counts = [&as_bytes, &as_texts].map(|values| format!("count({values})"));
+            let [present, of_texts] =
+                self.two_numbers([&counts[0], &counts[1]], &format!("({select})")).await?;
+            let (has_files, name) =
+                (2.0 * of_texts <= present, twin.filter(|it| it.len() < binary.len()).unwrap_or(binary));
+            columns.retain(|(_, name, _)| name != binary && Some(name) != twin);
+            columns.push((if has_files { as_bytes } else { as_texts }, name.clone(), has_files));
+        }
+        Ok(columns)
     }
 
     async fn sample(&self, selected: &mut Selected<'_>, period: &SqlPeriod) -> Result<Sample, Error> {
@@ -262,41 +291,41 @@ where
         if sample.rows < ROWS_MIN {
             return Ok(sample);
         }
-        if selected.columns.is_empty() {
-            let first = (self.query)(format!("SELECT {wildcards} FROM {table} LIMIT 1")).await?;
-            selected.columns = features::columns(path_of(&first)).await?;
-        }
         let at_most = |most: u64| match sample.rows > most {
             true => format!("SELECT {wildcards} FROM {table} AND random() < {}", most as f64 / rows),
             false => format!("SELECT {wildcards} FROM {table}"),
         };
         let (all, few) = (at_most(ROWS_MAX), at_most(FILE_ROWS_MAX));
-        let named = |has_bytes: bool| {
-            selected.columns.iter().filter(move |it| it.1 == has_bytes).map(|it| it.0.as_str())
-        };
-        if named(true).next().is_none() {
+        if selected.columns.is_empty() {
+            selected.columns = self.columns(&few).await?;
+        }
+        if selected.columns.iter().all(|(value, name, has_files)| !has_files && *value == quoted(name)) {
             sample.files.push((self.query)(all).await?);
             return Ok(sample);
         }
         // Files stay on the nodes, which send only their measurements.
-        let facts = named(true).map(|name| {
-            let as_text = named(false).find(|other| other.strip_suffix("_text") == Some(name));
-            let as_text =
-                as_text.map(|other| format!(", CAST({} AS BYTEA)", quoted(other))).unwrap_or_default();
-            format!("image_facts(coalesce({0}{as_text})) AS {0}", quoted(name))
+        let (files, others): (Vec<_>, Vec<_>) =
+            selected.columns.iter().partition(|(_, _, has_files)| *has_files);
+        let [facts, others] = [(&files, "image_facts"), (&others, "")].map(|(columns, function)| {
+            Vec::from_iter(
+                columns.iter().map(|(value, name, _)| format!("{function}({value}) AS {}", quoted(name))),
+            )
+            .join(", ")
         });
-        let others = Vec::from_iter(named(false).map(quoted)).join(", ");
-        let facts = format!("SELECT {} FROM ({few})", Vec::from_iter(facts).join(", "));
         if !others.is_empty() {
             sample.files.push((self.query)(format!("SELECT {others} FROM ({all})")).await?);
         }
-        match (self.query)(facts).await {
+        if files.is_empty() {
+            return Ok(sample);
+        }
+        match (self.query)(format!("SELECT {facts} FROM ({few})")).await {
             Ok(file) => sample.files.push(file),
             // Nodes of earlier releases lack the function.
             Err(error) if !others.is_empty() => {
                 sample.left_out.extend(
-                    named(true)
-                        .map(|name| (name.to_owned(), format!("its files cannot be measured: {error}"))),
+                    files
+                        .iter()
+                        .map(|(_, name, _)| (name.clone(), format!("its files cannot be measured: {error}"))),
                 );
             }
             Err(error) => return Err(error),
@@ -336,11 +365,8 @@ fn logged_feature<'a>(logged: &'a FeatureSet, name: &str, reference: &DriftRefer
     let same = logged.by_name.get(name);
     let others =
         logged.by_name.iter().filter(|(other, _)| is_logged_as(other, name, reference)).map(|(_, it)| it);
-    let all = same.into_iter().chain(others);
-    // An input may have both texts and bytes.
-    let is_measured = reference.columns.get(name).is_some_and(|column| column.kind.is_some());
-    let fullest = is_measured.then(|| all.clone().max_by_key(|feature| feature.count())).flatten();
-    fullest.or_else(|| all.clone().find(|feature| feature.count() > 0)).or_else(|| all.clone().next())
+    let mut all = same.into_iter().chain(others);
+    all.clone().find(|feature| feature.count() > 0).or_else(|| all.next())
 }
 
 fn path_of(file: &NamedTempFile) -> String {

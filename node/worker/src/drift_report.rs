@@ -151,7 +151,9 @@ impl DriftReport {
         let present = current.count();
         let found = match (baseline.kind, &current.measured) {
             (None, None) => Vec::from_iter(compare(column, column.to_owned(), baseline, &current.values)?),
-            (Some(_), Some(measured)) => compare_measurements(column, baseline, measured)?,
+            (Some(_), Some(measured)) if kind_of(baseline).as_ref() == Some(&measured.kind) => {
+                compare_measurements(column, baseline, measured)?
+            }
             (None, Some(_)) => {
                 self.leave_out(
                     column,
@@ -159,7 +161,7 @@ impl DriftReport {
                 );
                 return Ok(());
             }
-            (Some(_), None) => Vec::new(),
+            (Some(_), _) => Vec::new(),
         };
         if found.is_empty() && present > 0 {
             let reason = match baseline.summary() {

@@ -24,7 +24,7 @@ fn golden(folder: &str, name: &str) -> Vec<u8> {
 }
 
 fn event(number: &str) -> Event {
-    decode_event(&golden("../domain/tests/golden", &format!("event-{number}-v1"))).unwrap()
+    decode_event(&golden("../libs/domain/tests/golden", &format!("event-{number}-v1"))).unwrap()
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn history_segments_are_read_and_written_as_ever() {
 fn snapshot_files_are_read_and_written_as_ever() {
     let folder = TempDir::new().unwrap();
     let path = folder.path().join("snapshot");
-    let state: State = decode_state(&golden("../domain/tests/golden", "state-0601-v1")).unwrap();
+    let state: State = decode_state(&golden("../libs/domain/tests/golden", "state-0601-v1")).unwrap();
     let segments = [SegmentInfo {
         name: "audit-v1-00000000000000000001.seg".to_owned(),
         first_index: LogIndex::new(1),

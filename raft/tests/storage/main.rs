@@ -8,7 +8,7 @@ mod golden;
 mod history;
 mod keeping;
 #[allow(dead_code)]
-#[path = "../../../domain/tests/core/log.rs"]
+#[path = "../../../libs/domain/tests/core/log.rs"]
 mod log;
 mod opening;
 mod openraft_suite;

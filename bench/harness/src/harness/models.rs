@@ -34,10 +34,10 @@ impl ModelPaths {
     /// Writes the generated models to `folder`, and uses the others from `checkout`.
     pub fn make(checkout: &Path, folder: &Path) -> Result<Self> {
         let models = Self {
-            tiny: checkout.join("models/tiny/tiny.onnx"),
+            tiny: checkout.join("tests/models/tiny/tiny.onnx"),
             mlp: folder.join("mlp.onnx"),
             mlp_2: folder.join("mlp-2.onnx"),
-            trees: checkout.join("models/trees/trees.onnx"),
+            trees: checkout.join("tests/models/trees/trees.onnx"),
             slow: folder.join("slow.onnx"),
         };
         for committed in [&models.tiny, &models.trees] {

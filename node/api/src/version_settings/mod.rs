@@ -35,7 +35,7 @@ use starling_proto::admin::{BatchingSettings, DeviceKind, InstanceMode, VersionS
 pub struct VersionSpec {
     /// The file or folder of the model, relative to this file; or a source such as mlflow:churn@champion
     #[arg(skip)]
-    #[serde(alias = "artifact", default)]
+    #[serde(rename = "artefact", alias = "artifact", default)]
     pub artifact: PathBuf,
     /// In place of an artifact: the service that answers this version, or the name of its `Remote` document
     #[arg(skip)]

@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn what_the_cluster_would_refuse_is_known_without_it() {
-        let matmul = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../models/testdata/matmul.onnx");
+        let matmul = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/models/testdata/matmul.onnx");
         let model = std::fs::read(matmul).unwrap();
         assert_eq!(refusal("digits", "max_batch_size: 8", &model), None);
         for (name, config, file, expected) in [

@@ -84,7 +84,7 @@ pub async fn download(
 }
 
 /// The looked-up inputs of a deployed model. Empty if the cluster does not say.
-pub(super) async fn looked_up_inputs(server: &str, model: &str) -> LookedUpColumns {
+pub(crate) async fn looked_up_inputs(server: &str, model: &str) -> LookedUpColumns {
     let Ok(mut client) = admin(server).await else { return LookedUpColumns::default() };
     let schema =
         client.request_schema(RequestSchemaRequest { model: model.to_owned(), version: String::new() }).await;

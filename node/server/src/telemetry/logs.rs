@@ -19,7 +19,7 @@ const QUIET_LIBRARIES: &str =
     "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,reqwest=warn,tonic=warn";
 
 /// Code that had another path in earlier releases, oldest first: filters that people wrote then still work.
-const FORMER_TARGETS: [(&str, &str); 11] = [
+const FORMER_TARGETS: [(&str, &str); 20] = [
     ("starling_actors", "starling_control"),
     ("starling_actors=", "starling_serving="),
     ("starling_actors::inference", "starling_serving"),
@@ -31,6 +31,15 @@ const FORMER_TARGETS: [(&str, &str); 11] = [
     ("starling_node=", "starling_ui="),
     ("starling_node::", "starling_server::"),
     ("starling_node::ui", "starling_ui"),
+    ("starling_control::record", "starling_control::inference_log"),
+    ("starling_rows::record", "starling_rows::inference_log"),
+    ("starling_worker::record", "starling_worker::inference_log"),
+    ("starling_serving::capturing", "starling_serving::inference_log"),
+    ("starling_control::factors", "starling_control::explanations"),
+    ("starling_engine::factors", "starling_engine::explanations"),
+    ("starling_serving::explaining", "starling_serving::explanations"),
+    ("starling_engine::trees", "starling_engine::native"),
+    ("starling_raft::artefacts", "starling_raft::artifacts"),
 ];
 
 /// Starts logging for the whole process. `format` is `auto`, `pretty` or `json`. Lines are also `exported`,

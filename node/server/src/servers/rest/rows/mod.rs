@@ -82,7 +82,7 @@ where
         match Upload::of(&head.headers, &body).filter(|_| dialect == Dialect::Predict) {
             Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
             None => json_rows::read(&body, &schema, dialect)
-                .map_err(|problem| refusal(problem.into(), &head.headers))?,
+                .map_err(|problem| refusal(problem.into(), &head.headers, &body))?,
         };
     // An output of the model wins over a pass-through field of the same name.
     kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
@@ -100,13 +100,18 @@ where
 
 /// The content type is not required to be JSON, because `curl -d` sends that of a form. MLflow's server also takes
 /// tables in other formats, and their senders get a clearer error than one about syntax.
-fn refusal(problem: String, headers: &HeaderMap) -> RestError {
+fn refusal(problem: String, headers: &HeaderMap, body: &[u8]) -> RestError {
     let content_type = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
     let tables = ["text/csv", "application/vnd.apache.parquet"];
     match tables.into_iter().find(|table| content_type.starts_with(table.as_bytes())) {
         Some(table) => {
             let text = format!("{table} is not supported; send the rows as JSON, such as dataframe_split");
             RestError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text)
+        }
+        None if content_type == b"application/octet-stream" || str::from_utf8(body).is_err() => {
+            RestError::bad_request(format!(
+                "{problem}; to send a file of any kind, use a multipart form, as `curl -F` does"
+            ))
         }
         None => RestError::bad_request(problem),
     }

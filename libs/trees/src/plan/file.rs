@@ -1,0 +1,294 @@
+//! Reads the file that `libs/engine/src/python/runner/plan_file.py` writes, and checks every index and length in it.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use super::container::Container;
+use super::data::{Data, Number, Section, require};
+use super::features::{Block, Keys, Lookup, Source, Table, number_key};
+use super::operations::Op;
+use super::outputs::{Join, Output, Part};
+use super::predictors::{Linear, Predictor, SCORES_MAX, StoredLinear, StoredPredictor};
+use super::sparse::Features;
+use super::steps::{self, Step};
+use super::text::{StoredVectorizer, Vectorizer};
+use super::{Member, Plan, Projection};
+use crate::{Ensemble, Link, TreeError, invalid, unsupported};
+
+/// `FORMAT_1` in `plan_file.py` lists the parts that need no format 2.
+const PLAN: Container = Container { magic: b"STARPLAN", format: 2 };
+/// Most input columns, and most columns that projections add.
+const COLUMNS_MAX: usize = 1 << 16;
+/// Most lookups, and most blocks of features of a predictor. Each takes up to 2 KiB during a call.
+const BLOCKS_MAX: usize = 1 << 18;
+const VECTORIZERS_MAX: usize = 64;
+
+/// A plan, with what only checks and explanations need.
+#[derive(Debug)]
+pub struct PlanFile {
+    pub plan: Plan,
+    /// The library whose model it is, such as `XGBoost`.
+    pub library: String,
+    pub format: u32,
+    /// For each member.
+    pub(super) trees: Vec<Option<Ensemble>>,
+}
+
+#[derive(Deserialize)]
+struct Header {
+    library: String,
+    columns: usize,
+    lookups: Vec<StoredLookup>,
+    #[serde(default)]
+    vectorizers: Vec<StoredVectorizer>,
+    #[serde(default)]
+    projections: Vec<StoredProjection>,
+    #[serde(default)]
+    checked: Vec<StoredBlock>,
+    members: Vec<StoredMember>,
+    outputs: Vec<StoredOutput>,
+    #[serde(default)]
+    further_scores: BTreeMap<String, StoredOutput>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredLookup {
+    column: usize,
+    keys: StoredKeys,
+    gap: Option<u32>,
+    unknown: Option<u32>,
+    refuses_infinite: bool,
+    #[serde(default)]
+    integers: Option<[Number; 2]>,
+    #[serde(default)]
+    is_single: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum StoredKeys {
+    Strings(Vec<String>),
+    Numbers(Vec<Number>),
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredProjection {
+    features: Vec<StoredBlock>,
+    linear: StoredLinear,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredMember {
+    features: Vec<StoredBlock>,
+    predictor: StoredPredictor,
+    steps: Vec<Step>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredBlock {
+    source: StoredSource,
+    ops: Vec<Op>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum StoredSource {
+    Number(usize),
+    Table { lookup: usize, usual: Number, others: Vec<(u32, Number)> },
+    Terms { vectorizer: usize, terms: Section },
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredOutput {
+    /// If one output of a plan has this, all must have it.
+    #[serde(default)]
+    join: Option<StoredJoin>,
+    steps: Vec<Step>,
+    labels: Option<Vec<Section>>,
+}
+
+/// The steps of each member; `None` leaves it out.
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum StoredJoin {
+    Sum(Vec<Option<Vec<Step>>>),
+    SideBySide(Vec<Option<Vec<Step>>>),
+}
+
+/// The parts that features may read.
+struct Sources<'a> {
+    data: &'a Data<'a>,
+    lookups: &'a [Lookup],
+    vectorizers: &'a [Vectorizer],
+    /// Number of input columns, and of those that the projections so far have made.
+    columns: usize,
+}
+
+impl PlanFile {
+    /// # Errors
+    /// The file is damaged, or has trees that the kernels cannot run.
+    pub fn read(bytes: &[u8]) -> Result<Self, TreeError> {
+        let (format, header, data) = PLAN.split(bytes)?;
+        let data = Data::new(data);
+        let Header {
+            library,
+            columns,
+            lookups,
+            vectorizers,
+            projections,
+            checked,
+            members,
+            outputs,
+            further_scores,
+        } = serde_json::from_slice(header)
+            .map_err(|error| invalid(format!("its header is damaged: {error}")))?;
+        at_most(columns, COLUMNS_MAX, "input columns")?;
+        at_most(lookups.len(), BLOCKS_MAX, "features")?;
+        at_most(vectorizers.len(), VECTORIZERS_MAX, "vectorizers")?;
+        let lookups: Vec<Lookup> = lookups.into_iter().map(lookup).collect();
+        require(lookups.iter().all(|lookup| lookup.column < columns), "a lookup reads no column")?;
+        let vectorizers = vectorizers.into_iter().map(|stored| Vectorizer::read(stored, &data));
+        let vectorizers: Vec<Vectorizer> = vectorizers.collect::<Result<_, _>>()?;
+        require(vectorizers.iter().all(|it| it.column < columns), "a vectorizer reads no column")?;
+
+        let mut sources = Sources { data: &data, lookups: &lookups, vectorizers: &vectorizers, columns };
+        let projections = projections.into_iter().map(|stored| sources.projection(stored, columns));
+        let projections = projections.collect::<Result<_, _>>()?;
+        let checked = sources.features(checked)?;
+        let members = members.into_iter().map(|member| sources.member(member));
+        let (members, trees): (Vec<Member>, Vec<Option<Ensemble>>) = members.collect::<Result<_, _>>()?;
+
+        let first_width = members.first().ok_or_else(|| invalid("it has no predictor"))?.width;
+        let is_side_by_side = outputs.iter().any(|output| output.join.is_some());
+        let width =
+            if is_side_by_side { members.iter().map(|member| member.width).sum() } else { first_width };
+        at_most(width, SCORES_MAX, "scores")?;
+        let have_mean = members.iter().all(|member| member.width == width);
+        require(is_side_by_side || have_mean, "its predictors differ in their outputs")?;
+        let links: Vec<Option<Link>> = trees.iter().map(|trees| trees.as_ref().map(|it| it.link)).collect();
+        let output = |StoredOutput { join, mut steps, labels }| {
+            require(join.is_some() == is_side_by_side, "only some of its outputs join its predictors")?;
+            let join = join.map(|stored| stored.read(&members, &links, &data)).transpose()?;
+            let link = if let [only] = links[..] { only } else { None };
+            let width = steps::complete(&mut steps, join.as_ref().map_or(width, |it| it.width), link, &data)?;
+            let read =
+                |labels: Vec<Section>| labels.iter().map(|label| Ok(data.bytes(*label)?.to_vec())).collect();
+            Ok::<_, TreeError>(Output { join, steps, width, labels: labels.map(read).transpose()? })
+        };
+        let outputs = outputs.into_iter().map(output).collect::<Result<_, _>>()?;
+        let further_scores = further_scores.into_iter().map(|(name, stored)| Ok((name, output(stored)?)));
+        let further_scores = further_scores.collect::<Result<_, TreeError>>()?;
+        let plan = Plan {
+            columns,
+            outputs,
+            further_scores,
+            lookups,
+            vectorizers,
+            projections,
+            checked,
+            members,
+            is_side_by_side,
+            width,
+        };
+        Ok(Self { plan, library, format, trees })
+    }
+}
+
+fn at_most(count: usize, limit: usize, what: &str) -> Result<(), TreeError> {
+    if count <= limit { Ok(()) } else { Err(unsupported(format!("it has more than {limit} {what}"))) }
+}
+
+fn lookup(stored: StoredLookup) -> Lookup {
+    let StoredLookup { column, keys, gap, unknown, refuses_infinite, integers, is_single } = stored;
+    let (count, keys) = match keys {
+        StoredKeys::Strings(keys) => (keys.len(), Keys::Strings(keys.into_iter().zip(0..).collect())),
+        StoredKeys::Numbers(keys) => {
+            (keys.len(), Keys::Numbers(keys.iter().map(|key| number_key(key.0)).zip(0..).collect()))
+        }
+    };
+    Lookup {
+        column,
+        keys,
+        slots: count + usize::from(gap.is_some()) + usize::from(unknown.is_some()),
+        gap,
+        unknown,
+        refuses_infinite,
+        integers: integers.map(|[low, high]| low.0..=high.0),
+        is_single,
+    }
+}
+
+impl Sources<'_> {
+    fn block(&self, StoredBlock { source, ops }: StoredBlock) -> Result<Block, TreeError> {
+        let read = match source {
+            StoredSource::Number(column) => (column < self.columns).then_some((column, Source::Number)),
+            StoredSource::Table { lookup, usual: Number(usual), others } => {
+                let mut others: Vec<(u32, f64)> =
+                    others.into_iter().map(|(slot, value)| (slot, value.0)).collect();
+                others.sort_by_key(|(slot, _)| *slot);
+                self.lookups.get(lookup).map(|it| (it.column, Source::Table(Table { lookup, usual, others })))
+            }
+            StoredSource::Terms { vectorizer, terms } => {
+                let terms = self.data.indexes(terms)?;
+                let has_terms = |it: &&Vectorizer| terms.iter().all(|term| (*term as usize) < it.len());
+                let column = self.vectorizers.get(vectorizer).filter(has_terms).map(|it| it.column);
+                column.map(|column| (column, Source::Terms { vectorizer, terms }))
+            }
+        };
+        let (column, source) = read.ok_or_else(|| invalid("a feature reads no column"))?;
+        Ok(Block { column, source, ops })
+    }
+
+    fn features(&self, stored: Vec<StoredBlock>) -> Result<Features, TreeError> {
+        at_most(stored.len(), BLOCKS_MAX, "features")?;
+        let blocks = stored.into_iter().map(|block| self.block(block)).collect::<Result<_, _>>()?;
+        Features::new(blocks, self.lookups, self.data)
+    }
+
+    fn projection(&mut self, stored: StoredProjection, inputs: usize) -> Result<Projection, TreeError> {
+        let features = self.features(stored.features)?;
+        let linear = Linear::read(&stored.linear, &features, self.data)?;
+        let columns = self.columns..self.columns + linear.width();
+        at_most(columns.end - inputs, COLUMNS_MAX, "components")?;
+        self.columns = columns.end;
+        Ok(Projection { features, linear, columns })
+    }
+
+    fn member(&self, stored: StoredMember) -> Result<(Member, Option<Ensemble>), TreeError> {
+        let StoredMember { features, predictor, mut steps } = stored;
+        let features = self.features(features)?;
+        let (predictor, trees) = Predictor::read(predictor, &features, self.data)?;
+        let width =
+            steps::complete(&mut steps, predictor.width(), trees.as_ref().map(|it| it.link), self.data)?;
+        Ok((Member { features, predictor, steps, width }, trees))
+    }
+}
+
+impl StoredJoin {
+    fn read(self, members: &[Member], links: &[Option<Link>], data: &Data<'_>) -> Result<Join, TreeError> {
+        let is_sum = matches!(self, Self::Sum(_));
+        let (Self::Sum(all_steps) | Self::SideBySide(all_steps)) = self;
+        require(all_steps.len() == members.len(), "an output does not fit its predictors")?;
+        let (mut parts, mut from, mut width) = (Vec::new(), 0..0, 0);
+        for ((steps, member), link) in all_steps.into_iter().zip(members).zip(links) {
+            from = from.end..from.end + member.width;
+            let Some(mut steps) = steps else { continue };
+            let start = if is_sum { 0 } else { width };
+            let to = start..start + steps::complete(&mut steps, member.width, *link, data)?;
+            require(
+                !is_sum || parts.is_empty() || to.end == width,
+                "its predictors differ in their outputs",
+            )?;
+            width = to.end;
+            parts.push(Part { from: from.clone(), steps, to });
+        }
+        require((1..=SCORES_MAX).contains(&width), "an output has no values, or too many")?;
+        Ok(Join { parts, width })
+    }
+}

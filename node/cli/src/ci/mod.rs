@@ -1,0 +1,524 @@
+//! `starling ci`: judges a model before it is pushed, without a node, and beside the version that answers now.
+
+mod finite;
+mod github;
+mod limits;
+mod report;
+mod speed;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::HumanCount;
+use starling_api::signature_diff::incompatibility;
+use starling_api::version_settings::ModelOptions;
+use starling_control::duration;
+use starling_control::lookups::LookedUpColumns;
+use starling_control::percent::Percent;
+use starling_engine::devices::Device;
+use starling_engine::{EngineContext, EngineOptions};
+use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
+use starling_rows::mapping::{MapOptions, plan};
+use starling_rows::model::{RowModel, Tensor};
+use starling_rows::quality::ScoreCollector;
+use starling_rows::quarantine::Quarantine;
+use starling_rows::scoring::{RowReceiver, score};
+use starling_rows::source::Source;
+use starling_rows::{RowsError, single_request};
+use starling_worker::scoring::local_scorer::{LocalScorer, ModelFile};
+use starling_worker::scoring::pipeline::{self, Pipeline};
+use tempfile::NamedTempFile;
+use tonic::Code;
+
+use self::finite::FiniteOutputs;
+use self::limits::Limit;
+use self::report::{Check, Report};
+use crate::CliError;
+use crate::artifact::LocalArtifact;
+use crate::compare;
+use crate::logged_rows::{self, LoggedRows};
+use crate::output::{self, OutputFormat};
+use crate::push_from::{self, LocalCopy};
+use crate::run::open_model::{self, ClusterModelOptions};
+use crate::run::runtime_options;
+
+/// Name of the check that asks the live version and the new one the same.
+const ANSWERS: &str = "answers";
+/// Name of the check that a rollout makes too.
+const SIGNATURE: &str = "signature";
+/// Most recorded requests that both versions are asked.
+const REQUESTS_MAX: usize = 10_000;
+/// Most different rows for measuring the speed.
+const ROWS_TIMED_MAX: usize = 1_000;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Runs without a node. Exit code 1 means that a check failed. In GitHub Actions,
+the table is added to the job summary and the digest to the step's outputs.
+Examples:
+  starling ci churn.onnx --max-latency 5ms
+  starling ci churn/ --against churn --slower-than-live 20%
+  starling ci churn.onnx --labels holdout.parquet --min auc=0.8
+  starling ci mlflow:churn@champion --against churn")]
+pub struct CiArgs {
+    /// The model file or folder, or a source such as mlflow:MODEL@ALIAS, as for `starling model push`
+    #[arg(required_unless_present = "from")]
+    model: Option<PathBuf>,
+    /// Fetch the model from this source, as `starling model push --from` does
+    #[arg(long, value_name = "SOURCE", conflicts_with = "model")]
+    from: Option<PathBuf>,
+    #[command(flatten)]
+    options: ModelOptions,
+    /// An additional golden sample (smoke test): a JSON file with a request and its expected response. May be
+    /// repeated
+    #[arg(long, value_name = "FILE")]
+    golden: Vec<PathBuf>,
+    /// Example input rows as Parquet, CSV or JSON, for a Python model that has no sample of its own
+    #[arg(long, value_name = "FILE")]
+    sample: Option<PathBuf>,
+    /// Replay the logged requests of this deployed model through its live version and the new one: churn, or
+    /// https://HOST:PORT/churn
+    #[arg(long, value_name = "MODEL")]
+    against: Option<String>,
+    /// With --against: pass if the cluster does not have the model yet. Without this flag, a mistyped name is an error
+    #[arg(long)]
+    allow_new_model: bool,
+    /// With --against: replay the requests of this period
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::past)]
+    last: Duration,
+    /// Input rows to use instead of logged requests, in any format of `starling run`
+    #[arg(long, value_name = "FILE")]
+    requests: Option<PathBuf>,
+    /// Maximum p99 latency for a single row, such as 5ms
+    #[arg(long, value_name = "DURATION", value_parser = duration::micros)]
+    max_latency: Option<u64>,
+    /// How much slower than the live version the model may be, such as 20%; both are measured alternately
+    #[arg(long, value_name = "PERCENT", requires = "against")]
+    slower_than_live: Option<Percent>,
+    /// Input rows with a column of ground truth labels
+    #[arg(long, value_name = "FILE")]
+    labels: Option<PathBuf>,
+    /// The column of --labels that holds the ground truth
+    #[arg(long, value_name = "COLUMN", default_value = "label")]
+    label_column: String,
+    /// The output to compare with --labels, or a column of it such as 'quantiles[2]' [default: the probability
+    /// output for auc and accuracy, the first floating-point output for rmse and mae]
+    #[arg(long, value_name = "OUTPUT", requires = "labels")]
+    score: Option<String>,
+    /// Minimum auc or accuracy on --labels, such as auc=0.8. May be repeated
+    #[arg(long, value_name = "MEASURE=NUMBER", requires = "labels", value_parser = limits::at_least)]
+    min: Vec<Limit>,
+    /// Maximum rmse or mae on --labels, such as rmse=3.5. May be repeated
+    #[arg(long, value_name = "MEASURE=NUMBER", requires = "labels", value_parser = limits::at_most)]
+    max: Vec<Limit>,
+    /// Columns of --requests and --labels that are not model inputs
+    #[arg(long, value_name = "COLUMN,…", value_delimiter = ',')]
+    keep: Vec<String>,
+    /// Map one or more columns of --requests and --labels to a model input
+    #[arg(long, value_name = "COLUMN,…=INPUT", value_parser = crate::run::map_of)]
+    map: Vec<(Vec<String>, String)>,
+    /// Allow the code of a deployed Python model, or of one from Hugging Face or a web server, to run on this
+    /// machine, with your permissions
+    #[arg(long)]
+    trust_code: bool,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: OutputFormat,
+}
+
+impl CiArgs {
+    fn model(&self) -> &Path {
+        self.model.as_deref().or(self.from.as_deref()).unwrap_or_else(|| Path::new(""))
+    }
+}
+
+pub fn run(server: &str, args: CiArgs) -> Result<(), CliError> {
+    if args.labels.is_some() && args.min.is_empty() && args.max.is_empty() {
+        return Err(CliError::Local("--labels needs a limit: --min auc=0.8, or --max rmse=3.5".to_owned()));
+    }
+    if args.requests.is_some() && args.against.is_none() && args.max_latency.is_none() {
+        let reason = "--requests are rows for --against churn or --max-latency 5ms; name one of them";
+        return Err(CliError::Local(reason.to_owned()));
+    }
+    let is_source = push_from::source_in(args.model())?.is_some();
+    let given = args.golden.iter().chain(&args.sample).map(PathBuf::as_path);
+    let mut files = (!is_source).then(|| args.model()).into_iter().chain(given);
+    if let Some(missing) = files.find(|file| !file.exists()) {
+        return Err(CliError::Local(format!("{} does not exist", missing.display())));
+    }
+    crate::run::until_interrupted(judge(server, args))
+}
+
+/// Shows all checks, also if one of them cannot be made.
+async fn judge(server: &str, args: CiArgs) -> Result<(), CliError> {
+    let model = Box::pin(push_from::local_model(args.model(), args.trust_code)).await?;
+    let mut report = Report::new(&model.to_string());
+    let checked = Box::pin(check(server, &model, &args, &mut report)).await;
+    if let Err(error) = &checked {
+        report.add(Check::failed("all checks", format!("they were not finished: {error}")));
+    }
+    // The result is shown also if GitHub's files cannot be written.
+    let written = github::write_results(&report);
+    match args.output {
+        OutputFormat::Table | OutputFormat::Wide => output::print_broken(&report.lines())?,
+        OutputFormat::Json | OutputFormat::Yaml => output::print_document(args.output, &report)?,
+    }
+    written?;
+    checked?;
+    match report.failed() {
+        0 => Ok(()),
+        failed => Err(CliError::No(format!("{failed} of {} checks failed", report.checks.len()))),
+    }
+}
+
+async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Report) -> Result<(), CliError> {
+    // A node has only the files that were pushed.
+    let runtime_options = EngineOptions { has_data_beside: false, ..runtime_options(Device::Cpu)? };
+    let found = tokio::task::spawn_blocking(EngineContext::find_and_load).await;
+    let found = found.map_err(|error| CliError::Local(error.to_string()))?;
+    found.map_err(|error| CliError::Local(error.to_string()))?;
+    // Temporary files are deleted when this function returns.
+    let pushed =
+        NamedTempFile::new().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
+    let candidate = match open(&model.path, pushed.path(), args, runtime_options.clone(), report).await {
+        Ok(candidate) => candidate,
+        Err(error) => {
+            report.add(Check::failed("model", model.name_source(error).to_string()));
+            return Ok(());
+        }
+    };
+    let measured = limits::measured_outputs(&candidate.signature().outputs, args.score.as_deref());
+    let measured = measured.map_err(CliError::Local)?;
+    let finite = Arc::new(FiniteOutputs::default());
+    let inspected = finite.watch(Arc::clone(&candidate).for_replay());
+    let (server, name) = args.against.as_deref().map_or((server, ""), |against| place(server, against));
+    let of_cluster =
+        ClusterModelOptions { server, version: "", trusts_code: args.trust_code, max_batch: None };
+    let live = match name {
+        "" => None,
+        name => live_version(
+            open_model::download(name, of_cluster, runtime_options).await,
+            &candidate,
+            args.allow_new_model,
+            report,
+        )?,
+    };
+    let pair = live.clone().map(|live| {
+        let (live, candidate) = (live.for_replay(), inspected.clone());
+        let is_replayed = args.requests.is_none() && ModelPair::are_alike(&live, &candidate);
+        match ModelPair::new(Arc::clone(&live), Arc::clone(&candidate)) {
+            Err(refused) if !is_replayed => Err(refused),
+            for_files => Ok(Pair { for_log: ModelPair::apart(live, candidate), for_files }),
+        }
+    });
+    let (live, pair) = match pair.transpose() {
+        Ok(pair) => (live, pair),
+        Err(refused) => {
+            report.add(Check::failed(ANSWERS, refused.to_string()));
+            (None, None)
+        }
+    };
+    let logged = match (&args.requests, &live) {
+        (None, Some(live)) => logged_requests(server, name, args, [live, &candidate].map(Arc::clone)).await?,
+        _ => None,
+    };
+    let rows = Rows::given(args);
+    let labelled = Rows::labelled(args);
+    if args.max_latency.is_some() || (args.slower_than_live.is_some() && live.is_some()) {
+        let rows = timed_rows(&candidate, rows.as_ref(), logged.as_ref()).await?;
+        speed::check(&candidate, live.as_ref(), rows, args, report).await?;
+    }
+    if let Some(pair) = pair {
+        report.add(beside(pair, logged.as_ref(), rows.iter().chain(&labelled)).await?);
+    }
+    if let Some(Rows { file, options }) = &labelled {
+        let (model, mut quality) = ScoreCollector::of(inspected.clone(), measured);
+        let refused = score_file(model, file, options, &mut quality).await;
+        let refused = refused.map_err(about_labels)?;
+        let wanted = args.min.iter().chain(&args.max);
+        wanted.for_each(|limit| report.add(limit.check(&quality, refused.first().as_deref())));
+    }
+    let mut tried = "the given rows";
+    if !finite.has_run() || (live.is_none() && args.requests.is_some()) {
+        if args.requests.is_none() {
+            tried = "its sample, or a made-up row; --labels, or --requests with --max-latency, gives it real rows";
+        }
+        let rows = timed_rows(&candidate, rows.as_ref(), logged.as_ref()).await?;
+        // A model may refuse a made-up row. That is no fault.
+        tokio::task::block_in_place(|| rows.into_iter().for_each(|row| drop(inspected.run(row))));
+    }
+    if let Some(failure) = finite.failure(tried) {
+        report.add(failure);
+    }
+    Ok(())
+}
+
+/// Checks that a rollout could replace the `downloaded` version by the candidate. Returns `None` if the candidate
+/// would be the model's first version.
+fn live_version(
+    downloaded: Result<LocalScorer, CliError>,
+    candidate: &LocalScorer,
+    may_be_new: bool,
+    report: &mut Report,
+) -> Result<Option<Arc<LocalScorer>>, CliError> {
+    let live = match downloaded {
+        Err(CliError::Refused(status)) if may_be_new && status.code() == Code::NotFound => {
+            let why = format!("there is no live version, so nothing was compared: {}", status.message());
+            report.add(Check::informational(ANSWERS, why));
+            return Ok(None);
+        }
+        downloaded => downloaded?,
+    };
+    report.add(match incompatibility(live.signature(), candidate.signature()) {
+        None => Check::passed(
+            SIGNATURE,
+            "its inputs and outputs can replace those of the live version".to_owned(),
+        ),
+        Some(differences) => Check::failed(
+            SIGNATURE,
+            format!("a rollout from the live version would be refused: {differences}"),
+        ),
+    });
+    Ok(Some(Arc::new(live.in_form_of(candidate))))
+}
+
+/// Returns `None` if the model has no inference log.
+async fn logged_requests(
+    server: &str,
+    model: &str,
+    args: &CiArgs,
+    versions: [Arc<LocalScorer>; 2],
+) -> Result<Option<LoggedRows>, CliError> {
+    let dropped = compare::dropped_names(server, model, &versions).await?;
+    let is_captured = dropped.is_some();
+    match LoggedRows::fetch(
+        server,
+        model,
+        &versions,
+        args.last,
+        None,
+        REQUESTS_MAX,
+        dropped.unwrap_or_default(),
+    )
+    .await
+    {
+        Err(CliError::Refused(_)) if !is_captured => Ok(None),
+        logged => logged.map(Some),
+    }
+}
+
+/// Has a model answer the rows of a file. The columns to keep are none of its inputs, and stand before the answers.
+/// Returns the rows that could not be answered.
+async fn score_file(
+    model: Arc<dyn RowModel>,
+    rows: &Path,
+    options: &MapOptions,
+    receiver: &mut impl RowReceiver,
+) -> Result<Arc<Quarantine>, RowsError> {
+    let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
+    let pipeline = Pipeline { model, options: options.clone() };
+    let selection = pipeline.selection(vec![rows.display().to_string()], &[]);
+    let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
+    let scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
+    score(source, scorer, pipeline::threads(), receiver).await?;
+    Ok(quarantine)
+}
+
+/// Explains why the rows with labels cannot be read. Their columns are kept for the user, who may not have typed
+/// `--keep`.
+fn about_labels(error: RowsError) -> CliError {
+    let advice = "--label-column names the column with the truth, --keep others that are no inputs";
+    if let RowsError::NoColumn { option: plan::KEEP, problem } = error {
+        return CliError::Local(format!("--labels: {}; {advice}", problem.with_quotation()));
+    }
+    match error.into() {
+        CliError::Local(reason) => CliError::Local(format!("--labels: {reason}")),
+        other => other,
+    }
+}
+
+/// Packs the model into `pushed` as a push does, and loads it from there as a node does, with its golden samples.
+async fn open(
+    model: &Path,
+    pushed: &Path,
+    args: &CiArgs,
+    runtime_options: EngineOptions,
+    report: &mut Report,
+) -> Result<Arc<LocalScorer>, CliError> {
+    let artifact =
+        LocalArtifact::read_with_options(model, &args.golden, args.sample.as_deref(), &args.options)?;
+    report.digest.clone_from(&artifact.sha256);
+    artifact.save(pushed)?;
+    let (pushed, typed) = (pushed.display().to_string(), model.display().to_string());
+    let opened =
+        LocalScorer::open(ModelFile::at(pushed.as_ref()), runtime_options, pipeline::threads()).await;
+    let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&pushed, &typed)))?;
+    let samples = match artifact.golden_samples() {
+        Some(0) => "has no golden samples".to_owned(),
+        Some(samples) => format!("golden samples that it reproduces: {samples}"),
+        None => "reproduces the golden samples that it has".to_owned(),
+    };
+    report.add(Check::passed("model", samples));
+    for warning in opened.model().warnings() {
+        output::remark(&format!("warning: {typed}: {warning}"));
+        report.add(Check::informational("warning", warning.clone()));
+    }
+    Ok(Arc::new(opened))
+}
+
+/// Splits `https://HOST:PORT/churn` into the server and the model. A name alone is a model of `server`.
+fn place<'a>(server: &'a str, against: &'a str) -> (&'a str, &'a str) {
+    against.trim_end_matches('/').rsplit_once('/').unwrap_or((server, against))
+}
+
+/// Rows of a file, and what its columns are for.
+struct Rows<'a> {
+    file: &'a Path,
+    options: MapOptions,
+}
+
+impl<'a> Rows<'a> {
+    fn given(args: &'a CiArgs) -> Option<Self> {
+        let options = MapOptions { maps: args.map.clone(), keep: Some(args.keep.clone()) };
+        Some(Self { file: args.requests.as_deref()?, options })
+    }
+
+    /// The truth is the first kept column.
+    fn labelled(args: &'a CiArgs) -> Option<Self> {
+        let keep = [std::slice::from_ref(&args.label_column), &args.keep].concat();
+        let options = MapOptions { maps: args.map.clone(), keep: Some(keep) };
+        Some(Self { file: args.labels.as_deref()?, options })
+    }
+}
+
+/// Returns single rows to measure with: made-up ones if there are no others.
+async fn timed_rows(
+    model: &Arc<LocalScorer>,
+    rows: Option<&Rows<'_>>,
+    logged: Option<&LoggedRows>,
+) -> Result<Vec<Vec<Tensor>>, CliError> {
+    let mut found = Vec::new();
+    if let Some(Rows { file, options }) = rows {
+        found = single_request::each_alone(file, model.inputs(), options, ROWS_TIMED_MAX).await?;
+    } else if let Some(logged) = logged {
+        found = logged.each_alone(Arc::clone(model) as _, ROWS_TIMED_MAX).await?;
+    }
+    if found.is_empty() {
+        found.extend(model.synthetic_row());
+    }
+    Ok(found)
+}
+
+/// The live version and the candidate.
+struct Pair {
+    for_log: ModelPair,
+    /// A table's columns are read once for both, so their inputs must have the same names and types.
+    for_files: Result<ModelPair, RowsError>,
+}
+
+/// Compares the predictions of both models on the logged rows, or else on the first of the `tables` that has rows.
+async fn beside<'a>(
+    Pair { for_log, for_files }: Pair,
+    logged: Option<&LoggedRows>,
+    tables: impl Iterator<Item = &'a Rows<'a>>,
+) -> Result<Check, CliError> {
+    let failed = |count: u64, first: &str| {
+        Check::failed(
+            ANSWERS,
+            format!("{} rows cannot be asked of both. The first: {first}", HumanCount(count)),
+        )
+    };
+    let (mut found, mut note) = (Differences::default(), String::new());
+    if let Some(logged) = logged {
+        let skipped = logged.replay(Arc::new(for_log), &mut found).await?;
+        if let Some(first) = &skipped.refusal {
+            return Ok(failed(skipped.refused, first));
+        }
+        note.extend(logged_rows::left_out(&skipped).map(|note| format!("; {note}")));
+        if found.rows > 0 {
+            return Ok(Check::informational(ANSWERS, differences(&found, "recorded rows") + &note));
+        }
+    }
+    let for_files = for_files.map(Arc::new);
+    for rows in tables {
+        let pair = match &for_files {
+            Ok(pair) => Arc::clone(pair),
+            Err(refused) => return Ok(Check::failed(ANSWERS, refused.to_string())),
+        };
+        let refused = score_file(pair, rows.file, &rows.options, &mut found).await?;
+        if let Some(first) = refused.first() {
+            return Ok(failed(refused.count(), &first));
+        }
+        if found.rows > 0 {
+            return Ok(Check::informational(ANSWERS, differences(&found, "rows") + &note));
+        }
+    }
+    if !note.is_empty() {
+        return Ok(Check::informational(ANSWERS, format!("nothing was compared{note}")));
+    }
+    let advice = "turn on the model's inference log (`capture`), or give rows with --requests";
+    Ok(Check::informational(
+        ANSWERS,
+        format!("there are no recorded rows, so nothing was compared; {advice}"),
+    ))
+}
+
+fn differences(found: &Differences, whose: &str) -> String {
+    let all = HumanCount(found.rows);
+    let line = |(name, of): (&String, &OutputDifferences)| {
+        let share = of.rows as f64 / found.rows as f64 * 100.0;
+        let mean = of.sum / found.rows as f64;
+        format!("{name} differs in {share:.1}%, by {mean:.4} on average and {:.4} at most", of.largest)
+    };
+    let differing: Vec<String> = found.outputs.iter().filter(|(_, of)| of.rows > 0).map(line).collect();
+    match differing.is_empty() {
+        true => format!("the same as those of the live version to {all} {whose}"),
+        false => format!("beside the live version, asked the same {all} {whose}: {}", differing.join("; ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_of_the_cluster_may_be_named_with_its_server() {
+        for (against, expected) in [
+            ("churn", ("localhost:8001", "churn")),
+            ("https://10.0.0.1:8001/churn", ("https://10.0.0.1:8001", "churn")),
+            ("10.0.0.1:8001/churn/", ("10.0.0.1:8001", "churn")),
+        ] {
+            assert_eq!(place("localhost:8001", against), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_missing_column_is_about_the_column_with_the_truth() {
+        let problem = "there is no column 'label'; there are age, truth".into();
+        let missing = about_labels(RowsError::NoColumn { option: plan::KEEP, problem }).to_string();
+        assert!(
+            missing.starts_with(
+                "--labels: there is no column 'label'; there are age, truth; --label-column names"
+            )
+        );
+        assert_eq!(
+            about_labels(RowsError::Refused("no.csv: No such file".into())).to_string(),
+            "--labels: no.csv: No such file"
+        );
+    }
+
+    #[test]
+    fn differences_are_told_for_each_output_that_has_some() {
+        let of = |rows, sum, largest| OutputDifferences { rows, sum, largest };
+        let outputs = [("label".to_owned(), of(0, 0.0, 0.0)), ("score".to_owned(), of(50, 20.0, 0.75))];
+        let mut found = Differences { rows: 2_000, outputs: outputs.into(), largest: Vec::new() };
+        assert_eq!(
+            differences(&found, "rows"),
+            "beside the live version, asked the same 2,000 rows: score differs in 2.5%, by 0.0100 on average and 0.7500 at most"
+        );
+        found.outputs.remove("score");
+        assert_eq!(differences(&found, "rows"), "the same as those of the live version to 2,000 rows");
+    }
+}

@@ -1,0 +1,151 @@
+//! `starling compare`: sends recorded requests to two versions, and compares their answers.
+
+use std::io::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::HumanCount;
+use starling_control::duration;
+use starling_control::inference_log::{Capture, names};
+use starling_control::resources::Kind;
+use starling_engine::devices::Device;
+use starling_proto::admin::{AnswerFormat, GetResourceRequest};
+use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
+use starling_rows::model::RowModel;
+use starling_worker::scoring::local_scorer::LocalScorer;
+use tempfile::NamedTempFile;
+
+use crate::logged_rows::{LoggedRows, left_out, refused};
+use crate::resource::resources;
+use crate::run::open_model::{self, ClusterModelOptions};
+use crate::run::runtime_options;
+use crate::{CliError, output, query};
+
+/// Longest time for an answer from the record.
+const RECORD_TIMEOUT: Duration = Duration::from_mins(10);
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Replays requests from the inference log (see `starling query`) through both
+versions, on this machine.
+Example: starling compare churn v1 v2 --last 1d")]
+pub struct CompareArgs {
+    /// A model with inference logging (`capture`)
+    model: String,
+    /// The first version, by label or ordinal
+    one: String,
+    /// The second version, by label or ordinal
+    other: String,
+    /// Replay the requests of this period
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::past)]
+    last: Duration,
+    /// Use only rows that match this SQL condition
+    #[arg(long, value_name = "CONDITION")]
+    r#where: Option<String>,
+    /// Maximum number of rows, newest first
+    #[arg(long, value_name = "ROWS", default_value_t = 100_000)]
+    limit: usize,
+    /// Allow the code of Python models to run on this machine, with your permissions
+    #[arg(long)]
+    trust_code: bool,
+}
+
+pub fn run(server: &str, args: CompareArgs) -> Result<(), CliError> {
+    crate::run::until_interrupted(compare(server, args))
+}
+
+async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
+    let CompareArgs { model, one, other, last, r#where, limit, trust_code } = args;
+    let runtime_options = runtime_options(Device::Cpu)?;
+    let open = async |version: &str| {
+        let of_cluster = ClusterModelOptions { server, version, trusts_code: trust_code, max_batch: None };
+        open_model::download(&model, of_cluster, runtime_options.clone()).await
+    };
+    let (first, second) = (open(&one).await?, open(&other).await?);
+    let (first, second) = (Arc::new(first.in_form_of(&second)), Arc::new(second));
+    let both = Arc::new(ModelPair::apart(Arc::clone(&first).for_replay(), Arc::clone(&second).for_replay()));
+    let versions = [first, second];
+    let dropped = dropped_names(server, &model, &versions).await?.unwrap_or_default();
+    let logged =
+        LoggedRows::fetch(server, &model, &versions, last, r#where.as_deref(), limit, dropped).await?;
+    let mut found = Differences::default();
+    let skipped = logged.replay(both, &mut found).await?;
+    let notes = Vec::from_iter(refused(&skipped).into_iter().chain(left_out(&skipped)));
+    if found.rows == 0 {
+        let why = match notes.is_empty() {
+            true => "the inference log has no answered request that matches --last and --where".to_owned(),
+            false => notes.join("; "),
+        };
+        return Err(CliError::No(format!("no rows were compared: {why}")));
+    }
+    show(&found, &model, &one, &other)?;
+    notes.iter().for_each(|note| output::remark(note));
+    Ok(())
+}
+
+/// Refuses inputs that were recorded as hashes, because a model would answer something else to a hash, and
+/// parameters of the `versions` that were hashed or dropped. Returns the names that `capture` drops; `None` if the model
+/// has no `capture`.
+pub(super) async fn dropped_names(
+    server: &str,
+    model: &str,
+    versions: &[Arc<LocalScorer>],
+) -> Result<Option<Vec<String>>, CliError> {
+    let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale: false };
+    // Requests may still be in the record after their capture was deleted.
+    let Ok(capture) = resources(server).await?.get_resource(request).await else { return Ok(None) };
+    let document: serde_json::Value =
+        serde_json::from_str(&capture.into_inner().document).unwrap_or_default();
+    let [hashed, dropped] = ["hash", "drop"].map(|rule| {
+        let declared = document["spec"][rule].as_array().into_iter().flatten();
+        declared.filter_map(|name| name.as_str().map(str::to_owned)).collect::<Vec<String>>()
+    });
+    let hidden = [&hashed[..], &dropped[..]].concat();
+    let checked = versions.iter().try_for_each(|version| version.require_logged_parameters(&hidden));
+    checked.map_err(|why| CliError::No(format!("a version of {model} cannot be replayed: {why}")))?;
+    let mut inputs = versions.iter().flat_map(|version| version.inputs());
+    let hashed = names::matching(&hashed, inputs.clone().map(|input| input.name.as_str()));
+    match inputs.find(|input| hashed.contains(input.name.as_str())) {
+        None => Ok(Some(dropped)),
+        Some(input) => Err(CliError::No(format!(
+            "the input '{}' is recorded as a hash only, so that nothing can be asked again",
+            input.name
+        ))),
+    }
+}
+
+fn show(found: &Differences, model: &str, one: &str, other: &str) -> Result<(), CliError> {
+    let rows = HumanCount(found.rows);
+    output::print_line(&format!("{model} {one} and {other}, asked the same {rows} rows"))?;
+    let line = |(name, of): (&String, &OutputDifferences)| {
+        let part = of.rows as f64 / found.rows as f64 * 100.0;
+        let mean = of.sum / found.rows as f64;
+        vec![
+            name.clone(),
+            format!("{} ({part:.1}%)", HumanCount(of.rows)),
+            format!("{mean:.4}"),
+            format!("{:.4}", of.largest),
+        ]
+    };
+    output::print_table(
+        &["output", "differs in", "on average by", "at most by"],
+        found.outputs.iter().map(line).collect(),
+    )?;
+    if !found.largest.is_empty() {
+        output::print_line("\nThey differ most in these decisions:")?;
+        let line = |(by, decision): &(f64, String)| vec![decision.clone(), format!("{by:.4}")];
+        output::print_table(&["decision", "by"], found.largest.iter().map(line).collect())?;
+    }
+    Ok(())
+}
+
+/// Returns the answer of the cluster's record in a temporary file, which is deleted on drop.
+pub(super) async fn recorded(server: &str, sql: String) -> Result<NamedTempFile, CliError> {
+    let wrong = |error: std::io::Error| CliError::Local(format!("no room for the recorded rows: {error}"));
+    let mut file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(wrong)?;
+    let take = |chunk: &[u8]| file.write_all(chunk).map_err(wrong);
+    query::execute(server, sql, AnswerFormat::Parquet, RECORD_TIMEOUT, take).await?;
+    file.flush().map_err(wrong)?;
+    Ok(file)
+}

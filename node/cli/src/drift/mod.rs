@@ -1,0 +1,213 @@
+//! `starling drift`: compares the recent predictions of a model with its training data or with earlier ones.
+
+mod reference;
+mod report;
+
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use jiff::Timestamp;
+use serde_json::json;
+use starling_api::client::connection::admin;
+use starling_control::duration;
+use starling_control::inference_log::drift_reference::DriftReference;
+use starling_control::periods::Every;
+use starling_proto::admin::{DriftRequest, DriftResponse};
+use starling_worker::drift_comparison::{DeclaredColumns, LoggedRows, SqlPeriod, default_reach};
+use tonic::Code;
+
+use self::reference::TableArgs;
+use crate::compare::recorded;
+use crate::interruption::unless_interrupted;
+use crate::output;
+use crate::report_options::{PeriodArgs, ReportFormat, ReportPeriods, too_old};
+use crate::{CliError, on_runtime};
+
+#[derive(Debug, Args)]
+// `--version` names the model's version here.
+#[command(
+    disable_version_flag = true,
+    group = ArgGroup::new("baseline").args(["reference", "against"]),
+    after_help = "\
+--reference stores a summary of the table for the version. From then on this
+command, drift alerts and the web UI compare the version's inputs with it.
+Without a stored reference, or with --against, two periods are compared.
+With up to 1000 reference rows, a column has drifted if a statistical test gives
+a p-value below 0.05. With more, it has drifted if the distance is at least
+0.05 for numbers, or 0.1 for categories.
+In both cases, the p-value times the number of columns must be below 0.05.
+Examples:
+  starling drift churn --reference train.parquet
+  starling drift churn --last 30d --every day
+  starling drift churn --against 30d --last 1d"
+)]
+pub struct DriftArgs {
+    /// A model with inference logging (`capture`)
+    model: String,
+    /// Compare with this table, such as the training data, and store its summary for the version
+    #[arg(long, value_name = "FILE", conflicts_with = "against")]
+    reference: Option<String>,
+    /// Do not store the summary of --reference
+    #[arg(long, requires = "reference")]
+    no_save: bool,
+    #[command(flatten)]
+    table: TableArgs,
+    /// The version whose inputs are compared with its reference [default: the one with the most traffic]
+    #[arg(long, conflicts_with = "against")]
+    version: Option<String>,
+    /// Compare with an earlier period, which starts this long ago and ends where --last begins [default: 30d
+    /// or twice --last, whichever is longer, unless a reference is stored]
+    #[arg(long, value_name = "DURATION", value_parser = duration::past)]
+    against: Option<Duration>,
+    /// The recent period that is compared with the reference
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = duration::past)]
+    last: Duration,
+    #[command(flatten)]
+    periods: PeriodArgs,
+    /// Columns whose numbers are categories, such as postal codes. A stored reference remembers them
+    #[arg(long, value_name = "COLUMN,…", value_delimiter = ',', requires = "baseline")]
+    categorical: Vec<String>,
+    /// Lists of numbers that get one verdict each, as embeddings. A stored reference remembers them
+    #[arg(long, value_name = "COLUMN,…", value_delimiter = ',', requires = "baseline")]
+    embedding: Vec<String>,
+    /// Use only logged rows that match this SQL condition
+    #[arg(long, value_name = "CONDITION")]
+    r#where: Option<String>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: ReportFormat,
+}
+
+impl DriftArgs {
+    fn declared(&self) -> DeclaredColumns {
+        DeclaredColumns { categorical: self.categorical.clone(), embeddings: self.embedding.clone() }
+    }
+}
+
+pub fn run(server: &str, args: DriftArgs) -> Result<(), CliError> {
+    let left = match args.reference.is_some() && !args.no_save {
+        true => "`starling get driftreferences` shows whether the reference was stored",
+        false => "nothing was changed",
+    };
+    on_runtime(unless_interrupted(left, Box::pin(compare(server, args))))
+}
+
+async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
+    let periods = &args.periods.resolve(server, &args.model).await?;
+    let found = match (&args.reference, args.against) {
+        (Some(table), _) => match with_table(server, table, &args, periods).await? {
+            Some(found) => found,
+            None => {
+                let nothing = json!({ "drifted": null, "columns": [], "left_out": [] });
+                return args
+                    .output
+                    .document()
+                    .map_or(Ok(()), |format| output::print_document(format, &nothing));
+            }
+        },
+        (None, Some(against)) => with_earlier_period(server, against, &args, periods).await?,
+        (None, None) => match with_reference(server, None, &args, periods).await {
+            // The version has no reference, or the node is too old to have any.
+            Err(CliError::Refused(status))
+                if args.version.is_none()
+                    && matches!(status.code(), Code::NotFound | Code::Unimplemented) =>
+            {
+                with_earlier_period(server, default_reach(args.last), &args, periods).await.map_err(
+                    |error| match error {
+                        CliError::No(why) => CliError::No(format!(
+                            "{why}, or compare with the training data with --reference FILE"
+                        )),
+                        other => other,
+                    },
+                )?
+            }
+            found => found?,
+        },
+    };
+    report::show(&found, &args.model, args.output, periods)?;
+    match found.columns.is_empty() && found.other_columns.is_empty() {
+        true => Err(CliError::No(format!(
+            "no column of {} could be compared, so its drift is unknown",
+            args.model
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// Returns `None` if the reference was stored and there is nothing to compare with it yet.
+async fn with_table(
+    server: &str,
+    table: &str,
+    args: &DriftArgs,
+    periods: &ReportPeriods,
+) -> Result<Option<DriftResponse>, CliError> {
+    let version = args.version.as_deref().unwrap_or_default();
+    let made =
+        reference::summarize(server, &args.model, version, table, &args.table, &args.declared()).await?;
+    if !args.no_save {
+        reference::store(server, &made).await?;
+    }
+    match with_reference(server, Some(&made), args, periods).await {
+        Err(CliError::No(why)) if !args.no_save => {
+            output::remark(&format!("nothing is compared yet: {why}"));
+            Ok(None)
+        }
+        found => found.map(Some),
+    }
+}
+
+/// Without `reference`, the node uses the stored one.
+async fn with_reference(
+    server: &str,
+    reference: Option<&DriftReference>,
+    args: &DriftArgs,
+    periods: &ReportPeriods,
+) -> Result<DriftResponse, CliError> {
+    let version = reference.map(|made| &made.version).or(args.version.as_ref());
+    let (every_ms, calendar) = Every::to_wire(periods.every);
+    let request = DriftRequest {
+        every_ms,
+        calendar,
+        time_zone: periods.zone_name(),
+        until_unix_us: periods.until_us.unwrap_or(0),
+        model: args.model.clone(),
+        version: version.cloned().unwrap_or_default(),
+        last_ms: starling_timing::as_millis(args.last).max(1),
+        condition: args.r#where.clone().unwrap_or_default(),
+        reference_json: reference.map(|made| json!(made).to_string()).unwrap_or_default(),
+        earlier_ms: 0,
+    };
+    match admin(server).await?.drift(request).await {
+        Ok(found) if periods.every.is_some() && found.get_ref().periods.is_empty() => Err(too_old("--every")),
+        Ok(found) => Ok(found.into_inner()),
+        Err(status) if status.code() == Code::FailedPrecondition => {
+            Err(CliError::No(status.message().to_owned()))
+        }
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// Uses only SQL, so it works with the nodes of every release.
+async fn with_earlier_period(
+    server: &str,
+    against: Duration,
+    args: &DriftArgs,
+    periods: &ReportPeriods,
+) -> Result<DriftResponse, CliError> {
+    if against <= args.last {
+        return Err(CliError::Local(
+            "--against must be longer than --last: it is what came before".to_owned(),
+        ));
+    }
+    let query = async |sql| recorded(server, sql).await;
+    let logged = LoggedRows { model: &args.model, condition: args.r#where.as_deref(), query };
+    let end = periods.until_us.unwrap_or_else(|| Timestamp::now().as_microsecond());
+    let parts = periods.every.map(|every| every.for_drift(args.last, end, &periods.zone)).transpose();
+    let parts = parts.map_err(|error| CliError::Local(format!("--every: {error}")))?.unwrap_or_default();
+    let until_us = periods.until_us.or_else(|| periods.every.map(|_| end));
+    let (before, now) = (
+        SqlPeriod::before(until_us, against, args.last),
+        SqlPeriod::before(until_us, args.last, Duration::ZERO),
+    );
+    Ok(logged.against_period(&before, &now, &parts, &args.declared()).await?.into_response())
+}

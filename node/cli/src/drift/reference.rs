@@ -1,0 +1,244 @@
+//! Summarizes a table on this machine as the drift reference of a version. Only the summary is sent to the cluster.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use clap::Args;
+use starling_api::client::ClientError;
+use starling_api::client::connection::{admin, new_request_id};
+use starling_control::inference_log::drift_reference::{DriftReference, IS_REDACTED, MEASUREMENTS_SINCE};
+use starling_control::inference_log::{Capture, names};
+use starling_control::resources::Kind;
+use starling_domain::Signature;
+use starling_domain::resources::DOCUMENT_BYTES_MAX;
+use starling_proto::admin::pull_version_response::{Header, Part};
+use starling_proto::admin::{
+    ClusterStatusRequest, GetResourceRequest, PullVersionRequest, PutResourceRequest,
+};
+use starling_rows::RowsError;
+use starling_rows::features::Feature;
+use starling_rows::features::inputs::{self, TableInputs};
+use starling_rows::mapping::{MapOptions, Mapping, plan};
+use starling_rows::model::{ColumnSpec, Element};
+use starling_rows::quarantine::Quarantine;
+use starling_rows::source::{CsvForm, Selection, Source};
+use starling_worker::drift_comparison::{DeclaredColumns, ROWS_MIN, require_columns};
+use starling_worker::drift_report::{self, BINS_MAX};
+use starling_worker::scoring::table_request;
+use tonic::Code;
+
+use crate::resource::resources;
+use crate::run::{databases, map_of, pair};
+use crate::{CliError, output};
+
+/// A wide table gets fewer bins for each column, down to this number, so that its summary fits into a resource.
+const BINS_MIN: usize = 4;
+/// Room for the note about the columns that do not fit.
+const NOTE_BYTES: usize = 1_024;
+
+/// Options for reading the table, as `starling run` has them.
+#[derive(Debug, Args)]
+pub(super) struct TableArgs {
+    /// Map one or more columns of --reference to a model input
+    #[arg(long, value_name = "COLUMN,…=INPUT", value_parser = map_of, requires = "reference")]
+    map: Vec<(Vec<String>, String)>,
+    /// Columns of --reference that are not features, such as ids and the label
+    #[arg(long, value_name = "COLUMN,…", value_delimiter = ',', requires = "reference")]
+    ignore: Option<Vec<String>>,
+    /// CSV options for --reference, as for `starling run`
+    #[arg(long, value_name = "KEY=VALUE", value_parser = pair, requires = "reference")]
+    csv: Vec<(String, String)>,
+}
+
+/// `version` is empty for the one with the most traffic.
+pub(super) async fn summarize(
+    server: &str,
+    model: &str,
+    version: &str,
+    table: &str,
+    args: &TableArgs,
+    DeclaredColumns { categorical, embeddings }: &DeclaredColumns,
+) -> Result<DriftReference, CliError> {
+    let Header { label, sha256, signature_json, .. } = version_header(server, model, version).await?;
+    let signature: Signature = serde_json::from_str(&signature_json).map_err(|_| {
+        CliError::No("this node is too old for --reference; upgrade the cluster first".to_owned())
+    })?;
+    let inputs = table_request::input_columns(&signature).into_iter().map(with_gaps).collect::<Vec<_>>();
+    let declared = redacted_names(server, model).await?;
+    let redacted = names::matching(&declared, inputs.iter().map(|input| input.name.as_str()));
+    let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
+    let mut read = read(table, &inputs, is_redacted, args, embeddings).await?;
+    if read.features.by_name.values().any(|feature| feature.measured.is_some()) {
+        let level = admin(server)
+            .await?
+            .cluster_status(ClusterStatusRequest::default())
+            .await?
+            .into_inner()
+            .feature_level;
+        let is_too_new = |_: &String, feature: &mut Feature| {
+            feature.measured.is_some() && level < MEASUREMENTS_SINCE.get()
+        };
+        for (name, _) in read.features.by_name.extract_if(.., is_too_new) {
+            let reason = "texts, files and embeddings are compared only once all nodes are upgraded";
+            read.features.left_out.insert(name, reason.to_owned());
+        }
+    }
+    let mut reference = DriftReference {
+        model: model.to_owned(),
+        version: label,
+        sha256,
+        from: display_name(table),
+        rows: read.rows,
+        columns: BTreeMap::new(),
+        left_out: read.features.left_out.clone(),
+    };
+    reference.left_out.extend(redacted.iter().map(|input| ((*input).to_owned(), IS_REDACTED.to_owned())));
+    require_columns(
+        categorical,
+        read.features.by_name.keys().chain(read.sources.values()).map(String::as_str),
+    )?;
+    add_columns(&mut reference, &read, categorical);
+    if reference.columns.is_empty() {
+        let reasons = reference.left_out.iter().map(|(name, reason)| format!("; {name}: {reason}"));
+        return Err(CliError::No(format!(
+            "no input of {model} can be summarized{}",
+            reasons.collect::<String>()
+        )));
+    }
+    Ok(reference)
+}
+
+pub(super) async fn store(server: &str, reference: &DriftReference) -> Result<(), CliError> {
+    let request = PutResourceRequest {
+        document: reference.document(),
+        request_id: new_request_id(),
+        ..PutResourceRequest::default()
+    };
+    let stored = resources(server).await?.put_resource(request).await?.into_inner();
+    let happened = if stored.changed { "stored" } else { "unchanged" };
+    output::remark(&format!("driftreference {}: {happened} ({})", stored.name, reference.summary()));
+    Ok(())
+}
+
+/// Reads only the first message of a download, which has the version's label, digest and signature.
+async fn version_header(server: &str, model: &str, version: &str) -> Result<Header, CliError> {
+    let request = PullVersionRequest { model: model.to_owned(), version: version.to_owned() };
+    let mut parts = admin(server).await?.pull_version(request).await?.into_inner();
+    match parts.message().await?.and_then(|message| message.part) {
+        Some(Part::Header(header)) => Ok(header),
+        _ => Err(ClientError::Lost("the answer has no beginning".to_owned()).into()),
+    }
+}
+
+/// A missing integer counts as a missing value, and does not cost the other columns their row.
+fn with_gaps(input: ColumnSpec) -> ColumnSpec {
+    ColumnSpec { takes_gaps: input.element != Element::Bool, ..input }
+}
+
+/// The names that the model's `capture` drops or hashes.
+async fn redacted_names(server: &str, model: &str) -> Result<Vec<String>, CliError> {
+    let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale: false };
+    let document = match resources(server).await?.get_resource(request).await {
+        Err(status) if status.code() == Code::NotFound => return Ok(Vec::new()),
+        capture => capture?.into_inner().document,
+    };
+    let document: serde_json::Value = serde_json::from_str(&document).unwrap_or_default();
+    let names = ["drop", "hash"].into_iter().filter_map(|field| document["spec"][field].as_array()).flatten();
+    Ok(names.filter_map(|name| name.as_str().map(str::to_owned)).collect())
+}
+
+/// Reads the inputs that are not redacted. The table need not have columns for the others.
+async fn read(
+    table: &str,
+    inputs: &[ColumnSpec],
+    is_redacted: impl Fn(&ColumnSpec) -> bool,
+    args: &TableArgs,
+    embeddings: &[String],
+) -> Result<TableInputs, CliError> {
+    starling_rows::database::configure(databases()?);
+    let options = MapOptions { maps: args.map.clone(), keep: args.ignore.clone() };
+    let said = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let csv = CsvForm::of(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
+    let (from, texts) = (vec![table.to_owned()], plan::texts(inputs, &options));
+    let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
+    let selection = Selection { from, texts, csv, ..Selection::default() };
+    let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
+    source.notes().iter().for_each(|note| output::remark(note));
+    let wanted: Vec<ColumnSpec> = inputs.iter().filter(|input| !is_redacted(input)).cloned().collect();
+    let planned = |inputs: &[ColumnSpec]| plan::plan(&source.columns(), inputs, &options);
+    let mapping = match planned(inputs) {
+        Ok(Mapping { feeds, kept }) => {
+            let feeds = feeds.into_iter().zip(inputs).filter(|(_, input)| !is_redacted(input));
+            Mapping { feeds: feeds.map(|(feed, _)| feed).collect(), kept }
+        }
+        Err(_) => planned(&wanted).map_err(|error| match error {
+            // The messages of the mapping name the flag of `starling run`.
+            RowsError::Refused(_) | RowsError::Unusable(_) | RowsError::NoColumn { .. } => {
+                CliError::Local(format!("{table}: {}", error.to_string().replace("--keep", "--ignore")))
+            }
+            other => other.into(),
+        })?,
+    };
+    if wanted.is_empty() {
+        return Err(CliError::No("the inference log drops or hashes all inputs of the model".to_owned()));
+    }
+    output::remark(&format!("{table}: reading {}", mapping.describe(&wanted)));
+    let read = inputs::read(source, &wanted, &mapping, embeddings, &quarantine).await?;
+    if let Some(first) = quarantine.first() {
+        let skipped = quarantine.count();
+        output::remark(&format!(
+            "warning: {skipped} rows do not fit the model and are skipped. The first: {first}"
+        ));
+    }
+    if read.rows < ROWS_MIN {
+        return Err(CliError::No(format!(
+            "{table} has {} usable rows, and at least {ROWS_MIN} are needed",
+            read.rows
+        )));
+    }
+    Ok(read)
+}
+
+/// The last part of a path or address. The rest may hold credentials, or details of this machine.
+fn display_name(table: &str) -> String {
+    let path = table.split('?').next().unwrap_or_default().trim_end_matches('/');
+    path.rsplit(['/', '@']).next().unwrap_or_default().chars().take(200).collect()
+}
+
+/// Adds the summaries with as many bins as fit into a resource.
+fn add_columns(reference: &mut DriftReference, read: &TableInputs, categorical: &[String]) {
+    let mut bins = BINS_MAX;
+    loop {
+        reference.columns.clear();
+        for (name, feature) in &read.features.by_name {
+            let source = read.sources.get(name).cloned();
+            let is_categorical =
+                categorical.iter().any(|named| named == name || Some(named) == source.as_ref());
+            let mut column = drift_report::summarize(feature, bins, is_categorical);
+            column.source = source.unwrap_or_default();
+            match column.problem() {
+                None => drop(reference.columns.insert(name.clone(), column)),
+                Some(problem) => drop(reference.left_out.insert(name.clone(), format!("it {problem}"))),
+            }
+        }
+        let bytes = reference.document().len();
+        if bytes <= DOCUMENT_BYTES_MAX {
+            return;
+        }
+        if bins == BINS_MIN {
+            break;
+        }
+        bins = (bins * DOCUMENT_BYTES_MAX / bytes).clamp(BINS_MIN, bins - 1);
+    }
+    let mut excess = reference.document().len() + NOTE_BYTES - DOCUMENT_BYTES_MAX;
+    let (mut first, mut removed) = (String::new(), 0);
+    while excess > 0
+        && let Some((name, column)) = reference.columns.pop_last()
+    {
+        excess = excess.saturating_sub(name.len() + serde_json::json!(column).to_string().len());
+        (first, removed) = (name, removed + 1);
+    }
+    let reason =
+        format!("this column and the {} after it by name exceed the summary's size limit", removed - 1);
+    reference.left_out.insert(first, reason);
+}

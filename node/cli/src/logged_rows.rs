@@ -1,0 +1,99 @@
+//! Fetches rows of a model's inference log, for `compare` and `ci` to replay on this machine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use indicatif::HumanCount;
+use starling_rows::RowsError;
+use starling_rows::inference_log::replay::{FetchedLog, ReplayedModel, Skipped};
+use starling_rows::model::{RowModel, Tensor};
+use starling_rows::scoring::RowReceiver;
+use starling_worker::scoring::local_scorer::LocalScorer;
+use tempfile::NamedTempFile;
+
+use crate::CliError;
+use crate::compare::recorded;
+
+pub(super) struct LoggedRows {
+    log: FetchedLog,
+    /// Its `model` stands in for the one that a replay runs.
+    versions: ReplayedModel,
+    _file: NamedTempFile,
+}
+
+impl LoggedRows {
+    /// Fetches the newest `limit` rows that match the `condition`.
+    pub(super) async fn fetch(
+        server: &str,
+        model: &str,
+        scorers: &[Arc<LocalScorer>; 2],
+        last: Duration,
+        condition: Option<&str>,
+        limit: usize,
+        dropped: Vec<String>,
+    ) -> Result<Self, CliError> {
+        let matrices = scorers.iter().filter_map(|version| version.signature().matrix.as_ref());
+        let mut versions = ReplayedModel {
+            model: Arc::clone(&scorers[0]) as _,
+            versions: scorers.iter().map(|version| Arc::clone(version) as _).collect(),
+            named_matrices: matrices
+                .map(|matrix| (matrix.input.name.clone(), matrix.columns.clone()))
+                .collect(),
+            sent_inputs: Vec::new(),
+            dropped,
+        };
+        let condition = match condition {
+            None => None,
+            Some(condition) => {
+                let columns = recorded(server, FetchedLog::columns_query(model)).await?;
+                Some(FetchedLog::condition(condition, columns.path()).await?)
+            }
+        };
+        let file =
+            recorded(server, FetchedLog::query(&versions, model, last, condition.as_deref(), limit)).await?;
+        let log = FetchedLog::open(file.path()).await?;
+        versions.sent_inputs = log.sent_inputs(&versions.versions).await?;
+        Ok(Self { log, versions, _file: file })
+    }
+
+    /// Gives the `receiver` each row's prediction id and predictions.
+    pub(super) async fn replay(
+        &self,
+        model: Arc<dyn RowModel>,
+        receiver: &mut impl RowReceiver,
+    ) -> Result<Skipped, CliError> {
+        let replayed = self.log.replay(&ReplayedModel { model, ..self.versions.clone() }, receiver).await;
+        replayed.map_err(about_versions)
+    }
+
+    /// Returns the inputs of the first rows, as a request each.
+    pub(super) async fn each_alone(
+        &self,
+        model: Arc<dyn RowModel>,
+        rows_max: usize,
+    ) -> Result<Vec<Vec<Tensor>>, CliError> {
+        self.log
+            .each_alone(&ReplayedModel { model, ..self.versions.clone() }, rows_max)
+            .await
+            .map_err(about_versions)
+    }
+}
+
+fn about_versions(error: RowsError) -> CliError {
+    match error {
+        RowsError::Refused(reason) => {
+            RowsError::Refused(format!("a version cannot be replayed: {reason}")).into()
+        }
+        other => other.into(),
+    }
+}
+
+pub(super) fn refused(skipped: &Skipped) -> Option<String> {
+    let first = skipped.refusal.as_ref()?;
+    Some(format!("{} rows could not be asked of both. The first: {first}", HumanCount(skipped.refused)))
+}
+
+pub(super) fn left_out(skipped: &Skipped) -> Option<String> {
+    let (count, causes) = (HumanCount(skipped.left_out.len() as u64), skipped.causes.join("; a version "));
+    (!causes.is_empty()).then(|| format!("{count} rows were left out: a version {causes}"))
+}

@@ -1,0 +1,90 @@
+//! Reads the environment variables with which local commands open models and databases.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use starling_api::process::python;
+use starling_engine::devices::Device;
+use starling_engine::{EngineOptions, PythonSettings, preload};
+
+use crate::CliError;
+
+/// Reads `STARLING_DATABASES=NAME=FILE,…`, as nodes do.
+pub(crate) fn databases() -> Result<BTreeMap<String, PathBuf>, CliError> {
+    let named = std::env::var("STARLING_DATABASES").unwrap_or_default();
+    let named = named.split(',').filter(|one| !one.trim().is_empty());
+    let pair = |one: &str| {
+        let (name, file) = one.split_once('=').ok_or_else(|| {
+            CliError::Local(format!("STARLING_DATABASES has '{one}', and must have pairs NAME=FILE"))
+        })?;
+        Ok((name.trim().to_owned(), PathBuf::from(file.trim())))
+    };
+    named.map(pair).collect()
+}
+
+/// The folder in which local commands keep compiled models and environments.
+fn cache_folder() -> Option<PathBuf> {
+    let named = |variable| std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let of_user = || named("XDG_CACHE_HOME").or_else(|| Some(named("HOME")?.join(".cache")));
+    std::path::absolute(named("STARLING_CACHE").or_else(|| Some(of_user()?.join("starling")))?).ok()
+}
+
+/// Reads the custom operators in `STARLING_CUSTOM_OP_LIBRARIES=FILE,…` and what Python models need, as nodes do,
+/// and loads the libraries that the operators need.
+pub(crate) fn runtime_options(device: Device) -> Result<EngineOptions, CliError> {
+    let named = |variable: &str| -> Vec<PathBuf> {
+        let files = std::env::var(variable).unwrap_or_default();
+        files.split(',').map(str::trim).filter(|file| !file.is_empty()).map(PathBuf::from).collect()
+    };
+    let interpreter = match named("STARLING_PYTHON").first() {
+        Some(program) => Some(
+            python::named(program)
+                .map_err(|problem| CliError::Local(format!("STARLING_PYTHON: {problem}")))?,
+        ),
+        None => python::usual(),
+    };
+    let variables = named("STARLING_PYTHON_ENV").iter().map(|name| name.display().to_string()).collect();
+    let cache = cache_folder();
+    let environments = match std::env::var("STARLING_PYTHON_PACKAGES").unwrap_or_default().as_str() {
+        "" | "installed" => None,
+        "install" => {
+            let reason =
+                "STARLING_PYTHON_PACKAGES=install needs a folder for the packages; set STARLING_CACHE";
+            Some(cache.as_ref().ok_or_else(|| CliError::Local(reason.to_owned()))?.join("environments"))
+        }
+        other => {
+            return Err(CliError::Local(format!(
+                "STARLING_PYTHON_PACKAGES is '{other}', and must be installed or install"
+            )));
+        }
+    };
+    let python = interpreter.map(|interpreter| PythonSettings {
+        variables,
+        environments,
+        plans: cache.map(|cache| cache.join("plans")),
+        devices: vec![device],
+        ..PythonSettings::new(interpreter)
+    });
+    for library in named("STARLING_PRELOAD_LIBRARIES") {
+        preload::load_globally(&library).map_err(|error| CliError::Local(error.to_string()))?;
+    }
+    let custom_op_libraries = named("STARLING_CUSTOM_OP_LIBRARIES");
+    let cuda_tf32 = match std::env::var("STARLING_CUDA_TF32").unwrap_or_default().as_str() {
+        "" | "false" => false,
+        "true" => true,
+        other => {
+            return Err(CliError::Local(format!(
+                "STARLING_CUDA_TF32 is '{other}', and must be true or false"
+            )));
+        }
+    };
+    Ok(EngineOptions {
+        devices: vec![device],
+        cuda_tf32,
+        custom_op_libraries,
+        has_data_beside: true,
+        python,
+        registered: None,
+        engine_cache: None,
+    })
+}

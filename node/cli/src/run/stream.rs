@@ -1,0 +1,101 @@
+//! Scores a Kafka topic in this process.
+
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+
+use starling_api::process::{exit, scratch};
+use starling_control::jobs::{
+    OnOutage, READS_OWN_OUTPUT, Values, check_source, check_target, dead_letters, reads_own_output,
+};
+use starling_rows::stream::{Start, Stream};
+use starling_worker::scoring::local_scorer::ModelFile;
+use starling_worker::scoring::stream;
+use starling_worker::scoring::stream_scorer::{ModelLocation, StreamScorer};
+
+use super::args::RunArgs;
+use super::engine_options::runtime_options;
+use super::stream_progress::StreamProgress;
+use super::{group, open_model};
+use crate::{CliError, output};
+
+pub(super) async fn answers(server: &str, args: &RunArgs) -> Result<StreamScorer, CliError> {
+    let model = match args.is_of_file() {
+        false if args.max_batch.is_some() => {
+            let why = "--max-batch is for a model that runs on this machine; the cluster batches these messages by the settings of the version";
+            return Err(CliError::Local(why.to_owned()));
+        }
+        false => {
+            let uses_defaults = args.on_outage.as_deref() == Some("default");
+            let on_outage = if uses_defaults { OnOutage::Default } else { OnOutage::Wait };
+            ModelLocation::cluster(server, &args.model, &args.version, on_outage).await?
+        }
+        true => {
+            let file =
+                ModelFile { max_batch: args.max_batch, ..ModelFile::at(args.model_to_open().as_ref()) };
+            let model = open_model::load(file, runtime_options(args.device)?).await?;
+            let model = model.with_call_options(&args.call_options()).map_err(CliError::Local)?;
+            model.check_batching(output::remark);
+            ModelLocation::here(model)
+        }
+    };
+    let options = args.options();
+    let (runtime, row_path) = (tokio::runtime::Handle::current(), args.value.clone());
+    let (parameters, has_left_out_fields) = (args.call_options().request_parameters(), false.into());
+    Ok(StreamScorer {
+        runtime,
+        model,
+        options,
+        values: Values::Json,
+        row_path,
+        parameters,
+        has_left_out_fields,
+    })
+}
+
+/// Runs until Ctrl-C. Messages that were answered by then are neither lost nor answered again.
+pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliError> {
+    let (from, to) = (args.from.first().cloned().unwrap_or_default(), args.to.clone().unwrap_or_default());
+    if args.from.len() > 1 || !args.is_plain() {
+        let why = "a stream has one topic, and all of its messages: --where, --query, --limit, --factors and --dry-run are for files";
+        return Err(CliError::Local(why.to_owned()));
+    }
+    check_source(&from).map_err(|problem| CliError::Local(format!("--from {problem}")))?;
+    check_target(&to).map_err(|problem| CliError::Local(format!("--to {problem}")))?;
+    if reads_own_output(&from, &to, None) {
+        return Err(CliError::Local(format!("--from {READS_OWN_OUTPUT}")));
+    }
+    let answers = answers(server, &args).await?;
+    let names = group::names(&args.model, args.is_of_file(), &from, &to);
+    let properties = std::env::var_os("STARLING_KAFKA_PROPERTIES").map(PathBuf::from);
+    let mut properties = stream::properties(properties.as_deref())?;
+    properties.entry("group.id".to_owned()).or_insert(names.now);
+    let stream = Stream {
+        dead_letters: dead_letters(&to, None),
+        from,
+        to,
+        // The process id is not enough, because all processes in containers have the same one.
+        writer: format!("{}-{}", names.before, uuid::Uuid::new_v4().simple()),
+        group: names.before,
+        is_exactly_once: true,
+        start: Start::Earliest,
+        properties,
+        speedup: starling_raft::test_speedup::speedup(),
+    };
+    let mut progress = StreamProgress::begin(&stream);
+    Ok(stream::run(
+        stream,
+        answers,
+        move |report, is_warning| progress.show(&report, is_warning),
+        begin_again,
+    )
+    .await?)
+}
+
+/// Replaces this process by a new one with the same command line.
+fn begin_again() -> ! {
+    output::remark("the broker's client does not answer; all begins again");
+    let mut command = std::process::Command::new("/proc/self/exe");
+    let failed = command.args(std::env::args_os().skip(1)).env("TMPDIR", scratch::remove()).exec();
+    output::remark(&failed.to_string());
+    exit::end(exit::FAILED)
+}

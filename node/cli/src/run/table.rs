@@ -1,0 +1,214 @@
+//! Scores files and tables in this process.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use starling_control::lookups::LookedUpColumns;
+use starling_rows::RowsError;
+use starling_rows::quarantine::Quarantine;
+use starling_rows::scoring::{RowReceiver, score};
+use starling_rows::sink::{self, Sink, SinkTarget};
+use starling_rows::source::{CsvForm, RecordBatch, Selection, Source};
+use starling_worker::scoring::local_scorer::LocalScorer;
+use starling_worker::scoring::pipeline::{Pipeline, target_of, threads};
+
+use super::args::RunArgs;
+use super::engine_options::runtime_options;
+use super::explained::{ExplainedModel, FactorPlan};
+use super::open_model::ClusterModelOptions;
+use super::progress::RunProgress;
+use super::stream::{answers, stream_here};
+use super::{lines, open_model, summary};
+use crate::compare;
+use crate::{CliError, output};
+
+/// Most rows that a dry run scores and shows.
+const ROWS_SHOWN: usize = 5;
+
+pub(super) async fn run_to_the_end(
+    server: &str,
+    mut args: RunArgs,
+    target: Option<SinkTarget>,
+    quarantine: Arc<Quarantine>,
+    loaded: &OnceLock<Arc<LocalScorer>>,
+) -> Result<(), CliError> {
+    if args.is_of_file() && !args.version.is_empty() {
+        return Err(CliError::Local(format!(
+            "--version is for a deployed model, but '{}' is a file or folder; leave it out, or run the command in another folder",
+            args.model
+        )));
+    }
+    if args.is_of_lines() {
+        return lines::answer_lines(answers(server, &args).await?).await;
+    }
+    if args.is_of_topic() {
+        return stream_here(server, args).await;
+    }
+    let runtime_options = runtime_options(args.device)?;
+    let deployed = (!args.is_of_file()).then_some((args.model.as_str(), args.version.as_str()));
+    let deployed_name = deployed.map(|(name, _)| name.to_owned());
+    let factors = FactorPlan::of(&args.factors, server, deployed).await?;
+    let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
+    let of_cluster =
+        ClusterModelOptions { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
+    let model = open_model::open(args.model_to_open(), of_cluster, runtime_options).await?;
+    let model = Arc::new(model.with_call_options(&args.call_options()).map_err(CliError::Local)?);
+    let _ = loaded.set(Arc::clone(&model));
+    // The temporary file is deleted when this function returns.
+    let recorded = match args.query.take_if(|_| args.from.is_empty()) {
+        Some(query) => Some(compare::recorded(server, query).await?),
+        None => None,
+    };
+    args.from.extend(recorded.iter().map(|file| file.path().display().to_string()));
+    let pipeline = Pipeline { model: Arc::clone(&model) as _, options: args.options() };
+    let limit =
+        if args.dry_run { Some(args.limit.unwrap_or(ROWS_SHOWN).min(ROWS_SHOWN)) } else { args.limit };
+    let known_rows = |rows: u64| limit.map_or(rows, |max| rows.min(max as u64));
+    let said = args.csv.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let csv = CsvForm::of(said).map_err(|reason| CliError::Local(format!("--csv {reason}")))?;
+    let keeps_texts = target.as_ref().is_some_and(SinkTarget::is_of_texts);
+    let all = pipeline.selection(args.from, &args.text);
+    let selection = Selection { filter: args.r#where, query: args.query, limit, csv, keeps_texts, ..all };
+    for read in [&selection.from[..], std::slice::from_ref(&args.model), &args.other_files] {
+        require_apart(read, target.as_ref(), &quarantine).await?;
+    }
+    let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
+    for note in source.notes() {
+        output::remark(note);
+    }
+    model.check_batching(output::remark);
+    let mut scorer = match (pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine), deployed_name)
+    {
+        // The cluster is asked only if its lookups may explain a mistake.
+        (Err(_), Some(name)) => {
+            pipeline.scorer(&source, &open_model::looked_up_inputs(server, &name).await, &quarantine)?
+        }
+        (scorer, _) => scorer?,
+    };
+    let explained = match factors {
+        None => None,
+        Some(factors) => Some(Arc::new(ExplainedModel::new(model, factors).await?)),
+    };
+    if let Some(explained) = &explained {
+        scorer.model = Arc::clone(explained) as _;
+    }
+    let Some(target) = target else { return summary::dry_run(source, scorer, threads()).await };
+    let progress = RunProgress::new(
+        source.known_rows().map(known_rows),
+        Box::new(source.share_read()),
+        Arc::clone(&quarantine),
+    );
+    let begun = Instant::now();
+    let fed = scorer.mapping.describe(scorer.model.inputs());
+    let mut answers = Answers { target, sink: None, progress, rows: 0 };
+    let outcome = score(source, scorer, threads(), &mut answers).await;
+    let Answers { sink, progress, rows, .. } = answers;
+    progress.finish();
+    if let Err(error) = outcome {
+        // The reasons help the user even if there are no answers.
+        let kept = quarantine.finish().ok().flatten();
+        return Err(match (CliError::from(error), kept) {
+            (CliError::No(reason), Some(path)) => CliError::No(format!(
+                "{reason}. All of them are in {}; --max-errors allows more",
+                path.display()
+            )),
+            (error, _) => error,
+        });
+    }
+    if rows == 0
+        && let Some(first) = quarantine.first()
+    {
+        quarantine.finish()?;
+        let count = quarantine.count();
+        return Err(CliError::No(format!(
+            "none of {count} rows could be scored, and nothing was written. The first: {first}"
+        )));
+    }
+    if let Some(sink) = sink {
+        sink.finish().await?;
+    }
+    summary::print(rows, begun.elapsed(), &fed, &quarantine)?;
+    if let Some(explained) = explained {
+        explained.warn_of_failures();
+    }
+    Ok(())
+}
+
+/// Refuses answers and bad rows that would replace one of these files.
+async fn require_apart(
+    read: &[String],
+    target: Option<&SinkTarget>,
+    quarantine: &Quarantine,
+) -> Result<(), CliError> {
+    if let Some(target) = target {
+        target.require_apart(read).await?;
+    }
+    let Some(path) = quarantine.path() else { return Ok(()) };
+    let path = path.display().to_string();
+    let bad_rows = SinkTarget::parse(&path, Some(sink::SinkFormat::Ndjson), None)?;
+    bad_rows.require_apart(read).await.map_err(|_| {
+        CliError::Local(format!(
+            "{path}: the bad rows would take the place of a file that is read; --quarantine names another one"
+        ))
+    })
+}
+
+pub(super) fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {
+    let Some(to) = args.to.as_ref().filter(|_| !args.dry_run) else { return Ok(None) };
+    let is_topic = |address: &String| starling_rows::stream::is_topic(address);
+    match (args.from.iter().any(is_topic), is_topic(to)) {
+        (true, true) => return Ok(None),
+        (false, false) => {}
+        _ => return Err(CliError::Local("a topic's answers go to a topic, and only those".to_owned())),
+    }
+    Ok(Some(target_of(to, args.format, args.write)?))
+}
+
+pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<Quarantine, CliError> {
+    let answers = target.and_then(SinkTarget::path);
+    answers.map_or(Ok(()), output::require_replaceable)?;
+    let path = match &args.quarantine {
+        _ if args.dry_run => None,
+        // The user does not want to keep the bad rows.
+        Some(path) if path == Path::new("/dev/null") => None,
+        Some(path) => Some(path.clone()),
+        None => answers.map(beside),
+    };
+    path.as_deref().map_or(Ok(()), output::require_replaceable)?;
+    if let (Some(bad_rows), Some(answers)) = (&path, answers)
+        && std::path::absolute(bad_rows).ok() == std::path::absolute(answers).ok()
+    {
+        return Err(CliError::Local("--quarantine and --to name the same file".to_owned()));
+    }
+    Ok(Quarantine::new(path, args.max_errors))
+}
+
+/// Returns a path such as `scores.parquet.bad-rows.ndjson`. If the answers are a folder, the file stands
+/// beside it, because readers of the folder would take it for rows.
+fn beside(answers: &Path) -> PathBuf {
+    let mut name = answers.file_name().unwrap_or_default().to_owned();
+    name.push(".bad-rows.ndjson");
+    answers.with_file_name(name)
+}
+
+/// Opens the output with the first answers, because they determine its columns.
+struct Answers {
+    target: SinkTarget,
+    sink: Option<Sink>,
+    progress: RunProgress,
+    rows: u64,
+}
+
+impl RowReceiver for Answers {
+    async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
+        let sink = match &mut self.sink {
+            Some(sink) => sink,
+            none => none.insert(Sink::open(&self.target, rows.schema()).await?),
+        };
+        self.rows += rows.num_rows() as u64;
+        sink.write(rows).await?;
+        self.progress.scored(self.rows);
+        Ok(())
+    }
+}
