@@ -39,8 +39,44 @@ sample = {"text": [b"a"], "vector": np.zeros((1, 8), "float32")}
 def predict(rows):
     return {"length": [len(text) for text in rows["text"]]}
 """
-ENGLISH = "the film was very good bad and a story with great actors but too long for me".split()
-GERMAN = "der Film war sehr gut übel und eine Sage mit tollen Mimen aber zu lang für mich".split()
+ENGLISH = [
+    "the",
+    "film",
+    "was",
+    "very",
+    "good",
+    "bad",
+    "and",
+    "a",
+    "story",
+    "with",
+    "great",
+    "actors",
+    "but",
+    "too",
+    "long",
+    "for",
+    "me",
+]
+GERMAN = [
+    "der",
+    "Film",
+    "war",
+    "sehr",
+    "gut",
+    "übel",
+    "und",
+    "eine",
+    "Sage",
+    "mit",
+    "tollen",
+    "Mimen",
+    "aber",
+    "zu",
+    "lang",
+    "für",
+    "mich",
+]
 OWN_SITE = {"sec-fetch-site": "same-origin"}
 
 

@@ -211,11 +211,11 @@ class Ranking(unittest.TestCase):
 
         def recommendation():
             status = self.node.run("rollout", "status", "clicks")
-            counts = [int(count) for count in re.findall(r"^v[12] .*? (\d+) +[\d.]+ +[\d.]+ to", status, re.M)]
+            counts = [int(count) for count in re.findall(r"^v[12] .*? (\d+) +[\d.]+ +[\d.]+ to", status, re.MULTILINE)]
             return "--winner v2" in status and sum(counts) > 300 and status
 
         status = eventually("the better arm is recommended", recommendation, 60)
-        means = [float(mean) for mean in re.findall(r"^v[12] .* ([\d.]+) +[\d.]+ to [\d.]+", status, re.M)]
+        means = [float(mean) for mean in re.findall(r"^v[12] .* ([\d.]+) +[\d.]+ to [\d.]+", status, re.MULTILINE)]
         np.testing.assert_allclose(means, [np.mean(clicks["v1"]), np.mean(clicks["v2"])], atol=0.03)
         self.assertIn("late", self.node.post("/v1/feedback", {"decision": unclicked, "flag": True})[2])
         compared = self.quality("home", "v1", "v2")["comparison"]

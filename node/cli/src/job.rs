@@ -21,7 +21,7 @@ pub enum JobCommand {
     /// Start a run of a job now
     #[command(after_help = "Examples:
   starling job run nightly-churn --wait
-  starling job run daily --for 2026-12-26 --run-id scheduled__2026-12-26 --wait -o json")]
+  starling job run daily --for 2026-12-26 --run-id 2026-12-26 --wait -o json")]
     Run {
         /// Name of the job
         name: String,

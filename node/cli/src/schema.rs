@@ -82,7 +82,7 @@ mod tests {
             assert_eq!(form["properties"][alias], form["properties"][released]);
             assert_eq!(form["allOf"][0], json!({ "not": { "required": [released, alias] } }));
         }
-        assert_eq!(all["$defs"]["VersionForm"]["required"], json!([]));
+        assert_eq!(all["$defs"]["VersionForm"]["required"], Value::Null);
         assert_eq!(all["$defs"]["ModelForm"]["required"], Value::Null);
     }
 
