@@ -60,10 +60,12 @@ class OtherBrokers(unittest.TestCase):
         time.sleep(AWAY_SECONDS)
         answering.start()
         answering.read("away", 10)
-        # All that was on its way has come by now.
-        time.sleep(5)
-        times = Counter(json.loads(message.value())["id"] for message in answering.read("away", 10))
-        self.assertEqual(sorted(times), list(range(10)))
+        # Later answers arrive behind every earlier try.
+        asking.write("away", images(10, 15))
+        answered = lambda: Counter(json.loads(message.value())["id"] for message in answering.read("away", 15))
+        eventually("the later answers arrive", lambda: len(answered()) == 15, 90)
+        times = answered()
+        self.assertEqual(sorted(times), list(range(15)))
         self.assertLessEqual(max(times.values()), 2, times)
 
     def test_a_right_that_is_given_late_is_enough(self):

@@ -27,6 +27,7 @@ from native_cases import (
     NativeTest,
     outputs_of,
 )
+from sampling import sampled
 from sklearn import (
     calibration,
     compose,
@@ -64,7 +65,7 @@ class Native(NativeTest):
     libraries = ("sklearn", "xgboost", "lightgbm")
 
     def check_all(self, library, cases):
-        for model, rows, target, sample in cases:
+        for model, rows, target, sample in sampled(cases):
             with self.subTest(model=model):
                 self.assert_compiles(library, model.fit(rows, target), rows, sample)
 
@@ -142,7 +143,7 @@ class Native(NativeTest):
         self.assert_compiles("scikit-learn", search.fit(NUMBERS, NUMBER), NUMBERS)
 
     def test_random_pipelines(self):
-        for seed in range(10):
+        for seed in sampled(range(10)):
             model, table = random_pipelines.fitted(seed)
             with self.subTest(seed=seed, model=model, types=dict(table.dtypes)):
                 self.assert_equals_library(model, table)

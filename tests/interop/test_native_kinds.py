@@ -7,6 +7,7 @@ import pandas as pd
 import random_pipelines
 import random_texts
 from native_cases import COMPLETE, COUNT, NAMES, NUMBER, NativeTest, outputs_of
+from sampling import sampled
 from sklearn import linear_model, neighbors, pipeline, preprocessing
 from sklearn.feature_extraction.text import CountVectorizer
 
@@ -29,7 +30,7 @@ class KindTest(NativeTest):
 
 class Kinds(KindTest):
     def test_random_pipelines(self):
-        for seed in range(12):
+        for seed in sampled(range(12)):
             model, table = random_pipelines.fitted_kind(seed)
             with self.subTest(seed=seed, model=model):
                 self.assert_equals_library(model, table, compares_python=False)

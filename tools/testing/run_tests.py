@@ -28,6 +28,7 @@ from suites import (
     outside_suites,
     python_suite,
     rust_suites,
+    unsampled_suites,
 )
 
 HERE = Path(__file__).resolve().parent
@@ -165,11 +166,12 @@ def test_outside(run: Run, part: str | None, wanted: str) -> None:
     """The Makefile has built the binary and fetched the other programs."""
     pattern = (part or "test_*").removeprefix("outside/").removesuffix(".py")
     files = sorted(OUTSIDE.glob(f"{pattern}.py"), key=lambda path: (path.stem not in OUTSIDE_MATRICES, path))
-    if not files or not pattern.startswith("test_"):
+    unsampled = unsampled_suites(pattern, wanted)
+    if not (files or unsampled) or not pattern.startswith("test_"):
         sys.exit(f"there is no suite {pattern} in tests/outside")
     OUTSIDE_LOGS.mkdir(parents=True, exist_ok=True)
     with run.phase("tests side by side"):
-        suites = [suite for path in files for suite in outside_suites(path, wanted)]
+        suites = unsampled + [suite for path in files for suite in outside_suites(path, wanted)]
         # Third-party servers start slowly and use much memory, so each core gets only one suite.
         run.collect(scheduler.run(suites, OUTSIDE_LOGS, running_max=scheduler.CORES))
     run.print_failures()

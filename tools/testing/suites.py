@@ -1,5 +1,6 @@
 """Find the test suites: Rust test executables, Python suites and demos. Each is one process."""
 
+import fnmatch
 import json
 import re
 import subprocess
@@ -16,6 +17,8 @@ OUTSIDE = ROOT / "tests" / "outside"
 # The longest files of tests/outside. Each of their tests is a suite of its own, and they start first.
 OUTSIDE_MATRICES = ("test_python_matrix", "test_python_wrappers")
 OUTSIDE_LIMIT_SECONDS = 3600
+# The files of tests/interop whose matrices `make test` only samples. See sampling.py there.
+SAMPLED = ("test_native", "test_native_kinds")
 LIST_TESTS = """
 import importlib, sys, unittest
 for case in unittest.defaultTestLoader.loadTestsFromModule(importlib.import_module(sys.argv[1])):
@@ -101,6 +104,16 @@ def outside_suites(path: Path, wanted: str) -> list[Suite]:
     return [
         replace(python_suite(path, pattern), name=title, limit_seconds=OUTSIDE_LIMIT_SECONDS)
         for title, pattern in (single if tests else {name: wanted}).items()
+    ]
+
+
+def unsampled_suites(pattern: str, wanted: str) -> list[Suite]:
+    """Return the sampled suites that match the pattern, with all of their cases."""
+    settings = {"STARLING_TEST_ALL_CASES": "1", "STARLING_TEST_SPEEDUP": "3"}
+    suites = [python_suite(INTEROP / f"{name}.py", wanted) for name in fnmatch.filter(SAMPLED, pattern)]
+    return [
+        replace(suite, name=f"outside/{suite.name}", environment=settings, limit_seconds=OUTSIDE_LIMIT_SECONDS)
+        for suite in suites
     ]
 
 

@@ -185,6 +185,7 @@ async fn a_signature_that_promises_rows_which_do_not_come_is_not_believed_twice(
 async fn a_batch_size_is_measured_where_none_is_set() {
     let host = host().await;
     let version = load(&host, "matmul", VersionSettings::default()).await;
-    assert!((1..=64).contains(&version.max_batch()), "{}", version.max_batch());
+    // A run of this small model costs much more than its rows, so they must share one.
+    assert!((2..=64).contains(&version.max_batch()), "{}", version.max_batch());
     assert!(version.max_batch().is_power_of_two());
 }
