@@ -60,13 +60,18 @@ impl Controller for JobController {
         let now =
             SchedulerTime { wall: Timestamp::now(), log_micros: self.consensus.log_time_now().as_micros() };
         let health = self.health.borrow().clone();
-        let workers = worker_nodes(state, &self.reports.latest(REPORT_AGE_MAX), &health);
+        let reports = self.reports.latest(REPORT_AGE_MAX);
+        let workers = worker_nodes(state, &reports, &health);
+        let healthy = state.members.iter().map(|member| member.node_id);
+        let knows_all = knows_places(healthy.filter(|node| problem(&health, *node).is_none()), &reports);
         let state = Arc::clone(state);
         // Looking after many jobs takes a while, and Raft must not wait.
-        tokio::task::spawn_blocking(move || decide(&state, &workers, now)).await.unwrap_or_else(|panic| {
-            tracing::error!(%panic, "jobs could not be looked after; trying again");
-            Vec::new()
-        })
+        tokio::task::spawn_blocking(move || decide(&state, &workers, knows_all, now)).await.unwrap_or_else(
+            |panic| {
+                tracing::error!(%panic, "jobs could not be looked after; trying again");
+                Vec::new()
+            },
+        )
     }
 }
 
@@ -88,7 +93,17 @@ pub(super) fn worker_nodes(state: &State, reports: &[NodeReport], health: &Clust
     reports.iter().filter_map(worker).collect()
 }
 
-fn decide(state: &State, workers: &[WorkerNode], now: SchedulerTime) -> Vec<ResourceCommand> {
+/// Whether each of these nodes has reported the addresses that it may use. A new leader does not know them yet.
+pub(super) fn knows_places(mut nodes: impl Iterator<Item = NodeId>, reports: &[NodeReport]) -> bool {
+    nodes.all(|node| reports.iter().any(|report| report.node_id == node.get() && report.work.is_some()))
+}
+
+fn decide(
+    state: &State,
+    workers: &[WorkerNode],
+    knows_all: bool,
+    now: SchedulerTime,
+) -> Vec<ResourceCommand> {
     let parse = |resource| {
         let job = spec_of::<Job>(Arc::as_ref(resource));
         let version = job.as_ref().map_or_else(|| Err(String::new()), |job| version_of(state, job));
@@ -100,7 +115,7 @@ fn decide(state: &State, workers: &[WorkerNode], now: SchedulerTime) -> Vec<Reso
     details.extend(jobs.iter().flat_map(|job| removed_consumers(job, is_member)));
     let starts = jobs.iter().filter_map(|job| start::take_from(&mut details, &job.resource, state));
     let starts = Vec::from_iter(starts);
-    let statuses: Vec<_> = jobs.iter().filter_map(|job| status(job, workers, now)).collect();
+    let statuses: Vec<_> = jobs.iter().filter_map(|job| status(job, workers, knows_all, now)).collect();
     let drained = jobs.iter().filter(|job| job.resource.is_terminating && active_run(&job.runs).is_none());
     set_details(&details)
         .chain(starts)
@@ -124,11 +139,16 @@ fn version_of(state: &State, job: &Job) -> Result<(String, String), String> {
     Ok((version.label.to_string(), version.digest.to_string()))
 }
 
-fn status(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) -> Option<StatusUpdate> {
+fn status(
+    parsed: &ParsedJob,
+    workers: &[WorkerNode],
+    knows_all: bool,
+    now: SchedulerTime,
+) -> Option<StatusUpdate> {
     let (resource, job) = (&parsed.resource, parsed.job.as_ref()?);
     let next = job.schedule.is_some().then(|| cron::due(job, now.wall, now.wall).next);
     let (state, since, reason) = match (active_run(&parsed.runs), parsed.runs.last()) {
-        (Some(run), _) => match access_problem(workers, job) {
+        (Some(run), _) => match access_problem(workers, job).filter(|_| knows_all) {
             None if !run.run.began.is_empty() => ("running", run.run.began.clone(), String::new()),
             problem => ("waiting", run.run.due_since().to_owned(), problem.unwrap_or_default()),
         },
@@ -137,4 +157,17 @@ fn status(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) -> Opt
     };
     let next = next.flatten().map(|next| next.to_string());
     status_update(resource, serde_json::to_string(&JobStatus { state, since, reason, next }).ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_is_still_starting_has_not_said_what_it_may_use() {
+        let started = NodeReport { node_id: 1, work: Some(Default::default()), ..NodeReport::default() };
+        let reports = [started, NodeReport { node_id: 2, ..NodeReport::default() }];
+        let knows = |nodes: &[u64]| knows_places(nodes.iter().copied().map(NodeId::new), &reports);
+        assert_eq!([knows(&[1]), knows(&[1, 2]), knows(&[1, 3])], [true, false, false]);
+    }
 }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use starling_domain::{NodeId, Resource};
+use starling_domain::Resource;
 use starling_raft::health::ClusterHealth;
 
-use super::controller::worker_nodes;
+use super::controller::{knows_places, worker_nodes};
 use super::protocol::StreamReport;
 use super::run::{Partition, Run, RunStage, active_run, runs_of};
 use super::scheduler::{WorkerNode, access_problem};
@@ -94,9 +94,7 @@ fn stream_lags(cluster: &ClusterView<'_>) -> Vec<Reading> {
 }
 
 fn stream_errors(cluster: &ClusterView<'_>) -> Vec<Reading> {
-    let has_reported = |node: &NodeId| cluster.reports.iter().any(|report| report.node_id == node.get());
-    // A new leader does not know yet which addresses the nodes may use.
-    let knows_all_nodes = cluster.live.iter().all(has_reported);
+    let knows_all_nodes = knows_places(cluster.live.iter().copied(), cluster.reports);
     // An unhealthy node has a signal of its own, so it counts as a worker here.
     let workers = worker_nodes(cluster.state, cluster.reports, &ClusterHealth::default());
     let reported = consumer_reports(cluster);
