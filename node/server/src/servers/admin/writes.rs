@@ -160,6 +160,10 @@ fn weights_of(sent: &[WeightedVersion]) -> Result<Vec<(VersionRef, PartsPerMilli
 
 pub(super) fn declare_route(request: &DeclareRouteRequest) -> Result<AdminWrite, Status> {
     let (model, weights) = (request.model.parse().map_err(invalid)?, weights_of(&request.weights)?);
+    // Clients read an empty declaration as one that was never made.
+    if weights.iter().all(|(_, weight)| weight.get() == 0) {
+        return Err(invalid("a declared route needs a version with a weight above 0"));
+    }
     AdminWrite::new(&request.request_id, Command::Route(RouteCommand::Declare { model, weights }))
 }
 
@@ -231,6 +235,17 @@ mod tests {
             expected_epoch: None,
         });
         assert_eq!(write, AdminWrite { request_id: ID.parse().unwrap(), command: expected });
+    }
+
+    #[test]
+    fn a_declared_route_needs_a_version_with_traffic() {
+        let declare = |weights| {
+            declare_route(&DeclareRouteRequest { model: "digits".into(), weights, request_id: ID.into() })
+        };
+        for weights in [vec![], route("v1", 0).weights] {
+            assert_eq!(declare(weights).unwrap_err().code(), Code::InvalidArgument);
+        }
+        assert!(declare(route("v1", 1_000_000).weights).is_ok());
     }
 
     #[test]
