@@ -46,10 +46,10 @@ struct Pending {
 impl Pending {
     /// In the order of the log.
     fn unsent(&self) -> Vec<UnsentNotification> {
-        let mut owed = self.outbox.unsent();
-        owed.extend(self.deferred.iter().map(|deferred| deferred.owed));
-        owed.sort_unstable();
-        owed
+        let mut unsent = self.outbox.unsent();
+        unsent.extend(self.deferred.iter().map(|deferred| deferred.id));
+        unsent.sort_unstable();
+        unsent
     }
 }
 
@@ -124,18 +124,18 @@ impl Notifier {
     /// Returns the notifications that the previous leader has not finished.
     async fn left_over(&self) -> std::io::Result<Pending> {
         let (mut pending, state) = (Pending::default(), self.consensus.applied().state);
-        let owed = self.reports.notified.get().owed;
-        for entry in owed.chunk_by(|one, next| one.index == next.index) {
+        let unsent = self.reports.notified.get().unsent;
+        for entry in unsent.chunk_by(|one, next| one.index == next.index) {
             let Some(UnsentNotification { index, .. }) = entry.first() else { continue };
             let mut records = self.events.read_class(EventClass::Audit, LogIndex::new(*index), PAGE).await?;
             records.retain(|record| record.log_index.get() == *index);
             for notification in of_records(&records, &state, &self.events).await? {
-                if entry.contains(&notification.owed) {
+                if entry.contains(&notification.id) {
                     self.add(&mut pending.outbox, notification);
                 }
             }
             let deferred = approvals::deferred_by(&records, &state, &self.events).await?;
-            pending.deferred.extend(deferred.into_iter().filter(|deferred| entry.contains(&deferred.owed)));
+            pending.deferred.extend(deferred.into_iter().filter(|deferred| entry.contains(&deferred.id)));
         }
         Ok(pending)
     }
@@ -154,7 +154,9 @@ impl Notifier {
             pending.deferred.extend(approvals::deferred_by(&page, &applied.state, &self.events).await?);
             // If the page has no events, everything that is applied is done.
             let through = page.last().map_or(applied.index, |last| last.log_index);
-            self.reports.notified.advance(NotifyProgress { through: through.get(), owed: pending.unsent() });
+            self.reports
+                .notified
+                .advance(NotifyProgress { through: through.get(), unsent: pending.unsent() });
         }
     }
 
@@ -173,7 +175,7 @@ impl Notifier {
         }
         self.reports
             .notified
-            .advance(NotifyProgress { owed: pending.unsent(), ..self.reports.notified.get() });
+            .advance(NotifyProgress { unsent: pending.unsent(), ..self.reports.notified.get() });
     }
 
     fn add(&self, outbox: &mut Outbox, notification: Notification) {
@@ -215,12 +217,12 @@ impl Notifier {
         self.count(word, answer.as_ref().err().map_or("", DeliveryError::reason));
         if let Err(error) = answer {
             let webhook = receiver(&notification.to);
-            tracing::warn!(webhook, id = notification.owed.index, will_be_tried_again, %error, "a notification was not delivered");
+            tracing::warn!(webhook, id = notification.id.index, will_be_tried_again, %error, "a notification was not delivered");
         }
         if outcome != SendOutcome::Retried {
             self.reports
                 .notified
-                .advance(NotifyProgress { owed: pending.unsent(), ..self.reports.notified.get() });
+                .advance(NotifyProgress { unsent: pending.unsent(), ..self.reports.notified.get() });
         }
     }
 
@@ -251,10 +253,10 @@ pub(crate) async fn of_records(
             _ => notify::messages(record, state, history).await?,
         };
         for (to, message) in told {
-            let before = all.last().filter(|last| last.owed.index == index);
-            let place = before.map_or(0, |last| last.owed.place + 1);
+            let before = all.last().filter(|last| last.id.index == index);
+            let place = before.map_or(0, |last| last.id.place + 1);
             let message = Message { id: format!("{index}-{place}"), entry: Some(index), ..message };
-            all.push(Notification { owed: UnsentNotification { index, place }, to, message });
+            all.push(Notification { id: UnsentNotification { index, place }, to, message });
         }
     }
     Ok(all)

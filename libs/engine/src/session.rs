@@ -102,6 +102,29 @@ impl ModelSession {
         Ok(Self { mapped: Some(Arc::new(MappedOutputs { map, places, declared, kinds })), ..session })
     }
 
+    /// Falls back to CUDA on the GPU with this number, unless the version needs TensorRT.
+    fn open_with_tensorrt(
+        runtime: &EngineContext,
+        path: &Path,
+        options: &SessionOptions,
+        gpu_options: &GpuOptions,
+        number: u32,
+        plan: Result<EnginePlan, String>,
+    ) -> Result<Self, LoadError> {
+        match plan.and_then(|plan| OnnxSession::with_engine(runtime, path, options, plan)) {
+            Ok(session) => {
+                let gpu = Some(Box::new(GpuContext { runtime: runtime.clone(), device: options.device }));
+                Ok(Self { engine: Engine::Onnx(session), engine_note: None, gpu, mapped: None })
+            }
+            Err(reason) if gpu_options.needs_tensorrt() => Err(reason.into()),
+            Err(reason) => {
+                let on_cuda = SessionOptions { device: Device::Cuda(number), ..*options };
+                let engine_note = Some(format!("CUDA and not TensorRT, because {reason}"));
+                Ok(Self { engine_note, ..Self::open_engine(runtime, path, &on_cuda)? })
+            }
+        }
+    }
+
     fn open_engine(
         runtime: &EngineContext,
         path: &Path,
@@ -143,21 +166,7 @@ impl ModelSession {
                 ModelKind::Onnx => EnginePlan::new(runtime, path, signature, &gpu_options, rows),
                 _ => Err("the length of texts varies".to_owned()),
             };
-            return match plan.and_then(|plan| OnnxSession::with_engine(runtime, path, options, plan)) {
-                Ok(session) => Ok(with(Engine::Onnx(session), None)),
-                Err(reason) if gpu_options.needs_tensorrt() => Err(reason.into()),
-                Err(reason) => {
-                    let on_cuda = Self::open_engine(
-                        runtime,
-                        path,
-                        &SessionOptions { device: Device::Cuda(number), ..*options },
-                    )?;
-                    Ok(Self {
-                        engine_note: Some(format!("CUDA and not TensorRT, because {reason}")),
-                        ..on_cuda
-                    })
-                }
-            };
+            return Self::open_with_tensorrt(runtime, path, options, &gpu_options, number, plan);
         }
         match kind {
             ModelKind::Remote => Self::open(runtime, path, options),

@@ -30,7 +30,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
 #[derive(Debug, Clone, PartialEq)]
 pub struct Notification {
     /// The event, and the position of this receiver among all that are told of it.
-    pub owed: UnsentNotification,
+    pub id: UnsentNotification,
     /// The URL of a webhook, or [`CONTACT`] and a name.
     pub to: String,
     pub message: Message,
@@ -200,9 +200,9 @@ impl Outbox {
     /// Returns the waiting notifications in the order of the log.
     pub fn unsent(&self) -> Vec<UnsentNotification> {
         let waiting = self.by_receiver.values().flat_map(|queue| &queue.notifications);
-        let mut owed: Vec<UnsentNotification> = waiting.map(|(notification, _)| notification.owed).collect();
-        owed.sort_unstable();
-        owed
+        let mut unsent: Vec<UnsentNotification> = waiting.map(|(notification, _)| notification.id).collect();
+        unsent.sort_unstable();
+        unsent
     }
 }
 
@@ -218,7 +218,7 @@ mod tests {
 
     fn notification(index: u64, url: &str) -> Notification {
         Notification {
-            owed: UnsentNotification { index, place: 0 },
+            id: UnsentNotification { index, place: 0 },
             to: url.to_owned(),
             message: example(SubjectState::Problem),
         }
@@ -233,7 +233,7 @@ mod tests {
     }
 
     fn next(outbox: &mut Outbox) -> Vec<(u64, Duration)> {
-        outbox.take_due().into_iter().map(|due| (due.notification.owed.index, due.wait)).collect()
+        outbox.take_due().into_iter().map(|due| (due.notification.id.index, due.wait)).collect()
     }
 
     #[test]
@@ -262,7 +262,7 @@ mod tests {
         assert!((RETRY_WAIT_MIN / 2..=RETRY_WAIT_MIN).contains(&again[0].1), "{again:?}");
         assert_eq!(outbox.ended(SLOW, &Ok(()), now), SendOutcome::Delivered);
         assert_eq!(next(&mut outbox), [(2, Duration::ZERO)]);
-        assert_eq!(outbox.unsent().iter().map(|owed| owed.index).collect::<Vec<_>>(), [2, 4]);
+        assert_eq!(outbox.unsent().iter().map(|id| id.index).collect::<Vec<_>>(), [2, 4]);
     }
 
     #[test]
@@ -336,7 +336,7 @@ mod tests {
         let gone = UndeliveredMail { later: Default::default(), ..missed };
         assert_eq!(outbox.ended(SLOW, &Err(DeliveryError::Partly(gone)), now), SendOutcome::Delivered);
         let next = outbox.take_due();
-        assert_eq!((next[0].notification.owed.index, &next[0].missed), (2, &UndeliveredMail::default()));
+        assert_eq!((next[0].notification.id.index, &next[0].missed), (2, &UndeliveredMail::default()));
     }
 
     #[test]
@@ -360,7 +360,7 @@ mod tests {
         assert_eq!(next(&mut outbox).len(), 1);
         outbox.add(alert(3, "alert/2", SubjectState::Over), now);
         outbox.add(alert(4, "alert/1", SubjectState::Over), now);
-        let waiting = |outbox: &Outbox| outbox.unsent().iter().map(|owed| owed.index).collect::<Vec<_>>();
+        let waiting = |outbox: &Outbox| outbox.unsent().iter().map(|id| id.index).collect::<Vec<_>>();
         assert_eq!(waiting(&outbox), [1, 4], "the first may be arriving just now");
         assert_eq!(
             outbox.ended(SLOW, &Err(DeliveryError::TimedOut(Duration::ZERO)), now),

@@ -16,7 +16,7 @@ use super::worker_protocol::{MatchedDecisions, RecordRequest, RowFilter};
 use super::{erased_rows, peers};
 
 /// Subfolder of the record with the erasures that other nodes still have to carry out.
-const OWED: &str = "owed";
+const PENDING_FOLDER: &str = "owed";
 
 /// An erasure for a node that cannot be reached. It is stored, because once the predictions are deleted, nothing else
 /// tells what belongs to them.
@@ -97,7 +97,7 @@ impl InferenceLog {
                         Err(error) => drop(problems.insert(*node, still_has_rows(*node, &error))),
                     }
                 }
-                record.owe(&PendingErasure::new(*node, &erasure))?;
+                record.store_pending(&PendingErasure::new(*node, &erasure))?;
             }
         }
         if let Some(column) = missing {
@@ -204,19 +204,19 @@ impl InferenceLogInner {
         peers::drop_copies(&self.peers, node).await.map_err(InferenceLogError::Failed)
     }
 
-    fn owe(&self, erasure: &PendingErasure) -> io::Result<()> {
-        let folder = self.folder.join(OWED);
+    fn store_pending(&self, erasure: &PendingErasure) -> io::Result<()> {
+        let folder = self.folder.join(PENDING_FOLDER);
         fs::create_dir_all(&folder)?;
-        let owed = serde_json::to_vec(erasure)?;
+        let pending = serde_json::to_vec(erasure)?;
         let (path, whole) = (folder.join("new"), folder.join(format!("{}.json", Uuid::now_v7())));
-        fs::write(&path, owed)?;
+        fs::write(&path, pending)?;
         fs::File::open(&path)?.sync_all()?;
         fs::rename(path, whole)
     }
 
     /// Sends nodes that are back the erasures that they have missed.
-    pub(super) async fn settle(&self) -> Result<(), InferenceLogError> {
-        let files = match fs::read_dir(self.folder.join(OWED)) {
+    pub(super) async fn send_pending_erasures(&self) -> Result<(), InferenceLogError> {
+        let files = match fs::read_dir(self.folder.join(PENDING_FOLDER)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             files => files?.collect::<Result<Vec<_>, _>>()?,
         };
@@ -224,14 +224,15 @@ impl InferenceLogInner {
             if path.extension().is_none() {
                 continue;
             }
-            let owed: PendingErasure = serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from)?;
+            let pending: PendingErasure =
+                serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from)?;
             let (heard, silent) = self.others();
-            if silent.contains_key(&owed.node) {
+            if silent.contains_key(&pending.node) {
                 continue;
             }
             // A node that was removed is not asked any more, so there is nothing to do.
-            if heard.contains(&owed.node) || owed.node == self.consensus.node_id() {
-                self.erase_on(owed.node, &owed.into_erasure(), &mut ErasedCounts::new()).await?;
+            if heard.contains(&pending.node) || pending.node == self.consensus.node_id() {
+                self.erase_on(pending.node, &pending.into_erasure(), &mut ErasedCounts::new()).await?;
             }
             match fs::remove_file(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
@@ -252,7 +253,7 @@ impl InferenceLogInner {
         condition: String,
     ) -> Result<MatchedDecisions, InferenceLogError> {
         // An erasure that still fails must not prevent a new one.
-        if let Err(error) = self.settle().await {
+        if let Err(error) = self.send_pending_erasures().await {
             tracing::warn!(%error, "an earlier erasure is still incomplete");
         }
         // Entries that cannot be written to the tables are searched in the journal.

@@ -52,7 +52,7 @@ impl InferenceLogInner {
             if let Err(error) = self.bring(Tries::AreCounted).await {
                 tracing::warn!(%error, "predictions wait in the journal; trying again");
             }
-            if let Err(error) = self.settle().await {
+            if let Err(error) = self.send_pending_erasures().await {
                 tracing::warn!(%error, "another node still has data that is to be erased; trying again");
             }
             if let Err(error) = self.tidy().await {

@@ -3,7 +3,7 @@
 //! Only the leader knows of them, because that depends on the counts of all nodes, and it lists them in its
 //! node report. The Raft log has no event for them. Their notification therefore belongs to the event that
 //! began the stage, and is deferred until the leader reports the rollout. Like any notification that is still
-//! owed, it survives restarts and changes of the leader.
+//! unsent, it survives restarts and changes of the leader.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ pub(crate) fn reported<'a>(state: &State, reports: &'a [NodeReport]) -> Awaiting
 /// A notification for one receiver, which is sent if a stage of a rollout comes to wait for a person.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DeferredNotice {
-    pub owed: UnsentNotification,
+    pub id: UnsentNotification,
     to: String,
     rollout: RolloutName,
     stage: u32,
@@ -79,7 +79,7 @@ pub(crate) async fn deferred_by(
         };
         if needs_person {
             all.extend(plan.webhooks.into_iter().zip(0..).map(|(to, place)| DeferredNotice {
-                owed: UnsentNotification { index: record.log_index.get(), place },
+                id: UnsentNotification { index: record.log_index.get(), place },
                 to,
                 rollout: name.clone(),
                 stage,
@@ -99,19 +99,19 @@ pub(crate) fn take_due(
 ) -> Vec<Notification> {
     let mut due = Vec::new();
     deferred.retain(|one| {
-        if applied.get() < one.owed.index {
+        if applied.get() < one.id.index {
             return true;
         }
         let Some(rollout) = state.rollouts.get(one.rollout.as_str()) else { return false };
-        let is_same_stage = rollout.started_at.get() <= one.owed.index && rollout.stage == one.stage;
+        let is_same_stage = rollout.started_at.get() <= one.id.index && rollout.stage == one.stage;
         if !is_same_stage || rollout.approved || rollout.is_over() {
             return false;
         }
         let Some(waiting) = waiting.get(one.rollout.as_str()).filter(|it| !it.has_obstacle) else {
             return true;
         };
-        let message = message(rollout, waiting, one.owed, now);
-        due.push(Notification { owed: one.owed, to: one.to.clone(), message });
+        let message = message(rollout, waiting, one.id, now);
+        due.push(Notification { id: one.id, to: one.to.clone(), message });
         false
     });
     due

@@ -58,7 +58,7 @@ impl InferenceInner {
         let count = CountGuard::new(&self.metrics, counts, counted, context.arrived, context.deadline);
         Account {
             count: count.after_lookups(lookups).hold_with(group),
-            record: self.recorder.begin(request, context, routed),
+            record: self.recent_decisions.begin(request, context, routed),
             capture: self.capturing.begin(request, context, routed),
             arrived,
             is_directed: !request.model_version.is_empty() || routed.decision.rule.is_some(),

@@ -392,7 +392,7 @@ mod tests {
         table: RoutingTable,
         ids: DecisionIds,
         ring: Arc<DecisionRing>,
-        recorder: RecentDecisions,
+        recent: RecentDecisions,
         context: RequestContext<'static>,
     }
 
@@ -410,7 +410,7 @@ mod tests {
         Scene {
             table: RoutingTable::default().updated(&cluster.state).unwrap(),
             ids: DecisionIds::new(NodeId::new(1_000), 1),
-            recorder: RecentDecisions::new(limits, Arc::clone(&ring) as Arc<dyn DecisionSink>),
+            recent: RecentDecisions::new(limits, Arc::clone(&ring) as Arc<dyn DecisionSink>),
             ring,
             context: RequestContext {
                 principal: Principal::named("ada"),
@@ -452,7 +452,7 @@ mod tests {
 
         fn run(&self, request: &ModelInferRequest, answer: Result<(), InferError>) -> Decision {
             let routed = self.routed(&request.model_name);
-            let pending = self.recorder.begin(request, &self.context, &routed);
+            let pending = self.recent.begin(request, &self.context, &routed);
             if let Some(pending) = pending {
                 PendingRecord::finish(Some(pending), LATENCY, answer.as_ref().map(|()| (ANSWERED_BY, None)));
             }
@@ -531,7 +531,7 @@ mod tests {
         let input = input(RecordLimits::default());
         input.run(&request("digits", &[]), Err(InferError::Internal("no".to_owned())));
         let routed = input.routed("digits");
-        drop(input.recorder.begin(&request("digits", &[]), &input.context, &routed));
+        drop(input.recent.begin(&request("digits", &[]), &input.context, &routed));
         let outcomes: Vec<&str> = input.newest(9).iter().map(|record| record.outcome).collect();
         assert!(outcomes.contains(&"INTERNAL") && outcomes.contains(&"CANCELLED"), "{outcomes:?}");
         assert!(input.newest(9).iter().all(|record| record.answered_by.is_none()));
@@ -639,7 +639,7 @@ mod tests {
         for (what, request) in [("bare", bare), ("with two parameters", varied)] {
             let begun = Instant::now();
             for _ in 0..RECORDS {
-                let pending = input.recorder.begin(&request, &input.context, &routed);
+                let pending = input.recent.begin(&request, &input.context, &routed);
                 PendingRecord::finish(pending, LATENCY, Ok((ANSWERED_BY, None)));
             }
             println!("a record, {what}: {:?}", begun.elapsed() / RECORDS);
