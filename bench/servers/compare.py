@@ -14,11 +14,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
+import models
 import numpy as np
 import scoring
 from servers import Launcher, Server, library_versions
-
-import models
 
 RIVALS = ["fastapi", "onnx", "mlserver", "bentoml", "mlflow"]
 # Rows in each request, and connections.

@@ -17,10 +17,10 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+import models
 from load import Request
 from servers import cpu_seconds
 
-import models
 from node import Node
 
 CONNECTIONS = 32

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import models
 import psutil
 from load import Request
 from scoring import Rows
 
-import models
 from node import MODELS, ROOT, Node
 
 START_LIMIT_SECONDS = 180
