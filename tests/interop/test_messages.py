@@ -86,7 +86,9 @@ class Messages(unittest.TestCase):
         return [node.metric(requests.format(code)) or 0 for code in ("OK", "INVALID_ARGUMENT", "INTERNAL")] + ended
 
     def as_requests(self, rows):
-        answers = [node.post("/v1/models/untidy:predict", row) for row in rows]
+        # A message is always one row. Alone, an object with a list of fees would be several rows of a request.
+        bodies = [[row] if [1, 2] in row.values() else row for row in rows]
+        answers = [node.post("/v1/models/untidy:predict", body) for body in bodies]
         return [json.loads(text) for status, _, text in answers if status == 200]
 
     def in_batches(self, rows, sizes):
