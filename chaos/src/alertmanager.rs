@@ -62,7 +62,7 @@ impl TestAlertmanager {
 fn find(site: &TestPaths) -> Result<PathBuf> {
     let named = std::env::var_os("ALERTMANAGER").map(PathBuf::from);
     let on_path = std::env::var_os("PATH").unwrap_or_default();
-    let fetched = site.models.join("../../.cache/debian/usr/bin").join(NAME);
+    let fetched = site.checkout.join(".cache/debian/usr/bin").join(NAME);
     let known = named.into_iter().chain(std::env::split_paths(&on_path).map(|folder| folder.join(NAME)));
     match known.chain([fetched]).find(|file| file.is_file()) {
         Some(found) => Ok(found.canonicalize()?),

@@ -12,6 +12,8 @@ pub struct TestPaths {
     pub onnxruntime: Option<PathBuf>,
     /// Folder with digits-v1.onnx, digits-v2.onnx and held_back.bin.
     pub models: PathBuf,
+    /// Root of the clone.
+    pub checkout: PathBuf,
 }
 
 impl TestPaths {
@@ -41,7 +43,7 @@ impl TestPaths {
             Some(path) => Some(std::path::absolute(PathBuf::from(path))?),
             None => cached_onnxruntime(root),
         };
-        Ok(Self { binary, onnxruntime, models: root.join("tests/models/digits") })
+        Ok(Self { binary, onnxruntime, models: root.join("tests/models/digits"), checkout: root.to_owned() })
     }
 
     /// The weak model, exported with a ZipMap.
@@ -56,7 +58,7 @@ impl TestPaths {
 
     /// Folder of the example manifests in the documentation.
     pub fn examples(&self) -> PathBuf {
-        self.models.join("../../examples")
+        self.checkout.join("examples")
     }
 
     /// The strong model, with plain tensors.

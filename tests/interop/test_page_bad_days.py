@@ -67,7 +67,7 @@ apiVersion: starling/v1
 kind: Model
 metadata: {{ name: many }}
 spec:
-  versions: {{ {", ".join(f"v{number}: {{ artefact: {ROOT}/models/tiny/tiny.onnx }}" for number in range(1, VERSIONS + 1))} }}
+  versions: {{ {", ".join(f"v{number}: {{ artefact: {ROOT}/tests/models/tiny/tiny.onnx }}" for number in range(1, VERSIONS + 1))} }}
   route: {{ v1: 100% }}
 """
 WATCHED = f"""

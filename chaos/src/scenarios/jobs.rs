@@ -87,7 +87,9 @@ async fn request_everywhere(cluster: &TestCluster) -> Result<BTreeSet<String>> {
         ];
         let (code, text) = run_to_end(cluster.site(), &words, SETTLE_LIMIT).await?;
         ensure!(code == Some(0), "{text}");
-        Ok(serde_json::from_str::<Value>(&text)?["id"].to_string())
+        // Warnings on standard error follow the JSON.
+        let run = serde_json::Deserializer::from_str(&text).into_iter::<Value>().next();
+        Ok(run.context("nothing was printed")??["id"].to_string())
     };
     let servers = Vec::from_iter(cluster.nodes().iter().map(|node| node.grpc().to_string()));
     let requests =

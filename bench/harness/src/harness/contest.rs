@@ -109,8 +109,7 @@ impl Bench {
     pub fn new(pace: RoundConfig, against: Option<PathBuf>) -> Result<Self> {
         let site = TestPaths::find()?;
         let folder = tempfile::Builder::new().prefix("starling-bench-").tempdir()?;
-        let checkout = site.models.parent().and_then(Path::parent).context("the models have no checkout")?;
-        let models = ModelPaths::make(checkout, folder.path())?;
+        let models = ModelPaths::make(&site.checkout, folder.path())?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         Ok(Self { pace, site, against, models, runtime, folder })
     }
