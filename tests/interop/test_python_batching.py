@@ -2,11 +2,12 @@
 
 import csv
 import functools
+import importlib
 import json
 import os
 import re
-import runpy
 import subprocess
+import sys
 import tempfile
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -37,7 +38,8 @@ from sklearn.svm import SVC
 
 from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, ROOT, Node, eventually
 
-INDEPENDENCE = runpy.run_path(str(ROOT / "libs/engine/src/python/runner/independence.py"))
+with mock.patch.object(sys, "path", [str(ROOT / "libs/engine/src/python"), *sys.path]):
+    INDEPENDENCE = importlib.import_module("runner.independence")
 PAY = """
 import pandas as pd
 sample = pd.DataFrame({"hours": [1.0, 2.0], "wage": [10.0, 20.0]})
@@ -187,13 +189,13 @@ class Lengths(unittest.TestCase):
         self.assertNotIn("warning", said)
         self.assertTrue(is_batched("exported"))
         inputs = [
-            tensor("income", "FP32", [1.5, 2.5], 1),
-            tensor("region", "INT64", [10], 1),
-            tensor("plan", "BYTES", ["pro"], 1),
+            tensor("income", "FP32", [1.5, 2.5, 3.5], 1),
+            tensor("region", "INT64", [10, 10], 1),
+            tensor("plan", "BYTES", ["pro", "pro"], 1),
         ]
         status, answer = node.infer("exported", {"inputs": inputs})
         self.assertEqual(status, 400, answer)
-        self.assertIn("axis 0 is 2 in 'income' and 1 in 'region'", answer["error"])
+        self.assertIn("axis 0 is 3 in 'income' and 2 in 'region'", answer["error"])
         self.assert_counted_as_wrong_input("exported", 1)
 
 
@@ -266,7 +268,7 @@ def centered(rows):
 
 class KnownClasses(unittest.TestCase):
     def doubt(self, *steps):
-        return INDEPENDENCE["doubt_about"](make_pipeline(*steps).fit(customers[["income", "region"]], churned))
+        return INDEPENDENCE.doubt_about(make_pipeline(*steps).fit(customers[["income", "region"]], churned))
 
     def test_the_usual_estimators_treat_rows_independently(self):
         linear, forest = LogisticRegression(), ensemble.RandomForestClassifier(2)
@@ -307,7 +309,7 @@ class KnownClasses(unittest.TestCase):
         def doubt(name, estimator, **options):
             options.update(pip_requirements=[], serialization_format="pickle")
             mlflow.sklearn.save_model(estimator, folder / name, **options)
-            return INDEPENDENCE["doubt_about_mlflow"](mlflow.pyfunc.load_model(str(folder / name)))
+            return INDEPENDENCE.doubt_about_mlflow(mlflow.pyfunc.load_model(str(folder / name)))
 
         self.assertIsNone(doubt("logged", encoded(LogisticRegression())))
         self.assertIn("DummyClassifier", doubt("random", encoded(DummyClassifier(strategy="uniform"))))

@@ -129,12 +129,14 @@ mod tests {
             let arm = usize::from(random.random_range(0..1_000_000) >= weights[0]);
             (arm, random.random::<u8>(), rates[arm] * random.random_range(0.0..2.0))
         };
-        let users: Vec<(usize, u8, f64)> = (0..600).map(user).collect();
+        // With fewer than 50 effective users in an arm, a cautious method takes over that hardly names a winner.
+        let users: Vec<(usize, u8, f64)> = (0..3_000).map(user).collect();
         let mut on_the_way = Vec::new();
         for look in 0..50 {
-            for _ in 0..40 {
+            for _ in 0..60 {
                 let is_heavy = random.random_bool(0.7);
-                let (arm, cluster, rate) = users[random.random_range(if is_heavy { 0..60 } else { 60..600 })];
+                let (arm, cluster, rate) =
+                    users[random.random_range(if is_heavy { 0..300 } else { 300..3_000 })];
                 let of = |metric, totals| RewardSum {
                     cluster,
                     ..world.sum(metric, [STABLE, CANDIDATE][arm], totals)
@@ -163,7 +165,7 @@ mod tests {
             (0..100).filter(|seed| candidate_wins(*seed, weights(*seed), [0.17, 0.17])).count();
         assert!(false_winners <= 5, "{false_winners} of 100");
         let found = (0..10).filter(|seed| candidate_wins(*seed, [500_000, 500_000], [0.17, 0.34])).count();
-        assert!(found >= 5, "{found} of 10");
+        assert!(found >= 9, "{found} of 10");
     }
 
     #[test]

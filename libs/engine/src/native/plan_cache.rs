@@ -103,7 +103,9 @@ mod tests {
     fn a_stored_version_takes_the_entry_of_its_push_and_not_the_other_way_round() {
         let folder = tempfile::tempdir().unwrap();
         let own = compiled_file::read(sound_file()).unwrap().declared;
-        let other = Signature { outputs: Vec::new(), ..own.clone() };
+        let other = Signature { outputs: own.inputs.clone(), ..own.clone() };
+        // The engine of a version with the option `outputs` is told only the inputs.
+        let mapped = Signature { outputs: Vec::new(), ..own.clone() };
         let cache = |fingerprint, registered| PlanCache {
             folder: folder.path(),
             fingerprint,
@@ -113,6 +115,7 @@ mod tests {
         cache(b"a", None).write(&sound_file());
         cache(b"b", Some(&own)).write(&sound_file());
         assert!(cache(b"a", Some(&own)).read().is_some() && cache(b"b", Some(&own)).read().is_some());
+        assert!(cache(b"a", Some(&mapped)).read().is_some());
         assert!(cache(b"a", Some(&other)).read().is_none() && cache(b"b", None).read().is_none());
     }
 

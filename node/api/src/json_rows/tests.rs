@@ -369,7 +369,7 @@ fn named_floats_become_their_matrix_and_errors_still_name_the_column() {
     for (body, expected) in [
         (r#"{"a": 1}"#, "row 1, field 'b': is missing"),
         (r#"{"a": 1, "b": 2, "a": 3}"#, "row 1, field 'a': is in the row twice"),
-        (r#"{"a": [1], "b": 2}"#, "row 1, field 'a': expected a number, got a list"),
+        (r#"[{"a": [1], "b": 2}]"#, "row 1, field 'a': expected a number, got a list"),
         (r#"[{"a": 1, "b": 2}, {"a": 1, "b": "x"}]"#, "row 2, field 'b': expected a number, got a string"),
         (r#"[{"a": 1, "b": 2}, 3]"#, "row 2: expected an object like row 1, got a number"),
     ] {

@@ -33,7 +33,7 @@ Settings of a single model version, such as batching, belong in its [manifest](m
 ## Proxies
 
 To send outgoing requests through a proxy, set `HTTPS_PROXY`, `HTTP_PROXY` or `ALL_PROXY` in the node's environment. The
-proxy is used for notifications, webhooks, model registries, OpenTelemetry, object storage and the keys of an identity
+proxy is used for notifications, webhooks, model registries, remote services, OpenTelemetry, object storage and the keys of an identity
 provider. It may be an HTTP, HTTPS or, except for object storage, SOCKS proxy. `NO_PROXY` lists hosts,
 domains and networks to connect to directly, such as `alertmanager.monitoring,10.0.0.0/8`. Loopback addresses, email and
 traffic between nodes never use a proxy.
