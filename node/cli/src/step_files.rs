@@ -13,6 +13,7 @@ pub struct StepFiles {
     /// It has links to the files.
     pub folder: TempDir,
     /// The file of each step, as the user has named it.
+    #[cfg_attr(not(feature = "tables"), expect(dead_code, reason = "only `starling run` reads it"))]
     pub files: Vec<String>,
     /// The arguments.
     pub name: String,
