@@ -10,6 +10,7 @@ from pathlib import Path
 from unittest import mock
 
 import joblib
+import jsonschema
 import numpy as np
 import pandas as pd
 from redis_server import Redis
@@ -101,6 +102,23 @@ class Ranking(unittest.TestCase):
         reads = redis.count("hmget")
         self.assertEqual(self.predict("filled", [{"user_id": "u1", "style": style} for style in STYLES])[0], expected)
         self.assertEqual(redis.count("hmget"), reads + 1)
+
+    def test_the_openapi_document_of_a_ranker_describes_its_lists(self):
+        self.declare("described", rank=RANK)
+        document = json.loads(self.node.ask("GET", "/v1/models/described/openapi.json")[2])
+        operation = document["paths"]["/v1/models/described:predict"]["post"]
+        request, response = (
+            part["content"]["application/json"] for part in (operation["requestBody"], operation["responses"]["200"])
+        )
+        rows = [{"taste": 1, "style": style, "item_id": item} for item, style in zip(ITEMS, STYLES)]
+        for body in (request["example"], rows):
+            for value, part in [(body, request), (self.predict("described", body)[0], response)]:
+                jsonschema.validate(value, part["schema"] | {"components": document["components"]})
+        self.assertIn("item_id", document["components"]["schemas"]["Row"]["required"])
+        self.assertIn(
+            "item_id  (returned with the prediction, id of a candidate)",
+            self.node.run("describe", "model", "described"),
+        )
 
     def test_the_best_items_come_in_a_stable_order_and_the_log_has_all(self):
         self.declare("feed", rank=RANK, passThrough=["user_id"], capture={})

@@ -107,10 +107,12 @@ class OpenApi(unittest.TestCase):
     def assert_passes(self, done):
         self.assertEqual(done.returncode, 0, done.stdout[-12_000:] + done.stderr)
 
-    def fuzz(self, path, examples, settings=""):
+    def fuzz(self, path, examples, settings="", mode="all"):
         (folder / "schemathesis.toml").write_text(settings)
-        checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
-        options = {"url": f"http://{node.rest}", "checks": checks, "max-examples": examples, "seed": SEED}
+        checks = "not_a_server_error,status_code_conformance,content_type_conformance"
+        # A model's document has one form of plain JSON. A request outside it may be another, with another response.
+        checks += "" if mode == "negative" else ",response_schema_conformance"
+        options = {"url": f"http://{node.rest}", "checks": checks, "max-examples": examples, "seed": SEED, "mode": mode}
         options |= {"phases": "examples,coverage,fuzzing", "max-redirects": 0, "suppress-health-check": "all"}
         flags = [f"--{name}={value}" for name, value in options.items()]
         self.assert_passes(tool("schemathesis.cli", "run", download(path), *flags))
@@ -122,8 +124,9 @@ class OpenApi(unittest.TestCase):
 
     def test_no_request_to_a_model_causes_a_server_error(self):
         for model in ("churn", "types"):
-            with self.subTest(model):
-                self.fuzz(f"/v1/models/{model}/openapi.json", EXAMPLES["model"])
+            for mode in ("positive", "negative"):
+                with self.subTest(model, mode=mode):
+                    self.fuzz(f"/v1/models/{model}/openapi.json", EXAMPLES["model"], mode=mode)
 
     def test_no_request_to_the_server_causes_a_server_error(self):
         eventually("the load is known", lambda: node.ask("GET", "/v1/cluster/scale")[0] == 200, limit_seconds=120)

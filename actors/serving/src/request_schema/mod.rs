@@ -45,6 +45,8 @@ pub struct RequestField {
     /// The field is named in `passThrough`, and is returned with the response.
     pub is_kept: bool,
     pub is_lookup_key: bool,
+    /// The field has the ids of a ranking's candidates. Requests need it whatever its presence; streams and jobs do not.
+    pub is_item_id: bool,
     /// Set if a lookup provides this input. Its presence is then optional.
     pub looked_up: Option<LookedUp>,
 }
@@ -69,6 +71,7 @@ impl RequestField {
             is_used: false,
             is_kept: false,
             is_lookup_key: false,
+            is_item_id: false,
             looked_up: None,
         }
     }
@@ -238,7 +241,6 @@ impl RequestSchema {
     }
 
     fn declare(&mut self, declared: DeclaredFields) {
-        self.ranking = declared.ranking;
         declared.lookups.iter().for_each(|lookup| self.declare_lookup(lookup));
         for name in declared.kept {
             // A matrix is listed as its columns, so they are kept in its place.
@@ -248,6 +250,10 @@ impl RequestSchema {
                 self.field_or_new(&name).is_kept = true;
             }
         }
+        if let Some(place) = declared.ranking.as_ref().and_then(|ranking| self.by_name.get(&ranking.items)) {
+            self.fields[*place].is_item_id = true;
+        }
+        self.ranking = declared.ranking;
     }
 
     /// The key of a lookup is needed as much as the inputs that it provides.

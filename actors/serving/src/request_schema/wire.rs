@@ -73,6 +73,7 @@ fn field_to_wire(field: &RequestField) -> Field {
         used: field.is_used,
         kept: field.is_kept,
         lookup_key: field.is_lookup_key,
+        item_id: field.is_item_id,
         lookup: field.looked_up.as_ref().map(|source| source.lookup.clone()).unwrap_or_default(),
         overridable: field.looked_up.as_ref().is_some_and(|source| source.is_overridable),
     }
@@ -90,6 +91,7 @@ fn field_from_wire(field: Field) -> Option<RequestField> {
         is_used: field.used,
         is_kept: field.kept,
         is_lookup_key: field.lookup_key,
+        is_item_id: field.item_id,
         looked_up: (!looked_up.lookup.is_empty()).then_some(looked_up),
     })
 }

@@ -173,7 +173,7 @@ pub fn offered_fields(schema: &RequestSchema) -> impl Iterator<Item = &RequestFi
 }
 
 pub fn is_needed(field: &RequestField) -> bool {
-    field.is_in_examples() && (field.presence > Presence::Optional || field.is_lookup_key)
+    field.is_in_examples() && (field.presence > Presence::Optional || field.is_lookup_key || field.is_item_id)
 }
 
 /// A field that is no input is sent as a string.

@@ -183,7 +183,8 @@ fn input_lines(schema: &RequestSchema) -> Vec<String> {
         let remarks = [
             (field.is_lookup_key, "lookup key"),
             (field.is_kept, "returned with the prediction"),
-            (field.presence == Presence::Optional, "optional"),
+            (field.is_item_id, "id of a candidate"),
+            (field.presence == Presence::Optional && !field.is_item_id, "optional"),
             (field.presence == Presence::Expected, "only some versions need it"),
         ];
         let remarks: Vec<&str> =

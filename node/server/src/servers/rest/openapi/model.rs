@@ -32,8 +32,14 @@ pub(super) fn document(
         if target.version.is_empty() { String::new() } else { format!("/versions/{}", target.version) };
     let mut paths = Map::new();
     let takes_files = schema.fields.iter().any(|field| example.is_binary(field));
+    // One form for each model keeps the methods of generated clients typed.
+    let (summary, plain_request, plain_response, row) =
+        match schema.fields.iter().any(|field| field.is_item_id) {
+            true => ("Rank candidates", "Candidates", "BestItems", row.map(|row| json!([row]))),
+            false => ("Predict from one row", "Row", "Prediction", row),
+        };
     for (api, action, request, response, example) in [
-        ("v1", ":predict", "Row", "Prediction", row),
+        ("v1", ":predict", plain_request, plain_response, row),
         ("v1", "/invocations", "Records", "Predictions", records),
         ("v2", "/infer", "InferenceRequest", "InferenceResponse", tensors),
     ] {
@@ -48,7 +54,7 @@ pub(super) fn document(
             forms.retain(|media_type, _| media_type == "application/json");
         }
         if action == ":predict" {
-            operation["summary"] = json!("Predict from one row");
+            operation["summary"] = json!(summary);
         }
         if let Some(example) = example {
             operation["requestBody"]["content"]["application/json"]["example"] = example;
@@ -60,11 +66,15 @@ pub(super) fn document(
     let mut components = server["components"].clone();
     components["schemas"]["Row"] = row_schema(schema, &example);
     components["schemas"]["Prediction"] = prediction_schema(schema);
+    let rows = json!({ "type": "array", "minItems": 1, "items": reference("schemas", "Row") });
+    components["schemas"]["Candidates"] = rows.clone();
+    components["schemas"]["BestItems"] =
+        json!({ "type": "array", "items": reference("schemas", "Prediction") });
     components["schemas"]["Records"] = json!({
         "type": "object",
         "required": ["dataframe_records"],
         "properties": {
-            "dataframe_records": { "type": "array", "minItems": 1, "items": reference("schemas", "Row") },
+            "dataframe_records": rows,
             "params": reference("schemas", "Parameters"),
         },
     });
@@ -95,7 +105,9 @@ fn row_schema(schema: &RequestSchema, example: &Example<'_>) -> Value {
         }
         (field.name.clone(), described)
     };
-    let required = fields().filter(|field| field.presence > Presence::Optional).map(|field| &field.name);
+    let required = fields()
+        .filter(|field| field.presence > Presence::Optional || field.is_item_id)
+        .map(|field| &field.name);
     json!({
         "type": "object",
         "properties": fields().map(property).collect::<Map<_, _>>(),
