@@ -70,7 +70,7 @@ impl Task<'_> {
         of_row.saturating_mul(self.ids.len())
     }
 
-    /// The store is asked once for each id.
+    /// Fetches each distinct id from the store once.
     pub(super) async fn fetch(&self, fetching: &Fetching<'_>) -> Result<Vec<StoredRow>, InferError> {
         let mut places: HashMap<&EntityId, usize> = HashMap::new();
         let place_of = |id| {

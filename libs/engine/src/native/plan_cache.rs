@@ -104,7 +104,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let own = compiled_file::read(sound_file()).unwrap().declared;
         let other = Signature { outputs: own.inputs.clone(), ..own.clone() };
-        // The engine of a version with the option `outputs` is told only the inputs.
+        // With the option `outputs`, the engine gets a signature that has only inputs.
         let mapped = Signature { outputs: Vec::new(), ..own.clone() };
         let cache = |fingerprint, registered| PlanCache {
             folder: folder.path(),

@@ -80,7 +80,7 @@ pub(super) async fn run_to_the_end(
     model.check_batching(output::remark);
     let mut scorer = match (pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine), deployed_name)
     {
-        // The cluster is asked only if its lookups may explain a mistake.
+        // Calls the cluster only if its lookups may explain an error.
         (Err(_), Some(name)) => {
             pipeline.scorer(&source, &open_model::looked_up_inputs(server, &name).await, &quarantine)?
         }

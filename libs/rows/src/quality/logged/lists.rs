@@ -42,7 +42,7 @@ struct Request {
     draw: Option<Draw>,
     has_failed: bool,
     unit: u64,
-    /// Those of its first item.
+    /// The segment values of the top-ranked item.
     segments: Vec<u16>,
     /// The rank of each returned item, and its label.
     items: Vec<(i64, Option<u32>)>,
