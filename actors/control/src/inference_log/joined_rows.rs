@@ -5,10 +5,13 @@ use std::sync::Arc;
 
 use starling_domain::FeatureLevel;
 use starling_domain::models::DataType;
-use starling_engine::tensor::{feast_times, respond};
+use starling_engine::tensor::feast_times::FEAST_PARAMETER;
+use starling_engine::tensor::resolved_cells::RESOLVED_PARAMETER;
+use starling_engine::tensor::respond::MLFLOW_BINARY_PARAMETER;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, JoinedPredictions, Prediction, Tensor};
 use starling_serving::inference_log::{CaptureEntry, Captured, Column, MAPPED_PARAMETER, MessageCopy};
+use starling_serving::request::ranking::RANKED_ROWS_PARAMETER;
 use starling_tensors::bytes_elements;
 
 use super::entry::{Hasher, Redactor, entry, without_values};
@@ -18,6 +21,9 @@ use super::resolved_rules::{ResolvedRules, RulesCache};
 pub(super) const JOINED_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// Keeps an entry far below the largest record of the journal.
 const JOINED_BYTES_MAX: u64 = 4 << 20;
+/// The parameters of a response that change how its request is logged.
+const LOGGED_ALONE: [&str; 4] =
+    [MLFLOW_BINARY_PARAMETER, FEAST_PARAMETER, RESOLVED_PARAMETER, RANKED_ROWS_PARAMETER];
 
 /// Returns the entries with the number of predictions in each. Those of one model stay in their order.
 pub(super) fn entries(
@@ -86,11 +92,10 @@ impl Run {
     }
 }
 
-/// The inputs and the outputs of an answered request of one row, unless its values have to be decoded.
+/// The inputs and the outputs of an answered request of one row, unless it is ranked or its values have to be decoded.
 fn columns(one: &Captured) -> Option<[&[Column]; 2]> {
     let response = one.response.as_ref()?;
-    let encodings = [respond::MLFLOW_BINARY_PARAMETER, feast_times::FEAST_PARAMETER];
-    let is_plain = !encodings.iter().any(|name| response.parameters.contains_key(*name));
+    let is_plain = !response.parameters.keys().any(|name| LOGGED_ALONE.contains(&name.as_str()));
     Some([one.request.columns()?, response.columns()?]).filter(|_| is_plain)
 }
 
@@ -152,11 +157,91 @@ fn rows_of(tensor: &Tensor) -> impl Iterator<Item = Tensor> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
     use prost::Message;
+    use starling_domain::decision::Decision;
+    use starling_domain::{Epoch, NodeId, PartsPerMillion, Principal};
+    use starling_engine::tensor::respond::{CLASSES_PARAMETER, keep_lists};
+    use starling_proto::inference::model_infer_request::InferInputTensor;
+    use starling_proto::inference::model_infer_response::InferOutputTensor;
+    use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+    use starling_serving::inference_log::{CaptureRules, KeyCapture};
 
     use super::*;
-    use crate::frames;
     use crate::inference_log::journal;
+    use crate::{frames, test_states};
+
+    /// The journal's entries for three requests of one row to a classifier.
+    fn logged(change: impl Fn(&mut ModelInferResponse)) -> Vec<Entry> {
+        let (sample, key) = (PartsPerMillion::WHOLE, KeyCapture::Nothing);
+        let rules = Arc::new(CaptureRules { sample, is_required: false, drop: vec![], hash: vec![], key });
+        let version = test_states::routed_version("churn");
+        let captured = |number: u8| {
+            let (name, datatype) = ("x".to_owned(), "FP32".to_owned());
+            let request = ModelInferRequest {
+                inputs: vec![InferInputTensor { name, datatype, shape: vec![1, 4], ..Default::default() }],
+                raw_input_contents: vec![vec![number; 16].into()],
+                ..Default::default()
+            };
+            let (name, datatype) = ("y".to_owned(), "FP32".to_owned());
+            let parameters = [(CLASSES_PARAMETER.to_owned(), InferParameter::text("[0,1]"))].into();
+            let mut response = ModelInferResponse {
+                outputs: vec![InferOutputTensor {
+                    name,
+                    datatype,
+                    shape: vec![1, 2],
+                    parameters,
+                    contents: None,
+                }],
+                raw_output_contents: vec![vec![number; 8].into()],
+                ..Default::default()
+            };
+            change(&mut response);
+            let decision = Decision {
+                node: NodeId::new(1),
+                boot: 1,
+                sequence: number.into(),
+                model_id: 1,
+                epoch: Epoch::default(),
+                rule: None,
+                enrolment: None,
+                arm: None,
+                drawn: None,
+            };
+            CaptureEntry::Prediction(Box::new(Captured {
+                rules: Arc::clone(&rules),
+                request: MessageCopy::of_request(&request),
+                response: Some(MessageCopy::of_response(&response)),
+                decision,
+                version: Arc::clone(&version),
+                rollout: None,
+                propensity: 1.0,
+                principal: Principal::named("ada"),
+                key: None,
+                arrived: UNIX_EPOCH,
+                latency: Duration::ZERO,
+                outcome: "OK",
+                error: None,
+                answered_by: None,
+            }))
+        };
+        let (hasher, mut cache) = (Hasher::new(b"key").unwrap(), RulesCache::default());
+        let all = Vec::from_iter(entries([1, 2, 3].map(captured).into(), &hasher, &mut cache).map(|it| it.0));
+        let alone = [1, 2, 3].map(|number| entry(captured(number), &hasher, &mut cache));
+        assert_eq!(Vec::from_iter(all.iter().cloned().flat_map(split)), alone);
+        all
+    }
+
+    #[test]
+    fn the_requests_of_a_classifier_are_joined_unless_they_are_ranked() {
+        assert_eq!(logged(|_| ()).len(), 1);
+        assert_eq!(logged(keep_lists).len(), 1);
+        let rank = |response: &mut ModelInferResponse| {
+            response.parameters.insert(RANKED_ROWS_PARAMETER.to_owned(), InferParameter::text("0"));
+        };
+        assert_eq!(logged(rank).len(), 3);
+    }
 
     fn texts(shape: &[u64], texts: &[&str], missing: &[u64]) -> Tensor {
         let raw = bytes_elements::join(texts.iter().map(|text| text.as_bytes())).0;

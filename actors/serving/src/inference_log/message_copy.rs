@@ -10,10 +10,11 @@ use bytes::Bytes;
 use prost::Message;
 use starling_domain::models::DataType;
 use starling_engine::tensor::input_rules::{missing_parameter, missing_positions};
+use starling_engine::tensor::respond::{CLASSES_PARAMETER, KEEP_LIST_PARAMETER};
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferRequest, ModelInferResponse};
-use starling_tensors::missing::{MISSING_PARAMETER, NULL_PARAMETER};
+use starling_tensors::missing::{MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER};
 use starling_tensors::{bytes_elements, element_count, elements};
 
 /// With more contents than these, copying them would cost more than a clone, which shares them.
@@ -21,6 +22,10 @@ const ROW_BYTES_MAX: usize = 16 << 10;
 /// Limits of the layouts that each thread remembers.
 const LAYOUTS_MAX: usize = 32;
 const LAYOUT_BYTES_MAX: usize = 64 << 10;
+/// These only tell a client how to show an output. The log does not read them.
+const FOR_CLIENTS: [&str; 2] = [CLASSES_PARAMETER, KEEP_LIST_PARAMETER];
+/// The parameters that joined tensors may have. The last only matters where the response asks for decoding.
+const JOINABLE: [&str; 3] = [MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER];
 
 type Parameters = HashMap<String, InferParameter>;
 
@@ -120,11 +125,11 @@ impl MessageCopy {
         self.bytes
     }
 
-    /// The tensors of a message that [`Self::join`] takes: it has one row, and parameters only to mark gaps.
+    /// The tensors of a message that [`Self::join`] takes: it has one row, and no parameter changes its values.
     pub fn columns(&self) -> Option<&[Column]> {
         let Tensors::Row(row) = &self.tensors else { return None };
         let mut names = row.parameters.iter().flat_map(|(_, parameters)| parameters.keys());
-        names.all(|name| name == MISSING_PARAMETER || name == NULL_PARAMETER).then_some(&row.layout)
+        names.all(|name| JOINABLE.contains(&name.as_str())).then_some(&row.layout)
     }
 
     /// Makes one message of several with equal [`Self::columns`]. It has neither an id nor parameters.
@@ -176,6 +181,10 @@ impl MessageCopy {
     }
 }
 
+fn is_for_log(parameter: &str) -> bool {
+    !FOR_CLIENTS.contains(&parameter)
+}
+
 fn parameter_bytes(parameters: &Parameters) -> usize {
     parameters.iter().map(|(name, value)| name.len() + value.encoded_len()).sum()
 }
@@ -199,7 +208,11 @@ impl Row {
             bytes_elements::push(&mut contents, raw);
         }
         let parameters = tensors.clone().map(|(_, _, _, parameters, _)| parameters).enumerate();
-        let parameters = parameters.filter(|(_, own)| !own.is_empty()).map(|(at, own)| (at, own.clone()));
+        let parameters =
+            parameters.filter(|(_, own)| own.keys().any(|name| is_for_log(name))).map(|(at, own)| {
+                let own = own.iter().filter(|(name, _)| is_for_log(name));
+                (at, own.map(|(name, value)| (name.clone(), value.clone())).collect())
+            });
         Some(Self { layout, contents, parameters: parameters.collect() })
     }
 

@@ -20,7 +20,7 @@ use crate::session::RunOutput;
 pub const EXTRA_PARAMETER: &str = "starling_extra";
 
 /// Name of the parameter with the classes that the columns of a matrix of probabilities stand for.
-pub(crate) const CLASSES_PARAMETER: &str = "classes";
+pub const CLASSES_PARAMETER: &str = "classes";
 
 /// Reads the JSON list in that parameter.
 pub fn class_names(classes: &str) -> Vec<String> {
