@@ -6,6 +6,8 @@ import random
 import re
 import tempfile
 import unittest
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from pathlib import Path
 from unittest import mock
 
@@ -152,6 +154,15 @@ class Ranking(unittest.TestCase):
         with self.assertRaisesRegex(AssertionError, "version 'v1' cannot be ranked"):
             self.node.apply("Model", "feed", {"rank": {**RANK, "by": "probabilities[2]"}})
 
+    def test_a_burst_of_requests_with_one_candidate_is_logged_with_ranks(self):
+        self.declare("single", rank=RANK, capture={})
+        self.wait_until_logged("single")
+        bodies = [{"taste": 7, "style": [number], "item_id": [f"i{number}"]} for number in range(100)]
+        with ThreadPoolExecutor(16) as pool:
+            list(pool.map(lambda body: self.predict("single", body), bodies))
+        sql = "SELECT count(rank) AS ranks, count(DISTINCT item_key) AS items FROM single WHERE inputs.taste = 7"
+        self.assertEqual(self.node.query(sql), [{"ranks": 100, "items": 100}])
+
     def test_forgetting_an_item_erases_its_labels(self):
         self.declare("shop", rank=RANK, capture={})
         decision = self.wait_until_logged("shop")
@@ -207,6 +218,10 @@ class Ranking(unittest.TestCase):
             "a request is replayed", lambda: re.search(r"v2 has (\d+)%", str(self.quality("home", "v1", "v2")["notes"]))
         )
         self.assertEqual(replayed[1], "0")
+        until = ("--until", datetime.now(UTC).isoformat())
+        (logged,) = self.node.query("SELECT count(DISTINCT decision) AS requests FROM home")
+        self.predict("home")
+        self.assertIn(f"newest {logged['requests']} requests", str(self.quality("home", "v1", "v2", *until)["notes"]))
         gate = {"quality": {"metric": "ndcg", "notWorseThan": 0.01}}
         plan = {"model": "home", "from": "v1", "to": "v2", "strategy": {"canary": {"steps": [{"weight": "100%"}]}}}
         with self.assertRaisesRegex(AssertionError, "only while both share live traffic"):

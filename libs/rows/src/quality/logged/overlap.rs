@@ -67,7 +67,7 @@ async fn overlaps(
     let is_complete = |candidates: &[Candidate]| candidates.iter().all(|candidate| candidate.score.is_some());
     if !requests.is_empty() && !requests.values().any(|candidates| is_complete(candidates)) {
         let mut all = Vec::from_iter(requests.values_mut().flatten());
-        let chosen = Vec::from_iter(all.iter().map(|candidate| ChosenRow { ..candidate.place }));
+        let chosen = Vec::from_iter(all.iter().map(|candidate| candidate.place));
         let model = pair.loader.load(1).await.map_err(RowsError::Refused)?;
         let keep = |at: usize, (_, scores): (&str, &[f64]), _| all[at].score = score_of(scores);
         Box::pin(replay(measurement, model, groups, &chosen, &mut Dictionary::default(), keep)).await?;
@@ -105,7 +105,7 @@ fn newest(
             (cast(decisions, &DataType::Utf8)?, Codes::of(versions)?.is_any_of(&[version]));
         let (requests, count, from) = &mut *kept.lock();
         for at in (0..batch.rows).filter(|at| is_of_version[*at] && ranks.is_valid(*at)) {
-            if times.value(at) < *from {
+            if !(*from..measurement.query.until_us).contains(&times.value(at)) {
                 continue;
             }
             let place =
