@@ -4,6 +4,7 @@ use half::{bf16, f16};
 use serde_json::Value;
 
 use crate::coercion::{self, Coercion, Nulls};
+use crate::decimals::short_decimal;
 use crate::packed::{self, Packing};
 use crate::{DataType, bytes_elements, elements, python_json};
 
@@ -46,7 +47,8 @@ impl<'a> Scalar<'a> {
     #[inline]
     pub(crate) fn parse_number(text: &str, data_type: DataType) -> Option<Self> {
         let integer = if data_type.is_float() { None } else { text.parse().ok() };
-        integer.map(Self::Integer).or_else(|| text.parse().ok().map(Self::Float))
+        let float = || short_decimal(text.as_bytes()).or_else(|| text.parse().ok());
+        integer.map(Self::Integer).or_else(|| float().map(Self::Float))
     }
 }
 
@@ -120,6 +122,12 @@ impl TensorBuilder {
         }
         self.count += 1;
         Ok(())
+    }
+
+    /// Does what [`Self::push`] does for a type of floats, and is small enough to be inlined.
+    #[inline(always)]
+    pub(crate) fn push_as_float(&mut self, number: f64) -> Result<(), ValueError> {
+        self.push_float(number).map(|()| self.count += 1)
     }
 
     /// Removes the values after the first `count`, which had `bytes` bytes.
@@ -239,7 +247,7 @@ impl TensorBuilder {
         self.push_integer(0)
     }
 
-    #[inline]
+    #[inline(always)]
     fn push_float(&mut self, number: f64) -> Result<(), ValueError> {
         let may_be_infinite = self.coercion.overflows || !number.is_finite();
         let check = |is_infinite: bool| {

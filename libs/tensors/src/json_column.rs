@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
+use crate::decimals::short_decimal;
 use crate::json_text::{Json, JsonKind};
 use crate::missing::with_missing_texts;
 use crate::nested_json::fold_shape;
@@ -82,12 +83,17 @@ impl<'s> JsonColumn<'s> {
     }
 
     /// Adds the value of the next row.
+    #[inline(always)]
     pub fn push_row(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
         // Most rows have a single value, as those before them had, and pass all checks of the shape.
         if self.element_depth == Some(0) && self.lengths.is_empty() && value.kind() != JsonKind::List {
             self.rows += 1;
             return self.push_element(value);
         }
+        self.push_shaped_row(value)
+    }
+
+    fn push_shaped_row(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
         let is_first = self.element_depth.is_none();
         self.push_next(value)?;
         // Later rows must have the shape of the first one.
@@ -288,7 +294,15 @@ impl<'s> JsonColumn<'s> {
         Ok(())
     }
 
+    #[inline(always)]
     fn push_element(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
+        match short_decimal(value.text().as_bytes()).filter(|_| self.data_type.is_float()) {
+            Some(number) if self.builder.push_as_float(number).is_ok() => Ok(()),
+            _ => self.push_any_element(value),
+        }
+    }
+
+    fn push_any_element(&mut self, value: Json<'_>) -> Result<(), ColumnError> {
         let (data_type, text) = (self.data_type, value.text());
         let pushed = match value.kind() {
             JsonKind::Null => self.builder.push(Scalar::Null),

@@ -1,11 +1,11 @@
-//! Walks through JSON text without building a tree. serde_json checks the syntax first, so the walk only has to find
+//! Walks through JSON text without building a tree. The syntax is checked first, so the walk only has to find
 //! where each value ends. A value keeps its exact text, and may be `NaN`, `Infinity` or `-Infinity` as in Python.
 
 use std::borrow::Cow;
 
 use serde::de::IgnoredAny;
 
-use crate::python_json;
+use crate::{json_syntax, python_json};
 
 #[derive(Debug, thiserror::Error)]
 pub enum SyntaxError {
@@ -49,7 +49,10 @@ impl<'a> Json<'a> {
     pub fn parse(body: &'a [u8]) -> Result<Self, SyntaxError> {
         let text = str::from_utf8(body)?;
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-        python_json::from_slice::<IgnoredAny>(text.as_bytes())?;
+        if !json_syntax::is_well_formed(text.as_bytes()) {
+            // serde_json says what is wrong.
+            python_json::from_slice::<IgnoredAny>(text.as_bytes())?;
+        }
         Ok(Self(text.trim_ascii()))
     }
 
@@ -91,12 +94,31 @@ impl<'a> Json<'a> {
     }
 
     /// The keys and values of an object; none for any other value.
-    pub fn entries(self) -> impl Iterator<Item = (Cow<'a, str>, Self)> {
-        let mut values = JsonValues(self.0.strip_prefix('{').unwrap_or_default());
-        std::iter::from_fn(move || {
+    pub fn entries(self) -> JsonEntries<'a> {
+        JsonEntries(JsonValues(self.0.strip_prefix('{').unwrap_or_default()))
+    }
+}
+
+pub struct JsonEntries<'a>(JsonValues<'a>);
+
+impl<'a> Iterator for JsonEntries<'a> {
+    type Item = (Cow<'a, str>, Json<'a>);
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Self::Item> {
+        let values = &mut self.0;
+        let start = values.next_start().filter(|start| values.0.as_bytes()[*start] == b'"')?;
+        let end = json_syntax::plain_text_end(values.0.as_bytes(), start + 1);
+        // Most keys have no escapes, and end at the first special character.
+        let key = if values.0.as_bytes().get(end) == Some(&b'"') {
+            let key = values.0.get(start + 1..end)?;
+            values.0 = values.0.get(end + 1..)?;
+            Cow::Borrowed(key)
+        } else {
             let key = values.next()?;
-            Some((key.as_str().unwrap_or(Cow::Borrowed(key.0)), values.next()?))
-        })
+            key.as_str().unwrap_or(Cow::Borrowed(key.0))
+        };
+        Some((key, values.next()?))
     }
 }
 
@@ -106,34 +128,30 @@ const CHUNK_BYTES: usize = 32;
 /// The values that follow an opening bracket. The keys of an object count as values.
 pub struct JsonValues<'a>(&'a str);
 
+impl JsonValues<'_> {
+    #[inline(always)]
+    fn next_start(&self) -> Option<usize> {
+        self.0.bytes().position(|byte| !is_separator(byte))
+    }
+}
+
 impl<'a> Iterator for JsonValues<'a> {
     type Item = Json<'a>;
 
     #[inline(always)]
     fn next(&mut self) -> Option<Json<'a>> {
-        let start = self.0.bytes().position(|byte| !is_separator(byte))?;
-        let rest = self.0.get(start..)?;
-        let length = match rest.as_bytes().first()? {
+        let (json, start) = (self.0.as_bytes(), self.next_start()?);
+        let end = match json[start] {
             b']' | b'}' => return None,
-            b'"' => python_json::string_bytes(rest.as_bytes()),
-            b'[' | b'{' => container_bytes(rest.as_bytes()),
-            _ => rest.bytes().position(|byte| ENDS_A_NUMBER[usize::from(byte)])?,
+            b'"' => json_syntax::string_end(json, start)?,
+            b'[' | b'{' => start + container_bytes(&json[start..]),
+            _ => json_syntax::scalar_end(json, start),
         };
-        let (value, rest) = rest.split_at_checked(length)?;
-        self.0 = rest;
+        let value = self.0.get(start..end)?;
+        self.0 = self.0.get(end..)?;
         Some(Json(value))
     }
 }
-
-/// For each byte, whether a number or a word such as `null` ends before it.
-static ENDS_A_NUMBER: [bool; 256] = {
-    let (mut ends, mut byte) = ([false; 256], 0);
-    while byte < 256 {
-        ends[byte] = is_separator(byte as u8) || matches!(byte as u8, b']' | b'}');
-        byte += 1;
-    }
-    ends
-};
 
 #[inline]
 const fn is_separator(byte: u8) -> bool {
@@ -202,6 +220,16 @@ mod tests {
             let body = serde_json::to_string(&all).unwrap();
             let found: Vec<&str> = Json::parse(body.as_bytes()).unwrap().elements().map(Json::text).collect();
             prop_assert_eq!(found, Vec::from_iter(all.iter().map(Value::to_string)));
+        }
+
+        #[test]
+        fn the_entries_of_an_indented_object_are_those_that_serde_has_written(
+            all in prop::collection::btree_map(r#"[a-z"\\é\n]{0,20}"#, values(), 0..4),
+        ) {
+            let body = serde_json::to_string_pretty(&all).unwrap();
+            let entries = Json::parse(body.as_bytes()).unwrap().entries();
+            let found = entries.map(|(key, value)| (key.into_owned(), serde_json::from_str(value.text()).unwrap()));
+            prop_assert_eq!(Vec::<(String, Value)>::from_iter(found), Vec::from_iter(all));
         }
     }
 }

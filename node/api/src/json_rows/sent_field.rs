@@ -32,7 +32,7 @@ pub(super) struct SentField<'s, 'j> {
 }
 
 impl<'s, 'j> SentField<'s, 'j> {
-    #[inline]
+    #[inline(always)]
     pub(super) fn push(
         &mut self,
         value: Json<'j>,
@@ -110,6 +110,7 @@ fn first_unusual_rows(column: &JsonColumn<'_>) -> impl Iterator<Item = (String, 
     rows.into_iter().filter(|(_, row)| *row > 0).map(move |(name, row)| (name.to_owned(), parameter(row)))
 }
 
+#[cold]
 pub(super) fn located(row: Option<usize>, field: &str, problem: impl Display) -> String {
     let row = row.map(|row| format!("row {row}, ")).unwrap_or_default();
     format!("{row}field '{}': {problem}", shortened(field))

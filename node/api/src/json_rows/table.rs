@@ -122,7 +122,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let (mut values, mut count) = (vec![None; width], 0);
         for row in rows {
             for (next, (name, value)) in row.enumerate() {
-                let is_next = matrix.columns.get(next).is_some_and(|column| *column == name);
+                let is_next = matrix.columns.get(next).is_some_and(|column| is_same(column, &name));
                 let index = if is_next { next } else { schema.position(&name)? };
                 if value.kind() == JsonKind::List || values[index].replace(value).is_some() {
                     return None;
@@ -142,7 +142,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         for (name, value) in entries {
             // Callers usually send the fields in the order of the signature.
             let index = match self.schema.fields.get(next) {
-                Some(field) if field.name == name && next < self.schema.main.field_count => next,
+                Some(field) if is_same(&field.name, &name) && next < self.schema.main.field_count => next,
                 _ => self.index_of(&name, Some(self.rows + 1))?,
             };
             self.add_value(index, value)?;
@@ -260,6 +260,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         self.fields.iter().flatten()
     }
 
+    #[inline(always)]
     fn add_value(&mut self, index: usize, value: Json<'j>) -> Result<(), String> {
         let row = self.rows + 1;
         if self.field_at(index).rows < self.rows {
@@ -485,6 +486,12 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         }
         if names.is_empty() { "none".to_owned() } else { names.join(", ") }
     }
+}
+
+/// Names are short, so this is faster than the call of `memcmp` that `==` makes.
+#[inline(always)]
+fn is_same(one: &str, other: &str) -> bool {
+    one.len() == other.len() && one.bytes().zip(other.bytes()).all(|(one, other)| one == other)
 }
 
 fn only(mut indexes: impl Iterator<Item = usize>) -> Option<usize> {

@@ -3,13 +3,9 @@
 
 use starling_rows::model::Element;
 use starling_tensors::bytes_elements;
+use starling_tensors::decimals::short_decimal;
 use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::missing::MISSING_TEXT;
-
-/// Every integer with this many digits has an exact FP64.
-const EXACT_DIGITS: usize = 15;
-const POWERS_OF_TEN: [f64; EXACT_DIGITS] =
-    [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14];
 
 /// The type of a pass-through field or a lookup key with this value, if it is one of the usual two.
 pub(super) fn own_type(value: Json<'_>) -> Option<Element> {
@@ -75,23 +71,11 @@ fn integer(json: &[u8]) -> Option<i64> {
 }
 
 /// The nearest FP64. `None` also for an integer that it may not hold exactly.
-#[inline]
+#[inline(always)]
 fn float(json: &[u8]) -> Option<f64> {
-    let unsigned = json.strip_prefix(b"-").unwrap_or(json);
-    let (mut digits, mut point) = (0_u64, None);
-    for (at, byte) in unsigned.iter().enumerate() {
-        match byte {
-            b'0'..=b'9' if at < EXACT_DIGITS => digits = digits * 10 + u64::from(byte - b'0'),
-            b'.' if at < EXACT_DIGITS => point = Some(at),
-            _ if point.is_none() && unsigned.iter().all(u8::is_ascii_digit) => return None,
-            _ => return str::from_utf8(json).ok()?.parse().ok().filter(|it: &f64| it.is_finite()),
-        }
-    }
-    // Both numbers are exact, so the division rounds correctly.
-    let value = digits as f64 / POWERS_OF_TEN[point.map_or(0, |point| unsigned.len() - point - 1)];
-    match json {
-        b"" | b"-0" => None,
-        [b'-', ..] => Some(-value),
-        _ => Some(value),
-    }
+    let long = || {
+        let is_integer = json.iter().all(|byte| byte.is_ascii_digit() || *byte == b'-');
+        str::from_utf8(json).ok()?.parse().ok().filter(|it: &f64| it.is_finite() && !is_integer)
+    };
+    short_decimal(json).or_else(long).filter(|_| json != b"-0")
 }
