@@ -14,7 +14,7 @@ const KEPT_FREE_MAX_BYTES: u64 = 1024 * MEBIBYTE;
 /// With less free space than this a node may fail to start.
 const NEEDED_TO_START_BYTES: u64 = 16 * MEBIBYTE;
 
-/// The disk has no room for an artifact, or for feedback.
+/// The disk is too full for an artifact, or for feedback.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the disk of {folder} is full: {free} are free and {needed} are needed, {kept} of them for the log, the history and snapshots; free space or enlarge the disk; the usual causes are the inference log (`capture.retention`), Python environments and old versions (`starling model delete`)",

@@ -232,7 +232,7 @@ impl LocalStore {
         Ok(deleted)
     }
 
-    /// Deletes artifacts without a version if there is no room for `bytes`.
+    /// Deletes artifacts without a version if the disk is too full for `bytes`.
     pub(super) fn free_space(&self, bytes: u64) -> io::Result<()> {
         if self.check_space(bytes)?.is_err() {
             self.delete_unneeded(VERSION_COMES_WITHIN)?;

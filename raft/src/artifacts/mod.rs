@@ -224,7 +224,7 @@ impl ArtifactStore {
         }
     }
 
-    /// Deletes artifacts without a version if there is no room for `size_bytes`.
+    /// Deletes artifacts without a version if the disk is too full for `size_bytes`.
     async fn free_space(&self, size_bytes: u64) {
         let shelf = self.inner.shelf.clone();
         if let Err(error) = blocking(move || shelf.free_space(size_bytes)).await {

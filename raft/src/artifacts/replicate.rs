@@ -82,7 +82,7 @@ async fn ask_until(
                 let mut client = ArtefactsClient::new(channel);
                 match timeout_at(deadline, client.replicate(request.clone())).await {
                     Ok(Ok(_)) => return (voter, Ok(())),
-                    // The voter has no room, even after it has tried to make some.
+                    // The voter's disk is too full, even after it has deleted unused artifacts.
                     Ok(Err(status)) if status.code() == Code::ResourceExhausted => {
                         return (voter, Err(status.message().to_owned()));
                     }
