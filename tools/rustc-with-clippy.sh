@@ -28,6 +28,11 @@ for argument; do
     set -- "$@" "$argument"
 done
 
+# The tests start the program thousands of times. At a fixed address, it starts without relocating its tables.
+if ! $is_release && [ "${CARGO_BIN_NAME:-}" = starling ] && [ "$(uname)" = Linux ]; then
+    set -- "$@" -C relocation-model=static
+fi
+
 # All clones share one build folder. Note which clone this output belongs to, so that
 # prune-builds.sh can delete it when the clone is gone.
 if [ -n "$hash" ] && [ -n "$folder" ]; then
