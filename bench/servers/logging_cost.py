@@ -94,7 +94,7 @@ def main() -> None:
     os.environ["STARLING_PYTHON_ENV"] = "PYTHONPATH"
     node = Node("--log-level", "error", "--record-interval", "1h")
     try:
-        measure(node, file, *((1, 2) if options.quick else (5, 5)))
+        measure(node, file, *((1, 2) if options.quick else (11, 5)))
     finally:
         node.stop()
 
