@@ -1,5 +1,6 @@
 """The record of predictions: what clients saw stands in tables once, and SQL finds it."""
 
+import contextlib
 import io
 import json
 import os
@@ -193,6 +194,18 @@ class Record(unittest.TestCase):
         self.assertIn("no model 'digit' is known or was recorded", done.stderr)
         left = [file for file in (self.node.data / "record").rglob("*") if file.is_file() and b"grace" in file.read_bytes()]
         self.assertEqual(left, [])
+
+    def test_forgetting_does_not_wait_for_an_idle_core(self):
+        self.declare("{}")
+        self.ask(2)
+        command = [BINARY, "--server", self.node.server, "forget", "digits", "--where", "request_id = 'r0'"]
+        policies = set()
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as forget:
+            while forget.poll() is None:
+                workers = subprocess.run(["pgrep", "--parent", str(self.node.process_id())], capture_output=True)
+                with contextlib.suppress(ProcessLookupError):
+                    policies.update(os.sched_getscheduler(int(worker)) for worker in workers.stdout.split())
+        self.assertEqual((forget.returncode, policies), (0, {os.SCHED_OTHER}))
 
     def test_recorded_inputs_are_asked_again(self):
         self.declare("{}")

@@ -85,7 +85,7 @@ async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
             InferenceLogTable::at(&table)?.forget(&forget::condition(which)?, writers).await?
         }
         RecordRequest::ForgetPiece { piece, name, which } => forget::take_out(&piece, &name, which).await?,
-        RecordRequest::Write { pieces, writer, place } => {
+        RecordRequest::Write { pieces, writer, place, .. } => {
             let mut rows = 0;
             for piece in &pieces {
                 for (model, found) in read(piece)? {

@@ -257,7 +257,7 @@ impl InferenceLogInner {
             tracing::warn!(%error, "an earlier erasure is still incomplete");
         }
         // Entries that cannot be written to the tables are searched in the journal.
-        let _ = self.write().await;
+        let _ = self.write_for_erasure().await;
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
         self.drop_copies_of_heard()?;
@@ -295,7 +295,7 @@ impl InferenceLogInner {
     /// first error.
     pub(super) async fn forget(&self, name: &str, condition: String) -> Result<u64, InferenceLogError> {
         // Entries that cannot be written to the tables are deleted from the journal.
-        let _ = self.write().await;
+        let _ = self.write_for_erasure().await;
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
         self.drop_copies_of_heard()?;

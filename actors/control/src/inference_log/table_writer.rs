@@ -49,7 +49,7 @@ impl InferenceLogInner {
     pub(super) async fn run_writer(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.config.interval).await;
-            if let Err(error) = self.bring(Tries::AreCounted).await {
+            if let Err(error) = self.bring(Occasion::Timer).await {
                 tracing::warn!(%error, "predictions wait in the journal; trying again");
             }
             if let Err(error) = self.send_pending_erasures().await {
@@ -63,10 +63,15 @@ impl InferenceLogInner {
 
     /// After this, the tables contain everything that was answered here before the call.
     pub(super) async fn write(&self) -> Result<(), InferenceLogError> {
-        self.bring(Tries::AreNot).await
+        self.bring(Occasion::Read).await
     }
 
-    async fn bring(&self, tries: Tries) -> Result<(), InferenceLogError> {
+    /// Like [`Self::write`], without waiting for an idle core.
+    pub(super) async fn write_for_erasure(&self) -> Result<(), InferenceLogError> {
+        self.bring(Occasion::Erasure).await
+    }
+
+    async fn bring(&self, occasion: Occasion) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
         self.journal.seal().await;
         let mut at_once = if self.forwards_journal() { 1 } else { PIECES_AT_ONCE };
@@ -84,7 +89,9 @@ impl InferenceLogInner {
             }
             let written = match self.forwards_journal() {
                 true => self.forward(&pieces[0]).await,
-                false => self.append(self.consensus.node_id(), pieces.clone()).await,
+                false => {
+                    self.append(self.consensus.node_id(), pieces.clone(), occasion == Occasion::Erasure).await
+                }
             };
             match (written, &pieces[..]) {
                 (Ok(()), _) => {
@@ -96,7 +103,7 @@ impl InferenceLogInner {
                 // Either one of the pieces or the disk is the cause, so the pieces are tried one by one.
                 (Err(_), [_, _, ..]) => at_once = 1,
                 (Err(error @ (InferenceLogError::Mistake(_) | InferenceLogError::Died(_))), [piece])
-                    if tries == Tries::AreCounted && writing.is_hopeless(piece) =>
+                    if occasion == Occasion::Timer && writing.is_hopeless(piece) =>
                 {
                     self.journal.quarantine(piece, &error)?;
                 }
@@ -109,14 +116,19 @@ impl InferenceLogInner {
     pub(super) async fn write_for(&self, node: NodeId, piece: PathBuf) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
         writing.commits += 1;
-        self.append(node, vec![piece]).await
+        self.append(node, vec![piece], false).await
     }
 
     /// The tables remember the last file of each node, and skip those that they have.
-    async fn append(&self, node: NodeId, pieces: Vec<PathBuf>) -> Result<(), InferenceLogError> {
+    async fn append(
+        &self,
+        node: NodeId,
+        pieces: Vec<PathBuf>,
+        is_waited_for: bool,
+    ) -> Result<(), InferenceLogError> {
         let cluster = self.consensus.cluster_id().uuid().simple().to_string();
         let writer = format!("starling-{}-{node}", &cluster[..8]);
-        work(&RecordRequest::Write { pieces, writer, place: self.place() }).await.map(drop)
+        work(&RecordRequest::Write { pieces, writer, place: self.place(), is_waited_for }).await.map(drop)
     }
 
     /// Merges small files and deletes expired data, if that is due.
@@ -184,12 +196,13 @@ impl InferenceLogInner {
     }
 }
 
-/// Whether a failure counts as a try of the piece. Queries may repeat within seconds, so their failures do
-/// not count.
+/// Why the journal is written to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Tries {
-    AreCounted,
-    AreNot,
+enum Occasion {
+    /// Only these failures count as tries of a piece, because queries may repeat within seconds.
+    Timer,
+    Read,
+    Erasure,
 }
 
 fn cutoffs(state: &State, now: WallTime) -> Cutoffs {

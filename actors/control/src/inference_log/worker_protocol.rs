@@ -21,6 +21,8 @@ pub enum RecordRequest {
         writer: String,
         /// Folder with a table for each model.
         place: String,
+        #[serde(default)]
+        is_waited_for: bool,
     },
     /// Merge small files, and delete old rows.
     Tidy {
@@ -122,9 +124,13 @@ impl RecordRequest {
     pub fn is_waited_for(&self) -> bool {
         match self {
             Self::Quality(task) => task.request.is_waited_for,
-            Self::Query { .. } | Self::Find { .. } | Self::TakeCases { .. } | Self::CompareDrift { .. } => {
-                true
-            }
+            Self::Write { is_waited_for, .. } => *is_waited_for,
+            Self::Query { .. }
+            | Self::Find { .. }
+            | Self::Forget { .. }
+            | Self::ForgetPiece { .. }
+            | Self::TakeCases { .. }
+            | Self::CompareDrift { .. } => true,
             _ => false,
         }
     }
@@ -133,7 +139,9 @@ impl RecordRequest {
     pub fn may_quote(&self) -> bool {
         match self {
             Self::Query { may_quote, .. } => *may_quote,
-            Self::TakeCases { .. } => false,
+            Self::Write { .. } | Self::Forget { .. } | Self::ForgetPiece { .. } | Self::TakeCases { .. } => {
+                false
+            }
             _ => self.is_waited_for(),
         }
     }
