@@ -11,9 +11,12 @@ The first example is every code block from the first one of the page up to the n
 Each example starts from step 1 of the tutorial, on a node of its own.
 """
 
+import atexit
 import json
 import re
+import shutil
 import subprocess
+import tempfile
 import textwrap
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -37,6 +40,10 @@ FILE_NAME = {"yaml": re.compile(r"`([\w-]+\.yaml)`"), "python": re.compile(r"`([
 PORT_FLAG = re.compile(r" --(rest|grpc|metrics|peer)-port (\d+)")
 DEFAULT_PORTS = {"rest": "8000", "grpc": "8001", "metrics": "8002", "peer": "8003"}
 LOCAL_ADDRESS = re.compile(r"\b(?:localhost|127\.0\.0\.1):(\d+)")
+_SHARED = tempfile.TemporaryDirectory(prefix="starling-guides-")
+atexit.register(_SHARED.cleanup)
+# The example's folder after `python train.py`, which takes longer than most examples.
+TRAINED = Path(_SHARED.name) / "trained"
 
 
 @dataclass
@@ -139,7 +146,11 @@ class GuideTest(PageTest):
         self.prepare("examples/churn", None)
         (self.root / ".curlrc").write_text("fail\nshow-error\n")
         self.environment["CURL_HOME"] = str(self.root)
-        self.take(Step("python train.py", "", (0, 0)))
+        if TRAINED.exists():
+            shutil.copytree(TRAINED, self.folder, dirs_exist_ok=True)
+        else:
+            self.take(Step("python train.py", "", (0, 0)))
+            shutil.copytree(self.folder, TRAINED)
         self.run_command("starling serve")
         self.run_command("starling model push churn churn-v1.onnx --label v1")
 

@@ -228,9 +228,12 @@ def listed(answer):
 
 def eventually(what, condition, limit_seconds=30):
     """Waits until a condition holds, and gives what it gave then."""
-    deadline = time.monotonic() + limit_seconds
+    began = asked = time.monotonic()
     while not (held := condition()):
-        if time.monotonic() > deadline:
+        now = time.monotonic()
+        if now > began + limit_seconds:
             raise AssertionError(f"not within {limit_seconds} s: {what}")
-        time.sleep(0.02)
+        # A condition that starts a process would otherwise take a whole core from the work that it waits for.
+        time.sleep(max(0.02, min(3 * (now - asked), (now - began) / 5, 0.5)))
+        asked = time.monotonic()
     return held

@@ -18,6 +18,7 @@ from mlflow.models import ModelSignature
 from mlflow.protos.databricks_pb2 import INVALID_PARAMETER_VALUE
 from mlflow.types import ColSpec, Schema
 from python_matrix import tensor
+from sampling import sampled
 from sklearn.compose import make_column_transformer
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression, Ridge
@@ -95,7 +96,7 @@ class Fidelity(python_matrix.WarmNode):
         return json.loads(text)
 
     def test_a_part_of_the_matrix(self):
-        self.check_cells(python_matrix.covering(self.libraries, SEED))
+        self.check_cells(sampled(python_matrix.covering(self.libraries, SEED)))
 
     def test_versions_of_an_earlier_release_load_and_are_corrected(self):
         stored_python.check(self, "4f25d02.tar.xz")

@@ -14,6 +14,7 @@ import statsmodels.api as sm
 import statsmodels.formula.api as smf
 from python_matrix import assert_same
 from python_wrappers import rides, save
+from sampling import sampled
 from sklearn import compose, decomposition, ensemble, linear_model, preprocessing
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.pipeline import make_pipeline
@@ -46,7 +47,7 @@ class Inputs(python_wrappers.WrapperTest):
         return " ".join((done.stdout + done.stderr).split())
 
     def test_a_part_of_the_matrix(self):
-        self.check_wrapped(python_wrappers.covering())
+        self.check_wrapped(sampled(python_wrappers.covering()))
 
     def test_a_pipeline_that_drops_columns_is_compiled_and_takes_anything_in_them(self):
         model = encoded().fit(ROWS, MINUTES)

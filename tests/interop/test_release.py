@@ -16,6 +16,7 @@ import joblib
 import lightgbm
 import numpy
 import pandas
+import warm_python
 import xgboost
 from onnx_file import identity
 from sklearn.impute import SimpleImputer
@@ -29,11 +30,13 @@ HELD = {"strategy": {"canary": {"steps": [{"weight": "50%", "pause": "1h"}, {"we
 
 
 class ReleaseTest(unittest.TestCase):
+    python = sys.executable
+
     def setUp(self):
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-release-")))
 
     def start(self, *flags):
-        with mock.patch.dict(os.environ, STARLING_PYTHON=sys.executable, STARLING_PYTHON_ENV="PYTHONPATH"):
+        with mock.patch.dict(os.environ, STARLING_PYTHON=self.python, STARLING_PYTHON_ENV="PYTHONPATH"):
             node = Node("--record-interval", "1s", "--job-places", self.folder, *flags)
         self.addCleanup(node.stop)
         return node
@@ -249,6 +252,12 @@ class EveryWeek(ReleaseTest):
 
 class QualityGate(ReleaseTest):
     """Pickled pipelines on rows with gaps. Each request has new customers, whose outcomes are in a table."""
+
+    @classmethod
+    def setUpClass(cls):
+        folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-warm-")))
+        modules = ["pandas", "sklearn.impute", "sklearn.linear_model", "sklearn.pipeline"]
+        cls.python = str(cls.enterClassContext(warm_python.interpreter(folder, modules)))
 
     def setUp(self):
         super().setUp()
