@@ -13,7 +13,15 @@ from sklearn.decomposition import PCA
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import MaxAbsScaler, MinMaxScaler, Normalizer, OneHotEncoder, RobustScaler, StandardScaler
+from sklearn.preprocessing import (
+    MaxAbsScaler,
+    MinMaxScaler,
+    Normalizer,
+    OneHotEncoder,
+    OrdinalEncoder,
+    RobustScaler,
+    StandardScaler,
+)
 from training_cases import HAS_GAP, SINGLE, TARGET, WIDE, TrainingTest
 
 from node import Node
@@ -21,6 +29,10 @@ from node import Node
 
 def boosted(*steps):
     return make_pipeline(*steps, xgboost.XGBRegressor(n_estimators=12, n_jobs=1))
+
+
+def objects(values, missing):
+    return pd.Series([missing if gap else value for value, gap in zip(values, HAS_GAP, strict=True)], dtype=object)
 
 
 class TrainingTypes(TrainingTest):
@@ -88,11 +100,6 @@ class TrainingTypes(TrainingTest):
             self.assertIn("had float32 or float64", self.pushed(self.saved(boosted(step).fit(table[columns], TARGET))))
 
     def test_a_null_is_the_missing_value_of_the_training_table(self):
-        def objects(values, missing):
-            return pd.Series(
-                [missing if gap else value for value, gap in zip(values, HAS_GAP, strict=True)], dtype=object
-            )
-
         words, flags = np.where(WIDE.age > 35, "old", "young").tolist(), (WIDE.stars > 2).tolist()
         table = pd.DataFrame(
             {
@@ -116,6 +123,21 @@ class TrainingTypes(TrainingTest):
             remainder=OneHotEncoder(handle_unknown="ignore"),
         )
         self.assert_exact(make_pipeline(columns, Ridge()).fit(table, TARGET + 5 * HAS_GAP), table)
+
+    def test_a_none_that_passed_an_imputer_gets_its_answer_alone_and_beside_texts(self):
+        """pandas 3 hands it to the encoder as NaN, but only beside a text."""
+        table = pd.DataFrame({"plan": objects(np.where(WIDE.age > 35, "old", "young").tolist(), None), "age": WIDE.age})
+        gap = table[HAS_GAP][:1]
+        for encoder in (OneHotEncoder(sparse_output=False), OrdinalEncoder(encoded_missing_value=-1)):
+            steps = make_pipeline(SimpleImputer(strategy="constant", fill_value="old", add_indicator=True), encoder)
+            model = make_pipeline(make_column_transformer((steps, ["plan"])), Ridge()).set_output(transform="pandas")
+            model.fit(table, TARGET + 5 * HAS_GAP)
+            for flags in ([], ["--engine", "python"]):
+                folder = self.saved(model)
+                self.assertNotIn("warning", self.pushed(folder, *flags))
+                expected = model.predict(table)
+                self.assert_close(self.predicted(folder.name, table), {"output": expected})
+                self.assert_close(self.predicted(folder.name, gap), {"output": expected[HAS_GAP][:1]})
 
     def test_a_request_reaches_categories_that_are_neither_text_nor_numbers(self):
         turn = (WIDE.visits % 3).astype(int)

@@ -46,6 +46,8 @@ class Source:
     markers: tuple[Any, ...] = ()
     # Steps behind a scaler show only the precision of the input, and not which values it takes.
     is_scaled: bool = False
+    # Whether an imputer has left no NaN in the column.
+    has_nan_filled: bool = False
 
 
 # The columns that a step gets or gives, with None for each that was computed.
@@ -132,7 +134,11 @@ def follow_step(step: Any, sources: Sources, features: list[Feature]) -> Sources
         return [source and replace(source, is_scaled=True) for source in sources]
     described = described_by(step) if any(source and not source.is_scaled for source in sources) else []
     if len(described) == len(sources):
+        # Categories that the user has listed show nothing about the training data.
+        are_learned = kind in ENCODERS and isinstance(getattr(step, "categories", None), str)
         for source, feature in zip(sources, described, strict=True):
+            if are_learned and source and source.has_nan_filled:
+                feature = with_none_for_nan(feature)
             note_all([source], replace(feature, readings=feature.readings or read.readings), features)
     elif reads_texts(step):
         # An empty cell is an empty text, which is the only kind of gap that a vectorizer takes.
@@ -169,8 +175,12 @@ def follow_imputer(imputer: Any, read: Feature, sources: Sources, features: list
     marked = [source and replace(source, markers=source.markers or (imputer.missing_values,)) for source in sources]
     # It leaves out the columns that had no value in training.
     keeps_all = getattr(imputer, "keep_empty_features", False)
-    fills = zip(marked, imputer.statistics_, strict=False)
-    kept = [source for source, fill in fills if keeps_all or fill is None or not is_missing(fill)]
+    fills_nan = isinstance(imputer.missing_values, float) and is_missing(imputer.missing_values)
+    kept = [
+        replace(source, has_nan_filled=True) if source and fills_nan and not is_missing(fill) else source
+        for source, fill in zip(marked, imputer.statistics_, strict=False)
+        if keeps_all or fill is None or not is_missing(fill)
+    ]
     return kept + [None] * (len(imputer.indicator_.features_) if imputer.add_indicator else 0)
 
 
@@ -262,6 +272,16 @@ def note_all(sources: Sources, read: Feature, features: list[Feature]) -> None:
             # The members of an ensemble may have seen different rows.
             found = replace(found, categories=list(dict.fromkeys([*known.categories, *found.categories])))
         features[source.place] = with_missing_value(max(found, known, key=precedence), known)
+
+
+def with_none_for_nan(feature: Feature) -> Feature:
+    """A NaN that an encoder has learned behind an imputer of NaN was None in the training data. The imputer let it
+    pass, and pandas 3 turned it into NaN between the two steps."""
+    are_nan = [isinstance(one, float) and is_missing(one) for one in feature.categories]
+    if not any(are_nan):
+        return feature
+    categories = [None if is_nan else one for one, is_nan in zip(feature.categories, are_nan, strict=True)]
+    return replace(feature, categories=categories, none_became_nan=True)
 
 
 def with_missing_value(feature: Feature, known: Feature) -> Feature:

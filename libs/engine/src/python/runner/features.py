@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from numbers import Real
 from typing import Any
 
 import numpy
@@ -47,6 +48,8 @@ class Feature:
     refuses_unknown: bool = False
     # The value that the model gets for a missing text. None also stands for a missing number.
     missing: Any = numpy.nan
+    # Whether None passed an imputer in training, and reached the encoder as NaN.
+    none_became_nan: bool = False
     # A text that an imputer takes for a missing value, such as "?".
     missing_word: str | None = None
     # Whether whole numbers in the sample are codes. As text, they keep leading zeros, and gaps do not make them floats.
@@ -114,6 +117,18 @@ class Estimator:
             return ()
 
 
+@Real.register
+class UnfilledNan:
+    """What scikit-learn's encoders take for NaN, and its imputers let pass. None would not do: pandas 3 turns it into
+    NaN only beside a text, so the answer for a row would depend on the other rows."""
+
+    def __float__(self) -> float:
+        return numpy.nan
+
+
+UNFILLED_NAN = UnfilledNan()
+
+
 def same_name(name: object) -> str:
     """LightGBM replaces the spaces in a name."""
     return re.sub(r"\s", "_", str(name))
@@ -167,6 +182,9 @@ def preparation(features: dict[Any, Feature], flags: list[Any]) -> Callable[[Any
             rows[label] = cells.astype(features[label].category_type) if features[label].has_times else cells
         for label in filter(rows.__contains__, with_none):
             rows[label] = rows[label].astype(object).where(rows[label].notna(), None)
+            if features[label].none_became_nan:
+                cells = [UNFILLED_NAN if cell is None else cell for cell in rows[label]]
+                rows[label] = pandas.Series(cells, rows.index, dtype=object)
         for label, (dtype, refuses_unknown) in encoded.items():
             rows[label] = categorical(str(label), rows[label], dtype, refuses_unknown)
         return rows
