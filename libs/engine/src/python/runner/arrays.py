@@ -139,14 +139,15 @@ def read(memory, datatype, as_text, offset, size, shape):
     if datatype != "BYTES":
         return numpy.ndarray(shape, TYPES[datatype], memory, offset).copy()
     joined, count = memory[offset : offset + size], math.prod(shape)
-    if count >= MANY_TEXTS and size <= count * SHORT_TEXT_BYTES and (texts := split_short_texts(joined, count)):
-        return of_scalars(list(map(bytes.decode, texts)) if as_text else texts).reshape(shape)
+    if count >= MANY_TEXTS and size <= count * SHORT_TEXT_BYTES and (parted := with_separators(joined, count)):
+        texts = parted.decode().split("\0" * 4) if as_text else parted.split(bytes(4))
+        return of_scalars(texts)[1:].reshape(shape)
     return of_scalars(split_texts(joined, as_text)).reshape(shape)
 
 
-def split_short_texts(joined, count):
-    """Splits without a loop if each text has 1 to 255 bytes and no zero byte, and else returns None. The only zeros
-    are then the last three bytes of each length."""
+def with_separators(joined, count):
+    """Replaces each length by four zeros, if each text has 1 to 255 bytes and no zero byte, and else returns None.
+    The only zeros are then the last three bytes of each length."""
     codes = numpy.frombuffer(joined, "u1")
     zeros = numpy.flatnonzero(codes == 0)
     if len(zeros) != 3 * count:
@@ -157,4 +158,4 @@ def split_short_texts(joined, count):
         return None
     codes = codes.copy()
     codes[starts] = 0
-    return codes.tobytes().split(bytes(4))[1:]
+    return codes.tobytes()

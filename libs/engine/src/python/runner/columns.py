@@ -4,7 +4,6 @@ The protocol has only numbers, booleans and bytes. A date travels as ISO 8601 te
 object as JSON. A missing text is MISSING_TEXT, and integers or booleans with gaps arrive as floats with NaN.
 """
 
-import contextlib
 import json
 import re
 from collections.abc import Hashable, Sequence
@@ -107,7 +106,8 @@ class Column:
         """Converts an input to the values that the model gets."""
         if isinstance(tensor, Unpacked):
             return tensor.values
-        values = tensor if self.kind == "number" else self.all_parsed(tensor.ravel().tolist()).reshape(tensor.shape)
+        is_parsed = self.kind == "number" or self.kind == "text" and tensor.size and isinstance(tensor.flat[0], str)
+        values = tensor if is_parsed else self.all_parsed(tensor.ravel().tolist()).reshape(tensor.shape)
         if self.depth:
             return arrays.of_objects(values.tolist() if self.kind == "text" else list(values))
         if isinstance(self.dtype, pandas.CategoricalDtype):
@@ -130,10 +130,6 @@ class Column:
         return values
 
     def all_parsed(self, elements: list[bytes]) -> Any:
-        if self.kind == "text":
-            # MISSING_TEXT is not UTF-8, so a column with a gap goes on to `parsed`.
-            with contextlib.suppress(UnicodeDecodeError):
-                return arrays.of_scalars(list(map(bytes.decode, elements)))
         # Equal elements are parsed once and share their value, unless the model could change that value.
         if self.kind == "json":
             return arrays.of_objects([self.parsed(element) for element in elements])

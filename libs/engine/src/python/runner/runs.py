@@ -39,11 +39,13 @@ class Runs:
         lengths = {tensors.shape(part)[0] for name, part in self.sample.items() if name not in form.optional}
         if len(lengths) > 1 or 0 in lengths:
             raise NotServable("`sample` needs a row at least, and all of its inputs the same number of rows")
-        # A table decodes its texts itself.
-        self.has_texts = [
-            spec["datatype"] == "BYTES" and not form.is_table and is_text(tensors, part)
-            for spec, part in zip(self.inputs, self.sample.values())
-        ]
+        if hasattr(form, "columns"):
+            self.has_texts = [column.kind == "text" for column in form.columns]
+        else:
+            self.has_texts = [
+                spec["datatype"] == "BYTES" and is_text(tensors, part)
+                for spec, part in zip(self.inputs, self.sample.values())
+            ]
         self.form_of_run = form_of_run([len(spec["shape"]) for spec in self.inputs])
         types = {spec["datatype"] for spec in self.inputs}
         self.is_block = form.takes_blocks and len(types) == 1 and "BYTES" not in types
@@ -243,7 +245,10 @@ class Runs:
             try:
                 parts.append(self.tensors.read(memory, spec["datatype"], has_texts, offset, size, shape))
             except UnicodeDecodeError as error:
-                raise WrongInput(f"input '{spec['name']}' takes text, and this is not UTF-8") from error
+                if not self.form.is_table:
+                    raise WrongInput(f"input '{spec['name']}' takes text, and this is not UTF-8") from error
+                # MISSING_TEXT is not UTF-8 either. A table tells the two apart.
+                parts.append(self.tensors.read(memory, "BYTES", False, offset, size, shape))
         return rows, self.form.build(parts)
 
     def unpacked(self, place, packing, offset, size, rows):
