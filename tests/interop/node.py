@@ -1,9 +1,11 @@
 """One real `starling` process for the tests: started, given models, asked, watched, and stopped."""
 
 import atexit
+import contextlib
 import http.client
 import json
 import os
+import signal
 import socket
 import subprocess
 import tempfile
@@ -35,6 +37,7 @@ class Node:
         folder = Path(self._folder.name)
         self._log = log or open(folder / "node.log", "wb")
         self.data = data or folder / "data"
+        self._leaves_nothing = data is None and log is None
         self._ready_file = folder / "ready.json"
         ports = [flag for name in ("rest", "grpc", "metrics", "peer") for flag in (f"--{name}-port", "0")]
         self._command = [BINARY, "serve", "--data-dir", self.data, "--ready-file", self._ready_file, *ports, *flags]
@@ -205,6 +208,9 @@ class Node:
         self._process.terminate()
 
     def stop(self):
+        """Ends it and deletes its folder. An orderly end takes seconds, which only pay if its data or its log stay."""
+        if self._leaves_nothing and self.is_running():
+            kill_with_descendants(self._process.pid)
         self.end()
         self._log.close()
         self._folder.cleanup()
@@ -217,6 +223,15 @@ class Node:
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
+
+
+def kill_with_descendants(process_id):
+    """A worker that outlived its node could write to a folder while the test deletes it."""
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(process_id, signal.SIGSTOP)
+        for child in subprocess.run(["pgrep", "--parent", str(process_id)], capture_output=True).stdout.split():
+            kill_with_descendants(int(child))
+        os.kill(process_id, signal.SIGKILL)
 
 
 def listed(answer):

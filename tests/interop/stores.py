@@ -233,7 +233,7 @@ auto.create.topics.enable=false
         self._run("crash", self._folder.name)
 
     def stop(self):
-        self._run("stop", self._folder.name)
+        self.crash()
         self._folder.cleanup()
 
     def topic(self, name, partitions=1, **settings):

@@ -31,6 +31,14 @@ HELD = {"strategy": {"canary": {"steps": [{"weight": "50%", "pause": "1h"}, {"we
 
 class ReleaseTest(unittest.TestCase):
     python = sys.executable
+    # The modules of an interpreter that stays warm.
+    imported = ()
+
+    @classmethod
+    def setUpClass(cls):
+        if cls.imported:
+            folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-warm-")))
+            cls.python = str(cls.enterClassContext(warm_python.interpreter(folder, cls.imported)))
 
     def setUp(self):
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-release-")))
@@ -140,6 +148,8 @@ class Command(ReleaseTest):
 
 
 class EveryWeek(ReleaseTest):
+    imported = ("pandas", "sklearn.linear_model", "xgboost", "lightgbm")
+
     def setUp(self):
         super().setUp()
         self.node = self.start()
@@ -253,11 +263,7 @@ class EveryWeek(ReleaseTest):
 class QualityGate(ReleaseTest):
     """Pickled pipelines on rows with gaps. Each request has new customers, whose outcomes are in a table."""
 
-    @classmethod
-    def setUpClass(cls):
-        folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-warm-")))
-        modules = ["pandas", "sklearn.impute", "sklearn.linear_model", "sklearn.pipeline"]
-        cls.python = str(cls.enterClassContext(warm_python.interpreter(folder, modules)))
+    imported = ("pandas", "sklearn.impute", "sklearn.linear_model", "sklearn.pipeline")
 
     def setUp(self):
         super().setUp()
