@@ -156,7 +156,7 @@ def latency(contestants, who, seconds):
 
 
 def main(starling, is_quick):
-    rounds, total, seconds = (1, 50_000, 5) if is_quick else (3, 400_000, 5)
+    rounds, total, seconds = (1, 50_000, 5) if is_quick else (7, 400_000, 5)
     kafka, redis, node = Kafka(), Redis(), None
     try:
         node = Node("--job-places", f"kafka://{kafka.address}")

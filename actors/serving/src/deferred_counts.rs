@@ -1,7 +1,7 @@
 //! Requests that are counted and recorded only once it is certain that their answers are kept. The
 //! transaction of a stream may fail, and then its messages are sent again.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
 
 /// By the name of the group, `SIZE_MAX` together.
 #[derive(Debug)]
-pub(crate) struct DeferredCounts<T, const SIZE_MAX: u64>(Mutex<HashMap<String, Group<T>>>);
+pub(crate) struct DeferredCounts<T, const SIZE_MAX: u64>(Mutex<BTreeMap<String, Group<T>>>);
 
 #[derive(Debug)]
 struct Group<T> {
@@ -42,7 +42,7 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
         if group.len() > NAME_BYTES_MAX {
             return Some(one);
         }
-        let is_full = |groups: &HashMap<String, Group<T>>| {
+        let is_full = |groups: &BTreeMap<String, Group<T>>| {
             let held: u64 = groups.values().map(|group| group.size).sum();
             held.saturating_add(size) > SIZE_MAX || (is_new && groups.len() >= GROUPS_MAX)
         };
@@ -58,10 +58,13 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
             };
             groups.remove(&oldest);
         }
-        let empty = || Group { began: now, size: 0, all: Vec::new() };
-        let group = groups.entry(group.to_owned()).or_insert_with(empty);
-        group.size += size;
-        group.all.push(one);
+        match groups.get_mut(group) {
+            Some(known) => {
+                known.size += size;
+                known.all.push(one);
+            }
+            None => drop(groups.insert(group.to_owned(), Group { began: now, size, all: vec![one] })),
+        }
         None
     }
 

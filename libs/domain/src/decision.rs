@@ -118,13 +118,18 @@ impl Decision {
         bytes.push(check);
         push_base64(bytes.written(), to);
     }
+
+    /// Like `to_string`, with a single allocation.
+    pub fn to_text(&self) -> String {
+        let mut text = String::with_capacity(TEXT_BYTES_MAX);
+        self.encode_into(&mut text);
+        text
+    }
 }
 
 impl fmt::Display for Decision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut text = String::with_capacity(TEXT_BYTES_MAX);
-        self.encode_into(&mut text);
-        f.write_str(&text)
+        f.write_str(&self.to_text())
     }
 }
 

@@ -9,23 +9,29 @@ const POWERS_OF_TEN: [f64; EXACT_DIGITS] =
 /// is no number.
 #[inline(always)]
 pub fn short_decimal(text: &[u8]) -> Option<f64> {
+    leading_decimal(text).filter(|(_, end)| *end == text.len()).map(|(number, _)| number)
+}
+
+/// Like [`short_decimal`], for the digits at the beginning of a text. Also returns where they end.
+#[inline(always)]
+pub fn leading_decimal(text: &[u8]) -> Option<(f64, usize)> {
     // Signs follow no pattern, so no branch depends on them.
     let is_negative = *text.first()? == b'-';
-    let unsigned = &text[usize::from(is_negative)..];
-    if unsigned.len() > EXACT_DIGITS || !unsigned.first()?.is_ascii_digit() {
+    let (first, mut digits) = (usize::from(is_negative), 0_i64);
+    let mut read_digits = |mut at: usize| {
+        while let Some(digit @ 0..=9) = text.get(at).map(|byte| byte.wrapping_sub(b'0')) {
+            (digits, at) = (digits.wrapping_mul(10).wrapping_add(i64::from(digit)), at + 1);
+        }
+        at
+    };
+    let point = read_digits(first);
+    let end = if text.get(point) == Some(&b'.') { read_digits(point + 1) } else { point };
+    if point == first || end - first > EXACT_DIGITS {
         return None;
     }
-    let (mut digits, mut decimals) = (0_i64, None);
-    for (at, byte) in unsigned.iter().enumerate() {
-        match byte {
-            b'0'..=b'9' => digits = digits * 10 + i64::from(byte - b'0'),
-            b'.' if decimals.is_none() => decimals = Some(unsigned.len() - at - 1),
-            _ => return None,
-        }
-    }
     // Both numbers are exact, so the division rounds correctly.
-    let magnitude = digits as f64 / POWERS_OF_TEN[decimals.unwrap_or(0)];
-    Some(f64::from_bits(magnitude.to_bits() | u64::from(is_negative) << 63))
+    let magnitude = digits as f64 / POWERS_OF_TEN[(end - point).saturating_sub(1)];
+    Some((f64::from_bits(magnitude.to_bits() | u64::from(is_negative) << 63), end))
 }
 
 #[cfg(test)]

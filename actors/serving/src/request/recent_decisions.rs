@@ -20,6 +20,7 @@ use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use super::decision_parameters::ParameterMap;
+use crate::COUNT_WITH;
 use crate::routing::request_context::{RequestContext, RoutingKey};
 use crate::routing::routed_rollout::RoutedRollout;
 use crate::routing::router::Routed;
@@ -31,7 +32,8 @@ const THREADS_MAX: usize = 16;
 /// Longest request id that is kept, in bytes. Longer ones are cut.
 const REQUEST_ID_BYTES_MAX: usize = 256;
 /// Parameters that control the server and say nothing about the case to predict.
-const WORDS_OF_THE_PROTOCOL: [&str; 9] = [
+const WORDS_OF_THE_PROTOCOL: [&str; 10] = [
+    COUNT_WITH,
     "routing_key",
     "starling_quiet",
     "priority",
@@ -160,27 +162,22 @@ impl RecentDecisions {
 }
 
 fn within_bounds(parameters: &ParameterMap, limits: &RecordLimits) -> (Vec<(String, ParameterChoice)>, u32) {
-    if parameters.is_empty() {
-        return (Vec::new(), 0);
-    }
-    let choice_of = |(name, parameter): (&'_ String, &'_ starling_proto::inference::InferParameter)| {
-        let choice = parameter.parameter_choice.as_ref()?;
-        let is_of_protocol =
-            WORDS_OF_THE_PROTOCOL.contains(&name.as_str()) || written_parameters::subject(name) != name;
-        (!is_of_protocol).then(|| (name.clone(), choice.clone()))
-    };
+    let is_own =
+        |name: &str| !WORDS_OF_THE_PROTOCOL.contains(&name) && written_parameters::subject(name) == name;
+    let own = parameters.iter().filter(|(name, _)| is_own(name));
+    let mut own =
+        Vec::from_iter(own.filter_map(|(name, value)| Some((name, value.parameter_choice.as_ref()?))));
     // The selection must not depend on the order of a hash map.
-    let mut names: Vec<&String> = parameters.keys().collect();
-    names.sort_unstable();
+    own.sort_unstable_by_key(|(name, _)| *name);
     let (mut kept, mut bytes, mut left_out) = (Vec::new(), 0, 0);
-    for (name, choice) in names.into_iter().filter_map(|name| choice_of((name, parameters.get(name)?))) {
-        let size = name.len() + value_bytes(&choice);
+    for (name, choice) in own {
+        let size = name.len() + value_bytes(choice);
         if kept.len() >= limits.parameters_max || bytes + size > limits.parameter_bytes_max {
             left_out += 1;
             continue;
         }
         bytes += size;
-        kept.push((name, choice));
+        kept.push((name.clone(), choice.clone()));
     }
     (kept, left_out)
 }

@@ -294,7 +294,9 @@ impl<'a> Call<'a> {
             let (own, of_all) = ready.defaults.get(first + place).cloned().unwrap_or_default();
             let lookups = if own.is_empty() { LookupOutcome::Complete } else { LookupOutcome::Defaulted };
             defaults.push(own);
-            set_text(&mut frame.parameters, DEFAULTS_PARAMETER, &of_all);
+            if !ready.defaults.is_empty() {
+                set_text(&mut frame.parameters, DEFAULTS_PARAMETER, &of_all);
+            }
             // Only the inference log needs the values of a row.
             let rules = inner.capturing.rules_for(&routed.decision);
             let logged = rules.as_ref().map(|_| {
@@ -340,7 +342,7 @@ impl<'a> Call<'a> {
             response
                 .parameters
                 .extend(shared.map(|(name, text)| (name.to_owned(), InferParameter::text(text))));
-            decisions = rows.clone().map(|row| row.routed.decision.to_string()).collect();
+            decisions = rows.clone().map(|row| row.routed.decision.to_text()).collect();
         }
         if defaults.iter().all(String::is_empty) {
             defaults.clear();

@@ -138,7 +138,7 @@ impl<'a> Exchange<'a> {
         scorer: &mut dyn MessageScorer,
         status: &mut StreamStatus,
     ) -> Result<(), BatchError> {
-        let messages = self.gather(status)?;
+        let messages = self.watchdog.watch(|| self.gather(status))?;
         // The writer may need a new token, which it fetches when polled.
         self.writer.poll(Duration::ZERO);
         let scored = match self.pending.get_mut().take() {
@@ -253,8 +253,9 @@ impl<'a> Exchange<'a> {
         let (mut messages, mut bytes, mut pending) = (Vec::new(), 0, self.pending.lock());
         let mut first_came = pending.as_ref().map(|_| Instant::now());
         while messages.len() < self.at_once && bytes < BYTES_MAX {
-            let patience = first_came.map_or(IDLE, |first| GATHER.saturating_sub(first.elapsed()));
-            let polled = self.watchdog.watch(|| self.reader.poll(patience));
+            // A message that has arrived needs no look at the clock.
+            let patience = || first_came.map_or(IDLE, |first| GATHER.saturating_sub(first.elapsed()));
+            let polled = self.reader.poll(Duration::ZERO).or_else(|| self.reader.poll(patience()));
             let revoked = self.reader.context().take();
             if !revoked.is_empty() {
                 messages.splice(0..0, pending.take().into_iter().flat_map(|(earlier, _)| earlier));

@@ -82,8 +82,8 @@ pub(super) fn send(
     if let Some(value) = &letter.value {
         record = record.payload(value.as_slice());
     }
-    let place_in_topic = format!("{}-{}", message.partition(), message.offset());
-    if let Some(key) = message.key().or_else(|| is_bare.then_some(place_in_topic.as_bytes())) {
+    let place_in_topic = is_bare.then(|| format!("{}-{}", message.partition(), message.offset()));
+    if let Some(key) = message.key().or_else(|| place_in_topic.as_ref().map(String::as_bytes)) {
         record = record.key(key);
     }
     if let Some(millis) = message.timestamp().to_millis().filter(|_| !is_bare) {

@@ -3,7 +3,7 @@
 
 use starling_rows::model::Element;
 use starling_tensors::bytes_elements;
-use starling_tensors::decimals::short_decimal;
+use starling_tensors::decimals::leading_decimal;
 use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::missing::MISSING_TEXT;
 
@@ -19,16 +19,16 @@ pub(super) fn own_type(value: Json<'_>) -> Option<Element> {
 /// the values.
 pub(super) fn append(raw: &mut Vec<u8>, element: Element, value: Json<'_>) -> Option<usize> {
     let json = value.text();
-    let float_or_gap =
-        |value: &[u8]| float(value).or_else(|| matches!(value, b"null" | b"NaN").then_some(f64::NAN));
     match element {
-        Element::Fp64 => each(raw, json, |value| Some(float_or_gap(value)?.to_le_bytes())),
-        Element::Fp32 => each(raw, json, |value| {
-            Some(float_or_gap(value)? as f32).filter(|it| !it.is_infinite()).map(f32::to_le_bytes)
+        Element::Fp64 => each(raw, json, leading_float, |number| Some(number.to_le_bytes())),
+        Element::Fp32 => each(raw, json, leading_float, |number| {
+            Some(number as f32).filter(|it| !it.is_infinite()).map(f32::to_le_bytes)
         }),
-        Element::Int64 => each(raw, json, |value| Some(integer(value)?.to_le_bytes())),
-        Element::Int32 => each(raw, json, |value| Some(i32::try_from(integer(value)?).ok()?.to_le_bytes())),
-        Element::Bool => each(raw, json, |value| match value {
+        Element::Int64 => each(raw, json, up_to_comma, |value| Some(integer(value)?.to_le_bytes())),
+        Element::Int32 => {
+            each(raw, json, up_to_comma, |value| Some(i32::try_from(integer(value)?).ok()?.to_le_bytes()))
+        }
+        Element::Bool => each(raw, json, up_to_comma, |value| match value {
             b"true" => Some([1]),
             b"false" => Some([0]),
             _ => None,
@@ -49,33 +49,49 @@ pub(super) fn append(raw: &mut Vec<u8>, element: Element, value: Json<'_>) -> Op
     }
 }
 
-/// Splits a list at every comma. If it holds strings, lists or objects, `read` refuses their first piece.
-fn each<const BYTES: usize>(
+/// `next` gives the first value of a text, and the position of the comma after it. If a list holds strings, lists or
+/// objects, their first piece is refused.
+fn each<'a, T, const BYTES: usize>(
     raw: &mut Vec<u8>,
-    json: &str,
-    read: impl Fn(&[u8]) -> Option<[u8; BYTES]>,
+    json: &'a str,
+    next: impl Fn(&'a [u8]) -> Option<(T, usize)>,
+    to_bytes: impl Fn(T) -> Option<[u8; BYTES]>,
 ) -> Option<usize> {
-    let values = match json.as_bytes() {
-        [b'[', values @ .., b']'] => values,
-        value => value,
+    let mut rest = match json.as_bytes() {
+        [b'[', values @ .., b']'] => Some(values),
+        value => Some(value),
     };
     let before = raw.len();
-    for value in values.split(|byte| *byte == b',') {
-        raw.extend_from_slice(&read(value.trim_ascii())?);
+    while let Some(values) = rest.map(<[u8]>::trim_ascii_start) {
+        let (value, end) = next(values)?;
+        raw.extend_from_slice(&to_bytes(value)?);
+        rest = values.get(end + 1..);
     }
     Some((raw.len() - before) / BYTES)
+}
+
+fn up_to_comma(values: &[u8]) -> Option<(&[u8], usize)> {
+    let end = values.iter().position(|byte| *byte == b',').unwrap_or(values.len());
+    Some((values.get(..end)?.trim_ascii_end(), end))
 }
 
 fn integer(json: &[u8]) -> Option<i64> {
     str::from_utf8(json).ok().filter(|text| *text != "-0")?.parse().ok()
 }
 
-/// The nearest FP64. `None` also for an integer that it may not hold exactly.
+/// The nearest FP64, or NaN for a gap. `None` also for an integer that it may not hold exactly.
 #[inline(always)]
-fn float(json: &[u8]) -> Option<f64> {
-    let long = || {
-        let is_integer = json.iter().all(|byte| byte.is_ascii_digit() || *byte == b'-');
-        str::from_utf8(json).ok()?.parse().ok().filter(|it: &f64| it.is_finite() && !is_integer)
+fn leading_float(values: &[u8]) -> Option<(f64, usize)> {
+    let short = leading_decimal(values).filter(|(_, end)| &values[..*end] != b"-0");
+    if let Some(found) = short.filter(|(_, end)| matches!(values.get(*end), None | Some(b','))) {
+        return Some(found);
+    }
+    let (json, end) = up_to_comma(values)?;
+    let is_integer = || json.iter().all(|byte| byte.is_ascii_digit() || *byte == b'-');
+    let number = match short {
+        Some((number, length)) if length == json.len() => number,
+        _ if matches!(json, b"null" | b"NaN") => f64::NAN,
+        _ => str::from_utf8(json).ok()?.parse().ok().filter(|it: &f64| it.is_finite() && !is_integer())?,
     };
-    short_decimal(json).or_else(long).filter(|_| json != b"-0")
+    Some((number, end))
 }

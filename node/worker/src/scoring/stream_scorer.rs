@@ -394,6 +394,5 @@ fn is_of_protocol(value: &[u8]) -> bool {
         inputs: Vec<Input>,
     }
     // Most messages are rows, which this check recognises without parsing them.
-    str::from_utf8(value).is_ok_and(|text| text.contains("\"datatype\""))
-        && serde_json::from_slice::<Request>(value).is_ok()
+    memchr::memmem::find(value, b"\"datatype\"").is_some() && serde_json::from_slice::<Request>(value).is_ok()
 }
