@@ -123,7 +123,7 @@ class UnfilledNan:
     NaN only beside a text, so the answer for a row would depend on the other rows."""
 
     def __float__(self) -> float:
-        return numpy.nan
+        return float("nan")
 
 
 UNFILLED_NAN = UnfilledNan()
