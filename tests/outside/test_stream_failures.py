@@ -1,15 +1,18 @@
-"""Streams under a backlog, while nodes, the broker and a Redis primary are killed."""
+"""Streams under a backlog, while consumers come and go, and nodes, the broker and a Redis primary are killed."""
 
 import json
+import subprocess
 import tempfile
 import unittest
+from contextlib import closing
 from pathlib import Path
 
+from confluent_kafka import Consumer, TopicPartition
 from redis_server import RedisCluster
 from stores import Kafka
 from sum_model import sum_of
 
-from node import Node, eventually
+from node import BINARY, Node, eventually
 
 CUSTOMERS = 500
 BURST = 6_000
@@ -73,6 +76,33 @@ class StreamFailures(unittest.TestCase):
         committed = {dict(it.headers())["starling-decision"].decode() for it in kafka.read("out", total, 400)}
         logged = node.run("query", "SELECT decision FROM m", "-o", "csv").split()
         self.assertEqual((len(committed), committed - set(logged)), (total, set()))
+
+    def test_consumers_that_join_and_leave_under_a_backlog_score_each_message_once_and_in_order(self):
+        kafka = self.started(Kafka())
+        model = Path(self.enterContext(tempfile.TemporaryDirectory()), "m.onnx")
+        model.write_bytes(sum_of("age"))
+        command = [BINARY, "run", model, "--from", kafka.topic("in", 12), "--to", kafka.topic("out", 1), "--keep", "id"]
+        total = 15 * BURST
+        kafka.write("in", ((str(n % CUSTOMERS), json.dumps({"id": n, "age": n}), {}) for n in range(total)))
+
+        def consumer():
+            process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
+            self.addCleanup(process.wait)
+            self.addCleanup(process.kill)
+            return process
+
+        watcher = self.enterContext(closing(Consumer({"bootstrap.servers": kafka.address, "group.id": "watcher"})))
+        written = lambda: watcher.get_watermark_offsets(TopicPartition("out", 0))[1]
+        first = consumer()
+        eventually("it has begun", written, 120)
+        consumer()
+        eventually("a third is scored", lambda: written() > total // 3, 400)
+        consumer()
+        first.terminate()
+        ids = [json.loads(it.value())["id"] for it in kafka.read("out", total, 400)]
+        # The sort is stable, so it keeps the order within each key.
+        by_key = lambda number: number % CUSTOMERS
+        self.assertTrue(sorted(ids, key=by_key) == sorted(range(total), key=by_key), f"{len(ids)} of {total} messages")
 
 
 if __name__ == "__main__":

@@ -39,6 +39,10 @@ const PARTITIONS_EVERY: (&str, &str) = ("topic.metadata.refresh.interval.ms", "5
 /// A batch takes as long as the limits of its model allow. With the default of 5 minutes, a slow one would cost the
 /// partitions and never be committed.
 const POLL_INTERVAL_MAX: (&str, &str) = ("max.poll.interval.ms", "3600000");
+/// Messages that wait in the reader. The default of 64 MiB costs memory, and has left the CPU's cache when it is read.
+const PREFETCH_KIB: (&str, &str) = ("queued.max.messages.kbytes", "8192");
+/// Pause of a reader whose queue is full. After the default of a second, a fast model has long emptied it.
+const FULL_QUEUE_PAUSE: (&str, &str) = ("fetch.queue.backoff.ms", "10");
 /// The default of Kafka's client. A member learns of a rebalance with its next heartbeat.
 const HEARTBEAT_EVERY: (&str, u32) = ("heartbeat.interval.ms", 3_000);
 /// Longest wait for the settings of a topic, which only serve a warning.
@@ -214,7 +218,8 @@ impl<'a> Setup<'a> {
             // messages.
             .set("auto.offset.reset", "earliest");
         let heartbeat = (HEARTBEAT_EVERY.0, &*(HEARTBEAT_EVERY.1 / self.stream.speedup).to_string());
-        for (name, value) in [PARTITIONS_EVERY, POLL_INTERVAL_MAX, heartbeat] {
+        for (name, value) in [PARTITIONS_EVERY, POLL_INTERVAL_MAX, PREFETCH_KIB, FULL_QUEUE_PAUSE, heartbeat]
+        {
             if !self.properties.contains_key(name) {
                 config.set(name, value);
             }

@@ -1,5 +1,5 @@
 //! Passes messages from the reader of a stream to the scorer, and the answers to the writer, in one
-//! transaction. While more messages wait, the next batch is scored during the transaction of the last.
+//! transaction. While more messages wait, a batch is scored while the last is committed and the next is read.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -13,7 +13,7 @@ use rdkafka::producer::{Producer, PurgeConfig};
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
-use super::headers::without_own_headers;
+use super::gather::Gathered;
 use super::panics::answer;
 use super::records::{is_its_own_fault, letter, send};
 use super::status::{Progress, StatusThread};
@@ -22,14 +22,10 @@ use super::{BeforeCommit, MessageScorer, Outgoing, Stream, StreamStatus, registr
 
 /// Most messages in a transaction. A transaction costs the same whatever its size.
 const MESSAGES_MAX: usize = 5_000;
-const BYTES_MAX: usize = 16 << 20;
 /// Target for the time to answer a batch. Batches grow if answers are faster, and shrink if they take more
 /// than twice as long: a client that is away from the broker for minutes loses its partitions.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 const MESSAGES_AT_FIRST: usize = 64;
-/// Longest wait for further messages, counted from the first of a batch. Later, it only takes those that have arrived.
-const GATHER: Duration = Duration::from_millis(5);
-const IDLE: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// Longest wait for the brokers to say whether they have a topic.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,6 +59,8 @@ pub(super) struct Exchange<'a> {
     existing_topics: Vec<&'a str>,
     /// Scored, and to be written while the next batch is scored.
     pending: Mutex<Option<(Vec<OwnedMessage>, Scored)>>,
+    /// Read, and not yet scored.
+    ahead: Vec<OwnedMessage>,
 }
 
 /// The results for a batch of messages.
@@ -129,6 +127,7 @@ impl<'a> Exchange<'a> {
             oldest_ms: 0,
             existing_topics: Vec::new(),
             pending: Mutex::default(),
+            ahead: Vec::new(),
         })
     }
 
@@ -138,7 +137,7 @@ impl<'a> Exchange<'a> {
         scorer: &mut dyn MessageScorer,
         status: &mut StreamStatus,
     ) -> Result<(), BatchError> {
-        let messages = self.watchdog.watch(|| self.gather(status))?;
+        let messages = self.gather(status)?;
         // The writer may need a new token, which it fetches when polled.
         self.writer.poll(Duration::ZERO);
         let scored = match self.pending.get_mut().take() {
@@ -146,19 +145,30 @@ impl<'a> Exchange<'a> {
             None => self.score(scorer, &messages),
             Some((mut earlier, results)) => {
                 let (dead, exchange, written) = (results.dead, &*self, &earlier);
+                let is_full = messages.len() >= self.at_once;
                 let (committed, scored) = std::thread::scope(|scope| {
-                    let committing = scope.spawn(move || exchange.commit(written, results));
+                    let committing = scope.spawn(move || {
+                        exchange.commit(written, results)?;
+                        // Only now: a rebalance must not happen during a transaction.
+                        Ok(if is_full { exchange.read(Vec::new(), true) } else { Gathered::default() })
+                    });
                     let scored = exchange.score(scorer, &messages);
                     (committing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), scored)
                 });
-                if let Err(error) = committed {
-                    earlier.extend(messages);
-                    return Err(self.undo(&earlier, &error));
-                }
+                let mut next = match committed {
+                    Ok(next) => next,
+                    Err(error) => {
+                        earlier.extend(messages);
+                        return Err(self.undo(&earlier, &error));
+                    }
+                };
                 self.note_commit(&earlier, dead, status);
-                if messages.is_empty() {
+                if messages.is_empty() || next.has_lost_partitions() {
+                    next.put_back(messages);
+                    self.ahead = messages_of(next, status)?;
                     return Ok(());
                 }
+                self.ahead = messages_of(next, status)?;
                 scored
             }
         };
@@ -249,40 +259,17 @@ impl<'a> Exchange<'a> {
 
     /// If partitions are taken away, the rest of the pending batch is scored again, because its counts include their
     /// messages.
-    fn gather(&self, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, BatchError> {
-        let (mut messages, mut bytes, mut pending) = (Vec::new(), 0, self.pending.lock());
-        let mut first_came = pending.as_ref().map(|_| Instant::now());
-        while messages.len() < self.at_once && bytes < BYTES_MAX {
-            // A message that has arrived needs no look at the clock.
-            let patience = || first_came.map_or(IDLE, |first| GATHER.saturating_sub(first.elapsed()));
-            let polled = self.reader.poll(Duration::ZERO).or_else(|| self.reader.poll(patience()));
-            let revoked = self.reader.context().take();
-            if !revoked.is_empty() {
-                messages.splice(0..0, pending.take().into_iter().flat_map(|(earlier, _)| earlier));
-                messages.retain(|message: &OwnedMessage| {
-                    !revoked.iter().any(|(topic, partition)| {
-                        message.topic() == topic && message.partition() == *partition
-                    })
-                });
-            }
-            match polled {
-                None => break,
-                Some(Ok(message)) => {
-                    first_came.get_or_insert_with(Instant::now);
-                    bytes += message.payload_len() + message.key_len();
-                    messages.push(without_own_headers(message));
-                }
-                Some(Err(error @ KafkaError::MessageConsumptionFatal(_))) => {
-                    return Err(BatchError::Reconnect(describe_error(&error)));
-                }
-                // The client recovers by itself.
-                Some(Err(error)) => {
-                    status.why = describe_error(&error);
-                    break;
-                }
-            }
+    fn gather(&mut self, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, BatchError> {
+        let (ahead, has_work) = (std::mem::take(&mut self.ahead), self.pending.get_mut().is_some());
+        let mut batch = self.read(ahead, has_work);
+        if let Some((earlier, _)) = self.pending.get_mut().take_if(|_| batch.has_lost_partitions()) {
+            batch.put_back(earlier);
         }
-        Ok(messages)
+        messages_of(batch, status)
+    }
+
+    fn read(&self, ahead: Vec<OwnedMessage>, has_work: bool) -> Gathered {
+        self.watchdog.watch(|| Gathered::read(&self.reader, ahead, self.at_once, has_work))
     }
 
     /// Writes the answers. A message without an answer is a deletion.
@@ -432,9 +419,10 @@ impl<'a> Exchange<'a> {
         self.tried.get(&(message.partition(), message.offset())).copied()
     }
 
-    fn go_back(&self, messages: &[OwnedMessage], why: String) -> BatchError {
-        let mut first = HashMap::new();
-        for message in messages {
+    /// Has the messages read again, and those that were read after them.
+    fn go_back(&mut self, messages: &[OwnedMessage], why: String) -> BatchError {
+        let (ahead, mut first) = (std::mem::take(&mut self.ahead), HashMap::new());
+        for message in messages.iter().chain(&ahead) {
             first.entry((message.topic(), message.partition())).or_insert_with(|| message.offset());
         }
         let sought = offsets(first).and_then(|offsets| {
@@ -450,12 +438,25 @@ impl<'a> Exchange<'a> {
     /// Has the lag measured. `why` is the problem that holds the stream up.
     pub(super) fn ask_for_status(&mut self, thread: &StatusThread, why: &str) {
         let Ok(positions) = self.reader.position() else { return };
-        let pending = self.pending.get_mut().as_ref().map_or(0, |(messages, _)| messages.len() as u64);
+        let scored = self.pending.get_mut().as_ref().map_or(0, |(messages, _)| messages.len());
+        let pending = (scored + self.ahead.len()) as u64;
         let (group, oldest_ms, why) = (self.group.to_owned(), self.oldest_ms, why.to_owned());
         if thread.ask(Progress { group, positions, pending, oldest_ms, why }) {
             self.oldest_ms = 0;
         }
     }
+}
+
+fn messages_of(batch: Gathered, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, BatchError> {
+    match batch.error {
+        Some(error @ KafkaError::MessageConsumptionFatal(_)) => {
+            return Err(BatchError::Reconnect(describe_error(&error)));
+        }
+        // The client recovers by itself.
+        Some(error) => status.why = describe_error(&error),
+        None => {}
+    }
+    Ok(batch.messages)
 }
 
 /// The age of the oldest message.

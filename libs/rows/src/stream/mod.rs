@@ -3,6 +3,7 @@
 
 mod clients;
 mod exchange;
+mod gather;
 mod headers;
 mod panics;
 mod properties;

@@ -1,0 +1,105 @@
+//! Takes the next batch of messages from the reader, and leaves out those of partitions that it has lost meanwhile.
+
+use std::time::{Duration, Instant};
+
+use rdkafka::consumer::Consumer;
+use rdkafka::error::KafkaError;
+use rdkafka::message::{Message, OwnedMessage};
+
+use super::clients::KafkaConsumer;
+use super::headers::without_own_headers;
+
+const BYTES_MAX: usize = 16 << 20;
+/// Longest wait for further messages, counted from the first of a batch. Later, it only takes those that have arrived.
+const GATHER: Duration = Duration::from_millis(5);
+const IDLE: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct Gathered {
+    pub(super) messages: Vec<OwnedMessage>,
+    /// Partitions that were taken away. Messages that were read from them earlier belong to their next owner.
+    revoked: Vec<(String, i32)>,
+    /// The error that ended the batch.
+    pub(super) error: Option<KafkaError>,
+}
+
+impl Gathered {
+    /// Adds to `messages` until there are `at_most`. With `has_work`, it does not wait long for a first message.
+    pub(super) fn read(
+        reader: &KafkaConsumer,
+        messages: Vec<OwnedMessage>,
+        at_most: usize,
+        has_work: bool,
+    ) -> Self {
+        let mut first_came = (has_work || !messages.is_empty()).then(Instant::now);
+        let mut bytes: usize = messages.iter().map(size).sum();
+        let mut batch = Self { messages, ..Self::default() };
+        while batch.messages.len() < at_most && bytes < BYTES_MAX && batch.error.is_none() {
+            // A message that has arrived needs no look at the clock.
+            let patience = || first_came.map_or(IDLE, |first| GATHER.saturating_sub(first.elapsed()));
+            let polled = reader.poll(Duration::ZERO).or_else(|| reader.poll(patience()));
+            batch.revoke(reader.context().take());
+            match polled {
+                None => break,
+                Some(Ok(message)) => {
+                    first_came.get_or_insert_with(Instant::now);
+                    let message = without_own_headers(message);
+                    bytes += size(&message);
+                    batch.messages.push(message);
+                }
+                Some(Err(error)) => batch.error = Some(error),
+            }
+        }
+        batch
+    }
+
+    pub(super) fn has_lost_partitions(&self) -> bool {
+        !self.revoked.is_empty()
+    }
+
+    /// Puts the batch that was read before in front of this one, without the messages of lost partitions.
+    pub(super) fn put_back(&mut self, mut earlier: Vec<OwnedMessage>) {
+        remove_partitions(&mut earlier, &self.revoked);
+        self.messages.splice(0..0, earlier);
+    }
+
+    fn revoke(&mut self, partitions: Vec<(String, i32)>) {
+        if !partitions.is_empty() {
+            remove_partitions(&mut self.messages, &partitions);
+            self.revoked.extend(partitions);
+        }
+    }
+}
+
+fn size(message: &OwnedMessage) -> usize {
+    message.payload().map_or(0, <[u8]>::len) + message.key().map_or(0, <[u8]>::len)
+}
+
+fn remove_partitions(messages: &mut Vec<OwnedMessage>, partitions: &[(String, i32)]) {
+    messages.retain(|message| {
+        !partitions
+            .iter()
+            .any(|(topic, partition)| message.topic() == topic && message.partition() == *partition)
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::message::Timestamp;
+
+    use super::*;
+
+    fn message((partition, offset): (i32, i64)) -> OwnedMessage {
+        OwnedMessage::new(None, None, "rows".to_owned(), Timestamp::NotAvailable, partition, offset, None)
+    }
+
+    #[test]
+    fn a_partition_that_is_lost_and_regained_keeps_only_what_was_read_afterwards() {
+        let mut batch = Gathered { messages: [(0, 2), (1, 7)].map(message).into(), ..Gathered::default() };
+        batch.revoke(vec![("rows".to_owned(), 1)]);
+        batch.messages.push(message((1, 6)));
+        batch.put_back([(0, 0), (1, 6), (0, 1)].map(message).into());
+        let left: Vec<_> = batch.messages.iter().map(|one| (one.partition(), one.offset())).collect();
+        assert_eq!(left, [(0, 0), (0, 1), (0, 2), (1, 6)]);
+    }
+}
