@@ -187,7 +187,7 @@ interop: ## Run only the Python suites: official clients, browsers, brokers, bad
 	@$(MAKE) check P='test_*'
 
 OUTSIDE_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling \
-    OTELCOL=$(OTELCOL) ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) REDIS=$(REDIS) OPENAPI_PACKAGES=$(CACHE)/openapi \
+    OTELCOL=$(OTELCOL) ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) REDIS=$(REDIS) CHROMIUM=$(CHROMIUM) OPENAPI_PACKAGES=$(CACHE)/openapi \
     GPU_WHEEL=$(CACHE)/gpu-wheel PANDAS_3=$(CACHE)/pandas3 TRITON_PACKAGES=$(CACHE)/triton AIRFLOW_PACKAGES=$(CACHE)/airflow
 
 # Not part of `make test`: what it needs takes long to build or to fetch, and stays in the cache.
@@ -196,7 +196,7 @@ test-outside: test-outside-setup test-deploy ## Test with real third-party progr
 	@$(OUTSIDE_ENVIRONMENT) python3 tools/testing/run_tests.py --outside
 
 .PHONY: test-outside-setup
-test-outside-setup: build packages-interop packages-outside packages-feast packages-openapi packages-gpu-wheel packages-pandas3 \
+test-outside-setup: build test-setup packages-outside packages-feast packages-openapi packages-gpu-wheel packages-pandas3 \
     packages-triton packages-airflow $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres
 
 .PHONY: test-gpu

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from node import BINARY, MODELS, ROOT, Node, eventually
 from receivers import MailSink, StandIn
+from sampling import ALL_CASES
 
 FETCHED = ROOT / ".cache/debian/usr/bin/prometheus-alertmanager"
 ALERTMANAGER = os.environ.get("ALERTMANAGER") or shutil.which("prometheus-alertmanager") or FETCHED
@@ -243,7 +244,7 @@ class ContactsTest(unittest.TestCase):
             ((404, {}, "no /bad/hush here"), "it answered with 404 Not Found: no … here"),
             ((302, {"location": f"{self.stand_in.url}/private"}, ""), "it answered with 302 Found"),
             ("nonsense", "invalid HTTP"),
-            ("never", "it accepted the notification but did not respond within 20s"),
+            *([("never", "it accepted the notification but did not respond within 20s")] if ALL_CASES else []),
         ]:
             (self.folder / "bad").write_text(f"{self.stand_in.url}/bad/hush")
             self.declare("bad", {"slack": {"url": {"file": f"{self.folder}/bad"}}})
@@ -347,20 +348,22 @@ class ContactsTest(unittest.TestCase):
             said = "there is no contact 'nobody' yet; alert early-word will not reach it\n"
             self.assertEqual((done.returncode, done.stderr), (0, said))
 
-    def test_ten_thousand_are_declared_listed_and_watched(self):
+    def test_thousands_are_declared_listed_and_watched(self):
+        # The smaller number still fills several pages of a listing.
+        count = 10_000 if ALL_CASES else 1_200
         spec = {"alertmanager": {"url": "http://127.0.0.1:9"}}
         many = [
             {"apiVersion": "starling/v1", "kind": "Contact", "metadata": {"name": f"c{number:05}"}, "spec": spec}
-            for number in range(10_000)
+            for number in range(count)
         ]
         node, folder = Node(), self.folder
         self.addCleanup(node.stop)
         (folder / "many.yaml").write_text("\n---\n".join(json.dumps(document) for document in many))
         # One entry of the log after the other, on a node without optimisation and beside other suites.
         said = node.run("apply", "-f", folder / "many.yaml", limit_seconds=240).splitlines()
-        self.assertEqual((len(said), said[-1]), (10_000, "contact c09999: created"))
+        self.assertEqual((len(said), said[-1]), (count, f"contact c{count - 1:05}: created"))
         listed = json.loads(node.run("get", "contacts", "-o", "json"))
-        self.assertEqual([contact["metadata"]["name"] for contact in listed], [f"c{number:05}" for number in range(10_000)])
+        self.assertEqual([contact["metadata"]["name"] for contact in listed], [f"c{number:05}" for number in range(count)])
 
         command = [BINARY, "--server", node.grpc, "get", "contacts", "c00007", "--watch"]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watching:

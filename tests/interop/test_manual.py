@@ -10,6 +10,7 @@ import unittest
 import pandas
 from guides import GUIDES, Example, GuideTest
 from manual import PageTest, first_missing_line
+from sampling import ALL_CASES
 from scoring_service import ScoringService
 from stores import Kafka
 
@@ -96,6 +97,8 @@ GUIDES_RUN = {
     "release/release": Example(stop_at="starling release churn mlflow:"),
     "release/traffic-splitting": Example(),
 }
+# These wait or measure for long, so only `make test-outside` runs them.
+SLOW_GUIDES = ("operate/tuning", "release/ab-tests", "release/bandits")
 GUIDES_NOT_RUN = {
     "deploy/dependencies": "needs a package index",
     "deploy/feature-lookups": "needs Redis and redis-cli",
@@ -124,7 +127,7 @@ class FirstExampleTest(GuideTest):
         self.assertCountEqual(pages, [*GUIDES_RUN, *GUIDES_NOT_RUN], "list each in GUIDES_RUN or GUIDES_NOT_RUN")
 
 
-for name in GUIDES_RUN:
+for name in GUIDES_RUN.keys() - (() if ALL_CASES else SLOW_GUIDES):
     setattr(
         FirstExampleTest,
         "test_" + name.replace("/", "_").replace("-", "_"),

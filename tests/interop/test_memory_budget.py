@@ -11,6 +11,7 @@ from pathlib import Path
 from unittest import mock
 
 from onnx_file import message, model, number, text, value
+from sampling import not_in_sample
 
 from node import Node, eventually, listed
 
@@ -67,6 +68,7 @@ class MemoryBudget(unittest.TestCase):
         [version] = self.versions(node, name)
         return len(version.get("loaded_on", ()))
 
+    @not_in_sample
     def test_200_idle_models_share_a_fifth_of_the_memory_that_they_need(self):
         budget = 80 * MEBIBYTE
         node, names = self.node("--model-memory", str(budget)), [f"m{number}" for number in range(200)]

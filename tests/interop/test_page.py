@@ -19,6 +19,7 @@ from playwright.sync_api import expect
 import looks
 import onnx_file
 from node import BINARY, MODELS, Node, eventually
+from sampling import sampled
 
 NGINX = os.environ.get("NGINX", "nginx")
 MARKUP = "<b>&\"</b><script>broken = true</script>"
@@ -141,7 +142,8 @@ class Pages(unittest.TestCase):
         return page.evaluate(send, [url + path, {"request": "", **form}])
 
     def test_every_page_can_be_read_on_telephones_and_screens_by_everybody(self):
-        found = looks.faults(self.visit(), [url + path for path in [*pages, "sign-in", "nothing"]])
+        paths = dict.fromkeys([*sampled(pages), f"models/{LONG}", "sign-in", "nothing"])
+        found = looks.faults(self.visit(), [url + path for path in paths])
         expected = [f"{url}nothing at {width} px, {colours}: answers 404" for width, colours in looks.LOOKS]
         self.assertEqual(found, expected)
 

@@ -267,6 +267,8 @@ class QualityGate(ReleaseTest):
 
     def setUp(self):
         super().setUp()
+        # A gate measures again after 3 s, instead of 30.
+        self.enterContext(mock.patch.dict(os.environ, STARLING_TEST_SPEEDUP="10"))
         random = numpy.random.default_rng(100)
         self.rows = pandas.DataFrame(random.normal(size=(200_000, 3)), columns=["a", "b", "c"])
         self.churned = (self.rows.a + self.rows.b + random.logistic(size=len(self.rows)) > 0).astype(int)

@@ -34,6 +34,7 @@ from confluent_kafka.admin import (
 
 from node import BINARY, FETCHED_RUNTIME, MODELS, Node, eventually
 from onnx_file import identity
+from sampling import not_in_sample
 from stores import Kafka
 from sum_model import sum_of
 
@@ -119,6 +120,8 @@ class Streams(unittest.TestCase):
             versions.setdefault(message.key(), set()).add(headers["starling-version"])
         self.assertTrue(all(len(of_key) == 1 for of_key in versions.values()), "a key stays with its version")
         self.assertEqual(set.union(*versions.values()), {b"v1", b"v2"})
+        explained = first.run("explain", dict(read[-1].headers())["starling-decision"].decode(), "-o", "json")
+        self.assertNotIn("starling_count_with", explained)
         dead = {message.value(): dict(message.headers())["starling-error"] for message in kafka.read("scores.dead-letters", 2)}
         self.assertIn(b"it is no JSON object", dead[b"no JSON"])
         self.assertEqual(len(dead), 2)
@@ -169,6 +172,8 @@ class Streams(unittest.TestCase):
         # They were logged before their commit.
         self.assertEqual(first.query("SELECT count(DISTINCT kept.id) AS ids FROM wider"), [{"ids": 40}])
 
+    # The chaos harness kills nodes and the broker under a stream too, in every run.
+    @not_in_sample
     def test_whoever_dies_nothing_is_lost_and_nothing_is_doubled(self):
         topic, answers = kafka.topic("shaky", 4), kafka.topic("shaky-scores", 4)
         start("shaky", topic, answers)

@@ -17,8 +17,16 @@ OUTSIDE = ROOT / "tests" / "outside"
 # The longest files of tests/outside. Each of their tests is a suite of its own, and they start first.
 OUTSIDE_MATRICES = ("test_python_matrix", "test_python_wrappers")
 OUTSIDE_LIMIT_SECONDS = 3600
-# The files of tests/interop whose matrices `make test` only samples. See sampling.py there.
-SAMPLED = ("test_native", "test_native_kinds")
+# The files of tests/interop that `make test` only samples, with parts of the names of those tests. See sampling.py there.
+SAMPLED = {
+    "test_native": [],
+    "test_native_kinds": [],
+    "test_contacts": ["thousands_are_declared", "tried_by_a_command"],
+    "test_manual": ["operate_tuning", "release_ab_tests", "release_bandits"],
+    "test_memory_budget": ["200_idle_models"],
+    "test_page": ["every_page_can_be_read"],
+    "test_streams": ["whoever_dies"],
+}
 LIST_TESTS = """
 import importlib, sys, unittest
 for case in unittest.defaultTestLoader.loadTestsFromModule(importlib.import_module(sys.argv[1])):
@@ -82,10 +90,10 @@ def rust_suites(executable: Executable, wanted: str, alone: list[str]) -> list[S
     return [*suites, suite(executable.name, rest)] if rest else suites
 
 
-def python_suite(path: Path, wanted: str = "") -> Suite:
+def python_suite(path: Path, *wanted: str) -> Suite:
     """Each file has its own process, because two clients of one gRPC protocol cannot share one."""
     command = [sys.executable, "-m", "unittest", "discover", "--start-directory", str(path.parent)]
-    return Suite(path.stem, [*command, "--pattern", path.name, *(["-k", wanted] if wanted else [])])
+    return Suite(path.stem, [*command, "--pattern", path.name, *(f"-k{part}" for part in wanted if part)])
 
 
 def python_tests(path: Path) -> list[str]:
@@ -110,7 +118,8 @@ def outside_suites(path: Path, wanted: str) -> list[Suite]:
 def unsampled_suites(pattern: str, wanted: str) -> list[Suite]:
     """Return the sampled suites that match the pattern, with all of their cases."""
     settings = {"STARLING_TEST_ALL_CASES": "1", "STARLING_TEST_SPEEDUP": "3"}
-    suites = [python_suite(INTEROP / f"{name}.py", wanted) for name in fnmatch.filter(SAMPLED, pattern)]
+    names = fnmatch.filter(SAMPLED, pattern)
+    suites = [python_suite(INTEROP / f"{name}.py", *([wanted] if wanted else SAMPLED[name])) for name in names]
     return [
         replace(suite, name=f"outside/{suite.name}", environment=settings, limit_seconds=OUTSIDE_LIMIT_SECONDS)
         for suite in suites

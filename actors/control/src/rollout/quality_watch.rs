@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use starling_domain::rollouts::quality::VERDICT_REASONS_SINCE;
 use starling_domain::{LogIndex, Rollout, RolloutCommand};
 use starling_proto::admin::{QualityRequest, QualityResponse};
+use starling_raft::test_speedup;
 use tokio::time::Instant;
 
 use super::controller::RolloutController;
@@ -42,7 +43,7 @@ pub(super) async fn run(controller: Arc<RolloutController>, compare: CompareQual
         {
             let progress = measure(&controller, &compare, rollout).await;
             controller.quality.lock().insert(run, progress);
-            due.insert(run, Instant::now() + interval * INTERVALS_BETWEEN);
+            due.insert(run, Instant::now() + test_speedup::shortened(interval * INTERVALS_BETWEEN));
         }
     }
 }
