@@ -30,6 +30,8 @@ ORT_DYLIB_PATH ?= $(ONNXRUNTIME)
 export ORT_DYLIB_PATH
 # Switches off the telemetry of the Python package `onnxruntime`. Starling does that by itself.
 export ORT_DISABLE_TELEMETRY ?= 1
+# uv installs packages without bytecode. With this variable, which many images set, every process would compile them again.
+unexport PYTHONDONTWRITEBYTECODE
 
 DAILY_TARGETS := build check test-quick test lint fmt demo release
 # Prints the targets of the file $(2) that meet the awk condition $(1), each with its `##` comment.

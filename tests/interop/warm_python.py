@@ -1,6 +1,7 @@
 """An interpreter for tests that load many Python models. Importing the libraries takes seconds, so one process imports
 them once, and forks for each model. The node starts a small program that hands its files to that process."""
 
+import _imp
 import gc
 import importlib
 import json
@@ -12,7 +13,10 @@ import subprocess
 import sys
 import traceback
 from contextlib import contextmanager
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
 
+RUNNER = Path(__file__).resolve().parents[2] / "libs/engine/src/python/runner"
 FRONT = """#!{python} -IS
 import json, os, socket, sys
 server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -45,6 +49,21 @@ def interpreter(folder, modules):
     finally:
         server.kill()
         server.wait()
+
+
+def compile_runner():
+    """Each model gets a new copy of the runner's files, and compiling them would be most of its start."""
+    compile_source = SourceFileLoader.source_to_code
+    sources = [file.read_bytes() for file in RUNNER.rglob("*.py")]
+    compiled = {source: compile(source, "", "exec", dont_inherit=True) for source in sources}
+
+    def source_to_code(loader, source, path, **options):
+        if (code := compiled.pop(source, None)) is None:
+            return compile_source(loader, source, path, **options)
+        _imp._fix_co_filename(code, path)
+        return code
+
+    SourceFileLoader.source_to_code = source_to_code
 
 
 def serve(listener):
@@ -81,6 +100,7 @@ def run(files, arguments, folder, variables):
 if __name__ == "__main__":
     for module in sys.argv[2:]:
         importlib.import_module(module)
+    compile_runner()
     # Otherwise each child's first collection of garbage would copy all pages.
     gc.freeze()
     serve(socket.socket(fileno=int(sys.argv[1])))
