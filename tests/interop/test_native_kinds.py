@@ -35,6 +35,10 @@ class Kinds(KindTest):
             with self.subTest(seed=seed, model=model):
                 self.assert_equals_library(model, table, compares_python=False)
 
+    def test_trees_behind_expm1_answer_as_the_library_however_the_cpu_rounds(self):
+        """With AVX-512, the last bit of numpy's result differs from the engine's, and the model stays in Python."""
+        self.assert_equals_library(*random_pipelines.fitted_kind(27), must_compile=False, compares_python=False)
+
     def test_a_list_of_texts(self):
         texts = random_texts.texts(1, 2 * COUNT)
         # The terms of the last text are counted in several parts.

@@ -5,6 +5,10 @@ import random
 import sys
 import unittest
 
+# With AVX-512, numpy's expm1 and log1p round differently, which rightly keeps some trees in Python. test_native_kinds.py
+# has that case. Here every pipeline must compile.
+os.environ["NPY_DISABLE_CPU_FEATURES"] = "X86_V4 AVX512_ICL AVX512_SPR"
+
 import random_pipelines
 import random_texts
 from native_cases import COUNT
