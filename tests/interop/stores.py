@@ -245,7 +245,9 @@ auto.create.topics.enable=false
     def write(self, topic, messages):
         """Messages are (key, value, headers)."""
         # What is sent again after a failure keeps its place.
-        producer = Producer({"bootstrap.servers": self.address, "linger.ms": 5, "enable.idempotence": True})
+        settings = {"bootstrap.servers": self.address, "linger.ms": 5, "enable.idempotence": True}
+        # A fast machine fills the default queue before the first message is sent. Its limit in bytes stays.
+        producer = Producer(settings | {"queue.buffering.max.messages": 0})
         for key, value, headers in messages:
             producer.produce(topic, value, key, headers=headers)
             producer.poll(0)
