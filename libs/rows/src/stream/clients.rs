@@ -109,10 +109,10 @@ impl ClientContext for Reports {
 }
 
 impl ProducerContext for Reports {
-    type DeliveryOpaque = Box<usize>;
+    type DeliveryOpaque = usize;
 
-    fn delivery(&self, result: &DeliveryResult<'_>, place: Box<usize>) {
-        self.add(*place, result.as_ref().map(|_| ()).map_err(|(error, _)| error.clone()));
+    fn delivery(&self, result: &DeliveryResult<'_>, place: usize) {
+        self.add(place, result.as_ref().map(|_| ()).map_err(|(error, _)| error.clone()));
     }
 }
 

@@ -13,6 +13,7 @@ use rdkafka::producer::{Producer, PurgeConfig};
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
+use super::flush::flush;
 use super::gather::Gathered;
 use super::panics::answer;
 use super::records::{is_its_own_fault, letter, send};
@@ -26,7 +27,6 @@ const MESSAGES_MAX: usize = 5_000;
 /// than twice as long: a client that is away from the broker for minutes loses its partitions.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 const MESSAGES_AT_FIRST: usize = 64;
-const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// Longest wait for the brokers to say whether they have a topic.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most messages remembered from failed attempts. Beyond this number all are forgotten, because other clients
@@ -286,7 +286,7 @@ impl<'a> Exchange<'a> {
             }
             let is_suspect = tried == Some(SendResult::WithOthers);
             if is_suspect {
-                self.watchdog.watch(|| self.flush())?;
+                self.flush()?;
             }
             let has_schema = self.setup.has_schemas && matches!(answer, Some(Outgoing::Message(..)));
             let letter = letter(message, answer, self.to, &self.stream.dead_letters);
@@ -300,28 +300,16 @@ impl<'a> Exchange<'a> {
                 return Err(error);
             }
             if is_suspect {
-                self.watchdog.watch(|| self.flush())?;
+                self.flush()?;
             }
         }
         // Flushing also collects the delivery reports.
-        self.watchdog.watch(|| self.flush())?;
+        self.flush()?;
         self.writer.context().first_error().map_or(Ok(()), Err)
     }
 
-    /// Waits until the broker has accepted or refused all answers. The client's own flush checks only ten
-    /// times a second, and most transactions would have to wait for that.
     fn flush(&self) -> Result<(), KafkaError> {
-        let begun = Instant::now();
-        loop {
-            match self.writer.flush(Duration::ZERO) {
-                Err(KafkaError::Flush(RDKafkaErrorCode::OperationTimedOut))
-                    if begun.elapsed() < BROKER_TIMEOUT =>
-                {
-                    self.writer.poll(LOOK_EVERY);
-                }
-                flushed => return flushed,
-            }
-        }
+        self.watchdog.watch(|| flush(&self.writer))
     }
 
     fn undo(&mut self, messages: &[OwnedMessage], error: &CommitError) -> BatchError {
@@ -335,7 +323,7 @@ impl<'a> Exchange<'a> {
         if has_unsent {
             // Answers that are still in the queue would be duplicated by the next attempt.
             self.watchdog.watch(|| self.writer.purge(PurgeConfig::default().queue().inflight()));
-            let _ = self.watchdog.watch(|| self.flush());
+            let _ = self.flush();
         }
         let spoiled = if is_exactly_once { None } else { self.writer.client().fatal_error() };
         let is_spoiled = has_unsent || spoiled.is_some();
@@ -364,7 +352,7 @@ impl<'a> Exchange<'a> {
             // unusable.
             true => {
                 !is_fatal
-                    && self.watchdog.watch(|| self.flush()).is_ok()
+                    && self.flush().is_ok()
                     && self.watchdog.watch(|| self.writer.abort_transaction(BROKER_TIMEOUT)).is_ok()
             }
             // Purged messages leave a gap in the writer's sequence numbers, which brokers refuse.

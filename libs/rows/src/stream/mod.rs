@@ -3,6 +3,7 @@
 
 mod clients;
 mod exchange;
+mod flush;
 mod gather;
 mod headers;
 mod panics;

@@ -78,7 +78,7 @@ pub(super) fn send(
     for (key, value) in &letter.headers {
         headers = headers.insert(Header { key, value: Some(value) });
     }
-    let mut record = BaseRecord::with_opaque_to(letter.topic, Box::new(place)).headers(headers);
+    let mut record = BaseRecord::with_opaque_to(letter.topic, place).headers(headers);
     if let Some(value) = &letter.value {
         record = record.payload(value.as_slice());
     }
