@@ -146,7 +146,7 @@ build-programs:
 	@tools/require-programs.sh --build
 
 # The newest commit that counts as released.
-RELEASED := 1904d7e
+RELEASED := ead581e
 RELEASED_BIN := $(SHARED)/released/$(RELEASED)-with-tables/starling
 
 .PHONY: test-upgrade

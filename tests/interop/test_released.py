@@ -18,7 +18,7 @@ ARCHIVES = sorted((ROOT / "tests/released").glob("*.tar.xz"))
 OF_THE_MOMENT = {"loaded_on", "packages", "traffic", "reported_by", "shadow_traffic"}
 # Documents, where a release had them already.
 KINDS = ("contacts", "alerts", "silences", "jobs", "tokens", "captures", "templates", "automations")
-KINDS += ("lookups", "driftreferences")
+KINDS += ("lookups", "driftreferences", "remotes")
 
 
 def setUpModule():
@@ -116,6 +116,17 @@ class Released(unittest.TestCase):
             self.labels_and_their_documents_are_there(node, expected)
         if "compiled" in expected:
             self.compiled_files_answer(node, expected["compiled"])
+        if "more" in expected:
+            self.texts_rankers_and_named_runs_are_there(node, expected)
+
+    def texts_rankers_and_named_runs_are_there(self, node, expected):
+        """Stored since ead581e."""
+        for request in expected["more"]:
+            status, _, text = node.post(request["path"], request["body"])
+            self.assertEqual((status, json.loads(text)), (200, request["result"]))
+        status, _, text = node.ask("GET", expected["runs"]["path"])
+        self.assertEqual(status, 200, text)
+        self.assertIn(expected["runs"]["has"], text.decode())
 
     def compiled_files_answer(self, node, compiled):
         """Stored since 1904d7e."""
@@ -126,7 +137,8 @@ class Released(unittest.TestCase):
         """Stored since 2d7ea6c."""
         labelled, measured = expected["labelled"], ["churn", "risk"] if "compiled" in expected else ["churn"]
         self.assertEqual(json.loads(node.run("query", labelled["query"], "-o", "json")), json.loads(labelled["result"]))
-        for kind, names in [("passthrough", measured), ("quality", measured), ("inputs", ["looked-up"])]:
+        with_ranker = ["churn", "feed", "risk"] if "more" in expected else measured
+        for kind, names in [("passthrough", measured), ("quality", with_ranker), ("inputs", ["looked-up"])]:
             documents = listed(json.loads(node.run("get", kind, "-o", "json")))
             self.assertEqual([document["metadata"]["name"] for document in documents], names)
         self.assertIn("200", node.run("quality", "churn", "--last", "3000d"))
@@ -145,9 +157,9 @@ class Released(unittest.TestCase):
             return answer["outputs"][0]
 
         self.assertEqual(first_output("double", "FP64", [1.5, 4])["data"], [3, 8])
-        # The text model is a reranker in the data since 179847c, and makes embeddings in that of earlier releases.
+        # The text model is a reranker in the data of two releases, and makes embeddings in that of the others.
         found = first_output("search", "BYTES", ["a", "b"])
-        wanted = ("embedding", [2, 3]) if expected["commit"].startswith(("4f25d02", "2d7ea6c")) else ("score", [2])
+        wanted = ("score", [2]) if expected["commit"].startswith(("179847c", "1904d7e")) else ("embedding", [2, 3])
         self.assertEqual((found["name"], found["shape"]), wanted)
         factors = listed(json.loads(node.run("get", "factors", "-o", "json")))
         self.assertEqual([(one["metadata"]["name"], one["status"]["state"]) for one in factors], [("trees", "ready")])
