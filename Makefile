@@ -28,12 +28,15 @@ ONNXRUNTIME_VERSION := 1.32.0
 ONNXRUNTIME := $(CACHE)/onnxruntime/$(ONNXRUNTIME_VERSION)/libonnxruntime.so
 ORT_DYLIB_PATH ?= $(ONNXRUNTIME)
 export ORT_DYLIB_PATH
+# `starling` looks for the library in its own folder, so it gets a link in target/$(1). A library that the user has named gets
+# none: a GPU build looks for its providers beside the path that it was loaded from.
+runtime_in = $(if $(filter $(ONNXRUNTIME),$(ORT_DYLIB_PATH)),target/$(1)/libonnxruntime.so,$(ORT_DYLIB_PATH))
 # Switches off the telemetry of the Python package `onnxruntime`. Starling does that by itself.
 export ORT_DISABLE_TELEMETRY ?= 1
 # uv installs packages without bytecode. With this variable, which many images set, every process would compile them again.
 unexport PYTHONDONTWRITEBYTECODE
 
-DAILY_TARGETS := build check test-quick test lint fmt demo release
+DAILY_TARGETS := build check test-quick test lint fmt demo release install
 # Prints the targets of the file $(2) that meet the awk condition $(1), each with its `##` comment.
 list_targets = awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# / && $(1) { printf "  make %-18s %s\n", $$1, $$2 }' $(2)
 
@@ -47,15 +50,22 @@ help: ## List the targets
 	@$(call list_targets,1,bench/targets.mk)
 
 .PHONY: build
-build: $(ORT_DYLIB_PATH) ## Build everything for development
+build: $(call runtime_in,debug) ## Build everything for development
 	cargo build --workspace --locked
 
 .PHONY: release
-release: $(ORT_DYLIB_PATH) ## Build the optimized binary target/release/starling, with its symbols in starling.debug
+release: $(call runtime_in,release) ## Build the optimized binary target/release/starling, with its symbols in starling.debug
 	cargo build --locked --release --package starling-node
 	@# Backtraces find the symbols while their file lies beside the binary. Cargo's own copy keeps them.
 	cd target/release && objcopy --only-keep-debug starling starling.debug \
 	    && objcopy --strip-all --add-gnu-debuglink=starling.debug starling starling.new && mv starling.new starling
+
+BINDIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
+
+# It builds nothing, but waits for a build that the same command names.
+.PHONY: install
+install: | $(filter release build demo,$(MAKECMDGOALS)) ## Put `starling` on the PATH: a link to the release, development or demo build, in this order (BINDIR=… BINARY=…)
+	@tools/install.sh '$(BINDIR)' $(if $(BINARY),'$(BINARY)',$(patsubst %,target/%/starling,release debug demo/debug))
 
 # starling-chaos and starling-bench, which users do not need.
 .PHONY: release-tools
@@ -79,24 +89,31 @@ dist: wheel $(ONNXRUNTIME) packages-onnxruntime-wheel ## Build a release into di
 test-wheel: dist ## Install the wheel and unpack the tarball; score and serve with them
 	python3 -m unittest discover --start-directory tests/wheel
 
+DEMO := target/demo/debug
+
 # The quickest first build: without the crates for tables, which would double it, and without optimising Raft.
-# `make test` reuses the dependencies.
-BUILD_DEMO := STARLING_FEW_CACHES=1 cargo build --locked --package starling-node --package starling-chaos \
-    --no-default-features --config profile.dev.package.starling-raft.opt-level=0
+# Only the binaries have a folder of their own, so `make test` reuses the dependencies.
+.PHONY: build-demo
+build-demo: $(call runtime_in,demo/debug)
+	STARLING_FEW_CACHES=1 cargo build --locked --package starling-node --package starling-chaos --target-dir target/demo \
+	    --no-default-features --config profile.dev.package.starling-raft.opt-level=0
 
 .PHONY: demo
-demo: $(ORT_DYLIB_PATH) ## Start three nodes, then deploy, kill the leader and restart under traffic (KEEP=1 leaves them running)
-	$(BUILD_DEMO)
-	target/debug/starling-chaos demo $(if $(filter-out 0,$(KEEP)),--keep)
+demo: build-demo ## Start three nodes, then deploy, kill the leader and restart under traffic (KEEP=1 leaves them running)
+	$(DEMO)/starling-chaos demo $(if $(filter-out 0,$(KEEP)),--keep)
+
+.PHONY: test-readme
+test-readme: build-demo packages-interop ## Follow the README's example with the demo's binary, and without environment variables
+	env -u ORT_DYLIB_PATH PYTHONPATH=$(CACHE)/interop:tests/interop STARLING_BIN=$(CURDIR)/$(DEMO)/starling \
+	    python3 -m unittest discover --start-directory tests/readme
 
 .PHONY: demo-rollouts
 demo-rollouts: release release-tools ## Run all five rollout strategies under traffic, and kill the leader during each
 	target/release/starling-chaos rollouts
 
 .PHONY: demo-alerts
-demo-alerts: $(ORT_DYLIB_PATH) $(ALERTMANAGER) ## Fire an alert for a failing model, kill the leader, and list the notifications that were sent
-	$(BUILD_DEMO)
-	ALERTMANAGER=$(ALERTMANAGER) target/debug/starling-chaos alerts
+demo-alerts: build-demo $(ALERTMANAGER) ## Fire an alert for a failing model, kill the leader, and list the notifications that were sent
+	ALERTMANAGER=$(ALERTMANAGER) $(DEMO)/starling-chaos alerts
 
 .PHONY: demo-jobs
 demo-jobs: build packages-interop ## Run batch inference on object storage and a database with three nodes, and kill two of them
@@ -134,7 +151,7 @@ test-setup: programs test-quick-setup $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(R
 	@tests/interop/kafka.sh fetch
 
 .PHONY: test-quick-setup
-test-quick-setup: build-programs $(ORT_DYLIB_PATH) packages-interop packages-uv
+test-quick-setup: build-programs $(call runtime_in,debug) packages-interop packages-uv
 	@tools/prune-builds.sh
 
 .PHONY: programs
@@ -299,6 +316,12 @@ $(CACHE)/onnxruntime $(CACHE)/debian:
 
 $(ONNXRUNTIME): | $(CACHE)/onnxruntime
 	deploy/fetch-onnxruntime.sh $(CACHE)/onnxruntime
+
+# Always made again, because the library's own time says nothing about the version that an old link leads to.
+target/%/libonnxruntime.so: $(ONNXRUNTIME) FORCE
+	@mkdir -p $(@D) && ln -sfn $< $@
+
+.PHONY: FORCE
 
 # The package that is named like the program, after those that it needs and a minimal system lacks.
 DEBIAN_PACKAGES = $(DEBIAN_NEEDS_$(@F)) $(@F)

@@ -28,7 +28,7 @@ import unittest
 from dataclasses import dataclass
 from pathlib import Path
 
-from node import BINARY, FETCHED_RUNTIME, ROOT, eventually
+from node import BINARY, ROOT, eventually
 
 COMMAND_LIMIT_SECONDS = 300
 SETTLE_LIMIT_SECONDS = 120
@@ -129,8 +129,6 @@ class PageTest(unittest.TestCase):
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("STARLING_")}
         self.environment["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
         self.environment["PYTHONPATH"] = packages
-        if FETCHED_RUNTIME:
-            self.environment.setdefault("ORT_DYLIB_PATH", str(FETCHED_RUNTIME))
 
     def with_real_addresses(self, text: str) -> str:
         for default, real in self.addresses.items():
@@ -206,7 +204,7 @@ class PageTest(unittest.TestCase):
         ready_file = self.root / "ready.json"
         settings = {f"STARLING_{name}_PORT": "0" for name in ("REST", "GRPC", "METRICS", "PEER")}
         settings |= {"STARLING_READY_FILE": str(ready_file), "STARLING_SHUTDOWN_DELAY": "0s"}
-        node = self.start(command, self.environment | settings)
+        self.node = node = self.start(command, self.environment | settings)
 
         def is_ready() -> bool:
             self.assertIsNone(node.poll(), (self.root / "background.log").read_text())

@@ -1,0 +1,50 @@
+"""The binary of `make demo` is all that the README needs. `make test-readme` runs this without ORT_DYLIB_PATH."""
+
+import os
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+from manual import PageTest
+from node import BINARY, ROOT
+
+
+class DemoBuildTest(PageTest):
+    def test_the_example_predicts(self):
+        self.assertNotIn("ORT_DYLIB_PATH", os.environ)
+        self.follow("README.md")
+        # The tests' Python has the package onnxruntime, which would hide a missing link.
+        mapped = Path(f"/proc/{self.node.pid}/maps").read_text()
+        self.assertIn(str((BINARY.resolve().parent / "libonnxruntime.so").resolve(strict=True)), mapped)
+
+
+class InstallTest(unittest.TestCase):
+    def setUp(self):
+        self.link = Path(self.enterContext(tempfile.TemporaryDirectory())) / "my programs" / "starling"
+
+    def install(self, binary):
+        command = ["make", "install", f"BINDIR={self.link.parent}", f"BINARY={binary}"]
+        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+    def test_it_links_the_binary_and_warns_about_a_folder_outside_the_path(self):
+        for _ in range(2):
+            done = self.install(BINARY)
+            self.assertEqual((done.returncode, self.link.readlink()), (0, BINARY.resolve()))
+            self.assertIn("PATH", done.stderr)
+
+    def test_it_names_the_targets_that_build_a_missing_binary(self):
+        done = self.install("target/nowhere/starling")
+        self.assertNotEqual(done.returncode, 0)
+        self.assertIn("make demo", done.stderr)
+        self.assertFalse(self.link.is_symlink())
+
+    def test_it_keeps_a_program_that_was_installed_in_another_way(self):
+        self.link.parent.mkdir()
+        self.link.write_text("mine")
+        self.assertNotEqual(self.install(BINARY).returncode, 0)
+        self.assertEqual(self.link.read_bytes(), b"mine")
+
+
+if __name__ == "__main__":
+    unittest.main()
