@@ -7,7 +7,10 @@ import unittest
 from pathlib import Path
 
 from manual import PageTest
-from node import BINARY, ROOT
+
+from node import BINARY, MODELS, ROOT
+
+LOGGING = "apiVersion: starling/v1\nkind: Capture\nmetadata: {name: digits}\nspec: {}\n"
 
 
 class DemoBuildTest(PageTest):
@@ -17,6 +20,26 @@ class DemoBuildTest(PageTest):
         # The tests' Python has the package onnxruntime, which would hide a missing link.
         mapped = Path(f"/proc/{self.node.pid}/maps").read_text()
         self.assertIn(str((BINARY.resolve().parent / "libonnxruntime.so").resolve(strict=True)), mapped)
+
+    def test_what_it_lacks_names_the_target_that_has_it(self):
+        self.prepare(".", broker=None)
+        self.serve(f"starling serve --job-places {self.root}")
+        self.shell(f"starling model push digits {MODELS / 'digits-v2.onnx'}")
+        (self.folder / "rows.txt").write_text("a,b\n1,2\n")
+        (self.folder / "broken.csv").write_text('{"a": ')
+        (self.folder / "log.yaml").write_text(LOGGING)
+        self.shell("starling apply -f log.yaml")
+        for command in (
+            "run model.onnx --from rows.txt --to scores.csv",
+            "predict digits --input rows.txt",
+            "feedback import rows.txt",
+            "query 'select count(*) from digits'",
+        ):
+            with self.subTest(command):
+                self.assertIn("`make build install`", self.shell(f"! starling {command}"))
+        self.assertIn("is not JSON", self.shell("! starling predict digits --input broken.csv"))
+        [ignored] = (line for line in (self.root / "background.log").read_text().splitlines() if "job_places" in line)
+        self.assertIn("`make build install`", ignored)
 
 
 class InstallTest(unittest.TestCase):

@@ -309,6 +309,8 @@ impl Cli {
             #[cfg(feature = "tables")]
             CliCommand::Drift(args) => drift::run(&server, args),
             #[cfg(not(feature = "tables"))]
+            CliCommand::RecordWork => without_tables::record_work(),
+            #[cfg(not(feature = "tables"))]
             _ => Err(without_tables::left_out()),
         };
         match outcome {

@@ -1,13 +1,17 @@
 //! Replaces the commands for tables in a build without the feature `tables`, such as that of the demo.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
 use clap::Args;
+use starling_control::inference_log::worker_protocol::RecordReply;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_serving::request_schema::RequestSchema;
 
-use super::CliError;
+use super::feedback::items::{HEAD_BYTES_MAX, is_json};
+use super::{CliError, output};
 
 /// Takes any arguments, so that the reason is given for all of them.
 #[derive(Debug, Args)]
@@ -18,11 +22,23 @@ pub struct AnyArgs {
 }
 
 pub fn left_out() -> CliError {
-    CliError::Local("this build leaves tables out; `make release` builds all of it".to_owned())
+    CliError::Local(
+        "this build lacks tables, batch inference and SQL; `make build install` gives you one that has them"
+            .to_owned(),
+    )
 }
 
-pub fn is_table(_path: &Path) -> bool {
-    false
+/// Replies to the node as a worker that has failed through no fault of the request. If the process only exited, users
+/// would see an exit status, and the node would quarantine the journal's files.
+pub fn record_work() -> Result<(), CliError> {
+    let reply = RecordReply::Failed { why: left_out().to_string(), is_mistake: false };
+    output::print_line(&serde_json::json!(reply).to_string())
+}
+
+pub fn is_table(path: &Path) -> bool {
+    let mut head = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(HEAD_BYTES_MAX).read_to_end(&mut head));
+    read.is_ok() && !is_json(&head, path)
 }
 
 pub async fn read(

@@ -42,7 +42,9 @@ impl SourceConfig {
 
     pub(super) fn buckets(&self) -> Result<&dyn Buckets, SourceError> {
         self.buckets.as_deref().ok_or_else(|| {
-            SourceError::Setting("this build leaves buckets out; `make release` builds all of it".to_owned())
+            SourceError::Setting(
+                "this build cannot read object storage; `make build install` gives you one that can".to_owned(),
+            )
         })
     }
 

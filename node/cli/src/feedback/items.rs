@@ -14,7 +14,7 @@ use super::json_items::JsonItems;
 use super::table_items::TableItems;
 
 /// The format is recognised from this many bytes.
-const HEAD_BYTES_MAX: u64 = 4_096;
+pub(crate) const HEAD_BYTES_MAX: u64 = 4_096;
 
 /// An item, or the reason why it is not valid.
 pub(super) struct PlacedItem {
@@ -81,7 +81,7 @@ impl Items {
         _: &[(String, String)],
         _: ItemDefaults,
     ) -> Result<Self, CliError> {
-        Err(CliError::Local(format!("{file} is not JSON, and this build leaves tables out")))
+        Err(CliError::Local(format!("{file} is not JSON, and {}", crate::without_tables::left_out())))
     }
 
     /// Returns `None` at the end.
@@ -104,7 +104,7 @@ impl Items {
 }
 
 /// An empty file counts as JSON Lines, and so do such lines after a first one that is not JSON.
-fn is_json(head: &[u8], path: &Path) -> bool {
+pub(crate) fn is_json(head: &[u8], path: &Path) -> bool {
     if path.extension().is_some_and(|ending| ending == "ndjson" || ending == "jsonl") {
         return true;
     }

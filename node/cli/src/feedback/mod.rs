@@ -1,7 +1,7 @@
 //! `starling feedback`: records what became known about predictions.
 
 mod import;
-mod items;
+pub(crate) mod items;
 mod json_items;
 #[cfg(feature = "tables")]
 mod table_items;
