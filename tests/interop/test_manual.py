@@ -5,6 +5,7 @@ So does the first example of each guide; see guides.py.
 The examples that download a model are in tests/outside/test_manual_embeddings.py.
 """
 
+import subprocess
 import unittest
 
 import pandas
@@ -14,10 +15,18 @@ from sampling import ALL_CASES
 from scoring_service import ScoringService
 from stores import Kafka
 
+from node import BINARY, ROOT
+
 
 class ReadmeTest(PageTest):
     def test_the_example_predicts(self):
         self.follow("README.md")
+
+    def test_the_help_and_the_packages_describe_starling_in_its_words(self):
+        line = (ROOT / "README.md").read_text().splitlines()[2].removesuffix(".")
+        self.assertIn(line, " ".join(subprocess.check_output([BINARY, "--help"], text=True).split()))
+        for file in ("pyproject.toml", "deploy/helm/starling/Chart.yaml"):
+            self.assertIn(line, (ROOT / file).read_text(), file)
 
 
 class QuickstartTest(PageTest):

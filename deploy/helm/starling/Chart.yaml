@@ -1,6 +1,6 @@
 apiVersion: v2
 name: starling
-description: Serves machine-learning models on a cluster of equal peers, with TLS, tokens and autoscaling
+description: Starling serves, releases and monitors machine-learning models, in one binary
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -99,7 +99,7 @@ use self::{ci::CiArgs, compare::CompareArgs, compile::CompileArgs, drift::DriftA
 #[command(
     name = "starling",
     version,
-    about = "Serve machine-learning models on a cluster of equal peers",
+    about = "Starling serves, releases and monitors machine-learning models, in one binary",
     after_help = EXIT_CODES
 )]
 pub struct Cli {

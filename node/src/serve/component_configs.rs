@@ -150,10 +150,8 @@ pub(super) fn runner_config(
     if !cfg!(feature = "tables") {
         // Without the feature `tables` the runner could only fail each part.
         let settings = &node.settings;
-        let keys = [
-            ("job_places", !settings.job_places.is_empty()),
-            ("databases", !settings.databases.is_empty()),
-        ];
+        let keys =
+            [("job_places", !settings.job_places.is_empty()), ("databases", !settings.databases.is_empty())];
         for (key, _) in keys.into_iter().filter(|(_, is_set)| *is_set) {
             tracing::warn!(
                 key,

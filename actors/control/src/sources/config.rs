@@ -43,7 +43,8 @@ impl SourceConfig {
     pub(super) fn buckets(&self) -> Result<&dyn Buckets, SourceError> {
         self.buckets.as_deref().ok_or_else(|| {
             SourceError::Setting(
-                "this build cannot read object storage; `make build install` gives you one that can".to_owned(),
+                "this build cannot read object storage; `make build install` gives you one that can"
+                    .to_owned(),
             )
         })
     }
