@@ -3,8 +3,11 @@
 
 pub mod backup;
 mod data_dir;
+mod events;
 mod full_disk;
+mod history_gaps;
 mod housekeeping;
+mod last_copy;
 mod model_files;
 mod peer_acceptor;
 mod peer_server;
@@ -15,7 +18,6 @@ pub(crate) mod watchdog;
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -36,17 +38,14 @@ use crate::consensus::state_machine::SharedHistory;
 use crate::consensus::{Consensus, ProposeError};
 use crate::gossip::Gossip;
 use crate::health::monitor::HealthMonitor;
-use crate::log::history::{History, HistoryRecord, HistoryView, OlderEvents};
 use crate::log::log_store::{LogStore, LogStoreOptions};
-use crate::log::snapshots::SnapshotDir;
 use crate::peers::Peers;
 use crate::peers::tls::PeerTls;
-use starling_domain::{
-    Addresses, Command, EventClass, FeatureLevel, LogIndex, MemberCommand, Principal, Rejection, RequestId,
-    WallTime,
-};
+use starling_domain::{Addresses, Command, FeatureLevel, MemberCommand, Principal, Rejection, RequestId};
 
 pub use self::data_dir::{DataDirLock, lock as lock_data_dir, make as make_data_dir};
+pub use self::events::EventReader;
+pub use self::last_copy::{LastCopies, LastCopy};
 pub use self::peer_acceptor::{FORWARDING_MARK, ForwardingAcceptor};
 pub use self::restore::NOTIFIED_FILE;
 pub use self::watchdog::Vital;
@@ -178,7 +177,6 @@ pub struct ClusterNode {
     /// Channels to the other nodes.
     pub peers: Peers,
     history: SharedHistory,
-    snapshots: SnapshotDir,
     condition: Arc<Condition>,
     health: Arc<HealthMonitor>,
     watchdog: Watchdog,
@@ -191,64 +189,6 @@ pub struct ClusterNode {
     tasks: Vec<JoinHandle<()>>,
     /// Held until all other parts have released the directory.
     data_dir: DataDirLock,
-}
-
-/// Reads the event history. Cheap to clone.
-#[derive(Clone)]
-pub struct EventReader {
-    consensus: Consensus,
-    history: SharedHistory,
-}
-
-impl EventReader {
-    /// Works like [`ClusterNode::history`].
-    pub async fn read(&self, from: LogIndex, limit: usize) -> Result<Vec<HistoryRecord>, std::io::Error> {
-        self.read_view(History::view, from, limit).await
-    }
-
-    /// Works like [`ClusterNode::history`], but returns the events of one class only.
-    pub async fn read_class(
-        &self,
-        class: EventClass,
-        from: LogIndex,
-        limit: usize,
-    ) -> Result<Vec<HistoryRecord>, std::io::Error> {
-        self.read_view(|history| history.view_of(class), from, limit).await
-    }
-
-    /// Searches one file for wanted events at these indexes, the newest first. See
-    /// [`LaneView::read_back`](crate::log::history::LaneView::read_back).
-    pub async fn read_back(
-        &self,
-        class: EventClass,
-        within: Range<LogIndex>,
-        limit: usize,
-        is_wanted: impl Fn(&HistoryRecord) -> bool + Send + 'static,
-    ) -> Result<OlderEvents, std::io::Error> {
-        // Segments that came with a snapshot may hold events that are not applied here yet.
-        let end = within.end.min(LogIndex::new(self.consensus.applied().index.get() + 1));
-        let view = self.history.lock().lane_view(class);
-        tokio::task::spawn_blocking(move || view.read_back(within.start..end, limit, is_wanted)).await?
-    }
-
-    /// Works like [`LaneView::index_after`](crate::log::history::LaneView::index_after).
-    pub fn index_after(&self, class: EventClass, time: WallTime) -> LogIndex {
-        self.history.lock().lane_view(class).index_after(time)
-    }
-
-    async fn read_view(
-        &self,
-        view: impl FnOnce(&History) -> HistoryView,
-        from: LogIndex,
-        limit: usize,
-    ) -> Result<Vec<HistoryRecord>, std::io::Error> {
-        let applied = self.consensus.applied().index;
-        let view = view(&self.history.lock());
-        let mut page = tokio::task::spawn_blocking(move || view.read(from, limit)).await??;
-        // Segments that came with a snapshot may hold events that are not applied here yet.
-        page.retain(|record| record.log_index <= applied);
-        Ok(page)
-    }
 }
 
 impl ClusterNode {
@@ -300,12 +240,6 @@ impl ClusterNode {
         self.condition.ready.store(ready, Ordering::Relaxed);
     }
 
-    /// Returns about `limit` applied events from `from` on, in order and only whole entries. The next page
-    /// begins one index after the last event.
-    pub async fn history(&self, from: LogIndex, limit: usize) -> Result<Vec<HistoryRecord>, std::io::Error> {
-        self.events().read(from, limit).await
-    }
-
     /// Returns a reader of the history for code that cannot hold the [`ClusterNode`].
     pub fn events(&self) -> EventReader {
         EventReader { consensus: self.consensus.clone(), history: self.history.clone() }
@@ -315,10 +249,14 @@ impl ClusterNode {
     pub fn backups(&self) -> BackupSource {
         BackupSource {
             consensus: self.consensus.clone(),
-            snapshots: self.snapshots.clone(),
             history: self.history.clone(),
             artifacts: self.artifacts.clone(),
         }
+    }
+
+    /// Returns the check for events that only one member has.
+    pub fn last_copies(&self) -> LastCopies {
+        LastCopies { consensus: self.consensus.clone(), history: self.history.clone() }
     }
 
     pub fn data_dir(&self) -> &Path {
@@ -326,14 +264,15 @@ impl ClusterNode {
     }
 
     /// Tells the cluster that this node is stopping. Returns when it no longer leads and has given up its vote if a
-    /// majority would be at risk, when nobody can take them, or after `limit`. The model files go with the vote.
+    /// majority would be at risk, when nobody can take them, or after `limit`. The model files go with the vote,
+    /// and the voters that stay get the events that only this node has.
     pub async fn hand_over(&self, limit: Duration) {
         let votes = || {
             let metrics = self.consensus.raft().metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.membership().voter_ids().any(|voter| voter == metrics.id)
         };
-        let voted = votes();
+        let (voted, deadline) = (votes(), Instant::now() + limit);
         let hand_over = async {
             self.health.hand_over().await;
             // The leader's word may arrive before the entry that takes the vote.
@@ -351,12 +290,26 @@ impl ClusterNode {
                 "the cluster has not taken over this node's leadership, vote and model files in time"
             );
         }
+        let left = time_until(deadline).unwrap_or_default();
+        let LastCopy { events, .. } =
+            self.last_copies().wait_for_copies(self.consensus.node_id(), left).await;
+        if !events.is_empty() {
+            tracing::warn!(
+                "no voter has copied {events} from this node yet; start it again before you remove it"
+            );
+        }
     }
 
-    /// Removes this node from the cluster for good.
+    /// Removes this node from the cluster for good, unless it has the last copy of some events.
     pub async fn leave(&self, limit: Duration) -> Result<(), ProposeError> {
-        self.condition.is_leaving.store(true, Ordering::Relaxed);
         let node_id = self.consensus.node_id();
+        let LastCopy { events, .. } = self.last_copies().wait_for_copies(node_id, Duration::ZERO).await;
+        if !events.is_empty() {
+            return Err(ProposeError::Unavailable(format!(
+                "no voter has copied {events} from this node yet"
+            )));
+        }
+        self.condition.is_leaving.store(true, Ordering::Relaxed);
         let (principal, request_id) = (Principal::node(node_id), RequestId::new(Uuid::now_v7()));
         let remove = Command::Member(MemberCommand::Remove { node_id });
         match self.consensus.propose(&principal, request_id, remove, limit).await {

@@ -147,9 +147,13 @@ class Restore(unittest.TestCase):
         eventually("it is idle", lambda: json.loads(voter.run("get", "versions", "rare", "-o", "json"))[0].get("idle"))
         survivor = self.start("--non-voting", "--join", voter.peer, "--shutdown-grace", "1s")
         voter.kill()
+        accepted = survivor.attempt("cluster", "backup", self.folder / "accepted.tar", "--allow-missing")
         done = survivor.attempt("cluster", "backup", self.backup)
         survivor.kill()
-        self.assertIn("rare v1", done.stdout + done.stderr)
+        self.assertEqual((done.returncode, accepted.returncode), (1, 0), done.stderr + accepted.stderr)
+        for outcome in (done, accepted):
+            self.assertIn("rare v1", outcome.stderr)
+            self.assertNotIn("everything", outcome.stdout)
         self.assertIn("rare", self.start("--restore", self.backup).run("get", "models"))
 
 

@@ -11,7 +11,7 @@ use prometheus::{IntCounterVec, Registry};
 use starling_domain::{Event, EventClass, LogIndex, State, WallTime};
 use starling_raft::cluster_node::{ClusterNode, EventReader};
 use starling_raft::consensus::{AppliedState, Consensus};
-use starling_raft::log::history::HistoryRecord;
+use starling_raft::log::history::{HistoryError, HistoryPage, HistoryRecord};
 use tokio::sync::{Semaphore, watch};
 
 use crate::contacts::delivery_error::DeliveryError;
@@ -32,6 +32,8 @@ const PAGE: usize = 512;
 const AT_ONCE_MAX: usize = 64;
 /// Pause after an error. Also the longest time between two looks, in case a change was missed.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// A new leader waits this long for events that it is still fetching. Then newer notifications go first.
+const HISTORY_PATIENCE: Duration = Duration::from_mins(1);
 /// The leader's report of waiting rollouts is used for this long.
 const REPORTED_WITHIN: Duration = Duration::from_secs(30);
 
@@ -97,12 +99,13 @@ impl Notifier {
     /// Sends one notification at a time to each receiver, so that no receiver waits for another.
     async fn notify_while_leading(&self, applied: &mut watch::Receiver<AppliedState>) -> std::io::Result<()> {
         self.reports.sync_notify_progress().await;
-        let mut pending = self.left_over().await?;
+        let history_due = Instant::now() + HISTORY_PATIENCE;
+        let mut pending = self.left_over(history_due).await?;
         let mut checked_deferred = Instant::now();
         let places = Semaphore::new(AT_ONCE_MAX);
         let mut under_way = FuturesUnordered::new();
         while self.consensus.status().is_leader {
-            self.read_new_events(&mut pending).await?;
+            self.read_new_events(&mut pending, history_due).await?;
             if checked_deferred.elapsed() >= LOOK_AGAIN {
                 self.take_deferred(&mut pending);
                 checked_deferred = Instant::now();
@@ -122,12 +125,12 @@ impl Notifier {
     }
 
     /// Returns the notifications that the previous leader has not finished.
-    async fn left_over(&self) -> std::io::Result<Pending> {
+    async fn left_over(&self, history_due: Instant) -> std::io::Result<Pending> {
         let (mut pending, state) = (Pending::default(), self.consensus.applied().state);
         let unsent = self.reports.notified.get().unsent;
         for entry in unsent.chunk_by(|one, next| one.index == next.index) {
             let Some(UnsentNotification { index, .. }) = entry.first() else { continue };
-            let mut records = self.events.read_class(EventClass::Audit, LogIndex::new(*index), PAGE).await?;
+            let (mut records, _) = self.read(*index, history_due).await?;
             records.retain(|record| record.log_index.get() == *index);
             for notification in of_records(&records, &state, &self.events).await? {
                 if entry.contains(&notification.id) {
@@ -140,23 +143,50 @@ impl Notifier {
         Ok(pending)
     }
 
+    /// Returns a page of events; or none, and the last index of a gap that was not filled by `history_due`.
+    async fn read(
+        &self,
+        from: u64,
+        history_due: Instant,
+    ) -> std::io::Result<(Vec<HistoryRecord>, Option<u64>)> {
+        let patience = history_due.saturating_duration_since(Instant::now());
+        let (read, missing) =
+            match self.events.read(Some(EventClass::Audit), LogIndex::new(from), PAGE, patience).await {
+                Ok(HistoryPage { records, lost }) => ((records, None), lost),
+                Err(HistoryError::Incomplete(_)) if !self.consensus.status().is_leader => {
+                    return Err(std::io::Error::other(
+                        "this node has lost the lead while it waited for events",
+                    ));
+                }
+                Err(HistoryError::Incomplete(gap)) => {
+                    ((Vec::new(), Some(gap.last_index())), [gap].into_iter().collect())
+                }
+                Err(HistoryError::Io(error)) => return Err(error),
+            };
+        if !missing.is_empty() {
+            tracing::warn!("this node lacks {missing}, so notifications about them are not sent");
+        }
+        Ok(read)
+    }
+
     /// Adds the notifications for all events that are applied by now.
-    async fn read_new_events(&self, pending: &mut Pending) -> std::io::Result<()> {
+    async fn read_new_events(&self, pending: &mut Pending, history_due: Instant) -> std::io::Result<()> {
         loop {
             let (applied, told) = (self.consensus.applied(), self.reports.notified.get().through);
             if told >= applied.index.get() {
                 return Ok(());
             }
-            let page = self.events.read_class(EventClass::Audit, LogIndex::new(told + 1), PAGE).await?;
+            let (page, skipped_to) = self.read(told + 1, history_due).await?;
             for notification in of_records(&page, &applied.state, &self.events).await? {
                 self.add(&mut pending.outbox, notification);
             }
             pending.deferred.extend(approvals::deferred_by(&page, &applied.state, &self.events).await?);
             // If the page has no events, everything that is applied is done.
-            let through = page.last().map_or(applied.index, |last| last.log_index);
-            self.reports
-                .notified
-                .advance(NotifyProgress { through: through.get(), unsent: pending.unsent() });
+            let through = page.last().map(|last| last.log_index.get()).or(skipped_to);
+            self.reports.notified.advance(NotifyProgress {
+                through: through.unwrap_or_else(|| applied.index.get()),
+                unsent: pending.unsent(),
+            });
         }
     }
 

@@ -181,6 +181,7 @@ pub fn event(happening: &RolloutHappening) -> String {
         ("Started", ..) => "started".to_owned(),
         (_, _, Some(stage), _) => format!("stage {}", stage + 1),
         (_, _, _, Some(rewards)) => format!("{rewards} rewards forgotten"),
+        ("HistoryLost", ..) => "history lost".to_owned(),
         ("ArmsSet", ..) => "arms set".to_owned(),
         ("ArmsQuarantined", ..) => "arms taken out".to_owned(),
         _ => kind.to_lowercase(),

@@ -29,6 +29,10 @@ pub enum ClusterSubcommand {
     Backup {
         /// The backup file to write. Only its owner can read it
         file: PathBuf,
+        /// Succeed even if no reachable node has some model files or events. Without this flag, such a backup is
+        /// written too, but the exit code is 1
+        #[arg(long)]
+        allow_missing: bool,
     },
 }
 
@@ -53,14 +57,14 @@ pub struct OutputArgs {
 pub async fn run(server: &str, command: ClusterSubcommand) -> Result<(), CliError> {
     match command {
         ClusterSubcommand::Status(args) => status(server, args.output).await,
-        ClusterSubcommand::Backup { file } => {
-            unless_interrupted("nothing was written", backup(server, &file)).await
+        ClusterSubcommand::Backup { file, allow_missing } => {
+            unless_interrupted("nothing was written", backup(server, &file, allow_missing)).await
         }
         ClusterSubcommand::Verify(args) => verify(server, args.deep, args.output.output).await,
     }
 }
 
-async fn backup(server: &str, path: &Path) -> Result<(), CliError> {
+async fn backup(server: &str, path: &Path, allow_missing: bool) -> Result<(), CliError> {
     let wrong = |error: std::io::Error| CliError::Local(format!("{}: {error}", path.display()));
     output::require_replaceable(path)?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
@@ -72,8 +76,11 @@ async fn backup(server: &str, path: &Path) -> Result<(), CliError> {
     let Some(Part::Header(header)) = first else {
         return Err(ClientError::Lost("the answer has no beginning".to_owned()).into());
     };
-    for version in &header.missing {
-        output::remark(&format!("warning: no node that can be reached has the file of {version}"));
+    for missing in &header.missing {
+        output::remark(&format!("warning: no node that can be reached has the file of {missing}"));
+    }
+    for lost in &header.lost {
+        output::remark(&format!("warning: {lost}"));
     }
     let bar = progress_bar(header.size_bytes, "backup");
     while let Some(message) = parts.message().await? {
@@ -85,7 +92,18 @@ async fn backup(server: &str, path: &Path) -> Result<(), CliError> {
     bar.finish_and_clear();
     file.as_file().sync_all().map_err(wrong)?;
     file.persist(path).map_err(|error| wrong(error.error))?;
-    output::print_done(&format!("everything up to log index {} is in {}", header.log_index, path.display()))
+    let (index, path) = (header.log_index, path.display());
+    if header.missing.is_empty() {
+        return output::print_done(&format!("everything up to log index {index} is in {path}"));
+    }
+    let written =
+        format!("{path} is an incomplete backup of log index {index}: it lacks what the warnings name");
+    match allow_missing {
+        true => output::print_done(&written),
+        false => Err(CliError::No(format!(
+            "{written}. Start the nodes that have these files and try again, or accept this with --allow-missing"
+        ))),
+    }
 }
 
 async fn status(server: &str, format: OutputFormat) -> Result<(), CliError> {

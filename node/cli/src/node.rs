@@ -39,7 +39,10 @@ pub async fn run(server: &str, command: NodeCommand) -> Result<(), CliError> {
             (node_id, "removed", "already removed", client.remove_node(request).await?)
         }
     };
-    let WriteResponse { changed, log_index, .. } = answer.into_inner();
+    let WriteResponse { changed, log_index, notice } = answer.into_inner();
+    if !notice.is_empty() {
+        output::remark(&format!("warning: {notice}"));
+    }
     let what = if changed { done } else { already };
     output::print_done(&format!("node {node_id} {what} (log index {log_index})"))
 }

@@ -140,6 +140,10 @@ pub async fn watch(server: &str, kind: &KindInfo, name: Option<String>) -> Resul
             "put" => "applied".to_owned(),
             "status" => state(&parsed(&change.json)),
             "detail" => format!("{}: {}", change.about, state(&parsed(&change.json))),
+            "lost" => {
+                output::remark(&format!("warning: {}", change.about));
+                continue;
+            }
             other => other.to_owned(),
         };
         let kind = change.kind.to_lowercase();

@@ -247,6 +247,8 @@ async fn join(
     remotes.report_to(inference.reports());
     inference.reports().add_section(move |report| gpus.fill(report));
     inference.reports().add_section(move |report| report.certificate = Some(certificate.report()));
+    let gaps = cluster.events().watch_gaps();
+    inference.reports().add_section(move |report| report.missing_history = gaps.borrow().open().to_string());
     let (deciding, answering, drawing) = (inference.clone(), inference.clone(), inference.clone());
     let counts = NodeCounts {
         decided: Arc::new(move || deciding.decisions_made()),

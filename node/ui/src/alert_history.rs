@@ -185,6 +185,8 @@ async fn newest_details(
     let (mut details, mut seen) = (Vec::new(), 0);
     while let Some(change) = changes.next().await {
         match change {
+            // Older changes are not all there, as after a search that has run out of time.
+            Ok(change) if change.happened == "lost" => return Ok((details, false)),
             Ok(change) => {
                 seen += 1;
                 details.extend(Some(change).filter(|change| change.happened == "detail"));

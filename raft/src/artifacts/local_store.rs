@@ -149,6 +149,8 @@ impl LocalStore {
             fs::create_dir_all(folder)?;
             sync_folder(&self.whole)?;
         }
+        // Its age is measured by this process's clock, which the file system's may differ from.
+        touch(&partial.path)?;
         fs::rename(&partial.path, &path)?;
         sync_folder(folder)?;
         remove_if_there(fs::remove_file(self.damaged_place(digest)))?;

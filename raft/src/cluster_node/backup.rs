@@ -2,131 +2,212 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
-use std::path::Path;
+use std::io::{self, Cursor, Read};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use tokio::task::spawn_blocking;
+use starling_proto::peer;
 
-use crate::artifacts::ArtifactStore;
-use crate::consensus::Consensus;
+use crate::artifacts::{ArtifactError, ArtifactStore};
 use crate::consensus::state_machine::SharedHistory;
-use crate::log::snapshots::{Snapshot, SnapshotDir};
-use starling_domain::LogIndex;
+use crate::consensus::wire::{SnapshotMeta, log_id_from_wire};
+use crate::consensus::{AppliedState, Consensus};
+use crate::log::history::{GAPS_FILE, Gap, Gaps, HistoryPin};
+use crate::log::history_transfer::blocking;
+use crate::log::snapshots::Snapshot;
+use starling_domain::{ArtifactDigest, LogIndex, State};
 
 /// Name of the state's file. History segments keep their names, and model files are named by their digest.
 pub const SNAPSHOT_NAME: &str = "state.snapshot";
 /// Name of the last file, which is empty. A backup that does not end with it was cut off.
 pub const END_NAME: &str = "complete";
 
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// If no part of a gap arrives for this long, no reachable node has it.
+const HISTORY_STALLED_AFTER: Duration = Duration::from_secs(15);
 
 /// Makes backups of one node. Cheap to clone.
 #[derive(Clone)]
 pub struct BackupSource {
     pub(super) consensus: Consensus,
-    pub(super) snapshots: SnapshotDir,
     pub(super) history: SharedHistory,
     pub(super) artifacts: ArtifactStore,
 }
 
-/// The files are open, so they stay readable even if the node deletes them in the meantime.
+/// While this exists, housekeeping deletes none of its files.
 #[derive(Debug)]
 pub struct Backup {
     /// Index of the last entry in the backup.
     pub log_index: LogIndex,
     /// All files, in the order in which they must be written.
     pub files: Vec<BackupFile>,
-    /// Versions whose files no reachable node has any more.
+    /// Versions and events whose files no reachable node has.
     pub missing: Vec<String>,
+    /// Events that the cluster had lost before.
+    pub lost: Gaps,
+    _pin: HistoryPin,
 }
 
 #[derive(Debug)]
 pub struct BackupFile {
     pub name: String,
-    /// Positioned at the beginning.
-    pub file: File,
     pub size_bytes: u64,
+    contents: Contents,
+}
+
+#[derive(Debug)]
+enum Contents {
+    InMemory(Vec<u8>),
+    At(PathBuf),
+}
+
+impl BackupFile {
+    fn in_memory(name: &str, bytes: Vec<u8>) -> Self {
+        Self { name: name.to_owned(), size_bytes: bytes.len() as u64, contents: Contents::InMemory(bytes) }
+    }
+
+    /// A backup may have more files than a process can open, so each is opened when its turn comes. Blocks.
+    pub fn open(&self) -> io::Result<Box<dyn Read + '_>> {
+        Ok(match &self.contents {
+            Contents::InMemory(bytes) => Box::new(Cursor::new(bytes)),
+            Contents::At(path) => Box::new(File::open(path)?),
+        })
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The backup takes longer than was allowed.
-    #[error("the state at log index {0} was not written in time; try again with a longer --timeout")]
-    TimedOut(LogIndex),
-    /// The disk or Raft has failed.
-    #[error("this node cannot write its state: {0}")]
-    Failed(String),
+    #[error("this node is still fetching {0}; try again later, or back up another node")]
+    HistoryIncomplete(Gaps),
+    #[error("the file of {version} cannot be backed up: {source}")]
+    ModelFile { version: String, source: ArtifactError },
+    #[error("this node cannot read its state or its history: {0}")]
+    Io(#[from] io::Error),
 }
 
 impl BackupSource {
-    /// Backs up the present state as this node knows it, without a quorum. Fetches missing model files from
-    /// other nodes.
+    /// Backs up the present state as this node knows it, without a quorum. Waits for the history, and fetches missing
+    /// model files from other nodes. Every file is checked, because a restore refuses a damaged one.
     pub async fn collect(&self, timeout: Duration) -> Result<Backup, BackupError> {
-        let failed = |error: &dyn std::fmt::Display| BackupError::Failed(error.to_string());
-        let (wanted, deadline) = (self.consensus.applied().index, Instant::now() + timeout);
-        let snapshot = loop {
-            let current = self.snapshots.current();
-            let is_new = |index: Option<u64>| index.is_some_and(|index| index >= wanted.get());
-            if let Some((meta, file)) = current
-                && is_new(meta.last_log_id.map(|log_id| log_id.index))
-            {
-                break file;
+        let deadline = Instant::now() + timeout;
+        self.wait_for_history(deadline).await?;
+        let pin = self.history.lock().pin();
+        let (applied, history) = (self.consensus.applied(), self.history.clone());
+        let (log_index, state) = (applied.index, applied.state.clone());
+        let (files, missing, lost) = blocking(move || state_and_history(&applied, &history)).await?;
+        let mut backup = Backup { log_index, files, missing, lost, _pin: pin };
+        self.add_model_files(&mut backup, &state, deadline).await?;
+        Ok(backup)
+    }
+
+    /// Returns when the history has no open gap, or no more of it arrives.
+    async fn wait_for_history(&self, deadline: Instant) -> Result<(), BackupError> {
+        let mut gaps = self.history.lock().watch_gaps();
+        loop {
+            let open = gaps.borrow_and_update().open();
+            if open.is_empty() || tokio::time::timeout(HISTORY_STALLED_AFTER, gaps.changed()).await.is_err() {
+                return Ok(());
             }
             if Instant::now() >= deadline {
-                return Err(BackupError::TimedOut(wanted));
-            }
-            self.consensus.raft().trigger().snapshot().await.map_err(|error| failed(&error))?;
-            tokio::time::sleep(LOOK_AGAIN).await;
-        };
-        let history = self.history.clone();
-        let opened = spawn_blocking(move || open(&snapshot.path, &history)).await;
-        let (state, mut files) = opened.map_err(|panic| failed(&panic))?.map_err(|error| failed(&error))?;
-        let mut versions = BTreeMap::new();
-        for model in state.state.models.iter() {
-            for version in model.versions.values() {
-                versions.insert(
-                    version.digest,
-                    (version.size_bytes, format!("{} {}", model.name, version.label)),
-                );
+                return Err(BackupError::HistoryIncomplete(open));
             }
         }
-        let mut missing = Vec::new();
+    }
+
+    async fn add_model_files(
+        &self,
+        backup: &mut Backup,
+        state: &State,
+        deadline: Instant,
+    ) -> Result<(), BackupError> {
+        let mut files: BTreeMap<ArtifactDigest, (u64, Vec<String>)> = BTreeMap::new();
+        for model in state.models.iter() {
+            for version in model.versions.values() {
+                let (_, names) =
+                    files.entry(version.digest).or_insert_with(|| (version.size_bytes, Vec::new()));
+                names.push(format!("{} {}", model.name, version.label));
+            }
+        }
+        let (artifacts, digests) = (self.artifacts.clone(), Vec::from_iter(files.keys().copied()));
+        let checking = Instant::now();
+        blocking(move || put_damaged_files_aside(&artifacts, &digests)).await?;
+        // The time limit is for other nodes. The checks take as long as the files are large.
+        let deadline = deadline + checking.elapsed();
         // Fetching such a file would wait for a node to come back.
-        let unavailable = self.artifacts.unavailable(versions.keys().copied()).await;
-        for (digest, (size_bytes, name)) in versions {
+        let unavailable = self.artifacts.unavailable(files.keys().copied()).await;
+        for (digest, (size_bytes, names)) in files {
             if unavailable.contains(&digest) {
-                missing.push(format!("{name}: push it again after a restore"));
+                backup
+                    .missing
+                    .extend(names.iter().map(|name| format!("{name}: push it again after a restore")));
                 continue;
             }
             let left = deadline.saturating_duration_since(Instant::now());
             let found = self.artifacts.ensure_local(digest, size_bytes, left).await;
-            let file = found.map_err(|error| error.to_string()).and_then(|path| {
-                let file = File::open(path).map_err(|error| error.to_string())?;
-                Ok(BackupFile { name: digest.to_string(), file, size_bytes })
+            let path =
+                found.map_err(|source| BackupError::ModelFile { version: names.join(", "), source })?;
+            backup.files.push(BackupFile {
+                name: digest.to_string(),
+                size_bytes,
+                contents: Contents::At(path),
             });
-            match file {
-                Ok(file) => files.push(file),
-                Err(error) => missing.push(format!("{name}: {error}")),
-            }
         }
-        let log_index = LogIndex::new(state.meta.last_log_id.map_or(0, |log_id| log_id.index));
-        Ok(Backup { log_index, files, missing })
+        Ok(())
     }
 }
 
-fn open(snapshot: &Path, history: &SharedHistory) -> io::Result<(Snapshot, Vec<BackupFile>)> {
-    let opened = |name: &str, path: &Path| {
-        let file = File::open(path)?;
-        let size_bytes = file.metadata()?.len();
-        io::Result::Ok(BackupFile { name: name.to_owned(), file, size_bytes })
-    };
-    let mut files = vec![opened(SNAPSHOT_NAME, snapshot)?];
-    let snapshot = Snapshot::read(snapshot)?;
-    for segment in &snapshot.segments {
-        let path = history.lock().segment_path(&segment.name);
-        let path = path.ok_or_else(|| io::Error::other("its history was just tidied up; try again"))?;
-        files.push(opened(&segment.name, &path)?);
+/// Blocks.
+fn put_damaged_files_aside(artifacts: &ArtifactStore, digests: &[ArtifactDigest]) -> io::Result<()> {
+    for digest in digests.iter().filter(|digest| artifacts.path(**digest).is_some()) {
+        match artifacts.check(*digest) {
+            Ok(()) => {}
+            Err(error @ ArtifactError::Damaged { .. }) => {
+                tracing::error!(%error, "a backup found a damaged file")
+            }
+            Err(error) => return Err(io::Error::other(error)),
+        }
     }
-    Ok((snapshot, files))
+    Ok(())
+}
+
+/// Returns the files, the descriptions of missing events, and the lost events. The history must be pinned. Blocks.
+fn state_and_history(
+    applied: &AppliedState,
+    history: &SharedHistory,
+) -> io::Result<(Vec<BackupFile>, Vec<String>, Gaps)> {
+    let backed_up = 0..applied.index.get() + 1;
+    let (listed, mut gaps) = {
+        let mut history = history.lock();
+        history.seal()?;
+        (history.segments(), history.gaps().within(&backed_up))
+    };
+    let lost = gaps.lost();
+    let mut missing = Vec::from_iter(gaps.open().iter().map(Gap::to_string));
+    let (mut segments, mut files) = (Vec::new(), Vec::new());
+    for segment in listed.into_iter().filter(|segment| segment.first_index <= applied.index) {
+        let path = history.lock().segment_path(&segment.name);
+        let (path, class) = path.zip(segment.class()).ok_or(io::ErrorKind::NotFound)?;
+        match segment.check_file(&path) {
+            Ok(()) => {
+                let (name, size_bytes) = (segment.name.clone(), segment.size_bytes);
+                files.push(BackupFile { name, size_bytes, contents: Contents::At(path) });
+                segments.push(segment);
+            }
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                let gap = Gap::open(class, segment.first_index.get()..segment.last_index.get() + 1);
+                missing.push(format!("{gap}: {} is damaged, so back up another node", path.display()));
+                gaps.insert(gap);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    // A restore reads only the index.
+    let last_log_id =
+        Some(log_id_from_wire(&peer::LogId { term: 0, node_id: 0, index: applied.index.get() }));
+    let meta = SnapshotMeta { last_log_id, ..SnapshotMeta::default() };
+    let snapshot = Snapshot { meta, state: State::clone(&applied.state), segments };
+    files.insert(0, BackupFile::in_memory(SNAPSHOT_NAME, snapshot.to_bytes()?));
+    if !gaps.is_empty() {
+        files.push(BackupFile::in_memory(GAPS_FILE, gaps.within(&backed_up).to_json().into_bytes()));
+    }
+    Ok((files, missing, lost))
 }

@@ -5,9 +5,9 @@ use std::io;
 use std::path::Path;
 
 use crate::artifacts::ArtifactStore;
-use crate::log::history::{History, HistoryOptions, HistoryRecord};
+use crate::log::history::{History, HistoryOptions};
 use crate::log::snapshots::SnapshotDir;
-use starling_domain::{EntryContext, Event, EventClass, LogIndex, State};
+use starling_domain::{Event, EventClass, LogIndex, State};
 
 /// Number of events that are read at once.
 const PAGE_EVENTS: usize = 1_000;
@@ -43,13 +43,12 @@ fn follow_history(dir: &Path, artifacts: &ArtifactStore, snapshots: &SnapshotDir
     artifacts.follow(&state.models);
     let events = History::open(dir.join("history"), HistoryOptions::default())?.view_of(EventClass::Audit);
     loop {
-        let page = events.read(LogIndex::new(next), PAGE_EVENTS)?;
+        let page = events.read(LogIndex::new(next)..LogIndex::new(u64::MAX), PAGE_EVENTS)?.records;
         let Some(last) = page.last() else { return Ok(()) };
         next = last.log_index.get() + 1;
-        for HistoryRecord { log_index, log_time, wall_time, principal, request_id, event, .. } in page {
-            if matches!(event, Event::Model(_)) {
-                let context = EntryContext { log_index, log_time, wall_time, principal, request_id };
-                state.evolve(&context, &event);
+        for record in page {
+            if matches!(record.event, Event::Model(_)) {
+                state.evolve(&record.context(), &record.event);
                 artifacts.follow(&state.models);
             }
         }

@@ -1,18 +1,22 @@
-//! Deletes old telemetry, and artifacts to which no version refers, at intervals.
+//! Deletes old telemetry, and artifacts to which no version refers, and merges small history segments, at intervals.
 
+use std::io;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::task::spawn_blocking;
 
-use crate::artifacts::ArtifactStore;
+use crate::artifacts::{ArtifactStore, check_space};
 use crate::consensus::state_machine::{Applied, SharedHistory};
+use crate::log::history::RANGES_SINCE;
+use crate::log::history_transfer::blocking;
 use crate::peers::Peers;
 use crate::test_speedup::shortened;
 use starling_domain::{LogIndex, WallTime};
 
 const INTERVAL: Duration = Duration::from_secs(10 * 60);
+const COMPACT_INTERVAL: Duration = Duration::from_mins(1);
 const UNTRUSTED_CLOCK_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs until it is aborted. Begins once all entries up to `own_log_end` are applied, since an earlier state
@@ -48,10 +52,16 @@ pub(super) async fn run(
 }
 
 async fn clean(now: WallTime, history: &SharedHistory, artifacts: &ArtifactStore) {
+    // A backup reads its files one after the other, and needs them all.
+    if history.lock().is_pinned() {
+        return;
+    }
     let history = history.clone();
     match spawn_blocking(move || history.lock().expire(now)).await {
         Ok(Ok(removed)) if removed.is_empty() => {}
-        Ok(Ok(removed)) => tracing::info!(?removed, "removed history segments past their retention"),
+        Ok(Ok(removed)) => {
+            tracing::info!(count = removed.len(), "removed history segments past their retention")
+        }
         Ok(Err(error)) => tracing::warn!(%error, "old history segments could not be removed"),
         Err(error) => tracing::error!(%error, "removing old history segments panicked"),
     }
@@ -60,4 +70,27 @@ async fn clean(now: WallTime, history: &SharedHistory, artifacts: &ArtifactStore
         Ok(removed) => tracing::info!(removed, "removed artefacts that no version refers to"),
         Err(error) => tracing::warn!(%error, "unused artefacts could not be removed"),
     }
+}
+
+/// Runs until it is aborted. It is a task of its own, because the first round on an old history takes long.
+pub(super) async fn compact_history(applied: Applied, history: SharedHistory) {
+    loop {
+        tokio::time::sleep(shortened(COMPACT_INTERVAL)).await;
+        let mut goes_on = applied.state().state.cluster.feature_level >= RANGES_SINCE;
+        while goes_on {
+            let history = history.clone();
+            goes_on = blocking(move || merge_once(&history)).await.unwrap_or_else(|error| {
+                tracing::warn!(%error, "small history segments could not be merged");
+                false
+            });
+        }
+    }
+}
+
+/// Returns whether a merge was due. Blocks.
+fn merge_once(history: &SharedHistory) -> io::Result<bool> {
+    let Some(merge) = history.lock().next_merge() else { return Ok(false) };
+    check_space(merge.folder(), merge.size_bytes())?.map_err(io::Error::other)?;
+    let merged = merge.write()?;
+    history.lock().adopt(merged).map(|()| true)
 }

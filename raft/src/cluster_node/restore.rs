@@ -23,7 +23,7 @@ use super::{ClusterNodeConfig, StartError, data_dir};
 use crate::artifacts::ArtifactStore;
 use crate::atomic_file;
 use crate::consensus::wire::{SnapshotMeta, StoredMembership, log_id_from_wire};
-use crate::log::history::{History, HistoryOptions, HistoryRecord};
+use crate::log::history::{Gap, History, HistoryOptions, HistoryRecord, read_gaps};
 use crate::log::log_store::{self, LogStoreOptions};
 use crate::log::snapshots::{Snapshot, SnapshotDir};
 use crate::membership::identity::{IDENTITY_FILE, IdentityStore};
@@ -107,6 +107,10 @@ fn clear(dir: &Path) -> io::Result<()> {
     for folder in MADE_ANEW.map(|name| dir.join(name)).into_iter().filter(|folder| folder.exists()) {
         fs::remove_dir_all(folder)?;
     }
+    // These may be from another backup. The folder itself marks the restore as unfinished.
+    for file in fs::read_dir(dir.join(UNFINISHED))? {
+        fs::remove_file(file?.path())?;
+    }
     match fs::remove_file(dir.join(IDENTITY_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -181,9 +185,19 @@ fn found_anew(
     let Snapshot { meta, state, segments } = Snapshot::read(&unfinished.join(SNAPSHOT_NAME))?;
     let mut history = History::open(dir.join("history"), HistoryOptions::default())?;
     for segment in &segments {
-        history.import_segment(segment, &unfinished.join(&segment.name))?;
+        let file = unfinished.join(&segment.name);
+        history.import_segment(segment, &file)?;
+        // The disk need not hold the history twice.
+        fs::remove_file(file)?;
     }
     let last = LogIndex::new(meta.last_log_id.map_or(0, |log_id| log_id.index));
+    // A segment may have later events, which never happen to the restored state.
+    history.cut_after(last)?;
+    let gaps = read_gaps(&unfinished)?;
+    if !gaps.is_empty() {
+        tracing::warn!("the backup lacks {gaps}; they are lost");
+        history.add_gaps(&gaps.iter().map(|gap| Gap { is_lost: true, ..gap.clone() }).collect())?;
+    }
     let last = beyond_the_lost_entries(last, state.cluster.wall_time, now());
     let founded = refound(state, last, cluster_id, joining, now()).map_err(io::Error::other)?;
     history.append(&founded.events)?;
@@ -196,7 +210,8 @@ fn found_anew(
     let last_membership = StoredMembership::new(Some(log_id), membership);
     let meta = SnapshotMeta { last_log_id: Some(log_id), last_membership };
     let snapshots = SnapshotDir::open(&dir.join("snapshots"))?;
-    snapshots.write(&Snapshot { meta, state: founded.state.clone(), segments: history.segments() })?;
+    let segments = history.segments_for_snapshot(founded.state.cluster.feature_level);
+    snapshots.write(&Snapshot { meta, state: founded.state.clone(), segments })?;
     Ok(founded)
 }
 

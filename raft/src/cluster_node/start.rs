@@ -13,12 +13,13 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::service::Routes;
 use uuid::Uuid;
 
+use super::history_gaps::GapFiller;
 use super::peer_acceptor::PeerAcceptor;
 use super::peer_server::PeerServer;
 use super::watchdog::{self, Watchdog};
 use super::{ClusterNode, ClusterNodeConfig, Condition, Fatal, FatalKind, StartError, model_files, restore};
 use crate::artifacts::ArtifactPeers;
-use crate::cluster_node::housekeeping::run;
+use crate::cluster_node::housekeeping;
 use crate::cluster_node::storage::Storage;
 use crate::consensus::network::RaftNetwork;
 use crate::consensus::proposals::PROPOSALS_IN_FLIGHT_MAX;
@@ -169,6 +170,7 @@ pub(super) async fn start(
         autopilot_config,
     );
     let condition = Arc::new(Condition::default());
+    let filler = GapFiller { consensus: consensus.clone(), history: history.clone(), snapshots };
     let tasks = vec![
         watchdog.watch(watchdog::raft_has_died(raft)),
         watchdog.watch(watchdog::log_has_failed(log.fatal)),
@@ -183,14 +185,21 @@ pub(super) async fn start(
             "what tells the others how this node is",
             report_condition(gossip.clone(), applied.clone(), condition.clone()),
         ),
-        tokio::spawn(run(applied, own_log_end, history.clone(), artifacts.clone(), peers.clone())),
+        watchdog.spawn("the transfer of the history", filler.run(condition.clone())),
+        tokio::spawn(housekeeping::compact_history(applied.clone(), history.clone())),
+        tokio::spawn(housekeeping::run(
+            applied,
+            own_log_end,
+            history.clone(),
+            artifacts.clone(),
+            peers.clone(),
+        )),
     ];
     Ok(ClusterNode {
         consensus,
         artifacts,
         peers,
         history,
-        snapshots,
         condition,
         health,
         watchdog,

@@ -1,10 +1,10 @@
 //! Raft's calls to other nodes, over tonic.
 
 use std::future::Future;
-use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
-use futures::future::{Either, select};
+use futures::{Stream, StreamExt};
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption};
@@ -15,9 +15,9 @@ use openraft::raft::{
 use openraft::{BasicNode, RPCTypes, RaftLogReader, RaftNetworkFactory, RaftNetworkV2};
 use starling_proto::peer;
 use starling_proto::peer::raft_client::RaftClient;
+use tokio::sync::watch;
 use tonic::{Code, Status};
 
-use super::raft_config::INSTALL_SNAPSHOT_TIMEOUT_MIN;
 use super::raft_status::LostQuorum;
 use super::raft_types::{SnapshotFile, TypeConfig};
 use super::stale_disk::Acknowledgements;
@@ -31,8 +31,11 @@ type RpcError = RPCError<TypeConfig>;
 
 /// Limit for the commands in one append. Further entries follow in the next append.
 const APPEND_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX / 2;
-/// Slowest expected transfer of a snapshot. Its timeout grows with its size accordingly.
-const SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
+/// A transfer of a snapshot fails if the receiver takes no chunk for this long. Its whole time has no limit, because
+/// openraft would begin again at the first byte, and a slow link would never finish.
+const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after the last chunk, in which the receiver syncs, decodes and installs the snapshot.
+const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
 /// openraft allows an append as long as a heartbeat. Entries wait for two syncs of a disk, which may be slow.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pauses between calls to a node that does not answer: short enough for an election, long enough not to
@@ -236,7 +239,6 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let size_bytes = snapshot.snapshot.size_bytes;
-        let limit = snapshot_time_limit(size_bytes);
         let channel = self
             .peers
             .channel(self.target)
@@ -247,10 +249,11 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             .await
             .map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
         tracing::info!(target_node = %self.target, size_bytes, meta = %snapshot.meta, "sending a snapshot");
-        let call = pin!(self.call(RPCTypes::InstallSnapshot, limit, client.install_snapshot(parts)));
-        let answer = match select(call, pin!(cancel)).await {
-            Either::Left((answer, _)) => answer?,
-            Either::Right((closed, _)) => return Err(StreamingError::Closed(closed)),
+        let (parts, stalled) = watch_progress(parts, SNAPSHOT_CHUNK_TIMEOUT, SNAPSHOT_INSTALL_TIMEOUT);
+        let answer = tokio::select! {
+            answer = self.call(RPCTypes::InstallSnapshot, Duration::MAX, client.install_snapshot(parts)) => answer?,
+            stalled = stalled => return Err(StreamingError::Unreachable(Unreachable::new(&stalled))),
+            closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         let answered = wire::vote_from_wire(answer.vote.as_ref())
             .map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;
@@ -277,8 +280,35 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
     }
 }
 
-fn snapshot_time_limit(size_bytes: u64) -> Duration {
-    INSTALL_SNAPSHOT_TIMEOUT_MIN + Duration::from_secs(size_bytes / SNAPSHOT_BYTES_PER_SECOND_MIN)
+#[derive(Debug, thiserror::Error)]
+#[error("the transfer of a snapshot has made no progress for {0:?}")]
+struct Stalled(Duration);
+
+/// Returns the same parts, and a future that completes when their receiver has stalled.
+fn watch_progress<T>(
+    parts: impl Stream<Item = T>,
+    for_a_part: Duration,
+    after_the_last: Duration,
+) -> (impl Stream<Item = T>, impl Future<Output = Stalled>) {
+    let (progress, mut limit) = watch::channel(for_a_part);
+    let at_the_end = progress.clone();
+    let end = futures::stream::poll_fn(move |_| {
+        at_the_end.send_replace(after_the_last);
+        Poll::Ready(None)
+    });
+    let parts = parts.inspect(move |_| {
+        progress.send_replace(for_a_part);
+    });
+    let stalled = async move {
+        loop {
+            let wait = *limit.borrow_and_update();
+            tokio::select! {
+                () = tokio::time::sleep(wait) => return Stalled(wait),
+                Ok(()) = limit.changed() => {}
+            }
+        }
+    };
+    (parts.chain(end), stalled)
 }
 
 #[cfg(test)]
@@ -289,7 +319,6 @@ mod tests {
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
     use openraft::storage::RaftLogStorage;
-    use tokio::sync::watch;
     use uuid::Uuid;
 
     use super::*;
@@ -356,9 +385,13 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_larger_snapshot_is_given_more_time() {
-        assert_eq!(snapshot_time_limit(0), Duration::from_secs(10));
-        assert_eq!(snapshot_time_limit(400 << 20), Duration::from_secs(110));
+    #[tokio::test]
+    async fn a_transfer_has_one_time_limit_between_its_parts_and_another_after_the_last() {
+        let (short, long) = (Duration::from_millis(1), Duration::from_hours(1));
+        let (mut parts, stalled) = watch_progress(futures::stream::iter(0..3), short, long);
+        assert_eq!((parts.next().await, stalled.await.0), (Some(0), short));
+        let (parts, stalled) = watch_progress(futures::stream::iter(0..3), long, short);
+        let (stalled, received) = tokio::join!(stalled, parts.count());
+        assert_eq!((received, stalled.0), (3, short));
     }
 }

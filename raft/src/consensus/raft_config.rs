@@ -13,8 +13,8 @@ const ENTRIES_PER_LOG_WRITE_MAX: u64 = 4_096;
 const ENTRIES_PER_PURGE_MIN: u64 = 64;
 /// The leader waits at most this long for the answer to a heartbeat, unless heartbeats are even rarer.
 const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_secs(1);
-/// Time limit for an empty snapshot. The sender adds time for the size.
-pub const INSTALL_SNAPSHOT_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+/// openraft only passes this on. `network.rs` limits the time without progress instead.
+const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Raft's times, and the number of entries that it keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub fn openraft_config(timing: &RaftTiming) -> Result<Arc<Config>, openraft::Con
         enable_pre_vote: Some(true),
         // Without this, a leader cut off from a quorum keeps a bridge node from electing (openraft #2080).
         quorum_loss_probe_interval: Some(2 * (lease + election_timeout_max)),
-        install_snapshot_timeout: millis(INSTALL_SNAPSHOT_TIMEOUT_MIN),
+        install_snapshot_timeout: millis(INSTALL_SNAPSHOT_TIMEOUT),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_every_entries),
         // A snapshot sent to a live follower risks the race of openraft #2116, so entries are kept instead.
         max_in_snapshot_log_to_keep: timing.log_entries_kept,

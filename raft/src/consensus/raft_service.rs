@@ -24,7 +24,7 @@ use crate::consensus::Consensus;
 use crate::health::monitor::HealthMonitor;
 use crate::log::snapshot_stream::ReceiveError;
 use crate::log::snapshots::SnapshotDir;
-use crate::log::{history_transfer, snapshot_stream};
+use crate::log::{history_transfer, received_list, snapshot_stream};
 use crate::peers::PEER_MESSAGE_BYTES_MAX;
 use starling_domain::{LogIndex, NodeId, Principal, RequestId, codec};
 
@@ -217,6 +217,17 @@ impl Raft for RaftService {
         Ok(Response::new(self.served()?.health.answer(request.get_ref())))
     }
 
+    async fn list_history(
+        &self,
+        request: Request<peer::ListHistoryRequest>,
+    ) -> Result<Response<peer::ListHistoryResponse>, Status> {
+        let served = self.served()?;
+        let applied = served.consensus.applied().index;
+        let listed =
+            history_transfer::serve_list(served.history.clone(), applied, request.into_inner()).await;
+        listed.map(Response::new).map_err(|error| Status::internal(error.to_string()))
+    }
+
     async fn fetch_history_segment(
         &self,
         request: Request<peer::FetchHistorySegmentRequest>,
@@ -228,8 +239,7 @@ impl Raft for RaftService {
     }
 }
 
-/// Fetches the history first. Once the snapshot is installed, Raft never sends the entries from which this
-/// node could have made the history itself.
+/// Does not wait for the events before the snapshot. The state machine notes them as a gap, which is filled later.
 #[allow(clippy::result_large_err)]
 async fn install(
     served: &ServiceDeps,
@@ -239,12 +249,12 @@ async fn install(
 ) -> Result<wire::Vote, Status> {
     let core = served.consensus.core();
     let sender = NodeId::new(vote.leader_id.node_id);
-    history_transfer::fetch_missing(&core.peers, sender, &served.history, &snapshot).await.map_err(
-        |error| {
-            tracing::warn!(%sender, %error, "a snapshot's history could not be fetched");
-            Status::unavailable(error.to_string())
-        },
-    )?;
+    let (snapshots, path) = (served.snapshots.clone(), snapshot.path.clone());
+    let kept = history_transfer::blocking(move || received_list::keep(&snapshots, sender, &path)).await;
+    kept.map_err(|error| {
+        tracing::warn!(%sender, %error, "a received snapshot cannot be used");
+        Status::unavailable(error.to_string())
+    })?;
     let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot };
     let response = core
         .raft

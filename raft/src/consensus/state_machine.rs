@@ -214,8 +214,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMetaOf<TypeConfig>,
         snapshot: SnapshotFile,
     ) -> io::Result<()> {
-        let snapshots = self.snapshots.clone();
-        let installed = tokio::task::spawn_blocking(move || snapshots.adopt(&snapshot)).await??;
+        let (snapshots, history) = (self.snapshots.clone(), self.history.clone());
+        let skipped = index_of(self.last_applied).get() + 1..index_of(meta.last_log_id).get() + 1;
+        let install = move || {
+            // The gap is durable first. Once the snapshot is adopted, Raft never sends the skipped entries.
+            history.lock().skip(&skipped)?;
+            snapshots.adopt(&snapshot)
+        };
+        let installed = tokio::task::spawn_blocking(install).await??;
         if installed.meta != *meta {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -258,7 +264,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             let segments = {
                 let mut history = history.lock();
                 history.seal()?;
-                history.segments()
+                history.segments_for_snapshot(state.cluster.feature_level)
             };
             let snapshot = Snapshot { meta, state, segments };
             let file = snapshots.write(&snapshot)?;

@@ -7,25 +7,48 @@
 //! applied, and so appended, again from the Raft log. Therefore [`History::seal`] or [`History::sync`] must
 //! have returned before a snapshot lets Raft purge the log.
 //!
+//! A node that installs a snapshot lacks the events before it, and notes that as a [`Gap`]. No segment spans
+//! missing events, and no read passes a gap silently.
+//!
 //! All functions are synchronous. After a failed write or sync the history accepts no more events: the
 //! process must end and recover from what is on disk.
 
+mod gaps;
 mod lane;
+mod merge;
 mod segment;
+mod staged;
 mod view;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::Serialize;
+use tokio::sync::watch;
 
+pub use self::gaps::{Gap, Gaps};
 use self::lane::SegmentLane;
+pub use self::merge::Merge;
 use self::segment::{EventId, SealedSegment, SegmentName};
-pub use self::view::{HistoryView, LaneView, OlderEvents};
+pub use self::staged::StagedSegment;
+pub(crate) use self::view::with_new_views;
+pub use self::view::{HistoryError, HistoryPage, HistoryView, LaneView, OlderEvents};
+use crate::atomic_file;
 use starling_domain::codec::envelope::EventEnvelope;
-use starling_domain::{EntryContext, Event, EventClass, LogIndex, LogTime, Principal, RequestId, WallTime};
+use starling_domain::{
+    EntryContext, Event, EventClass, FeatureLevel, LogIndex, LogTime, Principal, RequestId, WallTime,
+};
+
+/// From this level on, all nodes fetch history by ranges of indexes. Snapshots then list no segments, and
+/// segments may be merged.
+pub const RANGES_SINCE: FeatureLevel = FeatureLevel::new(18);
+/// Name of the file with the gaps, in the history's folder and in a backup.
+pub const GAPS_FILE: &str = "gaps.json";
+const CLASSES: [EventClass; 2] = [EventClass::Audit, EventClass::Telemetry];
 
 /// One event, with the context of its log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -52,19 +75,18 @@ impl HistoryRecord {
         }
     }
 
-    fn envelope(&self, position: u32) -> EventEnvelope {
-        EventEnvelope {
-            context: EntryContext {
-                log_index: self.log_index,
-                log_time: self.log_time,
-                wall_time: self.wall_time,
-                principal: self.principal.clone(),
-                request_id: self.request_id,
-            },
-            position,
-            class: self.class,
-            event: self.event.clone(),
+    pub fn context(&self) -> EntryContext {
+        EntryContext {
+            log_index: self.log_index,
+            log_time: self.log_time,
+            wall_time: self.wall_time,
+            principal: self.principal.clone(),
+            request_id: self.request_id,
         }
+    }
+
+    fn envelope(&self, position: u32) -> EventEnvelope {
+        EventEnvelope { context: self.context(), position, class: self.class, event: self.event.clone() }
     }
 }
 
@@ -107,7 +129,7 @@ impl Default for HistoryOptions {
     }
 }
 
-/// Describes a sealed segment. Snapshots list these descriptions.
+/// Describes a sealed segment, for a peer or a backup.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentInfo {
     /// File name, made of the class, the format version and the first index.
@@ -121,12 +143,32 @@ pub struct SegmentInfo {
     pub sha256: [u8; 32],
 }
 
+/// What a history has of one class within a range of indexes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Listing {
+    /// The part of the wanted range that this listing is complete for.
+    pub indexes: Range<u64>,
+    /// The segments with all events at these indexes, apart from gaps and expired events. The oldest comes first.
+    pub segments: Vec<SegmentInfo>,
+    /// All gaps of the history.
+    pub gaps: Gaps,
+}
+
+/// While this exists, no segment is deleted or replaced.
+#[derive(Debug)]
+pub struct HistoryPin {
+    _shared: Arc<()>,
+}
+
 /// The segment files of one node.
 #[derive(Debug)]
 pub struct History {
     dir: PathBuf,
     options: HistoryOptions,
     lanes: BTreeMap<EventClass, SegmentLane>,
+    gaps: watch::Sender<Gaps>,
+    /// Shared with each [`HistoryPin`].
+    pins: Arc<()>,
     failed: bool,
 }
 
@@ -138,11 +180,13 @@ impl History {
     pub fn open(dir: impl Into<PathBuf>, options: HistoryOptions) -> io::Result<Self> {
         let dir = dir.into();
         fs::create_dir_all(&dir).map_err(|error| segment::with_path(error, &dir))?;
+        merge::remove_leftovers(&dir)?;
         let mut lanes = BTreeMap::new();
-        for class in [EventClass::Audit, EventClass::Telemetry] {
+        for class in CLASSES {
             lanes.insert(class, SegmentLane::open(&dir, class)?);
         }
-        Ok(Self { dir, options, lanes, failed: false })
+        let gaps = watch::Sender::new(read_gaps(&dir)?);
+        Ok(Self { dir, options, lanes, gaps, pins: Arc::default(), failed: false })
     }
 
     /// Appends events in the order of their entries. A call must bring all events of an entry, and may bring
@@ -171,7 +215,7 @@ impl History {
             };
             previous = Some(record.log_index);
             let id = EventId { index: record.log_index, position };
-            if self.lanes.get(&record.class).is_some_and(|lane| lane.has(id)) {
+            if self.lanes.get(&record.class).is_some_and(|lane| lane.is_past(id)) {
                 continue;
             }
             let envelope = record.envelope(position);
@@ -217,64 +261,141 @@ impl History {
         self.lanes.values().filter_map(SegmentLane::last).map(|id| id.index).max()
     }
 
-    /// Sealed segments by class and first index, as a snapshot lists them.
+    /// Sealed segments by class and first index.
     pub fn segments(&self) -> Vec<SegmentInfo> {
         self.lanes.values().flat_map(|lane| lane.sealed().iter().map(|sealed| sealed.info())).collect()
     }
 
-    /// Returns the listed segments that may have events which this history lacks.
-    pub fn missing(&self, listed: &[SegmentInfo]) -> Vec<SegmentInfo> {
-        listed.iter().filter(|info| !self.covers(info)).cloned().collect()
+    /// The segments that a snapshot lists. Nodes below [`RANGES_SINCE`] fetch them, and then take their history for
+    /// complete. So an open gap is listed as a segment that cannot be fetched.
+    pub fn segments_for_snapshot(&self, level: FeatureLevel) -> Vec<SegmentInfo> {
+        if level >= RANGES_SINCE {
+            return Vec::new();
+        }
+        let unavailable = |gap: &Gap| SegmentInfo {
+            name: format!("gap-{}", gap.indexes.start),
+            first_index: LogIndex::new(gap.indexes.start),
+            last_index: LogIndex::new(gap.last_index()),
+            size_bytes: 0,
+            sha256: [0; 32],
+        };
+        self.segments().into_iter().chain(self.gaps().open().iter().map(unavailable)).collect()
     }
 
-    fn covers(&self, info: &SegmentInfo) -> bool {
-        self.segments().iter().any(|local| {
-            local == info
-                || (local.name.split('-').next() == info.name.split('-').next()
-                    && local.first_index <= info.first_index
-                    && local.last_index > info.last_index)
-        })
+    /// Lists the newest `limit` segments with events of a class at these indexes, and seals the open one if it is
+    /// among them. Entries after `applied` are left out, because their events may not be complete.
+    pub fn list(
+        &mut self,
+        class: EventClass,
+        mut indexes: Range<u64>,
+        applied: LogIndex,
+        limit: usize,
+    ) -> io::Result<Listing> {
+        self.refuse_if_failed()?;
+        indexes.end = indexes.end.min(applied.get() + 1);
+        let open = self.lanes.get(&class).and_then(SegmentLane::open_extent);
+        match open.filter(|open| !indexes.is_empty() && open.first.index.get() < indexes.end) {
+            Some(open) if open.last.index > applied => indexes.end = open.first.index.get(),
+            Some(_) => self.change_lane(class, SegmentLane::seal)?,
+            None => {}
+        }
+        let all = self.lanes.get(&class).map(|lane| lane.overlapping(&indexes)).unwrap_or_default();
+        let (older, listed) = all.split_at(all.len().saturating_sub(limit));
+        if let Some(oldest) = listed.first().filter(|_| !older.is_empty()) {
+            // The events of one entry may begin in the segment before.
+            indexes.start = indexes.start.max(oldest.name.first_index.get() + 1);
+        }
+        Ok(Listing { indexes, segments: listed.iter().map(SealedSegment::info).collect(), gaps: self.gaps() })
+    }
+
+    /// Returns the listed segments that may have events which this history lacks.
+    pub fn missing(&self, listed: &[SegmentInfo]) -> Vec<SegmentInfo> {
+        let is_covered = |info: &SegmentInfo| {
+            let local = self.beginning_by(&info.name);
+            local.is_some_and(|local| local.last.index > info.last_index || local.info() == *info)
+        };
+        listed.iter().filter(|info| !is_covered(info)).cloned().collect()
     }
 
     /// Path of a sealed segment, used to send it to a peer. `None` if the segment does not exist, or no
     /// longer.
     pub fn segment_path(&self, name: &str) -> Option<PathBuf> {
-        let sealed = self.lanes.values().flat_map(|lane| lane.sealed());
-        sealed.map(|sealed| sealed.path()).find(|path| path.file_name().is_some_and(|file| file == name))
+        let path = self.beginning_by(name).map(SealedSegment::path);
+        path.filter(|path| path.file_name().is_some_and(|file| file == name))
     }
 
-    /// Imports a segment that was fetched from a peer into `file`, which is left unchanged. The segment is
-    /// checked against `info` before it gets its name. Local segments that it contains are removed. If a
-    /// local segment contains it, nothing changes.
+    /// The last local segment of the same class that begins with the named one, or before it.
+    fn beginning_by(&self, name: &str) -> Option<&SealedSegment> {
+        let name: SegmentName = name.parse().ok()?;
+        self.lanes.get(&name.class)?.beginning_by(name.first_index)
+    }
+
+    /// Number of audit events in the sealed segments that lie wholly within these indexes. Reads no file.
+    pub fn audit_events_within(&self, indexes: &Range<u64>) -> u64 {
+        let lane = self.lanes.get(&EventClass::Audit);
+        let is_within = |sealed: &&SealedSegment| {
+            indexes.contains(&sealed.name.first_index.get()) && indexes.contains(&sealed.last.index.get())
+        };
+        let overlapping = lane.map(|lane| lane.overlapping(indexes)).unwrap_or_default();
+        overlapping.iter().filter(is_within).map(|sealed| sealed.events).sum()
+    }
+
+    /// Path at which a segment from elsewhere is written until it is verified. A restart deletes the file.
+    pub fn staging_path(&self, info: &SegmentInfo) -> io::Result<PathBuf> {
+        Ok(self.dir.join(format!("{}.seg.tmp", info.parsed_name()?)))
+    }
+
+    /// Copies `file`, which is left unchanged, checks the copy against `info`, and adopts it.
     ///
     /// # Errors
     /// `InvalidData` if the file does not match `info`.
     pub fn import_segment(&mut self, info: &SegmentInfo, file: &Path) -> io::Result<()> {
+        let aside = self.staging_path(info)?;
+        let copied = fs::copy(file, &aside).and_then(|_| File::open(&aside)?.sync_all());
+        copied.map_err(|error| segment::with_path(error, file))?;
+        self.adopt(StagedSegment::verify(&aside, info)?)
+    }
+
+    /// Makes a segment part of the history. Local segments that it contains are removed. If a local segment
+    /// contains it, nothing changes.
+    ///
+    /// # Errors
+    /// `ResourceBusy` while the history is pinned.
+    pub fn adopt(&mut self, StagedSegment(staged): StagedSegment) -> io::Result<()> {
         self.refuse_if_failed()?;
-        let name: SegmentName = info.name.parse().map_err(|()| {
-            io::Error::new(
-                io::ErrorKind::InvalidData,
-                format!("'{}' is not the name of a segment", info.name),
-            )
-        })?;
-        let aside = self.dir.join(format!("{}.tmp", info.name));
-        copy_synced(file, &aside)?;
-        let fetched = match SealedSegment::open_verified(&aside, name, info) {
-            Ok(fetched) => fetched,
-            Err(error) => {
-                fs::remove_file(&aside)?;
-                return Err(error);
-            }
-        };
-        self.attempt(|history| match history.lanes.get_mut(&name.class) {
-            Some(lane) => lane.adopt(&history.dir, &aside, fetched),
-            None => Ok(()),
-        })
+        if self.is_pinned() {
+            lane::remove(&staged)?;
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "a backup is reading the history"));
+        }
+        self.change_lane(staged.name.class, |lane, dir| lane.adopt(dir, staged))
+    }
+
+    /// The next merge of small audit segments, if one is due.
+    pub fn next_merge(&self) -> Option<Merge> {
+        let lane = self.lanes.get(&EventClass::Audit).filter(|_| !self.is_pinned())?;
+        Merge::plan(&self.dir, lane.sealed(), &self.gaps().of_class(EventClass::Audit))
+    }
+
+    /// Drops the events after an index, for a restore. A crash meanwhile may drop earlier ones too.
+    pub fn cut_after(&mut self, last: LogIndex) -> io::Result<()> {
+        self.seal()?;
+        for class in CLASSES {
+            self.change_lane(class, |lane, dir| {
+                let later = lane.split_off_after(last);
+                let kept = merge::rewrite(dir, &later, last)?;
+                later.iter().try_for_each(lane::remove)?;
+                kept.map_or(Ok(()), |kept| lane.adopt(dir, kept))
+            })?;
+        }
+        Ok(())
     }
 
     /// Removes the sealed segments that have passed their limits, and returns their names. `now` is the wall
-    /// time of the state.
+    /// time of the state. Does nothing while the history is pinned.
     pub fn expire(&mut self, now: WallTime) -> io::Result<Vec<String>> {
+        if self.is_pinned() {
+            return Ok(Vec::new());
+        }
         let mut removed = Vec::new();
         for (class, lane) in &mut self.lanes {
             let retention = match class {
@@ -283,30 +404,82 @@ impl History {
             };
             removed.extend(lane.expire(&self.dir, retention, now)?);
         }
-        Ok(removed)
+        // The events of an older gap would have expired too.
+        let expired = |sealed: &SealedSegment| Gap::open(sealed.name.class, 0..sealed.last.index.get() + 1);
+        self.close_gaps(&removed.iter().map(expired).collect())?;
+        Ok(removed.iter().map(|sealed| sealed.info().name).collect())
+    }
+
+    pub fn pin(&self) -> HistoryPin {
+        HistoryPin { _shared: Arc::clone(&self.pins) }
+    }
+
+    pub fn is_pinned(&self) -> bool {
+        Arc::strong_count(&self.pins) > 1
+    }
+
+    pub fn gaps(&self) -> Gaps {
+        self.gaps.borrow().clone()
+    }
+
+    pub fn watch_gaps(&self) -> watch::Receiver<Gaps> {
+        self.gaps.subscribe()
+    }
+
+    /// Notes durably that the entries at these indexes will not be applied here, because a snapshot replaces them.
+    pub fn skip(&mut self, indexes: &Range<u64>) -> io::Result<()> {
+        self.seal()?;
+        self.add_gaps(&CLASSES.into_iter().map(|class| Gap::open(class, indexes.clone())).collect())
+    }
+
+    /// Adds gaps, or changes whether they are lost.
+    pub fn add_gaps(&mut self, added: &Gaps) -> io::Result<()> {
+        self.set_gaps(self.gaps().iter().chain(added.iter()).cloned().collect())
+    }
+
+    /// Notes that all events in these ranges are here, or have expired.
+    pub fn close_gaps(&mut self, filled: &Gaps) -> io::Result<()> {
+        self.set_gaps(self.gaps().without(filled))
+    }
+
+    fn set_gaps(&mut self, gaps: Gaps) -> io::Result<()> {
+        if gaps != *self.gaps.borrow() {
+            let path = self.dir.join(GAPS_FILE);
+            let written = atomic_file::replace(&path, |mut file| file.write_all(gaps.to_json().as_bytes()));
+            written.map_err(|error| segment::with_path(error, &path))?;
+            self.gaps.send_replace(gaps);
+        }
+        Ok(())
     }
 
     /// Returns a view of the events written so far. It can be read without locking the history.
     pub fn view(&self) -> HistoryView {
-        HistoryView::new(self.lanes.values().map(SegmentLane::view).collect())
+        HistoryView { lanes: self.lanes.values().map(SegmentLane::view).collect(), gaps: self.gaps() }
     }
 
     pub fn view_of(&self, class: EventClass) -> HistoryView {
-        HistoryView::new(vec![self.lane_view(class)])
+        let LaneView { segments, gaps } = self.lane_view(class);
+        HistoryView { lanes: vec![segments], gaps }
     }
 
-    /// Returns a view of the events of one class that can be searched backwards.
     pub fn lane_view(&self, class: EventClass) -> LaneView {
-        self.lanes.get(&class).map(SegmentLane::view).unwrap_or_default()
+        let segments = self.lanes.get(&class).map(SegmentLane::view).unwrap_or_default();
+        LaneView { segments, gaps: self.gaps().of_class(class) }
     }
 
-    /// Returns about `limit` events from `from` on, in order. The page has all events of its last entry, so
-    /// the next page begins one index later.
-    ///
-    /// # Errors
-    /// Fails like [`HistoryView::read`].
+    /// Returns the events of the page that [`HistoryView::read`] finds from `from` on.
     pub fn read(&self, from: LogIndex, limit: usize) -> io::Result<Vec<HistoryRecord>> {
-        self.view().read(from, limit)
+        Ok(self.view().read(from..LogIndex::new(u64::MAX), limit)?.records)
+    }
+
+    fn change_lane(
+        &mut self,
+        class: EventClass,
+        change: impl FnOnce(&mut SegmentLane, &Path) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.attempt(|history| {
+            history.lanes.get_mut(&class).map_or(Ok(()), |lane| change(lane, &history.dir))
+        })
     }
 
     fn refuse_if_failed(&self) -> io::Result<()> {
@@ -326,16 +499,13 @@ impl History {
     }
 }
 
-fn copy_synced(from: &Path, to: &Path) -> io::Result<()> {
-    let mut source = File::open(from).map_err(|error| segment::with_path(error, from))?;
-    let mut copy = File::create(to).map_err(|error| segment::with_path(error, to))?;
-    let mut buffer = vec![0; 256 << 10];
-    loop {
-        let read = source.read(&mut buffer).map_err(|error| segment::with_path(error, from))?;
-        if read == 0 {
-            break;
-        }
-        copy.write_all(&buffer[..read]).map_err(|error| segment::with_path(error, to))?;
+/// Reads the file of gaps in a folder. Without one, there are none.
+pub(crate) fn read_gaps(dir: &Path) -> io::Result<Gaps> {
+    let path = dir.join(GAPS_FILE);
+    match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Gaps::default()),
+        read => read
+            .and_then(|json| Ok(Gaps::from_json(&json)?))
+            .map_err(|error| segment::with_path(error, &path)),
     }
-    copy.sync_all().map_err(|error| segment::with_path(error, to))
 }

@@ -1,98 +1,160 @@
-//! Transfers history segments between two nodes. A node that installs a snapshot fetches the segments it
-//! lacks from the node that sent the snapshot.
+//! The calls by which a node lists and fetches the history segments of another.
 
 use std::io::{self, SeekFrom};
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
+use starling_proto::peer::list_history_response::Segment;
 use starling_proto::peer::raft_client::RaftClient;
-use starling_proto::peer::{FetchHistorySegmentRequest, FetchHistorySegmentResponse};
+use starling_proto::peer::{
+    FetchHistorySegmentRequest, FetchHistorySegmentResponse, HistoryRange, ListHistoryRequest,
+    ListHistoryResponse,
+};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
-use tonic::Status;
+use tonic::{Code, Status};
 
-use super::history::SegmentInfo;
-use super::snapshots::Snapshot;
+use super::history::{Gap, Listing, SegmentInfo, StagedSegment};
+use crate::artifacts::{DiskFull, check_space};
 use crate::consensus::network;
-use crate::consensus::raft_types::SnapshotFile;
 use crate::consensus::state_machine::SharedHistory;
 use crate::peers::{PeerUnavailable, Peers};
-use starling_domain::NodeId;
+use starling_domain::{EventClass, LogIndex, NodeId};
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// A sender that is silent for this long counts as gone.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Most segments in one listing. The classes take turns after each, so the newest events of both come first.
+const LISTED_MAX: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
     #[error(transparent)]
     Peer(#[from] PeerUnavailable),
-    #[error("history segment {name} from node {sender}: {reason}")]
-    Sender { name: String, sender: NodeId, reason: String },
-    #[error("history segments of a snapshot: {0}")]
+    #[error("the call has failed: {0}")]
+    Call(String),
+    #[error("the node runs an older release, which cannot list its history")]
+    OlderRelease,
+    /// The segment was merged or has expired since it was listed.
+    #[error("the node no longer has the segment {0}")]
+    Gone(String),
+    #[error("the node's copy of the segment {0} is damaged")]
+    Damaged(String),
+    #[error(transparent)]
+    DiskFull(#[from] DiskFull),
+    #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// Fetches every segment that the snapshot lists and this node lacks. If a transfer fails, the segments that
-/// have already arrived stay.
-pub(crate) async fn fetch_missing(
-    peers: &Peers,
-    sender: NodeId,
-    history: &SharedHistory,
-    snapshot: &SnapshotFile,
-) -> Result<(), FetchError> {
-    let path = snapshot.path.clone();
-    let listed = blocking(move || Snapshot::read(&path)).await?.segments;
-    let missing = history.lock().missing(&listed);
-    for segment in missing {
-        let partial = snapshot.path.with_extension(format!("{}.partial", segment.name));
-        let fetched = fetch(peers, sender, &segment, &partial).await;
-        let imported = match fetched {
-            Ok(()) => {
-                let (history, segment, partial) = (history.clone(), segment.clone(), partial.clone());
-                blocking(move || history.lock().import_segment(&segment, &partial)).await
-            }
-            Err(error) => {
-                let _ = tokio::fs::remove_file(&partial).await;
-                return Err(error);
-            }
-        };
-        let _ = tokio::fs::remove_file(&partial).await;
-        imported?;
-        tracing::info!(segment = segment.name, %sender, "fetched a history segment");
-    }
-    Ok(())
+/// Asks a peer for its gaps, and for its segments with the wanted events.
+pub(crate) async fn list(peers: &Peers, peer: NodeId, wanted: Option<&Gap>) -> Result<Listing, FetchError> {
+    let mut client = network::sized(RaftClient::new(peers.channel(peer)?));
+    let request = ListHistoryRequest { range: wanted.map(gap_to_wire) };
+    let answer = in_time(client.list_history(request)).await?.map_err(|status| match status.code() {
+        Code::Unimplemented => FetchError::OlderRelease,
+        _ => failed(&status),
+    })?;
+    let ListHistoryResponse { start, end, segments, gaps } = answer.into_inner();
+    let segment = |Segment { name, first_index, last_index, size_bytes, sha256 }| {
+        let sha256 = sha256[..].try_into().map_err(|_| FetchError::Call(format!("{name} has no digest")))?;
+        let (first_index, last_index) = (LogIndex::new(first_index), LogIndex::new(last_index));
+        Ok(SegmentInfo { name, first_index, last_index, size_bytes, sha256 })
+    };
+    let segments = segments.into_iter().map(segment).collect::<Result<_, FetchError>>()?;
+    Ok(Listing { indexes: start..end, segments, gaps: gaps.into_iter().map(gap_from_wire).collect() })
 }
 
-async fn fetch(
+/// Answers [`list`].
+pub(crate) async fn serve_list(
+    history: SharedHistory,
+    applied: LogIndex,
+    request: ListHistoryRequest,
+) -> io::Result<ListHistoryResponse> {
+    let wanted = gap_from_wire(request.range.unwrap_or_default());
+    let listing =
+        blocking(move || history.lock().list(wanted.class, wanted.indexes, applied, LISTED_MAX)).await?;
+    let segment = |info: SegmentInfo| Segment {
+        name: info.name,
+        first_index: info.first_index.get(),
+        last_index: info.last_index.get(),
+        size_bytes: info.size_bytes,
+        sha256: Bytes::copy_from_slice(&info.sha256),
+    };
+    Ok(ListHistoryResponse {
+        start: listing.indexes.start,
+        end: listing.indexes.end,
+        segments: listing.segments.into_iter().map(segment).collect(),
+        gaps: listing.gaps.iter().map(gap_to_wire).collect(),
+    })
+}
+
+fn gap_to_wire(gap: &Gap) -> HistoryRange {
+    let is_telemetry = gap.class == EventClass::Telemetry;
+    HistoryRange { is_telemetry, start: gap.indexes.start, end: gap.indexes.end, is_lost: gap.is_lost }
+}
+
+fn gap_from_wire(HistoryRange { is_telemetry, start, end, is_lost }: HistoryRange) -> Gap {
+    let class = if is_telemetry { EventClass::Telemetry } else { EventClass::Audit };
+    Gap { class, indexes: start..end, is_lost }
+}
+
+/// Copies a segment from a peer into the history, unless the disk is too full. Locks the history only to rename the
+/// file.
+pub(crate) async fn fetch(
     peers: &Peers,
-    sender: NodeId,
+    peer: NodeId,
+    history: &SharedHistory,
     segment: &SegmentInfo,
-    into: &PathBuf,
 ) -> Result<(), FetchError> {
-    let failed = |reason: String| FetchError::Sender { name: segment.name.clone(), sender, reason };
-    let mut client = network::sized(RaftClient::new(peers.channel(sender)?));
+    let path = history.lock().staging_path(segment)?;
+    check_space(path.parent().unwrap_or(&path), segment.size_bytes)??;
+    if let Err(error) = download(peers, peer, segment, &path).await {
+        let _ = tokio::fs::remove_file(&path).await;
+        return Err(error);
+    }
+    let (history, info) = (history.clone(), segment.clone());
+    let adopted = blocking(move || {
+        let staged = StagedSegment::verify(&path, &info)?;
+        history.lock().adopt(staged)
+    });
+    adopted.await.map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => FetchError::Damaged(segment.name.clone()),
+        _ => error.into(),
+    })
+}
+
+async fn download(peers: &Peers, peer: NodeId, segment: &SegmentInfo, into: &Path) -> Result<(), FetchError> {
+    let mut client = network::sized(RaftClient::new(peers.channel(peer)?));
     let request = FetchHistorySegmentRequest { name: segment.name.clone(), offset: 0 };
-    let stalled = |_| failed(format!("nothing came for {CHUNK_TIMEOUT:?}"));
-    let answer = tokio::time::timeout(CHUNK_TIMEOUT, client.fetch_history_segment(request));
-    let mut chunks =
-        answer.await.map_err(stalled)?.map_err(|status| failed(status.message().to_owned()))?.into_inner();
-    let mut file = File::create(into).await?;
+    let answer =
+        in_time(client.fetch_history_segment(request)).await?.map_err(|status| match status.code() {
+            Code::NotFound => FetchError::Gone(segment.name.clone()),
+            _ => failed(&status),
+        })?;
+    let (mut chunks, mut file) = (answer.into_inner(), File::create(into).await?);
     let mut received_bytes = 0;
-    loop {
-        let chunk = tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await.map_err(stalled)?;
-        let Some(chunk) = chunk else { break };
-        let chunk = chunk.map_err(|status| failed(status.message().to_owned()))?.chunk;
+    while let Some(chunk) = in_time(chunks.next()).await? {
+        let chunk = chunk.map_err(|status| failed(&status))?.chunk;
         received_bytes += chunk.len() as u64;
+        // A merged segment has the name of its first part.
         if received_bytes > segment.size_bytes {
-            return Err(failed(format!("more than {} bytes came", segment.size_bytes)));
+            return Err(FetchError::Gone(segment.name.clone()));
         }
         file.write_all(&chunk).await?;
     }
     file.flush().await?;
-    Ok(())
+    Ok(file.sync_all().await?)
+}
+
+async fn in_time<T>(answer: impl Future<Output = T>) -> Result<T, FetchError> {
+    let stalled = |_| FetchError::Call(format!("nothing came for {CHUNK_TIMEOUT:?}"));
+    tokio::time::timeout(CHUNK_TIMEOUT, answer).await.map_err(stalled)
+}
+
+fn failed(status: &Status) -> FetchError {
+    FetchError::Call(status.message().to_owned())
 }
 
 /// Streams the bytes of a sealed segment from `offset` on.
@@ -114,6 +176,8 @@ pub(crate) async fn serve(
     }))
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await?
 }

@@ -98,15 +98,23 @@ pub fn write_snapshot(
     state: &State,
     segments: &[SegmentInfo],
 ) -> Result<u64, SnapshotError> {
-    let preface =
-        PrefaceV1 { meta: meta_bytes.to_vec(), segments: segments.iter().map(SegmentV1::from).collect() };
-    let written = atomic_file::replace(path, |file| {
-        write_chunks(file, &codec::freeze(&preface), &codec::encode_state(state))
-    });
+    let written = atomic_file::replace(path, |file| write_to(file, meta_bytes, state, segments));
     written.map_err(|source| SnapshotError::Io { path: path.to_owned(), source })
 }
 
-fn write_chunks(file: &File, preface: &[u8], state: &[u8]) -> io::Result<u64> {
+/// Writes the bytes of a snapshot, and returns their number.
+pub(super) fn write_to(
+    file: impl Write,
+    meta_bytes: &[u8],
+    state: &State,
+    segments: &[SegmentInfo],
+) -> io::Result<u64> {
+    let preface =
+        PrefaceV1 { meta: meta_bytes.to_vec(), segments: segments.iter().map(SegmentV1::from).collect() };
+    write_chunks(file, &codec::freeze(&preface), &codec::encode_state(state))
+}
+
+fn write_chunks(file: impl Write, preface: &[u8], state: &[u8]) -> io::Result<u64> {
     let mut hashed = Hashed { inner: BufWriter::new(file), hasher: Sha256::new(), bytes: 0 };
     hashed.write_all(MAGIC_AND_VERSION)?;
     let mut beginning = (preface.len() as u64).to_be_bytes().to_vec();

@@ -11,7 +11,7 @@ use prost::Message;
 use starling_proto::peer;
 
 use super::history::SegmentInfo;
-use super::snapshot_file::{SnapshotError, read_snapshot, write_snapshot};
+use super::snapshot_file::{SnapshotError, read_snapshot, write_snapshot, write_to};
 use crate::consensus::raft_types::SnapshotFile;
 use crate::consensus::wire;
 use crate::consensus::wire::SnapshotMeta;
@@ -27,7 +27,8 @@ pub struct Snapshot {
     pub meta: SnapshotMeta,
     /// The state after that entry.
     pub state: State,
-    /// The history segments with the events up to that entry.
+    /// The history segments with the events up to that entry; see
+    /// [`History::segments_for_snapshot`](super::history::History::segments_for_snapshot). A backup lists them all.
     pub segments: Vec<SegmentInfo>,
 }
 
@@ -42,6 +43,14 @@ impl Snapshot {
             .map_err(|error| invalid(error.to_string()))?;
         let meta = wire::snapshot_meta_from_wire(meta).map_err(|error| invalid(error.to_string()))?;
         Ok(Self { meta, state: contents.state, segments: contents.segments })
+    }
+
+    /// The contents of its file.
+    pub fn to_bytes(&self) -> io::Result<Vec<u8>> {
+        let meta_bytes = wire::snapshot_meta_to_wire(&self.meta).encode_to_vec();
+        let mut bytes = Vec::new();
+        write_to(&mut bytes, &meta_bytes, &self.state, &self.segments)?;
+        Ok(bytes)
     }
 }
 
@@ -81,6 +90,10 @@ impl SnapshotDir {
             }
         }
         Ok(None)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.dir
     }
 
     pub fn current(&self) -> Option<(SnapshotMeta, SnapshotFile)> {

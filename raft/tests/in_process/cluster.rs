@@ -150,8 +150,8 @@ async fn a_new_node_catches_up_by_a_snapshot_and_has_the_whole_history() {
     let purged = first.consensus().status().purged_index;
     assert!(purged > 100, "the entries it lacks are gone: {purged}");
 
-    let whole = first.cluster.history(LogIndex::new(0), 10_000).await.unwrap();
-    let fetched = second.cluster.history(LogIndex::new(0), 10_000).await.unwrap();
+    let whole = first.history().await.records;
+    let fetched = second.history().await.records;
     let upto = |index: LogIndex| {
         move |record: &&starling_raft::log::history::HistoryRecord| record.log_index <= index
     };

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod cluster;
+mod history;
 mod membership_changes;
 mod single_node;
 mod test_node;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use starling_domain::members::FOUNDER_NODE_ID;
 use starling_domain::{
-    ClusterCommand, ClusterId, Command, LogIndex, MemberCommand, NodeId, Principal, Rejection, RequestId,
+    ClusterCommand, ClusterId, Command, MemberCommand, NodeId, Principal, Rejection, RequestId,
 };
 use starling_proto::peer::ReadIndexRequest;
 use starling_proto::peer::raft_client::RaftClient;
@@ -34,7 +34,7 @@ async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restar
     let written = node.checkpoint().await;
     let before = node.consensus().linearize(PATIENCE).await.unwrap();
     assert!(before.index >= written.log_index);
-    let events = node.cluster.history(LogIndex::new(0), 100).await.unwrap();
+    let events = node.history().await.records;
     let kinds: Vec<&str> = events.iter().map(|record| record.event.kind()).collect();
     assert_eq!(kinds, ["ClusterFounded", "FeatureLevelRaised", "NodeJoined", "CheckpointTaken"]);
     node.cluster.shutdown(Duration::from_secs(5)).await;
@@ -53,7 +53,7 @@ async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restar
         state.members.get(FOUNDER_NODE_ID).unwrap().addresses.peer == address
     })
     .await;
-    let events = node.cluster.history(LogIndex::new(0), 100).await.unwrap();
+    let events = node.history().await.records;
     let kinds: Vec<&str> = events.iter().map(|record| record.event.kind()).collect();
     assert_eq!(kinds[..4], ["ClusterFounded", "FeatureLevelRaised", "NodeJoined", "CheckpointTaken"]);
     node.cluster.shutdown(Duration::from_secs(5)).await;
@@ -102,7 +102,7 @@ async fn snapshots_and_a_short_log_survive_a_restart_together() {
     let node = TestNode::start_with(dir.path(), &[], shorten).await;
     let after = node.consensus().linearize(PATIENCE).await.unwrap();
     assert_eq!(after.state.cluster.id, before.state.cluster.id);
-    let events = node.cluster.history(LogIndex::new(0), 1_000).await.unwrap();
+    let events = node.history().await.records;
     let checkpoints = events.iter().filter(|record| record.event.kind() == "CheckpointTaken").count();
     assert_eq!(checkpoints, 150);
     assert_eq!(node.consensus().status().snapshots_installed, 0, "none came from a leader");
@@ -145,7 +145,7 @@ async fn a_log_that_fails_ends_the_node_and_a_restart_recovers() {
 
     let node = start_once_free(dir.path()).await;
     node.consensus().linearize(PATIENCE).await.unwrap();
-    let events = node.cluster.history(LogIndex::new(0), 1_000).await.unwrap();
+    let events = node.history().await.records;
     let found = events.iter().filter(|record| record.event.kind() == "CheckpointTaken").count() as u64;
     assert!(found >= acknowledged, "{found} of {acknowledged} acknowledged writes are there");
     node.cluster.shutdown(Duration::from_secs(5)).await;

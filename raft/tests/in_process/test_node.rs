@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use starling_domain::models::{InstanceMode, VersionSettings};
 use starling_domain::{
-    Accepted, Addresses, ArtifactDigest, ClusterCommand, Command, FeatureLevel, ModelCommand, NodeId,
-    Principal, RequestId, Signature,
+    Accepted, Addresses, ArtifactDigest, ClusterCommand, Command, FeatureLevel, LogIndex, ModelCommand,
+    NodeId, Principal, RequestId, Signature,
 };
 use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Durability, StartError};
 use starling_raft::consensus::{Consensus, ProposeError, RaftStatus};
+use starling_raft::log::history::HistoryPage;
 use starling_raft::peers::tls::PeerTls;
 use tonic::service::Routes;
 use uuid::Uuid;
@@ -96,6 +97,11 @@ impl TestNode {
 
     pub fn consensus(&self) -> &Consensus {
         &self.cluster.consensus
+    }
+
+    /// All events, once the node has them.
+    pub async fn history(&self) -> HistoryPage {
+        self.cluster.events().read(None, LogIndex::new(0), usize::MAX, PATIENCE).await.unwrap()
     }
 
     /// Proposes a checkpoint, the smallest command that is always accepted.

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::log::request_id;
 
-fn record_of(index: u64, node: u64, class: EventClass) -> HistoryRecord {
+pub fn record_of(index: u64, node: u64, class: EventClass) -> HistoryRecord {
     HistoryRecord {
         log_index: LogIndex::new(index),
         log_time: LogTime::from_micros(index * 10),
@@ -31,19 +31,19 @@ fn record(index: u64) -> HistoryRecord {
     record_of(index, index, EventClass::Audit)
 }
 
-fn records(indexes: impl IntoIterator<Item = u64>) -> Vec<HistoryRecord> {
+pub fn records(indexes: impl IntoIterator<Item = u64>) -> Vec<HistoryRecord> {
     indexes.into_iter().map(record).collect()
 }
 
-fn open(folder: &TempDir) -> History {
+pub fn open(folder: &TempDir) -> History {
     History::open(folder.path(), HistoryOptions::default()).unwrap()
 }
 
-fn all(history: &History) -> Vec<HistoryRecord> {
+pub fn all(history: &History) -> Vec<HistoryRecord> {
     history.read(LogIndex::new(0), usize::MAX).unwrap()
 }
 
-fn file_names(folder: &TempDir) -> Vec<String> {
+pub fn file_names(folder: &TempDir) -> Vec<String> {
     let mut names: Vec<String> = fs::read_dir(folder.path())
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -145,7 +145,7 @@ fn the_newest_events_are_found_file_by_file_and_entry_by_entry() {
     history.append(&records(4..=9)).unwrap();
     let within = |from, before, limit, is_wanted: fn(&HistoryRecord) -> bool| {
         let view = history.lane_view(EventClass::Audit);
-        let OlderEvents { records, before } =
+        let OlderEvents { records, before, .. } =
             view.read_back(LogIndex::new(from)..LogIndex::new(before), limit, is_wanted).unwrap();
         let indexes: Vec<u64> = records.iter().map(|record| record.log_index.get()).collect();
         (indexes, before.map(LogIndex::get))
@@ -335,7 +335,7 @@ fn a_file_of_a_newer_format_stops_the_node() {
 }
 
 /// Appends events and seals after each of `ends`. The last part stays open.
-fn with_segments(folder: &TempDir, ends: &[u64], last: u64) -> History {
+pub fn with_segments(folder: &TempDir, ends: &[u64], last: u64) -> History {
     let mut history = open(folder);
     let mut begin = 1;
     for end in ends {
@@ -473,9 +473,9 @@ fn a_view_reads_what_was_there_when_it_was_taken_even_after_a_seal() {
     history.append(&records(1..=3)).unwrap();
     let view = history.view();
     history.append(&records(4..=6)).unwrap();
-    assert_eq!(view.read(LogIndex::new(0), 99).unwrap(), records(1..=3));
+    assert_eq!(view.read(LogIndex::new(0)..LogIndex::new(9), 99).unwrap().records, records(1..=3));
     history.seal().unwrap();
-    assert_eq!(view.read(LogIndex::new(0), 99).unwrap(), records(1..=3));
+    assert_eq!(view.read(LogIndex::new(0)..LogIndex::new(9), 99).unwrap().records, records(1..=3));
 }
 
 #[test]

@@ -6,6 +6,7 @@
 mod failing;
 mod golden;
 mod history;
+mod history_gaps;
 mod keeping;
 #[allow(dead_code)]
 #[path = "../../../libs/domain/tests/core/log.rs"]

@@ -8,6 +8,7 @@ mod coverage;
 mod current;
 mod episode;
 mod evaluator;
+mod history;
 mod memory;
 mod metrics;
 pub mod notifications;

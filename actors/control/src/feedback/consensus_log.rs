@@ -24,6 +24,8 @@ const VIEW_AGE_MAX_US: u64 = 100_000;
 /// Most events in one page of the history; large events make it shorter. Pages are long because each one has
 /// to search for its beginning.
 const EVENTS_PER_PAGE: usize = 20_000;
+/// Longest wait for deltas that this node is still fetching. The caller then tries again later.
+const HISTORY_PATIENCE: Duration = Duration::from_secs(10);
 
 pub struct ConsensusLog {
     consensus: Consensus,
@@ -96,9 +98,10 @@ impl ReplicatedLog for ConsensusLog {
     }
 
     async fn deltas(&self, from: LogIndex) -> Result<Option<DeltasPage>, String> {
-        let page = self.events.read_class(EventClass::Telemetry, from, EVENTS_PER_PAGE).await;
-        // Retention may remove a part of the history while it is read.
-        let page = page.map_err(|error| format!("the event history cannot be read: {error}"))?;
+        let page =
+            self.events.read(Some(EventClass::Telemetry), from, EVENTS_PER_PAGE, HISTORY_PATIENCE).await;
+        // Each delta names the one before it, so the caller notices lost ones as it does expired ones.
+        let page = page.map_err(|error| error.to_string())?.records;
         let Some(last) = page.last() else { return Ok(None) };
         let next = LogIndex::new(last.log_index.get() + 1);
         let deltas = page.into_iter().filter_map(|record| match record.event {

@@ -116,15 +116,17 @@ mod tests {
     use futures::executor::block_on;
     use starling_domain::RolloutCommand;
     use starling_domain::rollouts::spec::Strategy;
+    use starling_raft::log::history::{HistoryError, HistoryPage};
 
     use super::super::testing::{CANDIDATE, World, bandit, canary, max_error_rate, spec};
     use super::*;
 
     /// Returns the events of the world, a few at a time.
     impl AuditHistory for World {
-        async fn page(&self, from: LogIndex) -> std::io::Result<Vec<HistoryRecord>> {
+        async fn page(&self, from: LogIndex) -> Result<HistoryPage, HistoryError> {
             let later = self.cluster.events.iter().filter(|(context, _)| context.log_index >= from);
-            Ok(later.take(2).map(|(context, event)| HistoryRecord::new(context, event.clone())).collect())
+            let records = later.take(2).map(|(context, event)| HistoryRecord::new(context, event.clone()));
+            Ok(HistoryPage { records: records.collect(), ..HistoryPage::default() })
         }
     }
 

@@ -3,11 +3,12 @@
 
 use std::future::Future;
 use std::io;
+use std::time::Duration;
 
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::{Event, EventClass, LogIndex, RolloutEvent, RolloutName};
 use starling_raft::cluster_node::EventReader;
-use starling_raft::log::history::HistoryRecord;
+use starling_raft::log::history::{Gap, HistoryError, HistoryPage};
 
 /// Most events that are read at once.
 const PAGE: usize = 4_096;
@@ -18,17 +19,17 @@ const TIMES_LONGER: u64 = 8;
 
 pub(crate) trait AuditHistory: Sync {
     /// Returns some events in order, beginning at a log index; empty if there are no more.
-    fn page(&self, from: LogIndex) -> impl Future<Output = io::Result<Vec<HistoryRecord>>> + Send;
+    fn page(&self, from: LogIndex) -> impl Future<Output = Result<HistoryPage, HistoryError>> + Send;
 }
 
 impl AuditHistory for EventReader {
-    async fn page(&self, from: LogIndex) -> io::Result<Vec<HistoryRecord>> {
-        self.read_class(EventClass::Audit, from, PAGE).await
+    async fn page(&self, from: LogIndex) -> Result<HistoryPage, HistoryError> {
+        self.read(Some(EventClass::Audit), from, PAGE, Duration::ZERO).await
     }
 }
 
 /// Returns the plan of the run that was active at this log entry; `None` if the history does not go back that
-/// far.
+/// far without a gap.
 pub(super) async fn past_plan(
     history: &impl AuditHistory,
     name: &RolloutName,
@@ -37,30 +38,53 @@ pub(super) async fn past_plan(
     let (mut end, mut entries) = (at.get(), ENTRIES_FIRST);
     while end > 0 {
         let start = end.saturating_sub(entries);
-        if let Some(plan) = newest_plan(history, name, start, end).await? {
-            return Ok(Some(plan));
+        match newest_plan(history, name, start, end).await? {
+            Newest::Plan(plan) => return Ok(Some(*plan)),
+            Newest::Gap(gap) => {
+                tracing::warn!(rollout = %name, "its webhooks are not known, because this node lacks {gap}");
+                return Ok(None);
+            }
+            Newest::Nothing => {}
         }
         (end, entries) = (start, entries.saturating_mul(TIMES_LONGER));
     }
     Ok(None)
 }
 
-/// Returns the plan of the last run that began at or after `start` and before `end`.
+enum Newest {
+    Plan(Box<RolloutSpec>),
+    /// A plan before the gap may be that of an earlier run.
+    Gap(Gap),
+    Nothing,
+}
+
+/// Finds the plan of the last run that began at or after `start` and before `end`.
 async fn newest_plan(
     history: &impl AuditHistory,
     name: &RolloutName,
     start: u64,
     end: u64,
-) -> io::Result<Option<RolloutSpec>> {
-    let (mut from, mut newest) = (start, None);
+) -> io::Result<Newest> {
+    let (mut from, mut newest) = (start, Newest::Nothing);
     while from < end {
-        let page = history.page(LogIndex::new(from)).await?;
-        let Some(last) = page.last().map(|record| record.log_index.get()) else { break };
-        for record in page.into_iter().take_while(|record| record.log_index.get() < end) {
+        let HistoryPage { records, lost } = match history.page(LogIndex::new(from)).await {
+            Err(HistoryError::Incomplete(gap)) if gap.indexes.start >= end => break,
+            Err(HistoryError::Incomplete(gap)) => {
+                (from, newest) = (gap.indexes.end, Newest::Gap(gap));
+                continue;
+            }
+            page => page?,
+        };
+        let mut after = 0;
+        if let Some(gap) = lost.within(&(start..end)).iter().next_back() {
+            (after, newest) = (gap.indexes.start, Newest::Gap(gap.clone()));
+        }
+        let Some(last) = records.last().map(|record| record.log_index.get()) else { break };
+        for record in records.into_iter().filter(|record| (after..end).contains(&record.log_index.get())) {
             if let Event::Rollout(RolloutEvent::RolloutStarted { name: begun, spec, .. }) = record.event
                 && begun == *name
             {
-                newest = Some(*spec);
+                newest = Newest::Plan(spec);
             }
         }
         from = last + 1;

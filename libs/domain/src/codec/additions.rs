@@ -18,8 +18,9 @@ use crate::{
 };
 
 /// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
-/// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key.
-pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(17);
+/// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Nor does level 18, which
+/// keeps out nodes that fetch history by the list in a snapshot.
+pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(18);
 pub(super) const STATE_NEWEST: u16 = 21;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict

@@ -40,8 +40,11 @@ async fn details(server: &str, kind: &str, name: String) -> Result<Vec<ResourceC
     let mut changes = resources(server).await?.watch_resources(request).await?.into_inner();
     let mut details = Vec::new();
     while let Some(change) = changes.message().await? {
-        if change.happened == "detail" {
-            details.push(change);
+        match change.happened.as_str() {
+            "detail" => details.push(change),
+            // The contacts are read afterwards, and would repeat it.
+            "lost" if kind == "Alert" => output::remark(&format!("warning: {}", change.about)),
+            _ => {}
         }
     }
     Ok(details)

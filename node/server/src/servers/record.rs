@@ -12,7 +12,7 @@ use starling_proto::admin::AnswerFormat;
 use tempfile::TempDir;
 use tokio::fs::File;
 
-use super::admin::{EventFilter, page};
+use super::admin::{EventFilter, lost_text, page};
 use super::auth_context::ModelPatterns;
 use super::node::RunningNode;
 
@@ -45,17 +45,18 @@ pub(super) async fn query(
         // Other users of this machine must not read the predictions.
         let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let (out, mut events) = (folder.path().join("answer"), None);
-        let sees_all = models.are_all();
+        let (sees_all, mut lost) = (models.are_all(), Vec::new());
         // The event history is written to a file only for callers with access to all models, and only if the
         // query mentions it.
         if sees_all && sql.contains("events") {
             let path = folder.path().join("events");
-            write_events(running, &path).await?;
+            lost = write_events(running, &path, timeout).await?;
             events = Some(path);
         }
         let question = InferenceLogQuery { sql, format, out: out.clone(), sees_all, may_quote: true, events };
         let may_see = |model: &str| models.have(model);
-        let QueryInfo { rows, columns, notes } = running.record.query(question, may_see).await?;
+        let QueryInfo { rows, columns, mut notes } = running.record.query(question, may_see).await?;
+        notes.extend(lost);
         Ok(QueryFile { file: File::open(out).await?, rows, columns, notes, _folder: folder })
     };
     let ended = tokio::time::timeout(timeout, answer).await;
@@ -66,15 +67,20 @@ pub(super) async fn query(
     })
 }
 
-/// Writes the event history with one JSON object on each line.
-async fn write_events(running: &RunningNode, path: &Path) -> Result<(), InferenceLogError> {
-    let (mut file, mut from) = (BufWriter::new(std::fs::File::create(path)?), 0);
+/// Writes the event history with one JSON object on each line. Returns a note for each range of lost events.
+async fn write_events(
+    running: &RunningNode,
+    path: &Path,
+    timeout: Duration,
+) -> Result<Vec<String>, InferenceLogError> {
+    let (mut file, mut from, mut notes) = (BufWriter::new(std::fs::File::create(path)?), 0, Vec::new());
     loop {
-        let page = page(running, EventFilter::Audit, from, EVENTS_AT_ONCE).await;
+        let page = page(running, EventFilter::Audit, from, EVENTS_AT_ONCE, timeout).await;
         let page = page.map_err(|status| InferenceLogError::Failed(status.message().to_owned()))?;
-        let Some(last) = page.last() else { break };
+        notes.extend(page.lost.iter().map(lost_text));
+        let Some(last) = page.records.last() else { break };
         from = last.log_index.get() + 1;
-        for event in &page {
+        for event in &page.records {
             let line = json!({
                 "log_index": event.log_index.get(),
                 "time": event.wall_time.as_unix_micros(),
@@ -86,5 +92,6 @@ async fn write_events(running: &RunningNode, path: &Path) -> Result<(), Inferenc
             writeln!(file, "{line}")?;
         }
     }
-    Ok(file.flush()?)
+    file.flush()?;
+    Ok(notes)
 }

@@ -1,6 +1,8 @@
 //! The segments of one class: the sealed ones, and the open one to which events are appended.
 
+use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 use std::{fs, io};
 
 use super::SegmentLimits;
@@ -8,14 +10,14 @@ use super::segment::{
     EventId, Extent, OpenSegment, RecoveredSegment, SealedSegment, SegmentName, class_word, fsync_dir,
     with_path,
 };
-use super::view::{LaneView, SegmentView};
-use starling_domain::{EventClass, WallTime};
+use super::view::{SegmentView, Segments};
+use starling_domain::{EventClass, LogIndex, WallTime};
 
 /// Encoded events of one class, to be appended together.
 #[derive(Debug, Default)]
 pub(super) struct EventBatch {
-    frames: Vec<u8>,
-    extent: Option<Extent>,
+    pub(super) frames: Vec<u8>,
+    pub(super) extent: Option<Extent>,
 }
 
 impl EventBatch {
@@ -30,15 +32,16 @@ impl EventBatch {
 #[derive(Debug)]
 pub(super) struct SegmentLane {
     class: EventClass,
-    /// Sorted by first index. Segments may overlap after an import: each is in order, and equal ids hold
-    /// equal events.
-    sealed: Vec<SealedSegment>,
+    /// Segments may overlap after an import: each is in order, and equal ids hold equal events. None contains
+    /// another, so the list is sorted by first and by last event. Views share it.
+    sealed: Arc<Vec<SealedSegment>>,
+    /// Comes after all sealed segments.
     open: Option<OpenSegment>,
 }
 
 impl SegmentLane {
     pub(super) fn open(dir: &Path, class: EventClass) -> io::Result<Self> {
-        let mut lane = Self { class, sealed: Vec::new(), open: None };
+        let (mut sealed, mut open) = (Vec::new(), Vec::new());
         let mut names: Vec<String> = Vec::new();
         for entry in fs::read_dir(dir).map_err(|error| with_path(error, dir))? {
             let name = entry.map_err(|error| with_path(error, dir))?.file_name();
@@ -63,29 +66,57 @@ impl SegmentLane {
             if let Some(stem) = name.strip_suffix(".open") {
                 let parsed: SegmentName = stem.parse().map_err(|()| unknown())?;
                 match OpenSegment::recover(dir, &path, parsed)? {
-                    RecoveredSegment::Open(open) if lane.open.is_none() => lane.open = Some(*open),
-                    RecoveredSegment::Open(open) => lane.sealed.push(open.seal(dir)?),
-                    RecoveredSegment::Sealed(sealed) => lane.sealed.push(sealed),
+                    RecoveredSegment::Open(segment) => open.push(*segment),
+                    RecoveredSegment::Sealed(segment) => sealed.push(segment),
                     RecoveredSegment::Nothing => {}
                 }
                 continue;
             }
             let stem = name.strip_suffix(".seg").ok_or_else(unknown)?;
             let parsed: SegmentName = stem.parse().map_err(|()| unknown())?;
-            lane.sealed.push(SealedSegment::open(&path, parsed)?);
+            sealed.push(SealedSegment::open(&path, parsed)?);
         }
-        lane.sort();
-        Ok(lane)
+        let newest = open.pop_if(|open| sealed.iter().all(|segment| segment.last < open.extent.first));
+        for segment in open {
+            sealed.push(segment.seal(dir)?);
+        }
+        sealed.sort_by_key(|segment| segment.name.first_index);
+        let mut kept: Vec<SealedSegment> = Vec::with_capacity(sealed.len());
+        for segment in sealed {
+            match kept.last().filter(|before| before.contains(&segment)) {
+                None => kept.push(segment),
+                Some(before) if before.path() == segment.path() => {}
+                // A crash has interrupted an import or a merge.
+                Some(_) => remove(&segment)?,
+            }
+        }
+        Ok(Self { class, sealed: Arc::new(kept), open: newest })
     }
 
-    /// Whether the history already has this event, and so every event before it.
-    pub(super) fn has(&self, id: EventId) -> bool {
+    /// Whether an event comes too late to be appended. It is here then, has expired, or lies in a gap.
+    pub(super) fn is_past(&self, id: EventId) -> bool {
         self.last().is_some_and(|last| id <= last)
     }
 
     pub(super) fn last(&self) -> Option<EventId> {
-        let sealed = self.sealed.iter().map(|sealed| sealed.last).max();
-        sealed.max(self.open.as_ref().map(|open| open.extent.last))
+        let open = self.open.as_ref().map(|open| open.extent.last);
+        open.or_else(|| self.sealed.last().map(|sealed| sealed.last))
+    }
+
+    pub(super) fn open_extent(&self) -> Option<Extent> {
+        self.open.as_ref().map(|open| open.extent)
+    }
+
+    /// The last sealed segment that begins at or before an index. No other one of those reaches further.
+    pub(super) fn beginning_by(&self, index: LogIndex) -> Option<&SealedSegment> {
+        self.sealed[..self.sealed.partition_point(|sealed| sealed.name.first_index <= index)].last()
+    }
+
+    /// The sealed segments that may have events at these indexes.
+    pub(super) fn overlapping(&self, indexes: &Range<u64>) -> &[SealedSegment] {
+        let start = self.sealed.partition_point(|sealed| sealed.last.index.get() < indexes.start);
+        let end = self.sealed.partition_point(|sealed| sealed.name.first_index.get() < indexes.end);
+        self.sealed.get(start..end).filter(|_| !indexes.is_empty()).unwrap_or_default()
     }
 
     pub(super) fn open_bytes(&self) -> u64 {
@@ -113,74 +144,69 @@ impl SegmentLane {
 
     pub(super) fn seal(&mut self, dir: &Path) -> io::Result<()> {
         if let Some(open) = self.open.take() {
-            self.sealed.push(open.seal(dir)?);
-            self.sort();
+            Arc::make_mut(&mut self.sealed).push(open.seal(dir)?);
         }
         Ok(())
     }
 
-    /// Moves a fetched and verified file into the folder of the history.
-    pub(super) fn adopt(&mut self, dir: &Path, aside: &Path, fetched: SealedSegment) -> io::Result<()> {
+    /// Moves a verified file into the folder of the history, and removes the segments that it contains.
+    pub(super) fn adopt(&mut self, dir: &Path, staged: SealedSegment) -> io::Result<()> {
         // New events come after the fetched ones. An open segment that begins before them must therefore end
         // here.
-        if self.open.as_ref().is_some_and(|open| open.first_index() <= fetched.last.index) {
+        if self.open.as_ref().is_some_and(|open| open.first_index() <= staged.last.index) {
             self.seal(dir)?;
         }
-        if self.sealed.iter().any(|local| local.contains(&fetched)) {
-            return fs::remove_file(aside).map_err(|error| with_path(error, aside));
+        if self.beginning_by(staged.name.first_index).is_some_and(|local| local.contains(&staged)) {
+            return remove(&staged);
         }
-        let path = dir.join(format!("{}.seg", fetched.name));
-        let fetched = fetched.rename(path)?;
+        let path = dir.join(format!("{}.seg", staged.name));
+        let adopted = staged.rename(path.clone())?;
         fsync_dir(dir)?;
-        let (contained, kept): (Vec<SealedSegment>, Vec<SealedSegment>) =
-            self.sealed.drain(..).partition(|local| fetched.contains(local));
-        self.sealed = kept;
-        for local in contained.iter().filter(|local| local.path() != fetched.path()) {
-            fs::remove_file(local.path()).map_err(|error| with_path(error, &local.path()))?;
-        }
-        self.sealed.push(fetched);
-        self.sort();
-        Ok(())
+        let start = self.sealed.partition_point(|local| local.name.first_index < adopted.name.first_index);
+        let end = self.sealed.partition_point(|local| local.last <= adopted.last);
+        let contained = Vec::from_iter(Arc::make_mut(&mut self.sealed).splice(start..end, [adopted]));
+        contained.iter().filter(|local| local.path() != path).try_for_each(remove)
     }
 
+    /// Removes the sealed segments that have events after an index, and returns them with their files still in place.
+    pub(super) fn split_off_after(&mut self, index: LogIndex) -> Vec<SealedSegment> {
+        let kept = self.sealed.partition_point(|sealed| sealed.last.index <= index);
+        Arc::make_mut(&mut self.sealed).split_off(kept)
+    }
+
+    /// Deletes the oldest segments that have passed their limits, and returns them.
     pub(super) fn expire(
         &mut self,
         dir: &Path,
         retention: SegmentLimits,
         now: WallTime,
-    ) -> io::Result<Vec<String>> {
-        let mut removed = Vec::new();
+    ) -> io::Result<Vec<SealedSegment>> {
         let mut total_bytes: u64 = self.sealed.iter().map(|sealed| sealed.size_bytes).sum();
+        let (mut count, mut outcome) = (0, Ok(()));
         // The newest sealed segment stays, since it shows where the history ends.
-        while self.sealed.len() > 1 {
-            let oldest = &self.sealed[0];
+        for oldest in &self.sealed[..self.sealed.len().saturating_sub(1)] {
             let age_micros = now.as_unix_micros().saturating_sub(oldest.last_wall_time.as_unix_micros());
             let too_old = retention.max_age.is_some_and(|max| u128::from(age_micros) > max.as_micros());
             let too_many = retention.max_bytes.is_some_and(|max| total_bytes > max);
             if !too_old && !too_many {
                 break;
             }
-            fs::remove_file(oldest.path()).map_err(|error| with_path(error, &oldest.path()))?;
+            outcome = remove(oldest);
+            if outcome.is_err() {
+                break;
+            }
             total_bytes -= oldest.size_bytes;
-            removed.push(oldest.info().name);
-            self.sealed.remove(0);
+            count += 1;
         }
-        if !removed.is_empty() {
-            fsync_dir(dir)?;
+        if count == 0 {
+            return outcome.map(|()| Vec::new());
         }
-        Ok(removed)
+        let removed = Vec::from_iter(Arc::make_mut(&mut self.sealed).drain(..count));
+        outcome.and_then(|()| fsync_dir(dir)).map(|()| removed)
     }
 
-    pub(super) fn view(&self) -> LaneView {
-        let sealed = self.sealed.iter().map(|sealed| SegmentView {
-            path: sealed.path(),
-            first: sealed.name.first_index,
-            path_once_sealed: None,
-            last: sealed.last,
-            last_wall_time: sealed.last_wall_time,
-            end: sealed.body_end(),
-        });
-        let open = self.open.iter().map(|open| {
+    pub(super) fn view(&self) -> Segments {
+        let open = self.open.as_ref().map(|open| {
             let (path, path_once_sealed) = open.view();
             SegmentView {
                 path,
@@ -191,10 +217,10 @@ impl SegmentLane {
                 end: open.size_bytes,
             }
         });
-        LaneView { segments: sealed.chain(open).collect() }
+        Segments { sealed: Arc::clone(&self.sealed), open }
     }
+}
 
-    fn sort(&mut self) {
-        self.sealed.sort_by_key(|sealed| (sealed.name.first_index, sealed.last));
-    }
+pub(super) fn remove(segment: &SealedSegment) -> io::Result<()> {
+    fs::remove_file(segment.path()).map_err(|error| with_path(error, &segment.path()))
 }

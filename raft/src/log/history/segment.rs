@@ -158,6 +158,7 @@ pub(super) struct SealedSegment {
     pub(super) name: SegmentName,
     pub(super) last: EventId,
     pub(super) last_wall_time: WallTime,
+    pub(super) events: u64,
     pub(super) size_bytes: u64,
     sha256: [u8; 32],
 }
@@ -187,16 +188,17 @@ impl SealedSegment {
             name,
             last: footer.last,
             last_wall_time: footer.last_wall_time,
+            events: footer.events,
             size_bytes,
             sha256: footer.sha256,
         })
     }
 
-    /// Reads the whole file and compares it with its description in a snapshot.
+    /// Reads the whole file and compares it with its description.
     pub(super) fn open_verified(path: &Path, name: SegmentName, info: &SegmentInfo) -> io::Result<Self> {
         let sealed = Self::open(path, name)?;
         if sealed.info() != *info {
-            return Err(damaged(path, "it is not the segment that the snapshot lists"));
+            return Err(damaged(path, "it is not the segment that was listed"));
         }
         let file = File::open(path).map_err(|error| with_path(error, path))?;
         let mut body = file.take(sealed.body_end());
@@ -415,11 +417,15 @@ impl SegmentReader {
     /// # Errors
     /// `InvalidData` names the file if the frame is damaged.
     pub(super) fn next(&mut self) -> io::Result<Option<EventId>> {
+        Ok(self.next_with_time()?.map(|(id, _)| id))
+    }
+
+    pub(super) fn next_with_time(&mut self) -> io::Result<Option<(EventId, WallTime)>> {
         if self.offset >= self.end {
             return Ok(None);
         }
         match self.read_frame()? {
-            Ok((id, _)) => Ok(Some(id)),
+            Ok(found) => Ok(Some(found)),
             Err(error) => Err(damaged(&self.path, &format!("at byte {}: {error}", self.offset))),
         }
     }

@@ -6,25 +6,68 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use super::HistoryRecord;
-use super::segment::{EventId, SegmentReader, damaged, with_path};
+use super::gaps::{Gap, Gaps};
+use super::segment::{EventId, SealedSegment, SegmentReader, damaged, with_path};
 use starling_domain::codec::envelope::{EventEnvelope, Frame};
 use starling_domain::{LogIndex, WallTime};
 
 /// A page ends early once it holds about this many encoded bytes.
 const PAGE_BYTES: usize = 8 << 20;
+/// Number of views that a read takes if files keep disappearing.
+const VIEWS_MAX: usize = 4;
+
+#[derive(Debug, thiserror::Error)]
+pub enum HistoryError {
+    /// The read has reached a gap that may still be filled.
+    #[error("this node has not received {0} from the other nodes yet; try again, or ask another node")]
+    Incomplete(Gap),
+    /// `InvalidData` if a file is damaged; `NotFound` if it was merged or has expired since the view was taken.
+    #[error("the history cannot be read: {0}")]
+    Io(#[from] io::Error),
+}
+
+impl From<HistoryError> for io::Error {
+    fn from(error: HistoryError) -> Self {
+        match error {
+            HistoryError::Io(error) => error,
+            incomplete @ HistoryError::Incomplete(_) => Self::other(incomplete),
+        }
+    }
+}
+
+/// Repeats a read that takes its own view, if one of the view's files has gone.
+pub(crate) fn with_new_views<T>(read: impl Fn() -> Result<T, HistoryError>) -> Result<T, HistoryError> {
+    for _ in 1..VIEWS_MAX {
+        match read() {
+            Err(HistoryError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
+            outcome => return outcome,
+        }
+    }
+    read()
+}
 
 /// The events that were readable when the view was taken.
 #[derive(Debug, Clone)]
 pub struct HistoryView {
-    lanes: Vec<LaneView>,
+    pub(super) lanes: Vec<Segments>,
+    pub(super) gaps: Gaps,
 }
 
-/// The segments of one class, in order of first index.
-#[derive(Debug, Clone, Default)]
+/// Like [`HistoryView`], for one class. It can be searched backwards.
+#[derive(Debug, Clone)]
 pub struct LaneView {
-    pub(super) segments: Vec<SegmentView>,
+    pub(super) segments: Segments,
+    pub(super) gaps: Gaps,
+}
+
+/// The segments of one class, in order.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Segments {
+    pub(super) sealed: Arc<Vec<SealedSegment>>,
+    pub(super) open: Option<SegmentView>,
 }
 
 #[derive(Debug, Clone)]
@@ -39,6 +82,14 @@ pub(super) struct SegmentView {
     pub(super) end: u64,
 }
 
+/// Events in order. Only an empty page marks the end, because large events make a page short.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HistoryPage {
+    pub records: Vec<HistoryRecord>,
+    /// The lost gaps that the read has passed.
+    pub lost: Gaps,
+}
+
 /// Events that a search backwards has found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OlderEvents {
@@ -46,10 +97,38 @@ pub struct OlderEvents {
     pub records: Vec<HistoryRecord>,
     /// The search goes on before this index; `None` if this was the beginning of the history.
     pub before: Option<LogIndex>,
+    /// The lost gaps that the search has passed.
+    pub lost: Gaps,
+}
+
+impl Segments {
+    fn get(&self, position: usize) -> Option<SegmentView> {
+        match self.sealed.get(position) {
+            Some(sealed) => Some(SegmentView::of(sealed)),
+            None => self.open.clone().filter(|_| position == self.sealed.len()),
+        }
+    }
+
+    /// Number of segments that begin before an index.
+    fn beginning_before(&self, index: LogIndex) -> usize {
+        let open = self.open.iter().filter(|open| open.first < index).count();
+        self.sealed.partition_point(|sealed| sealed.name.first_index < index) + open
+    }
 }
 
 impl SegmentView {
-    fn open(&self) -> io::Result<SegmentReader> {
+    pub(super) fn of(sealed: &SealedSegment) -> Self {
+        Self {
+            path: sealed.path(),
+            first: sealed.name.first_index,
+            path_once_sealed: None,
+            last: sealed.last,
+            last_wall_time: sealed.last_wall_time,
+            end: sealed.body_end(),
+        }
+    }
+
+    pub(super) fn open(&self) -> io::Result<SegmentReader> {
         let (file, path) = match (File::open(&self.path), &self.path_once_sealed) {
             (Err(error), Some(sealed)) if error.kind() == io::ErrorKind::NotFound => {
                 (File::open(sealed).map_err(|error| with_path(error, sealed))?, sealed)
@@ -61,17 +140,26 @@ impl SegmentView {
 }
 
 impl HistoryView {
-    pub(super) fn new(lanes: Vec<LaneView>) -> Self {
-        Self { lanes }
+    /// Returns the first events of all classes at these indexes, in order. The page ends before an open gap, or with
+    /// the entry that reaches `limit` events or about 8 MiB. The next page begins one index after its last event.
+    pub fn read(&self, within: Range<LogIndex>, limit: usize) -> Result<HistoryPage, HistoryError> {
+        let (start, end) = (within.start.get(), within.end.get());
+        let gaps = self.gaps.within(&(start..end));
+        let gap = gaps.open().iter().min_by_key(|gap| gap.indexes.start).cloned();
+        let readable_end = gap.as_ref().map_or(end, |gap| gap.indexes.start);
+        let records = match start < readable_end {
+            true => self.records(within.start, LogIndex::new(readable_end), limit)?,
+            false => Vec::new(),
+        };
+        let passed = match (records.last(), gap) {
+            (Some(last), _) => start..last.log_index.get() + 1,
+            (None, Some(gap)) => return Err(HistoryError::Incomplete(gap)),
+            (None, None) => start..end,
+        };
+        Ok(HistoryPage { records, lost: gaps.lost().within(&passed) })
     }
 
-    /// Returns the events of all classes from `from` on, in order. The page ends with the entry that reaches
-    /// `limit` events or about 8 MiB, so the next page begins one index later.
-    ///
-    /// # Errors
-    /// `InvalidData` if a file is damaged; `NotFound` if a file was removed by age or size after the view was
-    /// taken.
-    pub fn read(&self, from: LogIndex, limit: usize) -> io::Result<Vec<HistoryRecord>> {
+    fn records(&self, from: LogIndex, end: LogIndex, limit: usize) -> io::Result<Vec<HistoryRecord>> {
         let mut cursors = Vec::with_capacity(self.lanes.len());
         for lane in &self.lanes {
             cursors.push(LaneCursor::start(lane, from)?);
@@ -83,7 +171,7 @@ impl HistoryView {
                 .iter_mut()
                 .filter_map(|cursor| cursor.id.map(|id| (id, cursor)))
                 .min_by_key(|(id, _)| *id);
-            let Some((id, cursor)) = soonest else { break };
+            let Some((id, cursor)) = soonest.filter(|(id, _)| id.index < end) else { break };
             let full = page.len() >= limit || page_bytes >= PAGE_BYTES;
             if full && page.last().is_none_or(|last| last.log_index < id.index) {
                 break;
@@ -99,26 +187,44 @@ impl HistoryView {
 impl LaneView {
     /// Returns an index before which all events up to this time stand. Reads no file.
     pub fn index_after(&self, time: WallTime) -> LogIndex {
-        let later = self.segments.iter().find(|segment| segment.last_wall_time >= time);
-        LogIndex::new(later.map_or(u64::MAX, |segment| segment.last.index.get() + 1))
+        let sealed = self.segments.sealed.iter().map(|sealed| (sealed.last_wall_time, sealed.last));
+        let open = self.segments.open.iter().map(|open| (open.last_wall_time, open.last));
+        let later = sealed.chain(open).find(|(last_wall_time, _)| *last_wall_time >= time);
+        LogIndex::new(later.map_or(u64::MAX, |(_, last)| last.index.get() + 1))
     }
 
     /// Returns about `limit` of the wanted events at these indexes, the newest first and only whole entries.
     /// Reads one file, which can only be read forwards, and keeps no more than the events that it returns.
-    ///
-    /// # Errors
-    /// Fails like [`HistoryView::read`].
     pub fn read_back(
         &self,
         within: Range<LogIndex>,
         limit: usize,
         is_wanted: impl Fn(&HistoryRecord) -> bool,
+    ) -> Result<OlderEvents, HistoryError> {
+        let (start, end) = (within.start.get(), within.end.get());
+        let gaps = self.gaps.within(&(start..end));
+        let after_gap = match gaps.open().iter().next_back() {
+            Some(gap) if gap.indexes.end == end => return Err(HistoryError::Incomplete(gap.clone())),
+            gap => gap.map(|gap| LogIndex::new(gap.indexes.end)),
+        };
+        let older = self.search_file(after_gap.unwrap_or(within.start)..within.end, limit, is_wanted)?;
+        let before = older.before.or(after_gap);
+        let lost = gaps.lost().within(&(before.map_or(start, LogIndex::get)..end));
+        Ok(OlderEvents { records: older.records, before, lost })
+    }
+
+    fn search_file(
+        &self,
+        within: Range<LogIndex>,
+        limit: usize,
+        is_wanted: impl Fn(&HistoryRecord) -> bool,
     ) -> io::Result<OlderEvents> {
-        let place = self.segments.iter().rposition(|segment| segment.first < within.end);
-        let Some(place) = place.filter(|place| self.segments[*place].last.index >= within.start) else {
+        let count = self.segments.beginning_before(within.end);
+        let segment = count.checked_sub(1).and_then(|position| self.segments.get(position));
+        let Some(segment) = segment.filter(|segment| segment.last.index >= within.start) else {
             return Ok(OlderEvents::default());
         };
-        let mut reader = self.segments[place].open()?;
+        let mut reader = segment.open()?;
         // The newest entries so far, each with its wanted events and their encoded size.
         let mut entries: VecDeque<(Vec<HistoryRecord>, usize)> = VecDeque::new();
         let (mut events, mut bytes, mut is_cut) = (0, 0, false);
@@ -146,10 +252,10 @@ impl LaneView {
         }
         let next = match entries.front() {
             Some((oldest, _)) if is_cut => Some(oldest[0].log_index),
-            _ => Some(self.segments[place].first).filter(|first| place > 0 && *first > within.start),
+            _ => Some(segment.first).filter(|first| count > 1 && *first > within.start),
         };
         let records = entries.into_iter().rev().flat_map(|(entry, _)| entry.into_iter().rev());
-        Ok(OlderEvents { records: records.collect(), before: next })
+        Ok(OlderEvents { records: records.collect(), before: next, lost: Gaps::default() })
     }
 }
 
@@ -163,16 +269,18 @@ fn record(reader: &SegmentReader) -> io::Result<HistoryRecord> {
 
 /// Walks through the segments of a class, and skips events that overlapping segments repeat.
 struct LaneCursor {
-    segments: VecDeque<SegmentView>,
+    segments: Segments,
+    /// Position of the next segment.
+    position: usize,
     reader: Option<SegmentReader>,
     /// Id of the event that [`LaneCursor::take`] returns next.
     id: Option<EventId>,
 }
 
 impl LaneCursor {
-    fn start(lane: &LaneView, from: LogIndex) -> io::Result<Self> {
-        let segments = lane.segments.iter().filter(|segment| segment.last.index >= from).cloned().collect();
-        let mut cursor = Self { segments, reader: None, id: None };
+    fn start(segments: &Segments, from: LogIndex) -> io::Result<Self> {
+        let position = segments.sealed.partition_point(|sealed| sealed.last.index < from);
+        let mut cursor = Self { segments: segments.clone(), position, reader: None, id: None };
         cursor.advance(EventId { index: from, position: 0 })?;
         Ok(cursor)
     }
@@ -190,7 +298,8 @@ impl LaneCursor {
             }
             self.id = None;
             self.reader = None;
-            let Some(segment) = self.segments.pop_front() else { return Ok(()) };
+            let Some(segment) = self.segments.get(self.position) else { return Ok(()) };
+            self.position += 1;
             if segment.last >= wanted {
                 self.reader = Some(segment.open()?);
             }

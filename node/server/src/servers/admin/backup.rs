@@ -7,15 +7,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use starling_proto::admin::BackupResponse;
 use starling_proto::admin::backup_response::{Header, Part};
-use starling_raft::cluster_node::backup::{Backup, BackupFile, END_NAME};
+use starling_raft::cluster_node::ClusterNode;
+use starling_raft::cluster_node::backup::{BackupFile, END_NAME};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc::Sender;
+use tokio::sync::mpsc::error::SendTimeoutError;
 use tonic::Status;
 
+use super::pages::{lost_text, of_cluster};
 use super::{ResponseStream, streams};
 use crate::servers::Node;
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
+/// Housekeeping waits for a backup, so a client that stops reading is given up after this time.
+const CLIENT_SILENT_MAX: Duration = Duration::from_mins(10);
 /// Only the owner may read the files, since they contain the whole state of the cluster.
 const MODE: u32 = 0o600;
 
@@ -23,18 +29,24 @@ type ChunkResult = Result<BackupResponse, Status>;
 
 pub(super) fn stream(node: &Arc<Node>, timeout: Duration) -> Result<ResponseStream<BackupResponse>, Status> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
-        let running = node.running()?;
-        let source = running.cluster.read().await.as_ref().map(|cluster| cluster.backups());
-        let source = source.ok_or_else(|| Status::unavailable("this node is stopping; ask another one"))?;
+        let source = of_cluster(node.running()?, ClusterNode::backups).await?;
         let backup = source.collect(timeout).await.map_err(|error| Status::unavailable(error.to_string()))?;
-        let Backup { log_index, files, missing } = backup;
-        let size_bytes = files.iter().map(|file| file.size_bytes).sum();
-        let header = Header { log_index: log_index.get(), size_bytes, missing };
+        let header = Header {
+            log_index: backup.log_index.get(),
+            size_bytes: backup.files.iter().map(|file| file.size_bytes).sum(),
+            missing: backup.missing.clone(),
+            lost: backup.lost.iter().map(lost_text).collect(),
+        };
         // Sending fails if the client has disconnected.
         if sender.send(Ok(BackupResponse { part: Some(Part::Header(header)) })).await.is_err() {
             return Ok(());
         }
-        let written = tokio::task::spawn_blocking(move || write(files, &sender)).await;
+        let written = tokio::task::spawn_blocking(move || {
+            // The whole backup moves here, since it keeps its files from being deleted.
+            let backup = backup;
+            write(&backup.files, &sender)
+        });
+        let written = written.await;
         let written = written.map_err(|panic| Status::internal(panic.to_string()))?;
         match written {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -46,7 +58,7 @@ pub(super) fn stream(node: &Arc<Node>, timeout: Duration) -> Result<ResponseStre
 }
 
 /// Blocks.
-fn write(files: Vec<BackupFile>, sender: &Sender<ChunkResult>) -> io::Result<()> {
+fn write(files: &[BackupFile], sender: &Sender<ChunkResult>) -> io::Result<()> {
     let mut archive = tar::Builder::new(io::BufWriter::with_capacity(CHUNK_BYTES, Chunks(sender)));
     let header = |size_bytes| {
         let mut header = tar::Header::new_gnu();
@@ -54,8 +66,13 @@ fn write(files: Vec<BackupFile>, sender: &Sender<ChunkResult>) -> io::Result<()>
         header.set_mode(MODE);
         header
     };
-    for BackupFile { name, file, size_bytes } in files {
-        archive.append_data(&mut header(size_bytes), name, file.take(size_bytes))?;
+    for file in files {
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("file {}: {error}", file.name));
+        let mut contents = file.open().map_err(named)?.take(file.size_bytes);
+        archive.append_data(&mut header(file.size_bytes), &file.name, &mut contents).map_err(named)?;
+        if contents.limit() > 0 {
+            return Err(named(io::ErrorKind::UnexpectedEof.into()));
+        }
     }
     archive.append_data(&mut header(0), END_NAME, io::empty())?;
     archive.into_inner()?.flush()
@@ -66,9 +83,10 @@ struct Chunks<'a>(&'a Sender<ChunkResult>);
 impl Write for Chunks<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let chunk = BackupResponse { part: Some(Part::Chunk(Bytes::copy_from_slice(bytes))) };
-        match self.0.blocking_send(Ok(chunk)) {
+        match Handle::current().block_on(self.0.send_timeout(Ok(chunk), CLIENT_SILENT_MAX)) {
             Ok(()) => Ok(bytes.len()),
-            Err(_) => Err(io::ErrorKind::BrokenPipe.into()),
+            Err(SendTimeoutError::Timeout(_)) => Err(io::ErrorKind::TimedOut.into()),
+            Err(SendTimeoutError::Closed(_)) => Err(io::ErrorKind::BrokenPipe.into()),
         }
     }
 

@@ -9,12 +9,12 @@ use starling_api::route_out;
 use starling_domain::rollouts::Weights;
 use starling_domain::{Event, EventClass, LogIndex, Ordinal, State};
 use starling_proto::admin::{EventRecord, EventsRequest};
-use starling_raft::log::history::HistoryRecord;
+use starling_raft::log::history::{Gap, HistoryPage, HistoryRecord};
 use tokio::sync::mpsc;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::event_text::{about, describe, model_of, new_weights};
-use super::pages::{EventFilter, page, page_back};
+use super::pages::{EventFilter, HISTORY_LOST, lost_text, lost_time_us, page, page_back};
 use super::{ResponseStream, event_scope, streams};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
@@ -39,7 +39,7 @@ pub(super) fn stream(
     streams::stream(node, WAITING_MAX, move |node, sender| async move {
         check_about(&request.about)?;
         match request.newest {
-            0 => send_history(&node, &request, &models, &sender).await,
+            0 => send_history(&node, &request, &models, timeout, &sender).await,
             _ => send_newest(&node, &request, &models, timeout, &sender).await,
         }
     })
@@ -63,6 +63,7 @@ async fn send_history(
     node: &Node,
     request: &EventsRequest,
     models: &ModelPatterns,
+    timeout: Duration,
     sender: &mpsc::Sender<Result<EventRecord, Status>>,
 ) -> Result<(), Status> {
     let running = node.running()?;
@@ -70,16 +71,22 @@ async fn send_history(
     let (mut from, mut routes) = (request.from_index, Routes::default());
     loop {
         let state = Arc::clone(&applied.borrow_and_update().state);
-        let page = page(running, EventFilter::All, from, PAGE).await?;
-        let is_end = page.is_empty();
-        for mut record in page {
-            from = record.log_index.get() + 1;
+        let HistoryPage { records, lost } = page(running, EventFilter::All, from, PAGE, timeout).await?;
+        let is_end = records.is_empty();
+        let mut told = Vec::from_iter(lost.iter().map(|gap| lost_record(gap, &records)));
+        from = lost.iter().map(|gap| gap.indexes.end).fold(from, u64::max);
+        for mut record in records {
+            from = from.max(record.log_index.get() + 1);
             if !event_scope::cut(&mut record.event, record.log_index, Scope { state: &state, models }) {
                 continue;
             }
             let is_wanted = is_wanted(&record, request, &state);
             let record = routes.told(&record, &state)?;
-            if is_wanted && sender.send(Ok(record)).await.is_err() {
+            told.extend(is_wanted.then_some(record));
+        }
+        told.sort_by_key(|record| record.log_index);
+        for record in told {
+            if sender.send(Ok(record)).await.is_err() {
                 return Ok(());
             }
         }
@@ -109,6 +116,7 @@ async fn send_newest(
     let first = if request.before_index == 0 { u64::MAX } else { request.before_index };
     let oldest = LogIndex::new(request.from_index);
     let (mut found, mut next) = (Vec::new(), Some(LogIndex::new(first)));
+    let (mut told, mut failure) = (Vec::new(), None);
     while let Some(before) = next.filter(|_| found.len() < limit && began.elapsed() < timeout) {
         let (state, request, models) = (Arc::clone(&state), request.clone(), models.clone());
         let is_wanted = move |record: &HistoryRecord| {
@@ -122,23 +130,57 @@ async fn send_newest(
             };
             is_wanted(record, &request, &state) && is_visible()
         };
-        let older = page_back(running, oldest..before, limit - found.len(), is_wanted).await?;
+        let time_left = timeout.saturating_sub(began.elapsed());
+        let older = match page_back(running, oldest..before, limit - found.len(), time_left, is_wanted).await
+        {
+            Ok(older) => older,
+            Err(status) => {
+                failure = Some(status);
+                break;
+            }
+        };
+        told.extend(older.lost.iter().map(|gap| lost_record(gap, &older.records)));
         found.extend(older.records);
         next = older.before;
     }
     found.retain_mut(|record| {
         event_scope::cut(&mut record.event, record.log_index, Scope { state: &state, models })
     });
-    for record in to_wire_reversed(running, &state, &found).await? {
+    told.extend(to_wire_reversed(running, &state, &found).await?);
+    told.sort_by_key(|record| std::cmp::Reverse(record.log_index));
+    for record in told {
         if sender.send(Ok(record)).await.is_err() {
             return Ok(());
         }
     }
-    match next.filter(|_| found.len() < limit) {
-        Some(before) => Err(Status::deadline_exceeded(format!(
+    match (failure, next.filter(|_| found.len() < limit)) {
+        (Some(status), _) => Err(status),
+        (None, Some(before)) => Err(Status::deadline_exceeded(format!(
             "{timeout:?} were enough to search back to log index {before}; ask for those before it"
         ))),
-        None => Ok(()),
+        (None, None) => Ok(()),
+    }
+}
+
+/// Stands for lost events. No filter leaves it out, since any of them might have matched.
+fn lost_record(gap: &Gap, around: &[HistoryRecord]) -> EventRecord {
+    EventRecord {
+        log_index: gap.last_index(),
+        wall_time_us: lost_time_us(gap, around),
+        principal: "-".to_owned(),
+        class: class_name(gap.class).to_owned(),
+        kind: HISTORY_LOST.to_owned(),
+        json: serde_json::json!({ "first_index": gap.indexes.start, "last_index": gap.last_index() })
+            .to_string(),
+        words: lost_text(gap),
+        ..EventRecord::default()
+    }
+}
+
+fn class_name(class: EventClass) -> &'static str {
+    match class {
+        EventClass::Audit => "audit",
+        EventClass::Telemetry => "telemetry",
     }
 }
 
@@ -161,7 +203,7 @@ struct Routes(BTreeMap<String, Weights>);
 
 impl Routes {
     /// Looks for the weights before the last of these events, which is the oldest. What was set long before
-    /// is not found.
+    /// is not found, nor is what lies behind a gap.
     async fn before(
         running: &RunningNode,
         state: &Arc<State>,
@@ -181,7 +223,13 @@ impl Routes {
                 new_weights(&record.event).is_some()
                     && model_of(&record.event, &past).is_some_and(|model| models.contains(model))
             };
-            let older = page_back(running, LogIndex::default()..before, PAGE, is_wanted).await?;
+            let older = match page_back(running, LogIndex::default()..before, PAGE, Duration::ZERO, is_wanted)
+                .await
+            {
+                Ok(older) if older.lost.is_empty() => older,
+                Err(status) if status.code() != Code::Unavailable => return Err(status),
+                _ => break,
+            };
             for HistoryRecord { event, .. } in &older.records {
                 if let Some((model, weights)) = model_of(event, state).zip(new_weights(event))
                     && missing.remove(model)
@@ -199,10 +247,6 @@ impl Routes {
         let event = &record.event;
         let json = serde_json::to_string(event)
             .map_err(|error| Status::internal(format!("an event cannot be written as JSON: {error}")))?;
-        let class = match record.class {
-            EventClass::Audit => "audit",
-            EventClass::Telemetry => "telemetry",
-        };
         let name = model_of(event, state);
         let model = name.and_then(|name| state.models.get(name));
         let label = |ordinal: Ordinal| match model {
@@ -219,7 +263,7 @@ impl Routes {
             wall_time_us: record.wall_time.as_unix_micros(),
             principal: record.principal.as_str().into(),
             request_id: record.request_id.to_string(),
-            class: class.into(),
+            class: class_name(record.class).into(),
             kind: event.kind().into(),
             json,
             words,

@@ -115,7 +115,9 @@ async fn state_at(running: &RunningNode, index: LogIndex) -> Result<State, Statu
     let mut past = Past { index, state: State::default(), events: 0 };
     let mut from = Some(0);
     while let Some(next) = from {
-        from = past.take(page(running, EventFilter::Audit, next, PAGE).await?)?;
+        from = past.take(
+            page(running, EventFilter::Audit, next, PAGE, std::time::Duration::from_secs(30)).await?.records,
+        )?;
     }
     Ok(past.state)
 }

@@ -68,7 +68,7 @@ use super::{Node, starling_headers};
 
 pub use deployer::Deployer;
 pub use other_nodes::PeerAdminService;
-pub(super) use pages::{EventFilter, page};
+pub(super) use pages::{EventFilter, lost_text, page};
 pub use quality::start_quality_monitor;
 pub(super) use recent_changes::ChangeCache;
 pub use rollouts::PeerRolloutService;
@@ -273,8 +273,11 @@ impl AdminService {
     }
 
     async fn remove_node(&self, caller: Caller, request: RemoveNodeRequest) -> Result<WriteResponse> {
+        let (node, member) = (self.node.clone(), starling_domain::NodeId::new(request.node_id));
         let write = writes::remove_node(request)?;
-        self.write(caller, write).await
+        let checked = writes::keep_last_copy(node, member, caller.timeout / 2);
+        let notice = self.on_control(caller.timeout, checked).await?;
+        Ok(WriteResponse { notice, ..self.write(caller, write).await? })
     }
 
     async fn list_models(&self, caller: Caller, request: ListRequest) -> Result<ListModelsResponse> {

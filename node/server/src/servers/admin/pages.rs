@@ -1,14 +1,22 @@
 //! Reads the event history in pages. A page may be short because its events are large, so only an empty page
 //! marks the end.
+//!
+//! A read that reaches events which this node is still fetching waits for half of the caller's `timeout`, and then
+//! fails with their range. Every caller must pass on the ranges that a page names as lost.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use starling_domain::{EventClass, LogIndex, WallTime};
 use starling_raft::cluster_node::{ClusterNode, EventReader};
-use starling_raft::log::history::{HistoryRecord, OlderEvents};
+use starling_raft::log::history::{Gap, HistoryError, HistoryPage, HistoryRecord, OlderEvents};
 use tonic::Status;
 
 use crate::servers::node::RunningNode;
+
+/// Kind of the entry that stands for lost events in a stream of events. It has their last index, so a client that
+/// continues after it does not get it again.
+pub(super) const HISTORY_LOST: &str = "HistoryLost";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::servers) enum EventFilter {
@@ -18,20 +26,16 @@ pub(in crate::servers) enum EventFilter {
     Audit,
 }
 
-/// Returns about `count` events from an index on, in order; None if there are no more. The next page begins
-/// one index after the last event.
+/// Returns about `count` events from an index on, in order. The next page begins one index after the last event.
 pub(in crate::servers) async fn page(
     running: &RunningNode,
     of: EventFilter,
     from: u64,
     count: usize,
-) -> Result<Vec<HistoryRecord>, Status> {
-    let cluster = running.cluster.read().await;
-    let (events, from) = (reader(cluster.as_ref())?, LogIndex::new(from));
-    let page = match of {
-        EventFilter::All => events.read(from, count).await,
-        EventFilter::Audit => events.read_class(EventClass::Audit, from, count).await,
-    };
+    timeout: Duration,
+) -> Result<HistoryPage, Status> {
+    let class = (of == EventFilter::Audit).then_some(EventClass::Audit);
+    let page = reader(running).await?.read(class, LogIndex::new(from), count, timeout / 2).await;
     page.map_err(|error| unreadable(&error))
 }
 
@@ -40,23 +44,44 @@ pub(super) async fn page_back(
     running: &RunningNode,
     within: Range<LogIndex>,
     count: usize,
+    timeout: Duration,
     is_wanted: impl Fn(&HistoryRecord) -> bool + Send + 'static,
 ) -> Result<OlderEvents, Status> {
-    let cluster = running.cluster.read().await;
-    let page = reader(cluster.as_ref())?.read_back(EventClass::Audit, within, count, is_wanted).await;
+    let page =
+        reader(running).await?.read_back(EventClass::Audit, within, count, timeout / 2, is_wanted).await;
     page.map_err(|error| unreadable(&error))
 }
 
 /// Returns an index before which all audit events up to this time stand.
 pub(super) async fn index_after(running: &RunningNode, time: WallTime) -> Result<LogIndex, Status> {
+    Ok(reader(running).await?.index_after(EventClass::Audit, time))
+}
+
+/// Describes a lost gap for people.
+pub(in crate::servers) fn lost_text(gap: &Gap) -> String {
+    format!("{gap} are lost, because no node has them any more")
+}
+
+/// A time for the entry that stands for a lost gap: that of the first of these events after it, or else the present.
+pub(super) fn lost_time_us(gap: &Gap, records: &[HistoryRecord]) -> u64 {
+    let later = records.iter().filter(|record| record.log_index.get() >= gap.last_index());
+    let next = later.min_by_key(|record| record.log_index);
+    next.map_or_else(starling_timing::unix_micros, |record| record.wall_time.as_unix_micros())
+}
+
+pub(super) async fn reader(running: &RunningNode) -> Result<EventReader, Status> {
+    of_cluster(running, ClusterNode::events).await
+}
+
+/// Does not keep the lock, which a stopping node needs.
+pub(super) async fn of_cluster<T>(running: &RunningNode, get: fn(&ClusterNode) -> T) -> Result<T, Status> {
     let cluster = running.cluster.read().await;
-    Ok(reader(cluster.as_ref())?.index_after(EventClass::Audit, time))
+    cluster.as_ref().map(get).ok_or_else(|| Status::unavailable("this node is stopping; ask another one"))
 }
 
-fn reader(cluster: Option<&ClusterNode>) -> Result<EventReader, Status> {
-    Ok(cluster.ok_or_else(|| Status::unavailable("this node is stopping"))?.events())
-}
-
-fn unreadable(error: &std::io::Error) -> Status {
-    Status::internal(format!("the history cannot be read: {error}"))
+pub(super) fn unreadable(error: &HistoryError) -> Status {
+    match error {
+        HistoryError::Incomplete(_) => Status::unavailable(error.to_string()),
+        HistoryError::Io(_) => Status::internal(error.to_string()),
+    }
 }

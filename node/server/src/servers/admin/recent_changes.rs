@@ -9,7 +9,7 @@ use starling_domain::rollouts::RolloutPhase;
 use starling_domain::{Event, LogIndex, ResourceEvent, RolloutEvent, State, WallTime};
 use starling_proto::admin::{Change, Finding};
 use starling_raft::log::history::HistoryRecord;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::event_text::about;
 use super::events::to_wire_reversed;
@@ -59,6 +59,8 @@ pub(super) async fn add(
                     known.insert(key, change.clone());
                     change
                 }
+                // The node is still fetching its history, which is a finding of its own.
+                Err(status) if status.code() == Code::Unavailable => return,
                 Err(status) => {
                     tracing::warn!(%status, "the history does not say what changed before a problem");
                     return;
@@ -73,7 +75,7 @@ async fn held_since(running: &RunningNode, state: &State, rollout: &str) -> Opti
     // No log entry says when a running rollout began to wait for a person.
     let revision =
         state.rollouts.get(rollout).filter(|rollout| rollout.phase != RolloutPhase::Running)?.revision;
-    let records = page(running, EventFilter::Audit, revision.get(), 1).await.ok()?;
+    let records = page(running, EventFilter::Audit, revision.get(), 1, Duration::ZERO).await.ok()?.records;
     let record = records.first().filter(|record| record.log_index == revision)?;
     Some(record.wall_time.as_unix_micros())
 }
@@ -103,7 +105,7 @@ async fn change_before(
                 && is_change(&record.event)
                 && about(&record.event, &past).contains(&thing)
         };
-        let older = page_back(running, LogIndex::default()..before, 1, is_wanted).await?;
+        let older = page_back(running, LogIndex::default()..before, 1, Duration::ZERO, is_wanted).await?;
         let newest = older.records.get(..1).unwrap_or_default();
         if let Some(event) = to_wire_reversed(running, state, newest).await?.pop() {
             let (log_index, unix_us, words) = (event.log_index, event.wall_time_us, event.words);

@@ -21,11 +21,11 @@ use starling_domain::{
 use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::test_alert_response::Reading;
 use starling_proto::admin::*;
-use starling_raft::log::history::HistoryRecord;
+use starling_raft::log::history::{Gap, HistoryPage, HistoryRecord};
 use tokio::sync::mpsc::Sender;
 use tonic::{Result, Status};
 
-use super::pages::{EventFilter, page, page_back};
+use super::pages::{EventFilter, lost_text, lost_time_us, page, page_back};
 use super::writes::{self, AdminWrite};
 use super::{
     AdminService, Caller, ResponseStream, automations, invalid, jobs, lists, lookups, overview, progress,
@@ -151,7 +151,7 @@ impl AdminService {
                     && (name.is_empty() || key.name.as_str() == name)
             };
             match request.newest {
-                0 => send_changes(&node, &request, &models, is_wanted, &sender).await,
+                0 => send_changes(&node, &request, &models, timeout, is_wanted, &sender).await,
                 _ => send_newest(&node, &request, &models, timeout, is_wanted, &sender).await,
             }
         })
@@ -398,6 +398,7 @@ async fn send_changes(
     node: &Node,
     request: &WatchResourcesRequest,
     models: &ModelPatterns,
+    timeout: Duration,
     is_wanted: impl Fn(&ResourceKey) -> bool,
     sender: &Sender<Result<ResourceChange>>,
 ) -> Result<()> {
@@ -405,14 +406,19 @@ async fn send_changes(
     let (mut applied, mut from) = (running.consensus.watch_applied(), request.after_index + 1);
     loop {
         applied.mark_unchanged();
-        let records = page(running, EventFilter::Audit, from, EVENTS_PAGE).await?;
+        let HistoryPage { records, lost } =
+            page(running, EventFilter::Audit, from, EVENTS_PAGE, timeout).await?;
         let (is_end, state) = (records.is_empty(), running.consensus.applied().state);
+        let mut found = Vec::from_iter(lost.iter().map(|gap| lost_change(gap, &records)));
+        from = lost.iter().map(|gap| gap.indexes.end).fold(from, u64::max);
         for record in records {
-            from = record.log_index.get() + 1;
-            for change in changes(&record, Scope { state: &state, models }, &is_wanted) {
-                if sender.send(Ok(change)).await.is_err() {
-                    return Ok(());
-                }
+            from = from.max(record.log_index.get() + 1);
+            found.extend(changes(&record, Scope { state: &state, models }, &is_wanted));
+        }
+        found.sort_by_key(|change| change.log_index);
+        for change in found {
+            if sender.send(Ok(change)).await.is_err() {
+                return Ok(());
             }
         }
         if is_end && request.until_now {
@@ -445,18 +451,32 @@ async fn send_newest(
         let has_any = move |record: &HistoryRecord| {
             !changes(record, Scope { state: &known, models: &theirs }, &wanted).is_empty()
         };
-        let older = page_back(running, LogIndex::default()..before, left, has_any).await?;
+        let within = LogIndex::new(request.after_index + 1)..before;
+        let older =
+            page_back(running, within, left, timeout.saturating_sub(began.elapsed()), has_any).await?;
         next = older.before;
-        for record in older.records.iter().filter(|record| record.log_index.get() > request.after_index) {
-            for change in changes(record, Scope { state: &state, models }, &is_wanted) {
-                left = left.saturating_sub(1);
-                if sender.send(Ok(change)).await.is_err() {
-                    return Ok(());
-                }
+        let of_record = |record| changes(record, Scope { state: &state, models }, &is_wanted);
+        let mut found = Vec::from_iter(older.records.iter().flat_map(of_record));
+        left = left.saturating_sub(found.len());
+        found.extend(older.lost.iter().map(|gap| lost_change(gap, &older.records)));
+        found.sort_by_key(|change| std::cmp::Reverse(change.log_index));
+        for change in found {
+            if sender.send(Ok(change)).await.is_err() {
+                return Ok(());
             }
         }
     }
     Ok(())
+}
+
+fn lost_change(gap: &Gap, around: &[HistoryRecord]) -> ResourceChange {
+    ResourceChange {
+        log_index: gap.last_index(),
+        happened: "lost".to_owned(),
+        about: lost_text(gap),
+        wall_time_us: lost_time_us(gap, around),
+        ..ResourceChange::default()
+    }
 }
 
 fn changes(

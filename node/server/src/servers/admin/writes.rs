@@ -1,5 +1,6 @@
 //! Turns messages into commands, and their outcomes into answers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling_api::route_in;
@@ -13,9 +14,11 @@ use starling_proto::admin::{
     RemoveNodeRequest, SetPlacementRequest, SetRouteRequest, UndrainNodeRequest, WeightedVersion,
     WriteResponse,
 };
+use starling_raft::cluster_node::{ClusterNode, LastCopy};
 use tonic::Status;
 
 use super::fences::write_route;
+use super::pages::of_cluster;
 use super::recall::{load_outdated, load_retired};
 use super::rollouts::unknown;
 use super::{AdminService, Caller, invalid, request_id};
@@ -135,6 +138,28 @@ fn model_of<'a>(command: &'a Command, state: &'a State) -> Result<&'a str, Statu
 pub(super) fn answer(accepted: &Accepted) -> WriteResponse {
     let (log_index, changed) = (accepted.log_index.get(), accepted.changed);
     WriteResponse { log_index, changed, notice: String::new() }
+}
+
+/// Waits until the voters have copied the events that only a member has, and refuses its removal if they have not. An
+/// unreachable member must stay removable, so this returns a notice for it.
+pub(super) async fn keep_last_copy(
+    node: Arc<Node>,
+    member: NodeId,
+    limit: Duration,
+) -> Result<String, Status> {
+    let running = node.running()?;
+    if running.consensus.applied().state.members.get(member).is_none() {
+        return Ok(String::new());
+    }
+    let copies = of_cluster(running, ClusterNode::last_copies).await?;
+    let LastCopy { events, is_confirmed } = copies.wait_for_copies(member, limit).await;
+    match (events.is_empty(), is_confirmed) {
+        (true, _) => Ok(String::new()),
+        (false, false) => Ok(format!("no reachable voter has {events}; they may be lost with node {member}")),
+        (false, true) => Err(Status::failed_precondition(format!(
+            "node {member} has {events}, which no other voter has copied yet; try again when `starling status` no longer shows historyIncomplete"
+        ))),
+    }
 }
 
 pub(super) fn delete_model(request: DeleteModelRequest) -> Result<AdminWrite, Status> {

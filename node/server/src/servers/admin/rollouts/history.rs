@@ -5,13 +5,13 @@ use std::sync::Arc;
 use starling_domain::Event;
 use starling_domain::rollouts::RolloutEvent;
 use starling_proto::admin::{RolloutHappening, RolloutHistoryRequest};
-use starling_raft::log::history::HistoryRecord;
+use starling_raft::log::history::{HistoryPage, HistoryRecord};
 use tonic::Status;
 
 use super::to_wire::{VersionLabels, ending_wire};
 use super::unknown;
 use crate::servers::Node;
-use crate::servers::admin::pages::{EventFilter, page};
+use crate::servers::admin::pages::{EventFilter, HISTORY_LOST, lost_text, lost_time_us, page};
 use crate::servers::admin::{Caller, ResponseStream, lists, streams};
 
 /// Number of events that are read at a time.
@@ -31,11 +31,20 @@ pub(super) fn stream(
         // The history may contain a rollout that the state has dropped.
         let first = known.filter(|_| !request.all_runs).map_or(0, |rollout| rollout.started_at.get());
         let mut model = known.map(|rollout| rollout.spec.model.to_string()).unwrap_or_default();
-        let (mut from, mut sent) = (first, 0_u64);
+        let (mut from, mut sent, mut has_lost) = (first, 0_u64, false);
         loop {
-            let page = page(running, EventFilter::Audit, from, PAGE).await?;
-            let is_end = page.is_empty();
-            for record in page {
+            let HistoryPage { records, lost } =
+                page(running, EventFilter::Audit, from, PAGE, caller.timeout).await?;
+            let is_end = records.is_empty();
+            let lost = lost.iter().map(|gap| RolloutHappening {
+                log_index: gap.last_index(),
+                wall_time_us: lost_time_us(gap, &records),
+                kind: HISTORY_LOST.to_owned(),
+                why: lost_text(gap),
+                ..RolloutHappening::default()
+            });
+            let mut found = Vec::from_iter(lost);
+            for record in records {
                 from = record.log_index.get() + 1;
                 let Event::Rollout(event) = &record.event else { continue };
                 if event.rollout().is_none_or(|name| name.as_str() != request.name) {
@@ -48,16 +57,22 @@ pub(super) fn stream(
                     continue;
                 }
                 let labels = VersionLabels::of_model(&applied.state, &model);
-                if sender.send(Ok(happening(&record, event, labels))).await.is_err() {
+                found.push(happening(&record, event, labels));
+                sent += 1;
+            }
+            found.sort_by_key(|happening| happening.log_index);
+            for happening in found {
+                has_lost |= happening.kind == HISTORY_LOST;
+                if sender.send(Ok(happening)).await.is_err() {
                     return Ok(());
                 }
-                sent += 1;
             }
             if is_end {
                 break;
             }
         }
-        if sent == 0 { Err(unknown(&request.name)) } else { Ok(()) }
+        let is_only_lost = has_lost && known.is_some() && caller.models.have(&model);
+        if sent == 0 && !is_only_lost { Err(unknown(&request.name)) } else { Ok(()) }
     })
 }
 

@@ -1,6 +1,7 @@
 //! Converts wall-clock times to log time. Events carry both clocks, so the events around a moment are used.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use starling_domain::{LogTime, Rollout};
 use starling_proto::admin::DropRolloutLearningRequest;
@@ -58,14 +59,15 @@ pub(super) async fn of_window(
     let start =
         Moment { wall_us: rollout.started_wall.as_unix_micros(), log_us: rollout.started.as_micros() };
     let indexes = (rollout.started_at.get(), applied.index.get());
-    let from = log_time(running, Search::new(start, indexes, request.from_unix_us)).await?;
-    let to = log_time(running, Search::new(start, indexes, request.to_unix_us)).await?;
+    let from = log_time(running, Search::new(start, indexes, request.from_unix_us), caller.timeout).await?;
+    let to = log_time(running, Search::new(start, indexes, request.to_unix_us), caller.timeout).await?;
     Ok(Window::new(rollout, running.consensus.log_time_now(), request, [from, to]))
 }
 
-async fn log_time(running: &RunningNode, mut search: Search) -> Result<LogTime, Status> {
+async fn log_time(running: &RunningNode, mut search: Search, timeout: Duration) -> Result<LogTime, Status> {
     while let Some(index) = search.wants() {
-        let page = page(running, EventFilter::All, index, 1).await?;
+        // Lost events only put the neighbours of the moment further apart.
+        let page = page(running, EventFilter::All, index, 1, timeout).await?.records;
         search.learn(page.first().map(|record| {
             let (wall_us, log_us) = (record.wall_time.as_unix_micros(), record.log_time.as_micros());
             (record.log_index.get(), Moment { wall_us, log_us })

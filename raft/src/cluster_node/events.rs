@@ -1,0 +1,92 @@
+//! Reads the applied events of this node's history.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout_at};
+
+use crate::consensus::Consensus;
+use crate::consensus::state_machine::SharedHistory;
+use crate::log::history::{Gaps, HistoryError, HistoryPage, HistoryRecord, OlderEvents, with_new_views};
+use starling_domain::{EventClass, LogIndex, WallTime};
+
+/// A read that reaches an open gap waits for up to `patience` until the gap is filled or lost. Cheap to clone.
+#[derive(Clone)]
+pub struct EventReader {
+    pub(super) consensus: Consensus,
+    pub(super) history: SharedHistory,
+}
+
+impl EventReader {
+    /// Returns about `limit` events of one class or of all, from `from` on. See
+    /// [`HistoryView::read`](crate::log::history::HistoryView::read).
+    pub async fn read(
+        &self,
+        class: Option<EventClass>,
+        from: LogIndex,
+        limit: usize,
+        patience: Duration,
+    ) -> Result<HistoryPage, HistoryError> {
+        let (history, within) = (self.history.clone(), from..self.applied_end());
+        self.patiently(patience, move || {
+            let view = match class {
+                Some(class) => history.lock().view_of(class),
+                None => history.lock().view(),
+            };
+            view.read(within.clone(), limit)
+        })
+        .await
+    }
+
+    /// Searches one file for wanted events at these indexes, the newest first. See
+    /// [`LaneView::read_back`](crate::log::history::LaneView::read_back).
+    pub async fn read_back(
+        &self,
+        class: EventClass,
+        within: Range<LogIndex>,
+        limit: usize,
+        patience: Duration,
+        is_wanted: impl Fn(&HistoryRecord) -> bool + Send + 'static,
+    ) -> Result<OlderEvents, HistoryError> {
+        let (history, within) = (self.history.clone(), within.start..within.end.min(self.applied_end()));
+        self.patiently(patience, move || {
+            let view = history.lock().lane_view(class);
+            view.read_back(within.clone(), limit, &is_wanted)
+        })
+        .await
+    }
+
+    /// Works like [`LaneView::index_after`](crate::log::history::LaneView::index_after).
+    pub fn index_after(&self, class: EventClass, time: WallTime) -> LogIndex {
+        let view = self.history.lock().lane_view(class);
+        view.index_after(time)
+    }
+
+    pub fn watch_gaps(&self) -> tokio::sync::watch::Receiver<Gaps> {
+        self.history.lock().watch_gaps()
+    }
+
+    /// Segments from other nodes may hold events that are not applied here yet.
+    fn applied_end(&self) -> LogIndex {
+        LogIndex::new(self.consensus.applied().index.get() + 1)
+    }
+
+    /// Runs `read` on a blocking thread, and again after each change of the gaps.
+    async fn patiently<T: Send + 'static>(
+        &self,
+        patience: Duration,
+        mut read: impl Fn() -> Result<T, HistoryError> + Send + 'static,
+    ) -> Result<T, HistoryError> {
+        let (deadline, mut gaps) = (Instant::now() + patience, self.watch_gaps());
+        loop {
+            let outcome;
+            (outcome, read) =
+                spawn_blocking(move || (with_new_views(&read), read)).await.map_err(std::io::Error::from)?;
+            let waits = matches!(outcome, Err(HistoryError::Incomplete(_))) && Instant::now() < deadline;
+            if !waits || !matches!(timeout_at(deadline, gaps.changed()).await, Ok(Ok(()))) {
+                return outcome;
+            }
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Fills the gaps of this node's history from the other members, in the background and the newest events first.
+//! Nothing that the cluster needs waits for this: neither votes nor readiness.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use super::Condition;
+use crate::consensus::Consensus;
+use crate::consensus::state_machine::SharedHistory;
+use crate::log::history::{Gap, Gaps, History, Listing};
+use crate::log::history_transfer::{self, FetchError, blocking};
+use crate::log::received_list;
+use crate::log::snapshots::SnapshotDir;
+use crate::test_speedup::shortened;
+use starling_domain::{EventClass, NodeId};
+
+/// A node that is not ready yet loads its models for up to this long before the history competes with that.
+const HEAD_START: Duration = Duration::from_secs(3);
+/// Shortest and longest pause after a round that has brought nothing.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Time between requests for lost events. A member may have received them just before their last holder left.
+const LOST_INTERVAL: Duration = Duration::from_mins(10);
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct GapFiller {
+    pub(super) consensus: Consensus,
+    pub(super) history: SharedHistory,
+    pub(super) snapshots: SnapshotDir,
+}
+
+enum Answer {
+    /// Some of the gap is filled.
+    Filled,
+    /// The peer lacks these parts too. It may get the others later.
+    Lacks(Gaps),
+}
+
+impl GapFiller {
+    /// Runs until it is aborted.
+    pub(super) async fn run(self, condition: Arc<Condition>) {
+        let mut gaps = self.history.lock().watch_gaps();
+        while gaps.wait_for(|gaps| !gaps.is_empty()).await.is_ok() {
+            let began = Instant::now();
+            while !condition.ready.load(Ordering::Relaxed) && began.elapsed() < HEAD_START {
+                tokio::time::sleep(PAUSE_MIN).await;
+            }
+            let mut pause = PAUSE_MIN;
+            loop {
+                let known = gaps.borrow().clone();
+                let wanted = Some(known.open()).filter(|open| !open.is_empty()).unwrap_or(known);
+                let mut is_shorter = false;
+                for gap in wanted.iter().rev() {
+                    // Single failures are usual, so only a series of them is logged.
+                    is_shorter |= self.ask_members(gap, pause == PAUSE_MAX).await;
+                }
+                if is_shorter {
+                    pause = PAUSE_MIN;
+                } else if gaps.borrow().open().is_empty() {
+                    break;
+                } else {
+                    tokio::time::sleep(pause).await;
+                    pause = (pause * 2).min(PAUSE_MAX);
+                }
+            }
+            if gaps.borrow().is_empty() {
+                tracing::info!(took = ?began.elapsed(), "the event history is complete");
+            }
+            let has_opened = async { gaps.wait_for(|gaps| !gaps.open().is_empty()).await.is_ok() };
+            let _ = tokio::time::timeout(shortened(LOST_INTERVAL), has_opened).await;
+        }
+    }
+
+    /// Asks one member after the other until one has some of the events. Returns whether one had.
+    async fn ask_members(&self, gap: &Gap, warns: bool) -> bool {
+        let (reachable, this_gap) = (reachable_peers(&self.consensus), Gaps::from_iter([gap.clone()]));
+        let (mut lacked_by_all, mut known_as_lost) = (this_gap.clone(), Gaps::default());
+        let mut answered = BTreeSet::from([self.consensus.node_id()]);
+        for peer in reachable {
+            match self.fill_from(peer, gap).await {
+                Ok(Answer::Filled) => return true,
+                Ok(Answer::Lacks(theirs)) => {
+                    answered.insert(peer);
+                    lacked_by_all = lacked_by_all.shared_with(&theirs);
+                    theirs.lost().iter().for_each(|lost| known_as_lost.insert(lost.clone()));
+                }
+                Err(error) if warns => tracing::warn!(%peer, %error, "{gap} cannot be fetched; trying again"),
+                Err(error) => tracing::debug!(%peer, %error, "{gap} cannot be fetched; trying again"),
+            }
+        }
+        if gap.is_lost || lacked_by_all.is_empty() {
+            return false;
+        }
+        // The members in an old snapshot may all have been replaced, so only the newest state counts.
+        let newest = self.consensus.linearize(MEMBERS_TIMEOUT).await;
+        let all_have_answered =
+            newest.is_ok_and(|now| now.state.members.iter().all(|member| answered.contains(&member.node_id)));
+        let lost = if all_have_answered { lacked_by_all } else { lacked_by_all.shared_with(&known_as_lost) };
+        if let Err(error) = self.change(move |history| mark_lost(history, &lost)).await {
+            tracing::warn!(%error, "lost events cannot be noted; trying again");
+        }
+        false
+    }
+
+    async fn fill_from(&self, peer: NodeId, gap: &Gap) -> Result<Answer, FetchError> {
+        let peers = &self.consensus.core().peers;
+        let (listing, is_current) = match history_transfer::list(peers, peer, Some(gap)).await {
+            Err(FetchError::OlderRelease) => {
+                let (snapshots, gap) = (self.snapshots.clone(), gap.clone());
+                let kept = blocking(move || Ok(received_list::listing(&snapshots, peer, &gap))).await?;
+                (kept.ok_or(FetchError::OlderRelease)?, false)
+            }
+            listed => (listed?, true),
+        };
+        let Listing { indexes, segments, gaps: mut theirs } = listing;
+        let listed = Gaps::from_iter([gap.clone()]).within(&indexes);
+        let missing = self.history.lock().missing(&segments);
+        for segment in missing.iter().rev() {
+            let (first, last) = (segment.first_index.get(), segment.last_index.get());
+            match history_transfer::fetch(peers, peer, &self.history, segment).await {
+                Ok(()) => tracing::debug!(%peer, segment = segment.name, "fetched a history segment"),
+                // Older releases never merge, so the segment has expired since their snapshot listed it.
+                Err(FetchError::Gone(_)) if !is_current && gap.class == EventClass::Telemetry => {}
+                Err(error @ FetchError::Damaged(_)) => {
+                    tracing::error!(%peer, %error, "a history segment cannot be fetched from this node");
+                    theirs.insert(Gap::open(gap.class, first..last + 1));
+                }
+                Err(error) => return Err(error),
+            }
+            // The events of one entry may begin in the segment before.
+            let filled = listed.without(&theirs).within(&(first + 1..u64::MAX));
+            self.change(move |history| history.close_gaps(&filled)).await?;
+        }
+        let filled = listed.without(&theirs);
+        if filled.is_empty() {
+            return Ok(Answer::Lacks(theirs.within(&indexes)));
+        }
+        self.change(move |history| history.close_gaps(&filled)).await?;
+        Ok(Answer::Filled)
+    }
+
+    async fn change(
+        &self,
+        change: impl FnOnce(&mut History) -> std::io::Result<()> + Send + 'static,
+    ) -> std::io::Result<()> {
+        let history = self.history.clone();
+        blocking(move || change(&mut history.lock())).await
+    }
+}
+
+fn mark_lost(history: &mut History, lost: &Gaps) -> std::io::Result<()> {
+    let still_open = history.gaps().open().shared_with(lost);
+    history.add_gaps(&still_open.iter().map(|gap| Gap { is_lost: true, ..gap.clone() }).collect())?;
+    if !still_open.is_empty() {
+        tracing::error!("{still_open} are lost, because no member has them any more");
+    }
+    Ok(())
+}
+
+/// The other nodes that are believed alive. Voters come first, since they have been there longest, and the leader
+/// after them, since it has the most other work.
+pub(super) fn reachable_peers(consensus: &Consensus) -> Vec<NodeId> {
+    let (peers, status) = (&consensus.core().peers, consensus.status());
+    let mut live = peers.health().borrow().in_contact();
+    live.extend(peers.live().borrow().keys().copied().chain(status.leader));
+    live.remove(&consensus.node_id());
+    let mut live = Vec::from_iter(live);
+    live.sort_by_key(|node| (!status.voters.contains(node), status.leader == Some(*node)));
+    live
+}

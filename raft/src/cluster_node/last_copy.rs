@@ -1,0 +1,85 @@
+//! Finds the events that the cluster would lose with one of its members.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+
+use super::history_gaps::reachable_peers;
+use crate::consensus::Consensus;
+use crate::consensus::state_machine::SharedHistory;
+use crate::log::history::Gaps;
+use crate::log::history_transfer;
+use starling_domain::NodeId;
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
+
+/// Events that all other reachable voters have still to fetch.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LastCopy {
+    pub events: Gaps,
+    /// Whether the member has answered that it has them. Otherwise it may have them.
+    pub is_confirmed: bool,
+}
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct LastCopies {
+    pub(super) consensus: Consensus,
+    pub(super) history: SharedHistory,
+}
+
+impl LastCopies {
+    /// Waits for up to `limit` while a reachable member has the last copy of some events. Returns the events that
+    /// are still only there.
+    pub async fn wait_for_copies(&self, member: NodeId, limit: Duration) -> LastCopy {
+        let began = tokio::time::Instant::now();
+        loop {
+            let last = self.only_on(member).await;
+            if last.events.is_empty() || !last.is_confirmed || began.elapsed() + LOOK_AGAIN >= limit {
+                return last;
+            }
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+    }
+
+    /// If no other node answers, nobody can take a copy, and the result is empty.
+    async fn only_on(&self, member: NodeId) -> LastCopy {
+        let mut staying = reachable_peers(&self.consensus);
+        staying.push(self.consensus.node_id());
+        staying.retain(|node| *node != member);
+        // Nodes without a vote may leave at any time. They count only if the member is the last voter.
+        let voters = self.consensus.status().voters;
+        if staying.iter().any(|node| voters.contains(node)) {
+            staying.retain(|node| voters.contains(node));
+        }
+        let mut answers = FuturesUnordered::from_iter(staying.into_iter().map(|node| self.gaps_of(node)));
+        let mut lacked: Option<Gaps> = None;
+        // Usually the first answer has no gap, and a node that hangs is not waited for.
+        while !lacked.as_ref().is_some_and(Gaps::is_empty)
+            && let Some(answer) = answers.next().await
+        {
+            if let Some(open) = answer.map(|gaps| gaps.open()) {
+                lacked = Some(lacked.map_or_else(|| open.clone(), |lacked| lacked.shared_with(&open)));
+            }
+        }
+        let Some(lacked) = lacked.filter(|lacked| !lacked.is_empty()) else { return LastCopy::default() };
+        match self.gaps_of(member).await {
+            Some(own) => LastCopy { events: lacked.without(&own), is_confirmed: true },
+            None => LastCopy { events: lacked, is_confirmed: false },
+        }
+    }
+
+    async fn gaps_of(&self, node: NodeId) -> Option<Gaps> {
+        if node == self.consensus.node_id() {
+            return Some(self.history.lock().gaps());
+        }
+        let listed = history_transfer::list(&self.consensus.core().peers, node, None);
+        match tokio::time::timeout(ANSWER_TIMEOUT, listed).await.ok()? {
+            Ok(listing) => Some(listing.gaps),
+            Err(history_transfer::FetchError::OlderRelease) => Some(Gaps::default()),
+            Err(_) => None,
+        }
+    }
+}

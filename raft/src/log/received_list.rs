@@ -1,0 +1,38 @@
+//! Keeps the list of segments from the last snapshot that came with one. A sender of an older release cannot be
+//! asked for its segments, so this list stands in for its answer.
+
+use std::io;
+use std::path::Path;
+
+use super::history::{Gap, Gaps, Listing, SegmentInfo};
+use super::snapshot_file::{read_snapshot, write_snapshot};
+use super::snapshots::{Snapshot, SnapshotDir};
+use starling_domain::{NodeId, State};
+
+/// In the folder of snapshots. It has their format, with an empty state.
+const FILE: &str = "received.list";
+
+/// Keeps the list of a received snapshot, if it has one. Blocks.
+pub(crate) fn keep(snapshots: &SnapshotDir, sender: NodeId, received: &Path) -> io::Result<()> {
+    let Snapshot { meta, segments, .. } = Snapshot::read(received)?;
+    if segments.is_empty() {
+        return Ok(());
+    }
+    let index = meta.last_log_id.map_or(0, |log_id| log_id.index);
+    let origin = [sender.get().to_be_bytes(), index.to_be_bytes()].concat();
+    let written = write_snapshot(&snapshots.path().join(FILE), &origin, &State::default(), &segments);
+    written.map(drop).map_err(io::Error::other)
+}
+
+/// What a peer has of the wanted events, if the kept list is from that peer. Blocks.
+pub(crate) fn listing(snapshots: &SnapshotDir, peer: NodeId, wanted: &Gap) -> Option<Listing> {
+    let kept = read_snapshot(&snapshots.path().join(FILE)).ok()?;
+    let index = kept.meta_bytes.strip_prefix(&peer.get().to_be_bytes())?;
+    let indexes = wanted.indexes.start..wanted.indexes.end.min(u64::from_be_bytes(*index.first_chunk()?) + 1);
+    let is_wanted = |segment: &SegmentInfo| {
+        let overlaps = segment.first_index.get() < indexes.end && segment.last_index.get() >= indexes.start;
+        overlaps && segment.class() == Some(wanted.class)
+    };
+    let segments = kept.segments.into_iter().filter(is_wanted).collect();
+    Some(Listing { indexes, segments, gaps: Gaps::default() })
+}
