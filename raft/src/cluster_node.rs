@@ -38,6 +38,7 @@ use crate::consensus::state_machine::SharedHistory;
 use crate::consensus::{Consensus, ProposeError};
 use crate::gossip::Gossip;
 use crate::health::monitor::HealthMonitor;
+use crate::log::checkpoints::Checkpoints;
 use crate::log::log_store::{LogStore, LogStoreOptions};
 use crate::peers::Peers;
 use crate::peers::tls::PeerTls;
@@ -177,6 +178,7 @@ pub struct ClusterNode {
     /// Channels to the other nodes.
     pub peers: Peers,
     history: SharedHistory,
+    checkpoints: Checkpoints,
     condition: Arc<Condition>,
     health: Arc<HealthMonitor>,
     watchdog: Watchdog,
@@ -242,7 +244,11 @@ impl ClusterNode {
 
     /// Returns a reader of the history for code that cannot hold the [`ClusterNode`].
     pub fn events(&self) -> EventReader {
-        EventReader { consensus: self.consensus.clone(), history: self.history.clone() }
+        EventReader {
+            consensus: self.consensus.clone(),
+            history: self.history.clone(),
+            checkpoints: self.checkpoints.clone(),
+        }
     }
 
     /// Returns a source of backups for code that cannot hold the [`ClusterNode`].

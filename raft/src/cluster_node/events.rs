@@ -8,6 +8,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::consensus::Consensus;
 use crate::consensus::state_machine::SharedHistory;
+use crate::log::checkpoints::{Checkpoints, PastState};
 use crate::log::history::{Gaps, HistoryError, HistoryPage, HistoryRecord, OlderEvents, with_new_views};
 use starling_domain::{EventClass, LogIndex, WallTime};
 
@@ -16,6 +17,7 @@ use starling_domain::{EventClass, LogIndex, WallTime};
 pub struct EventReader {
     pub(super) consensus: Consensus,
     pub(super) history: SharedHistory,
+    pub(super) checkpoints: Checkpoints,
 }
 
 impl EventReader {
@@ -53,6 +55,22 @@ impl EventReader {
         self.patiently(patience, move || {
             let view = history.lock().lane_view(class);
             view.read_back(within.clone(), limit, &is_wanted)
+        })
+        .await
+    }
+
+    /// Rebuilds the state at an applied index. If the caller gives up, the replay goes on and leaves its
+    /// checkpoints, so the next call gets further. `permit` is dropped only then.
+    pub async fn state_at(
+        &self,
+        index: LogIndex,
+        patience: Duration,
+        permit: impl Send + 'static,
+    ) -> Result<PastState, HistoryError> {
+        let (history, checkpoints) = (self.history.clone(), self.checkpoints.clone());
+        self.patiently(patience, move || {
+            let _held = &permit;
+            checkpoints.state_at(&history, index)
         })
         .await
     }

@@ -1,4 +1,5 @@
-//! Deletes old telemetry, and artifacts to which no version refers, and merges small history segments, at intervals.
+//! Deletes old telemetry, and artifacts to which no version refers, merges small history segments and writes
+//! checkpoints, at intervals.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -9,6 +10,7 @@ use tokio::task::spawn_blocking;
 
 use crate::artifacts::{ArtifactStore, check_space};
 use crate::consensus::state_machine::{Applied, SharedHistory};
+use crate::log::checkpoints::Checkpoints;
 use crate::log::history::RANGES_SINCE;
 use crate::log::history_transfer::blocking;
 use crate::peers::Peers;
@@ -73,7 +75,7 @@ async fn clean(now: WallTime, history: &SharedHistory, artifacts: &ArtifactStore
 }
 
 /// Runs until it is aborted. It is a task of its own, because the first round on an old history takes long.
-pub(super) async fn compact_history(applied: Applied, history: SharedHistory) {
+pub(super) async fn compact_history(applied: Applied, history: SharedHistory, checkpoints: Checkpoints) {
     loop {
         tokio::time::sleep(shortened(COMPACT_INTERVAL)).await;
         let mut goes_on = applied.state().state.cluster.feature_level >= RANGES_SINCE;
@@ -83,6 +85,10 @@ pub(super) async fn compact_history(applied: Applied, history: SharedHistory) {
                 tracing::warn!(%error, "small history segments could not be merged");
                 false
             });
+        }
+        let (history, checkpoints, index) = (history.clone(), checkpoints.clone(), applied.state().index);
+        if let Err(error) = blocking(move || Ok(checkpoints.extend(&history, index)?)).await {
+            tracing::warn!(%error, "the checkpoints could not be extended");
         }
     }
 }

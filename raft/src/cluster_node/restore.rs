@@ -183,6 +183,7 @@ fn found_anew(
 ) -> io::Result<Founded> {
     let unfinished = dir.join(UNFINISHED);
     let Snapshot { meta, state, segments } = Snapshot::read(&unfinished.join(SNAPSHOT_NAME))?;
+    let snapshots = SnapshotDir::open(&dir.join("snapshots"))?;
     let mut history = History::open(dir.join("history"), HistoryOptions::default())?;
     for segment in &segments {
         let file = unfinished.join(&segment.name);
@@ -209,9 +210,9 @@ fn found_anew(
         Membership::new(vec![alone.keys().copied().collect()], alone).map_err(io::Error::other)?;
     let last_membership = StoredMembership::new(Some(log_id), membership);
     let meta = SnapshotMeta { last_log_id: Some(log_id), last_membership };
-    let snapshots = SnapshotDir::open(&dir.join("snapshots"))?;
     let segments = history.segments_for_snapshot(founded.state.cluster.feature_level);
-    snapshots.write(&Snapshot { meta, state: founded.state.clone(), segments })?;
+    let file = snapshots.write(&Snapshot { meta, state: founded.state.clone(), segments })?;
+    snapshots.checkpoints.keep(founded.log_index, &file.path);
     Ok(founded)
 }
 

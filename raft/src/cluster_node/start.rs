@@ -170,6 +170,7 @@ pub(super) async fn start(
         autopilot_config,
     );
     let condition = Arc::new(Condition::default());
+    let checkpoints = snapshots.checkpoints.clone();
     let filler = GapFiller { consensus: consensus.clone(), history: history.clone(), snapshots };
     let tasks = vec![
         watchdog.watch(watchdog::raft_has_died(raft)),
@@ -186,7 +187,7 @@ pub(super) async fn start(
             report_condition(gossip.clone(), applied.clone(), condition.clone()),
         ),
         watchdog.spawn("the transfer of the history", filler.run(condition.clone())),
-        tokio::spawn(housekeeping::compact_history(applied.clone(), history.clone())),
+        tokio::spawn(housekeeping::compact_history(applied.clone(), history.clone(), checkpoints.clone())),
         tokio::spawn(housekeeping::run(
             applied,
             own_log_end,
@@ -200,6 +201,7 @@ pub(super) async fn start(
         artifacts,
         peers,
         history,
+        checkpoints,
         condition,
         health,
         watchdog,

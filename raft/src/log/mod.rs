@@ -1,5 +1,6 @@
 //! Stores the Raft log, the history of its events, and the newest snapshots.
 
+pub mod checkpoints;
 pub mod history;
 pub(crate) mod history_transfer;
 pub mod log_store;

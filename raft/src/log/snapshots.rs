@@ -10,12 +10,13 @@ use parking_lot::Mutex;
 use prost::Message;
 use starling_proto::peer;
 
+use super::checkpoints::Checkpoints;
 use super::history::SegmentInfo;
 use super::snapshot_file::{SnapshotError, read_snapshot, write_snapshot, write_to};
 use crate::consensus::raft_types::SnapshotFile;
 use crate::consensus::wire;
 use crate::consensus::wire::SnapshotMeta;
-use starling_domain::State;
+use starling_domain::{LogIndex, State};
 
 const KEPT: usize = 2;
 const COMPLETE: &str = "snapshot";
@@ -60,6 +61,7 @@ pub struct SnapshotDir {
     dir: Arc<PathBuf>,
     current: Arc<Mutex<Option<(SnapshotMeta, SnapshotFile)>>>,
     partials: Arc<AtomicU64>,
+    pub checkpoints: Checkpoints,
 }
 
 impl SnapshotDir {
@@ -71,7 +73,12 @@ impl SnapshotDir {
                 fs::remove_file(path)?;
             }
         }
-        Ok(Self { dir: Arc::new(dir.to_owned()), current: Arc::default(), partials: Arc::default() })
+        Ok(Self {
+            dir: Arc::new(dir.to_owned()),
+            current: Arc::default(),
+            partials: Arc::default(),
+            checkpoints: Checkpoints::below(dir),
+        })
     }
 
     /// Reads the newest readable snapshot, if there is one. Skips a damaged snapshot: the log may still reach
@@ -119,7 +126,7 @@ impl SnapshotDir {
     }
 
     /// Moves a complete and durable file that was received from another node into the folder, and reads it.
-    /// Blocks.
+    /// It also becomes a checkpoint. Blocks.
     pub fn adopt(&self, file: &SnapshotFile) -> io::Result<Snapshot> {
         let snapshot = Snapshot::read(&file.path)?;
         let path = self.complete_path(&snapshot.meta);
@@ -127,6 +134,8 @@ impl SnapshotDir {
             fs::rename(&file.path, &path)?;
             File::open(self.dir.as_path())?.sync_all()?;
         }
+        self.checkpoints
+            .keep(LogIndex::new(snapshot.meta.last_log_id.map_or(0, |log_id| log_id.index)), &path);
         self.set_current(snapshot.meta.clone(), SnapshotFile { path, size_bytes: file.size_bytes });
         self.prune()?;
         Ok(snapshot)

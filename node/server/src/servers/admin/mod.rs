@@ -342,7 +342,9 @@ impl AdminService {
     }
 
     async fn explain(&self, caller: Caller, request: ExplainRequest) -> Result<Explanation> {
-        let explained = self.on_control(caller.timeout, explain::explain(self.node.clone(), request)).await?;
+        let explained = self
+            .on_control(caller.timeout, explain::explain(self.node.clone(), request, caller.timeout))
+            .await?;
         caller.models.check(&explained.model)?;
         Ok(explained)
     }

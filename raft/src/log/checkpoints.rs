@@ -1,0 +1,247 @@
+//! Rebuilds the state at a past log index from the audit events, starting at the nearest *checkpoint* before it.
+//!
+//! A checkpoint is a snapshot file with such a state. Each node derives its own, so they are never transferred or backed
+//! up. A rebuilt state is complete for models and routes, but not for rewards.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use parking_lot::Mutex;
+
+use super::history::{Gaps, History, HistoryError, with_new_views};
+use super::snapshot_file::{SnapshotError, read_snapshot, write_snapshot};
+use crate::artifacts::check_space;
+use crate::test_speedup::speedup;
+use starling_domain::{EventClass, LogIndex, State};
+
+/// Number of audit events between two checkpoints. Replaying them takes a fraction of a second.
+const INTERVAL_EVENTS: usize = 100_000;
+/// Most events that are in memory at once.
+const PAGE_EVENTS: usize = 12_500;
+/// In the folder of snapshots, so that whatever deletes those deletes these too.
+const FOLDER: &str = "checkpoints";
+const EXTENSION: &str = "checkpoint";
+
+/// The state at an index; or the lost events without which it cannot be known.
+pub type PastState = Result<State, Gaps>;
+
+/// Cheap to clone. All functions block.
+#[derive(Debug, Clone)]
+pub struct Checkpoints {
+    dir: PathBuf,
+    interval_events: usize,
+    /// Two replays may reach the same index at once.
+    writing: Arc<Mutex<()>>,
+}
+
+impl Checkpoints {
+    pub fn below(snapshots: &Path) -> Self {
+        let interval_events = (INTERVAL_EVENTS / speedup().get() as usize).max(1);
+        Self { dir: snapshots.join(FOLDER), interval_events, writing: Arc::default() }
+    }
+
+    /// Keeps an installed or restored snapshot, so that a gap before it hides no later state.
+    pub(crate) fn keep(&self, index: LogIndex, snapshot: &Path) {
+        let path = self.path(index.get());
+        let kept = fs::create_dir_all(&self.dir).and_then(|()| match fs::hard_link(snapshot, &path) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => fs::copy(snapshot, &path).map(drop),
+            _ => Ok(()),
+        });
+        if let Err(error) = kept {
+            tracing::warn!(%index, %error, "a snapshot could not be kept as a checkpoint");
+        }
+    }
+
+    /// `index` must be applied. Writes the checkpoints that are missing on the way.
+    pub fn state_at(&self, history: &Mutex<History>, index: LogIndex) -> Result<PastState, HistoryError> {
+        let (mut from, mut state) =
+            self.newest_by(index.get())?.map_or_else(Default::default, |(at, state)| (at + 1, state));
+        let end = index.get() + 1;
+        let gaps = history.lock().gaps().of_class(EventClass::Audit).within(&(from..end));
+        if !gaps.lost().is_empty() {
+            return Ok(Err(gaps.lost()));
+        }
+        if let Some(gap) = gaps.iter().next() {
+            return Err(HistoryError::Incomplete(gap.clone()));
+        }
+        let (limit, mut events) = (PAGE_EVENTS.min(self.interval_events), 0);
+        loop {
+            let page = with_new_views(|| {
+                let view = history.lock().view_of(EventClass::Audit);
+                view.read(LogIndex::new(from)..LogIndex::new(end), limit)
+            })?;
+            let Some(last) = page.records.last().map(|record| record.log_index.get()) else {
+                return Ok(Ok(state));
+            };
+            page.records.iter().for_each(|record| state.evolve(&record.context(), &record.event));
+            (from, events) = (last + 1, events + page.records.len());
+            if events >= self.interval_events {
+                events = 0;
+                if let Err(error) = self.write(last, &state) {
+                    tracing::warn!(%error, "a checkpoint could not be written, so explanations take longer");
+                }
+            }
+        }
+    }
+
+    /// Writes the checkpoints that are missing up to `applied`, except behind gaps.
+    pub fn extend(&self, history: &Mutex<History>, applied: LogIndex) -> Result<(), HistoryError> {
+        let mut start = 0;
+        for end in self.indexes()?.into_iter().chain([applied.get() + 1]) {
+            let first_gap = history
+                .lock()
+                .gaps()
+                .of_class(EventClass::Audit)
+                .within(&(start..end))
+                .iter()
+                .next()
+                .cloned();
+            let readable = start..first_gap.map_or(end, |gap| gap.indexes.start).min(applied.get() + 1);
+            // The count is rough. With twice the interval, a replay is sure to write a checkpoint.
+            let is_due = history.lock().audit_events_within(&readable) >= 2 * self.interval_events as u64;
+            if is_due && check_space(self.dir.parent().unwrap_or(&self.dir), 0)?.is_ok() {
+                drop(self.state_at(history, LogIndex::new(readable.end - 1))?);
+            }
+            start = end + 1;
+        }
+        Ok(())
+    }
+
+    fn newest_by(&self, index: u64) -> io::Result<Option<(u64, State)>> {
+        for at in self.indexes()?.into_iter().rev().filter(|at| *at <= index) {
+            match read_snapshot(&self.path(at)) {
+                Ok(contents) => return Ok(Some((at, contents.state))),
+                Err(SnapshotError::Io { source, .. }) if source.kind() != io::ErrorKind::NotFound => {
+                    return Err(source);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "a checkpoint cannot be read, and is derived again");
+                    let _ = fs::remove_file(self.path(at));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn write(&self, index: u64, state: &State) -> io::Result<()> {
+        let _writing = self.writing.lock();
+        fs::create_dir_all(&self.dir)?;
+        check_space(&self.dir, 0)?.map_err(io::Error::other)?;
+        write_snapshot(&self.path(index), &[], state, &[]).map(drop).map_err(io::Error::other)
+    }
+
+    /// In order.
+    fn indexes(&self) -> io::Result<Vec<u64>> {
+        let files = match fs::read_dir(&self.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            files => files?.collect::<io::Result<Vec<_>>>()?,
+        };
+        let index = |file: fs::DirEntry| {
+            file.file_name().to_str()?.strip_suffix(EXTENSION)?.strip_suffix('.')?.parse().ok()
+        };
+        let mut indexes: Vec<u64> = files.into_iter().filter_map(index).collect();
+        indexes.sort_unstable();
+        Ok(indexes)
+    }
+
+    fn path(&self, index: u64) -> PathBuf {
+        self.dir.join(format!("{index:020}.{EXTENSION}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_domain::models::VersionSettings;
+    use starling_domain::{
+        ArtifactDigest, ClusterCommand, ClusterId, Command, EntryContext, LogTime, ModelCommand, Ordinal,
+        PartsPerMillion, Principal, RequestId, RouteCommand, Signature, VersionRef, WallTime,
+    };
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::log::history::{Gap, HistoryOptions, HistoryRecord};
+
+    /// Founds a cluster with a model whose route keeps changing. Also returns the state after each entry.
+    fn past(dir: &Path) -> (Mutex<History>, Checkpoints, Vec<State>) {
+        let model = || "digits".parse().unwrap();
+        let mut commands =
+            vec![Command::Cluster(ClusterCommand::Found { cluster_id: ClusterId::new(Uuid::nil()) })];
+        for ordinal in [1, 2].map(Ordinal::new) {
+            commands.push(Command::Model(ModelCommand::RegisterVersion {
+                packages: None,
+                model: model(),
+                label: None,
+                digest: ArtifactDigest::new([1; 32]),
+                size_bytes: 1,
+                signature: Signature { inputs: vec![], outputs: vec![], batchable: false, matrix: None },
+                settings: VersionSettings::default(),
+            }));
+            commands.push(Command::Model(ModelCommand::MarkReady { model: model(), ordinal }));
+        }
+        commands.extend((1..=95_u32).map(|step| {
+            let share = step * 370_001 % 1_000_000;
+            let weight = |(ordinal, ppm)| {
+                (VersionRef::Ordinal(Ordinal::new(ordinal)), PartsPerMillion::new(ppm).unwrap())
+            };
+            let weights = [(1, share), (2, 1_000_000 - share)].map(weight).into();
+            Command::Route(RouteCommand::Set { model: model(), weights, expected_epoch: None })
+        }));
+        let mut history = History::open(dir.join("history"), HistoryOptions::default()).unwrap();
+        let mut states = vec![State::default()];
+        for (index, command) in (1..).zip(&commands) {
+            let context = EntryContext {
+                log_index: LogIndex::new(index),
+                log_time: LogTime::from_micros(index),
+                wall_time: WallTime::from_unix_micros(index),
+                principal: Principal::local(),
+                request_id: RequestId::new(Uuid::from_u128(index.into())),
+            };
+            let mut state = states[states.len() - 1].clone();
+            let (events, outcome) = state.apply(&context, command);
+            outcome.unwrap();
+            history
+                .append(&Vec::from_iter(events.into_iter().map(|event| HistoryRecord::new(&context, event))))
+                .unwrap();
+            if index % 5 == 0 {
+                history.seal().unwrap();
+            }
+            states.push(state);
+        }
+        (Mutex::new(history), Checkpoints { interval_events: 7, ..Checkpoints::below(dir) }, states)
+    }
+
+    #[test]
+    fn every_past_route_is_that_of_its_time_with_checkpoints_that_are_missing_there_or_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let (history, checkpoints, states) = past(dir.path());
+        let compare = || {
+            for (index, then) in (0..).zip(&states) {
+                let state = checkpoints.state_at(&history, LogIndex::new(index)).unwrap().unwrap();
+                assert_eq!((&state.models, &state.routes), (&then.models, &then.routes), "at {index}");
+            }
+        };
+        compare();
+        let indexes = checkpoints.indexes().unwrap();
+        assert!(indexes.len() >= 13, "{indexes:?}");
+        compare();
+        fs::write(checkpoints.path(indexes[4]), b"damaged").unwrap();
+        compare();
+        assert_eq!(checkpoints.indexes().unwrap(), indexes);
+    }
+
+    #[test]
+    fn a_recent_state_needs_no_old_events_once_housekeeping_has_run() {
+        let dir = tempfile::tempdir().unwrap();
+        let (history, checkpoints, states) = past(dir.path());
+        checkpoints.extend(&history, LogIndex::new(100)).unwrap();
+        let lost = Gaps::from_iter([Gap { class: EventClass::Audit, indexes: 1..51, is_lost: true }]);
+        history.lock().add_gaps(&lost).unwrap();
+        history.lock().add_gaps(&Gaps::from_iter([Gap::open(EventClass::Audit, 51..81)])).unwrap();
+        let at = |index| checkpoints.state_at(&history, LogIndex::new(index));
+        assert_eq!(at(99).unwrap().unwrap().routes, states[99].routes);
+        assert_eq!(at(3).unwrap().unwrap_err(), lost.within(&(0..4)));
+        let waits = |index| matches!(at(index), Err(HistoryError::Incomplete(_)));
+        assert!(waits(70) || waits(71));
+    }
+}
