@@ -24,6 +24,7 @@ pub mod ranking;
 pub mod release;
 pub mod remotes;
 pub mod resources;
+pub mod retention;
 pub mod rollout;
 pub mod scaling;
 pub mod signals;

@@ -72,7 +72,8 @@ pub(super) fn list_address(plural: &str, view: &PageContext) -> String {
 
 /// Whether resources of this kind are written as a field of a model, or belong to one of its versions.
 pub(super) fn is_part_of_model(plural: &str) -> bool {
-    ["captures", "driftreferences", "factors", "qualities", "inputs", "passthroughs"].contains(&plural)
+    ["captures", "driftreferences", "factors", "qualities", "inputs", "passthroughs", "versionretentions"]
+        .contains(&plural)
 }
 
 /// Tabs for the lists of the kinds that people write themselves. They stand above a list, which may be long.

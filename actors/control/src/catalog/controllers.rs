@@ -14,6 +14,7 @@ use crate::lookups::Lookups;
 use crate::notifier::Notifier;
 use crate::quality::monitor::QualityMonitor;
 use crate::resources::controller;
+use crate::retention::RetentionController;
 use crate::scaling::ScaleController;
 use starling_serving::Inference;
 use starling_serving::node_reports::NodeReports;
@@ -57,6 +58,9 @@ impl ResourceControllers {
         let automations = Arc::new(AutomationController::new(cluster, deploy));
         let (consensus, looking) = (cluster.consensus.clone(), Arc::clone(&automations));
         tasks.supervise("automations", move || controller::run(consensus.clone(), Arc::clone(&looking)));
+        let (consensus, pruning) =
+            (cluster.consensus.clone(), Arc::new(RetentionController::new(cluster, inference)));
+        tasks.supervise("old versions", move || controller::run(consensus.clone(), Arc::clone(&pruning)));
         let runner = JobRunner::new(cluster, inference, jobs);
         tasks.supervise("work for jobs", move || Arc::clone(&runner).run());
         let notifier = Notifier::new(cluster, Arc::clone(reports), Arc::clone(&dispatcher), registry)?;

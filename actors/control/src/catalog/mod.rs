@@ -19,6 +19,7 @@ use crate::quality::Quality;
 use crate::ranking::Ranking;
 use crate::remotes::Remote;
 use crate::resources::{KindInfo, Subject};
+use crate::retention::VersionRetention;
 use crate::tokens::Token;
 
 /// Every kind, in the order in which they are listed.
@@ -39,6 +40,7 @@ pub const KINDS: &[KindInfo] = &[
     KindInfo::of::<Inputs>(),
     KindInfo::of::<Remote>(),
     KindInfo::of::<Ranking>(),
+    KindInfo::of::<VersionRetention>(),
 ];
 
 /// Finds a kind by a name such as `Contact`, `contact` or `contacts`.
@@ -137,7 +139,7 @@ mod tests {
         for (refused, expected) in [
             (
                 refusal(|document| document["kind"] = json!("Contract")),
-                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking; did you mean 'Contact'?",
+                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking, VersionRetention; did you mean 'Contact'?",
             ),
             (
                 refusal(|document| document["apiVersion"] = json!("v1")),

@@ -17,6 +17,7 @@ use starling_control::ranking::Ranking;
 use starling_control::remotes::Remote;
 use starling_control::resources::document::{self, API_VERSION};
 use starling_control::resources::{Document, FieldError, Kind};
+use starling_control::retention::VersionRetention;
 use starling_proto::admin::{RouteRule, RouteShadow, VersionSettings, WhenCutOff};
 
 use super::super::artifact::LocalArtifact;
@@ -164,6 +165,7 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, 
             let declared = beside(&model.name, *part, &document, &written).map_err(wrong)?;
             manifests.extend(declared.map(ParsedManifest::Declared));
         }
+        manifests.extend(retention_of(&model, &document).map_err(wrong)?.map(ParsedManifest::Declared));
         for version in &model.versions {
             let declared = remote_of(&model.name, &version.label, &document, &written).map_err(wrong)?;
             manifests.extend(declared.map(ParsedManifest::Declared));
@@ -251,6 +253,21 @@ fn beside(
         FieldError { path, ..error }
     })?;
     Ok(Some(document))
+}
+
+/// Returns `keepVersions` as a resource. It lists the versions of the manifest, which `apply` would push again.
+fn retention_of(model: &ModelManifest, document: &Value) -> Parsed<Option<Document>> {
+    let keep = &document["spec"]["keepVersions"];
+    if keep.is_null() {
+        return Ok(None);
+    }
+    let listed = Vec::from_iter(model.versions.iter().map(|version| &version.label));
+    let resource = serde_json::json!({
+        "apiVersion": API_VERSION, "kind": VersionRetention::NAME, "metadata": { "name": model.name },
+        "spec": { "keep": keep, "listed": listed },
+    });
+    let in_model = |error| FieldError { path: "spec.keepVersions".to_owned(), ..error };
+    Document::read(resource, KINDS).map(Some).map_err(in_model)
 }
 
 /// Returns the `remote` of a version as a resource, unless it only names one.
@@ -452,6 +469,7 @@ mod tests {
                 "line 5: spec.versions.v1: has both `artifact` and `artefact`",
             ),
             (&with("  keep: [id, ID]\n"), "line 5: spec.keep[1]: 'ID' is there twice"),
+            (&with("  keepVersions: 1\n"), "line 5: spec.keepVersions: is 1 and must be from 2 to 999"),
             (&with("  passThrough: [id, ID]\n"), "line 5: spec.passThrough[1]: 'ID' is there twice"),
             (&with("  explanations: {}\n  factors: {}\n"), "spec: has both `explanations` and `factors`"),
             (&with("  keep: 90d\n"), "line 5: spec.keep: "),
@@ -461,7 +479,7 @@ mod tests {
             ),
             (
                 "apiVersion: starling/v1\nkind: Rolout\n",
-                "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking; did you mean 'Rollout'?",
+                "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking, VersionRetention; did you mean 'Rollout'?",
             ),
             (&with("  versions: { v1: { artefact: a.onnx } }\n  route: { v1: 90% }\n"), "sum to 90%"),
             (&with("  versions: { v1: { artefact: missing.onnx } }\n"), "missing.onnx cannot be read"),

@@ -80,6 +80,11 @@ pub struct ModelForm {
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Quality>")]
     quality: Option<IgnoredAny>,
+    /// Number of newest versions that always stay. Older ones are deleted once nothing needs them. Default: all
+    /// versions stay.
+    #[expect(dead_code, reason = "read as a document of its own")]
+    #[serde(rename = "keepVersions")]
+    keep_versions: Option<u32>,
     placement: Option<Placement>,
 }
 

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use starling_api::signature_diff::earlier_spelling;
+use starling_control::retention::fields_lost;
 use starling_domain::rollouts::{NEW_INPUTS_SINCE, RolloutSpec, newly_required};
 use starling_domain::{
-    Command, Model, ModelCommand, Ordinal, RolloutCommand, RolloutName, State, Version, VersionRef,
+    Command, Model, ModelCommand, RolloutCommand, RolloutName, State, Version, VersionRef,
 };
-use starling_serving::request_schema::{Presence, RequestSchema};
+use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
 use super::Caller;
@@ -227,16 +228,6 @@ pub(super) async fn check_deletion(
             recent.drawn_with(name)
         ))),
     }
-}
-
-/// Returns the unused fields that the model would no longer know without this version, and the required fields.
-fn fields_lost(state: &State, model: &Model, ordinal: Ordinal) -> (Vec<String>, Vec<String>) {
-    let remaining = Model { versions: model.versions.without(&ordinal), ..model.clone() };
-    let (before, after) = (RequestSchema::of(state, model, None), RequestSchema::of(state, &remaining, None));
-    let lost =
-        before.fields.iter().filter(|field| field.is_input() && !field.is_used && !after.knows(&field.name));
-    let required = before.fields.iter().filter(|field| field.presence == Presence::Required);
-    (lost.map(|field| field.name.clone()).collect(), required.map(|field| field.name.clone()).collect())
 }
 
 fn listed(items: &[String]) -> String {

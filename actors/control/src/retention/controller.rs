@@ -1,0 +1,128 @@
+//! Deletes the versions that their model's `keepVersions` no longer keeps, on the leader. The status of the resource says
+//! why old versions stay.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use starling_domain::{
+    Command, ModelCommand, ModelName, Ordinal, Principal, RequestId, Resource, ResourceCommand, State,
+    VersionRef,
+};
+use starling_raft::cluster_node::ClusterNode;
+use starling_raft::consensus::Consensus;
+use starling_raft::peers::Peers;
+use starling_serving::Inference;
+use starling_serving::placement::placement_plan::wanted_versions;
+use starling_serving::placement::readiness_view::ReadinessView;
+use starling_serving::routing::routing_table::VersionId;
+use tokio::sync::watch;
+use uuid::Uuid;
+
+use super::VersionRetention;
+use super::needs::{Uses, old_versions};
+use crate::resources::all_of;
+use crate::resources::controller::{Controller, set_statuses, status_update};
+use crate::resources::document::spec_of;
+
+/// A round deletes for this long at most, and leaves the rest to the next one.
+const DELETING_MAX: Duration = Duration::from_secs(3);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Most versions that a status names.
+const NAMED_MAX: usize = 12;
+
+pub(crate) struct RetentionController {
+    consensus: Consensus,
+    peers: Peers,
+    readiness: watch::Receiver<Arc<ReadinessView>>,
+}
+
+enum Next {
+    Delete(ModelName, Ordinal),
+    /// Nothing is to be deleted. Contains the status.
+    Rest(String),
+}
+
+impl RetentionController {
+    pub(crate) fn new(cluster: &ClusterNode, inference: &Inference) -> Self {
+        Self {
+            consensus: cluster.consensus.clone(),
+            peers: cluster.peers.clone(),
+            readiness: inference.watch_readiness(),
+        }
+    }
+
+    /// `None` until every reachable node has said which versions it has loaded.
+    fn complete_view(&self) -> Option<Arc<ReadinessView>> {
+        let (view, health) = (Arc::clone(&self.readiness.borrow()), self.peers.health().borrow().clone());
+        (health.is_confirmed && health.healthy.iter().all(|node| view.node(*node).is_some())).then_some(view)
+    }
+
+    async fn delete(&self, model: ModelName, ordinal: Ordinal) -> bool {
+        let command = ModelCommand::DeleteVersion { model, version: VersionRef::Ordinal(ordinal) };
+        let (principal, request_id) =
+            (Principal::node(self.consensus.node_id()), RequestId::new(Uuid::now_v7()));
+        let proposed =
+            self.consensus.propose(&principal, request_id, Command::Model(command), PROPOSE_TIMEOUT).await;
+        proposed
+            .inspect_err(|error| tracing::warn!(%error, "an old version was not deleted; trying again"))
+            .is_ok()
+    }
+}
+
+impl Controller for RetentionController {
+    const INTERVAL: Duration = Duration::from_secs(10);
+
+    async fn reconcile(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
+        // A new leader may not have applied the job that pins a version yet.
+        if all_of::<VersionRetention>(state).next().is_none()
+            || self.consensus.linearize(PROPOSE_TIMEOUT).await.is_err()
+        {
+            return Vec::new();
+        }
+        let (began, mut statuses) = (Instant::now(), Vec::new());
+        let mut known = (Arc::clone(state), Uses::of(state));
+        for key in Vec::from_iter(all_of::<VersionRetention>(state).map(|resource| &resource.key)) {
+            while let Some(view) = self.complete_view() {
+                // Each deletion is decided on the newest state.
+                let state = self.consensus.applied().state;
+                if !state.resources.is_same(&known.0.resources) {
+                    known = (Arc::clone(&state), Uses::of(&state));
+                }
+                let Some(resource) = state.resources.get(key) else { break };
+                match next(&state, resource, &known.1, &view) {
+                    Next::Delete(model, ordinal) => {
+                        if began.elapsed() < DELETING_MAX && self.delete(model, ordinal).await {
+                            continue;
+                        }
+                    }
+                    Next::Rest(status) => statuses.extend(status_update(resource, status)),
+                }
+                break;
+            }
+        }
+        set_statuses(&statuses).collect()
+    }
+}
+
+fn next(state: &State, resource: &Resource, uses: &Uses, view: &ReadinessView) -> Next {
+    let model = state.models.get(resource.key.name.as_str());
+    let Some((model, rule)) = model.zip(spec_of::<VersionRetention>(resource)) else {
+        return Next::Rest(json!({ "state": "waiting", "reason": "there is no such model" }).to_string());
+    };
+    let wanted = wanted_versions(state, model, view);
+    let is_loaded = |ordinal| {
+        let id = VersionId { model_id: model.id, ordinal };
+        wanted.contains(&ordinal) || view.nodes().any(|node| view.has(node, id) || view.is_loading(node, id))
+    };
+    let mut reasons = Vec::new();
+    for (version, need) in old_versions(state, model, &rule, uses, is_loaded) {
+        let Some(need) = need else { return Next::Delete(model.name.clone(), version.ordinal) };
+        reasons.push(format!("{} is {:.200}", version.label, need.to_string()));
+    }
+    if reasons.len() > NAMED_MAX {
+        let more = reasons.split_off(NAMED_MAX).len();
+        reasons.push(format!("and {more} more stay"));
+    }
+    Next::Rest(json!({ "state": "ready", "reason": reasons.join("; ") }).to_string())
+}

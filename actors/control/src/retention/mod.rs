@@ -1,0 +1,63 @@
+//! `kind: VersionRetention`, which holds the `keepVersions` of a model: the leader deletes older versions that nothing
+//! needs. `needs` decides which those are, and `controller` deletes them.
+
+mod controller;
+mod needs;
+#[cfg(test)]
+mod tests;
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use starling_domain::models::VERSIONS_PER_MODEL_MAX;
+use starling_domain::{FeatureLevel, State, VersionLabel};
+
+pub(crate) use self::controller::RetentionController;
+pub use self::needs::fields_lost;
+use crate::resources::{FieldError, Kind, Subject};
+use crate::signals::{Monitored, Probe, Signal};
+
+/// A new version and the one that it replaces.
+const KEEP_MIN: usize = 2;
+
+/// Deletes the old versions of a model. The resource has the name of its model.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VersionRetention {
+    /// Number of newest versions that always stay. Older ones are deleted once nothing needs them.
+    pub keep: usize,
+    /// Labels of versions that stay too. `starling apply` puts the `versions` of the model's manifest here.
+    #[serde(default)]
+    pub listed: Vec<String>,
+}
+
+impl Monitored for VersionRetention {
+    const SIGNALS: &'static [(Signal, Probe)] = &[];
+}
+
+impl Kind for VersionRetention {
+    const NAME: &'static str = "VersionRetention";
+    const PLURAL: &'static str = "versionretentions";
+    const SINCE: FeatureLevel = FeatureLevel::new(18);
+
+    fn check(&self) -> Result<(), FieldError> {
+        // A full model could take no new version, and so would never have one to delete.
+        if !(KEEP_MIN..VERSIONS_PER_MODEL_MAX).contains(&self.keep) {
+            let problem =
+                format!("is {} and must be from {KEEP_MIN} to {}", self.keep, VERSIONS_PER_MODEL_MAX - 1);
+            return Err(FieldError::new("spec.keep", problem));
+        }
+        for (index, label) in self.listed.iter().enumerate() {
+            let parsed = label.parse::<VersionLabel>();
+            parsed.map_err(|error| FieldError::new(format!("spec.listed[{index}]"), error.to_string()))?;
+        }
+        Ok(())
+    }
+
+    fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
+        Subject::model(name)
+    }
+
+    fn summary(&self) -> String {
+        format!("keeps the newest {} versions", self.keep)
+    }
+}

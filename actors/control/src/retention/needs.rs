@@ -1,0 +1,146 @@
+//! Decides which old versions of a model are still needed. Pure.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use starling_domain::{Model, Ordinal, State, Version, VersionLabel, VersionRef};
+use starling_serving::request_schema::{Presence, RequestSchema};
+
+use super::VersionRetention;
+use crate::automations::{self, Automation};
+use crate::jobs::start::resumable;
+use crate::jobs::{self, Job};
+use crate::resources::all_of;
+use crate::resources::document::spec_of;
+
+/// The reason why an old version stays.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Need {
+    Route,
+    Rollout(String),
+    Rollback,
+    Job(String),
+    Automation(String),
+    Manifest,
+    /// It is loaded or about to be, as it is while callers name it.
+    Loaded,
+    /// Without it, requests that still send this field would be refused.
+    Field(String),
+}
+
+impl fmt::Display for Need {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Route => write!(f, "in the route"),
+            Self::Rollout(name) => write!(f, "in rollout {name}"),
+            Self::Rollback => write!(f, "needed for a rollback"),
+            Self::Job(name) => write!(f, "used by job {name}"),
+            Self::Automation(name) => write!(f, "used by automation {name}"),
+            Self::Manifest => write!(f, "in the manifest"),
+            Self::Loaded => write!(f, "loaded"),
+            Self::Field(name) => write!(f, "the last one that takes '{name}'"),
+        }
+    }
+}
+
+/// The versions that jobs, streams and automations use, by model.
+#[derive(Default)]
+pub(super) struct Uses(BTreeMap<String, Vec<(VersionRef, Need)>>);
+
+impl Uses {
+    pub(super) fn of(state: &State) -> Self {
+        let mut uses = Self::default();
+        for resource in all_of::<Job>(state) {
+            let Some(job) = spec_of::<Job>(resource) else { continue };
+            let runs = jobs::run::runs_of(resource);
+            let unfinished = runs
+                .iter()
+                .filter(|stored| !stored.run.state.is_over())
+                .chain(resumable(resource, &runs).ok());
+            for version in job.version.iter().chain(unfinished.map(|stored| &stored.run.version)) {
+                uses.add(&job.model, version.parse().ok(), Need::Job(resource.key.name.to_string()));
+            }
+        }
+        for resource in all_of::<Automation>(state) {
+            let Some(push) = spec_of::<Automation>(resource).and_then(|automation| automation.action.push)
+            else {
+                continue;
+            };
+            // Without the version of its newest run, it would push that one again.
+            let runs = automations::run::runs_of(resource);
+            let newest = runs.iter().rev().find_map(|record| record.run.version.parse().ok());
+            uses.add(
+                &push.model,
+                newest.map(VersionRef::Label),
+                Need::Automation(resource.key.name.to_string()),
+            );
+        }
+        uses
+    }
+
+    fn add(&mut self, model: &str, version: Option<VersionRef>, need: Need) {
+        self.0.entry(model.to_owned()).or_default().extend(version.map(|version| (version, need)));
+    }
+}
+
+/// Returns the versions before the newest ones that always stay, the oldest first. Those without a need may be deleted,
+/// but only one at a time, because a deletion can change the needs of the others.
+pub(super) fn old_versions<'a>(
+    state: &'a State,
+    model: &'a Model,
+    rule: &'a VersionRetention,
+    uses: &'a Uses,
+    is_loaded: impl Fn(Ordinal) -> bool + 'a,
+) -> impl Iterator<Item = (&'a Arc<Version>, Option<Need>)> {
+    let route = state.routes.get(model.name.as_str());
+    let of_model =
+        state.rollouts.iter().filter(|rollout| rollout.is_over() && rollout.spec.model == model.name);
+    let last_rollout = of_model.max_by_key(|rollout| rollout.started_at);
+    let need = move |version: &Version| {
+        let (ordinal, label) = (version.ordinal, &version.label);
+        if route.is_some_and(|route| route.names(ordinal)) {
+            return Some(Need::Route);
+        }
+        if let Some(rollout) = state.rollouts.owner_of(&model.name)
+            && (rollout.versions().contains(&ordinal)
+                || rollout.before.iter().any(|(had, _)| *had == ordinal))
+        {
+            return Some(Need::Rollout(rollout.name.to_string()));
+        }
+        let is_before_last_rollout =
+            last_rollout.is_some_and(|last| last.before.iter().any(|(had, _)| *had == ordinal));
+        if is_before_last_rollout || (version.standing.is_some() && !model.is_outdated(ordinal)) {
+            return Some(Need::Rollback);
+        }
+        let is_this = |used: &VersionRef| model.version(used).is_some_and(|used| used.ordinal == ordinal);
+        if let Some((_, need)) =
+            uses.0.get(model.name.as_str()).into_iter().flatten().find(|(used, _)| is_this(used))
+        {
+            return Some(need.clone());
+        }
+        let declared = route.and_then(|route| route.declared.as_ref());
+        let has_label = |(declared, _): &(VersionLabel, _)| declared == label;
+        if rule.listed.iter().any(|listed| listed == label.as_str())
+            || declared.is_some_and(|route| route.weights.iter().any(has_label))
+        {
+            return Some(Need::Manifest);
+        }
+        if is_loaded(ordinal) {
+            return Some(Need::Loaded);
+        }
+        fields_lost(state, model, ordinal).0.into_iter().next().map(Need::Field)
+    };
+    let old = model.versions.values().take(model.versions.len().saturating_sub(rule.keep));
+    old.map(move |version| (version, need(version)))
+}
+
+/// Returns the unused fields that the model would no longer know without this version, and the required fields.
+pub fn fields_lost(state: &State, model: &Model, ordinal: Ordinal) -> (Vec<String>, Vec<String>) {
+    let remaining = Model { versions: model.versions.without(&ordinal), ..model.clone() };
+    let (before, after) = (RequestSchema::of(state, model, None), RequestSchema::of(state, &remaining, None));
+    let lost =
+        before.fields.iter().filter(|field| field.is_input() && !field.is_used && !after.knows(&field.name));
+    let required = before.fields.iter().filter(|field| field.presence == Presence::Required);
+    (lost.map(|field| field.name.clone()).collect(), required.map(|field| field.name.clone()).collect())
+}
