@@ -19,6 +19,8 @@ pub const DOCUMENTS_BYTES_MAX: usize = 64 << 20;
 pub const STATUS_BYTES_MAX: usize = 4 << 10;
 /// Most details of all resources together.
 pub const DETAILS_MAX: usize = 20_000;
+/// From this many details on, no run is started on request, because alerts need details too.
+pub const DETAILS_FOR_STARTS_MAX: usize = DETAILS_MAX / 4 * 3;
 pub const RESOURCES_MAX: usize = 20_000;
 /// Most statuses, and most details, in one command.
 pub const STATUSES_MAX: usize = 1_000;
@@ -219,6 +221,11 @@ impl Resources {
 
     pub fn get(&self, key: &ResourceKey) -> Option<&Arc<Resource>> {
         self.by_key.get(key)
+    }
+
+    /// The length of all documents together.
+    pub fn documents_bytes(&self) -> usize {
+        self.documents_bytes
     }
 
     /// The number of details of all resources together.

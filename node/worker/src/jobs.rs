@@ -142,7 +142,7 @@ fn job_of(request: &WorkerRequest) -> Result<Job, Failure> {
 }
 
 /// Scores messages until the node ends this process.
-async fn consume(request: &WorkerRequest, node: u32) -> Result<TaskOutput, Failure> {
+async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failure> {
     let (job, group) = (job_of(request)?, format!("starling-{}", request.job));
     // With the same transactional id, the next process on this node ends the transactions that this one leaves open.
     let writer = format!("{group}-{node}");

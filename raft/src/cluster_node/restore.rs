@@ -223,7 +223,7 @@ fn beyond_the_lost_entries(last: LogIndex, last_written: WallTime, now: WallTime
     const SKIPPED_MIN: u64 = 1_000_000;
     /// Far above the mean rate of a busy cluster.
     const ENTRIES_PER_SECOND: u64 = 20;
-    /// Keeps node ids within 32 bits, which the members of a stream need.
+    /// Keeps node ids within 32 bits, which the streams of releases below feature level 18 need.
     const SKIPPED_MAX: u64 = 300_000_000;
     let seconds = now.as_unix_micros().saturating_sub(last_written.as_unix_micros()) / 1_000_000;
     LogIndex::new(last.get() + (SKIPPED_MIN + seconds * ENTRIES_PER_SECOND).min(SKIPPED_MAX))

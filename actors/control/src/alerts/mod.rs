@@ -9,6 +9,7 @@ mod current;
 mod episode;
 mod evaluator;
 mod history;
+mod limits;
 mod memory;
 mod metrics;
 pub mod notifications;

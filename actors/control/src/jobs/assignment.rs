@@ -28,7 +28,7 @@ pub(super) enum AssignmentKind {
     Score(u32),
     Commit,
     /// Join the consumer group of a stream. The log stores a consumer as a partition with the id of its node.
-    Consume(u32),
+    Consume(u64),
 }
 
 /// If the same work is assigned again, it gets another fencing token, and so another id.
@@ -41,12 +41,9 @@ pub(super) struct AssignmentId {
 
 impl Assignment {
     pub(super) fn id(&self) -> AssignmentId {
-        let detail = match self.kind {
-            AssignmentKind::Score(number) | AssignmentKind::Consume(number) => {
-                partition_name(&self.run.id, number)
-            }
-            AssignmentKind::Plan | AssignmentKind::Commit => run_name(&self.run.id),
-        };
+        let run = &self.run.id;
+        let detail =
+            self.kind.partition().map_or_else(|| run_name(run), |number| partition_name(run, number));
         let fencing_token = self.partition().map_or(self.run.index, |partition| partition.index);
         AssignmentId { job_uid: self.job.uid, detail, fencing_token }
     }
@@ -58,9 +55,17 @@ impl Assignment {
 
     /// Returns `None` for work on the whole run.
     pub(super) fn partition(&self) -> Option<&StoredPartition> {
-        match self.kind {
-            AssignmentKind::Score(number) | AssignmentKind::Consume(number) => self.run.parts.get(&number),
-            AssignmentKind::Plan | AssignmentKind::Commit => None,
+        self.run.parts.get(&self.kind.partition()?)
+    }
+}
+
+impl AssignmentKind {
+    /// The number under which the log stores the work; `None` for work on the whole run.
+    fn partition(self) -> Option<u64> {
+        match self {
+            Self::Score(number) => Some(number.into()),
+            Self::Consume(node) => Some(node),
+            Self::Plan | Self::Commit => None,
         }
     }
 }
@@ -90,9 +95,12 @@ pub(super) fn assignments(job: &Arc<Resource>, me: Assignee) -> Vec<Arc<Assignme
             RunStage::Planning if run.run.on == Some(me) => vec![AssignmentKind::Plan],
             RunStage::Committing if run.run.on == Some(me) => vec![AssignmentKind::Commit],
             RunStage::Scoring => {
-                let kind = if is_stream { AssignmentKind::Consume } else { AssignmentKind::Score };
+                let kind = |number: u64| match is_stream {
+                    true => Some(AssignmentKind::Consume(number)),
+                    false => u32::try_from(number).ok().map(AssignmentKind::Score),
+                };
                 let mine = run.parts.iter().filter(|(_, stored)| stored.part.on == Some(me));
-                mine.map(|(number, _)| kind(*number)).collect()
+                mine.filter_map(|(number, _)| kind(*number)).collect()
             }
             _ => Vec::new(),
         };

@@ -42,7 +42,7 @@ fn tokens_name(run: &str, commit: u64, partition: u32) -> String {
 
 /// Returns the details with the tokens of a run that is being committed.
 pub(super) fn store_tokens(job: &Resource, run: &StoredRun) -> Vec<DetailUpdate> {
-    let token = |number| Some(run.parts.get(&number)?.part.logged?.token);
+    let token = |number: u32| Some(run.parts.get(&u64::from(number))?.part.logged?.token);
     let detail = |first: u32| {
         let numbers = first..run.run.parts.min(first + TOKENS_PER_DETAIL);
         let tokens = Tokens { tokens: numbers.map(|number| token(number).unwrap_or_default()).collect() };
@@ -104,7 +104,7 @@ pub(super) fn fate(job: &Resource, run_id: &str, partition: u32, token: u64) -> 
         return (tokens.get((partition % TOKENS_PER_DETAIL) as usize) == Some(&token))
             .then_some(AttemptOutcome::Log);
     }
-    let (part, detail) = read::<Partition>(job, &partition_name(run_id, partition))?;
+    let (part, detail) = read::<Partition>(job, &partition_name(run_id, partition.into()))?;
     let is_current = detail.index.get() == token || part.logged.is_some_and(|logged| logged.token == token);
     is_current.then_some(AttemptOutcome::Wait)
 }

@@ -79,7 +79,7 @@ pub enum WorkerTask {
     /// Makes the output of the run visible. `pieces` are the names under which it was written.
     Commit { pieces: Vec<String> },
     /// Scores the messages of a topic until the process is ended.
-    Consume { node: u32 },
+    Consume { node: u64 },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

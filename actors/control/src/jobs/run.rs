@@ -240,8 +240,8 @@ pub struct StoredRun {
     pub index: LogIndex,
     /// Time of that entry, in microseconds of the log's time.
     pub changed_at_micros: u64,
-    /// Parts by number. Parts that no node has had yet are missing.
-    pub parts: BTreeMap<u32, StoredPartition>,
+    /// Parts by number, or the consumers of a stream by the id of their node. Parts that no node has had yet are missing.
+    pub parts: BTreeMap<u64, StoredPartition>,
 }
 
 /// A part as read from the log.
@@ -326,7 +326,7 @@ pub fn run_name(id: &str) -> String {
 }
 
 /// Name of the detail that holds a part.
-pub fn partition_name(id: &str, number: u32) -> String {
+pub fn partition_name(id: &str, number: u64) -> String {
     format!("part {id}/{number:04}")
 }
 

@@ -306,7 +306,7 @@ fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) 
     }
     let mut updates = Vec::new();
     for worker in workers.iter().filter(|worker| reaches_all(worker, job)) {
-        let Ok(number) = u32::try_from(worker.assignee.node) else { continue };
+        let number = worker.assignee.node;
         let member = stored.parts.get(&number).cloned().unwrap_or_default();
         // The pause begins with the second failure. After the first one, the process was most likely killed.
         let pause = retry_delay(member.part.tries.saturating_sub(1).min(STREAM_TRIES_MAX));
@@ -329,7 +329,7 @@ pub(super) fn removed_consumers(parsed: &ParsedJob, is_member: impl Fn(u64) -> b
     let mut updates = Vec::new();
     // The parts of a stream are numbered by their nodes.
     for run in parsed.runs.iter().filter(|run| run.run.state == RunStage::Scoring && run.run.plan.is_none()) {
-        for number in run.parts.keys().filter(|number| !is_member(u64::from(**number))) {
+        for number in run.parts.keys().filter(|number| !is_member(**number)) {
             let about = partition_name(&run.id, *number);
             let detail = resource.details.get_key_value(about.as_str());
             updates.extend(detail.map(|(about, detail)| delete_detail(resource, about, detail)));
@@ -354,7 +354,7 @@ fn has_passed(pause: Duration, since: u64, now: SchedulerTime) -> bool {
 
 enum Work {
     Plan,
-    Part(u32, Box<StoredPartition>),
+    Part(u64, Box<StoredPartition>),
     Commit,
 }
 
@@ -374,9 +374,9 @@ fn unassigned_work(
         RunStage::Waiting | RunStage::Planning if is_mine => vec![Work::Plan],
         RunStage::Committing if is_mine => vec![Work::Commit],
         RunStage::Scoring => {
-            let part = |number: u32| stored.parts.get(&number).cloned().unwrap_or_default();
-            let parts: Vec<(u32, StoredPartition)> =
-                (0..run.parts).map(|number| (number, part(number))).collect();
+            let part = |number: u64| stored.parts.get(&number).cloned().unwrap_or_default();
+            let parts: Vec<(u64, StoredPartition)> =
+                (0..u64::from(run.parts)).map(|number| (number, part(number))).collect();
             // Predictions for the inference log wait on the node that scored them, and may be gone with it.
             let is_done = |part: &Partition| {
                 part.is_done()

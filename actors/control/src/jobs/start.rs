@@ -1,7 +1,7 @@
 //! Decides what a request for a run does: it creates a run, joins the one with the same id, or resumes it. Pure.
 
 use jiff::Timestamp;
-use starling_domain::resources::{DETAILS_MAX, DetailUpdate, TOGETHER_SINCE};
+use starling_domain::resources::{DETAILS_FOR_STARTS_MAX, DetailUpdate, TOGETHER_SINCE};
 use starling_domain::{LogIndex, Resource, ResourceCommand, State};
 
 use super::run::{
@@ -15,8 +15,6 @@ use super::{Job, Write, cron};
 const RUNS: &str = ".runs";
 /// As in Airflow.
 const RUN_ID_CHARACTERS_MAX: usize = 250;
-/// Alerts need details too.
-const DETAILS_FOR_STARTS_MAX: usize = DETAILS_MAX / 4 * 3;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RunRequest<'a> {

@@ -11,7 +11,7 @@ pub(super) struct StreamConsumerActor;
 impl Actor for StreamConsumerActor {
     type Msg = WorkerEvent;
     type State = Attempt;
-    type Arguments = (Attempt, u32);
+    type Arguments = (Attempt, u64);
 
     async fn pre_start(
         &self,

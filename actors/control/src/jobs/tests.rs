@@ -118,18 +118,18 @@ impl Log {
     }
 
     /// Returns the parts that nodes hold, each with its node.
-    fn held(&self, id: &str) -> Vec<(u32, u64)> {
+    fn held(&self, id: &str) -> Vec<(u64, u64)> {
         let known = runs_of(&self.job).into_iter().find(|run| run.id == id).unwrap();
         known.parts.iter().filter_map(|(number, known)| Some((*number, known.part.on?.node))).collect()
     }
 
     /// Returns the update of a part that its assignee would propose.
-    fn say(&mut self, id: &str, number: u32, change: impl FnOnce(Partition) -> Partition) -> DetailUpdate {
+    fn say(&mut self, id: &str, number: u64, change: impl FnOnce(Partition) -> Partition) -> DetailUpdate {
         let known = runs_of(&self.job).into_iter().find(|run| run.id == id).unwrap().parts[&number].clone();
         set_detail(&self.job, format!("part {id}/{number:04}"), known.index, &change(known.part))
     }
 
-    fn scored(&mut self, id: &str, number: u32) {
+    fn scored(&mut self, id: &str, number: u64) {
         let said = self.say(id, number, |part| Partition {
             on: None,
             pieces: vec![format!("{number}")],
@@ -171,9 +171,9 @@ fn a_run_is_planned_by_one_scored_by_all_and_shown_by_one() {
 fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
     let mut log = Log::new(SPEC, &[1, 2]);
     let finish = |log: &mut Log, number: u32| {
-        let token = runs_of(&log.job)[0].parts[&number].index.get();
+        let token = runs_of(&log.job)[0].parts[&u64::from(number)].index.get();
         assert_eq!(fate(&log.job, "A", number, token), Some(AttemptOutcome::Wait));
-        let done = log.say("A", number, |part| {
+        let done = log.say("A", number.into(), |part| {
             let logged = part.on.map(|on| LoggedAttempt { node: on.node, token });
             Partition { on: None, pieces: vec![number.to_string()], logged, rows: 10, ..part }
         });
@@ -255,6 +255,16 @@ fn a_stream_keeps_nothing_of_a_removed_node() {
     let declared = ParsedJob::new(&log.job, Some(job(spec)), log.version.clone());
     log.take(removed_consumers(&declared, |node| node == 1));
     assert_eq!(log.held(&id), [(1, 1)]);
+}
+
+#[test]
+fn a_node_with_a_large_id_gets_its_consumer() {
+    let (spec, node) =
+        (r#"{"model": "churn", "from": "kafka://b:9092/in", "to": "kafka://b:9092/out"}"#, 1 << 40);
+    let mut log = Log::new(spec, &[node]);
+    log.workers.values_mut().for_each(|worker| worker.places = vec!["kafka://b:9092".to_owned()]);
+    while log.look() > 0 {}
+    assert_eq!(log.held(&runs_of(&log.job)[0].id), [(node, node)]);
 }
 
 #[test]

@@ -8,11 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use datafusion::arrow::array::RecordBatch;
-use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef, TimeUnit};
-use datafusion::arrow::json::ReaderBuilder;
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef};
 use datafusion::arrow::util::pretty::pretty_format_batches;
 use datafusion::catalog::TableProvider;
-use datafusion::datasource::MemTable;
 use datafusion::datasource::empty::EmptyTable;
 use datafusion::datasource::file_format::parquet::ParquetFormat;
 use datafusion::datasource::listing::{ListingOptions, ListingTable, ListingTableConfig, ListingTableUrl};
@@ -25,6 +23,7 @@ use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
 use datafusion::sql::parser::Statement;
 use futures::StreamExt;
 
+use super::events_table;
 use super::joined_tables::JoinedTables;
 use super::label_joins;
 use super::labels;
@@ -128,7 +127,7 @@ pub async fn answer(
     };
     add(&context, labels_name, labels)?;
     if let Some(events) = &beside.events {
-        add(&context, "events", events_table(events)?)?;
+        add(&context, "events", events_table::open(events)?)?;
     }
     let state = context.state();
     let dialect = state.config().options().sql_parser.dialect;
@@ -304,21 +303,6 @@ fn in_several_types(
     }
     let schema = tables.first().map(|table| table.schema()).ok_or(RowsError::NothingRecorded)?;
     Ok(Arc::new(JoinedTables { schema, tables }))
-}
-
-fn events_table(path: &Path) -> Result<Arc<dyn TableProvider>, RowsError> {
-    let field = |name: &str, data_type: DataType| Field::new(name, data_type, true);
-    let schema = Arc::new(Schema::new(vec![
-        field("log_index", DataType::Int64),
-        field("time", DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into()))),
-        field("principal", DataType::Utf8),
-        field("class", DataType::Utf8),
-        field("kind", DataType::Utf8),
-        field("event", DataType::Utf8),
-    ]));
-    let lines = BufReader::new(File::open(path)?);
-    let rows = ReaderBuilder::new(Arc::clone(&schema)).build(lines)?.collect::<Result<Vec<_>, _>>()?;
-    Ok(Arc::new(MemTable::try_new(schema, vec![rows])?))
 }
 
 /// Bytes that a query may use on the disk with this folder.

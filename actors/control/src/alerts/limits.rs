@@ -1,0 +1,119 @@
+//! Finds the limits of the replicated state that ordinary use is about to reach. Pure.
+
+use starling_domain::State;
+use starling_domain::members::MEMBERS_MAX;
+use starling_domain::models::{MODELS_MAX, VERSIONS_PER_MODEL_MAX};
+use starling_domain::resources::{DETAILS_FOR_STARTS_MAX, DOCUMENTS_BYTES_MAX, RESOURCES_MAX};
+use starling_proto::admin::Finding;
+
+use super::found;
+
+const NEAR_PERCENT: usize = 80;
+
+struct Limit {
+    used: usize,
+    max: usize,
+    what: &'static str,
+    /// Says what is refused at the limit, and what to do.
+    advice: &'static str,
+}
+
+impl Limit {
+    fn finding(&self, about: &str, command: &str) -> Option<Finding> {
+        let Self { used, max, what, advice } = *self;
+        (used * 100 >= max * NEAR_PERCENT).then(|| {
+            let why = format!("it has {used} of at most {max} {what}; {advice}");
+            found("limitNear", about.to_owned(), why, command.to_owned())
+        })
+    }
+}
+
+pub(super) fn findings(state: &State) -> Vec<Finding> {
+    let resources = &state.resources;
+    let of_cluster = [
+        (
+            Limit {
+                used: state.models.iter().count(),
+                max: MODELS_MAX,
+                what: "models",
+                advice: "more are refused, so delete unused ones with `starling model delete`",
+            },
+            "starling get models",
+        ),
+        (
+            Limit {
+                used: state.members.iter().count(),
+                max: MEMBERS_MAX,
+                what: "members",
+                advice: "more cannot join, so remove replaced ones with `starling node remove`, or shorten `forget_after`",
+            },
+            "starling get nodes",
+        ),
+        (
+            Limit {
+                used: resources.iter().count(),
+                max: RESOURCES_MAX,
+                what: "resources",
+                advice: "more are refused, so delete expired silences and tokens, and unused jobs and alerts",
+            },
+            "starling get silences",
+        ),
+        (
+            Limit {
+                used: resources.documents_bytes(),
+                max: DOCUMENTS_BYTES_MAX,
+                what: "bytes of resources",
+                advice: "more are refused, so delete unused ones; old versions take their drift references with them",
+            },
+            "starling get driftreferences",
+        ),
+        (
+            Limit {
+                used: resources.details(),
+                max: DETAILS_FOR_STARTS_MAX,
+                what: "runs, partitions, alert states and other details",
+                advice: "then no job can be started for a date, so delete unused jobs and old versions",
+            },
+            "starling get jobs",
+        ),
+    ];
+    let of_models = state.models.iter().filter_map(|model| {
+        let advice = "more are refused, so set `keepVersions` in its manifest, or delete old ones";
+        let limit =
+            Limit { used: model.versions.len(), max: VERSIONS_PER_MODEL_MAX, what: "versions", advice };
+        limit.finding(&format!("model {}", model.name), &format!("starling get versions {}", model.name))
+    });
+    of_cluster
+        .iter()
+        .filter_map(|(limit, command)| limit.finding("cluster", command))
+        .chain(of_models)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_states::TestState;
+
+    #[test]
+    fn a_limit_is_shown_with_its_remedy_from_four_fifths_on() {
+        let mut cluster = TestState::default();
+        for _ in 0..799 {
+            cluster.register("hourly");
+            cluster.join();
+        }
+        assert_eq!(findings(&cluster.state), []);
+        cluster.register("hourly");
+        cluster.join();
+        let found = Vec::from_iter(
+            findings(&cluster.state).into_iter().map(|it| format!("{} {}: {}", it.signal, it.about, it.why)),
+        );
+        let [members, versions] = &found[..] else { panic!("{found:?}") };
+        assert!(members.starts_with("limitNear cluster: it has 800 of at most 1000 members;"), "{members}");
+        assert!(
+            versions.starts_with("limitNear model hourly: it has 800 of at most 1000 versions;"),
+            "{versions}"
+        );
+        assert!(versions.contains("`keepVersions`"), "{versions}");
+    }
+}
