@@ -201,6 +201,10 @@ life: build packages-interop $(REDIS) ## Check every answer through seeded relea
 	cd tests/interop && $(TEST_ENVIRONMENT) python3 -m life --seeds $(if $(filter file,$(origin SEEDS)),1-10,$(SEEDS)) $(if $(EVENTS),--events $(EVENTS)) \
 	    $(if $(filter-out 0,$(SHRINK)),--shrink)
 
+.PHONY: ageing
+ageing: build ## Run a cluster through three simulated years, with a join and a restore after every month (SEED=1 DAYS=1096)
+	cd tests/interop && STARLING_BIN=$(CURDIR)/target/debug/starling python3 -m ageing $(if $(SEED),--seed $(SEED)) $(if $(DAYS),--days $(DAYS))
+
 .PHONY: interop
 interop: ## Run only the Python suites: official clients, browsers, brokers, bad input
 	@$(MAKE) check P='test_*'

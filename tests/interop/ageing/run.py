@@ -1,0 +1,176 @@
+"""Lives through the days of a plan, and checks a join and a backup after every month."""
+
+import json
+import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+from onnx_file import text
+from sum_model import sum_of
+
+from ageing.cluster import Cluster
+from ageing.plan import draw_days
+from node import ROOT, eventually, listed
+
+KEEP_VERSIONS = 3
+REWARD_HISTORY_DAYS = 30
+# Sixteen small files are merged into one.
+AUDIT_FILES_MAX = 40
+ARMS = {"v1": "50%", "v2": "50%"}
+# These say what a node has loaded or counted, which a restored one does anew.
+OF_THE_MOMENT = {"loaded_on", "missing_on", "idle", "traffic", "shadow_traffic", "reported_by", "gates", "next"}
+RESOURCES = ("versionretentions", "alerts", "templates")
+
+
+def lasting(answer):
+    if isinstance(answer, list):
+        return [lasting(item) for item in answer]
+    if isinstance(answer, dict):
+        return {name: lasting(value) for name, value in answer.items() if name not in OF_THE_MOMENT}
+    return answer
+
+
+def contents_of(node):
+    """The models, routes, rollouts and resources."""
+
+    def get(kind):
+        return listed(json.loads(node.run("get", kind, "-o", "json")))
+
+    found = {kind: lasting(get(kind)) for kind in ("models", "routes")}
+    fields = ("name", "spec", "phase", "ending", "stage", "weights", "before", "revision", "started_at_index")
+    found["rollouts"] = [{field: rollout[field] for field in fields} for rollout in get("rollouts")]
+    return found | {kind: [(one["metadata"], one["spec"]) for one in get(kind)] for kind in RESOURCES}
+
+
+def events_of(node, of_class):
+    """Without their descriptions, which use the labels of today's versions."""
+    events = map(json.loads, node.run("events", "--class", of_class, "-o", "json").splitlines())
+    return [(event["log_index"], event["wall_time"], event["kind"], event["event"]) for event in events]
+
+
+def require_equal(found, expected, what):
+    if found != expected:
+        if isinstance(found, dict):
+            found, expected = list(found.items()), list(expected.items())
+        differing = next((pair for pair in zip(found, expected, strict=False) if pair[0] != pair[1]), None)
+        raise AssertionError(f"{what}: {len(found)} instead of {len(expected)} items; the first to differ: {differing}")
+
+
+class Years:
+    def __init__(self, cluster):
+        self.cluster, self.experiment, self.explained, self.first_rewards = cluster, None, {}, None
+        node = cluster.nodes[0]
+        for model in ("bandit", "trial"):
+            node.apply("Model", model, {"versions": {label: {"artifact": self.file(label)} for label in ARMS}})
+        bandit = {"arms": ARMS, "reward": "conversion", "floor": "5%", "publishEvery": "1s"}
+        node.apply("Rollout", "permanent", {"model": "bandit", "from": "v1", "strategy": {"bandit": bandit}})
+        node.apply("Alert", "errors", {"when": {"signal": "errorRatio", "above": "1%"}})
+        steps = [{"weight": "50%", "pause": "100ms"}, {"weight": "100%"}]
+        node.apply("Template", "at-once", {"strategy": {"canary": {"steps": steps}}, "interval": "100ms"})
+        cluster.run("release", "daily", self.file("first"))
+        node.apply("Model", "daily", {"keepVersions": KEEP_VERSIONS})
+        self.remember_a_decision()
+
+    def file(self, name):
+        """A model with a digest of its own. Field 6 is its description."""
+        path = self.cluster.folder / f"{name}.onnx"
+        path.write_bytes(sum_of("x") + text(6, name))
+        return path
+
+    def predict(self, model, node):
+        status, headers, body = node.post(f"/v1/models/{model}:predict", {"x": 1})
+        assert status == 200, body
+        return headers["x-starling-decision"]
+
+    def reward(self, model, rewards):
+        for number, value in enumerate(rewards):
+            node = self.cluster.nodes[number % len(self.cluster.nodes)]
+            status, _, body = node.post("/v1/feedback", {"decision": self.predict(model, node), "value": value})
+            assert status == 200, body
+
+    def remember_a_decision(self):
+        for model in ("daily", "bandit"):
+            decision = self.predict(model, self.cluster.nodes[0])
+            self.explained[decision] = self.cluster.run("explain", decision)
+
+    def release(self, label):
+        """A stage ends only when the candidate has answered a request."""
+        command = ("release", "daily", self.file(label), "--label", label, "--template", "at-once", "--wait")
+        with ThreadPoolExecutor() as pool:
+            released = pool.submit(self.cluster.run, *command)
+            eventually(
+                "the release ends", lambda: self.predict("daily", self.cluster.nodes[-1]) and released.done(), 90
+            )
+            released.result()
+
+    def live(self, day):
+        cluster = self.cluster
+        cluster.set_day(day.number)
+        self.release(f"day{day.number}")
+        self.reward("bandit", day.rewards)
+        if self.experiment:
+            self.reward("trial", day.rewards)
+            cluster.run("rollout", "abort", self.experiment)
+            self.experiment = None
+        elif day.starts_experiment:
+            self.experiment, test = f"trial-{day.number}", {"arms": ARMS, "minRewards": 100_000}
+            cluster.nodes[0].apply(
+                "Rollout", self.experiment, {"model": "trial", "from": "v1", "strategy": {"abTest": test}}
+            )
+        if day.restarted is not None:
+            cluster.restart(cluster.nodes[day.restarted])
+        if day.replaced is not None:
+            cluster.join()
+            cluster.remove(cluster.nodes[day.replaced])
+
+    def check_month(self, day):
+        cluster, oldest = self.cluster, self.cluster.nodes[0]
+        # Nothing may change between the backup and the comparison.
+        cluster.run("rollout", "pause", "permanent")
+        eventually("old versions are deleted", lambda: len(cluster.get("versions", "daily")) == KEEP_VERSIONS, 60)
+        events = events_of(oldest, "audit")
+        assert not any(kind == "HistoryLost" for _, _, kind, _ in events), "no history is lost"
+        self.first_rewards = self.first_rewards or events_of(oldest, "telemetry")
+
+        began = time.monotonic()
+        newcomer = cluster.join()
+        seconds = time.monotonic() - began
+        assert newcomer.metric("starling_raft_snapshots_installed"), "the new node has needed a snapshot"
+        self.check_past(newcomer, events, "a new node")
+        cluster.run("cluster", "verify")
+
+        backup = cluster.folder / "backup.tar"
+        contents = contents_of(newcomer)
+        newcomer.run("cluster", "backup", backup)
+        restored = cluster.start("--restore", backup)
+        require_equal(contents_of(restored), contents, "a restored backup")
+        self.check_past(restored, events, "a restored backup")
+        restored.kill()
+        shutil.rmtree(restored.data)
+
+        history = oldest.data / "history"
+        eventually("small files are merged", lambda: len(list(history.glob("audit-*"))) <= AUDIT_FILES_MAX)
+        if day.number > 2 * REWARD_HISTORY_DAYS:
+            first = self.first_rewards
+            eventually("old rewards expire", lambda: events_of(oldest, "telemetry")[0][0] > first[0][0])
+        cluster.remove(oldest)
+        cluster.run("rollout", "resume", "permanent")
+        self.remember_a_decision()
+        return f"day {day.number}: {len(events)} events, and a new node was ready after {seconds:.1f} s"
+
+    def check_past(self, node, events, what):
+        require_equal(events_of(node, "audit")[: len(events)], events, f"the events of {what}")
+        # Those of the first day, and of the last month.
+        decisions = list(self.explained)
+        for decision in {*decisions[:2], *decisions[-2:]}:
+            require_equal([node.run("explain", decision)], [self.explained[decision]], f"an explanation by {what}")
+
+
+def age(seed, days, step, report):
+    with ExitStack() as stack:
+        years = Years(Cluster(stack, ROOT / f"target/ageing/seed-{seed}"))
+        for day in draw_days(seed, days, step):
+            years.live(day)
+            if day.ends_month:
+                report(years.check_month(day))
