@@ -57,6 +57,12 @@ bench-models: release ## Measure idle and registered models, and a cold start (O
 	    python3 bench/models/measure.py $(if $(filter-out 0,$(QUICK)),--quick) $(if $(ONLY),--only $(ONLY)) \
 	    $(if $(LOADED),--loaded $(LOADED)) $(if $(REGISTERED),--registered $(REGISTERED))
 
+.PHONY: bench-age
+bench-age: release ## Measure a join, a restart and `explain` with three years of history beside one week (needs 8 GB of disk)
+	cargo build --locked --release --package starling-raft --example aged_backup
+	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=tests/interop \
+	    python3 bench/age/measure.py target/release/examples/aged_backup $(if $(filter-out 0,$(QUICK)),--quick)
+
 .PHONY: bench-scaling
 bench-scaling: release packages-interop ## Count failed requests while a cluster grows from 3 to 9 nodes and back (ROUNDS=10)
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:tests/interop \

@@ -32,7 +32,7 @@ class Node:
     Its output goes to `log` if that is given.
     """
 
-    def __init__(self, *flags, data=None, starts_alone=True, log=None):
+    def __init__(self, *flags, data=None, starts_alone=True, log=None, start_seconds=START_LIMIT_SECONDS):
         self._folder = tempfile.TemporaryDirectory(prefix="starling-interop-")
         folder = Path(self._folder.name)
         self._log = log or open(folder / "node.log", "wb")
@@ -42,6 +42,7 @@ class Node:
         ports = [flag for name in ("rest", "grpc", "metrics", "peer") for flag in (f"--{name}-port", "0")]
         self._command = [BINARY, "serve", "--data-dir", self.data, "--ready-file", self._ready_file, *ports, *flags]
         self._starts_alone = starts_alone
+        self._start_seconds = start_seconds
         self._environment = environment = dict(os.environ)
         if FETCHED_RUNTIME:
             environment.setdefault("ORT_DYLIB_PATH", str(FETCHED_RUNTIME))
@@ -66,7 +67,7 @@ class Node:
         self.peer = addresses["peer"]
 
     def _wait_for_addresses(self, ready_file, must_be_ready):
-        deadline = time.monotonic() + START_LIMIT_SECONDS
+        deadline = time.monotonic() + self._start_seconds
         while time.monotonic() < deadline:
             if self._process.poll() is not None:
                 raise AssertionError(f"starling ended with {self._process.returncode}:\n{self.log()}")
