@@ -33,8 +33,6 @@ use crate::traffic::ledgers::Ledgers;
 use crate::traffic::traffic_section::TrafficSection;
 use crate::traffic::windows::{MARK_EVERY, has_windows};
 
-/// Most nodes whose reports are kept. Those of further nodes are ignored.
-const NODES_MAX: usize = 256;
 /// Largest report, and largest answer with the reports of all nodes.
 const REPORT_BYTES_MAX: usize = 64 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,7 +52,12 @@ pub struct NodeReports {
     peers: Peers,
     sections: Mutex<Vec<Section>>,
     sequence: AtomicU64,
+    /// Has only members, once `run` has seen their removal.
     latest: Mutex<LatestReports>,
+    /// The counts that another node has confirmed, and the term in which it led.
+    delivered: Mutex<Option<(u64, Delivered)>>,
+    /// The counts that this node has taken from itself. Its own reports are made and taken under this lock.
+    delivered_here: Mutex<Option<Delivered>>,
     looked_at: tokio::sync::Mutex<Option<LookedAt>>,
 }
 
@@ -87,10 +90,6 @@ fn keep(
     take_counts: impl FnOnce(&mut NodeReport) -> bool,
 ) -> bool {
     let node_id = NodeId::new(report.node_id);
-    if latest.len() >= NODES_MAX && !latest.contains_key(&node_id) {
-        tracing::warn!(node = %node_id, limit = NODES_MAX, "the report of one node too many is ignored");
-        return false;
-    }
     let known = latest.entry(node_id).or_insert(Latest { heard: now, whole: None });
     known.heard = now;
     let before = known.whole.as_ref().map_or(&[][..], |(_, whole)| &whole.windows);
@@ -108,7 +107,20 @@ impl NodeReports {
         let (sections, sequence, latest) = (Mutex::default(), AtomicU64::default(), Mutex::default());
         let looked_at = tokio::sync::Mutex::default();
         let scale = LatestScale::new(interval);
-        Self { traffic, notified, scale, consensus, peers, sections, sequence, latest, looked_at }
+        let (delivered, delivered_here) = (Mutex::default(), Mutex::default());
+        Self {
+            traffic,
+            notified,
+            scale,
+            consensus,
+            peers,
+            sections,
+            sequence,
+            latest,
+            delivered,
+            delivered_here,
+            looked_at,
+        }
     }
 
     /// From now on, `fill` adds a section to this node's reports.
@@ -121,46 +133,84 @@ impl NodeReports {
     pub(crate) async fn run(self: Arc<Self>, interval: Duration) {
         let mut rounds = tokio::time::interval(interval);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut delivered, mut delivered_in_term) = (None, 0);
         loop {
             rounds.tick().await;
+            self.tidy();
             self.traffic.requests.exposures.collect();
-            // Made without a leader too, since plots go on.
-            let (report, ledgers) = self.own_report();
-            let status = self.consensus.status();
-            let Some(leader) = status.leader else { continue };
-            let known = delivered.take().filter(|_| delivered_in_term == status.term);
-            match self.report_to(leader, report, ledgers, known).await {
-                Ok(known) => (delivered, delivered_in_term) = (known, status.term),
-                Err(reason) => tracing::debug!(%leader, %reason, "the leader did not get this node's report"),
+            if let Err(reason) = self.report().await {
+                tracing::debug!(%reason, "the leader did not get this node's report");
             }
         }
     }
 
-    /// Leaves out the counts that are `known` to the leader. Returns those that the next report can leave out.
-    async fn report_to(
-        &self,
-        leader: NodeId,
-        mut report: NodeReport,
-        ledgers: Ledgers,
-        known: Option<Delivered>,
-    ) -> Result<Option<Delivered>, String> {
-        let units = self.traffic.add_units(&mut report, leader);
-        let (listener, delivered) = if leader == self.consensus.node_id() {
-            self.accept_own((report, ledgers));
-            (self.listener(), None)
-        } else {
-            let delivered = changes::write(&mut report, ledgers, known);
-            let answer = self.send(leader, report).await?;
-            self.notified.learn(&answer);
-            if let Some(scale) = answer.scale {
-                self.scale.set(scale);
+    /// The only place where reports and counts are freed, so that no reader changes what the next one sees.
+    fn tidy(&self) {
+        let members = &self.consensus.applied().state.members;
+        self.latest.lock().retain(|node_id, _| members.get(*node_id).is_some());
+        self.traffic.tidy();
+    }
+
+    /// Reports the requests since the last report, when this node has answered its last one. Gives up after `timeout`.
+    pub(crate) async fn report_last(&self, timeout: Duration) {
+        let counted = self.traffic.read();
+        let term = self.consensus.status().term;
+        let of_term = |(in_term, known): &(u64, Delivered)| (*in_term == term).then(|| known.ledgers.clone());
+        let delivered = self.delivered.lock().as_ref().and_then(of_term);
+        if counted == delivered.unwrap_or_default() {
+            return;
+        }
+        let mut reason = "no answer".to_owned();
+        let until_confirmed = async {
+            while let Err(error) = self.report().await {
+                reason = error;
+                tokio::time::sleep(ASK_AGAIN).await;
             }
-            self.traffic.want_windows(answer.windows_ms.iter().copied().map(Duration::from_millis));
-            (Listener { node: leader, boot: answer.boot }, answer.accepts_changes.then_some(delivered))
         };
-        self.traffic.requests.exposures.confirm(listener, &units);
-        Ok(delivered)
+        if tokio::time::timeout(timeout.min(REPORT_TIMEOUT), until_confirmed).await.is_err() {
+            tracing::warn!(%reason, "the leader did not get the last counts of this node; gates and alerts lack them");
+        }
+    }
+
+    /// Sends a report to the leader, without the counts that it has. Fails unless it confirms them.
+    async fn report(&self) -> Result<(), String> {
+        let status = self.consensus.status();
+        let known = self.delivered.lock().take().filter(|(term, _)| *term == status.term);
+        if status.leader == Some(self.consensus.node_id()) {
+            return if self.report_here() { Ok(()) } else { Err("it takes no counts yet".to_owned()) };
+        }
+        // Made without a leader too, since plots go on.
+        let (mut report, ledgers) = self.own_report();
+        let leader = status.leader.ok_or("there is no leader")?;
+        let units = self.traffic.add_units(&mut report, leader);
+        let delivered = changes::write(&mut report, ledgers, known.map(|(_, known)| known));
+        let answer = self.send(leader, report).await?;
+        self.notified.learn(&answer);
+        if let Some(scale) = answer.scale {
+            self.scale.set(scale);
+        }
+        self.traffic.want_windows(answer.windows_ms.iter().copied().map(Duration::from_millis));
+        self.traffic.requests.exposures.confirm(Listener { node: leader, boot: answer.boot }, &units);
+        if !answer.accepts_changes {
+            return Err(format!("node {leader} has not confirmed the counts"));
+        }
+        self.traffic.free(&delivered.ledgers);
+        *self.delivered.lock() = Some((status.term, delivered));
+        Ok(())
+    }
+
+    /// Takes this node's own report, as the leader. Returns false if [`Self::accept`] does.
+    fn report_here(&self) -> bool {
+        let mut known = self.delivered_here.lock();
+        let (mut report, ledgers) = self.own_report();
+        let units = self.traffic.add_units(&mut report, self.consensus.node_id());
+        let delivered = changes::write(&mut report, ledgers, known.take());
+        if !self.accept(report) {
+            return false;
+        }
+        self.traffic.requests.exposures.confirm(self.listener(), &units);
+        self.traffic.free(&delivered.ledgers);
+        *known = Some(delivered);
+        true
     }
 
     async fn send(&self, to: NodeId, report: NodeReport) -> Result<NodeReportResponse, String> {
@@ -213,15 +263,13 @@ impl NodeReports {
         self.scale.current().filter(|scale| raft.is_leader && scale.term == raft.term)
     }
 
-    /// Keeps a node's report. Every node does this, in case it becomes the leader. Returns true if the next
+    /// Keeps a member's report. Every node does this, in case it becomes the leader. Returns true if the next
     /// report may have only the changes since this one.
     pub(crate) fn accept(&self, report: NodeReport) -> bool {
-        keep(&mut self.latest.lock(), report, Instant::now(), |report| self.traffic.take_counts(report, None))
-    }
-
-    fn accept_own(&self, (report, ledgers): (NodeReport, Ledgers)) {
-        let take_counts = |report: &mut NodeReport| self.traffic.take_counts(report, Some(ledgers));
-        keep(&mut self.latest.lock(), report, Instant::now(), take_counts);
+        self.consensus.applied().state.members.get(NodeId::new(report.node_id)).is_some()
+            && keep(&mut self.latest.lock(), report, Instant::now(), |report| {
+                self.traffic.take_counts(report)
+            })
     }
 
     /// Identifies this node to those that report to it.
@@ -246,7 +294,7 @@ impl NodeReports {
     pub fn refresh(&self) -> bool {
         let leads = self.consensus.status().is_leader;
         if leads && !self.reported_within(self.consensus.node_id(), OWN_REPORT_MAX_AGE) {
-            self.accept_own(self.own_report());
+            self.report_here();
         }
         leads
     }
@@ -258,10 +306,8 @@ impl NodeReports {
         if !self.consensus.status().is_leader {
             return Err(InferError::Unavailable("this node does not lead; ask the leader".to_owned()));
         }
-        self.accept_own(self.own_report());
-        let state = self.consensus.applied().state;
-        let mut latest = self.latest.lock();
-        latest.retain(|node_id, _| state.members.get(*node_id).is_some());
+        self.report_here();
+        let latest = self.latest.lock();
         let without_counts = |node_id: NodeId| Some(latest.get(&node_id)?.whole.as_ref()?.1.clone());
         Ok(self.traffic.with_counts(without_counts))
     }
@@ -371,14 +417,5 @@ mod tests {
             let whole = whole.as_ref().map(|(at, report)| ((*at - began).as_secs(), report.sequence));
             assert_eq!((*heard, whole), (now, kept.map(|kept| (kept, kept))), "after {second} s");
         }
-    }
-
-    #[test]
-    fn no_more_nodes_are_kept_than_the_limit() {
-        let mut latest = LatestReports::new();
-        for node_id in 0..NODES_MAX as u64 + 10 {
-            keep(&mut latest, NodeReport { node_id, ..NodeReport::default() }, Instant::now(), |_| true);
-        }
-        assert_eq!(latest.len(), NODES_MAX);
     }
 }

@@ -4,13 +4,15 @@
 //! Each thread counts separately, and reading merges the counts into one ledger. The ledger is bounded: it
 //! keeps the newest [`EPOCHS_KEPT_MAX`] epochs of each model separate. Older epochs of a rollout's current
 //! stage are merged into the first epoch of that stage, so that its gates lose nothing. All others are merged
-//! into one cell per version.
+//! into one cell per version. [`in_use`] says which cells are freed.
 
 pub mod cluster_traffic;
 pub mod draw_counts;
+pub mod drops;
 pub mod exposure_recorder;
 pub mod exposures;
 pub mod history;
+pub mod in_use;
 pub mod latency_sketch;
 pub(super) mod ledgers;
 mod metric_alias;
@@ -37,18 +39,16 @@ use starling_domain::Ordinal;
 use starling_proto::peer::node_report::Cell as WireCell;
 
 use super::routing::routing_table::VersionId;
+use super::traffic::in_use::InUse;
 use super::traffic::latency_sketch::LatencySketch;
 use super::traffic::sharded::Sharded;
 use crate::fault::Fault;
 
 /// Number of epochs of one model that are kept separate.
 pub const EPOCHS_KEPT_MAX: usize = 8;
-/// The same limit for counts that span several boots of a node. It is larger than the number of epochs in one
-/// boot.
-const EPOCHS_ADDED_UP_MAX: usize = 4 * EPOCHS_KEPT_MAX;
-/// Most cells of one ledger, enough for ten thousand models with a few versions or epochs each. Requests
-/// beyond it are counted as dropped.
-pub const CELLS_MAX: usize = 65_536;
+/// Most cells of one ledger, enough for ten thousand models with two dozen cells each. Requests beyond it are
+/// counted as dropped.
+pub const CELLS_MAX: usize = 262_144;
 /// Stands for all epochs that are no longer kept separate, and for requests to a model without a route.
 pub const OLDER_EPOCHS: u64 = 0;
 
@@ -89,8 +89,6 @@ pub struct TrafficCell {
 
 /// Counts in a ledger, which must merge exactly in any order.
 pub trait Counts: Clone + Default + Eq {
-    /// Most cells of one ledger.
-    const CELLS_MAX: usize;
     fn merge(&mut self, other: &Self);
     /// Number of requests in this cell.
     fn requests(&self) -> u64;
@@ -197,8 +195,6 @@ impl TrafficCell {
 }
 
 impl Counts for TrafficCell {
-    const CELLS_MAX: usize = CELLS_MAX;
-
     fn merge(&mut self, other: &Self) {
         Self::merge(self, other);
     }
@@ -209,18 +205,11 @@ impl Counts for TrafficCell {
 }
 
 impl<C: Counts> Ledger<C> {
-    /// Adds cells, then merges epochs that are too old.
-    pub fn absorb(&mut self, cells: impl IntoIterator<Item = (CellKey, C)>) {
-        if self.add(cells) {
-            self.fold(EPOCHS_ADDED_UP_MAX, &StageStarts::new());
-        }
-    }
-
-    /// Returns true if there are new keys.
-    fn add(&mut self, cells: impl IntoIterator<Item = (CellKey, C)>) -> bool {
+    /// Adds cells. Returns true if there are new keys.
+    pub fn absorb(&mut self, cells: impl IntoIterator<Item = (CellKey, C)>) -> bool {
         let keys_before = self.cells.len();
         for (key, cell) in cells {
-            if self.cells.len() >= C::CELLS_MAX && !self.cells.contains_key(&key) {
+            if self.cells.len() >= CELLS_MAX && !self.cells.contains_key(&key) {
                 self.dropped = self.dropped.saturating_add(cell.requests());
                 continue;
             }
@@ -257,12 +246,12 @@ impl<C: Counts> Ledger<C> {
                 kept.push((key, cell));
             }
         }
-        self.add(kept);
+        self.absorb(kept);
     }
 
     /// The cell for a key; `None` if there is no room for a new one.
     pub fn cell(&mut self, key: CellKey) -> Option<&mut C> {
-        if self.cells.len() >= C::CELLS_MAX && !self.cells.contains_key(&key) {
+        if self.cells.len() >= CELLS_MAX && !self.cells.contains_key(&key) {
             self.dropped = self.dropped.saturating_add(1);
             return None;
         }
@@ -272,22 +261,18 @@ impl<C: Counts> Ledger<C> {
     /// Merges old epochs. Keeps the newest epochs of each model separate, and the counts from before the
     /// current stage of its rollout.
     pub fn fold_old_epochs(&mut self, stages: &StageStarts) {
-        self.fold(EPOCHS_KEPT_MAX, stages);
-    }
-
-    fn fold(&mut self, kept_max: usize, stages: &StageStarts) {
         let mut epochs: HashMap<u64, BTreeSet<u64>> = HashMap::new();
         for key in self.cells.keys().filter(|key| key.epoch != OLDER_EPOCHS) {
             epochs.entry(key.version.model_id).or_default().insert(key.epoch);
         }
-        epochs.retain(|_, epochs| epochs.len() > kept_max);
+        epochs.retain(|_, epochs| epochs.len() > EPOCHS_KEPT_MAX);
         if epochs.is_empty() {
             return;
         }
         let mut into: Vec<(CellKey, u64)> = Vec::new();
         for key in self.cells.keys().filter(|key| key.epoch != OLDER_EPOCHS) {
             let Some(epochs) = epochs.get(&key.version.model_id) else { continue };
-            let oldest_kept = epochs.iter().rev().nth(kept_max - 1).copied().unwrap_or(OLDER_EPOCHS);
+            let oldest_kept = epochs.iter().rev().nth(EPOCHS_KEPT_MAX - 1).copied().unwrap_or(OLDER_EPOCHS);
             let stage = stages.get(&key.version.model_id).copied().filter(|stage| key.epoch >= *stage);
             let target = stage.unwrap_or(OLDER_EPOCHS);
             if key.epoch < oldest_kept && key.epoch != target {
@@ -301,12 +286,17 @@ impl<C: Counts> Ledger<C> {
         }
     }
 
-    /// Removes the counts of deleted models.
-    pub fn retain_models(&mut self, exists: impl Fn(u64) -> bool) {
-        let gone: Vec<CellKey> =
-            self.cells.keys().filter(|key| !exists(key.version.model_id)).copied().collect();
-        for key in &gone {
-            self.cells.remove(key);
+    /// Removes the cells that nothing needs any more, if they are still as in `confirmed`. A cell must reach the
+    /// leader before it goes, or windows would lack its last requests.
+    pub fn free(&mut self, confirmed: &Self, in_use: &InUse<'_>) {
+        let mut cells = confirmed.cells.iter().peekable();
+        while let Some((key, cell)) = cells.next() {
+            let is_newest = cells.peek().is_none_or(|(next, _)| next.version != key.version);
+            let is_unused = !in_use.exists(key.version)
+                || (key.epoch == OLDER_EPOCHS && is_newest && !in_use.is_named(key.version));
+            if is_unused && self.cells.get(key) == Some(cell) {
+                self.cells.remove(key);
+            }
         }
     }
 
@@ -347,7 +337,7 @@ impl Ledger<TrafficCell> {
         self.cells().map(to_wire).collect()
     }
 
-    /// Reads the cells of a report. Cells beyond the limits are merged or dropped.
+    /// Reads the cells of a report. Cells beyond the limit are dropped.
     pub fn from_wire(cells: &[WireCell]) -> Self {
         let mut ledger = Self::default();
         ledger.absorb(cells.iter().map(TrafficCell::from_wire));
@@ -385,16 +375,16 @@ impl TrafficRecorder {
     pub fn read_by_stage(&self, stages: &StageStarts) -> Ledger {
         let fresh = self.fresh.take_all();
         let mut ledger = self.ledger.lock();
-        if ledger.add(fresh.into_iter().flatten()) {
+        if ledger.absorb(fresh.into_iter().flatten()) {
             ledger.fold_old_epochs(stages);
         }
         ledger.dropped = ledger.dropped.saturating_add(self.dropped.swap(0, Ordering::Relaxed));
         ledger.clone()
     }
 
-    /// Removes the counts of deleted models, as far as they have been read.
-    pub fn retain_models(&self, exists: impl Fn(u64) -> bool) {
-        self.ledger.lock().retain_models(exists);
+    /// See [`Ledger::free`].
+    pub fn free(&self, confirmed: &Ledger, in_use: &InUse<'_>) {
+        self.ledger.lock().free(confirmed, in_use);
     }
 }
 
@@ -487,6 +477,7 @@ mod tests {
         let mut ledger = Ledger::default();
         ledger.absorb((1..=20).map(|epoch| (key(1, 1, epoch), TrafficCell::default())));
         ledger.absorb([(key(2, 1, 1), TrafficCell::default())]);
+        ledger.fold_old_epochs(&StageStarts::new());
         assert!(ledger.cells().any(|(cell, _)| *cell == key(2, 1, 1)));
     }
 
@@ -498,16 +489,6 @@ mod tests {
         ledger.absorb([(key(CELLS_MAX as u64, 1, 1), cell.clone()), (key(0, 1, 1), cell)]);
         assert_eq!(ledger.cells().count(), CELLS_MAX);
         assert_eq!(ledger.dropped(), 3);
-    }
-
-    #[test]
-    fn models_that_are_gone_are_forgotten() {
-        let recorder = TrafficRecorder::default();
-        recorder.record(key(1, 1, 5), RequestOutcome::Failed(Fault::Version));
-        recorder.record(key(2, 1, 5), RequestOutcome::Failed(Fault::Version));
-        assert_eq!(recorder.read().cells_of(1).count(), 1);
-        recorder.retain_models(|model_id| model_id == 2);
-        assert_eq!(recorder.read().cells().count(), 1);
     }
 
     #[test]

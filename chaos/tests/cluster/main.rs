@@ -20,6 +20,7 @@ mod histories;
 mod hot_changes;
 mod imports;
 mod jobs;
+mod lasting_counts;
 mod leaving;
 mod membership;
 mod moving_models;

@@ -6,6 +6,7 @@ mod condition;
 mod controller;
 mod coverage;
 mod current;
+mod dropped_counts;
 mod episode;
 mod evaluator;
 mod history;

@@ -166,6 +166,8 @@ impl RolloutController {
         let Some((traffic, _)) = self.traffic(|model_id| models.contains(&model_id)) else {
             return Vec::new();
         };
+        let in_contact = self.peers.health().borrow().in_contact();
+        self.kept.lock().presence.update(&applied.state, &self.board.view(), &in_contact, at);
         let looked = self.with_view(&applied.state, &traffic, at, |view, rounds| {
             rounds.retain_active(view.state);
             let looked = rounds.evaluate(view, due, at);
@@ -197,7 +199,6 @@ impl RolloutController {
         let quality = self.quality.lock().clone();
         let mut kept = self.kept.lock();
         let SharedState { rounds, presence } = &mut *kept;
-        presence.update(state, &self.board.view(), &health.in_contact(), at);
         let presence = &*presence;
         let view = RoundInput {
             state,
@@ -230,7 +231,8 @@ impl RolloutController {
     fn traffic(&self, wanted: impl Fn(u64) -> bool) -> Option<(Traffic, Vec<NodeId>)> {
         let counts = self.reports.refresh().then(|| self.reports.traffic.counts_of(wanted))?;
         let copies = counts.shadows.iter().map(|(key, cell)| (*key, CopyCounts::from(cell))).collect();
-        let traffic = Traffic { requests: counts.requests, copies, exposures: counts.exposures };
+        let traffic =
+            Traffic { requests: counts.requests, copies, exposures: counts.exposures, drops: counts.drops };
         Some((traffic, counts.reported_by))
     }
 

@@ -41,7 +41,8 @@ pub struct PlanInput<'a> {
     pub unreported: &'a [NodeId],
     /// Conditions that the fence of the route still waits for, in words.
     pub behind_fence: &'a [String],
-    /// The feature stores that a tried version needs and that fail, in words. Its counts say little meanwhile.
+    /// Reasons why the counts say little, in words: a feature store that a tried version needs fails, or a table
+    /// was full.
     pub outages: &'a [String],
     pub memory: &'a PlanMemory,
 }
@@ -198,7 +199,7 @@ fn decide(
         }
         _ => match &rollout.spec.strategy {
             Strategy::AbTest(_) | Strategy::Bandit(_) if !input.outages.is_empty() => {
-                Decided::waiting("nothing while a feature store fails".to_owned(), input.outages.to_vec())
+                Decided::waiting("nothing while the counts say little".to_owned(), input.outages.to_vec())
             }
             Strategy::AbTest(experiment) => arms::decide_experiment(input, experiment, gates, arms),
             Strategy::Bandit(bandit) => arms::decide_bandit(input, bandit, gates, arms),

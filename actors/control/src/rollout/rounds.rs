@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_domain::rollouts::spec::Strategy;
 use starling_domain::{LogIndex, LogTime, Model, NodeId, Rollout, RolloutName, State};
 use starling_proto::peer::node_report::WaitingRollout;
 
@@ -15,7 +16,8 @@ use super::measures::Measures;
 use super::plan::{LostVersions, PlanInput, PlanMemory, RolloutPlan, plan};
 use super::quality_watch::ProgressByRun;
 use starling_serving::lookups::bindings::{self, BoundInput, BoundLookup};
-use starling_serving::traffic::stage_traffic::Traffic;
+use starling_serving::traffic::drops::Drops;
+use starling_serving::traffic::stage_traffic::{Traffic, stage_epochs};
 
 pub struct RoundInput<'a> {
     pub state: &'a State,
@@ -77,8 +79,22 @@ impl RoundInput<'_> {
         Some(PlannedRollout { rollout: Arc::clone(rollout), measures, plan })
     }
 
-    /// Describes the failing stores from which a version that the rollout tries gets an input.
     fn outages(&self, rollout: &Rollout, model: &Model) -> Vec<String> {
+        let mut outages = self.failing_stores(rollout, model);
+        let Drops { through_index, are_continuing } = self.traffic.drops;
+        // A/B tests and bandits have only one stage, so they would never go on.
+        let lacks_counts = match rollout.spec.strategy {
+            Strategy::AbTest(_) | Strategy::Bandit(_) => are_continuing,
+            _ => stage_epochs(rollout).0 <= through_index,
+        };
+        outages.extend(
+            lacks_counts.then(|| "counts that a node has dropped because a table was full".to_owned()),
+        );
+        outages
+    }
+
+    /// Describes the failing stores from which a version that the rollout tries gets an input.
+    fn failing_stores(&self, rollout: &Rollout, model: &Model) -> Vec<String> {
         if self.failing_lookups.is_empty() {
             return Vec::new();
         }
@@ -263,6 +279,31 @@ mod tests {
         );
         assert!(passed > GOOD, "it was good until then: {phase:?}");
         passed - GOOD
+    }
+
+    #[test]
+    fn only_a_stage_that_ran_while_counts_were_dropped_waits_for_them() {
+        let mut world = canary();
+        let began = stage_epochs(&world.rollout()).0;
+        for (through_index, waits) in [(0, false), (began - 1, false), (began, true), (began + 9, true)] {
+            world.traffic.drops = Drops { through_index, are_continuing: false };
+            let view = RoundInput {
+                quality: &BTreeMap::new(),
+                state: &world.cluster.state,
+                traffic: &world.traffic,
+                now: LogTime::from_micros(world.now_micros),
+                unreported: &[],
+                failing_lookups: &BTreeMap::new(),
+                gone: &|_, _| LostVersions::new(),
+            };
+            let rollout = world.cluster.state.rollouts.active().next().unwrap();
+            let waits_for = view.evaluate(rollout, &PlanMemory::default()).unwrap().plan.next.waits_for;
+            assert_eq!(
+                waits_for.iter().any(|what| what.contains("a table was full")),
+                waits,
+                "{waits_for:?}"
+            );
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::traffic::ledgers::Ledgers;
 #[derive(Debug)]
 pub(super) struct Delivered {
     sequence: u64,
-    ledgers: Ledgers,
+    pub(super) ledgers: Ledgers,
     /// The time windows of the last report that included them.
     windows: Vec<Window>,
 }
@@ -77,11 +77,12 @@ mod tests {
 
     use proptest::prelude::*;
     use prost::Message;
-    use starling_domain::Ordinal;
+    use starling_domain::{Ordinal, State};
 
     use super::*;
     use crate::routing::routing_table::VersionId;
     use crate::traffic::cluster_traffic::ClusterTraffic;
+    use crate::traffic::in_use::InUse;
     use crate::traffic::windows::{Totals, WINDOWS, Windows};
     use crate::traffic::{CellKey, RequestOutcome, TrafficRecorder};
 
@@ -170,7 +171,8 @@ mod tests {
             let mut pair = Pair::default();
             for (requests, deleted, fate) in rounds {
                 requests.into_iter().for_each(|(model_id, epoch)| pair.ask(model_id, epoch));
-                pair.recorder.retain_models(|model_id| Some(model_id) != deleted);
+                // In an empty state, all models up to its index have been deleted.
+                pair.recorder.free(&pair.recorder.read(), &InUse::new(&State::default(), deleted.unwrap_or(0)));
                 pair.report(fate);
             }
             pair.report(Fate::Delivered);

@@ -553,6 +553,8 @@ impl Inference {
         if !inner.admission.wait_until_empty(deadline.saturating_duration_since(Instant::now())).await {
             tracing::warn!(in_flight = self.in_flight(), ?timeout, "requests are cut off by the shutdown");
         }
+        // It gets some time even if requests have used it all.
+        inner.reports.report_last(timeout / 2).await;
         inner.reports.save_history().await;
         inner.host.shutdown(deadline.saturating_duration_since(Instant::now())).await;
     }

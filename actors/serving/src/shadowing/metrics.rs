@@ -67,7 +67,7 @@ impl ShadowCollector {
     fn by_version(&self) -> BTreeMap<(String, String), ShadowCell> {
         let table = self.routing.table();
         let models: HashMap<u64, _> = table.models().map(|model| (model.model.id, model)).collect();
-        let ledger = self.recorder.read(|model_id| models.contains_key(&model_id));
+        let ledger = self.recorder.read();
         let mut by_version: BTreeMap<(String, String), ShadowCell> = BTreeMap::new();
         for (key, cell) in ledger.cells() {
             let Some(model) = models.get(&key.version.model_id) else { continue };

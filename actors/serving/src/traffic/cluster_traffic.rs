@@ -1,32 +1,37 @@
 //! The newest counts of every node, kept by the leader. Reports may be lost, repeated or overtaken, but each
 //! request is counted once.
 //!
-//! Counts are cumulative since the node's boot. When a node restarts, the counts of its earlier boots are
-//! kept beside the current ones. They are kept only in the leader's memory: a new leader knows only of boots
-//! that ended while it was the leader.
+//! Counts are cumulative since the node's boot. When a node restarts or is removed, its counts are added to those
+//! of all boots that have ended.
 
 use std::collections::BTreeMap;
 
 use starling_domain::{NodeId, State};
 use starling_proto::peer::NodeReport;
 
+use super::drops::{DropCounts, Drops};
 use super::exposures::Exposures;
+use super::in_use::{FreedFor, InUse};
 use super::ledgers::Ledgers;
+use super::stage_traffic::stage_starts;
 use super::{CellKey, Counts, Ledger, TrafficCell};
 use crate::traffic::shadow_cells::ShadowCell;
 
+/// The newest counts of a member's boot.
 #[derive(Debug, Default)]
-struct NodeTraffic {
+struct RunningBoot {
     boot: u64,
     sequence: u64,
-    current: Ledgers,
-    earlier_boots: Ledgers,
+    ledgers: Ledgers,
 }
 
 /// The counts of all nodes.
 #[derive(Debug, Default)]
 pub struct ClusterTraffic {
-    by_node: BTreeMap<NodeId, NodeTraffic>,
+    by_node: BTreeMap<NodeId, RunningBoot>,
+    /// The counts of all boots that have ended, together.
+    ended: Ledgers,
+    ended_freed_for: FreedFor,
     /// Units of all nodes together, since a unit may send requests to any node.
     exposures: Exposures,
 }
@@ -35,67 +40,66 @@ impl ClusterTraffic {
     /// Applies a report. Returns false, and changes nothing, if it is older or repeated, or has only the changes
     /// since a report that is not the newest one here.
     pub fn accept(&mut self, report: &NodeReport) -> bool {
-        let Some(current) = self.advance_to(report) else { return false };
-        match report.changes_since {
-            0 => *current = Ledgers::from_wire(report),
-            _ => current.apply_changes(report),
-        }
-        true
-    }
-
-    /// Like [`Self::accept`], for this node's own report, whose counts need not be written into it.
-    pub(crate) fn accept_own(&mut self, report: &NodeReport, ledgers: Ledgers) -> bool {
-        let Some(current) = self.advance_to(report) else { return false };
-        *current = ledgers;
-        true
-    }
-
-    /// Makes the report the newest of its node, and returns the counts that it must update.
-    fn advance_to(&mut self, report: &NodeReport) -> Option<&mut Ledgers> {
         self.exposures.add_from_wire(&report.exposures);
-        let known = self.by_node.entry(NodeId::new(report.node_id)).or_default();
-        let newest = (known.boot, known.sequence);
+        let node_id = NodeId::new(report.node_id);
+        let newest = self.by_node.get(&node_id).map_or((0, 0), |known| (known.boot, known.sequence));
         let lacks_base = report.changes_since > 0 && (report.boot, report.changes_since) != newest;
         if lacks_base || (report.boot, report.sequence) <= newest {
-            return None;
+            return false;
         }
-        if report.boot > known.boot {
-            let ended = std::mem::take(&mut known.current);
-            known.earlier_boots.absorb(&ended);
+        if report.boot > newest.0 {
+            self.end(node_id);
         }
-        known.boot = report.boot;
-        known.sequence = report.sequence;
-        Some(&mut known.current)
+        let known = self.by_node.entry(node_id).or_default();
+        (known.boot, known.sequence) = (report.boot, report.sequence);
+        match report.changes_since {
+            0 => known.ledgers = Ledgers::from_wire(report),
+            _ => known.ledgers.apply_changes(report),
+        }
+        true
     }
 
-    /// Removes the counts of models and nodes that no longer exist.
-    pub fn retain(&mut self, model_exists: impl Fn(u64) -> bool, node_exists: impl Fn(NodeId) -> bool) {
-        self.by_node.retain(|node_id, _| node_exists(*node_id));
-        for known in self.by_node.values_mut() {
-            known.current.retain_models(&model_exists);
-            known.earlier_boots.retain_models(&model_exists);
+    fn end(&mut self, node_id: NodeId) {
+        if let Some(known) = self.by_node.remove(&node_id) {
+            self.ended.absorb(&known.ledgers);
+            self.ended_freed_for = FreedFor::default();
         }
     }
 
-    /// Removes units that no A/B test needs any more.
-    pub fn compact(&mut self, state: &State) {
+    /// Ends the boots of removed nodes, and frees what nothing needs any more. `index` is that of the state. Reports
+    /// of those nodes must be refused from now on, or their counts would be added again.
+    pub fn tidy(&mut self, state: &State, index: u64) {
+        let nodes = self.by_node.keys().copied();
+        for node_id in Vec::from_iter(nodes.filter(|node_id| state.members.get(*node_id).is_none())) {
+            self.end(node_id);
+        }
+        if self.ended_freed_for.is_due(state) {
+            self.ended.tidy(&stage_starts(state), &InUse::new(state, index));
+        }
         self.exposures.compact(state);
+    }
+
+    /// What has found no room here, though its node has counted it.
+    pub(super) fn dropped(&self) -> DropCounts {
+        DropCounts { of_ledgers: self.ended.dropped(), of_tests: self.exposures.dropped() }
+    }
+
+    fn all_ledgers(&self) -> impl Iterator<Item = &Ledgers> {
+        self.by_node.values().map(|known| &known.ledgers).chain([&self.ended])
     }
 
     /// Counts of the `wanted` models, for all nodes together.
     pub fn counts_of(&self, wanted: impl Fn(u64) -> bool) -> ClusterCounts {
         let mut counts =
             ClusterCounts { exposures: self.exposures.of_models(&wanted), ..ClusterCounts::default() };
-        for (node_id, known) in &self.by_node {
-            counts.reported_by.push(*node_id);
-            for ledgers in [&known.earlier_boots, &known.current] {
-                let of_wanted = |key: &CellKey| wanted(key.version.model_id);
-                for (key, cell) in ledgers.drawn.cells().filter(|(key, _)| of_wanted(key)) {
-                    counts.requests.entry(*key).or_default().merge(cell);
-                }
-                for (key, cell) in ledgers.shadows.cells().filter(|(key, _)| of_wanted(key)) {
-                    counts.shadows.entry(*key).or_default().merge(cell);
-                }
+        counts.reported_by.extend(self.by_node.keys());
+        for ledgers in self.all_ledgers() {
+            let of_wanted = |key: &CellKey| wanted(key.version.model_id);
+            for (key, cell) in ledgers.drawn.cells().filter(|(key, _)| of_wanted(key)) {
+                counts.requests.entry(*key).or_default().merge(cell);
+            }
+            for (key, cell) in ledgers.shadows.cells().filter(|(key, _)| of_wanted(key)) {
+                counts.shadows.entry(*key).or_default().merge(cell);
             }
         }
         counts
@@ -104,7 +108,7 @@ impl ClusterTraffic {
     /// Requests to versions of one model that were not drawn by weight, for all nodes together.
     pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, TrafficCell> {
         let mut directed: BTreeMap<CellKey, TrafficCell> = BTreeMap::new();
-        for ledgers in self.by_node.values().flat_map(|known| [&known.earlier_boots, &known.current]) {
+        for ledgers in self.all_ledgers() {
             for (key, cell) in ledgers.directed.cells_of(model_id) {
                 directed.entry(*key).or_default().merge(cell);
             }
@@ -112,11 +116,15 @@ impl ClusterTraffic {
         directed
     }
 
-    /// One report per node, with the counts of all its boots. `without_counts` returns its other sections.
+    /// One report per node. The first also has the counts of ended boots, since readers of every release add up all
+    /// reports. `without_counts` returns the other sections.
     pub fn to_wire(&self, without_counts: impl Fn(NodeId) -> Option<NodeReport>) -> Vec<NodeReport> {
-        let to_wire = |(node_id, known): (&NodeId, &NodeTraffic)| {
-            let mut ledgers = known.earlier_boots.clone();
-            ledgers.absorb(&known.current);
+        let mut ended = Some(&self.ended);
+        let to_wire = |(node_id, known): (&NodeId, &RunningBoot)| {
+            let mut ledgers = known.ledgers.clone();
+            if let Some(ended) = ended.take() {
+                ledgers.absorb(ended);
+            }
             let mut report = NodeReport {
                 node_id: node_id.get(),
                 boot: known.boot,
@@ -139,8 +147,9 @@ pub struct ClusterCounts {
     pub shadows: BTreeMap<CellKey, ShadowCell>,
     /// Units of A/B tests.
     pub exposures: Exposures,
-    /// Nodes whose counts are included, sorted.
+    /// Members whose counts are included, sorted.
     pub reported_by: Vec<NodeId>,
+    pub drops: Drops,
 }
 
 /// All requests that the nodes counted, together.
@@ -173,6 +182,7 @@ mod tests {
 
     use super::*;
     use crate::routing::routing_table::VersionId;
+    use crate::test_states::TestState;
     use crate::traffic::{RequestOutcome, TrafficRecorder};
 
     fn report(node_id: u64, boot: u64, sequence: u64, requests: u64) -> NodeReport {
@@ -210,13 +220,22 @@ mod tests {
     }
 
     #[test]
-    fn removed_nodes_and_deleted_models_are_forgotten() {
+    fn counts_of_removed_nodes_stay_until_their_model_is_deleted() {
+        let mut cluster = TestState::with_ready_versions("digits", 1);
+        let (model_id, member) = (cluster.state.models.get("digits").unwrap().id, cluster.join());
         let mut traffic = ClusterTraffic::default();
-        traffic.accept(&report(1, 1, 1, 3));
-        traffic.accept(&report(2, 1, 1, 4));
-        traffic.retain(|_| true, |node_id| node_id.get() == 2);
-        assert_eq!(requests(&traffic), 4);
-        traffic.retain(|_| false, |_| true);
+        traffic.accept(&report(member.get(), 1, 1, 0));
+        for removed in 1..=300 {
+            let mut last = report(member.get() + removed, 1, 1, 3);
+            last.cells[0].model_id = model_id;
+            traffic.accept(&last);
+            traffic.tidy(&cluster.state, cluster.index);
+        }
+        let counts = traffic.counts_of(|_| true);
+        assert_eq!(counts.requests.values().map(|cell| cell.requests).sum::<u64>(), 900);
+        assert_eq!((requests(&traffic), counts.reported_by), (900, vec![member]));
+        cluster.delete("digits");
+        traffic.tidy(&cluster.state, cluster.index);
         assert_eq!(requests(&traffic), 0);
     }
 

@@ -2,6 +2,7 @@
 //! for the requests without a reward.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use starling_domain::decision::Decision;
 use starling_domain::{Epoch, LogTime, Ordinal};
@@ -37,20 +38,30 @@ impl DrawCell {
 }
 
 #[derive(Debug, Default)]
-pub struct DrawCounts(Sharded<HashMap<DrawCell, u64>>);
+pub struct DrawCounts {
+    fresh: Sharded<HashMap<DrawCell, u64>>,
+    dropped: AtomicU64,
+}
 
 impl DrawCounts {
     pub(super) fn record(&self, decision: &Decision) {
-        let (Some(cell), mut counts) = (DrawCell::of(decision), self.0.local()) else { return };
+        let (Some(cell), mut counts) = (DrawCell::of(decision), self.fresh.local()) else { return };
         if counts.len() < CELLS_MAX || counts.contains_key(&cell) {
             *counts.entry(cell).or_default() += 1;
+        } else {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// Number of requests that were left out.
+    pub fn dropped(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed)
     }
 
     /// Returns the counts since the last call.
     pub fn take(&self) -> BTreeMap<DrawCell, u64> {
         let mut all = BTreeMap::new();
-        self.0
+        self.fresh
             .take_all()
             .into_iter()
             .flatten()

@@ -72,6 +72,11 @@ impl ExposureRecorder {
         kept.all.beyond(told, REPORT_BYTES_MAX)
     }
 
+    /// Number of units that were left out because there were too many sets.
+    pub fn dropped(&self) -> u64 {
+        self.kept.lock().all.dropped()
+    }
+
     pub fn confirm(&self, listener: Listener, news: &[WireExposures]) {
         let mut kept = self.kept.lock();
         if kept.listener != Some(listener) {

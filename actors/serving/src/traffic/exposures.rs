@@ -15,7 +15,7 @@ use starling_domain::{Rollout, State};
 use starling_proto::peer::node_report::Exposures as WireExposures;
 
 /// Most sets of units over all A/B tests, one for each period of equal weights. Each takes 125 KB once a
-/// million units have arrived. Further tests are not checked.
+/// million units have arrived. Further sets are dropped, and A/B tests wait.
 pub const SETS_MAX: usize = 512;
 /// Largest size of a set in a report.
 const SET_BYTES_MAX: usize = 160_000;
@@ -31,6 +31,7 @@ pub struct RouteEpoch {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Exposures {
     sets: BTreeMap<RouteEpoch, Arc<RoaringBitmap>>,
+    dropped: u64,
 }
 
 impl Exposures {
@@ -38,7 +39,14 @@ impl Exposures {
     pub fn add(&mut self, route: RouteEpoch, units: &RoaringBitmap) {
         if self.sets.len() < SETS_MAX || self.sets.contains_key(&route) {
             *Arc::make_mut(self.sets.entry(route).or_default()) |= units;
+        } else {
+            self.dropped = self.dropped.saturating_add(units.len());
         }
+    }
+
+    /// Number of units that were left out.
+    pub fn dropped(&self) -> u64 {
+        self.dropped
     }
 
     /// Units of one route; `None` if there are none.
@@ -49,7 +57,7 @@ impl Exposures {
     /// Units of the `wanted` models.
     pub fn of_models(&self, wanted: impl Fn(u64) -> bool) -> Self {
         let of_wanted = self.sets.iter().filter(|(route, _)| wanted(route.model_id));
-        Self { sets: of_wanted.map(|(route, units)| (*route, Arc::clone(units))).collect() }
+        Self { sets: of_wanted.map(|(route, units)| (*route, Arc::clone(units))).collect(), dropped: 0 }
     }
 
     /// Merges epochs that assigned every bucket to the same arm, because only rules or shadows have changed.

@@ -2,8 +2,9 @@
 
 use starling_proto::peer::NodeReport;
 
+use super::in_use::InUse;
 use super::shadow_cells::ShadowCell;
-use super::{Ledger, TrafficCell};
+use super::{Counts, Ledger, StageStarts, TrafficCell};
 
 /// Cheap to clone.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -48,9 +49,22 @@ impl Ledgers {
         self.shadows.absorb(other.shadows.cells().map(|(key, cell)| (*key, cell.clone())));
     }
 
-    pub(crate) fn retain_models(&mut self, exists: impl Fn(u64) -> bool) {
-        self.drawn.retain_models(&exists);
-        self.directed.retain_models(&exists);
-        self.shadows.retain_models(&exists);
+    /// Merges old epochs and frees unused cells, in counts that no node reports any more.
+    pub(crate) fn tidy(&mut self, stages: &StageStarts, in_use: &InUse<'_>) {
+        fn tidy<C: Counts>(ledger: &mut Ledger<C>, stages: &StageStarts, in_use: &InUse<'_>) {
+            // An epoch that is newer than the state may belong to a stage that it does not know.
+            if ledger.cells().all(|(key, _)| key.epoch <= in_use.index) {
+                ledger.fold_old_epochs(stages);
+            }
+            ledger.free(&ledger.clone(), in_use);
+        }
+        tidy(&mut self.drawn, stages, in_use);
+        tidy(&mut self.directed, stages, in_use);
+        tidy(&mut self.shadows, stages, in_use);
+    }
+
+    /// Number of requests and copies that were not counted because a ledger was full.
+    pub(crate) fn dropped(&self) -> u64 {
+        self.drawn.dropped().saturating_add(self.directed.dropped()).saturating_add(self.shadows.dropped())
     }
 }

@@ -9,16 +9,15 @@ use starling_domain::Ordinal;
 use starling_proto::peer::node_report::{ShadowCell as WireCell, shadow_cell};
 
 use crate::routing::routing_table::VersionId;
+use crate::traffic::in_use::InUse;
 use crate::traffic::latency_sketch::LatencySketch;
-use crate::traffic::{CellKey, Counts, Ledger, StageStarts};
+use crate::traffic::{CELLS_MAX, CellKey, Counts, Ledger, StageStarts};
 
 /// Most outputs of a shadow that are counted separately. Further ones are counted together under
 /// [`FURTHER_OUTPUTS`].
 pub const OUTPUTS_MAX: usize = 64;
 /// No output has this name.
 pub const FURTHER_OUTPUTS: &str = "";
-/// Most cells of one node. Further ones are not counted.
-pub const CELLS_MAX: usize = 512;
 /// Longer output names are cut.
 const NAME_BYTES_MAX: usize = 256;
 
@@ -209,8 +208,6 @@ impl ShadowCell {
 }
 
 impl Counts for ShadowCell {
-    const CELLS_MAX: usize = CELLS_MAX;
-
     fn merge(&mut self, other: &Self) {
         self.copies = self.copies.saturating_add(other.copies);
         self.compared = self.compared.saturating_add(other.compared);
@@ -238,7 +235,7 @@ impl Ledger<ShadowCell> {
         self.cells().map(|(key, cell)| cell.to_wire(key)).collect()
     }
 
-    /// Reads the cells of a report. Cells beyond the limits are merged or dropped.
+    /// Reads the cells of a report. Cells beyond the limit are dropped.
     pub fn from_wire(cells: &[WireCell]) -> Self {
         let mut ledger = Self::default();
         ledger.absorb(cells.iter().map(ShadowCell::from_wire));
@@ -276,8 +273,13 @@ impl ShadowRecorder {
         self.ledger.lock().fold_old_epochs(stages);
     }
 
-    /// All counts since the start, without those of deleted models.
-    pub fn read(&self, exists: impl Fn(u64) -> bool) -> Ledger<ShadowCell> {
+    /// See [`Ledger::free`].
+    pub fn free(&self, confirmed: &Ledger<ShadowCell>, in_use: &InUse<'_>) {
+        self.ledger.lock().free(confirmed, in_use);
+    }
+
+    /// All counts since the start.
+    pub fn read(&self) -> Ledger<ShadowCell> {
         let refused = std::mem::take(&mut *self.refused.lock());
         let mut ledger = self.ledger.lock();
         for ((key, reason), copies) in refused {
@@ -285,7 +287,6 @@ impl ShadowRecorder {
                 cell.dropped(reason, copies);
             }
         }
-        ledger.retain_models(exists);
         ledger.clone()
     }
 }
@@ -334,11 +335,11 @@ mod tests {
         recorder.refuse(key(1, 5), DropReason::NodeBusy);
         recorder.refuse(key(1, 5), DropReason::NodeBusy);
         recorder.refuse(key(2, 5), DropReason::QueueFull);
-        let ledger = recorder.read(|model_id| model_id == 1);
+        let ledger = recorder.read();
         let (found, cell) = ledger.cells().next().unwrap();
         assert_eq!((*found, cell.copies, cell.errors), (key(1, 5), 3, 1));
         assert_eq!(cell.dropped, BTreeMap::from([(DropReason::NodeBusy, 2)]));
-        assert_eq!(recorder.read(|_| true), ledger);
+        assert_eq!(recorder.read(), ledger);
     }
 
     #[test]
@@ -356,7 +357,7 @@ mod tests {
         let recorder = ShadowRecorder::default();
         recorder.count(key(1, 5), |cell| cell.merge(&busy_cell()));
         recorder.count(key(1, 6), ShadowCell::failed);
-        let ledger = recorder.read(|_| true);
+        let ledger = recorder.read();
         assert_eq!(Ledger::<ShadowCell>::from_wire(&ledger.to_wire()), ledger);
     }
 
@@ -365,7 +366,7 @@ mod tests {
         for _ in 0..copies {
             recorder.count(key(1, 5), |cell| cell.compared(&[("label", true)], MS, MS));
         }
-        let shadows = recorder.read(|_| true).to_wire();
+        let shadows = recorder.read().to_wire();
         NodeReport { node_id, boot, sequence, shadows, ..NodeReport::default() }
     }
 
@@ -381,8 +382,6 @@ mod tests {
         assert_eq!(cells.len(), 1);
         assert_eq!((cells[&key(1, 5)].compared, cells[&key(1, 5)].agreed), (9, 9));
         assert_eq!(cells[&key(1, 5)].latency.count(), 9);
-        traffic.retain(|_| false, |_| true);
-        assert_eq!(shadow_cells(&traffic.to_wire(|_| None)).len(), 0);
     }
 
     proptest! {

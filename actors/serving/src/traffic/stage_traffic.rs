@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use starling_domain::{Rollout, State};
 
+use super::drops::Drops;
 use super::exposures::Exposures;
 use super::latency_sketch::LatencySketch;
 use super::shadow_cells::ShadowCell;
@@ -84,6 +85,7 @@ pub struct Traffic {
     /// Copies, by the shadow's version.
     pub copies: BTreeMap<CellKey, CopyCounts>,
     pub exposures: Exposures,
+    pub drops: Drops,
 }
 
 impl From<&Ledger> for Traffic {

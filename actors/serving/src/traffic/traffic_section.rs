@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use starling_domain::{Models, NodeId};
+use starling_domain::NodeId;
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::{Exposures, Window};
-use starling_raft::consensus::{AppliedState, Consensus};
+use starling_raft::consensus::Consensus;
 
 use super::cluster_traffic::{ClusterCounts, ClusterTraffic};
+use super::drops::{DropCounts, LastDrop};
 use super::history::store::TrafficStore;
+use super::in_use::{FreedFor, InUse};
 use super::ledgers::Ledgers;
 use super::request_counts::RequestCounts;
 use super::shadow_cells::ShadowRecorder;
@@ -31,8 +33,10 @@ pub struct TrafficSection {
     /// Counts and signals of this node, for plots.
     pub(crate) history: TrafficStore,
     consensus: Consensus,
-    /// The models that existed when the counts of all others were last removed.
-    tidied_for: Mutex<Models>,
+    freed_for: Mutex<FreedFor>,
+    own_drop: Mutex<LastDrop>,
+    /// The last drop of any node that reports here.
+    reported_drop: Mutex<LastDrop>,
     queues: QueueTimes,
     windows: Mutex<Windows>,
     /// Time windows that the leader needs.
@@ -53,7 +57,9 @@ impl TrafficSection {
             shadows: Arc::default(),
             history,
             consensus,
-            tidied_for: Mutex::default(),
+            freed_for: Mutex::default(),
+            own_drop: Mutex::default(),
+            reported_drop: Mutex::default(),
             queues,
             windows: Mutex::default(),
             wanted: Mutex::new(vec![WINDOWS[0]]),
@@ -62,27 +68,47 @@ impl TrafficSection {
         }
     }
 
+    /// This node's counts.
+    pub(crate) fn read(&self) -> Ledgers {
+        let stages = stage_starts(&self.consensus.applied().state);
+        self.shadows.fold_old_epochs(&stages);
+        Ledgers {
+            drawn: self.requests.drawn.read_by_stage(&stages),
+            directed: self.requests.directed.read(),
+            shadows: self.shadows.read(),
+        }
+    }
+
     /// Returns this node's counts, and adds the windows to its report unless they were refreshed a moment ago.
     pub(crate) fn fill(&self, report: &mut NodeReport) -> Ledgers {
-        let applied = self.consensus.applied();
-        let stages = stage_starts(&applied.state);
-        self.shadows.fold_old_epochs(&stages);
-        let RequestCounts { drawn, directed, .. } = &self.requests;
-        let ledgers = Ledgers {
-            drawn: drawn.read_by_stage(&stages),
-            directed: directed.read(),
-            shadows: self.shadows.read(|_| true),
-        };
+        let (ledgers, RequestCounts { exposures, draws, .. }) = (self.read(), &self.requests);
         report.windows = self.due_windows(&ledgers);
-        let mut tidied_for = self.tidied_for.lock();
-        if *tidied_for != applied.state.models {
-            tidied_for.clone_from(&applied.state.models);
-            let exists = model_exists(&applied);
-            drawn.retain_models(&exists);
-            directed.retain_models(&exists);
-            self.shadows.read(&exists);
-        }
+        let of_cluster = self.cluster.lock().dropped();
+        let dropped = DropCounts {
+            of_ledgers: of_cluster.of_ledgers.saturating_add(ledgers.dropped()),
+            of_tests: of_cluster.of_tests.saturating_add(exposures.dropped()).saturating_add(draws.dropped()),
+        };
+        report.dropped =
+            self.own_drop.lock().observe(dropped, self.consensus.applied().index.get(), Instant::now());
         ledgers
+    }
+
+    /// Frees this node's cells that nothing needs any more, as far as the leader has `confirmed` them.
+    pub(crate) fn free(&self, confirmed: &Ledgers) {
+        let applied = self.consensus.applied();
+        if self.freed_for.lock().is_due(&applied.state) {
+            let in_use = InUse::new(&applied.state, applied.index.get());
+            self.requests.drawn.free(&confirmed.drawn, &in_use);
+            self.requests.directed.free(&confirmed.directed, &in_use);
+            self.shadows.free(&confirmed.shadows, &in_use);
+        }
+    }
+
+    /// See [`ClusterTraffic::tidy`].
+    pub(crate) fn tidy(&self) {
+        let mut cluster = self.cluster.lock();
+        let applied = self.consensus.applied();
+        cluster.tidy(&applied.state, applied.index.get());
     }
 
     fn due_windows(&self, ledgers: &Ledgers) -> Vec<Window> {
@@ -108,13 +134,17 @@ impl TrafficSection {
         report.exposures.clone()
     }
 
-    /// Moves the counts from a node's report to those of the cluster. This node's own report has them in `own`.
-    /// Returns false if [`ClusterTraffic::accept`] does.
-    pub(crate) fn take_counts(&self, report: &mut NodeReport, own: Option<Ledgers>) -> bool {
-        let is_news = match own {
-            Some(ledgers) => self.cluster.lock().accept_own(report, ledgers),
-            None => self.cluster.lock().accept(report),
-        };
+    /// Moves the counts from a node's report to those of the cluster. Returns false if [`ClusterTraffic::accept`]
+    /// does, or the node is no member.
+    pub(crate) fn take_counts(&self, report: &mut NodeReport) -> bool {
+        let mut cluster = self.cluster.lock();
+        // Read under the lock, so that it is no older than the state for which `tidy` has ended boots.
+        let is_member = self.consensus.applied().state.members.get(NodeId::new(report.node_id)).is_some();
+        let is_news = is_member && cluster.accept(report);
+        drop(cluster);
+        if let Some(dropped) = report.dropped {
+            self.reported_drop.lock().learn(dropped, Instant::now());
+        }
         (report.cells, report.directed) = (Vec::new(), Vec::new());
         (report.shadows, report.exposures) = (Vec::new(), Vec::new());
         report.changes_since = 0;
@@ -126,10 +156,7 @@ impl TrafficSection {
         &self,
         without_counts: impl Fn(NodeId) -> Option<NodeReport>,
     ) -> Vec<NodeReport> {
-        let applied = self.consensus.applied();
-        let mut cluster = self.cluster.lock();
-        cluster.retain(model_exists(&applied), |node_id| applied.state.members.get(node_id).is_some());
-        cluster.to_wire(without_counts)
+        self.cluster.lock().to_wire(without_counts)
     }
 
     /// Sets the windows that every node reports once this node leads. The shortest is always included.
@@ -161,21 +188,12 @@ impl TrafficSection {
 
     /// Reported counts of the `wanted` models for all nodes.
     pub fn counts_of(&self, wanted: impl Fn(u64) -> bool) -> ClusterCounts {
-        let mut cluster = self.cluster.lock();
-        cluster.compact(&self.consensus.applied().state);
-        cluster.counts_of(wanted)
+        let drops = self.reported_drop.lock().drops(Instant::now());
+        ClusterCounts { drops, ..self.cluster.lock().counts_of(wanted) }
     }
 
     /// Reported requests to versions of one model that were not drawn by weight.
     pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, TrafficCell> {
         self.cluster.lock().directed_to(model_id)
     }
-}
-
-/// The id of a model is the index of the entry that created it. Counts of a model that is newer than the state
-/// must be kept, because they are not reported again.
-fn model_exists(applied: &AppliedState) -> impl Fn(u64) -> bool {
-    let ids: HashSet<u64> = applied.state.models.iter().map(|model| model.id).collect();
-    let index = applied.index.get();
-    move |model_id| model_id > index || ids.contains(&model_id)
 }
