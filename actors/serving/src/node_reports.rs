@@ -5,6 +5,7 @@
 //! counts are in every report. All other sections come every few seconds.
 
 mod changes;
+pub(crate) mod copies;
 mod history_slices;
 pub mod latest_scale;
 pub mod notified;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_domain::NodeId;
 use starling_engine::InferError;
-use starling_proto::peer::node_report::Scale;
+use starling_proto::peer::node_report::{Exposures, Scale};
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
 use starling_proto::peer::{NodeReport, NodeReportResponse, NodeReportsRequest};
 use starling_raft::cluster_node::{ClusterNode, NOTIFIED_FILE};
@@ -26,6 +27,7 @@ use starling_raft::peers::Peers;
 use tokio::time::Instant;
 
 use crate::node_reports::changes::Delivered;
+use crate::node_reports::copies::CountCopies;
 use crate::node_reports::latest_scale::LatestScale;
 use crate::node_reports::notified::NotifiedMark;
 use crate::traffic::exposure_recorder::Listener;
@@ -39,6 +41,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The leader's own report is renewed for a reader if it is older than this.
 const OWN_REPORT_MAX_AGE: Duration = Duration::from_millis(100);
 const ASK_AGAIN: Duration = Duration::from_millis(50);
+/// A healthy node counts as unreported after this many report intervals, and no earlier than after this time.
+const UNREPORTED_AFTER: (u32, Duration) = (5, Duration::from_secs(5));
 /// Time for which reports serve everybody who only looks at them.
 const LOOK_LASTS: Duration = Duration::from_secs(1);
 
@@ -51,6 +55,11 @@ pub struct NodeReports {
     consensus: Consensus,
     peers: Peers,
     sections: Mutex<Vec<Section>>,
+    copies: CountCopies,
+    interval: Duration,
+    booted: Instant,
+    /// When the last report that a leader has confirmed was made.
+    confirmed: Mutex<Instant>,
     sequence: AtomicU64,
     /// Has only members, once `run` has seen their removal.
     latest: Mutex<LatestReports>,
@@ -70,7 +79,7 @@ type Section = Box<dyn Fn(&mut NodeReport) + Send + Sync>;
 type LatestReports = BTreeMap<NodeId, Latest>;
 
 struct Latest {
-    /// Arrival of the node's last report.
+    /// Arrival of the node's last report whose counts were taken.
     heard: Instant,
     /// The last report with all sections and its arrival. The counts are kept by [`TrafficSection`].
     whole: Option<(Instant, NodeReport)>,
@@ -90,36 +99,42 @@ fn keep(
     take_counts: impl FnOnce(&mut NodeReport) -> bool,
 ) -> bool {
     let node_id = NodeId::new(report.node_id);
-    let known = latest.entry(node_id).or_insert(Latest { heard: now, whole: None });
-    known.heard = now;
-    let before = known.whole.as_ref().map_or(&[][..], |(_, whole)| &whole.windows);
+    let whole = latest.get(&node_id).and_then(|known| known.whole.as_ref());
+    let before = whole.map_or(&[][..], |(_, whole)| &whole.windows);
     let is_kept = take_counts(&mut report) && changes::complete(&mut report.windows, before);
-    if is_kept && is_whole(&report) {
-        known.whole = Some((now, report));
+    if is_kept {
+        let known = latest.entry(node_id).or_insert(Latest { heard: now, whole: None });
+        known.heard = now;
+        if is_whole(&report) {
+            known.whole = Some((now, report));
+        }
     }
     is_kept
 }
 
 impl NodeReports {
-    pub(crate) fn new(cluster: &ClusterNode, traffic: TrafficSection, interval: Duration) -> Self {
-        let notified = Arc::new(NotifiedMark::open(&cluster.data_dir().join(NOTIFIED_FILE)));
-        let (consensus, peers) = (cluster.consensus.clone(), cluster.peers.clone());
-        let (sections, sequence, latest) = (Mutex::default(), AtomicU64::default(), Mutex::default());
-        let looked_at = tokio::sync::Mutex::default();
-        let scale = LatestScale::new(interval);
-        let (delivered, delivered_here) = (Mutex::default(), Mutex::default());
+    pub(crate) fn new(
+        cluster: &ClusterNode,
+        traffic: TrafficSection,
+        copies: CountCopies,
+        interval: Duration,
+    ) -> Self {
         Self {
             traffic,
-            notified,
-            scale,
-            consensus,
-            peers,
-            sections,
-            sequence,
-            latest,
-            delivered,
-            delivered_here,
-            looked_at,
+            notified: Arc::new(NotifiedMark::open(&cluster.data_dir().join(NOTIFIED_FILE))),
+            scale: LatestScale::new(interval),
+            consensus: cluster.consensus.clone(),
+            peers: cluster.peers.clone(),
+            sections: Mutex::default(),
+            copies,
+            interval,
+            booted: Instant::now(),
+            confirmed: Mutex::new(Instant::now()),
+            sequence: AtomicU64::default(),
+            latest: Mutex::default(),
+            delivered: Mutex::default(),
+            delivered_here: Mutex::default(),
+            looked_at: tokio::sync::Mutex::default(),
         }
     }
 
@@ -128,16 +143,16 @@ impl NodeReports {
         self.sections.lock().push(Box::new(fill));
     }
 
-    /// Sends a report every `interval`, for ever. A lost report is not repeated, because the next one
+    /// Sends a report at every interval, for ever. A lost report is not repeated, because the next one
     /// contains all counts.
-    pub(crate) async fn run(self: Arc<Self>, interval: Duration) {
-        let mut rounds = tokio::time::interval(interval);
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut rounds = tokio::time::interval(self.interval);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             rounds.tick().await;
             self.tidy();
             self.traffic.requests.exposures.collect();
-            if let Err(reason) = self.report().await {
+            if let Err(reason) = self.report(false).await {
                 tracing::debug!(%reason, "the leader did not get this node's report");
             }
         }
@@ -147,39 +162,43 @@ impl NodeReports {
     fn tidy(&self) {
         let members = &self.consensus.applied().state.members;
         self.latest.lock().retain(|node_id, _| members.get(*node_id).is_some());
-        self.traffic.tidy();
+        let term = self.consensus.status().term;
+        self.traffic.change(|holder, state| holder.tidy(term, state, std::time::Instant::now()));
     }
 
-    /// Reports the requests since the last report, when this node has answered its last one. Gives up after `timeout`.
-    pub(crate) async fn report_last(&self, timeout: Duration) {
-        let counted = self.traffic.read();
-        let term = self.consensus.status().term;
-        let of_term = |(in_term, known): &(u64, Delivered)| (*in_term == term).then(|| known.ledgers.clone());
-        let delivered = self.delivered.lock().as_ref().and_then(of_term);
-        if counted == delivered.unwrap_or_default() {
-            return;
-        }
+    /// Reports the requests since the last report, when this node has answered its last one, and waits until a
+    /// majority of the voters has all counts. Gives up after `timeout`. The node's other tasks have stopped.
+    pub(crate) async fn report_last(self: &Arc<Self>, timeout: Duration) {
         let mut reason = "no answer".to_owned();
         let until_confirmed = async {
-            while let Err(error) = self.report().await {
+            while self.traffic.has_requests()
+                && let Err(error) = self.report(true).await
+            {
                 reason = error;
                 tokio::time::sleep(ASK_AGAIN).await;
             }
         };
-        if tokio::time::timeout(timeout.min(REPORT_TIMEOUT), until_confirmed).await.is_err() {
-            tracing::warn!(%reason, "the leader did not get the last counts of this node; gates and alerts lack them");
+        let is_confirmed = tokio::select! {
+            confirmed = tokio::time::timeout(timeout.min(REPORT_TIMEOUT), until_confirmed) => confirmed.is_ok(),
+            () = Arc::clone(self).keep_copies() => false,
+        };
+        if !is_confirmed {
+            tracing::warn!(%reason, "the cluster has not confirmed the last counts of this node; gates and alerts may lack them");
         }
+        self.save_counts(true).await;
     }
 
     /// Sends a report to the leader, without the counts that it has. Fails unless it confirms them.
-    async fn report(&self) -> Result<(), String> {
+    async fn report(&self, is_last: bool) -> Result<(), String> {
         let status = self.consensus.status();
         let known = self.delivered.lock().take().filter(|(term, _)| *term == status.term);
         if status.leader == Some(self.consensus.node_id()) {
-            return if self.report_here() { Ok(()) } else { Err("it takes no counts yet".to_owned()) };
+            let is_confirmed = self.report_here() && (!is_last || self.wait_for_majority().await);
+            return if is_confirmed { Ok(()) } else { Err("too few voters answer".to_owned()) };
         }
         // Made without a leader too, since plots go on.
-        let (mut report, ledgers) = self.own_report();
+        let (made, (mut report, ledgers)) = (Instant::now(), self.own_report());
+        report.is_last = is_last;
         let leader = status.leader.ok_or("there is no leader")?;
         let units = self.traffic.add_units(&mut report, leader);
         let delivered = changes::write(&mut report, ledgers, known.map(|(_, known)| known));
@@ -189,11 +208,10 @@ impl NodeReports {
             self.scale.set(scale);
         }
         self.traffic.want_windows(answer.windows_ms.iter().copied().map(Duration::from_millis));
-        self.traffic.requests.exposures.confirm(Listener { node: leader, boot: answer.boot }, &units);
         if !answer.accepts_changes {
             return Err(format!("node {leader} has not confirmed the counts"));
         }
-        self.traffic.free(&delivered.ledgers);
+        self.confirm(Listener { node: leader, boot: answer.boot }, made, &units, &delivered);
         *self.delivered.lock() = Some((status.term, delivered));
         Ok(())
     }
@@ -201,16 +219,22 @@ impl NodeReports {
     /// Takes this node's own report, as the leader. Returns false if [`Self::accept`] does.
     fn report_here(&self) -> bool {
         let mut known = self.delivered_here.lock();
-        let (mut report, ledgers) = self.own_report();
+        let (made, (mut report, ledgers)) = (Instant::now(), self.own_report());
         let units = self.traffic.add_units(&mut report, self.consensus.node_id());
         let delivered = changes::write(&mut report, ledgers, known.take());
         if !self.accept(report) {
             return false;
         }
-        self.traffic.requests.exposures.confirm(self.listener(), &units);
-        self.traffic.free(&delivered.ledgers);
+        self.confirm(self.listener(), made, &units, &delivered);
         *known = Some(delivered);
         true
+    }
+
+    /// Notes that the leader has taken the report that was `made` at this time.
+    fn confirm(&self, leader: Listener, made: Instant, units: &[Exposures], delivered: &Delivered) {
+        *self.confirmed.lock() = made;
+        self.traffic.requests.exposures.confirm(leader, units);
+        self.traffic.free(&delivered.ledgers);
     }
 
     async fn send(&self, to: NodeId, report: NodeReport) -> Result<NodeReportResponse, String> {
@@ -237,8 +261,8 @@ impl NodeReports {
     }
 
     fn empty_report(&self) -> NodeReport {
-        let Listener { node, boot } = self.listener();
-        NodeReport { node_id: node.get(), boot, ..NodeReport::default() }
+        let (node_id, boot) = (self.consensus.node_id().get(), self.consensus.boot().into());
+        NodeReport { node_id, boot, ..NodeReport::default() }
     }
 
     /// Returns the report, and beside it the counts.
@@ -249,9 +273,11 @@ impl NodeReports {
             for fill in self.sections.lock().iter() {
                 fill(&mut report);
             }
-            report.scale = self.scale_as_leader();
+            (report.scale, report.unsaved_counts) = (self.scale_as_leader(), self.copies.why_unsaved());
             self.traffic.history.record(&report);
         }
+        report.uptime_ms = Some(starling_timing::as_millis(self.booted.elapsed()));
+        report.confirmed_ago_ms = starling_timing::as_millis(self.confirmed.lock().elapsed());
         report.sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
         (report, ledgers)
     }
@@ -263,22 +289,21 @@ impl NodeReports {
         self.scale.current().filter(|scale| raft.is_leader && scale.term == raft.term)
     }
 
-    /// Keeps a member's report. Every node does this, in case it becomes the leader. Returns true if the next
-    /// report may have only the changes since this one.
+    /// Keeps a member's report, if this node leads and has taken over the counts. Returns true if the next report may
+    /// have only the changes since this one.
     pub(crate) fn accept(&self, report: NodeReport) -> bool {
-        self.consensus.applied().state.members.get(NodeId::new(report.node_id)).is_some()
-            && keep(&mut self.latest.lock(), report, Instant::now(), |report| {
-                self.traffic.take_counts(report)
-            })
+        keep(&mut self.latest.lock(), report, Instant::now(), |report| self.traffic.take_counts(report))
     }
 
-    /// Identifies this node to those that report to it.
+    /// Identifies this node to those that report to it. In another term it may have another copy of the counts.
     pub(crate) fn listener(&self) -> Listener {
-        Listener { node: self.consensus.node_id(), boot: self.consensus.boot().into() }
+        Listener { node: self.consensus.node_id(), boot: self.traffic.leads_in().unwrap_or(0) }
     }
 
+    /// Whether this node, as the leader, has the counts that a node had within this time.
     pub fn reported_within(&self, node_id: NodeId, window: Duration) -> bool {
-        self.latest.lock().get(&node_id).is_some_and(|known| known.heard.elapsed() <= window)
+        self.traffic.leads_in().is_some()
+            && self.latest.lock().get(&node_id).is_some_and(|known| known.heard.elapsed() <= window)
     }
 
     /// Latest reports of all nodes without their counts, if this node leads. Nodes that have not reported all
@@ -287,6 +312,36 @@ impl NodeReports {
         let latest = self.latest.lock();
         let whole = latest.values().filter_map(|known| known.whole.as_ref());
         whole.filter(|(at, _)| at.elapsed() <= within).map(|(_, report)| report.clone()).collect()
+    }
+
+    /// Like [`Self::latest`], with the windows that alerts read. `None` until this node has taken over the counts.
+    pub fn latest_with_windows(&self, within: Duration) -> Option<Vec<NodeReport>> {
+        self.traffic.leads_in().map(|_| self.with_cluster_windows(self.latest(within)))
+    }
+
+    /// Adds the windows of the cluster to this node's report.
+    fn with_cluster_windows(&self, mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
+        if !self.traffic.has_cluster_windows() {
+            return reports;
+        }
+        let (within, members) =
+            ((self.interval * UNREPORTED_AFTER.0).max(UNREPORTED_AFTER.1), self.consensus.applied());
+        let healthy = self.peers.health().borrow().healthy.clone();
+        let is_unreported = |node: &NodeId| {
+            members.state.members.get(*node).is_some() && !self.reported_within(*node, within)
+        };
+        let mut windows = self.traffic.cluster_windows();
+        if let Some(node) = healthy.into_iter().find(is_unreported) {
+            windows
+                .iter_mut()
+                .for_each(|window| window.missing = format!("node {node} has not reported its requests"));
+        }
+        let own = self.empty_report();
+        match reports.iter_mut().find(|report| report.node_id == own.node_id) {
+            Some(report) => report.cluster_windows = windows,
+            None => reports.push(NodeReport { cluster_windows: windows, ..own }),
+        }
+        reports
     }
 
     /// Renews the report of this node for a reader. Returns false if this node is not the leader, and so does
@@ -299,17 +354,17 @@ impl NodeReports {
         leads
     }
 
-    /// Reports of all nodes with their counts. For the next few seconds, all nodes report these windows.
-    /// Fails if this node is not the leader.
+    /// Reports of all nodes with their counts. For the next few seconds, these windows are counted too. Fails until
+    /// this node leads and has taken over the counts.
     pub(crate) fn all(&self, windows: &[Duration]) -> Result<Vec<NodeReport>, InferError> {
         self.traffic.request_windows(windows);
-        if !self.consensus.status().is_leader {
-            return Err(InferError::Unavailable("this node does not lead; ask the leader".to_owned()));
+        if self.traffic.leads_in().is_none() {
+            return Err(InferError::Unavailable("this node does not lead yet; ask the leader".to_owned()));
         }
         self.report_here();
-        let latest = self.latest.lock();
-        let without_counts = |node_id: NodeId| Some(latest.get(&node_id)?.whole.as_ref()?.1.clone());
-        Ok(self.traffic.with_counts(without_counts))
+        let without_counts =
+            |node_id: NodeId| Some(self.latest.lock().get(&node_id)?.whole.as_ref()?.1.clone());
+        Ok(self.with_cluster_windows(self.traffic.with_counts(without_counts)))
     }
 
     /// Reports of all nodes, from the leader. Retries during an election, until `timeout`.
@@ -332,7 +387,7 @@ impl NodeReports {
         Ok(reports)
     }
 
-    /// Like [`Self::fetch_from_leader`], with these time windows. If nodes have to be asked for a window first, this
+    /// Like [`Self::fetch_from_leader`], with these time windows. If nodes of an older release have to be asked first, this
     /// takes a few seconds. After `timeout` it returns without the missing ones.
     pub async fn fetch_with_windows(
         &self,
@@ -363,12 +418,14 @@ impl NodeReports {
         }
     }
 
-    /// Whether all healthy nodes have reported these windows.
+    /// Whether the leader has counted these windows, or all healthy nodes have reported them.
     fn have_counted(&self, reports: &[NodeReport], windows: &[Duration]) -> bool {
         let has_all = |node_id: &NodeId| {
             reports.iter().any(|report| report.node_id == node_id.get() && has_windows(report, windows))
         };
-        windows.is_empty() || self.peers.health().borrow().healthy.iter().all(has_all)
+        windows.is_empty()
+            || reports.iter().any(|report| !report.cluster_windows.is_empty())
+            || self.peers.health().borrow().healthy.iter().all(has_all)
     }
 
     async fn ask(
@@ -415,7 +472,7 @@ mod tests {
             keep(&mut latest, report, now, |_| is_news);
             let Latest { heard, whole } = &latest[&NodeId::new(1)];
             let whole = whole.as_ref().map(|(at, report)| ((*at - began).as_secs(), report.sequence));
-            assert_eq!((*heard, whole), (now, kept.map(|kept| (kept, kept))), "after {second} s");
+            assert_eq!((*heard == now, whole), (is_news, kept.map(|kept| (kept, kept))), "after {second} s");
         }
     }
 }

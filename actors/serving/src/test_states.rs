@@ -201,6 +201,10 @@ impl TestState {
         NodeId::new(created.unwrap())
     }
 
+    pub(crate) fn remove(&mut self, node_id: NodeId) {
+        self.apply(Command::Member(MemberCommand::Remove { node_id }));
+    }
+
     /// Marks a member as draining, so that it gets no work.
     pub(crate) fn drain(&mut self, node_id: NodeId) {
         self.apply(Command::Member(MemberCommand::Drain { node_id }));

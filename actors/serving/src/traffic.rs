@@ -6,17 +6,21 @@
 //! stage are merged into the first epoch of that stage, so that its gates lose nothing. All others are merged
 //! into one cell per version. [`in_use`] says which cells are freed.
 
+pub(crate) mod cluster_store;
 pub mod cluster_traffic;
+mod cluster_windows;
 pub mod draw_counts;
 pub mod drops;
 pub mod exposure_recorder;
 pub mod exposures;
 pub mod history;
+pub(crate) mod holder;
 pub mod in_use;
 pub mod latency_sketch;
 pub(super) mod ledgers;
 mod metric_alias;
 pub(super) mod metrics;
+mod queue_cells;
 pub mod request_counts;
 pub mod request_metrics;
 pub mod route_traffic;
@@ -24,6 +28,7 @@ pub(super) mod run_statistics;
 pub mod shadow_cells;
 pub(super) mod sharded;
 pub mod stage_traffic;
+mod tiers;
 pub mod traffic_section;
 pub mod windows;
 

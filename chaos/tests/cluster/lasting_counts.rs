@@ -29,16 +29,37 @@ async fn ask(cluster: &TestCluster, node: usize, seen: &mut Seen) -> Result<()> 
     Ok(())
 }
 
-/// Waits until the route shows exactly what clients saw.
-async fn counted(cluster: &TestCluster, through: usize, seen: Seen) -> Result<()> {
+/// Waits until the route, the gate, a bound and an SLO count exactly what clients saw.
+async fn counted(cluster: &mut TestCluster, seen: Seen) -> Result<()> {
+    let admin = cluster.admin()?;
     wait::until("the counts of the route", SETTLE_LIMIT, || async {
-        let route = cluster.admin_of(through)?.routes(MODEL).await?.pop().context("a route")?;
+        let route = admin.routes(MODEL).await?.pop().context("a route")?;
         let counted =
             route.traffic.iter().fold((0, 0), |sum, cell| (sum.0 + cell.requests, sum.1 + cell.errors));
         ensure!(counted == seen, "{counted:?} are counted, and clients saw {seen:?}");
         Ok(())
     })
-    .await
+    .await?;
+    // All requests of the candidate fail.
+    let status = starling(cluster, &["rollout", "status", "endless"]).await?;
+    ensure!(seen.1 > 0 && status.contains(&format!("{} requests", seen.1)), "{seen:?}: {status}");
+    for when in ["signal: errorRatio, above: 1%, over: 15m", "slo: { signal: errorRatio, objective: 99% }"] {
+        let manifest = cluster.folder().join("alert.yaml");
+        let head = "apiVersion: starling/v1\nkind: Alert\nmetadata: { name: errors }";
+        std::fs::write(&manifest, format!("{head}\nspec: {{ when: {{ {when} }} }}"))?;
+        let said = starling(cluster, &["alert", "test", "-f", &manifest.display().to_string()]).await?;
+        ensure!(
+            said.contains(&format!("of {} requests", seen.0)) && !said.contains("missing"),
+            "{seen:?}: {said}"
+        );
+    }
+    Ok(())
+}
+
+async fn stop(cluster: &mut TestCluster, node: usize) -> Result<()> {
+    let ended = cluster.node(node).terminate(STOP_LIMIT).await?;
+    ensure!(ended.success(), "{ended}:\n{}", cluster.node(node).log_tail());
+    Ok(())
 }
 
 async fn add(cluster: &mut TestCluster, flags: &[&str]) -> Result<usize> {
@@ -56,10 +77,61 @@ async fn the_last_requests_of_a_node_that_is_scaled_in_stay_counted_whoever_look
     let extra = add(&mut cluster, &["--non-voting", "--traffic-report-interval", "1m"]).await?;
     let mut seen = (0, 0);
     ask(&cluster, extra, &mut seen).await?;
-    assert!(cluster.node(extra).terminate(STOP_LIMIT).await?.success());
+    stop(&mut cluster, extra).await?;
     assert_eq!(cluster.admin_of(0)?.nodes().await?.len(), 1);
-    counted(&cluster, 0, seen).await?;
-    let status = starling(&mut cluster, &["rollout", "status", "endless"]).await?;
-    assert!(seen.1 > 0 && status.contains(&format!("{} requests", seen.1)), "{seen:?}: {status}");
+    counted(&mut cluster, seen).await
+}
+
+#[tokio::test]
+async fn a_single_node_keeps_its_counts_through_a_restart_and_writes_nothing_while_idle() -> Result<()> {
+    let _turn = my_turn().await;
+    let mut cluster = serving(&[("broken", "broken")]).await?;
+    begin(&mut cluster, "endless", ENDLESS).await?;
+    let mut seen = (0, 0);
+    ask(&cluster, 0, &mut seen).await?;
+    stop(&mut cluster, 0).await?;
+    cluster.restart(0).await?;
+    counted(&mut cluster, seen).await?;
+    let file = cluster.home(0).join("data").join("counts");
+    let written = async |cluster: &TestCluster| {
+        anyhow::Ok((cluster.status_of(0).await?.last_log_index, std::fs::read(&file)?))
+    };
+    let before = written(&cluster).await?;
+    // Each look makes the node report to itself.
+    for _ in 0..5 {
+        counted(&mut cluster, seen).await?;
+    }
+    assert!(written(&cluster).await? == before, "the log or the file of counts has grown");
     Ok(())
+}
+
+#[tokio::test]
+async fn counts_outlive_a_killed_leader_and_the_replacement_of_every_voter() -> Result<()> {
+    let _turn = my_turn().await;
+    let mut cluster = serving(&[("broken", "broken")]).await?;
+    add(&mut cluster, &[]).await?;
+    add(&mut cluster, &[]).await?;
+    cluster.settled(SETTLE_LIMIT).await?;
+    begin(&mut cluster, "endless", ENDLESS).await?;
+    let mut seen = (0, 0);
+    for node in 0..3 {
+        ask(&cluster, node, &mut seen).await?;
+    }
+    // The stop of a follower returns when a majority has all counts so far.
+    counted(&mut cluster, seen).await?;
+    let leader = cluster.leader(SETTLE_LIMIT).await?;
+    stop(&mut cluster, (leader + 1) % 3).await?;
+    cluster.restart((leader + 1) % 3).await?;
+    let leader = cluster.leader(SETTLE_LIMIT).await?;
+    cluster.node(leader).kill().await?;
+    cluster.restart(leader).await?;
+    for old in 0..3 {
+        let new = add(&mut cluster, &[]).await?;
+        ask(&cluster, new, &mut seen).await?;
+        ask(&cluster, old, &mut seen).await?;
+        let id = cluster.node(old).node_id().context("a node without an id")?;
+        stop(&mut cluster, old).await?;
+        cluster.admin()?.remove(id).await?;
+    }
+    counted(&mut cluster, seen).await
 }

@@ -128,8 +128,10 @@ impl Parts {
         let live = health.in_contact();
         let watched = self.watched(state);
         self.reports.traffic.want_windows(watched.iter().flat_map(|one| one.policy.condition.windows()));
-        let reports = self.reports.latest(self.heard_within);
-        let is_heard = |node_id: &NodeId| reports.iter().any(|report| report.node_id == node_id.get());
+        let Some(reports) = self.reports.latest_with_windows(self.heard_within) else { return Vec::new() };
+        let is_heard = |node_id: &NodeId| {
+            reports.iter().any(|report| report.node_id == node_id.get() && !report.windows.is_empty())
+        };
         let is_new = self.leads_for() < SETTLES_WITHIN;
         if is_new && !live.iter().all(is_heard) {
             return Vec::new();
@@ -169,7 +171,8 @@ impl Parts {
     fn standing(&self, state: &State, at: WallTime) -> BTreeMap<String, Message> {
         let health = self.peers.health().borrow().clone();
         let live = health.in_contact();
-        let (reports, view) = (self.reports.latest(self.heard_within), self.board.view());
+        let (reports, view) =
+            (self.reports.latest_with_windows(self.heard_within).unwrap_or_default(), self.board.view());
         let absences = absences(state, &health.healthy, &view);
         notifications::reminders(
             &mut EvaluationContext::new(self.kinds, state, &live, &reports, &absences).with_health(&health),

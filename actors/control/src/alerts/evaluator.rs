@@ -363,8 +363,12 @@ impl ConditionReadings {
                 } else {
                     String::new()
                 };
-                let window =
-                    if reading.why.is_empty() { window_suffix(signal, *over) } else { String::new() };
+                let window = if reading.why.is_empty() || (signal.is_of_requests() && reading.value.is_some())
+                {
+                    window_suffix(signal, *over)
+                } else {
+                    String::new()
+                };
                 format!("{}{window} (threshold: {limit}{few})", reading.describe(signal))
             }
             ConditionTest::Burn { rates } => {

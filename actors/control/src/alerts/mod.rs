@@ -17,6 +17,7 @@ pub mod notifications;
 mod of_versions;
 mod quality;
 pub mod readings;
+mod request_windows;
 mod silence;
 mod status;
 #[cfg(test)]

@@ -10,13 +10,14 @@ use starling_domain::{Model, NodeId, Ordinal, State};
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Machine;
 
+use super::request_windows::{Counted, count};
 use super::{certificates, quality};
 use crate::resources::KindInfo;
 use crate::rollout::approvals;
 use crate::signals::{ClusterView, Per, Reading, Signal, window_in_words};
 use starling_raft::health::{ClusterHealth, NodeProblem};
 use starling_serving::placement::absence::Absence;
-use starling_serving::traffic::windows::{WindowCounts, from_wire};
+use starling_serving::traffic::windows::WindowCounts;
 
 /// The nodes that should have a version and do not, by version.
 pub type VersionAbsences = BTreeMap<Ordinal, Vec<Absence>>;
@@ -45,13 +46,6 @@ pub struct Readings {
     pub all: Vec<Reading>,
     /// False if a node has not reported its counts.
     pub is_complete: bool,
-}
-
-struct Counted {
-    by_subject: Vec<(Rc<str>, WindowCounts, f64)>,
-    /// At least one node has counted this window.
-    is_known: bool,
-    is_complete: bool,
 }
 
 impl<'a> EvaluationContext<'a> {
@@ -119,7 +113,7 @@ impl<'a> EvaluationContext<'a> {
         let counted = match self.counted.get(&(per, over)) {
             Some(counted) => Rc::clone(counted),
             None => {
-                let counted = Rc::new(self.count(per, over));
+                let counted = Rc::new(count(&self.cluster(), per, over));
                 self.counted.insert((per, over), Rc::clone(&counted));
                 counted
             }
@@ -145,63 +139,11 @@ impl<'a> EvaluationContext<'a> {
                 }
                 _ => (counted.is_known.then_some(*rate), recent.requests),
             };
-            Reading { requests, ..Reading::amount(Rc::clone(about), value) }
+            let (why, is_incomplete) = (counted.missing.clone(), !counted.missing.is_empty());
+            Reading { requests, why, is_incomplete, ..Reading::amount(Rc::clone(about), value) }
         };
         let all = counted.by_subject.iter().map(reading).collect();
         Readings { all, is_complete: counted.is_complete }
-    }
-
-    /// Counts the requests for each subject, including subjects without any.
-    fn count(&self, per: Per, over: Duration) -> Counted {
-        let mut subjects: Vec<(Rc<str>, WindowCounts, f64)> = Vec::new();
-        let mut add = |about: String| {
-            subjects.push((about.into(), WindowCounts::default(), 0.0));
-            subjects.len() - 1
-        };
-        let mut places: HashMap<(u64, u64), usize> = HashMap::new();
-        match per {
-            Per::Node => {
-                for member in self.state.members.iter() {
-                    places.insert((member.node_id.get(), 0), add(format!("node {}", member.node_id)));
-                }
-            }
-            Per::Model | Per::Version => {
-                for model in self.state.models.iter() {
-                    let of_model = (per == Per::Model).then(|| add(format!("model {}", model.name)));
-                    for (ordinal, version) in &model.versions {
-                        let place = of_model
-                            .unwrap_or_else(|| add(format!("version {} {}", model.name, version.label)));
-                        places.insert((model.id, ordinal.get()), place);
-                    }
-                }
-            }
-            _ => {
-                add("cluster all".to_owned());
-            }
-        }
-        let mut heard = 0;
-        for report in self.live_reports() {
-            let over_ms = over.as_secs() * 1_000;
-            let Some(window) = report.windows.iter().find(|window| window.over_ms == over_ms) else {
-                continue;
-            };
-            heard += 1;
-            let seconds = window.seen_ms.max(1_000) as f64 / 1e3;
-            for counts in &window.counts {
-                let place = match per {
-                    Per::Node => places.get(&(report.node_id, 0)).copied(),
-                    Per::Model | Per::Version => places.get(&(counts.model_id, counts.ordinal)).copied(),
-                    _ => Some(0),
-                };
-                let Some((_, recent, rate)) = place.and_then(|place| subjects.get_mut(place)) else {
-                    continue;
-                };
-                recent.merge(&from_wire(counts).1);
-                *rate += counts.requests as f64 / seconds;
-            }
-        }
-        let is_complete = heard == self.state.members.iter().count();
-        Counted { by_subject: subjects, is_known: heard > 0, is_complete }
     }
 
     pub(super) fn live_reports(&self) -> impl Iterator<Item = &NodeReport> {
@@ -322,8 +264,9 @@ pub(super) fn window_suffix(signal: Signal, over: Duration) -> String {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use starling_proto::peer::node_report::Window;
+    use starling_proto::peer::node_report::cluster_window::Node;
     use starling_proto::peer::node_report::window::Counts;
+    use starling_proto::peer::node_report::{ClusterWindow, Window};
 
     use super::*;
     use crate::test_states::TestState;
@@ -397,6 +340,37 @@ pub(super) mod tests {
             "the third node is a member"
         );
         assert_eq!(said(&mut context, Signal::NodeDown, Per::Node).len(), 1);
+    }
+
+    #[test]
+    fn the_windows_of_the_cluster_include_dead_nodes_and_deleted_versions_and_say_what_they_lack() {
+        let mut cluster = TestState::default();
+        cluster.register("digits");
+        let (leader, dead) = (cluster.join().get(), cluster.join().get());
+        let id = cluster.state.models.get("digits").unwrap().id;
+        let mut by_version = report(0, &[(id, 90, 0), (id, 0, 30)]).windows.remove(0);
+        by_version.counts[1].ordinal = 7;
+        let of_dead = Node { node_id: dead, seen_ms: 10_000, counts: Some(by_version.counts[1].clone()) };
+        let window =
+            ClusterWindow { by_version: Some(by_version), nodes: vec![of_dead], missing: String::new() };
+        let mut reports = [NodeReport { cluster_windows: vec![window], ..report(leader, &[(id, 5, 0)]) }];
+        let live = live(&[leader]);
+        let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
+        let expected = "model digits: errorRatio is 25%, of 120 requests";
+        assert_eq!(said(&mut context, Signal::ErrorRatio, Per::Model), [expected]);
+        assert_eq!(
+            said(&mut context, Signal::RequestRate, Per::Node)[1],
+            format!("node {dead}: requestRate is 3/s")
+        );
+        assert!(!context.readings(Signal::ErrorRatio, Per::Model, MINUTE).all[0].is_incomplete);
+
+        reports[0].cluster_windows[0].missing = "some are missing".to_owned();
+        let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
+        assert_eq!(
+            said(&mut context, Signal::ErrorRatio, Per::Model),
+            [format!("{expected} (some are missing)")]
+        );
+        assert!(context.readings(Signal::ErrorRatio, Per::Model, MINUTE).all[0].is_incomplete);
     }
 
     #[test]

@@ -51,11 +51,11 @@ pub struct Reading {
     pub interval: Option<(f64, f64)>,
     /// Number of requests behind the value, or of rows for drift and model quality.
     pub requests: u64,
-    /// The reason for a fact, and details for drift and for an expiry.
+    /// The reason for a fact, and details for drift, for an expiry and for missing requests.
     pub why: String,
     /// The time at which a fact became true, if it is known.
     pub since: Option<Timestamp>,
-    /// Some of the rows could not be read. Such a reading may fire an alert, but never resolves one.
+    /// Some of the rows could not be read, or some requests were not counted. Such a reading may fire an alert, but never resolves one.
     pub is_incomplete: bool,
 }
 
@@ -83,8 +83,11 @@ impl Reading {
     /// Describes the value, such as `errorRatio is 2%, of 340 requests`.
     pub fn describe(&self, signal: Signal) -> String {
         let name = signal.name();
-        let gap =
-            if self.is_incomplete && self.value.is_some() { " (those of a node are missing)" } else { "" };
+        let gap = match (self.is_incomplete, signal.is_of_requests()) {
+            (false, _) => String::new(),
+            (true, true) => format!(" ({})", self.why),
+            (true, false) => " (those of a node are missing)".to_owned(),
+        };
         match (self.value, signal.unit()) {
             (Some(value), unit) if signal == Signal::NonFiniteRatio => {
                 let why = if value > 0.0 { ": scores are NaN or infinite" } else { "" };
@@ -107,8 +110,9 @@ impl Reading {
             (None, _) => format!("{name} has no data: {}", self.why),
             (Some(value), unit) if signal.is_of_requests() && signal != Signal::RequestRate => {
                 let plural = if self.requests == 1 { "" } else { "s" };
-                format!("{name} is {}, of {} request{plural}", unit.show(value), self.requests)
+                format!("{name} is {}, of {} request{plural}{gap}", unit.show(value), self.requests)
             }
+            (Some(value), unit) if signal.is_of_requests() => format!("{name} is {}{gap}", unit.show(value)),
             (Some(value), unit) => format!("{name} is {}", unit.show(value)),
         }
     }

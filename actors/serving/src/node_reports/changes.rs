@@ -83,7 +83,7 @@ mod tests {
     use crate::routing::routing_table::VersionId;
     use crate::traffic::cluster_traffic::ClusterTraffic;
     use crate::traffic::in_use::InUse;
-    use crate::traffic::windows::{Totals, WINDOWS, Windows};
+    use crate::traffic::windows::{WINDOWS, Windows};
     use crate::traffic::{CellKey, RequestOutcome, TrafficRecorder};
 
     /// A follower, and what its leader knows of it.
@@ -118,8 +118,7 @@ mod tests {
             let now = *self.now.insert(self.now.unwrap_or_else(Instant::now) + Duration::from_secs(10));
             self.sequence += 1;
             let ledgers = Ledgers { drawn: self.recorder.read(), ..Ledgers::default() };
-            let both = [ledgers.drawn.clone(), ledgers.directed.clone()];
-            self.windows.mark(now, Totals { ledgers: both, ..Totals::default() });
+            self.windows.mark(now, ledgers.clone());
             let windows = vec![self.windows.to_wire(now, WINDOWS[0]), self.windows.to_wire(now, WINDOWS[1])];
             let (sequence, sent) = (self.sequence, windows.clone());
             let mut report =

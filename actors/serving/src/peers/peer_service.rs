@@ -1,5 +1,5 @@
 //! Serves the requests of peers: runs a forwarded request, reports the loaded versions, accepts a node's
-//! report, returns the reports of all nodes, and gives leases.
+//! report, returns the reports of all nodes, keeps a copy of the cluster's counts, and gives leases.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -11,8 +11,9 @@ use starling_engine::error::Overload;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::peer_inference_server::{PeerInference, PeerInferenceServer};
 use starling_proto::peer::{
-    ForwardRequest, NodeReport, NodeReportResponse, NodeReportsRequest, NodeReportsResponse, PiecesRequest,
-    PiecesResponse, Readiness, RenewLeaseRequest, RenewLeaseResponse, WatchReadinessRequest,
+    CopyCountsRequest, CountsPart, CountsPosition, FetchCountsRequest, ForwardRequest, NodeReport,
+    NodeReportResponse, NodeReportsRequest, NodeReportsResponse, PiecesRequest, PiecesResponse, Readiness,
+    RenewLeaseRequest, RenewLeaseResponse, WatchReadinessRequest,
 };
 use starling_raft::peers::PeerIdentity;
 use tokio::sync::mpsc;
@@ -239,12 +240,30 @@ impl PeerInference for PeerInferenceService {
     ) -> Result<Response<NodeReportResponse>, Status> {
         let (reports, mut report) = (&self.backend()?.reports, request.into_inner());
         machine::compare_clocks(&mut report);
-        let accepts_changes = reports.accept(report);
-        let (boot, windows) = (reports.listener().boot, reports.traffic.wanted_windows());
+        let is_last = report.is_last;
+        let accepts_changes = reports.accept(report) && (!is_last || reports.wait_for_majority().await);
+        let (boot, windows) = (reports.listener().boot, reports.traffic.windows_of_nodes());
         let windows_ms = windows.iter().map(|over| over.as_secs() * 1_000).collect();
         let scale = reports.scale_as_leader();
         let notified = reports.notified.answer();
         Ok(Response::new(NodeReportResponse { boot, windows_ms, scale, accepts_changes, ..notified }))
+    }
+
+    async fn copy_counts(
+        &self,
+        request: Request<CopyCountsRequest>,
+    ) -> Result<Response<CountsPosition>, Status> {
+        Ok(Response::new(self.backend()?.reports.receive_copy(request.into_inner()).await?.into()))
+    }
+
+    type FetchCountsStream = Pin<Box<dyn Stream<Item = Result<CountsPart, Status>> + Send>>;
+
+    async fn fetch_counts(
+        &self,
+        _: Request<FetchCountsRequest>,
+    ) -> Result<Response<Self::FetchCountsStream>, Status> {
+        let whole = self.backend()?.reports.traffic.holder.lock().whole(Instant::now());
+        Ok(Response::new(Box::pin(tokio_stream::iter(whole.map(Ok)))))
     }
 
     async fn cluster_traffic(

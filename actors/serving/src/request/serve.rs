@@ -32,6 +32,7 @@ use crate::fence::{self, LeaseManager};
 use crate::inference_log::InferenceLogger;
 use crate::lookups::{FeatureStores, FetchedRow};
 use crate::node_reports::NodeReports;
+use crate::node_reports::copies::CountCopies;
 use crate::peers::direct_forwarding::DirectPool;
 use crate::peers::forward::Forwarder;
 use crate::peers::overflow::Overflow;
@@ -199,8 +200,9 @@ impl Inference {
             ways: metrics.forwards_by_transport.clone(),
         };
         let history = TrafficStore::open(cluster.data_dir().join(SERIES_FILE));
-        let traffic = TrafficSection::new(consensus.clone(), queue_times(&local), history);
-        let reports = Arc::new(NodeReports::new(cluster, traffic, config.traffic_report_interval));
+        let (copies, holder) = CountCopies::open(cluster.data_dir(), &consensus);
+        let traffic = TrafficSection::new(consensus.clone(), queue_times(&local), history, holder);
+        let reports = Arc::new(NodeReports::new(cluster, traffic, copies, config.traffic_report_interval));
         let memory_pressure = Arc::new(MemoryPressure::default());
         reports.add_section(machine::section(cluster.data_dir().to_path_buf(), Arc::clone(&memory_pressure)));
         reports.add_section(machine::load::section(this_node, Arc::clone(&local), Arc::clone(&board)));
@@ -587,8 +589,10 @@ impl InferenceInner {
         self.tasks.supervise("health", move || health_monitor::run(Arc::clone(&local), interval));
         let notified = Arc::clone(&self.reports.notified);
         self.tasks.supervise("webhook mark", move || Arc::clone(&notified).persist());
-        let (reports, interval) = (Arc::clone(&self.reports), self.config.traffic_report_interval);
-        self.tasks.supervise("reports to the leader", move || Arc::clone(&reports).run(interval));
+        let reports = Arc::clone(&self.reports);
+        self.tasks.supervise("reports to the leader", move || Arc::clone(&reports).run());
+        let reports = Arc::clone(&self.reports);
+        self.tasks.supervise("copies of the counts", move || Arc::clone(&reports).keep_copies());
         let reports = Arc::clone(&self.reports);
         self.tasks.supervise("series on disk", move || Arc::clone(&reports).persist_history());
         let follower = PlacementFollower {

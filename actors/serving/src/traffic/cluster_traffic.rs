@@ -1,15 +1,24 @@
-//! The newest counts of every node, kept by the leader. Reports may be lost, repeated or overtaken, but each
-//! request is counted once.
+//! The counts of the whole cluster, on which gates and alerts decide. Reports may be lost, repeated or overtaken, but
+//! each request is counted once. Times are on the clock of [`super::holder`]. Pure.
 //!
 //! Counts are cumulative since the node's boot. When a node restarts or is removed, its counts are added to those
-//! of all boots that have ended.
+//! of all boots that have ended. Windows get the difference between a node's new and previous counts. So any copy is
+//! correct, however old: the next report of each node fills the gap exactly once.
+//!
+//! The leader turns a report into an update, and every copy applies that.
+
+pub(super) mod parts;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use starling_domain::{NodeId, State};
-use starling_proto::peer::NodeReport;
+use starling_proto::peer::node_report::{ClusterWindow, Dropped};
+use starling_proto::peer::{CountsUpdate, NodeReport};
+use starling_timing::as_millis;
 
-use super::drops::{DropCounts, Drops};
+use super::cluster_windows::ClusterWindows;
+use super::drops::{CONTINUE_FOR, DropCounts, Drops};
 use super::exposures::Exposures;
 use super::in_use::{FreedFor, InUse};
 use super::ledgers::Ledgers;
@@ -17,46 +26,136 @@ use super::stage_traffic::stage_starts;
 use super::{CellKey, Counts, Ledger, TrafficCell};
 use crate::traffic::shadow_cells::ShadowCell;
 
+/// Reports that tell of the same drop disagree about its time by less than this.
+const SAME_DROP_WITHIN: Duration = Duration::from_secs(2);
+
 /// The newest counts of a member's boot.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct RunningBoot {
     boot: u64,
     sequence: u64,
     ledgers: Ledgers,
+    /// The start of the member's first boot.
+    known_since: Duration,
+    /// The arrival of the report with these counts.
+    heard_at: Duration,
 }
 
-/// The counts of all nodes.
-#[derive(Debug, Default)]
+/// The counts of all nodes. Cheap to clone.
+#[derive(Debug, Clone, Default)]
 pub struct ClusterTraffic {
     by_node: BTreeMap<NodeId, RunningBoot>,
     /// The counts of all boots that have ended, together.
     ended: Ledgers,
     ended_freed_for: FreedFor,
+    windows: ClusterWindows,
     /// Units of all nodes together, since a unit may send requests to any node.
     exposures: Exposures,
+    /// See [`Drops::through_index`].
+    dropped_through: u64,
+    dropped_at: Option<Duration>,
+    /// The highest log index that a leader had applied at an update.
+    log_index: u64,
 }
 
+/// A report is older or repeated, or has only the changes since one that is not the newest here.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct NoNews;
+
 impl ClusterTraffic {
-    /// Applies a report. Returns false, and changes nothing, if it is older or repeated, or has only the changes
-    /// since a report that is not the newest one here.
+    /// Applies a report without regard to time. Returns false, and changes nothing, if it is no news.
     pub fn accept(&mut self, report: &NodeReport) -> bool {
-        self.exposures.add_from_wire(&report.exposures);
-        let node_id = NodeId::new(report.node_id);
-        let newest = self.by_node.get(&node_id).map_or((0, 0), |known| (known.boot, known.sequence));
+        let update = self.update_for(report, Duration::ZERO);
+        update.map(|update| update.inspect(|update| self.apply(update))).is_ok()
+    }
+
+    /// Returns the update that applies a report; `None` if it changes no count.
+    pub(super) fn update_for(
+        &mut self,
+        report: &NodeReport,
+        now: Duration,
+    ) -> Result<Option<CountsUpdate>, NoNews> {
+        let known = self.by_node.get(&NodeId::new(report.node_id));
+        let newest = known.map_or((0, 0), |known| (known.boot, known.sequence));
         let lacks_base = report.changes_since > 0 && (report.boot, report.changes_since) != newest;
         if lacks_base || (report.boot, report.sequence) <= newest {
-            return false;
+            return Err(NoNews);
         }
-        if report.boot > newest.0 {
+        let base = known.filter(|known| known.boot == report.boot);
+        let before = base.map(|base| base.ledgers.clone()).unwrap_or_default();
+        let mut ledgers = if report.changes_since > 0 { before.clone() } else { Ledgers::default() };
+        ledgers.apply_changes(report);
+        let NodeReport { node_id, boot, sequence, .. } = *report;
+        let unchanged = NodeReport { node_id, boot, sequence, ..NodeReport::default() };
+        let dropped = report.dropped.filter(|dropped| self.is_new(*dropped, now));
+        let mut changes = NodeReport { exposures: report.exposures.clone(), dropped, ..unchanged.clone() };
+        ledgers.changes_since(&before).write(&mut changes);
+        let booked_ms = self.time_of_changes(report, base, now).map(as_millis);
+        if base.is_some() && changes == unchanged {
+            let known = self.by_node.entry(NodeId::new(node_id)).or_default();
+            (known.sequence, known.heard_at) = (sequence, now);
+            return Ok(None);
+        }
+        Ok(Some(CountsUpdate {
+            at_ms: as_millis(now),
+            changes: Some(changes),
+            booked_ms,
+            ..CountsUpdate::default()
+        }))
+    }
+
+    /// Requests count from the report before them, so that a node that was cut off causes no spike. Returns `None` if
+    /// they may be older than the windows.
+    fn time_of_changes(
+        &self,
+        report: &NodeReport,
+        base: Option<&RunningBoot>,
+        now: Duration,
+    ) -> Option<Duration> {
+        let ago = |millis| now.saturating_sub(Duration::from_millis(millis));
+        if let Some(base) = base {
+            // A copy has not heard of the reports that changed nothing.
+            return Some(base.heard_at.max(report.uptime_ms.map_or(now, |_| ago(report.confirmed_ago_ms))));
+        }
+        let (booted, started) = (ago(report.uptime_ms?), self.windows.started.unwrap_or(now));
+        (booted >= started || self.windows.missing_until.is_none()).then_some(booted.max(started))
+    }
+
+    fn is_new(&self, dropped: Dropped, now: Duration) -> bool {
+        let at = now.saturating_sub(Duration::from_millis(dropped.ago_ms));
+        dropped.through_index > self.dropped_through
+            || self.dropped_at.is_none_or(|known| at > known + SAME_DROP_WITHIN)
+    }
+
+    pub(super) fn apply(&mut self, update: &CountsUpdate) {
+        let now = Duration::from_millis(update.at_ms);
+        self.log_index = self.log_index.max(update.log_index);
+        if self.windows.started.is_none() {
+            (self.windows.started, self.windows.missing_until) =
+                (Some(now), update.lacks_past.then_some(now));
+        }
+        update.ended_nodes.iter().for_each(|node_id| self.end(NodeId::new(*node_id)));
+        let Some(changes) = &update.changes else { return };
+        let (node_id, booked) = (NodeId::new(changes.node_id), update.booked_ms.map(Duration::from_millis));
+        let known = self.by_node.get(&node_id).map(|known| (known.boot, known.known_since));
+        if known.is_some_and(|(boot, _)| boot != changes.boot) {
             self.end(node_id);
         }
-        let known = self.by_node.entry(node_id).or_default();
-        (known.boot, known.sequence) = (report.boot, report.sequence);
-        match report.changes_since {
-            0 => known.ledgers = Ledgers::from_wire(report),
-            _ => known.ledgers.apply_changes(report),
+        let running = self.by_node.entry(node_id).or_default();
+        running.known_since = known.map(|(_, since)| since).or(booked).unwrap_or(now);
+        (running.boot, running.sequence, running.heard_at) = (changes.boot, changes.sequence, now);
+        let before = running.ledgers.clone();
+        running.ledgers.apply_changes(changes);
+        if let Some(booked) = booked {
+            self.windows.add(node_id, booked, now, &running.ledgers.since(&before));
         }
-        true
+        self.exposures.add_from_wire(&changes.exposures);
+        if let Some(Dropped { through_index, ago_ms }) = changes.dropped {
+            let at = Some(now.saturating_sub(Duration::from_millis(ago_ms)));
+            self.dropped_through = self.dropped_through.max(through_index);
+            self.dropped_at = self.dropped_at.max(at);
+            self.windows.missing_until = self.windows.missing_until.max(at.filter(|_| through_index > 0));
+        }
     }
 
     fn end(&mut self, node_id: NodeId) {
@@ -66,17 +165,38 @@ impl ClusterTraffic {
         }
     }
 
-    /// Ends the boots of removed nodes, and frees what nothing needs any more. `index` is that of the state. Reports
-    /// of those nodes must be refused from now on, or their counts would be added again.
-    pub fn tidy(&mut self, state: &State, index: u64) {
-        let nodes = self.by_node.keys().copied();
-        for node_id in Vec::from_iter(nodes.filter(|node_id| state.members.get(*node_id).is_none())) {
-            self.end(node_id);
+    /// The nodes with a running boot that are no members.
+    pub(super) fn removed_nodes(&self, state: &State) -> Vec<u64> {
+        let removed = self.by_node.keys().filter(|node_id| state.members.get(**node_id).is_none());
+        removed.map(|node_id| node_id.get()).collect()
+    }
+
+    /// Frees what nothing needs any more, unless the state, which has this `index`, is older than the counts.
+    pub(super) fn free(&mut self, state: &State, index: u64) {
+        if index < self.log_index {
+            return;
         }
         if self.ended_freed_for.is_due(state) {
             self.ended.tidy(&stage_starts(state), &InUse::new(state, index));
         }
         self.exposures.compact(state);
+    }
+
+    pub(super) fn drops(&self, now: Duration) -> Drops {
+        let are_continuing = self.dropped_at.is_some_and(|at| now < at + CONTINUE_FOR);
+        Drops { through_index: self.dropped_through, are_continuing }
+    }
+
+    /// The requests of a recent period.
+    pub(super) fn window(&self, now: Duration, over: Duration) -> ClusterWindow {
+        let members =
+            Vec::from_iter(self.by_node.iter().map(|(node_id, known)| (*node_id, known.known_since)));
+        self.windows.read(now, over, &members)
+    }
+
+    /// Whether any node has counted a request that is still needed.
+    pub(super) fn has_requests(&self) -> bool {
+        self.all_ledgers().any(|ledgers| *ledgers != Ledgers::default())
     }
 
     /// What has found no room here, though its node has counted it.
@@ -175,7 +295,7 @@ fn together<C: Counts>(ledgers: impl Iterator<Item = Ledger<C>>) -> BTreeMap<Cel
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::time::Instant;
 
     use proptest::prelude::*;
     use starling_domain::Ordinal;
@@ -183,6 +303,8 @@ mod tests {
     use super::*;
     use crate::routing::routing_table::VersionId;
     use crate::test_states::TestState;
+    use crate::traffic::drops::LastDrop;
+    use crate::traffic::windows::WINDOWS;
     use crate::traffic::{RequestOutcome, TrafficRecorder};
 
     fn report(node_id: u64, boot: u64, sequence: u64, requests: u64) -> NodeReport {
@@ -229,14 +351,39 @@ mod tests {
             let mut last = report(member.get() + removed, 1, 1, 3);
             last.cells[0].model_id = model_id;
             traffic.accept(&last);
-            traffic.tidy(&cluster.state, cluster.index);
+            let ended_nodes = traffic.removed_nodes(&cluster.state);
+            traffic.apply(&CountsUpdate { ended_nodes, ..CountsUpdate::default() });
+            traffic.free(&cluster.state, cluster.index);
         }
         let counts = traffic.counts_of(|_| true);
         assert_eq!(counts.requests.values().map(|cell| cell.requests).sum::<u64>(), 900);
         assert_eq!((requests(&traffic), counts.reported_by), (900, vec![member]));
         cluster.delete("digits");
-        traffic.tidy(&cluster.state, cluster.index);
+        traffic.free(&cluster.state, cluster.index);
         assert_eq!(requests(&traffic), 0);
+    }
+
+    #[test]
+    fn a_drop_marks_the_stages_and_windows_that_lack_counts() {
+        let (mut traffic, mut node, began) = (ClusterTraffic::default(), LastDrop::default(), Instant::now());
+        for (second, of_ledgers, of_tests, through_index, are_continuing, is_missing) in [
+            (1, 0, 0, 0, false, false),
+            (2, 0, 5, 0, true, false),
+            (20, 0, 5, 0, false, false),
+            (21, 1, 5, 21, true, true),
+            (40, 1, 5, 21, false, true),
+            (90, 1, 5, 21, false, false),
+        ] {
+            let now = Duration::from_secs(second);
+            let dropped = node.observe(DropCounts { of_ledgers, of_tests }, second, began + now);
+            if let Some(update) =
+                traffic.update_for(&NodeReport { dropped, ..report(1, 1, second, 0) }, now).unwrap()
+            {
+                traffic.apply(&update);
+            }
+            assert_eq!(traffic.drops(now), Drops { through_index, are_continuing }, "after {second} s");
+            assert_eq!(traffic.window(now, WINDOWS[0]).missing.is_empty(), !is_missing, "after {second} s");
+        }
     }
 
     proptest! {

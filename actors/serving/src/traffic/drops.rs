@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use starling_proto::peer::node_report::Dropped;
 
 /// Drops count as continuing for this long after the last one.
-const CONTINUE_FOR: Duration = Duration::from_secs(10);
+pub(super) const CONTINUE_FOR: Duration = Duration::from_secs(10);
 
 /// What the full tables of all nodes have left out.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) struct DropCounts {
     pub of_tests: u64,
 }
 
-/// The last drop that this node has made or heard of.
+/// The last drop on this node.
 #[derive(Debug, Default)]
 pub(super) struct LastDrop {
     counts: DropCounts,
@@ -44,39 +44,5 @@ impl LastDrop {
         }
         let ago_ms = starling_timing::as_millis(now.saturating_duration_since(self.at?));
         Some(Dropped { through_index: self.through_index, ago_ms })
-    }
-
-    /// Takes over the section of a report that arrives `now`.
-    pub(super) fn learn(&mut self, dropped: Dropped, now: Instant) {
-        self.through_index = self.through_index.max(dropped.through_index);
-        self.at = self.at.max(now.checked_sub(Duration::from_millis(dropped.ago_ms)));
-    }
-
-    pub(super) fn drops(&self, now: Instant) -> Drops {
-        let are_continuing = self.at.is_some_and(|at| now.saturating_duration_since(at) < CONTINUE_FOR);
-        Drops { through_index: self.through_index, are_continuing }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_leader_learns_which_stages_lack_counts_and_whether_drops_continue() {
-        let (mut node, mut leader, began) = (LastDrop::default(), LastDrop::default(), Instant::now());
-        for (second, of_ledgers, of_tests, through_index, are_continuing) in [
-            (1, 0, 0, 0, false),
-            (2, 0, 5, 0, true),
-            (20, 0, 5, 0, false),
-            (21, 1, 5, 21, true),
-            (40, 1, 5, 21, false),
-        ] {
-            let now = began + Duration::from_secs(second);
-            if let Some(dropped) = node.observe(DropCounts { of_ledgers, of_tests }, second, now) {
-                leader.learn(dropped, now);
-            }
-            assert_eq!(leader.drops(now), Drops { through_index, are_continuing }, "after {second} s");
-        }
     }
 }

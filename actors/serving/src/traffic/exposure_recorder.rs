@@ -32,7 +32,7 @@ struct ExposureState {
     listener: Option<Listener>,
 }
 
-/// A node in one of its boots. After a restart it has forgotten all earlier reports.
+/// A leader. With another `boot`, it may lack what it was told before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listener {
     pub node: NodeId,

@@ -106,6 +106,11 @@ impl Exposures {
         beyond
     }
 
+    /// The number of sets, and each as a message that is made when it is needed.
+    pub(super) fn sets(&self) -> (usize, impl Iterator<Item = WireExposures> + Send + use<>) {
+        (self.sets.len(), self.sets.clone().into_iter().map(|(route, units)| to_wire(route, &units)))
+    }
+
     /// Adds the sets of a report.
     pub fn add_from_wire(&mut self, wire: &[WireExposures]) {
         for set in wire {

@@ -49,7 +49,7 @@ impl<'a> InUse<'a> {
 }
 
 /// The models and routes for which cells were last freed. Looking at all cells takes long with many models.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct FreedFor(Models, Routes);
 
 impl FreedFor {

@@ -1,10 +1,15 @@
 //! All counts of one node, and their form in a report: complete, or as changes since an earlier report.
 
+use std::collections::BTreeMap;
+
 use starling_proto::peer::NodeReport;
 
 use super::in_use::InUse;
+use super::queue_cells::{self, QueueCell};
 use super::shadow_cells::ShadowCell;
-use super::{Counts, Ledger, StageStarts, TrafficCell};
+use super::windows::{ByVersion, WindowCounts};
+use super::{Counts, Ledger, OLDER_EPOCHS, StageStarts, TrafficCell};
+use crate::routing::routing_table::VersionId;
 
 /// Cheap to clone.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -12,20 +17,20 @@ pub(crate) struct Ledgers {
     pub drawn: Ledger<TrafficCell>,
     pub directed: Ledger<TrafficCell>,
     pub shadows: Ledger<ShadowCell>,
+    /// Only windows need these.
+    pub queues: Ledger<QueueCell>,
 }
 
 impl Ledgers {
     pub(crate) fn from_wire(report: &NodeReport) -> Self {
-        Self {
-            drawn: Ledger::<TrafficCell>::from_wire(&report.cells),
-            directed: Ledger::<TrafficCell>::from_wire(&report.directed),
-            shadows: Ledger::<ShadowCell>::from_wire(&report.shadows),
-        }
+        let mut ledgers = Self::default();
+        ledgers.apply_changes(report);
+        ledgers
     }
 
     pub(crate) fn write(&self, report: &mut NodeReport) {
         (report.cells, report.directed) = (self.drawn.to_wire(), self.directed.to_wire());
-        report.shadows = self.shadows.to_wire();
+        (report.shadows, report.queues) = (self.shadows.to_wire(), queue_cells::to_wire(&self.queues));
     }
 
     /// See [`Ledger::changes_since`].
@@ -34,13 +39,39 @@ impl Ledgers {
             drawn: self.drawn.changes_since(&older.drawn),
             directed: self.directed.changes_since(&older.directed),
             shadows: self.shadows.changes_since(&older.shadows),
+            queues: self.queues.changes_since(&older.queues),
         }
+    }
+
+    /// The counts of each version that has had requests since an earlier reading.
+    pub(crate) fn since(&self, before: &Self) -> ByVersion {
+        // Counts move between the cells of a version when its old epochs are merged.
+        let mut changed: BTreeMap<VersionId, (WindowCounts, WindowCounts)> = BTreeMap::new();
+        let differences =
+            self.drawn.differences(&before.drawn).chain(self.directed.differences(&before.directed));
+        // The merged cell has moved nowhere if it is gone: it was freed.
+        for (key, was, is) in differences.filter(|(key, _, is)| key.epoch != OLDER_EPOCHS || is.is_some()) {
+            let (older, newer) = changed.entry(key.version).or_default();
+            older.merge(&was.map(WindowCounts::from).unwrap_or_default());
+            newer.merge(&is.map(WindowCounts::from).unwrap_or_default());
+        }
+        for (key, was, is) in self.queues.differences(&before.queues) {
+            let is = is.copied().unwrap_or_default();
+            // A version that was loaded again counts from zero.
+            let was = was.copied().filter(|was| was.queued <= is.queued).unwrap_or_default();
+            let (older, newer) = changed.entry(key.version).or_default();
+            (older.queued, older.queue_micros) = (was.queued, was.micros);
+            (newer.queued, newer.queue_micros) = (is.queued, is.micros);
+        }
+        let came = changed.into_iter().map(|(version, (older, newer))| (version, newer.without(&older)));
+        came.filter(|(_, came)| came.requests > 0 || came.queued > 0).collect()
     }
 
     pub(crate) fn apply_changes(&mut self, report: &NodeReport) {
         self.drawn.apply_changes(report.cells.iter().map(TrafficCell::from_wire));
         self.directed.apply_changes(report.directed.iter().map(TrafficCell::from_wire));
         self.shadows.apply_changes(report.shadows.iter().map(ShadowCell::from_wire));
+        self.queues.apply_changes(report.queues.iter().map(QueueCell::from_wire));
     }
 
     pub(crate) fn absorb(&mut self, other: &Self) {

@@ -5,23 +5,27 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use starling_domain::NodeId;
+use starling_domain::{FeatureLevel, NodeId, State};
 use starling_proto::peer::NodeReport;
-use starling_proto::peer::node_report::{Exposures, Window};
+use starling_proto::peer::node_report::{ClusterWindow, Exposures, Window};
 use starling_raft::consensus::Consensus;
+use tokio::sync::watch;
 
-use super::cluster_traffic::{ClusterCounts, ClusterTraffic};
+use super::cluster_traffic::ClusterCounts;
 use super::drops::{DropCounts, LastDrop};
 use super::history::store::TrafficStore;
+use super::holder::{Holder, Position};
 use super::in_use::{FreedFor, InUse};
 use super::ledgers::Ledgers;
+use super::queue_cells::QueueCell;
 use super::request_counts::RequestCounts;
 use super::shadow_cells::ShadowRecorder;
 use super::stage_traffic::stage_starts;
-use super::windows::{Totals, WINDOWS, Windows};
+use super::windows::{WINDOWS, Windows};
 use super::{CellKey, Ledger, TrafficCell};
 use crate::routing::routing_table::VersionId;
 
+const CLUSTER_WINDOWS_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// Readers of a time window must ask for it again within this time.
 const LOOKED_AT_FOR: Duration = Duration::from_secs(10);
 
@@ -35,15 +39,17 @@ pub struct TrafficSection {
     consensus: Consensus,
     freed_for: Mutex<FreedFor>,
     own_drop: Mutex<LastDrop>,
-    /// The last drop of any node that reports here.
-    reported_drop: Mutex<LastDrop>,
     queues: QueueTimes,
+    /// The last result of `queues`, which is slow with many versions.
+    queue_cells: Mutex<Ledger<QueueCell>>,
     windows: Mutex<Windows>,
     /// Time windows that the leader needs.
     wanted: Mutex<Vec<Duration>>,
     /// Further time windows that clients read, each with the last time that it was asked for.
     looked_at: Mutex<HashMap<Duration, Instant>>,
-    cluster: Mutex<ClusterTraffic>,
+    /// The counts of the cluster, if this node leads or votes. Changed only by [`Self::change`].
+    pub(crate) holder: Mutex<Holder>,
+    pub(crate) position: watch::Sender<Position>,
 }
 
 /// For each version that runs here, returns the number of requests that waited and the sum of their waits in
@@ -51,7 +57,12 @@ pub struct TrafficSection {
 pub(crate) type QueueTimes = Box<dyn Fn() -> Vec<(VersionId, u64, u64)> + Send + Sync>;
 
 impl TrafficSection {
-    pub(crate) fn new(consensus: Consensus, queues: QueueTimes, history: TrafficStore) -> Self {
+    pub(crate) fn new(
+        consensus: Consensus,
+        queues: QueueTimes,
+        history: TrafficStore,
+        holder: Holder,
+    ) -> Self {
         Self {
             requests: RequestCounts::default(),
             shadows: Arc::default(),
@@ -59,12 +70,13 @@ impl TrafficSection {
             consensus,
             freed_for: Mutex::default(),
             own_drop: Mutex::default(),
-            reported_drop: Mutex::default(),
             queues,
+            queue_cells: Mutex::default(),
             windows: Mutex::default(),
             wanted: Mutex::new(vec![WINDOWS[0]]),
             looked_at: Mutex::default(),
-            cluster: Mutex::default(),
+            position: watch::Sender::new(holder.position()),
+            holder: Mutex::new(holder),
         }
     }
 
@@ -76,14 +88,15 @@ impl TrafficSection {
             drawn: self.requests.drawn.read_by_stage(&stages),
             directed: self.requests.directed.read(),
             shadows: self.shadows.read(),
+            queues: self.queue_cells.lock().clone(),
         }
     }
 
     /// Returns this node's counts, and adds the windows to its report unless they were refreshed a moment ago.
     pub(crate) fn fill(&self, report: &mut NodeReport) -> Ledgers {
-        let (ledgers, RequestCounts { exposures, draws, .. }) = (self.read(), &self.requests);
-        report.windows = self.due_windows(&ledgers);
-        let of_cluster = self.cluster.lock().dropped();
+        let (mut ledgers, RequestCounts { exposures, draws, .. }) = (self.read(), &self.requests);
+        report.windows = self.due_windows(&mut ledgers);
+        let of_cluster = self.holder.lock().traffic().dropped();
         let dropped = DropCounts {
             of_ledgers: of_cluster.of_ledgers.saturating_add(ledgers.dropped()),
             of_tests: of_cluster.of_tests.saturating_add(exposures.dropped()).saturating_add(draws.dropped()),
@@ -104,28 +117,50 @@ impl TrafficSection {
         }
     }
 
-    /// See [`ClusterTraffic::tidy`].
-    pub(crate) fn tidy(&self) {
-        let mut cluster = self.cluster.lock();
+    /// Changes the counts of the cluster. The function gets the state and its index. They are read under the lock, so
+    /// they are no older than at the change before.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Holder, (&State, u64)) -> T) -> T {
+        let mut holder = self.holder.lock();
         let applied = self.consensus.applied();
-        cluster.tidy(&applied.state, applied.index.get());
+        let result = change(&mut holder, (&applied.state, applied.index.get()));
+        self.position
+            .send_if_modified(|known| std::mem::replace(known, holder.position()) != holder.position());
+        result
     }
 
-    fn due_windows(&self, ledgers: &Ledgers) -> Vec<Window> {
+    /// The term in which this node leads, if it has taken over the counts.
+    pub(crate) fn leads_in(&self) -> Option<u64> {
+        let status = self.consensus.status();
+        (status.is_leader && self.holder.lock().leads_in(status.term)).then_some(status.term)
+    }
+
+    /// Whether this node or its copy has counted any request.
+    pub(crate) fn has_requests(&self) -> bool {
+        self.read() != Ledgers::default() || self.holder.lock().traffic().has_requests()
+    }
+
+    /// The windows of the whole cluster that are wanted now.
+    pub(crate) fn cluster_windows(&self) -> Vec<ClusterWindow> {
+        let holder = self.holder.lock();
+        let (traffic, now) = (holder.traffic().clone(), holder.time(Instant::now()));
+        drop(holder);
+        self.wanted_windows().into_iter().map(|over| traffic.window(now, over)).collect()
+    }
+
+    fn due_windows(&self, ledgers: &mut Ledgers) -> Vec<Window> {
         let now = Instant::now();
         let mut windows = self.windows.lock();
         if !windows.is_due(now) {
             return Vec::new();
         }
         let used = (self.queues)().into_iter().filter(|(_, queued, _)| *queued > 0);
-        let totals = Totals {
-            ledgers: [ledgers.drawn.clone(), ledgers.directed.clone()],
-            queues: used.map(|(version, queued, micros)| (version, (queued, micros))).collect(),
-        };
-        if let Some((passed, came)) = windows.mark(now, totals) {
+        ledgers.queues = Ledger::default();
+        ledgers.queues.absorb(used.map(|(version, queued, micros)| QueueCell::of(version, queued, micros)));
+        self.queue_cells.lock().clone_from(&ledgers.queues);
+        if let Some((passed, came)) = windows.mark(now, ledgers.clone()) {
             self.history.add(passed, &came);
         }
-        self.wanted_windows().into_iter().map(|over| windows.to_wire(now, over)).collect()
+        self.windows_of_nodes().into_iter().map(|over| windows.to_wire(now, over)).collect()
     }
 
     /// Adds the units of A/B tests that the leader does not know yet, and returns them.
@@ -134,20 +169,14 @@ impl TrafficSection {
         report.exposures.clone()
     }
 
-    /// Moves the counts from a node's report to those of the cluster. Returns false if [`ClusterTraffic::accept`]
-    /// does, or the node is no member.
+    /// Moves the counts from a node's report to those of the cluster. Returns false unless this node has taken over
+    /// and [`Holder::accept`] takes them.
     pub(crate) fn take_counts(&self, report: &mut NodeReport) -> bool {
-        let mut cluster = self.cluster.lock();
-        // Read under the lock, so that it is no older than the state for which `tidy` has ended boots.
-        let is_member = self.consensus.applied().state.members.get(NodeId::new(report.node_id)).is_some();
-        let is_news = is_member && cluster.accept(report);
-        drop(cluster);
-        if let Some(dropped) = report.dropped {
-            self.reported_drop.lock().learn(dropped, Instant::now());
-        }
+        let is_news = self.leads_in().is_some()
+            && self.change(|holder, state| holder.accept(report, state, Instant::now()));
         (report.cells, report.directed) = (Vec::new(), Vec::new());
         (report.shadows, report.exposures) = (Vec::new(), Vec::new());
-        report.changes_since = 0;
+        (report.queues, report.changes_since) = (Vec::new(), 0);
         is_news
     }
 
@@ -156,25 +185,36 @@ impl TrafficSection {
         &self,
         without_counts: impl Fn(NodeId) -> Option<NodeReport>,
     ) -> Vec<NodeReport> {
-        self.cluster.lock().to_wire(without_counts)
+        let traffic = self.holder.lock().traffic().clone();
+        traffic.to_wire(without_counts)
     }
 
-    /// Sets the windows that every node reports once this node leads. The shortest is always included.
+    /// Sets the windows that are counted once this node leads. The shortest is always included.
     pub fn want_windows(&self, windows: impl IntoIterator<Item = Duration>) {
         let windows: HashSet<Duration> = windows.into_iter().collect();
         let is_wanted = |over: &Duration| *over == WINDOWS[0] || windows.contains(over);
         *self.wanted.lock() = WINDOWS.into_iter().filter(is_wanted).collect();
     }
 
-    /// Adds windows that every node reports for the next few seconds, if this node leads.
+    /// Adds windows that are counted for the next few seconds, if this node leads.
     pub(crate) fn request_windows(&self, windows: &[Duration]) {
         let mut looked_at = self.looked_at.lock();
         looked_at.extend(windows.iter().map(|over| (*over, Instant::now())));
         looked_at.retain(|over, at| WINDOWS.contains(over) && at.elapsed() < LOOKED_AT_FOR);
     }
 
+    /// Whether alerts read the windows of the cluster. Nodes of older releases add up those of all nodes.
+    pub(crate) fn has_cluster_windows(&self) -> bool {
+        self.consensus.applied().state.cluster.feature_level >= CLUSTER_WINDOWS_SINCE
+    }
+
+    /// The windows that each node reports. Autoscaling needs the last minute.
+    pub(crate) fn windows_of_nodes(&self) -> Vec<Duration> {
+        if self.has_cluster_windows() { vec![WINDOWS[0]] } else { self.wanted_windows() }
+    }
+
     /// Sorted from short to long.
-    pub(crate) fn wanted_windows(&self) -> Vec<Duration> {
+    fn wanted_windows(&self) -> Vec<Duration> {
         let (wanted, looked_at) = (self.wanted.lock(), self.looked_at.lock());
         let is_looked_at =
             |over: &Duration| looked_at.get(over).is_some_and(|at| at.elapsed() < LOOKED_AT_FOR);
@@ -188,12 +228,13 @@ impl TrafficSection {
 
     /// Reported counts of the `wanted` models for all nodes.
     pub fn counts_of(&self, wanted: impl Fn(u64) -> bool) -> ClusterCounts {
-        let drops = self.reported_drop.lock().drops(Instant::now());
-        ClusterCounts { drops, ..self.cluster.lock().counts_of(wanted) }
+        let holder = self.holder.lock();
+        let drops = holder.traffic().drops(holder.time(Instant::now()));
+        ClusterCounts { drops, ..holder.traffic().counts_of(wanted) }
     }
 
     /// Reported requests to versions of one model that were not drawn by weight.
     pub fn directed_to(&self, model_id: u64) -> BTreeMap<CellKey, TrafficCell> {
-        self.cluster.lock().directed_to(model_id)
+        self.holder.lock().traffic().directed_to(model_id)
     }
 }

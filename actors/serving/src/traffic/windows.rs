@@ -1,7 +1,7 @@
-//! Recent requests of this node by version, in windows from a minute to three days. Each node keeps its own,
-//! so that a new leader has the same data as the one before. Pure.
+//! Recent requests of this node by version, in windows from a minute to three days. Autoscaling and plots use
+//! them, and alerts do while the cluster has a node of an older release. Pure.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use starling_domain::Ordinal;
@@ -9,8 +9,10 @@ use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Window as WireWindow;
 use starling_proto::peer::node_report::window::Counts as WireCounts;
 
+use super::TrafficCell;
 use super::latency_sketch::LatencySketch;
-use super::{Ledger, TrafficCell};
+use super::ledgers::Ledgers;
+use super::tiers::{Summed, Tiers};
 use crate::routing::routing_table::VersionId;
 
 const MINUTE: Duration = Duration::from_mins(1);
@@ -53,37 +55,13 @@ pub struct WindowCounts {
 
 pub type ByVersion = BTreeMap<VersionId, WindowCounts>;
 
-/// Cumulative counts of one node.
 #[derive(Debug, Default)]
-pub struct Totals {
-    /// Requests whose version was drawn by weight, and all others.
-    pub ledgers: [Ledger; 2],
-    /// For each version that has run requests here, their number and the sum of their waits in microseconds.
-    pub queues: HashMap<VersionId, (u64, u64)>,
-}
-
-#[derive(Debug)]
-pub struct Windows {
+pub(crate) struct Windows {
     /// The last reading.
-    totals: Totals,
-    marked: Option<Instant>,
-    /// From fine to coarse.
-    tiers: [Tier; 3],
-}
-
-/// Counts in intervals of equal length, the newest last.
-#[derive(Debug)]
-struct Tier {
-    every: Duration,
-    kept: Duration,
-    latency_kept: Duration,
-    pieces: VecDeque<Piece>,
-}
-
-#[derive(Debug)]
-struct Piece {
-    began: Instant,
-    counts: ByVersion,
+    ledgers: Ledgers,
+    /// The times of the first reading and of the last.
+    marked: Option<(Instant, Instant)>,
+    tiers: Tiers<VersionId>,
 }
 
 impl WindowCounts {
@@ -106,7 +84,7 @@ impl WindowCounts {
         self.answered.saturating_add(self.errors)
     }
 
-    fn merge_counts(&mut self, other: &Self) {
+    pub(super) fn merge_counts(&mut self, other: &Self) {
         self.requests = self.requests.saturating_add(other.requests);
         self.answered = self.answered.saturating_add(other.answered);
         self.errors = self.errors.saturating_add(other.errors);
@@ -116,7 +94,7 @@ impl WindowCounts {
         self.queue_micros = self.queue_micros.saturating_add(other.queue_micros);
     }
 
-    fn without(&self, before: &Self) -> Self {
+    pub(super) fn without(&self, before: &Self) -> Self {
         Self {
             requests: self.requests.saturating_sub(before.requests),
             answered: self.answered.saturating_sub(before.answered),
@@ -148,96 +126,56 @@ impl From<&TrafficCell> for WindowCounts {
     }
 }
 
-impl Totals {
-    /// The counts of each version that has had requests since an earlier reading.
-    fn since(&self, before: &Self) -> ByVersion {
-        // Counts move between the cells of a version when its old epochs are merged.
-        let mut changed: BTreeMap<VersionId, (WindowCounts, WindowCounts)> = BTreeMap::new();
-        let ledgers = self.ledgers.iter().zip(&before.ledgers);
-        for (key, was, is) in ledgers.flat_map(|(ledger, older)| ledger.differences(older)) {
-            let (older, newer) = changed.entry(key.version).or_default();
-            older.merge(&was.map(WindowCounts::from).unwrap_or_default());
-            newer.merge(&is.map(WindowCounts::from).unwrap_or_default());
-        }
-        for (version, is) in &self.queues {
-            let was = before.queues.get(version).copied().unwrap_or_default();
-            if was != *is {
-                let (older, newer) = changed.entry(*version).or_default();
-                (older.queued, older.queue_micros) = was;
-                (newer.queued, newer.queue_micros) = *is;
-            }
-        }
-        let came = changed.into_iter().map(|(version, (older, newer))| (version, newer.without(&older)));
-        came.filter(|(_, came)| came.requests > 0 || came.queued > 0).collect()
-    }
-}
-
-impl Default for Windows {
-    fn default() -> Self {
-        let tier = |every, kept, latency_kept| Tier { every, kept, latency_kept, pieces: VecDeque::new() };
-        let [minute, .., days] = WINDOWS;
-        let tiers = [
-            tier(MARK_EVERY, minute, minute),
-            tier(minute, Duration::from_hours(1), LATENCY_WINDOW_MAX),
-            tier(Duration::from_mins(10), days, Duration::ZERO),
-        ];
-        Self { totals: Totals::default(), marked: None, tiers }
-    }
-}
-
 impl Windows {
     /// Whether it is time to call [`Windows::mark`].
     pub fn is_due(&self, now: Instant) -> bool {
-        self.marked.is_none_or(|marked| now.saturating_duration_since(marked) >= MARK_EVERY)
+        self.marked.is_none_or(|(_, last)| now.saturating_duration_since(last) >= MARK_EVERY)
     }
 
     /// Adds the difference since the last reading, and returns it with the time that has passed.
-    pub fn mark(&mut self, now: Instant, totals: Totals) -> Option<(Duration, ByVersion)> {
-        let came = totals.since(&self.totals);
-        let marked = self.marked.replace(now);
-        self.totals = totals;
+    pub fn mark(&mut self, now: Instant, ledgers: Ledgers) -> Option<(Duration, ByVersion)> {
+        let came = ledgers.since(&self.ledgers);
+        let marked = self.marked.replace((self.marked.map_or(now, |(first, _)| first), now));
+        self.ledgers = ledgers;
         // The time of requests before the first reading is unknown.
-        let marked = marked?;
-        for tier in &mut self.tiers {
-            tier.add(marked, now, &came);
-        }
-        Some((now.saturating_duration_since(marked), came))
+        let (first, last) = marked?;
+        self.tiers.add(last - first, now - first, &came);
+        Some((now - last, came))
     }
 
     /// Returns the counts in a window, and how much of the window is covered.
     pub fn counts_in(&self, now: Instant, over: Duration) -> (Duration, ByVersion) {
-        let Some(tier) = self.tiers.iter().find(|tier| tier.kept >= over) else {
-            return (Duration::ZERO, ByVersion::new());
-        };
-        let (mut seen, mut counts) = (Duration::ZERO, ByVersion::new());
-        let within = |piece: &&Piece| now.saturating_duration_since(piece.began) <= over + tier.every;
-        for piece in tier.pieces.iter().rev().take_while(within) {
-            seen = now.saturating_duration_since(piece.began);
-            for (version, came) in &piece.counts {
-                counts.entry(*version).or_default().merge(came);
-            }
-        }
-        (seen, counts)
+        let now = self.marked.map_or(Duration::ZERO, |(first, _)| now - first);
+        let Summed { first, counts, .. } = self.tiers.counts_in(now, over);
+        (first.map_or(Duration::ZERO, |first| now.saturating_sub(first)), counts)
     }
 
     /// Like [`Self::counts_in`], as a protobuf message.
     pub fn to_wire(&self, now: Instant, over: Duration) -> WireWindow {
         let (seen, counts) = self.counts_in(now, over);
-        let millis = |duration: Duration| starling_timing::as_millis(duration);
-        let to_wire = |(version, recent): (VersionId, WindowCounts)| WireCounts {
-            model_id: version.model_id,
-            ordinal: version.ordinal.get(),
-            requests: recent.requests,
-            answered: recent.answered,
-            errors: recent.errors,
-            turned_away: recent.turned_away,
-            declined: recent.declined,
-            latency: (over <= LATENCY_WINDOW_MAX).then(|| recent.latency.to_wire()),
-            queued: recent.queued,
-            queue_us: recent.queue_micros,
-        };
-        let counts = counts.into_iter().map(to_wire).collect();
-        WireWindow { over_ms: millis(over), seen_ms: millis(seen), counts, only_changes: false }
+        window_to_wire(over, seen, &counts)
+    }
+}
+
+pub(super) fn window_to_wire(over: Duration, seen: Duration, counts: &ByVersion) -> WireWindow {
+    let counts = counts.iter().map(|(version, counts)| to_wire(Some(*version), counts, over)).collect();
+    let [over_ms, seen_ms] = [over, seen].map(starling_timing::as_millis);
+    WireWindow { over_ms, seen_ms, counts, only_changes: false }
+}
+
+/// Counts of a window of this length, for one version or for all.
+pub(super) fn to_wire(version: Option<VersionId>, recent: &WindowCounts, over: Duration) -> WireCounts {
+    WireCounts {
+        model_id: version.map_or(0, |version| version.model_id),
+        ordinal: version.map_or(0, |version| version.ordinal.get()),
+        requests: recent.requests,
+        answered: recent.answered,
+        errors: recent.errors,
+        turned_away: recent.turned_away,
+        declined: recent.declined,
+        latency: (over <= LATENCY_WINDOW_MAX && recent.latency.count() > 0).then(|| recent.latency.to_wire()),
+        queued: recent.queued,
+        queue_us: recent.queue_micros,
     }
 }
 
@@ -262,39 +200,6 @@ pub fn from_wire(counts: &WireCounts) -> (VersionId, WindowCounts) {
     (version, recent)
 }
 
-impl Tier {
-    fn add(&mut self, since: Instant, now: Instant, came: &ByVersion) {
-        let is_open =
-            self.pieces.back().is_some_and(|last| since.saturating_duration_since(last.began) < self.every);
-        if !is_open {
-            self.pieces.push_back(Piece { began: since, counts: ByVersion::new() });
-            self.forget(now);
-        }
-        let Some(last) = self.pieces.back_mut() else { return };
-        for (version, counts) in came {
-            let of_version = last.counts.entry(*version).or_default();
-            of_version.merge_counts(counts);
-            if !self.latency_kept.is_zero() {
-                of_version.latency.merge(&counts.latency);
-            }
-        }
-    }
-
-    fn forget(&mut self, now: Instant) {
-        let is_older = |piece: &Piece, than: Duration| {
-            now.saturating_duration_since(piece.began) > than + self.every * 2
-        };
-        while self.pieces.front().is_some_and(|oldest| is_older(oldest, self.kept)) {
-            self.pieces.pop_front();
-        }
-        let place = self.pieces.partition_point(|piece| is_older(piece, self.latency_kept));
-        // Latencies of older pieces have already been removed.
-        if let Some(aged) = place.checked_sub(1).and_then(|place| self.pieces.get_mut(place)) {
-            aged.counts.values_mut().for_each(|counts| counts.latency = LatencySketch::default());
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -306,14 +211,14 @@ mod tests {
         VersionId { model_id, ordinal: Ordinal::new(1) }
     }
 
-    fn so_far(requests: u64, errors: u64) -> Totals {
+    fn so_far(requests: u64, errors: u64) -> Ledgers {
         let mut latency = LatencySketch::default();
         (errors..requests).for_each(|_| latency.record(Duration::from_millis(3)));
         // The counts move from epoch to epoch, as they do when old epochs are merged.
         let key = |model_id| CellKey { version: version(model_id), epoch: requests / 100 };
-        let mut totals = Totals::default();
+        let mut totals = Ledgers::default();
         let cell = TrafficCell { requests, errors, latency, ..TrafficCell::default() };
-        totals.ledgers[0].absorb([(key(7), cell), (key(8), TrafficCell::default())]);
+        totals.drawn.absorb([(key(7), cell), (key(8), TrafficCell::default())]);
         totals
     }
 
@@ -354,12 +259,13 @@ mod tests {
         let (windows, now) = after(4_000);
         let (_, counts) = windows.counts_in(now, LATENCY_WINDOW_MAX);
         assert_eq!(counts[&version(7)].latency.count(), counts[&version(7)].answered);
-        let kept = |tier: &Tier| {
-            let has_latency = |piece: &&Piece| piece.counts.values().any(|counts| counts.latency.count() > 0);
-            (tier.pieces.len(), tier.pieces.iter().filter(has_latency).count())
-        };
-        let [seconds, minutes, tens] = &windows.tiers;
-        assert_eq!([kept(seconds), kept(minutes), kept(tens)], [(32, 32), (62, 17), (7, 0)]);
+        let mut kept = [(0, 0); 3];
+        for (tier, piece) in windows.tiers.pieces() {
+            kept[tier as usize].0 += 1;
+            kept[tier as usize].1 +=
+                usize::from(piece.counts.values().any(|counts| counts.latency.count() > 0));
+        }
+        assert_eq!(kept, [(30, 30), (61, 16), (7, 0)]);
     }
 
     #[test]

@@ -1,0 +1,109 @@
+//! Sums up the requests of a window for each subject, such as a model or a node. Pure.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use starling_proto::peer::NodeReport;
+use starling_proto::peer::node_report::Window;
+use starling_proto::peer::node_report::window::Counts;
+use starling_serving::traffic::windows::{WindowCounts, from_wire};
+
+use crate::signals::{ClusterView, Per};
+
+#[derive(Default)]
+pub(super) struct Counted {
+    /// The counts and the requests per second, including subjects without any.
+    pub by_subject: Vec<(Rc<str>, WindowCounts, f64)>,
+    /// The window has been counted at all.
+    pub is_known: bool,
+    /// Every member is live and has reported, and nothing is missing.
+    pub is_complete: bool,
+    /// Describes the requests that the window lacks, other than the last ones of dead nodes; empty if there are none.
+    pub missing: String,
+}
+
+/// The place of each subject in [`Counted::by_subject`], by the ids that `per` needs.
+struct Places {
+    per: Per,
+    by_id: HashMap<(u64, u64), usize>,
+}
+
+impl Counted {
+    fn of_subjects(cluster: &ClusterView<'_>, per: Per) -> (Self, Places) {
+        let (mut counted, mut by_id) = (Self::default(), HashMap::new());
+        let mut add = |id: (u64, u64), about: String| {
+            by_id.insert(id, counted.by_subject.len());
+            counted.by_subject.push((about.into(), WindowCounts::default(), 0.0));
+        };
+        let (members, models) = (cluster.state.members.iter(), cluster.state.models.iter());
+        match per {
+            Per::Node => {
+                members.for_each(|member| add((member.node_id.get(), 0), format!("node {}", member.node_id)))
+            }
+            Per::Model => models.for_each(|model| add((model.id, 0), format!("model {}", model.name))),
+            Per::Version => {
+                for model in models {
+                    for (ordinal, version) in &model.versions {
+                        add((model.id, ordinal.get()), format!("version {} {}", model.name, version.label));
+                    }
+                }
+            }
+            _ => add((0, 0), "cluster all".to_owned()),
+        }
+        (counted, Places { per, by_id })
+    }
+
+    fn add<'a>(
+        &mut self,
+        places: &Places,
+        node_id: u64,
+        seen_ms: u64,
+        all: impl IntoIterator<Item = &'a Counts>,
+    ) {
+        let seconds = seen_ms.max(1_000) as f64 / 1e3;
+        for counts in all {
+            let id = match places.per {
+                Per::Node => (node_id, 0),
+                Per::Model => (counts.model_id, 0),
+                Per::Version => (counts.model_id, counts.ordinal),
+                _ => (0, 0),
+            };
+            if let Some((_, recent, rate)) =
+                places.by_id.get(&id).and_then(|place| self.by_subject.get_mut(*place))
+            {
+                recent.merge(&from_wire(counts).1);
+                *rate += counts.requests as f64 / seconds;
+            }
+        }
+    }
+}
+
+pub(super) fn count(cluster: &ClusterView<'_>, per: Per, over: Duration) -> Counted {
+    let (mut counted, places) = Counted::of_subjects(cluster, per);
+    let is_wanted = |window: &&Window| window.over_ms == over.as_secs() * 1_000;
+    let members = cluster.state.members.iter().count();
+    let mut of_cluster = cluster.reports.iter().flat_map(|report| &report.cluster_windows);
+    if let Some((window, all)) =
+        of_cluster.find_map(|window| Some((window, window.by_version.as_ref().filter(is_wanted)?)))
+    {
+        match per {
+            Per::Node => window
+                .nodes
+                .iter()
+                .for_each(|node| counted.add(&places, node.node_id, node.seen_ms, &node.counts)),
+            _ => counted.add(&places, 0, all.seen_ms, &all.counts),
+        }
+        let is_complete = window.missing.is_empty() && cluster.live_reports().count() == members;
+        return Counted { is_known: true, is_complete, missing: window.missing.clone(), ..counted };
+    }
+    // The cluster has a node of an older release.
+    let mut heard = 0;
+    for NodeReport { node_id, windows, .. } in cluster.live_reports() {
+        if let Some(window) = windows.iter().find(is_wanted) {
+            heard += 1;
+            counted.add(&places, *node_id, window.seen_ms, &window.counts);
+        }
+    }
+    Counted { is_known: heard > 0, is_complete: heard == members, ..counted }
+}

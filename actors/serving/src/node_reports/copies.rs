@@ -1,0 +1,258 @@
+//! Keeps the cluster's counts on all voters, in memory and on disk, and lets a new leader take over the newest copy.
+//! [`Holder`] has the rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use starling_domain::NodeId;
+use starling_proto::peer::peer_inference_client::PeerInferenceClient;
+use starling_proto::peer::{CopyCountsRequest, FetchCountsRequest};
+use starling_raft::consensus::{Consensus, RaftStatus};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
+
+use super::{ASK_AGAIN, NodeReports, REPORT_TIMEOUT};
+use crate::traffic::cluster_store::CountsFile;
+use crate::traffic::holder::{Holder, NewerTerm, Position, Whole};
+
+const COUNTS_FILE: &str = "counts";
+/// Longest time that a new leader waits for the positions of live nodes.
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest wait for one part of a whole copy.
+const PART_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait for a voter, which may fetch the whole before it answers.
+const COPY_TIMEOUT: Duration = Duration::from_mins(2);
+const COPY_AGAIN: Duration = Duration::from_millis(250);
+/// An idle leader checks the copies this often, and a file that could not be written is tried again.
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+/// Stands for the copy of an older release, which keeps none and is not waited for.
+const NOT_AWAITED: Position = Position { term: u64::MAX, number: 0 };
+
+pub(crate) struct CountCopies {
+    file: Mutex<CountsFile>,
+    /// The last write of the file, if it has failed.
+    unsaved: Mutex<Option<(Instant, String)>>,
+    /// Positions that the voters have confirmed to this node.
+    confirmed: watch::Sender<BTreeMap<NodeId, Position>>,
+    /// Held while a message of the leader is handled, so that one whole is fetched at a time.
+    receiving: tokio::sync::Mutex<()>,
+}
+
+fn wall_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+impl From<NewerTerm> for Status {
+    fn from(error: NewerTerm) -> Self {
+        Self::failed_precondition(error.to_string())
+    }
+}
+
+impl CountCopies {
+    /// Also returns the copy that this node has saved. Blocks.
+    pub(crate) fn open(data_dir: &Path, consensus: &Consensus) -> (Self, Holder) {
+        let cluster_id = consensus.cluster_id().to_string();
+        let (file, holder) =
+            CountsFile::open(data_dir.join(COUNTS_FILE), cluster_id, wall_time(), Instant::now());
+        let (unsaved, confirmed, receiving) = Default::default();
+        (Self { file: Mutex::new(file), unsaved, confirmed, receiving }, holder)
+    }
+
+    /// The reason why the file cannot be written; empty if it can.
+    pub(super) fn why_unsaved(&self) -> String {
+        self.unsaved.lock().as_ref().map(|(_, why)| why.clone()).unwrap_or_default()
+    }
+}
+
+impl NodeReports {
+    /// Whenever this node leads, takes over the counts and sends their updates to the voters.
+    pub(crate) async fn keep_copies(self: Arc<Self>) {
+        let mut status = self.consensus.watch_status();
+        let role_in = |status: &RaftStatus| (status.term, status.is_leader, status.voters.clone());
+        loop {
+            let role = role_in(&status.borrow_and_update());
+            let (term, leads, voters) = &role;
+            let lead = async {
+                if *leads {
+                    self.lead(*term, voters).await;
+                }
+                std::future::pending::<bool>().await
+            };
+            let next_role = async { status.wait_for(|status| role_in(status) != role).await.is_ok() };
+            let goes_on = tokio::select! { goes_on = lead => goes_on, goes_on = next_role => goes_on };
+            if !goes_on {
+                return;
+            }
+        }
+    }
+
+    async fn lead(self: &Arc<Self>, term: u64, voters: &[NodeId]) {
+        while self.traffic.leads_in() != Some(term) {
+            if let Err(status) = self.take_over(term, voters).await {
+                tracing::debug!(reason = status.message(), "the counts are not taken over yet");
+                sleep(ASK_AGAIN).await;
+            }
+        }
+        self.copies.confirmed.send_modify(|confirmed| confirmed.retain(|node, _| voters.contains(node)));
+        let holders = BTreeSet::from_iter(voters.iter().copied().chain([self.consensus.node_id()]));
+        futures::future::join_all(holders.into_iter().map(|holder| self.copy_to(holder, term))).await;
+    }
+
+    /// Takes the newest copy of all live members, which must include a majority of the voters.
+    async fn take_over(&self, term: u64, voters: &[NodeId]) -> Result<(), Status> {
+        // An older state might still have a member whose counts have ended.
+        let applied = self.consensus.linearize(REPORT_TIMEOUT).await;
+        applied.map_err(|error| Status::unavailable(error.to_string()))?;
+        let this = self.consensus.node_id();
+        let own = self.traffic.change(|holder, _| holder.follow(term).map(|()| holder.position()))?;
+        let mut awaited =
+            BTreeSet::from_iter(self.peers.live().borrow().keys().copied().filter(|node| *node != this));
+        let others = BTreeSet::from_iter(awaited.iter().chain(voters).copied().filter(|node| *node != this));
+        let ask = |node| async move { (node, self.send_copy(node, question(term), ASK_TIMEOUT).await) };
+        let mut answers: FuturesUnordered<_> = others.into_iter().map(ask).collect();
+        let mut positions = BTreeMap::from([(this, own)]);
+        while !(awaited.is_empty() && is_majority(voters, |voter| positions.contains_key(voter))) {
+            let (node, answer) =
+                answers.next().await.ok_or_else(|| Status::unavailable("too few voters answer"))?;
+            awaited.remove(&node);
+            positions.extend(answer.ok().map(|position| (node, position)));
+        }
+        let newer = positions.into_iter().filter(|(_, position)| *position > own && *position != NOT_AWAITED);
+        if let Some((node, _)) = newer.max_by_key(|(_, position)| *position) {
+            self.fetch_whole(node, term).await?;
+        }
+        Ok(self.traffic.change(|holder, (state, _)| holder.take_over(term, state, Instant::now()))?)
+    }
+
+    /// Keeps one voter's copy up to date, or this node's file, until a later leader is heard of.
+    async fn copy_to(self: &Arc<Self>, node: NodeId, term: u64) {
+        let (mut newest, mut known) = (self.traffic.position.subscribe(), None);
+        while self.traffic.leads_in() == Some(term) {
+            let wanted = *newest.borrow_and_update();
+            let answer = if node == self.consensus.node_id() {
+                self.save_counts(false).await;
+                Ok(wanted)
+            } else {
+                let message =
+                    known.map(|known| self.traffic.holder.lock().message_for(known, Instant::now()));
+                let message =
+                    message.filter(|message| message.term == term).unwrap_or_else(|| question(term));
+                self.send_copy(node, message, COPY_TIMEOUT).await
+            };
+            known = answer.as_ref().ok().copied().filter(|position| *position != NOT_AWAITED);
+            match answer {
+                Ok(position) => {
+                    self.copies.confirmed.send_modify(|confirmed| confirmed.extend([(node, position)]));
+                    if position == NOT_AWAITED {
+                        sleep(CHECK_EVERY).await;
+                    } else if position >= wanted {
+                        let _ = timeout(CHECK_EVERY, newest.changed()).await;
+                    }
+                }
+                Err(status) => {
+                    tracing::debug!(%node, reason = status.message(), "a voter did not get the counts");
+                    sleep(COPY_AGAIN).await;
+                }
+            }
+        }
+    }
+
+    async fn send_copy(
+        &self,
+        to: NodeId,
+        message: CopyCountsRequest,
+        limit: Duration,
+    ) -> Result<Position, Status> {
+        let channel = self.peers.channel(to).map_err(|error| Status::unavailable(error.to_string()))?;
+        let message = CopyCountsRequest { leader: self.consensus.node_id().get(), ..message };
+        match timeout(limit, PeerInferenceClient::new(channel).copy_counts(message)).await.map_err(late)? {
+            Err(status) if status.code() == Code::Unimplemented => Ok(NOT_AWAITED),
+            answer => Ok(answer?.into_inner().into()),
+        }
+    }
+
+    /// Handles the leader's message, and returns the position of this node's copy once it is in the file.
+    pub(crate) async fn receive_copy(
+        self: &Arc<Self>,
+        message: CopyCountsRequest,
+    ) -> Result<Position, Status> {
+        let (term, leader, is_question) =
+            (message.term, NodeId::new(message.leader), message.position.is_none());
+        // A new leader must not wait for a fetch from the one before.
+        let _turn = if is_question { None } else { Some(self.copies.receiving.lock().await) };
+        if self.traffic.change(|holder, _| holder.receive(message, Instant::now()))? {
+            self.fetch_whole(leader, term).await?;
+        }
+        let position = *self.traffic.position.borrow();
+        if !is_question {
+            self.save_counts(false).await;
+        }
+        Ok(position)
+    }
+
+    async fn fetch_whole(&self, from: NodeId, term: u64) -> Result<(), Status> {
+        let channel = self.peers.channel(from).map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(usize::MAX);
+        let parts = timeout(PART_TIMEOUT, client.fetch_counts(FetchCountsRequest {})).await.map_err(late)?;
+        let (mut parts, mut whole, began) = (parts?.into_inner(), Whole::default(), Instant::now());
+        while let Some(part) = timeout(PART_TIMEOUT, parts.message()).await.map_err(late)?? {
+            whole.add(&part);
+        }
+        let whole = whole.finish(began).ok_or_else(|| Status::data_loss("the copy is incomplete"))?;
+        Ok(self.traffic.change(|holder, _| holder.install(term, whole))?)
+    }
+
+    /// Returns true once a majority of the voters has all counts that this node has now, and false if that takes long.
+    pub(crate) async fn wait_for_majority(&self) -> bool {
+        let (wanted, mut confirmed) = (*self.traffic.position.borrow(), self.copies.confirmed.subscribe());
+        let copied = confirmed.wait_for(|confirmed| {
+            is_majority(&self.consensus.status().voters, |voter| {
+                confirmed.get(voter).is_some_and(|has| *has >= wanted)
+            })
+        });
+        timeout(REPORT_TIMEOUT, copied).await.is_ok_and(|copied| copied.is_ok())
+    }
+
+    /// Writes this node's copy to its file. A failure is shown in the node's report.
+    pub(crate) async fn save_counts(self: &Arc<Self>, is_last: bool) {
+        let has_just_failed =
+            self.copies.unsaved.lock().as_ref().is_some_and(|(at, _)| at.elapsed() < CHECK_EVERY);
+        if has_just_failed && !is_last {
+            return;
+        }
+        let this = Arc::clone(self);
+        let saved = tokio::task::spawn_blocking(move || {
+            let mut file = this.copies.file.lock();
+            file.save(&this.traffic.holder, wall_time(), Instant::now())?;
+            if is_last { file.sync() } else { Ok(()) }
+        });
+        let failure =
+            saved.await.unwrap_or_else(|panic| Err(panic.into())).err().map(|error| error.to_string());
+        let before = std::mem::replace(
+            &mut *self.copies.unsaved.lock(),
+            failure.clone().map(|why| (Instant::now(), why)),
+        );
+        if let (Some(error), None) = (failure, before) {
+            tracing::warn!(error, file = COUNTS_FILE, "the counts of the cluster cannot be saved");
+        }
+    }
+}
+
+/// Asks for the position of a copy.
+fn question(term: u64) -> CopyCountsRequest {
+    CopyCountsRequest { term, ..CopyCountsRequest::default() }
+}
+
+fn is_majority(voters: &[NodeId], is_counted: impl Fn(&NodeId) -> bool) -> bool {
+    2 * voters.iter().filter(|voter| is_counted(voter)).count() > voters.len()
+}
+
+fn late(_: tokio::time::error::Elapsed) -> Status {
+    Status::deadline_exceeded("no answer in time")
+}

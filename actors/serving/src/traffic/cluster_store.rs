@@ -1,0 +1,198 @@
+//! Keeps a copy of the cluster's counts in a file: the whole, followed by updates. Each message has its length and a
+//! CRC32C before it, so a torn tail is noticed and left out. Blocks.
+//!
+//! The file is synced only when it is rewritten and at a stop. Any copy is correct, however old.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use prost::Message;
+use starling_proto::peer::CountsPart;
+use starling_raft::atomic_file;
+use starling_timing::as_millis;
+
+use super::holder::{Holder, Position, Whole};
+
+/// The file is rewritten when it has doubled, and is at least this large.
+const REWRITE_BYTES_MIN: u64 = 1 << 20;
+
+pub(crate) struct CountsFile {
+    path: PathBuf,
+    /// A file of another cluster is ignored.
+    cluster_id: String,
+    /// The position of the file's last update.
+    saved: Position,
+    /// `None` if the next write must replace the file.
+    tail: Option<Tail>,
+}
+
+struct Tail {
+    file: File,
+    bytes: u64,
+    rewrite_at: u64,
+}
+
+impl CountsFile {
+    /// Returns the file and the copy in it, which is empty if it cannot be read. `wall` is the time since 1970.
+    pub(crate) fn open(path: PathBuf, cluster_id: String, wall: Duration, now: Instant) -> (Self, Holder) {
+        let read = File::open(&path).map(|file| read(BufReader::new(file), &cluster_id, wall, now));
+        let holder = match read {
+            Ok(Some(holder)) => holder,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Holder::new(wall, now),
+            unread => {
+                let reason = unread.err().map_or_else(
+                    || "it is damaged, or of another cluster".to_owned(),
+                    |error| error.to_string(),
+                );
+                tracing::warn!(file = %path.display(), reason, "the saved counts are ignored; other voters may have them");
+                Holder::new(wall, now)
+            }
+        };
+        (Self { path, cluster_id, saved: holder.position(), tail: None }, holder)
+    }
+
+    /// Brings the file up to date. The holder is not locked while it is written.
+    pub(crate) fn save(&mut self, holder: &Mutex<Holder>, wall: Duration, now: Instant) -> io::Result<()> {
+        let holder = holder.lock();
+        let (position, clock_ms, unix_ms) = (holder.position(), as_millis(holder.time(now)), as_millis(wall));
+        if position == self.saved {
+            return Ok(());
+        }
+        let tail = self.tail.take().filter(|tail| tail.bytes < tail.rewrite_at);
+        if let Some((mut tail, updates)) =
+            tail.and_then(|tail| Some((tail, holder.updates_after(self.saved)?)))
+        {
+            drop(holder);
+            let parts = updates.into_iter().map(|update| CountsPart {
+                update: Some(update),
+                clock_ms,
+                unix_ms,
+                ..CountsPart::default()
+            });
+            tail.bytes += write(&tail.file, parts)?;
+            self.tail = Some(tail);
+        } else {
+            let whole = holder.whole(now).map(|mut part| {
+                if let Some(head) = &mut part.head {
+                    (head.cluster_id, part.unix_ms) = (self.cluster_id.clone(), unix_ms);
+                }
+                part
+            });
+            drop(holder);
+            let (bytes, file) =
+                atomic_file::replace(&self.path, |file| Ok((write(file, whole)?, file.try_clone()?)))?;
+            self.tail = Some(Tail { file, bytes, rewrite_at: (2 * bytes).max(REWRITE_BYTES_MIN) });
+        }
+        self.saved = position;
+        Ok(())
+    }
+
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        self.tail.as_ref().map_or(Ok(()), |tail| tail.file.sync_data())
+    }
+}
+
+/// Returns the number of bytes.
+fn write(file: &File, parts: impl Iterator<Item = CountsPart>) -> io::Result<u64> {
+    let (mut file, mut written) = (BufWriter::new(file), 0);
+    for part in parts {
+        let bytes = part.encode_to_vec();
+        let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+        file.write_all([length.to_le_bytes(), crc32c::crc32c(&bytes).to_le_bytes()].as_flattened())?;
+        file.write_all(&bytes)?;
+        written += 8 + u64::from(length);
+    }
+    file.flush()?;
+    Ok(written)
+}
+
+fn next_part(file: &mut impl Read) -> Option<CountsPart> {
+    let mut header = [[0; 4]; 2];
+    file.read_exact(header.as_flattened_mut()).ok()?;
+    let ([length, checksum], mut bytes) = (header.map(u32::from_le_bytes), Vec::new());
+    file.take(length.into()).read_to_end(&mut bytes).ok()?;
+    // Zeroes, which a power failure can leave, would pass as empty messages.
+    let is_intact = length > 0 && bytes.len() == length as usize && crc32c::crc32c(&bytes) == checksum;
+    is_intact.then(|| CountsPart::decode(bytes.as_slice()).ok())?
+}
+
+fn read(mut file: impl Read, cluster_id: &str, wall: Duration, now: Instant) -> Option<Holder> {
+    let mut parts = std::iter::from_fn(|| next_part(&mut file));
+    let first = parts.next()?;
+    let count = first.head.as_ref().filter(|head| head.cluster_id == cluster_id)?.parts;
+    let mut whole = Whole::default();
+    whole.add(&first);
+    parts.by_ref().take(usize::try_from(count).ok()?).for_each(|part| whole.add(&part));
+    let (mut holder, mut written) = (whole.finish(now)?, [first.clock_ms, first.unix_ms]);
+    for part in parts {
+        written = [part.clock_ms, part.unix_ms];
+        holder.apply(part.update?);
+    }
+    let [clock, written_at] = written.map(Duration::from_millis);
+    holder.set_time(clock + wall.saturating_sub(written_at), now);
+    Some(holder)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::traffic::holder::tests::{World, of_alerts, of_gates};
+    use crate::traffic::windows::WINDOWS;
+
+    const WALL: Duration = Duration::from_hours(500_000);
+
+    /// Saves a copy after each of these reports of two requests. Returns the file, and its size after each.
+    fn saved(reports: u64) -> (Vec<u8>, Vec<usize>) {
+        let folder = tempfile::tempdir().unwrap();
+        let (mut world, path) = (World::new(), folder.path().join("counts"));
+        let (mut file, empty) = CountsFile::open(path.clone(), "one".to_owned(), WALL, world.now);
+        let (mut lent, mut sizes) = (Mutex::new(empty), Vec::new());
+        for _ in 0..reports {
+            world.serve(0, 1);
+            world.report(0);
+            std::mem::swap(lent.get_mut(), &mut world.holders[0]);
+            file.save(&lent, WALL, world.now).unwrap();
+            std::mem::swap(lent.get_mut(), &mut world.holders[0]);
+            sizes.push(usize::try_from(path.metadata().unwrap().len()).unwrap());
+        }
+        (std::fs::read(path).unwrap(), sizes)
+    }
+
+    #[test]
+    fn a_file_that_is_cut_at_any_byte_gives_an_earlier_copy_or_none() {
+        let ((bytes, sizes), now) = (saved(4), Instant::now());
+        for cut in 0..=bytes.len() {
+            let reports = sizes.iter().filter(|size| **size <= cut).count() as u64;
+            let expected = (reports > 0).then_some((2 * reports, reports));
+            for tail in [&[][..], &[0xFF; 64]] {
+                let holder = read([&bytes[..cut], tail].concat().as_slice(), "one", WALL, now);
+                assert_eq!(holder.as_ref().map(of_gates), expected, "cut at {cut}");
+                assert_eq!(
+                    holder.map(|holder| of_alerts(&holder, now, WINDOWS[0])),
+                    expected,
+                    "cut at {cut}"
+                );
+            }
+        }
+        assert!(read(bytes.as_slice(), "another", WALL, now).is_none());
+    }
+
+    #[test]
+    fn windows_age_while_the_node_is_stopped_and_a_clock_that_went_back_loses_nothing() {
+        let ((bytes, _), now) = (saved(2), Instant::now());
+        for (wall, expected) in [(WALL + WINDOWS[0] * 2, [0, 4]), (WALL / 2, [4, 4])] {
+            let holder = read(bytes.as_slice(), "one", wall, now).unwrap();
+            assert_eq!([0, 1].map(|window| of_alerts(&holder, now, WINDOWS[window]).0), expected);
+        }
+    }
+
+    #[test]
+    fn the_file_is_rewritten_before_it_grows_far() {
+        let (bytes, sizes) = saved(12_000);
+        assert!(!sizes.is_sorted() && sizes.iter().all(|size| (*size as u64) < REWRITE_BYTES_MIN + 1_000));
+        assert_eq!(of_gates(&read(bytes.as_slice(), "one", WALL, Instant::now()).unwrap()), (24_000, 12_000));
+    }
+}

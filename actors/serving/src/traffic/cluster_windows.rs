@@ -1,0 +1,101 @@
+//! Recent requests of the whole cluster, by version and by node. They expire only by age. Times are on the clock of
+//! [`super::holder`]. Pure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use starling_domain::NodeId;
+use starling_proto::peer::counts_part::Interval;
+use starling_proto::peer::node_report::ClusterWindow;
+use starling_proto::peer::node_report::cluster_window::Node;
+use starling_timing::as_millis;
+
+use super::tiers::{Piece, Tiers};
+use super::windows::{ByVersion, WindowCounts, from_wire, to_wire, window_to_wire};
+use crate::routing::routing_table::VersionId;
+
+/// Cheap to clone.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct ClusterWindows {
+    /// The time of the first update.
+    pub started: Option<Duration>,
+    /// Requests up to this time may be missing: a table was full, or a leader had to begin without a copy.
+    pub missing_until: Option<Duration>,
+    by_version: Tiers<VersionId>,
+    by_node: Tiers<NodeId>,
+}
+
+impl ClusterWindows {
+    /// Adds the requests that came to a node `at` a time in the past.
+    pub(super) fn add(&mut self, node: NodeId, at: Duration, now: Duration, came: &ByVersion) {
+        if came.is_empty() {
+            return;
+        }
+        let mut of_node = WindowCounts::default();
+        came.values().for_each(|counts| of_node.merge(counts));
+        self.by_version.add(at, now, came);
+        self.by_node.add(at, now, &BTreeMap::from([(node, of_node)]));
+    }
+
+    /// One window. `members` has the nodes that are listed, each with the time since which it is known.
+    pub(super) fn read(
+        &self,
+        now: Duration,
+        over: Duration,
+        members: &[(NodeId, Duration)],
+    ) -> ClusterWindow {
+        let (by_version, by_node) = (self.by_version.counts_in(now, over), self.by_node.counts_in(now, over));
+        let start = by_version.start.max(self.started.unwrap_or(now));
+        let of_node = |(node, since): &(NodeId, Duration)| Node {
+            node_id: node.get(),
+            seen_ms: as_millis(now.saturating_sub(start.max(*since))),
+            counts: by_node.counts.get(node).map(|counts| to_wire(None, counts, over)),
+        };
+        let missing = self.missing_until.filter(|until| *until >= by_version.start).map(|until| {
+            format!("requests from more than {} s ago may be missing", now.saturating_sub(until).as_secs())
+        });
+        ClusterWindow {
+            by_version: Some(window_to_wire(over, now.saturating_sub(start), &by_version.counts)),
+            nodes: members.iter().map(of_node).collect(),
+            missing: missing.unwrap_or_default(),
+        }
+    }
+
+    /// The number of intervals, and each as a message that is made when it is needed.
+    pub(super) fn intervals(&self) -> (usize, impl Iterator<Item = Interval> + Send + use<>) {
+        let (versions, nodes) = (self.by_version.pieces(), self.by_node.pieces());
+        let count = versions.len() + nodes.len();
+        let versions = versions.into_iter().map(|(tier, piece)| {
+            let versions =
+                piece.counts.iter().map(|(version, counts)| to_wire(Some(*version), counts, Duration::ZERO));
+            Interval {
+                tier,
+                first_ms: as_millis(piece.first),
+                versions: versions.collect(),
+                nodes: Vec::new(),
+            }
+        });
+        let nodes = nodes.into_iter().map(|(tier, piece)| {
+            let nodes = piece.counts.iter().map(|(node, counts)| Node {
+                node_id: node.get(),
+                seen_ms: 0,
+                counts: Some(to_wire(None, counts, Duration::ZERO)),
+            });
+            Interval { tier, first_ms: as_millis(piece.first), versions: Vec::new(), nodes: nodes.collect() }
+        });
+        (count, versions.chain(nodes))
+    }
+
+    /// Puts back one of [`Self::intervals`].
+    pub(super) fn restore(&mut self, interval: &Interval) {
+        let first = Duration::from_millis(interval.first_ms);
+        if interval.nodes.is_empty() {
+            let counts = interval.versions.iter().map(from_wire).collect();
+            self.by_version.restore(interval.tier, Piece { first, counts });
+        } else {
+            let of_node = |node: &Node| Some((NodeId::new(node.node_id), from_wire(node.counts.as_ref()?).1));
+            let counts = interval.nodes.iter().filter_map(of_node).collect();
+            self.by_node.restore(interval.tier, Piece { first, counts });
+        }
+    }
+}

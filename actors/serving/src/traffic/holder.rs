@@ -1,0 +1,225 @@
+//! One node's copy of the cluster's counts. The leader numbers its updates, and the voters apply them in that order.
+//! A copy that has missed one is replaced as a whole. Pure.
+//!
+//! Windows need a clock of their own, because log time falls back after a restart and wall clocks jump. It continues
+//! from the leader's last message.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use prost::Message;
+use starling_domain::State;
+use starling_proto::peer::counts_part::Head;
+use starling_proto::peer::{CopyCountsRequest, CountsPart, CountsPosition, CountsUpdate, NodeReport};
+use starling_timing::as_millis;
+
+use super::cluster_traffic::ClusterTraffic;
+
+/// Most bytes of recent updates that are kept for voters and for the file.
+const RECENT_BYTES_MAX: usize = 8 << 20;
+
+/// The last update of a copy. A higher one is newer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Position {
+    pub term: u64,
+    pub number: u64,
+}
+
+impl From<CountsPosition> for Position {
+    fn from(CountsPosition { term, number }: CountsPosition) -> Self {
+        Self { term, number }
+    }
+}
+
+impl From<Position> for CountsPosition {
+    fn from(Position { term, number }: Position) -> Self {
+        Self { term, number }
+    }
+}
+
+fn before(update: &CountsUpdate) -> Position {
+    update.after.unwrap_or_default().into()
+}
+
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+#[error("a leader of term {0} has taken over the counts")]
+pub(crate) struct NewerTerm(u64);
+
+#[derive(Debug)]
+pub(crate) struct Holder {
+    traffic: ClusterTraffic,
+    position: Position,
+    /// The newest term of which a leader has been heard. Older ones are refused.
+    term: u64,
+    /// Whether this node has taken over in that term.
+    leads: bool,
+    recent: VecDeque<CountsUpdate>,
+    recent_bytes: usize,
+    /// The time of the windows at one moment.
+    clock: (Duration, Instant),
+}
+
+/// Collects the messages of [`Holder::whole`].
+#[derive(Debug, Default)]
+pub(crate) struct Whole {
+    traffic: ClusterTraffic,
+    head: Option<(Head, Duration)>,
+    parts: u64,
+}
+
+impl Whole {
+    pub(crate) fn add(&mut self, part: &CountsPart) {
+        self.traffic.restore(part);
+        match &part.head {
+            Some(head) => self.head = Some((head.clone(), Duration::from_millis(part.clock_ms))),
+            None => self.parts += 1,
+        }
+    }
+
+    /// `None` if parts are missing.
+    pub(crate) fn finish(self, now: Instant) -> Option<Holder> {
+        let (head, clock) = self.head.filter(|(head, _)| head.parts == self.parts)?;
+        let position = Position::from(head.position?);
+        Some(Holder { traffic: self.traffic, position, term: position.term, ..Holder::new(clock, now) })
+    }
+}
+
+impl Holder {
+    /// No copy yet. If this node is the first to lead, the time of the windows begins at `clock`.
+    pub(crate) fn new(clock: Duration, now: Instant) -> Self {
+        let (traffic, position, recent) = Default::default();
+        Self { traffic, position, term: 0, leads: false, recent, recent_bytes: 0, clock: (clock, now) }
+    }
+
+    pub(crate) fn traffic(&self) -> &ClusterTraffic {
+        &self.traffic
+    }
+
+    pub(crate) fn position(&self) -> Position {
+        self.position
+    }
+
+    pub(crate) fn time(&self, now: Instant) -> Duration {
+        Duration::from_millis(as_millis(self.clock.0 + now.saturating_duration_since(self.clock.1)))
+    }
+
+    pub(crate) fn set_time(&mut self, clock: Duration, now: Instant) {
+        self.clock = (clock, now);
+    }
+
+    pub(crate) fn leads_in(&self, term: u64) -> bool {
+        self.leads && self.term == term
+    }
+
+    /// From now on, only the leader of this term or a later one changes the copy.
+    pub(crate) fn follow(&mut self, term: u64) -> Result<(), NewerTerm> {
+        if term < self.term {
+            return Err(NewerTerm(self.term));
+        }
+        (self.leads, self.term) = (self.leads_in(term), term);
+        Ok(())
+    }
+
+    /// Replaces the copy, on behalf of the leader of this term.
+    pub(crate) fn install(&mut self, term: u64, whole: Self) -> Result<(), NewerTerm> {
+        self.follow(term)?;
+        *self = Self { term: term.max(whole.term), ..whole };
+        Ok(())
+    }
+
+    /// Begins to lead with the copy that this node has. `state` must have all entries of earlier terms.
+    pub(crate) fn take_over(&mut self, term: u64, state: &State, now: Instant) -> Result<(), NewerTerm> {
+        self.follow(term)?;
+        self.leads = true;
+        let lacks_past = state.models.iter().next().is_some();
+        self.make(CountsUpdate { lacks_past, ..CountsUpdate::default() }, 0, now);
+        Ok(())
+    }
+
+    /// Takes the counts of a report, as the leader. Returns false if they are no news, or the node is no member: its
+    /// counts may have been added to the ended ones. `state` has this `index`, and is no older than at the last call.
+    pub(crate) fn accept(
+        &mut self,
+        report: &NodeReport,
+        (state, index): (&State, u64),
+        now: Instant,
+    ) -> bool {
+        if !self.leads || state.members.get(starling_domain::NodeId::new(report.node_id)).is_none() {
+            return false;
+        }
+        let update = self.traffic.update_for(report, self.time(now));
+        update.map(|update| update.map(|update| self.make(update, index, now))).is_ok()
+    }
+
+    /// Frees what nothing needs any more. The leader also ends the boots of removed nodes.
+    pub(crate) fn tidy(&mut self, term: u64, (state, index): (&State, u64), now: Instant) {
+        let ended_nodes = self.traffic.removed_nodes(state);
+        if self.leads_in(term) && !ended_nodes.is_empty() {
+            self.make(CountsUpdate { ended_nodes, ..CountsUpdate::default() }, index, now);
+        }
+        self.traffic.free(state, index);
+    }
+
+    fn make(&mut self, update: CountsUpdate, log_index: u64, now: Instant) {
+        let (after, at_ms) = (Some(self.position.into()), as_millis(self.time(now)));
+        self.apply(CountsUpdate { after, term: self.term, at_ms, log_index, ..update });
+    }
+
+    /// Does nothing unless the update is the next one.
+    pub(crate) fn apply(&mut self, update: CountsUpdate) {
+        if before(&update) != self.position {
+            return;
+        }
+        self.traffic.apply(&update);
+        self.position = Position { term: update.term, number: self.position.number + 1 };
+        self.term = self.term.max(update.term);
+        self.recent_bytes += update.encoded_len();
+        self.recent.push_back(update);
+        while self.recent_bytes > RECENT_BYTES_MAX
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            self.recent_bytes -= oldest.encoded_len();
+        }
+    }
+
+    /// The updates that bring a copy from there to here; `None` if it needs the whole.
+    pub(crate) fn updates_after(&self, known: Position) -> Option<Vec<CountsUpdate>> {
+        let behind = usize::try_from(self.position.number.checked_sub(known.number)?).ok()?;
+        let mut updates = self.recent.range(self.recent.len().checked_sub(behind)?..).peekable();
+        let first = updates.peek().map_or(self.position, |first| before(first));
+        (first == known).then(|| updates.cloned().collect())
+    }
+
+    /// The leader's message to a voter whose copy is at this position.
+    pub(crate) fn message_for(&self, known: Position, now: Instant) -> CopyCountsRequest {
+        CopyCountsRequest {
+            term: self.term,
+            updates: self.updates_after(known).unwrap_or_default(),
+            position: Some(self.position.into()),
+            clock_ms: as_millis(self.time(now)),
+            ..CopyCountsRequest::default()
+        }
+    }
+
+    /// Applies the leader's message. Returns true if this copy has to be replaced with the leader's.
+    pub(crate) fn receive(&mut self, message: CopyCountsRequest, now: Instant) -> Result<bool, NewerTerm> {
+        self.follow(message.term)?;
+        let Some(wanted) = message.position else { return Ok(false) };
+        message.updates.into_iter().for_each(|update| self.apply(update));
+        if self.position == wanted.into() {
+            self.set_time(Duration::from_millis(message.clock_ms), now);
+        }
+        Ok(self.position < wanted.into())
+    }
+
+    /// The whole copy, in messages that are made when they are needed.
+    pub(crate) fn whole(&self, now: Instant) -> impl Iterator<Item = CountsPart> + Send + use<> {
+        let (head, parts) = self.traffic.parts();
+        let head = Some(Head { position: Some(self.position.into()), ..head });
+        std::iter::once(CountsPart { head, clock_ms: as_millis(self.time(now)), ..CountsPart::default() })
+            .chain(parts)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;
