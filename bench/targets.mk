@@ -58,7 +58,7 @@ bench-models: release ## Measure idle and registered models, and a cold start (O
 	    $(if $(LOADED),--loaded $(LOADED)) $(if $(REGISTERED),--registered $(REGISTERED))
 
 .PHONY: bench-age
-bench-age: release ## Measure a join, a restart and `explain` with three years of history beside one week (needs 8 GB of disk)
+bench-age: release ## Measure a join, a restart and `explain` with three years of history beside one week (needs 4 GB of disk)
 	cargo build --locked --release --package starling-raft --example aged_backup
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=tests/interop \
 	    python3 bench/age/measure.py target/release/examples/aged_backup $(if $(filter-out 0,$(QUICK)),--quick)
