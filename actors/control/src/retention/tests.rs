@@ -89,8 +89,9 @@ fn a_rollout_keeps_its_versions_and_can_still_be_undone() {
     let stay = Vec::from_iter(prune(&mut cluster).into_iter().map(|why| why[..2].to_owned()));
     assert_eq!(stay, ["v2", "v4"]);
     let name = || "trial".parse().unwrap();
-    while cluster.state.rollouts.active_count() > 0 {
-        cluster.apply(Command::Rollout(RolloutCommand::Promote { name: name(), full: false, winner: None }));
+    // The first promotion begins the last stage, and the second ends it.
+    for _ in 0..2 {
+        cluster.apply(Command::Rollout(RolloutCommand::Promote { name: name(), full: true, winner: None }));
     }
     assert_eq!(prune(&mut cluster), ["v2 needed for a rollback", "v4 in the route"]);
     cluster.apply(Command::Rollout(RolloutCommand::Undo { name: name() }));
