@@ -42,19 +42,18 @@ pub struct Boots {
     lives: BTreeMap<u32, Life>,
     /// First life from which on deltas name the credited decisions.
     named_since: u32,
+    /// First life from which on every count of requests has a mark.
+    marked_since: u32,
 }
 
 impl Boots {
     /// Begins the life with number `current`. `stored` is `None` at the first start with feedback.
     pub(super) fn open(current: u32, horizon: Duration, stored: Option<StoredBoots>) -> Self {
-        let mut boots = match stored {
-            None => Self { first: current, current, horizon, lives: BTreeMap::new(), named_since: current },
-            Some(stored) => {
-                let lives = stored.lives.into_iter().map(|life| (life.boot, Life::from(life))).collect();
-                let named_since = if stored.named_since == 0 { current } else { stored.named_since };
-                Self { first: stored.first, current, horizon, lives, named_since }
-            }
-        };
+        let stored = stored.unwrap_or_else(|| StoredBoots { first: current, ..StoredBoots::default() });
+        let [named_since, marked_since] =
+            [stored.named_since, stored.marked_since].map(|since| if since == 0 { current } else { since });
+        let lives = stored.lives.into_iter().map(|life| (life.boot, Life::from(life))).collect();
+        let mut boots = Self { first: stored.first, current, horizon, lives, named_since, marked_since };
         boots.lives.entry(current).or_default().has_ended = false;
         boots
     }
@@ -68,12 +67,22 @@ impl Boots {
             mark_sequences: life.marks.iter().map(|(_, sequence)| *sequence).collect(),
             began: life.began.map(LogTime::as_micros),
         });
-        StoredBoots { first: self.first, lives: lives.collect(), named_since: self.named_since }
+        StoredBoots {
+            first: self.first,
+            lives: lives.collect(),
+            named_since: self.named_since,
+            marked_since: self.marked_since,
+        }
     }
 
     /// Decisions up to this one may have been credited without being named in the log.
     pub fn last_unnamed(&self) -> DecisionNumber {
         DecisionNumber { boot: self.named_since.saturating_sub(1), sequence: u64::MAX }
+    }
+
+    /// Whether the life of this decision is over, and its marks tell which requests it has counted.
+    pub fn has_all_marks_for(&self, decision: DecisionNumber) -> bool {
+        (self.marked_since..self.current).contains(&decision.boot)
     }
 
     /// Notes that this life has made `decided` decisions by now. Returns true if the new state should be
@@ -211,7 +220,11 @@ mod tests {
 
     #[test]
     fn what_was_never_decided_is_told_from_what_was() {
-        let boots = Boots::open(3, 30 * DAY, Some(StoredBoots { first: 1, lives: vec![], named_since: 1 }));
+        let boots = Boots::open(
+            3,
+            30 * DAY,
+            Some(StoredBoots { first: 1, lives: vec![], named_since: 1, marked_since: 0 }),
+        );
         assert_eq!(boots.age(day(1), 10, number(3, 10)), Age::Young);
         assert!(matches!(boots.age(day(1), 10, number(3, 11)), Age::Never(_)));
         assert!(matches!(boots.age(day(1), 10, number(4, 1)), Age::Never(_)));
@@ -269,5 +282,14 @@ mod tests {
             boots.mark(LogTime::from_micros(hour * 3_600_000_000), hour.min(100));
         }
         assert_eq!(boots.lives[&1].marks.len(), 6);
+    }
+
+    #[test]
+    fn marks_tell_nothing_about_the_lives_of_earlier_releases() {
+        let of_earlier_release = StoredBoots { first: 1, lives: vec![], named_since: 1, marked_since: 0 };
+        let upgraded = Boots::open(3, DAY, Some(of_earlier_release));
+        let boots = Boots::open(4, DAY, Some(upgraded.stored()));
+        let has_all_marks = |boot| boots.has_all_marks_for(DecisionNumber { boot, sequence: 1 });
+        assert_eq!([2, 3, 4].map(has_all_marks), [false, true, false]);
     }
 }

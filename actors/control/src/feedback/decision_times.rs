@@ -1,10 +1,12 @@
-//! When a node made its decisions. A decision is taken to be as old as the last count before it. Pure.
+//! When a node made its decisions, and which of them it has counted. A decision is taken to be as old as the last
+//! count before it. Pure.
 
 use starling_domain::LogTime;
 use starling_domain::decision::DecisionNumber;
 use starling_domain::rollouts::credits::CountedUntil;
 
-/// Most marks that are kept. Beyond this, every second mark of the older half is dropped.
+/// Most marks that are kept. Beyond this, every second mark of the older half is dropped, except the last of
+/// each boot.
 const MARKS_MAX: usize = 4_096;
 
 /// Marks of one node, the oldest first.
@@ -18,11 +20,14 @@ impl DecisionTimes {
     pub fn mark(&mut self, mark: CountedUntil) {
         self.marks.push(mark);
         if self.marks.len() > MARKS_MAX {
-            let mut place = 0;
-            self.marks.retain(|_| {
-                place += 1;
-                place > MARKS_MAX / 2 || place % 2 == 0
-            });
+            let is_kept = |place: usize, mark: &CountedUntil| {
+                let is_last = self.marks.get(place + 1).is_none_or(|next| next.until.boot != mark.until.boot);
+                place >= MARKS_MAX / 2 || place % 2 == 1 || is_last
+            };
+            let kept = self.marks.iter().enumerate().filter(|(place, mark)| is_kept(*place, mark));
+            self.marks = kept.map(|(_, mark)| *mark).collect();
+            // After thousands of boots, the oldest go.
+            self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX - MARKS_MAX / 8));
         }
     }
 
@@ -44,6 +49,18 @@ impl DecisionTimes {
         // The life of the decision may have ended before another mark.
         let last = self.marks.get(place.checked_sub(1)?)?;
         Some(if last.until.boot == decision.boot { last.since } else { next.since })
+    }
+
+    /// Whether a count has included the request of this decision.
+    pub fn covers(&self, decision: DecisionNumber) -> bool {
+        let next = self.marks.get(self.marks.partition_point(|mark| mark.until < decision));
+        next.is_some_and(|next| next.until.boot == decision.boot)
+    }
+
+    /// Whether the node has written marks in the boot of this decision or before. Earlier releases wrote none for A/B
+    /// tests.
+    pub fn were_written_by(&self, decision: DecisionNumber) -> bool {
+        self.marks.first().is_some_and(|first| first.until.boot <= decision.boot)
     }
 
     pub fn newest(&self) -> Option<LogTime> {
@@ -76,6 +93,20 @@ mod tests {
         assert_eq!([of(1, 1), of(1, 10), of(1, 11)], [Some(100), Some(100), Some(200)]);
         assert_eq!(of(1, 25), Some(200), "its life ended before the next mark");
         assert_eq!([of(3, 5), of(3, 6), of(4, 1)], [Some(300), None, None]);
+    }
+
+    #[test]
+    fn the_last_mark_of_each_boot_stays_however_many_follow() {
+        let marks =
+            Vec::from_iter((1..=50).flat_map(|boot| (1..=301).map(move |number| (boot, number, number))));
+        let times = times(&marks);
+        assert!(times.marks().len() <= MARKS_MAX);
+        for boot in 1..=50 {
+            assert_eq!(
+                [301, 302].map(|sequence| times.covers(DecisionNumber { boot, sequence })),
+                [true, false]
+            );
+        }
     }
 
     #[test]

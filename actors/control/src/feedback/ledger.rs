@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use starling_domain::decision::Decision;
 use starling_domain::{Epoch, LogIndex, LogTime, MetricName, Ordinal};
@@ -31,11 +30,6 @@ pub trait ArmLookup: Send + Sync {
     /// The cell in which an A/B test with `missing` counts these requests.
     fn cell_of_draw(&self, _: &DrawCell) -> Option<DeltaCell> {
         None
-    }
-
-    /// The time between two counts of such requests. Each has up to 256 cells for an arm, which go into the Raft log.
-    fn draws_interval(&self) -> Duration {
-        Duration::ZERO
     }
 }
 
@@ -71,6 +65,8 @@ pub struct Credit {
     /// Set in an A/B test with `missing`: from then on the request counts as one without a reward. Its unit is then that
     /// of its draw.
     pub closes_at: Option<LogTime>,
+    /// The rollout has `missing`, so the reward counts only together with its request.
+    pub needs_request: bool,
     pub rule: Arc<RewardRule>,
 }
 

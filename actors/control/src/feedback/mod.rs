@@ -250,12 +250,13 @@ impl FeedbackHandle {
         Ok(())
     }
 
-    /// Called when this node makes no more decisions. Sends the remaining rewards to the log, marks the end
+    /// Called when this node makes no more decisions. Sends the remaining counts and rewards to the log, marks the end
     /// on disk and stops all tasks. Takes little longer than two seconds.
     pub async fn shutdown(&self) {
         self.tasks.stop();
+        let closed = self.intake.store.close().await;
         self.sender.finish(LAST_SENDING_MAX).await;
-        if let Err(error) = self.intake.store.end().await {
+        if let Err(error) = closed.and(self.intake.store.end().await) {
             tracing::warn!(%error, "feedback did not end as it should; nothing that was answered is lost");
         }
     }

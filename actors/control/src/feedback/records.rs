@@ -232,6 +232,9 @@ pub(super) struct StoredBoots {
     /// First life from which on deltas name the credited decisions; 0 if they did not when this was written.
     #[prost(uint32, tag = "3")]
     pub(super) named_since: u32,
+    /// First life from which on every count of requests has a mark; 0 if they had none when this was written.
+    #[prost(uint32, tag = "4")]
+    pub(super) marked_since: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

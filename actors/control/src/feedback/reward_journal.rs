@@ -8,7 +8,7 @@
 //! Nothing may be answered before [`RewardJournal::sync`] has returned, and no delta may be proposed before
 //! [`RewardJournal::seal`] has. After an error the journal must be opened again.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +40,8 @@ const CHECKPOINT: &str = "checkpoint";
 const BOOTS: &str = "boots";
 /// Segments are closed this often within the horizon, so that old ones can be removed even if they never fill.
 const ROLLS_PER_HORIZON: u32 = 8;
+/// One record is written as a whole or not at all, and usually has all counts with their mark.
+const CELLS_PER_RECORD_MAX: usize = super::deltas::CELLS_MAX / 2;
 /// Most closed deltas that may wait for the log. Beyond this, feedback is refused.
 pub const DELTAS_WAITING_MAX: usize = 64;
 
@@ -91,6 +93,8 @@ pub struct RewardJournal<D> {
     answered: HashMap<(Arc<str>, LogIndex, Ordinal), u64>,
     /// Log time of the last count.
     counted_at: Option<LogTime>,
+    /// The open delta has a reward whose request has not been counted yet.
+    awaits_count: bool,
     /// There are no files, although this is not the node's first start.
     has_lost_its_place: bool,
     /// The last segment of the journal is full.
@@ -147,6 +151,7 @@ impl<D: FileStore> RewardJournal<D> {
             boot,
             answered: HashMap::new(),
             counted_at: None,
+            awaits_count: false,
             has_lost_its_place,
             checkpoint_due: false,
         })
@@ -229,52 +234,50 @@ impl<D: FileStore> RewardJournal<D> {
         self.counted_at
     }
 
-    /// Notes the number of answers of each counted arm since the start, out of `decided` decisions. The
-    /// difference to the rewards is the number of decisions without one. Called every few seconds; a crash
-    /// loses the answers since the last call.
-    pub fn count_arms(
+    /// Whether [`RewardJournal::count_requests`] has to be called before the next [`RewardJournal::seal`].
+    pub fn awaits_count(&self) -> bool {
+        self.awaits_count
+    }
+
+    /// If false, requests have to be counted later.
+    pub fn can_count(&self) -> bool {
+        !self.has_lost_its_place && !self.is_full()
+    }
+
+    /// Notes the number of answers of each counted arm since the start, and the requests that A/B tests have drawn
+    /// since the last call, out of `decided` decisions. The difference to the rewards is the number of decisions
+    /// without one. Called every few seconds; after a crash, later requests and their rewards do not count.
+    pub fn count_requests(
         &mut self,
         arms: Vec<(CountedArm, u64)>,
+        draws: impl IntoIterator<Item = (DeltaCell, u64)>,
         log_time: LogTime,
         decided: u64,
     ) -> Result<(), LaneError> {
-        if self.has_lost_its_place || self.is_full() {
-            return Ok(());
-        }
+        self.awaits_count = false;
         let since = self.counted_at.replace(log_time).unwrap_or(log_time);
         let mut known = HashMap::with_capacity(arms.len());
-        let mut more = Vec::new();
+        let mut more = BTreeMap::<DeltaCell, u64>::new();
+        draws.into_iter().for_each(|(cell, count)| *more.entry(cell).or_default() += count);
         for (arm, answered) in arms {
             let key = (Arc::clone(&arm.rollout), arm.started_at, arm.arm);
             let count = answered.saturating_sub(self.answered.get(&key).copied().unwrap_or(0));
             known.insert(key, answered);
-            if count > 0 {
-                more.push(CountedAnswers { cell: Some(CreditedCell::new(&counted_cell(arm), 0)), count });
-            }
+            more.extend((count > 0).then(|| (counted_cell(arm), count)));
         }
         self.answered = known;
-        if more.is_empty() {
-            return Ok(());
-        }
-        let until = DecisionNumber { boot: self.boot, sequence: decided };
-        let mark = CountedUntil { until, since };
-        self.write(Content::Counted(ArmCounts { mark: Some((&mark).into()), arms: more }))?;
-        self.close_if_full()
-    }
-
-    /// Notes the requests that A/B tests have drawn.
-    pub fn count_draws(&mut self, draws: impl Iterator<Item = (DeltaCell, u64)>) -> Result<(), LaneError> {
-        const CELLS_AT_ONCE: usize = 256;
-        let mut by_cell = std::collections::BTreeMap::<DeltaCell, u64>::new();
-        draws.for_each(|(cell, count)| *by_cell.entry(cell).or_default() += count);
+        let mark = CountedUntil { until: DecisionNumber { boot: self.boot, sequence: decided }, since };
         let counted = |(cell, count)| CountedAnswers { cell: Some(CreditedCell::new(&cell, 0)), count };
-        for arms in Vec::from_iter(by_cell.into_iter().map(counted)).chunks(CELLS_AT_ONCE) {
+        let more = Vec::from_iter(more.into_iter().map(counted));
+        let mut records = more.chunks(CELLS_PER_RECORD_MAX).peekable();
+        while let Some(arms) = records.next() {
             if self.journal_state.open.cells().count() + arms.len() >= super::deltas::CELLS_MAX {
                 self.close_delta()?;
             }
-            self.write(Content::Counted(ArmCounts { mark: None, arms: arms.to_vec() }))?;
+            let mark = records.peek().is_none().then(|| (&mark).into());
+            self.write(Content::Counted(ArmCounts { mark, arms: arms.to_vec() }))?;
         }
-        Ok(())
+        self.close_if_full()
     }
 
     /// Marks the time, makes a checkpoint if one is due, and drops what is too old. Called every few seconds.
@@ -374,40 +377,43 @@ impl<D: FileStore> RewardJournal<D> {
         let (age, counted, reward_state) = self.what_is_known(feedback, &key, moment)?;
         let kept = |verdict| StoredFeedback::new(feedback, verdict, moment.unix_micros).without_values();
         let without_delta = |answer| Ok(PendingReceipt { answer, delta: None });
-        let (kept, answer) =
-            match judge(feedback, age, counted, reward_state, moment.ledger).at(moment.log_time) {
-                FeedbackVerdict::Refuse(answer) => return without_delta(answer),
-                FeedbackVerdict::Duplicate => {
-                    let answer = Receipt::plain(Disposition::Duplicate);
-                    return Ok(PendingReceipt { answer, delta: Some(self.last_delta()) });
+        let verdict = judge(feedback, age, counted, reward_state, moment.ledger);
+        let (kept, answer) = match verdict.at(moment.log_time).if_request_is_lost(self.has_lost_request(&key))
+        {
+            FeedbackVerdict::Refuse(answer) => return without_delta(answer),
+            FeedbackVerdict::Duplicate => {
+                let answer = Receipt::plain(Disposition::Duplicate);
+                return Ok(PendingReceipt { answer, delta: Some(self.last_delta()) });
+            }
+            FeedbackVerdict::Aside(answer) => {
+                self.park(feedback, answer.verdict, moment.unix_micros);
+                return without_delta(answer);
+            }
+            FeedbackVerdict::Credit(credit, reward) => {
+                self.awaits_count |=
+                    credit.needs_request && !self.journal_state.own.times.covers(key.decision);
+                let credit = Some(CreditedCell::new(&cell_of(credit, feedback), reward.units()));
+                (
+                    StoredFeedback { credit, ..kept(Disposition::Recorded) },
+                    Receipt::plain(Disposition::Recorded),
+                )
+            }
+            FeedbackVerdict::Uncredited(answer) => (kept(answer.verdict), answer),
+            FeedbackVerdict::NeverCredit => {
+                (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
+            }
+            FeedbackVerdict::TakeBack => match credited.get(&key).cloned().flatten() {
+                Some(credit) => (
+                    StoredFeedback { credit, ..kept(Disposition::Retracted) },
+                    Receipt::plain(Disposition::Retracted),
+                ),
+                None => {
+                    self.park(feedback, Disposition::Late, moment.unix_micros);
+                    let reason = "what its reward was credited to is not kept any more";
+                    return without_delta(Receipt::because(Disposition::Late, reason));
                 }
-                FeedbackVerdict::Aside(answer) => {
-                    self.park(feedback, answer.verdict, moment.unix_micros);
-                    return without_delta(answer);
-                }
-                FeedbackVerdict::Credit(credit, reward) => {
-                    let credit = Some(CreditedCell::new(&cell_of(credit, feedback), reward.units()));
-                    (
-                        StoredFeedback { credit, ..kept(Disposition::Recorded) },
-                        Receipt::plain(Disposition::Recorded),
-                    )
-                }
-                FeedbackVerdict::Uncredited(answer) => (kept(answer.verdict), answer),
-                FeedbackVerdict::NeverCredit => {
-                    (kept(Disposition::Retracted), Receipt::plain(Disposition::Retracted))
-                }
-                FeedbackVerdict::TakeBack => match credited.get(&key).cloned().flatten() {
-                    Some(credit) => (
-                        StoredFeedback { credit, ..kept(Disposition::Retracted) },
-                        Receipt::plain(Disposition::Retracted),
-                    ),
-                    None => {
-                        self.park(feedback, Disposition::Late, moment.unix_micros);
-                        let reason = "what its reward was credited to is not kept any more";
-                        return without_delta(Receipt::because(Disposition::Late, reason));
-                    }
-                },
-            };
+            },
+        };
         if !feedback.retract
             && let Some(wanted) = credited.get_mut(&key)
         {
@@ -417,6 +423,16 @@ impl<D: FileStore> RewardJournal<D> {
         self.write(Content::Kept(kept))?;
         self.close_if_full()?;
         Ok(PendingReceipt { answer, delta })
+    }
+
+    /// Whether the boot of a decision has ended without counting its request.
+    fn has_lost_request(&self, RewardKey { home, decision, .. }: &RewardKey) -> bool {
+        match self.journal_state.inherited.get(home).map(|inheritance| &inheritance.account.times) {
+            Some(times) => times.were_written_by(*decision) && !times.covers(*decision),
+            None => {
+                self.boots.has_all_marks_for(*decision) && !self.journal_state.own.times.covers(*decision)
+            }
+        }
     }
 
     /// Returns the age of a decision, the last count of its arm before it, and the state of its reward.

@@ -12,7 +12,7 @@ use super::deltas::{DeltaCell, Sums};
 use super::disk::FolderStore;
 use super::item::{Disposition, Feedback, RewardInput};
 use super::journal_state::SealedDelta;
-use super::ledger::{ArmLookup, NoCredit};
+use super::ledger::{ArmLookup, CountedArm, NoCredit};
 use super::memory_disk::MemoryStore;
 use super::reward_journal::{JournalContext, JournalLimits, RewardJournal};
 use super::testing::{HOME, OneRollout, feedback};
@@ -178,6 +178,51 @@ proptest! {
         prop_assert_eq!(log, before);
     }
 
+    /// Each boot serves and counts requests, of a bandit or of an A/B test, until the power fails. Then every request
+    /// is clicked.
+    #[test]
+    fn a_request_and_its_click_count_together_or_not_at_all(
+        boots in prop::collection::vec((prop::collection::vec(1_u64..9, 0..6), 1_u32..30, any::<u8>()), 1..4),
+        by_unit in any::<bool>(),
+    ) {
+        let (ledger, at) = (OneRollout { by_decision: true, ..ROLLOUT }, LogTime::from_micros(1_000_000));
+        let (mut disk, mut clicks) = (MemoryStore::default(), Vec::new());
+        for (boot, (rounds, operations, kept)) in (1..).zip(&boots) {
+            let mut home = RewardJournal::open(disk.clone(), HOME, boot, LIMITS).unwrap();
+            home.resume_after(0).unwrap();
+            disk.fail_after(*operations);
+            let mut decided = 0;
+            for requests in rounds {
+                for _ in 0..*requests {
+                    decided += 1;
+                    clicks.push(feedback(decided));
+                    clicks.last_mut().unwrap().decision.boot = boot;
+                }
+                let arm = ledger.counted_arms(at).remove(0);
+                let CountedArm { rollout, started_at, epoch, slice, .. } = arm.clone();
+                let cell = |cluster| DeltaCell {
+                    rollout: rollout.clone(), started_at, arm: arm.arm, epoch, slice, cluster, metric: DECISIONS,
+                };
+                let counted = match by_unit {
+                    true => home.count_requests(Vec::new(), (0..*requests).map(|unit| (cell(unit as u8), 1)), at, decided),
+                    false => home.count_requests(vec![(arm.clone(), decided)], [], at, decided),
+                };
+                if counted.and_then(|()| home.maintain(at, decided)).is_err() {
+                    break;
+                }
+            }
+            disk = disk.after_crash(*kept);
+        }
+        let mut home = RewardJournal::open(disk, HOME, 9, LIMITS).unwrap();
+        home.resume_after(0).unwrap();
+        let taken = home.take(&clicks, moment(&ledger)).unwrap();
+        let recorded = taken.iter().filter(|taken| taken.answer.verdict == Disposition::Recorded).count() as i64;
+        let mut log = Log::default();
+        drain(&mut home, &mut log);
+        let of = |metric| -> i64 { log.sums.iter().filter(|(cell, _)| cell.metric == metric).map(|(_, sums)| sums.count).sum() };
+        prop_assert_eq!((of(DECISIONS), of(PRIMARY)), (recorded, recorded));
+    }
+
     /// Rewards and retractions of different decisions commute.
     #[test]
     fn any_order_of_arrival_gives_the_same_sums(
@@ -313,7 +358,7 @@ fn a_reward_stands_at_the_time_at_which_its_decision_is_counted_whichever_comes_
     let count = |home: &mut RewardJournal<MemoryStore>, at: u64, answered: u64| {
         let arms = ledger.counted_arms(home.counted_at().unwrap_or_else(|| second(at)));
         let arms = arms.into_iter().map(|arm| (arm, answered)).collect();
-        home.count_arms(arms, second(at), answered).unwrap();
+        home.count_requests(arms, [], second(at), answered).unwrap();
     };
     let reward = |home: &mut RewardJournal<MemoryStore>, at: u64, sequence: u64| {
         let moment = JournalContext { log_time: second(at), ..moment(&ledger) };

@@ -4,7 +4,6 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use starling_domain::bucket::Bucket;
 use starling_domain::decision::Decision;
@@ -18,9 +17,6 @@ use starling_statistics::sums::Fixed;
 use super::deltas::DeltaCell;
 use super::ledger::{ArmLookup, CountedArm, Credit, NoCredit, RewardRule};
 use crate::rollout::reward_scale::fixed;
-
-/// A node that is killed loses the counts of this time.
-const DRAWS_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 pub struct StateLedger {
     state: Arc<State>,
@@ -96,6 +92,7 @@ impl ArmLookup for StateLedger {
             .map(|(missing, drawn)| drawn.at().plus_micros(missing.after.as_micros()));
         Ok(Credit {
             closes_at,
+            needs_request: missing.is_some() || (metric == PRIMARY && counts_arms(&learner.rollout)),
             rollout: Arc::clone(name),
             started_at: learner.rollout.started_at,
             arm,
@@ -108,11 +105,8 @@ impl ArmLookup for StateLedger {
     }
 
     fn counted_arms(&self, since: LogTime) -> Vec<CountedArm> {
-        let is_counted = |rollout: &&Arc<Rollout>| {
-            !rollout.is_clustered() && rollout.spec.reward().is_some_and(|reward| reward.missing.is_some())
-        };
         let mut arms = Vec::new();
-        for rollout in self.state.rollouts.active().filter(is_counted) {
+        for rollout in self.state.rollouts.active().filter(|rollout| counts_arms(rollout)) {
             let model = self.state.models.get(rollout.spec.model.as_str());
             let (Some(model), Some(newest)) = (model, rollout.epochs.last()) else { continue };
             arms.extend(rollout.arms_taking_part().map(|arm| CountedArm {
@@ -143,12 +137,6 @@ impl ArmLookup for StateLedger {
             cluster,
             metric: DECISIONS,
         })
-    }
-
-    fn draws_interval(&self) -> Duration {
-        let waits = self.state.rollouts.active().filter_map(|rollout| rollout.missing_by_unit());
-        let shortest = waits.map(|missing| Duration::from_millis(missing.after.0 / 8)).min();
-        shortest.unwrap_or_default().min(DRAWS_INTERVAL_MAX)
     }
 }
 
@@ -192,9 +180,8 @@ impl Learner {
         if let Some(draw) = self.rollout.missing_by_unit().and_then(|_| DrawCell::of(decision)) {
             return self.rollout.slice_of(draw.at);
         }
-        let counts_missing = self.rollout.spec.reward().is_some_and(|reward| reward.missing.is_some());
         let drawn = decision.drawn.map(|drawn| drawn.at());
-        let decided = drawn.into_iter().chain(counted.filter(|_| counts_missing)).min();
+        let decided = drawn.into_iter().chain(counted.filter(|_| counts_missing(&self.rollout))).min();
         decided.map_or(self.slice, |decided| self.rollout.slice_of(decided))
     }
 
@@ -218,6 +205,15 @@ impl Learner {
         let by_weights = self.rollout.arm_at(decision.epoch, bucket).map(|(arm, _)| arm);
         by_weights.or_else(|| decision.drawn.map(|drawn| drawn.version))
     }
+}
+
+fn counts_missing(rollout: &Rollout) -> bool {
+    rollout.spec.reward().is_some_and(|reward| reward.missing.is_some())
+}
+
+/// Whether requests are counted by arm. An A/B test counts them by unit.
+fn counts_arms(rollout: &Rollout) -> bool {
+    !rollout.is_clustered() && counts_missing(rollout)
 }
 
 fn learners(state: &State) -> HashMap<u64, Vec<Learner>> {

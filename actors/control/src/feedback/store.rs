@@ -112,8 +112,7 @@ impl RewardStore {
         let outbox = FeedbackOutbox::open(disk("outbox")?, config.outbox_bytes_max)?;
         let (orders, receiver) = mpsc::channel(ORDERS_WAITING_MAX);
         let failure = Arc::new(OnceLock::new());
-        let writer =
-            Writer { home, outbox, replicated, counts, is_closed: false, draws_taken_at: Instant::now() };
+        let writer = Writer { home, outbox, replicated, counts, is_closed: false };
         let noted = Arc::clone(&failure);
         std::thread::Builder::new().name("feedback".to_owned()).spawn(move || {
             if let Err(error) = writer.run(receiver) {
@@ -271,9 +270,8 @@ struct Writer<D> {
     outbox: FeedbackOutbox<D>,
     replicated: Arc<dyn ReplicatedLog>,
     counts: NodeCounts,
-    /// Whether the node is leaving the cluster, and judges no more feedback.
+    /// Whether the node is stopping, and judges no more feedback.
     is_closed: bool,
-    draws_taken_at: Instant,
 }
 
 /// Sends an answer after the flush.
@@ -303,7 +301,7 @@ impl<D: FileStore> Writer<D> {
             self.outbox.sync()?;
             answers.into_iter().for_each(|answer| answer());
             if ending.is_some() || last_counting.elapsed() >= COUNTING_INTERVAL {
-                self.count_arms(ending.is_some())?;
+                self.count_requests()?;
                 last_counting = Instant::now();
             }
             if let Some(reply) = ending {
@@ -320,16 +318,12 @@ impl<D: FileStore> Writer<D> {
         Ok(())
     }
 
-    fn count_arms(&mut self, is_last: bool) -> Result<(), LaneError> {
-        let view = self.replicated.view();
-        let is_due = is_last || self.draws_taken_at.elapsed() >= view.ledger.draws_interval();
-        if is_due && !self.home.is_full() && !self.home.has_lost_its_place() {
-            self.draws_taken_at = Instant::now();
-            let draws = (self.counts.take_draws)().into_iter();
-            self.home.count_draws(
-                draws.filter_map(|(draw, count)| Some((view.ledger.cell_of_draw(&draw)?, count))),
-            )?;
+    fn count_requests(&mut self) -> Result<(), LaneError> {
+        if !self.home.can_count() {
+            return Ok(());
         }
+        let (view, draws) = (self.replicated.view(), (self.counts.take_draws)().into_iter());
+        let draws = draws.filter_map(|(draw, count)| Some((view.ledger.cell_of_draw(&draw)?, count)));
         let arms = view.ledger.counted_arms(self.home.counted_at().unwrap_or(view.log_time));
         // The answers are read before the decisions, so that no answer belongs to a later decision.
         let answered = if arms.is_empty() { Traffic::default() } else { (self.counts.answered)() };
@@ -340,7 +334,7 @@ impl<D: FileStore> Writer<D> {
             requests.latency.count() + requests.lacking
         };
         let arms = arms.into_iter().map(|arm| (answers(&arm), arm)).map(|(count, arm)| (arm, count));
-        self.home.count_arms(arms.collect(), view.log_time, decided)
+        self.home.count_requests(arms.collect(), draws, view.log_time, decided)
     }
 
     fn keep_house(&mut self) -> Result<(), LaneError> {
@@ -376,7 +370,12 @@ impl<D: FileStore> Writer<D> {
                 self.home.resume_after(number)?;
                 None
             }
-            StoreRequest::Seal { reply } => later(reply, self.home.seal()?.cloned()),
+            StoreRequest::Seal { reply } => {
+                if self.home.awaits_count() {
+                    self.count_requests()?;
+                }
+                later(reply, self.home.seal()?.cloned())
+            }
             StoreRequest::Committed { number } => {
                 self.home.committed(number)?;
                 None
@@ -414,7 +413,7 @@ impl<D: FileStore> Writer<D> {
             }
             StoreRequest::Close { reply } => {
                 self.is_closed = true;
-                self.count_arms(true)?;
+                self.count_requests()?;
                 later(reply, ())
             }
             StoreRequest::End { .. } => None,
@@ -423,7 +422,7 @@ impl<D: FileStore> Writer<D> {
 
     fn take(&mut self, items: &[Feedback]) -> Result<Result<Vec<PendingReceipt>, FeedbackError>, LaneError> {
         if self.is_closed {
-            return Ok(Err(FeedbackError::Unavailable("this node is leaving the cluster".to_owned())));
+            return Ok(Err(FeedbackError::Unavailable("this node is stopping".to_owned())));
         }
         if self.home.has_lost_its_place() {
             return Ok(Err(FeedbackError::Unavailable(

@@ -196,16 +196,20 @@ fn a_reward_stands_at_the_time_of_its_decision_also_at_a_successor() {
     for (at, answered) in [(10, 0), (12, 4), (20, 4), (22, 7)] {
         let arms = ledger.counted_arms(home.counted_at().unwrap_or_else(|| second(at)));
         let arms = arms.into_iter().map(|arm| (arm, answered)).collect();
-        home.count_arms(arms, second(at), answered).unwrap();
+        home.count_requests(arms, [], second(at), answered).unwrap();
     }
     log.drain(&mut home);
     let mut successor = log.successor(SUCCESSORS[0], 0..0);
     // The last decision was made after the last count that is in the log.
     let rewards = [reward(2), reward(4), reward(6), reward(9)];
     let taken = successor.take(&rewards, moment(&ledger, second(50))).unwrap();
-    assert!(taken.iter().all(|taken| taken.answer.verdict == Disposition::Recorded));
+    let verdicts = Vec::from_iter(taken.iter().map(|taken| taken.answer.verdict));
+    assert_eq!(
+        verdicts,
+        [Disposition::Recorded, Disposition::Recorded, Disposition::Recorded, Disposition::Late]
+    );
     log.drain(&mut successor);
-    assert_eq!(log.rewards, BTreeMap::from([(10, 2), (20, 2)]));
+    assert_eq!(log.rewards, BTreeMap::from([(10, 2), (20, 1)]));
 }
 
 #[test]

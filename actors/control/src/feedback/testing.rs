@@ -45,7 +45,7 @@ pub(super) fn feedback(sequence: u64) -> Feedback {
 #[derive(Debug, Clone, Default)]
 pub(super) struct OneRollout {
     pub(super) instead: Option<NoCredit>,
-    /// Rewards belong to the second in which their decision was made.
+    /// The rollout has `missing`, so rewards belong to the second in which their decision was made.
     pub(super) by_decision: bool,
 }
 
@@ -83,6 +83,7 @@ impl ArmLookup for OneRollout {
             metric,
             clustered: true,
             closes_at: None,
+            needs_request: self.by_decision && metric == PRIMARY,
             rule: Arc::new(rule),
         })
     }

@@ -37,6 +37,18 @@ impl FeedbackVerdict {
             _ => self,
         }
     }
+
+    /// A reward without its request would make the arm look better than it is.
+    pub fn if_request_is_lost(self, is_lost: bool) -> Self {
+        match &self {
+            Self::Credit(credit, _) if credit.needs_request && is_lost => {
+                let reason =
+                    "its node was killed before it had counted the request, so the reward is left out too";
+                Self::Aside(Receipt::because(Disposition::Late, reason))
+            }
+            _ => self,
+        }
+    }
 }
 
 /// Judges feedback by the age of the decision and the state of its reward. `counted` is that of
