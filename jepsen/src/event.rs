@@ -22,6 +22,8 @@ pub enum HistoryEvent {
     Fault(FaultEvent),
     Incident(Incident),
     Output(OutputCheck),
+    Ask(CountedRequest),
+    Count(CountReading),
     /// All clients have stopped, so the history is complete.
     End {
         at_ns: u64,
@@ -187,6 +189,40 @@ impl Verification {
         let have_all_answered = self.digests.iter().all(|(_, digest)| !digest.is_empty());
         !self.digests.is_empty() && have_all_answered && !self.has_diverged()
     }
+}
+
+/// A request to the model whose requests are counted. Some are meant to fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CountedRequest {
+    pub node: usize,
+    pub called_ns: u64,
+    pub returned_ns: u64,
+    pub outcome: RequestOutcome,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RequestOutcome {
+    Answered,
+    /// The node said that the model has failed.
+    Failed,
+    /// The request may never have reached the model.
+    Unknown,
+}
+
+/// The requests of that model as one part of the cluster has counted them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CountReading {
+    pub at_ns: u64,
+    /// `stage`, `route` or `alert`.
+    pub source: String,
+    pub requests: u64,
+    /// Absent if they were not read.
+    pub errors: Option<u64>,
+    /// The clients have stopped, and the cluster has healed.
+    pub is_final: bool,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub error: String,
 }
 
 /// A node did something that it must not, such as exiting by itself or refusing to start.

@@ -7,8 +7,8 @@ use anyhow::Context;
 use serde_json::Value;
 
 use crate::event::{
-    DeployEvent, HistoryEvent, Incident, LeaderView, OutputCheck, PredictionEvent, RewardEvent,
-    RoutedVersions, RunHeader, StatusEvent, Verification,
+    CountReading, CountedRequest, DeployEvent, HistoryEvent, Incident, LeaderView, OutputCheck,
+    PredictionEvent, RewardEvent, RoutedVersions, RunHeader, StatusEvent, Verification,
 };
 use crate::fault::FaultEvent;
 use crate::operation::Operation;
@@ -28,6 +28,8 @@ pub struct RunHistory {
     pub faults: Vec<FaultEvent>,
     pub incidents: Vec<Incident>,
     pub outputs: Vec<OutputCheck>,
+    pub asked: Vec<CountedRequest>,
+    pub counts: Vec<CountReading>,
     pub ended_ns: Option<u64>,
 }
 
@@ -73,6 +75,8 @@ impl RunHistory {
             }
             HistoryEvent::Incident(incident) => self.incidents.push(incident),
             HistoryEvent::Output(output) => self.outputs.push(output),
+            HistoryEvent::Ask(request) => self.asked.push(request),
+            HistoryEvent::Count(reading) => self.counts.push(reading),
             HistoryEvent::End { at_ns } => self.ended_ns = Some(at_ns),
         }
     }

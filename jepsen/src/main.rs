@@ -110,6 +110,7 @@ async fn run(args: RunArgs) -> Result<ExitCode> {
         writers: usize::from(args.clients),
         round_interval: ROUND_INTERVAL,
         seed: args.seed,
+        counts_requests: false,
     };
     let mut workload = Workload::connect(settings, recorder.clone(), clients).await?;
     let traffic = Box::pin(async {

@@ -124,6 +124,7 @@ pub async fn run(
         writers: nodes,
         round_interval: ROUND_INTERVAL,
         seed,
+        counts_requests: true,
     };
     let clients = (0..nodes).map(|node| testbed.client(node)).collect::<Result<_>>()?;
     let mut workload = Workload::connect(settings, recorder.clone(), clients).await?;
@@ -145,6 +146,7 @@ pub async fn run(
     .await?;
     workload.stop().await;
     if has_recovered {
+        Box::pin(workload.read_counts()).await;
         Box::pin(extras.finish(&mut testbed.cluster, &recorder)).await;
         workload.verify().await;
     }

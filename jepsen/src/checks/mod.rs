@@ -1,5 +1,6 @@
 //! Judges a history. Each check is a pure function from the history to a verdict.
 
+mod conservation;
 mod exactly_once;
 #[cfg(test)]
 pub(crate) mod examples;
@@ -98,8 +99,8 @@ impl Conclusion {
 pub struct CheckReport {
     /// The checks (a) to (e).
     required: [CheckResult; 5],
-    /// The check (f), if the history has something for it.
-    optional: Option<CheckResult>,
+    /// The checks (f) and (g), if the history has something for them.
+    optional: Vec<CheckResult>,
     has_schedule: bool,
     is_cut_short: bool,
 }
@@ -109,8 +110,10 @@ pub fn judge(history: &RunHistory) -> CheckReport {
         [linearizable::check, predictions::check, progress::check, status::check, healing::check];
     CheckReport {
         required: checks.map(|check| check(history)),
-        optional: Some(exactly_once::check(history))
-            .filter(|verdict| verdict.outcome != CheckOutcome::NotJudged),
+        optional: [exactly_once::check(history), conservation::check(history)]
+            .into_iter()
+            .filter(|verdict| verdict.outcome != CheckOutcome::NotJudged)
+            .collect(),
         has_schedule: history.has_schedule(),
         is_cut_short: history.run.is_some() && history.ended_ns.is_none(),
     }

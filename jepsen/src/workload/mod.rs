@@ -1,6 +1,7 @@
 //! The clients of a run. They send predictions, route writes, deploys and rewards to every node, ask each
 //! node for its status, and record everything in one history.
 
+mod counts;
 mod deploys;
 mod models;
 mod nodes;
@@ -45,6 +46,8 @@ pub struct WorkloadConfig {
     /// These clients begin their calls together, at this interval.
     pub round_interval: Duration,
     pub seed: u64,
+    /// Adds a model that fails a share of its requests, which would fire the alerts of a cluster that is in use.
+    pub counts_requests: bool,
 }
 
 /// State that all clients share.
@@ -73,7 +76,7 @@ pub struct Workload {
     one_replica_digest: String,
     /// The inputs of all predictions, and the queue of those that get a reward. Set by `start`.
     traffic: Option<(ModelInferRequest, mpsc::Sender<String>)>,
-    /// Clients whose last call must be in the history, because it may have changed a route.
+    /// Clients whose last call must be in the history, because it may have changed a route or a count.
     writers: JoinSet<()>,
     writers_started: usize,
     others: JoinSet<()>,
@@ -123,7 +126,9 @@ impl Workload {
             for model in &shared.settings.registers {
                 registers.push(Arc::new(Register::open(shared, model).await?));
             }
-            let digest = Box::pin(models::create(shared)).await?;
+            let counted =
+                async { if shared.settings.counts_requests { counts::create(shared).await } else { Ok(()) } };
+            let (digest, ()) = tokio::try_join!(Box::pin(models::create(shared)), Box::pin(counted))?;
             if registers.is_empty() {
                 let model = shared.model_name(ModelRole::Everywhere);
                 registers.push(Arc::new(Register::open(shared, &model).await?));
@@ -150,6 +155,9 @@ impl Workload {
         self.traffic = Some((request, rewards));
         self.others.spawn(predictions::send_rewards(Arc::clone(&self.shared), decisions));
         self.others.spawn(deploys::run(Arc::clone(&self.shared)));
+        if self.shared.settings.counts_requests && self.shared.settings.seed.is_multiple_of(2) {
+            self.others.spawn(counts::watch(Arc::clone(&self.shared)));
+        }
         let nodes = self.shared.nodes.all();
         for node in &nodes {
             self.start_readers(node);
@@ -183,6 +191,9 @@ impl Workload {
                 rewards.clone(),
             ));
         }
+        if self.shared.settings.counts_requests {
+            self.writers.spawn(counts::ask(shared(), Arc::clone(node)));
+        }
         self.others.spawn(observers::watch_status(shared(), Arc::clone(node)));
         self.others.spawn(observers::watch_view(shared(), Arc::clone(node)));
     }
@@ -196,6 +207,11 @@ impl Workload {
     /// Compares the state digests of all members, and records the result.
     pub async fn verify(&self) {
         observers::verify(&self.shared).await;
+    }
+
+    /// Records what the cluster has counted, after [`Self::stop`].
+    pub async fn read_counts(&self) {
+        counts::read_at_end(&self.shared).await;
     }
 
     /// Ends all clients. Reads and writes of routes that are in progress are completed.

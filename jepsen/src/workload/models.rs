@@ -43,6 +43,14 @@ impl TestModel {
         }
     }
 
+    /// Fails for every category but 0 and 1.
+    pub(super) fn lookup() -> Self {
+        Self {
+            bytes: Bytes::from_static(include_bytes!("../../../tests/models/tiny/lookup.onnx")),
+            is_onnx: true,
+        }
+    }
+
     pub fn built_in_request() -> ModelInferRequest {
         let (name, datatype) = ("x".to_owned(), "FP32".to_owned());
         ModelInferRequest {
@@ -136,7 +144,11 @@ pub(super) async fn delete(shared: &Shared, role: ModelRole) -> Result<()> {
 
 /// Pushes a new version, and returns its digest.
 pub(super) async fn push(shared: &Shared, model: &str, label: &str) -> Result<String> {
-    let chunks = shared.settings.model.chunks();
+    push_file(shared, &shared.settings.model, model, label).await
+}
+
+pub(super) async fn push_file(shared: &Shared, file: &TestModel, model: &str, label: &str) -> Result<String> {
+    let chunks = file.chunks();
     let size_bytes: usize = chunks.iter().map(Bytes::len).sum();
     let header = Header {
         model: model.to_owned(),

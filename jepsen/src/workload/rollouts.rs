@@ -21,7 +21,16 @@ const INCONCLUSIVE_AFTER_MS: u64 = 86_400_000;
 
 /// Gives the version half of the traffic, and then all of it.
 pub(super) async fn start_canary(shared: &Shared, model: &str, label: &str) -> Result<()> {
-    let step = |weight_ppm| CanaryStep { weight_ppm, pause_ms: CANARY_STEP_MS, ..CanaryStep::default() };
+    canary(shared, model, label, CANARY_STEP_MS).await
+}
+
+/// Gives the version half of the traffic for longer than any run.
+pub(super) async fn start_endless_canary(shared: &Shared, model: &str, label: &str) -> Result<()> {
+    canary(shared, model, label, INCONCLUSIVE_AFTER_MS).await
+}
+
+async fn canary(shared: &Shared, model: &str, label: &str, pause_ms: u64) -> Result<()> {
+    let step = |weight_ppm| CanaryStep { weight_ppm, pause_ms, ..CanaryStep::default() };
     let canary = CanaryStrategy { to: label.to_owned(), steps: vec![step(WHOLE_PPM / 2), step(WHOLE_PPM)] };
     start(shared, model, Strategy::Canary(canary), CANARY_STEP_MS).await
 }

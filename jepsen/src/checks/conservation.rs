@@ -1,0 +1,137 @@
+//! Check (g): gates, routes and alerts count the requests and errors that clients saw. They never count more than was
+//! sent, and lose only the last seconds of a node that could not report them.
+
+use super::healing::healed_ns;
+use super::{CheckResult, Violation};
+use crate::duration::SECOND_NS;
+use crate::event::{CountReading, CountedRequest, RequestOutcome};
+use crate::fault::FaultEvent;
+use crate::history::RunHistory;
+
+const TITLE: &str = "(g) Gates and alerts count what clients saw";
+/// Two report intervals.
+const LOSS_NS: u64 = 2 * SECOND_NS;
+
+pub(super) fn check(history: &RunHistory) -> CheckResult {
+    let losses: Vec<(Vec<usize>, u64, u64)> = history
+        .faults
+        .iter()
+        .map(|fault| {
+            let until = healed_ns(history, fault).unwrap_or(u64::MAX);
+            // A killed node counts again as soon as it is back.
+            let until = if fault.removed.is_empty() { fault.ended_ns.unwrap_or(until) } else { until };
+            (nodes_without_last_report(fault), fault.began_ns.saturating_sub(LOSS_NS), until)
+        })
+        .collect();
+    let may_be_lost = |request: &CountedRequest| {
+        losses.iter().any(|(nodes, from, until)| {
+            nodes.contains(&request.node) && request.returned_ns >= *from && request.called_ns <= *until
+        })
+    };
+    let must_count = |outcome| {
+        history.asked.iter().filter(|request| request.outcome == outcome && !may_be_lost(request)).count()
+            as u64
+    };
+    let least_errors = must_count(RequestOutcome::Failed);
+    let least = least_errors + must_count(RequestOutcome::Answered);
+    let mut violations = Vec::new();
+    for CountReading { at_ns, source, requests, errors, is_final, error } in &history.counts {
+        let mut wrong =
+            |what: String| violations.push(Violation { at_ns: *at_ns, what: format!("the {source} {what}") });
+        if !error.is_empty() {
+            wrong(format!("could not be read: {error}"));
+            continue;
+        }
+        let sent = || history.asked.iter().filter(|request| request.called_ns <= *at_ns);
+        let most_errors = sent().filter(|request| request.outcome != RequestOutcome::Answered).count() as u64;
+        let bounds = [
+            ("requests", Some(*requests), least, sent().count() as u64),
+            ("errors", *errors, least_errors, most_errors),
+        ];
+        for (name, counted, least, most) in bounds {
+            match counted {
+                Some(counted) if counted > most => {
+                    wrong(format!("has {counted} {name}, and there were at most {most}"))
+                }
+                Some(counted) if *is_final && counted < least => {
+                    wrong(format!("has {counted} {name}, and at least {least} must count"));
+                }
+                _ => {}
+            }
+        }
+    }
+    let last = history.counts.iter().filter(|reading| reading.is_final && reading.error.is_empty());
+    let last: Vec<String> = last
+        .map(|one| format!("the {} has {} with {}", one.source, one.requests, one.errors.unwrap_or_default()))
+        .collect();
+    let summary = format!(
+        "of {} requests, {least} with {least_errors} errors must count; {}",
+        history.asked.len(),
+        last.join(", ")
+    );
+    CheckResult::new(TITLE, !last.is_empty() && least > 0, summary, violations)
+}
+
+/// Nodes that are killed, removed while they run, or stopped together with all others.
+fn nodes_without_last_report(fault: &FaultEvent) -> Vec<usize> {
+    let is_whole_cluster =
+        fault.members.iter().all(|node| fault.down.contains(node) || fault.non_voting.contains(node));
+    match fault.kind.as_str() {
+        "kill" => fault.down.clone(),
+        "leave" => fault.removed.clone(),
+        "sigterm" if is_whole_cluster => fault.down.clone(),
+        _ => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checks::CheckOutcome::{self, Failed, NotJudged, Passed};
+
+    /// One request a second to node 0, of which every second one fails, until a fault hits it after ten seconds.
+    fn outcome(kind: &str, requests: u64, errors: u64, is_final: bool) -> CheckOutcome {
+        let request = |second: u64| CountedRequest {
+            node: 0,
+            called_ns: second * SECOND_NS,
+            returned_ns: second * SECOND_NS,
+            outcome: if second.is_multiple_of(2) { RequestOutcome::Failed } else { RequestOutcome::Answered },
+        };
+        let fault = FaultEvent {
+            kind: kind.to_owned(),
+            began_ns: 10 * SECOND_NS,
+            members: vec![0, 1, 2],
+            down: vec![0],
+            ..FaultEvent::default()
+        };
+        let reading = CountReading {
+            at_ns: 20 * SECOND_NS,
+            requests,
+            errors: Some(errors),
+            is_final,
+            ..CountReading::default()
+        };
+        let (asked, faults, counts) = ((0..10).map(request).collect(), vec![fault], vec![reading]);
+        check(&RunHistory { asked, faults, counts, ..RunHistory::default() }).outcome
+    }
+
+    #[test]
+    fn a_stop_may_lose_nothing_and_a_kill_two_seconds() {
+        assert_eq!(
+            [(10, 5), (9, 5), (10, 4)].map(|(all, bad)| outcome("sigterm", all, bad, true)),
+            [Passed, Failed, Failed]
+        );
+        assert_eq!(
+            [(8, 4), (7, 4), (8, 3)].map(|(all, bad)| outcome("kill", all, bad, true)),
+            [Passed, Failed, Failed]
+        );
+    }
+
+    #[test]
+    fn no_reading_may_have_more_than_was_sent() {
+        assert_eq!(
+            [(11, 5), (10, 6), (3, 1)].map(|(all, bad)| outcome("kill", all, bad, false)),
+            [Failed, Failed, NotJudged]
+        );
+    }
+}
