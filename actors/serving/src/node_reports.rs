@@ -1,5 +1,4 @@
-//! Sends this node's report to the leader, keeps the latest report of each node, and asks the leader for all
-//! reports.
+//! Sends this node's report to the leader, and keeps the latest report of each node.
 //!
 //! A section of the report is filled and read by the part of the node that it is about. Changes of the traffic
 //! counts are in every report. All other sections come every few seconds.
@@ -9,6 +8,7 @@ pub(crate) mod copies;
 mod history_slices;
 pub mod latest_scale;
 pub mod notified;
+mod reading;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,10 +17,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_domain::NodeId;
-use starling_engine::InferError;
 use starling_proto::peer::node_report::{Exposures, Scale};
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
-use starling_proto::peer::{NodeReport, NodeReportResponse, NodeReportsRequest};
+use starling_proto::peer::{NodeReport, NodeReportResponse};
 use starling_raft::cluster_node::{ClusterNode, NOTIFIED_FILE};
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
@@ -33,18 +32,11 @@ use crate::node_reports::notified::NotifiedMark;
 use crate::traffic::exposure_recorder::Listener;
 use crate::traffic::ledgers::Ledgers;
 use crate::traffic::traffic_section::TrafficSection;
-use crate::traffic::windows::{MARK_EVERY, has_windows};
 
 /// Largest report, and largest answer with the reports of all nodes.
 const REPORT_BYTES_MAX: usize = 64 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The leader's own report is renewed for a reader if it is older than this.
-const OWN_REPORT_MAX_AGE: Duration = Duration::from_millis(100);
 const ASK_AGAIN: Duration = Duration::from_millis(50);
-/// A healthy node counts as unreported after this many report intervals, and no earlier than after this time.
-const UNREPORTED_AFTER: (u32, Duration) = (5, Duration::from_secs(5));
-/// Time for which reports serve everybody who only looks at them.
-const LOOK_LASTS: Duration = Duration::from_secs(1);
 
 /// The reports of this node and, while it leads, of all nodes.
 pub struct NodeReports {
@@ -298,155 +290,6 @@ impl NodeReports {
     /// Identifies this node to those that report to it. In another term it may have another copy of the counts.
     pub(crate) fn listener(&self) -> Listener {
         Listener { node: self.consensus.node_id(), boot: self.traffic.leads_in().unwrap_or(0) }
-    }
-
-    /// Whether this node, as the leader, has the counts that a node had within this time.
-    pub fn reported_within(&self, node_id: NodeId, window: Duration) -> bool {
-        self.traffic.leads_in().is_some()
-            && self.latest.lock().get(&node_id).is_some_and(|known| known.heard.elapsed() <= window)
-    }
-
-    /// Latest reports of all nodes without their counts, if this node leads. Nodes that have not reported all
-    /// sections `within` this time are left out.
-    pub fn latest(&self, within: Duration) -> Vec<NodeReport> {
-        let latest = self.latest.lock();
-        let whole = latest.values().filter_map(|known| known.whole.as_ref());
-        whole.filter(|(at, _)| at.elapsed() <= within).map(|(_, report)| report.clone()).collect()
-    }
-
-    /// Like [`Self::latest`], with the windows that alerts read. `None` until this node has taken over the counts.
-    pub fn latest_with_windows(&self, within: Duration) -> Option<Vec<NodeReport>> {
-        self.traffic.leads_in().map(|_| self.with_cluster_windows(self.latest(within)))
-    }
-
-    /// Adds the windows of the cluster to this node's report.
-    fn with_cluster_windows(&self, mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
-        if !self.traffic.has_cluster_windows() {
-            return reports;
-        }
-        let (within, members) =
-            ((self.interval * UNREPORTED_AFTER.0).max(UNREPORTED_AFTER.1), self.consensus.applied());
-        let healthy = self.peers.health().borrow().healthy.clone();
-        let is_unreported = |node: &NodeId| {
-            members.state.members.get(*node).is_some() && !self.reported_within(*node, within)
-        };
-        let mut windows = self.traffic.cluster_windows();
-        if let Some(node) = healthy.into_iter().find(is_unreported) {
-            windows
-                .iter_mut()
-                .for_each(|window| window.missing = format!("node {node} has not reported its requests"));
-        }
-        let own = self.empty_report();
-        match reports.iter_mut().find(|report| report.node_id == own.node_id) {
-            Some(report) => report.cluster_windows = windows,
-            None => reports.push(NodeReport { cluster_windows: windows, ..own }),
-        }
-        reports
-    }
-
-    /// Renews the report of this node for a reader. Returns false if this node is not the leader, and so does
-    /// not have the reports of all nodes.
-    pub fn refresh(&self) -> bool {
-        let leads = self.consensus.status().is_leader;
-        if leads && !self.reported_within(self.consensus.node_id(), OWN_REPORT_MAX_AGE) {
-            self.report_here();
-        }
-        leads
-    }
-
-    /// Reports of all nodes with their counts. For the next few seconds, these windows are counted too. Fails until
-    /// this node leads and has taken over the counts.
-    pub(crate) fn all(&self, windows: &[Duration]) -> Result<Vec<NodeReport>, InferError> {
-        self.traffic.request_windows(windows);
-        if self.traffic.leads_in().is_none() {
-            return Err(InferError::Unavailable("this node does not lead yet; ask the leader".to_owned()));
-        }
-        self.report_here();
-        let without_counts =
-            |node_id: NodeId| Some(self.latest.lock().get(&node_id)?.whole.as_ref()?.1.clone());
-        Ok(self.with_cluster_windows(self.traffic.with_counts(without_counts)))
-    }
-
-    /// Reports of all nodes, from the leader. Retries during an election, until `timeout`.
-    pub async fn fetch_from_leader(&self, timeout: Duration) -> Result<Vec<NodeReport>, InferError> {
-        self.fetch_with_windows(&[], timeout).await
-    }
-
-    /// Like [`Self::fetch_from_leader`], but the reports may be a second old: one question serves all who look at
-    /// this node.
-    pub async fn cached(&self, timeout: Duration) -> Result<Arc<Vec<NodeReport>>, InferError> {
-        let late = |_| InferError::Unavailable(format!("others have waited for the leader for {timeout:?}"));
-        let mut looked_at = tokio::time::timeout(timeout, self.looked_at.lock()).await.map_err(late)?;
-        if let Some((at, reports)) = &*looked_at
-            && at.elapsed() < LOOK_LASTS
-        {
-            return Ok(Arc::clone(reports));
-        }
-        let reports = Arc::new(self.fetch_from_leader(timeout).await?);
-        *looked_at = Some((Instant::now(), Arc::clone(&reports)));
-        Ok(reports)
-    }
-
-    /// Like [`Self::fetch_from_leader`], with these time windows. If nodes of an older release have to be asked first, this
-    /// takes a few seconds. After `timeout` it returns without the missing ones.
-    pub async fn fetch_with_windows(
-        &self,
-        windows: &[Duration],
-        timeout: Duration,
-    ) -> Result<Vec<NodeReport>, InferError> {
-        let deadline = Instant::now() + timeout;
-        let mut reason = "there is no leader".to_owned();
-        let mut known = None;
-        loop {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            if remaining.is_zero() {
-                return known.ok_or_else(|| {
-                    InferError::Unavailable(format!(
-                        "the leader did not say what the cluster served within {timeout:?}: {reason}"
-                    ))
-                });
-            }
-            if let Some(leader) = self.consensus.status().leader {
-                match self.ask(leader, windows, remaining).await {
-                    Ok(reports) if self.have_counted(&reports, windows) => return Ok(reports),
-                    Ok(reports) => known = Some(reports),
-                    Err(error) => reason = error,
-                }
-            }
-            let wait = if known.is_some() { MARK_EVERY / 4 } else { ASK_AGAIN };
-            tokio::time::sleep(wait.min(remaining)).await;
-        }
-    }
-
-    /// Whether the leader has counted these windows, or all healthy nodes have reported them.
-    fn have_counted(&self, reports: &[NodeReport], windows: &[Duration]) -> bool {
-        let has_all = |node_id: &NodeId| {
-            reports.iter().any(|report| report.node_id == node_id.get() && has_windows(report, windows))
-        };
-        windows.is_empty()
-            || reports.iter().any(|report| !report.cluster_windows.is_empty())
-            || self.peers.health().borrow().healthy.iter().all(has_all)
-    }
-
-    async fn ask(
-        &self,
-        leader: NodeId,
-        windows: &[Duration],
-        timeout: Duration,
-    ) -> Result<Vec<NodeReport>, String> {
-        if leader == self.consensus.node_id() {
-            return self.all(windows).map_err(|error| error.to_string());
-        }
-        let channel = self.peers.channel(leader).map_err(|error| error.to_string())?;
-        let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(REPORT_BYTES_MAX);
-        let timeout = timeout.min(REPORT_TIMEOUT);
-        let request =
-            NodeReportsRequest { windows_ms: windows.iter().map(|over| over.as_secs() * 1_000).collect() };
-        match tokio::time::timeout(timeout, client.cluster_traffic(request)).await {
-            Ok(Ok(response)) => Ok(response.into_inner().nodes),
-            Ok(Err(status)) => Err(status.to_string()),
-            Err(_) => Err(format!("no answer within {timeout:?}")),
-        }
     }
 }
 

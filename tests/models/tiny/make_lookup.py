@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Writes lookup.onnx, which the chaos harness serves: it knows the categories 0 and 1, and fails for all others."""
 
 from pathlib import Path

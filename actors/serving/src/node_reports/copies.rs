@@ -64,9 +64,14 @@ impl CountCopies {
         (Self { file: Mutex::new(file), unsaved, confirmed, receiving }, holder)
     }
 
-    /// The reason why the file cannot be written; empty if it can.
+    /// The reason why the file cannot be written; empty if it can, or if this node no longer tries.
     pub(super) fn why_unsaved(&self) -> String {
-        self.unsaved.lock().as_ref().map(|(_, why)| why.clone()).unwrap_or_default()
+        self.unsaved
+            .lock()
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < 3 * CHECK_EVERY)
+            .map(|(_, why)| why.clone())
+            .unwrap_or_default()
     }
 }
 

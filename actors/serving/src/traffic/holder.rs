@@ -8,14 +8,15 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use prost::Message;
-use starling_domain::State;
+use starling_domain::{NodeId, State};
 use starling_proto::peer::counts_part::Head;
 use starling_proto::peer::{CopyCountsRequest, CountsPart, CountsPosition, CountsUpdate, NodeReport};
 use starling_timing::as_millis;
 
 use super::cluster_traffic::ClusterTraffic;
 
-/// Most bytes of recent updates that are kept for voters and for the file.
+/// Most recent updates that are kept for voters and for the file, and their largest size in a message.
+const RECENT_MAX: usize = 2_048;
 const RECENT_BYTES_MAX: usize = 8 << 20;
 
 /// The last update of a copy. A higher one is newer.
@@ -144,7 +145,7 @@ impl Holder {
         (state, index): (&State, u64),
         now: Instant,
     ) -> bool {
-        if !self.leads || state.members.get(starling_domain::NodeId::new(report.node_id)).is_none() {
+        if !self.leads || state.members.get(NodeId::new(report.node_id)).is_none() {
             return false;
         }
         let update = self.traffic.update_for(report, self.time(now));
@@ -175,7 +176,7 @@ impl Holder {
         self.term = self.term.max(update.term);
         self.recent_bytes += update.encoded_len();
         self.recent.push_back(update);
-        while self.recent_bytes > RECENT_BYTES_MAX
+        while (self.recent.len() > RECENT_MAX || self.recent_bytes > RECENT_BYTES_MAX)
             && let Some(oldest) = self.recent.pop_front()
         {
             self.recent_bytes -= oldest.encoded_len();

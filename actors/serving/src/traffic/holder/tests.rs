@@ -1,5 +1,5 @@
 use proptest::prelude::*;
-use starling_domain::{NodeId, Ordinal};
+use starling_domain::Ordinal;
 
 use super::*;
 use crate::fault::Fault;
