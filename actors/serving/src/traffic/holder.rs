@@ -50,7 +50,7 @@ pub(crate) struct NewerTerm(u64);
 pub(crate) struct Holder {
     traffic: ClusterTraffic,
     position: Position,
-    /// The newest term of which a leader has been heard. Older ones are refused.
+    /// The newest term of which a leader has been heard since this node started. Older ones are refused.
     term: u64,
     /// Whether this node has taken over in that term.
     leads: bool,
@@ -81,7 +81,7 @@ impl Whole {
     pub(crate) fn finish(self, now: Instant) -> Option<Holder> {
         let (head, clock) = self.head.filter(|(head, _)| head.parts == self.parts)?;
         let position = Position::from(head.position?);
-        Some(Holder { traffic: self.traffic, position, term: position.term, ..Holder::new(clock, now) })
+        Some(Holder { traffic: self.traffic, position, ..Holder::new(clock, now) })
     }
 }
 
@@ -124,7 +124,7 @@ impl Holder {
     /// Replaces the copy, on behalf of the leader of this term.
     pub(crate) fn install(&mut self, term: u64, whole: Self) -> Result<(), NewerTerm> {
         self.follow(term)?;
-        *self = Self { term: term.max(whole.term), ..whole };
+        *self = Self { term, ..whole };
         Ok(())
     }
 
@@ -133,7 +133,9 @@ impl Holder {
         self.follow(term)?;
         self.leads = true;
         let lacks_past = state.models.iter().next().is_some();
-        self.make(CountsUpdate { lacks_past, ..CountsUpdate::default() }, 0, now);
+        // Without disk flushes, a power failure can take Raft back to a term before that of the copy.
+        let term = term.max(self.position.term + 1);
+        self.make(CountsUpdate { term, lacks_past, ..CountsUpdate::default() }, 0, now);
         Ok(())
     }
 
@@ -163,7 +165,13 @@ impl Holder {
 
     fn make(&mut self, update: CountsUpdate, log_index: u64, now: Instant) {
         let (after, at_ms) = (Some(self.position.into()), as_millis(self.time(now)));
-        self.apply(CountsUpdate { after, term: self.term, at_ms, log_index, ..update });
+        self.apply(CountsUpdate {
+            after,
+            term: update.term.max(self.position.term),
+            at_ms,
+            log_index,
+            ..update
+        });
     }
 
     /// Does nothing unless the update is the next one.
@@ -173,7 +181,6 @@ impl Holder {
         }
         self.traffic.apply(&update);
         self.position = Position { term: update.term, number: self.position.number + 1 };
-        self.term = self.term.max(update.term);
         self.recent_bytes += update.encoded_len();
         self.recent.push_back(update);
         while (self.recent.len() > RECENT_MAX || self.recent_bytes > RECENT_BYTES_MAX)

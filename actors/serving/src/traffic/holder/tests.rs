@@ -213,6 +213,23 @@ fn a_former_leader_changes_no_copy_that_has_heard_of_the_next() {
     assert!(!world.holders[0].accept(&report, (&world.cluster.state, 0), world.now));
 }
 
+#[test]
+fn a_cluster_whose_terms_went_back_in_a_power_failure_goes_on_counting() {
+    let mut world = World::new();
+    world.term = 9;
+    world.elect(0, 1);
+    world.serve(0, 1);
+    world.report(0);
+    world.copy_to(1);
+    world.holders = [0, 1, 2].map(|holder| world.whole_of(holder));
+    world.term = 3;
+    world.elect(2, 1);
+    world.serve(0, 1);
+    world.report(0);
+    world.copy_to(0);
+    assert_eq!(of_gates(&world.holders[0]), (4, 2));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
