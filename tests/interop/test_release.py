@@ -389,7 +389,9 @@ class QualityGate(ReleaseTest):
             node.run("model", "push", model, stable)
             node.run("model", "push", model, folder_of(model, answer, ", 'plan': ['free', np.nan]" * (model == "gaps")))
             node.apply("Model", model, {"capture": {}, "keep": ["customer"], "quality": quality})
-            start(model, metric, **({"newInputs": ["plan"]} if model == "gaps" else {}))
+            # Its last stage gets no request while the test waits for the others.
+            patient = {"newInputs": ["plan"], "inconclusiveAfter": "1h"}
+            start(model, metric, **(patient if model == "gaps" else {}))
 
         def send(model, part):
             records = json.loads(part.drop(columns=[] if model == "gaps" else ["plan"]).to_json(orient="records"))

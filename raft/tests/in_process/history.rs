@@ -30,7 +30,8 @@ async fn join(dir: &Path, member: &TestNode) -> TestNode {
     let node = TestNode::start_with(dir, &[&member.address], often).await;
     let written = member.checkpoint().await;
     node.consensus().wait_applied(written.log_index, PATIENCE).await.unwrap();
-    assert!(node.consensus().status().snapshots_installed >= 1);
+    // The status is published after the state.
+    node.status_where("an installed snapshot", |status| status.snapshots_installed >= 1).await;
     node
 }
 

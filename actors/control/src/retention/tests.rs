@@ -8,10 +8,13 @@ use starling_domain::{
 
 use super::VersionRetention;
 use super::needs::{Uses, old_versions};
-use crate::catalog::KINDS;
+use crate::automations::Automation;
+use crate::jobs::Job;
 use crate::jobs::run::{Run, RunStage, run_name, set_detail};
-use crate::resources::Document;
+use crate::resources::{Document, KindInfo};
 use crate::test_states::{TestState, canary};
+
+const KINDS: &[KindInfo] = &[KindInfo::of::<Automation>(), KindInfo::of::<Job>()];
 
 /// Versions v1 to v8, of which v8 has replaced v1 in the route.
 fn eight_versions() -> TestState {
