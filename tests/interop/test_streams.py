@@ -187,6 +187,31 @@ class Streams(unittest.TestCase):
         kafka.write("shaky", messages(1_000, 4_000))
         self.once_and_in_order(kafka.read("shaky-scores", 5_000, 120), 5_000)
 
+    def test_members_that_join_during_an_open_transaction_wait_for_its_offsets(self):
+        """The test's own producer takes the place of a node that was killed before its commit."""
+        for ending, first_scored in [("abort", 10), ("commit", 20)]:
+            with self.subTest(ending), contextlib.ExitStack() as members, reader(ending) as group:
+                topic, answers = kafka.topic(ending, 4), kafka.topic(f"{ending}-scores")
+                at = lambda offset: [TopicPartition(ending, partition, offset // 4) for partition in range(4)]
+                killed = Producer({"bootstrap.servers": kafka.address, "transactional.id": ending})
+                killed.init_transactions(30)
+                killed.begin_transaction()
+                for number in range(120):
+                    killed.produce(ending, image(number), "key", partition=number % 4)
+                killed.commit_transaction(30)
+                group.commit(offsets=at(40), asynchronous=False)
+                killed.begin_transaction()
+                killed.send_offsets_to_transaction(at(80), group.consumer_group_metadata(), 30)
+                join = lambda: members.enter_context(here("--from", topic, "--to", answers, "--keep", "id", **{"group.id": ending}))
+                waiting = join()
+                self.assertTrue(any(b"an earlier transaction is still open" in line for line in waiting.stderr))
+                join()
+                described = lambda: kafka.admin.describe_consumer_groups([ending])[ending].result(30)
+                eventually("the second member has joined", lambda: len(described().members) == 2)
+                getattr(killed, f"{ending}_transaction")(30)
+                numbers = [json.loads(one.value())["id"] for one in kafka.read(f"{ending}-scores", 120 - 4 * first_scored)]
+                self.assertEqual(sorted(numbers), list(range(4 * first_scored, 120)))
+
     def test_a_message_may_have_a_matrix_or_its_named_columns(self):
         first.serve("named", "v1", identity([("x", "y", "FP32", [-1, 2])]), "--columns", "a,b")
         topic, answers = kafka.topic("forms", 1), kafka.topic("forms-scores", 1)

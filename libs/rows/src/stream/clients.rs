@@ -1,5 +1,4 @@
-//! Sets up Kafka's clients, and collects what they report in callbacks: revoked partitions and delivered
-//! messages.
+//! Sets up Kafka's clients, and collects what they report in callbacks: rebalances and delivered messages.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -10,12 +9,15 @@ use parking_lot::Mutex;
 use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::{DefaultClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
-use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext, Rebalance};
+use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, OwnedMessage};
 use rdkafka::producer::{BaseProducer, Producer, ProducerContext};
+use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 
+use super::offsets::{begin, has_committed};
+use super::rebalances::Rebalances;
 use super::retention::SkippedMessages;
 use super::tokens::{self, TokenProvider};
 use super::watchdog::ClientWatchdog;
@@ -49,48 +51,45 @@ const HEARTBEAT_EVERY: (&str, u32) = ("heartbeat.interval.ms", 3_000);
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for each poll that looks for a refusal. The client reports a refusal only when it is polled, and
 /// repeats the request until then.
-const POLL_TIMEOUT: Duration = Duration::from_millis(200);
-const COMMITTED_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Longest time for reading the newest messages of a topic.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Number of newest messages that are read from all partitions together.
 const SAMPLE_MESSAGES: usize = 1_000;
 const SAMPLE_BYTES_MAX: usize = 16 << 20;
 
-pub(super) type KafkaConsumer = BaseConsumer<Revoked>;
+pub(super) type KafkaConsumer = BaseConsumer<ReaderContext>;
 pub(super) type KafkaProducer = BaseProducer<Reports>;
 
-/// Collects the partitions that were revoked while messages were gathered, and notices skipped messages.
-pub(super) struct Revoked(Arc<TokenProvider>, Mutex<Vec<(String, i32)>>, Arc<SkippedMessages>);
+/// Receives the callbacks of a reader.
+pub(super) struct ReaderContext {
+    tokens: Arc<TokenProvider>,
+    pub(super) rebalances: Rebalances,
+    skipped: Arc<SkippedMessages>,
+}
 
-impl ClientContext for Revoked {
+impl ClientContext for ReaderContext {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     /// Gaps between offsets would prove nothing, because transaction markers and compaction cause them too.
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
         if facility == "OFFSET" && matches!(level, RDKafkaLogLevel::Warning) {
-            self.2.note(text);
+            self.skipped.note(text);
         }
         DefaultClientContext.log(level, facility, text);
     }
 
     fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn Error>> {
-        self.0.fetch()
+        self.tokens.fetch()
     }
 }
 
-impl ConsumerContext for Revoked {
-    fn pre_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
-        if let Rebalance::Revoke(partitions) = rebalance {
-            let gone = partitions.elements().into_iter().map(|one| (one.topic().to_owned(), one.partition()));
-            self.1.lock().extend(gone);
+impl ConsumerContext for ReaderContext {
+    fn rebalance(&self, reader: &KafkaConsumer, event: RDKafkaRespErr, partitions: &mut TopicPartitionList) {
+        match event {
+            RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => self.rebalances.offer(reader, partitions),
+            _ => self.rebalances.revoke(reader, partitions),
         }
-    }
-}
-
-impl Revoked {
-    pub(super) fn take(&self) -> Vec<(String, i32)> {
-        std::mem::take(&mut self.1.lock())
     }
 }
 
@@ -199,8 +198,9 @@ impl<'a> Setup<'a> {
         Ok(observer)
     }
 
-    fn reader_context(&self) -> Revoked {
-        Revoked(Arc::clone(&self.tokens), Mutex::default(), Arc::clone(&self.skipped))
+    fn reader_context(&self) -> ReaderContext {
+        let (tokens, skipped) = (Arc::clone(&self.tokens), Arc::clone(&self.skipped));
+        ReaderContext { tokens, rebalances: Rebalances::default(), skipped }
     }
 
     fn member(&self, brokers: &str, group: &str) -> Result<KafkaConsumer, KafkaError> {
@@ -214,8 +214,8 @@ impl<'a> Setup<'a> {
             .set("isolation.level", "read_committed")
             .set("partition.assignment.strategy", "cooperative-sticky")
             .set("session.timeout.ms", SESSION_TIMEOUT_MS)
-            // The start position was committed before. A partition that is added later holds only new
-            // messages.
+            // Applies only to offsets that are out of range. With `error`, the client would not name the
+            // partition, and would not recover from a truncated log.
             .set("auto.offset.reset", "earliest");
         let heartbeat = (HEARTBEAT_EVERY.0, &*(HEARTBEAT_EVERY.1 / self.stream.speedup).to_string());
         for (name, value) in [PARTITIONS_EVERY, POLL_INTERVAL_MAX, PREFETCH_KIB, FULL_QUEUE_PAUSE, heartbeat]
@@ -365,68 +365,6 @@ pub(super) fn partitions(
         }
     }
     Ok(partitions)
-}
-
-fn is_begun(committed: &TopicPartitionList) -> bool {
-    committed.elements().iter().any(|one| matches!(one.offset(), Offset::Offset(_)))
-}
-
-/// Whether the reader's group has committed an offset in the topic. If the brokers refuse access to the
-/// group, it has not.
-fn has_committed(reader: &KafkaConsumer, topic: &str, watchdog: &ClientWatchdog) -> Result<bool, KafkaError> {
-    let asked = Instant::now();
-    loop {
-        // Polling also fetches a token.
-        let heard = watchdog.watch(|| reader.poll(POLL_TIMEOUT));
-        let refused = Some(RDKafkaErrorCode::GroupAuthorizationFailed);
-        if heard.is_some_and(|heard| heard.is_err_and(|error| error.rdkafka_error_code() == refused)) {
-            return Ok(false);
-        }
-        let partitions = watchdog.watch(|| partitions(reader, topic, BROKER_TIMEOUT))?;
-        match watchdog.watch(|| reader.committed_offsets(partitions, COMMITTED_TIMEOUT)) {
-            Ok(committed) => return Ok(is_begun(&committed)),
-            Err(error) if error.rdkafka_error_code() == refused => return Ok(false),
-            Err(error) if asked.elapsed() >= BROKER_TIMEOUT => return Err(error),
-            Err(_) => {}
-        }
-    }
-}
-
-/// Commits the start position for a group that has not read anything yet. If another member was faster, its
-/// offsets are kept.
-fn begin(
-    reader: &KafkaConsumer,
-    topic: &str,
-    start: Start,
-    watchdog: &ClientWatchdog,
-) -> Result<(), KafkaError> {
-    let mut partitions = watchdog.watch(|| partitions(reader, topic, BROKER_TIMEOUT))?;
-    let known = watchdog.watch(|| reader.committed_offsets(partitions.clone(), BROKER_TIMEOUT))?;
-    if is_begun(&known) {
-        return Ok(());
-    }
-    if let Start::At(millis) = start {
-        partitions.set_all_offsets(Offset::Offset(millis))?;
-        partitions = watchdog.watch(|| reader.offsets_for_times(partitions, BROKER_TIMEOUT))?;
-    }
-    // The start is the current end of the partition for `Start::Latest`, and if no message is as new as the
-    // start time.
-    let mut found = TopicPartitionList::new();
-    for one in partitions.elements() {
-        let end = || reader.fetch_watermarks(one.topic(), one.partition(), BROKER_TIMEOUT);
-        let offset = match one.offset() {
-            at @ Offset::Offset(_) => at,
-            _ => Offset::Offset(watchdog.watch(end)?.1),
-        };
-        found.add_partition_offset(one.topic(), one.partition(), offset)?;
-    }
-    match watchdog.watch(|| reader.commit(&found, CommitMode::Sync)) {
-        // Other members of the group are active already, and commit the start position.
-        Err(KafkaError::ConsumerCommit(
-            RDKafkaErrorCode::UnknownMemberId | RDKafkaErrorCode::IllegalGeneration,
-        )) => Ok(()),
-        other => other,
-    }
 }
 
 pub(super) fn describe_error(error: &KafkaError) -> String {

@@ -15,6 +15,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
 use super::flush::flush;
 use super::gather::Gathered;
+use super::offsets::positions;
 use super::panics::answer;
 use super::records::{is_its_own_fault, letter, send};
 use super::status::{Progress, StatusThread};
@@ -141,7 +142,7 @@ impl<'a> Exchange<'a> {
         // The writer may need a new token, which it fetches when polled.
         self.writer.poll(Duration::ZERO);
         let scored = match self.pending.get_mut().take() {
-            None if messages.is_empty() => return Ok(()),
+            None if messages.is_empty() => return self.accept_partitions(status),
             None => self.score(scorer, &messages),
             Some((mut earlier, results)) => {
                 let (dead, exchange, written) = (results.dead, &*self, &earlier);
@@ -187,6 +188,18 @@ impl<'a> Exchange<'a> {
         }
         self.commit(&messages, scored).map_err(|error| self.undo(&messages, &error))?;
         self.note_commit(&messages, dead, status);
+        Ok(())
+    }
+
+    /// Starts to read the partitions that the group has offered. The others are paused until then.
+    fn accept_partitions(&self, status: &mut StreamStatus) -> Result<(), BatchError> {
+        let (reader, rebalances) = (&self.reader, &self.reader.context().rebalances);
+        let unusable = |error: KafkaError| BatchError::Reconnect(describe_error(&error));
+        rebalances.take_error().map_or(Ok(()), Err).map_err(unusable)?;
+        let Some(offered) = rebalances.offered() else { return Ok(()) };
+        let positions = self.watchdog.watch(|| positions(reader, offered)).map_err(BatchError::RetryLater)?;
+        self.watchdog.watch(|| rebalances.accept(reader, &positions)).map_err(unusable)?;
+        status.why.clear();
         Ok(())
     }
 
@@ -428,10 +441,18 @@ impl<'a> Exchange<'a> {
         let Ok(positions) = self.reader.position() else { return };
         let scored = self.pending.get_mut().as_ref().map_or(0, |(messages, _)| messages.len());
         let pending = (scored + self.ahead.len()) as u64;
+        // The lag leaves out offered partitions, so it cannot show that the wait for them is over.
+        let why = if self.reader.context().rebalances.has_offer() { "" } else { why };
         let (group, oldest_ms, why) = (self.group.to_owned(), self.oldest_ms, why.to_owned());
         if thread.ask(Progress { group, positions, pending, oldest_ms, why }) {
             self.oldest_ms = 0;
         }
+    }
+}
+
+impl Drop for Exchange<'_> {
+    fn drop(&mut self) {
+        self.reader.context().rebalances.close(&self.reader);
     }
 }
 

@@ -34,11 +34,13 @@ impl Gathered {
         let mut first_came = (has_work || !messages.is_empty()).then(Instant::now);
         let mut bytes: usize = messages.iter().map(size).sum();
         let mut batch = Self { messages, ..Self::default() };
+        let rebalances = &reader.context().rebalances;
         while batch.messages.len() < at_most && bytes < BYTES_MAX && batch.error.is_none() {
             // A message that has arrived needs no look at the clock.
             let patience = || first_came.map_or(IDLE, |first| GATHER.saturating_sub(first.elapsed()));
-            let polled = reader.poll(Duration::ZERO).or_else(|| reader.poll(patience()));
-            batch.revoke(reader.context().take());
+            let wait = || if rebalances.has_offer() { None } else { reader.poll(patience()) };
+            let polled = reader.poll(Duration::ZERO).or_else(wait);
+            batch.revoke(rebalances.take_revoked());
             match polled {
                 None => break,
                 Some(Ok(message)) => {

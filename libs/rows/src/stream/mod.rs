@@ -6,13 +6,17 @@ mod exchange;
 mod flush;
 mod gather;
 mod headers;
+mod offsets;
 mod panics;
 mod properties;
+mod rebalances;
 mod records;
 mod registry;
 mod retention;
 mod schema_check;
 mod status;
+#[cfg(test)]
+mod tests;
 mod tokens;
 mod watchdog;
 
@@ -270,18 +274,4 @@ fn wait(
     status.why = why;
     say(status);
     std::thread::sleep(backoff.next_wait() / stream.speedup.get());
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_topic_stands_behind_its_brokers() {
-        assert_eq!(topic("kafka://a:9092,b:9092/payments").unwrap(), ("a:9092,b:9092", "payments"));
-        for address in ["kafka://a:9092", "kafka:///payments", "kafka://a:9092/", "kafka://a/b/c", "s3://a/b"]
-        {
-            assert!(topic(address).is_err(), "{address}");
-        }
-    }
 }

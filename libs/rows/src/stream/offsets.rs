@@ -1,0 +1,119 @@
+//! Reads the committed offsets of a group, commits the start position, and assigns partitions with their offsets.
+//!
+//! librdkafka would read the offsets of an assignment itself. But if a transaction blocks them and the assignment
+//! changes meanwhile, it takes them for missing, and starts at the oldest message.
+
+use std::time::{Duration, Instant};
+
+use rdkafka::consumer::{CommitMode, Consumer};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::{Offset, TopicPartitionList};
+
+use super::Start;
+use super::clients::{BROKER_TIMEOUT, KafkaConsumer, POLL_TIMEOUT, describe_error, partitions};
+use super::watchdog::ClientWatchdog;
+
+/// Time for one attempt to read offsets. The client repeats its request while a transaction blocks them.
+const COMMITTED_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the committed offsets, once no open transaction holds one. `Offset::Invalid` means that there is none.
+fn committed(
+    reader: &KafkaConsumer,
+    partitions: TopicPartitionList,
+    timeout: Duration,
+) -> Result<TopicPartitionList, KafkaError> {
+    let committed = reader.committed_offsets(partitions, timeout)?;
+    // A partition with an error also has `Offset::Invalid`.
+    committed.elements().iter().try_for_each(|one| one.error())?;
+    Ok(committed)
+}
+
+/// Returns the partitions with the offsets at which they continue. An error says why the stream has to wait.
+pub(super) fn positions(
+    reader: &KafkaConsumer,
+    partitions: TopicPartitionList,
+) -> Result<TopicPartitionList, String> {
+    let wait = |error: KafkaError| {
+        match error.rdkafka_error_code() {
+        Some(RDKafkaErrorCode::OperationTimedOut | RDKafkaErrorCode::UnstableOffsetCommit) => {
+            "the group's offsets cannot be read yet: an earlier transaction is still open, or the broker does not answer"
+                .to_owned()
+        }
+        _ => format!("the group's offsets cannot be read: {}", describe_error(&error)),
+    }
+    };
+    let positions = committed(reader, partitions, COMMITTED_TIMEOUT).map_err(wait)?;
+    for mut one in positions.elements() {
+        // The start position was committed before. A partition that is added later holds only new messages.
+        if one.offset() == Offset::Invalid {
+            one.set_offset(Offset::Beginning).map_err(wait)?;
+        }
+    }
+    Ok(positions)
+}
+
+fn is_begun(committed: &TopicPartitionList) -> bool {
+    committed.elements().iter().any(|one| matches!(one.offset(), Offset::Offset(_)))
+}
+
+/// Whether the reader's group has committed an offset in the topic. If the brokers refuse access to the
+/// group, it has not.
+pub(super) fn has_committed(
+    reader: &KafkaConsumer,
+    topic: &str,
+    watchdog: &ClientWatchdog,
+) -> Result<bool, KafkaError> {
+    let asked = Instant::now();
+    loop {
+        // Polling also fetches a token.
+        let heard = watchdog.watch(|| reader.poll(POLL_TIMEOUT));
+        let refused = Some(RDKafkaErrorCode::GroupAuthorizationFailed);
+        if heard.is_some_and(|heard| heard.is_err_and(|error| error.rdkafka_error_code() == refused)) {
+            return Ok(false);
+        }
+        let partitions = watchdog.watch(|| partitions(reader, topic, BROKER_TIMEOUT))?;
+        match watchdog.watch(|| committed(reader, partitions, COMMITTED_TIMEOUT)) {
+            Ok(offsets) => return Ok(is_begun(&offsets)),
+            Err(error) if error.rdkafka_error_code() == refused => return Ok(false),
+            Err(error) if asked.elapsed() >= BROKER_TIMEOUT => return Err(error),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Commits the start position for a group that has not read anything yet. If another member was faster, its
+/// offsets are kept.
+pub(super) fn begin(
+    reader: &KafkaConsumer,
+    topic: &str,
+    start: Start,
+    watchdog: &ClientWatchdog,
+) -> Result<(), KafkaError> {
+    let mut partitions = watchdog.watch(|| partitions(reader, topic, BROKER_TIMEOUT))?;
+    let known = watchdog.watch(|| committed(reader, partitions.clone(), BROKER_TIMEOUT))?;
+    if is_begun(&known) {
+        return Ok(());
+    }
+    if let Start::At(millis) = start {
+        partitions.set_all_offsets(Offset::Offset(millis))?;
+        partitions = watchdog.watch(|| reader.offsets_for_times(partitions, BROKER_TIMEOUT))?;
+    }
+    // The start is the current end of the partition for `Start::Latest`, and if no message is as new as the
+    // start time.
+    let mut found = TopicPartitionList::new();
+    for one in partitions.elements() {
+        let end = || reader.fetch_watermarks(one.topic(), one.partition(), BROKER_TIMEOUT);
+        let offset = match one.offset() {
+            at @ Offset::Offset(_) => at,
+            _ => Offset::Offset(watchdog.watch(end)?.1),
+        };
+        found.add_partition_offset(one.topic(), one.partition(), offset)?;
+    }
+    match watchdog.watch(|| reader.commit(&found, CommitMode::Sync)) {
+        // Other members of the group are active already, and commit the start position.
+        Err(KafkaError::ConsumerCommit(
+            RDKafkaErrorCode::UnknownMemberId | RDKafkaErrorCode::IllegalGeneration,
+        )) => Ok(()),
+        other => other,
+    }
+}
