@@ -1,22 +1,68 @@
 //! Requests that are counted and recorded only once it is certain that their answers are kept. The
 //! transaction of a stream may fail, and then its messages are sent again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use starling_engine::InferError;
 
 const GROUPS_MAX: usize = 256;
 /// Groups with longer names are not held.
 const NAME_BYTES_MAX: usize = 64;
-/// Answers are kept within this time, unless their transaction has failed.
+/// Answers are usually kept within this time, so an older group may be dropped to make room.
 const SETTLED_WITHIN: Duration = Duration::from_secs(10);
-/// After this time the client must have died before its answers were kept.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
+/// The longest time that a batch of a stream may take.
+const FORGOTTEN_AFTER: Duration = Duration::from_hours(1);
+/// Most names of dropped groups that are remembered.
+const DROPPED_MAX: usize = 4_096;
 
-/// By the name of the group, `SIZE_MAX` together.
+/// Groups of items, with a size of at most `SIZE_MAX` together.
 #[derive(Debug)]
-pub(crate) struct DeferredCounts<T, const SIZE_MAX: u64>(Mutex<BTreeMap<String, Group<T>>>);
+pub(crate) struct DeferredCounts<T, const SIZE_MAX: u64>(Mutex<Groups<T>>);
+
+/// Items of the group were dropped, so its answers must not be kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct GroupDropped;
+
+impl From<GroupDropped> for InferError {
+    fn from(_: GroupDropped) -> Self {
+        Self::Unavailable(
+            "the predictions of this group were dropped while they waited to be counted; send its requests again"
+                .to_owned(),
+        )
+    }
+}
+
+#[derive(Debug)]
+struct Groups<T> {
+    held: BTreeMap<String, Group<T>>,
+    /// The oldest first.
+    dropped: VecDeque<String>,
+}
+
+impl<T> Groups<T> {
+    /// Drops the oldest group other than `kept`, if it has this age. Returns whether there was one.
+    fn drop_oldest(&mut self, kept: &str, age_min: Duration, now: Instant) -> bool {
+        let old = self
+            .held
+            .iter()
+            .filter(|(name, group)| *name != kept && now.saturating_duration_since(group.began) >= age_min);
+        let Some(oldest) = old.min_by_key(|(_, group)| group.began).map(|(name, _)| name.clone()) else {
+            return false;
+        };
+        self.held.remove(&oldest);
+        if self.dropped.len() >= DROPPED_MAX {
+            self.dropped.pop_front();
+        }
+        self.dropped.push_back(oldest);
+        true
+    }
+
+    fn check(&self, group: &str) -> Result<(), GroupDropped> {
+        if self.dropped.iter().any(|name| name == group) { Err(GroupDropped) } else { Ok(()) }
+    }
+}
 
 #[derive(Debug)]
 struct Group<T> {
@@ -27,7 +73,7 @@ struct Group<T> {
 
 impl<T, const SIZE_MAX: u64> Default for DeferredCounts<T, SIZE_MAX> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self(Mutex::new(Groups { held: BTreeMap::new(), dropped: VecDeque::new() }))
     }
 }
 
@@ -35,10 +81,8 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
     /// Holds an item for later. If there is no room, returns it to be counted now.
     pub(crate) fn hold(&self, group: &str, one: T, size: u64, now: Instant) -> Option<T> {
         let mut groups = self.0.lock();
-        let is_new = !groups.contains_key(group);
-        if is_new {
-            groups.retain(|_, group| now.saturating_duration_since(group.began) < FORGOTTEN_AFTER);
-        }
+        let is_new = !groups.held.contains_key(group);
+        while is_new && groups.drop_oldest(group, FORGOTTEN_AFTER, now) {}
         if group.len() > NAME_BYTES_MAX {
             return Some(one);
         }
@@ -46,32 +90,31 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
             let held: u64 = groups.values().map(|group| group.size).sum();
             held.saturating_add(size) > SIZE_MAX || (is_new && groups.len() >= GROUPS_MAX)
         };
-        while is_full(&groups) {
-            // The messages of a failed transaction are sent again under another name, so the oldest such
-            // group can go.
-            let failed = groups.iter().filter(|(name, other)| {
-                *name != group && now.saturating_duration_since(other.began) >= SETTLED_WITHIN
-            });
-            let Some(oldest) = failed.min_by_key(|(_, group)| group.began).map(|(name, _)| name.clone())
-            else {
+        while is_full(&groups.held) {
+            // The messages of a failed transaction are sent again under another name, so its group stays behind.
+            if !groups.drop_oldest(group, SETTLED_WITHIN, now) {
                 return Some(one);
-            };
-            groups.remove(&oldest);
+            }
         }
-        match groups.get_mut(group) {
+        match groups.held.get_mut(group) {
             Some(known) => {
                 known.size += size;
                 known.all.push(one);
             }
-            None => drop(groups.insert(group.to_owned(), Group { began: now, size, all: vec![one] })),
+            None => drop(groups.held.insert(group.to_owned(), Group { began: now, size, all: vec![one] })),
         }
         None
     }
 
+    pub(crate) fn check(&self, group: &str) -> Result<(), GroupDropped> {
+        self.0.lock().check(group)
+    }
+
     /// Removes the items of a group, to be counted now.
-    pub(crate) fn take(&self, group: &str) -> Vec<T> {
+    pub(crate) fn take(&self, group: &str) -> Result<Vec<T>, GroupDropped> {
         let mut groups = self.0.lock();
-        groups.remove(group).map(|group| group.all).unwrap_or_default()
+        let held = groups.held.remove(group).map(|group| group.all).unwrap_or_default();
+        groups.check(group).map(|()| held)
     }
 }
 
@@ -93,7 +136,28 @@ mod tests {
         let later = begun + Duration::from_secs(10);
         assert_eq!(held.hold("next", "d", 6, later), None);
         assert_eq!(held.hold("next", "e", 4, later), None);
-        assert_eq!(held.take("failed"), Vec::<&str>::new());
-        assert_eq!((held.take("next"), held.take("next")), (vec!["d", "e"], Vec::new()));
+        assert_eq!(held.take("failed"), Err(GroupDropped));
+        assert_eq!((held.take("next"), held.take("next")), (Ok(vec!["d", "e"]), Ok(Vec::new())));
+    }
+
+    #[test]
+    fn a_group_that_has_lost_items_fails_even_if_it_gets_further_ones() {
+        let (held, begun) = (DeferredCounts::<&str, 10>::default(), Instant::now());
+        assert_eq!(held.hold("slow", "a", 1, begun), None);
+        assert_eq!(held.hold("other", "b", 1, begun + Duration::from_mins(59)), None);
+        assert_eq!(held.check("slow"), Ok(()));
+        assert_eq!(held.hold("third", "c", 1, begun + FORGOTTEN_AFTER), None);
+        assert_eq!(held.hold("slow", "d", 1, begun + FORGOTTEN_AFTER), None);
+        assert_eq!((held.take("slow"), held.take("slow")), (Err(GroupDropped), Err(GroupDropped)));
+        assert_eq!(held.take("other"), Ok(vec!["b"]));
+    }
+
+    #[test]
+    fn only_the_latest_dropped_groups_are_remembered() {
+        let (held, begun) = (DeferredCounts::<(), 1>::default(), Instant::now());
+        for number in 0..=DROPPED_MAX as u32 + 1 {
+            assert_eq!(held.hold(&number.to_string(), (), 1, begun + SETTLED_WITHIN * number), None);
+        }
+        assert_eq!((held.check("0"), held.check("1")), (Ok(()), Err(GroupDropped)));
     }
 }

@@ -228,19 +228,20 @@ impl InferenceLogger {
         let Some(sink) = self.sink.get() else { return Ok(()) };
         let written = async {
             let turn = Arc::clone(&self.group_turns).acquire_owned().await;
-            let held = self.held.take(group);
+            let held = self.held.take(group)?;
             // Predictions that did not fit into the buffer may still be in the sink's queue.
             if !held.is_empty() || !self.rules.load().is_empty() {
                 let written = sink.take_group(held);
                 // The group keeps its turn if the caller leaves. The sink counts what it cannot write.
                 let _ = tokio::spawn(async move { (written.await, drop(turn)) }).await;
             }
+            Ok(())
         };
         tokio::time::timeout(RECORDED_WITHIN, written).await.map_err(|_| {
             InferError::Unavailable(format!(
                 "the inference log has not written the predictions within {RECORDED_WITHIN:?}"
             ))
-        })
+        })?
     }
 
     pub fn record(&self, noted: CaptureEntry) {

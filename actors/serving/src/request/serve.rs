@@ -404,10 +404,13 @@ impl Inference {
     }
 
     /// Counts and records the requests that were held for this group (see [`COUNT_WITH`]), and returns their
-    /// number once they are in the inference log.
+    /// number once they are in the inference log. Fails if some of them were dropped.
     pub async fn count_held(&self, group: &str) -> Result<usize, InferError> {
+        let counts = &self.inner.reports.traffic.requests;
+        // Checked first, because a group that is logged and then fails would be logged twice.
+        counts.check_held(group)?;
         self.inner.capturing.record_held(group).await?;
-        Ok(self.inner.reports.traffic.requests.count_held(group, &self.inner.metrics))
+        Ok(counts.count_held(group, &self.inner.metrics)?)
     }
 
     /// True once this node has caught up and can answer for every version that a route names and any node

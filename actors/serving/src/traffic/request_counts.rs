@@ -10,7 +10,7 @@ use super::exposure_recorder::ExposureRecorder;
 use super::exposures::RouteEpoch;
 use super::request_metrics::{RequestMetrics, code_of};
 use super::{CellKey, LookupOutcome, RequestOutcome, TrafficRecorder};
-use crate::deferred_counts::DeferredCounts;
+use crate::deferred_counts::{DeferredCounts, GroupDropped};
 use crate::fault::Fault;
 use crate::routing::router::Routed;
 
@@ -65,14 +65,18 @@ impl RequestCounts {
         }
     }
 
+    pub(crate) fn check_held(&self, group: &str) -> Result<(), GroupDropped> {
+        self.held.check(group)
+    }
+
     /// Counts the requests held back for this group, and returns their number.
-    pub(crate) fn count_held(&self, group: &str, metrics: &RequestMetrics) -> usize {
-        let held = self.held.take(group);
+    pub(crate) fn count_held(&self, group: &str, metrics: &RequestMetrics) -> Result<usize, GroupDropped> {
+        let held = self.held.take(group)?;
         for Ended { routed, ending, lookups, code } in &held {
             metrics.ended(&routed.version, *ending, code);
             self.count_with(routed, *ending, *lookups);
         }
-        held.len()
+        Ok(held.len())
     }
 }
 
@@ -253,7 +257,10 @@ mod tests {
             end(Some(group), Some(&InferError::Internal("it broke".into())));
         }
         assert_eq!(requests(&counts.directed), 0);
-        assert_eq!((counts.count_held("second", &metrics), counts.count_held("second", &metrics)), (2, 0));
+        assert_eq!(
+            (counts.count_held("second", &metrics), counts.count_held("second", &metrics)),
+            (Ok(2), Ok(0))
+        );
         assert_eq!(requests(&counts.directed), 2);
         end(Some(&"long".repeat(20)), None);
         end(None, None);
