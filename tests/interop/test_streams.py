@@ -324,16 +324,10 @@ class Streams(unittest.TestCase):
 
     def test_messages_that_were_deleted_unread_are_reported(self):
         topic, answers = kafka.topic("expired"), kafka.topic("expired-scores")
-        groups = lambda: {one.group_id for one in kafka.admin.list_consumer_groups().result(30).valid}
-        others = groups()
         kafka.write("expired", messages(3))
         start("expired", topic, answers)
         kafka.read("expired-scores", 3)
-        own = [name for name in groups() - others if name.startswith("starling-")]
-        self.assertTrue(own)
-        first.run("job", "cancel", "expired")
-        has_members = lambda: any(it.result(30).members for it in kafka.admin.describe_consumer_groups(own).values())
-        eventually("it has stopped reading", lambda: not has_members(), 60)
+        pause("expired")
         kafka.write("expired", messages(7))
         for deleted in kafka.admin.delete_records([TopicPartition("expired", 0, 8)]).values():
             deleted.result(30)
@@ -341,6 +335,27 @@ class Streams(unittest.TestCase):
         warned = "messages were skipped, because the topic had deleted them before they were read: partition 0 from offset 3"
         eventually("it is said", lambda: warned in " ".join(first.run("describe", "job", "expired").split()), 60)
         eventually("it is logged", lambda: warned in first.log() + second.log())
+
+    def test_a_stream_whose_offsets_are_gone_skips_nothing_and_says_what_it_did(self):
+        topic, answers = kafka.topic("lapsed"), kafka.topic("lapsed-scores")
+        numbers = lambda count: [json.loads(message.value())["id"] for message in kafka.read("lapsed-scores", count)]
+        is_said = lambda words: words in " ".join(first.attempt("status").stdout.split())
+        declare("lapsed", topic, answers, start="latest")
+        eventually("a node reads the partition", lambda: is_idle_on_partition_0("lapsed"), 60)
+        kafka.write("lapsed", messages(1))
+        self.assertEqual(numbers(1), [0])
+        group = pause("lapsed")
+        kafka.write("lapsed", messages(1, 1))
+        kafka.admin.delete_consumer_groups([group])[group].result(30)
+        first.run("job", "resume", "lapsed")
+        self.assertEqual(numbers(3), [0, 0, 1])
+        eventually("it is said", lambda: is_said(f"the offsets of group {group} have expired or were deleted"), 60)
+
+        pause("lapsed")
+        with reader(group) as member:
+            member.commit(offsets=[TopicPartition("lapsed", 0, 900)], asynchronous=False)
+        first.run("job", "resume", "lapsed")
+        eventually("it is said", lambda: is_said("created again or has lost messages: partition 0 at offset 900"), 60)
 
     def test_a_stream_that_begins_again_is_not_behind_by_what_it_has_answered(self):
         start("rested", kafka.topic("rested"), kafka.topic("rested-scores"))
@@ -562,6 +577,19 @@ def declare(name, topic, answers, **spec):
         json.dump(manifest | {"spec": spec}, file)
         file.flush()
         first.run("apply", "-f", file.name)
+
+
+def pause(name):
+    """Cancels the stream that reads the topic of the same name, and returns its group once that is empty."""
+    def described():
+        names = [one.group_id for one in kafka.admin.list_consumer_groups().result(30).valid]
+        return [one.result(30) for one in kafka.admin.describe_consumer_groups(names).values()]
+
+    reads_it = lambda member: any(one.topic == name for one in member.assignment.topic_partitions)
+    (group,) = eventually("it reads", lambda: [one.group_id for one in described() if any(map(reads_it, one.members))])
+    first.run("job", "cancel", name)
+    eventually("it has stopped reading", lambda: not any(one.members for one in described() if one.group_id == group), 60)
+    return group
 
 
 def end_workers():

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use starling_api::process::exit;
 use starling_control::jobs::protocol::WorkError::{self, Permanent, Transient};
 use starling_control::jobs::protocol::{
-    EncodedPlan, PlanTask, RowRange, ScoreTask, StreamReport, TaskOutput, WorkerEvent, WorkerRequest,
-    WorkerTask,
+    BegunStream, EncodedPlan, PlanTask, RowRange, ScoreTask, StreamReport, TaskOutput, WorkerEvent,
+    WorkerRequest, WorkerTask,
 };
 use starling_control::jobs::run::{PARTITIONS_MAX, UnknownCategories};
 use starling_control::jobs::{Delivery, Job, OnOutage, dead_letters};
@@ -24,7 +24,7 @@ use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, quarantine_all, score};
 use starling_rows::sink::{self, RunKey, SinkTarget, StagedSink};
 use starling_rows::source::{CsvForm, Plan, Planner, RecordBatch, Selection, Source};
-use starling_rows::stream::Stream;
+use starling_rows::stream::{Stream, StreamStatus};
 use starling_rows::{RowsError, database, storage};
 
 use super::job_log::JobLog;
@@ -159,14 +159,17 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
     if let Some(named) = properties.get_mut("group.id") {
         *named = format!("{named}-{group}");
     }
+    let from = job.from.all().remove(0);
+    let mut begun = request.begun.clone().filter(|begun| begun.from == from);
     let stream = Stream {
         dead_letters: dead_letters(&job.to, job.dead_letters.as_deref()),
-        from: job.from.all().remove(0),
+        from: from.clone(),
         to: job.to,
         group,
         writer,
         is_exactly_once: job.delivery == Delivery::ExactlyOnce,
         start: stream::start(job.start.as_deref()),
+        begun_in: begun.as_ref().map(|begun| begun.group.clone()),
         properties,
         speedup: starling_raft::test_speedup::speedup(),
     };
@@ -181,8 +184,12 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
         has_left_out_fields: false.into(),
     };
     let mut warned = String::new();
-    let on_report = move |report: StreamReport, is_warning| {
-        if is_warning && report.why != warned {
+    let on_report = move |report: StreamReport, status: &StreamStatus| {
+        let now = status.begun_in.clone().map(|group| BegunStream { group, from: from.clone() });
+        if let Some(now) = now.filter(|now| begun.as_ref() != Some(now)) {
+            emit(&WorkerEvent::StreamBegun(begun.insert(now).clone()));
+        }
+        if status.is_warning && report.why != warned {
             warned.clone_from(&report.why);
             crate::log(&warned);
         }

@@ -47,7 +47,7 @@ impl Actor for PartitionActor {
         match event {
             WorkerEvent::Progress { rows, bad_rows } => state.report(rows, bad_rows),
             WorkerEvent::BatchStarted { from, to } => state.batch = Some((from, to)),
-            WorkerEvent::StreamProgress(_) => {}
+            WorkerEvent::StreamProgress(_) | WorkerEvent::StreamBegun(_) => {}
             WorkerEvent::Finished(result) => match state.worker_finished(result) {
                 Ok(()) => state.score_next_range(myself).await?,
                 Err(error) => state.attempt.finish(Err(error), &myself).await?,

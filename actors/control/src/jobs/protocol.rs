@@ -66,7 +66,19 @@ pub struct WorkerRequest {
     pub config: JobsConfig,
     /// `None` unless the process scores rows for the inference log.
     pub log: Option<BatchLogSettings>,
+    /// `None` unless the job is a stream that has had offsets.
+    #[serde(default)]
+    pub begun: Option<BegunStream>,
     pub task: WorkerTask,
+}
+
+/// The consumer group and the topic in which a stream has had offsets. If they are gone later, its start position
+/// does not apply again. Stored as a detail of the job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BegunStream {
+    pub group: String,
+    /// Address of the topic.
+    pub from: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -129,6 +141,7 @@ pub enum WorkerEvent {
         bad_rows: u64,
     },
     StreamProgress(StreamReport),
+    StreamBegun(BegunStream),
     /// The model is about to get the rows `from..to` of the partition.
     BatchStarted {
         from: u64,

@@ -11,12 +11,15 @@ use starling_domain::{LogIndex, Resource};
 
 pub use super::logged_attempts::LoggedAttempt;
 pub use super::plan::PlanRef;
-use super::protocol::StreamReport;
+use super::protocol::{BegunStream, StreamReport};
 
 /// Most parts of one run. Each of them takes up room in the log.
 pub const PARTITIONS_MAX: u64 = 1_000;
 /// Number of ended runs that the log keeps for each job, besides those with a caller's id.
 pub const RUNS_KEPT: usize = 10;
+
+/// Name of the detail that holds a [`BegunStream`].
+const BEGUN: &str = "begun";
 
 /// One run of a job, kept as the detail `run ID`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -334,6 +337,16 @@ pub fn partition_name(id: &str, number: u64) -> String {
 pub fn set_detail(job: &Resource, about: String, after: LogIndex, value: &impl Serialize) -> DetailUpdate {
     let text = serde_json::to_string(value).unwrap_or_default().into();
     DetailUpdate { key: job.key.clone(), uid: job.uid, about: about.into(), after, text, is_last: false }
+}
+
+pub(super) fn begun_stream(job: &Resource) -> Option<BegunStream> {
+    serde_json::from_str(&job.details.get(BEGUN)?.text).ok()
+}
+
+/// The log ignores the update if the consumer of another node was first.
+pub(super) fn set_begun_stream(job: &Resource, begun: &BegunStream) -> DetailUpdate {
+    let after = job.details.get(BEGUN).map(|detail| detail.index).unwrap_or_default();
+    set_detail(job, BEGUN.to_owned(), after, begun)
 }
 
 /// Deletes one detail of a job.

@@ -149,6 +149,7 @@ impl JobRunner {
             device: settings.device,
             config: JobsConfig { python, ..config.clone() },
             log: None,
+            begun: super::run::begun_stream(resource),
             task,
         })
     }

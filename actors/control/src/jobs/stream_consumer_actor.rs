@@ -5,6 +5,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::attempt::Attempt;
 use super::protocol::{WorkerEvent, WorkerTask};
+use super::run::set_begun_stream;
 
 pub(super) struct StreamConsumerActor;
 
@@ -31,6 +32,12 @@ impl Actor for StreamConsumerActor {
         match event {
             WorkerEvent::StreamProgress(report) => {
                 attempt.host.report(&attempt.assignment, report.messages, report.dead, Some(&report));
+            }
+            WorkerEvent::StreamBegun(begun) => {
+                let update = set_begun_stream(&attempt.assignment.job, &begun);
+                if let Err(rejection) = attempt.host.propose(vec![update]).await {
+                    tracing::warn!(%rejection, "if the stream's offsets expire, its start position applies again");
+                }
             }
             // After a failure the leader assigns the consumer again, with a backoff.
             WorkerEvent::Finished(result) => {

@@ -18,7 +18,7 @@ use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 
 use super::offsets::{begin, has_committed};
 use super::rebalances::Rebalances;
-use super::retention::SkippedMessages;
+use super::resets::OffsetResets;
 use super::tokens::{self, TokenProvider};
 use super::watchdog::ClientWatchdog;
 use super::{Start, Stream, registry, retention};
@@ -65,7 +65,7 @@ pub(super) type KafkaProducer = BaseProducer<Reports>;
 pub(super) struct ReaderContext {
     tokens: Arc<TokenProvider>,
     pub(super) rebalances: Rebalances,
-    skipped: Arc<SkippedMessages>,
+    resets: Arc<OffsetResets>,
 }
 
 impl ClientContext for ReaderContext {
@@ -74,7 +74,7 @@ impl ClientContext for ReaderContext {
     /// Gaps between offsets would prove nothing, because transaction markers and compaction cause them too.
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
         if facility == "OFFSET" && matches!(level, RDKafkaLogLevel::Warning) {
-            self.skipped.note(text);
+            self.resets.note(text);
         }
         DefaultClientContext.log(level, facility, text);
     }
@@ -143,7 +143,9 @@ pub(super) struct Setup<'a> {
     properties: BTreeMap<String, String>,
     /// Whether a schema registry describes the values.
     pub(super) has_schemas: bool,
-    pub(super) skipped: Arc<SkippedMessages>,
+    pub(super) resets: Arc<OffsetResets>,
+    /// See [`Stream::begun_in`].
+    begun_in: Mutex<Option<String>>,
 }
 
 impl<'a> Setup<'a> {
@@ -151,7 +153,23 @@ impl<'a> Setup<'a> {
     pub(super) fn of(stream: &'a Stream, has_schemas: bool) -> Result<Self, RowsError> {
         let (tokens, mut properties) = TokenProvider::take(&stream.properties)?;
         properties.retain(|name, _| !registry::is_of_registry(name));
-        Ok(Self { stream, tokens, properties, has_schemas, skipped: Arc::default() })
+        let begun_in = Mutex::new(stream.begun_in.clone());
+        Ok(Self { stream, tokens, properties, has_schemas, resets: Arc::default(), begun_in })
+    }
+
+    pub(super) fn begun_in(&self) -> Option<String> {
+        self.begun_in.lock().clone()
+    }
+
+    pub(super) fn has_begun(&self, group: &str) -> bool {
+        self.begun_in.lock().as_deref() == Some(group)
+    }
+
+    /// Notes that the group has offsets.
+    pub(super) fn note_begun(&self, group: &str) {
+        if !self.has_begun(group) {
+            *self.begun_in.lock() = Some(group.to_owned());
+        }
     }
 
     /// Extra time that calls of these clients may take, because they may fetch a token.
@@ -181,9 +199,10 @@ impl<'a> Setup<'a> {
     ) -> Result<(KafkaConsumer, &str), KafkaError> {
         let group = self.group(brokers, topic, watchdog)?;
         let reader = self.member(brokers, group)?;
-        if self.stream.start != Start::Earliest {
+        if self.stream.start != Start::Earliest && !self.has_begun(group) {
             self.fetch_token(watchdog, || drop(reader.poll(TOKEN_TIMEOUT)))?;
             begin(&reader, topic, self.stream.start, watchdog)?;
+            self.note_begun(group);
         }
         reader.subscribe(&[topic])?;
         Ok((reader, group))
@@ -199,8 +218,8 @@ impl<'a> Setup<'a> {
     }
 
     fn reader_context(&self) -> ReaderContext {
-        let (tokens, skipped) = (Arc::clone(&self.tokens), Arc::clone(&self.skipped));
-        ReaderContext { tokens, rebalances: Rebalances::default(), skipped }
+        let (tokens, resets) = (Arc::clone(&self.tokens), Arc::clone(&self.resets));
+        ReaderContext { tokens, rebalances: Rebalances::default(), resets }
     }
 
     fn member(&self, brokers: &str, group: &str) -> Result<KafkaConsumer, KafkaError> {
@@ -354,14 +373,23 @@ pub(super) fn partitions(
     topic: &str,
     timeout: Duration,
 ) -> Result<TopicPartitionList, KafkaError> {
-    let metadata = reader.fetch_metadata(Some(topic), timeout)?;
+    partitions_of(reader, Some(topic), timeout)
+}
+
+/// Lists the partitions of one topic, or of all topics.
+pub(super) fn partitions_of(
+    reader: &KafkaConsumer,
+    topic: Option<&str>,
+    timeout: Duration,
+) -> Result<TopicPartitionList, KafkaError> {
+    let metadata = reader.fetch_metadata(topic, timeout)?;
     let mut partitions = TopicPartitionList::new();
     for found in metadata.topics() {
         if let Some(error) = found.error() {
             return Err(KafkaError::MetadataFetch(error.into()));
         }
         for partition in found.partitions() {
-            partitions.add_partition(topic, partition.id());
+            partitions.add_partition(found.name(), partition.id());
         }
     }
     Ok(partitions)

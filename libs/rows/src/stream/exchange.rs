@@ -15,7 +15,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
 use super::flush::flush;
 use super::gather::Gathered;
-use super::offsets::positions;
+use super::offsets::{has_none, is_begun, positions};
 use super::panics::answer;
 use super::records::{is_its_own_fault, letter, send};
 use super::status::{Progress, StatusThread};
@@ -48,6 +48,7 @@ pub(super) struct Exchange<'a> {
     stream: &'a Stream,
     setup: &'a Setup<'a>,
     group: &'a str,
+    from: &'a str,
     to: &'a str,
     watchdog: &'a ClientWatchdog,
     reader: KafkaConsumer,
@@ -119,6 +120,7 @@ impl<'a> Exchange<'a> {
             stream,
             setup,
             group,
+            from,
             to,
             watchdog,
             reader,
@@ -198,6 +200,11 @@ impl<'a> Exchange<'a> {
         rebalances.take_error().map_or(Ok(()), Err).map_err(unusable)?;
         let Some(offered) = rebalances.offered() else { return Ok(()) };
         let positions = self.watchdog.watch(|| positions(reader, offered)).map_err(BatchError::RetryLater)?;
+        if is_begun(&positions) {
+            self.setup.note_begun(self.group);
+        } else if self.setup.has_begun(self.group) && self.watchdog.watch(|| has_none(reader, self.from)) {
+            self.setup.resets.note_gone(self.group);
+        }
         self.watchdog.watch(|| rebalances.accept(reader, &positions)).map_err(unusable)?;
         status.why.clear();
         Ok(())
@@ -265,6 +272,7 @@ impl<'a> Exchange<'a> {
                 self.tried.remove(&(message.partition(), message.offset()));
             }
         }
+        self.setup.note_begun(self.group);
         status.messages += messages.len() as u64;
         status.dead += dead as u64;
         status.why.clear();

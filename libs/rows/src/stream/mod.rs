@@ -12,6 +12,7 @@ mod properties;
 mod rebalances;
 mod records;
 mod registry;
+mod resets;
 mod retention;
 mod schema_check;
 mod status;
@@ -86,6 +87,8 @@ pub struct Stream {
     pub is_exactly_once: bool,
     /// Position where a group begins that has not read anything yet.
     pub start: Start,
+    /// The group in which this stream is known to have had offsets of its topic. `start` does not apply to it.
+    pub begun_in: Option<String>,
     /// Settings of librdkafka, such as `security.protocol`, and of a schema registry.
     pub properties: BTreeMap<String, String>,
     /// Divides the pauses between retries, reports and heartbeats; 1 outside tests.
@@ -172,6 +175,8 @@ pub struct StreamStatus {
     pub why: String,
     /// Whether the stream continues in spite of that problem.
     pub is_warning: bool,
+    /// The value of [`Stream::begun_in`] for the next process.
+    pub begun_in: Option<String>,
 }
 
 /// Runs a stream without end. Blocks the thread. Fails only if the stream is configured wrongly. `parts` is
@@ -250,9 +255,9 @@ fn exchange_for_ever(
             }
             exchange.ask_for_status(status_thread, &status.why);
             said = Instant::now();
-            let warnings = Vec::from_iter(
-                [setup.skipped.warning(), early_deletion.clone(), scorer.warning()].into_iter().flatten(),
-            );
+            status.begun_in = setup.begun_in();
+            let mut warnings = setup.resets.warnings();
+            warnings.extend([early_deletion.clone(), scorer.warning()].into_iter().flatten());
             match status.why.is_empty() && !warnings.is_empty() {
                 true => {
                     say(&StreamStatus { why: warnings.join(". Also, "), is_warning: true, ..status.clone() })

@@ -10,7 +10,9 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::Start;
-use super::clients::{BROKER_TIMEOUT, KafkaConsumer, POLL_TIMEOUT, describe_error, partitions};
+use super::clients::{
+    BROKER_TIMEOUT, KafkaConsumer, POLL_TIMEOUT, describe_error, partitions, partitions_of,
+};
 use super::watchdog::ClientWatchdog;
 
 /// Time for one attempt to read offsets. The client repeats its request while a transaction blocks them.
@@ -52,7 +54,18 @@ pub(super) fn positions(
     Ok(positions)
 }
 
-fn is_begun(committed: &TopicPartitionList) -> bool {
+/// Whether the group has no offset in the topic. False if the offsets cannot be read now: the brokers have just
+/// answered, so another member is committing some.
+pub(super) fn has_none(reader: &KafkaConsumer, topic: &str) -> bool {
+    // A name such as `^payments-.*` is a pattern.
+    let partitions =
+        partitions_of(reader, Some(topic).filter(|name| !name.starts_with('^')), COMMITTED_TIMEOUT);
+    partitions
+        .and_then(|all| committed(reader, all, COMMITTED_TIMEOUT))
+        .is_ok_and(|offsets| !is_begun(&offsets))
+}
+
+pub(super) fn is_begun(committed: &TopicPartitionList) -> bool {
     committed.elements().iter().any(|one| matches!(one.offset(), Offset::Offset(_)))
 }
 

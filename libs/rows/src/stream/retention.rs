@@ -1,52 +1,13 @@
-//! Warns of what topics delete: messages that were not read yet, and answers to old messages, since an answer has the
-//! time of its message.
+//! Warns if the output topic deletes answers to old messages at once, since an answer has the time of its message.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
 
 /// Time after which the settings of a topic are read again.
 const ASK_AGAIN: Duration = Duration::from_mins(10);
 /// Time that a warning lasts after its last cause.
-const WARN_FOR: Duration = Duration::from_hours(1);
+pub(super) const WARN_FOR: Duration = Duration::from_hours(1);
 /// Younger messages are not checked, because no topic deletes them.
 const YOUNG_MS: i64 = 60_000;
-
-/// Most partitions that a warning lists.
-const LISTED_MAX: usize = 8;
-
-/// For each partition in which the reader's position no longer existed: when that was, and the offset.
-#[derive(Default)]
-pub(super) struct SkippedMessages(Mutex<BTreeMap<u32, (Instant, u64)>>);
-
-impl SkippedMessages {
-    /// Reads a line of librdkafka such as `payments [2]: offset reset (at offset 17 (leader epoch 0), broker 1) to …`.
-    pub(super) fn note(&self, line: &str) {
-        let Some((place, rest)) = line.split_once("]: offset reset (at ") else { return };
-        let number =
-            |text: &str| text.split(|it: char| !it.is_ascii_digit()).find_map(|it| it.parse::<u64>().ok());
-        let partition = place.rsplit('[').next().and_then(|it| it.parse().ok()).unwrap_or_default();
-        self.0.lock().insert(partition, (Instant::now(), number(rest).unwrap_or_default()));
-    }
-
-    pub(super) fn warning(&self) -> Option<String> {
-        let mut skipped = self.0.lock();
-        skipped.retain(|_, (at, _)| at.elapsed() < WARN_FOR);
-        let places = skipped
-            .iter()
-            .map(|(partition, (_, offset))| format!("partition {partition} from offset {offset}"));
-        let mut places = Vec::from_iter(places.take(LISTED_MAX));
-        places
-            .extend((skipped.len() > LISTED_MAX).then(|| format!("and {} more", skipped.len() - LISTED_MAX)));
-        (!places.is_empty()).then(|| {
-            format!(
-                "messages were skipped, because the topic had deleted them before they were read: {}. The stream went on at the oldest message that is left; raise the topic's retention",
-                places.join(", ")
-            )
-        })
-    }
-}
 
 /// Retention of the topic that is written, and the last warning.
 #[derive(Default)]

@@ -59,6 +59,9 @@ impl StatusThread {
                 }
                 let lag = observer.as_ref().and_then(|(_, observer)| lag(observer, from.1, &positions).ok());
                 let lag = lag.map(|lag| lag + pending);
+                setup.resets.find_causes(|topic, partition| {
+                    Some(observer.as_ref()?.1.fetch_watermarks(topic, partition, LOOK_TIMEOUT).ok()?.0)
+                });
                 let mut partitions = Vec::from_iter(positions.elements().iter().map(|one| one.partition()));
                 partitions.sort_unstable();
                 let solved = (lag == Some(0)).then_some(why);

@@ -52,6 +52,7 @@ fn begun_stream() -> (MockCluster<'static, DefaultProducerContext>, Stream) {
         writer: "writer".to_owned(),
         is_exactly_once: false,
         start: Start::Earliest,
+        begun_in: None,
         properties: BTreeMap::new(),
         speedup: NonZeroU32::MIN,
     };

@@ -78,6 +78,7 @@ pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliEr
         group: names.before,
         is_exactly_once: true,
         start: Start::Earliest,
+        begun_in: None,
         properties,
         speedup: starling_raft::test_speedup::speedup(),
     };
@@ -85,7 +86,7 @@ pub(super) async fn stream_here(server: &str, args: RunArgs) -> Result<(), CliEr
     Ok(stream::run(
         stream,
         answers,
-        move |report, is_warning| progress.show(&report, is_warning),
+        move |report, status| progress.show(&report, status.is_warning),
         begin_again,
     )
     .await?)

@@ -12,12 +12,12 @@ use starling_rows::stream::{RowParts, Start, Stream, StreamStatus, parse_propert
 use super::stream_scorer::StreamScorer;
 use crate::ScoringError;
 
-/// Runs on a thread of its own, because Kafka's client blocks. Returns only if the stream can never work. With
-/// each report, the callback learns whether the stream continues in spite of the problem in it.
+/// Runs on a thread of its own, because Kafka's client blocks. Returns only if the stream can never work. The
+/// callback gets each report together with the status that it was made from.
 pub async fn run(
     stream: Stream,
     mut scorer: StreamScorer,
-    mut report: impl FnMut(StreamReport, bool) + Send + 'static,
+    mut report: impl FnMut(StreamReport, &StreamStatus) + Send + 'static,
     on_hang: fn() -> !,
 ) -> Result<(), RowsError> {
     let run = move || {
@@ -26,10 +26,9 @@ pub async fn run(
             let seconds = at.elapsed().as_secs_f64().max(0.001);
             let per_second = ((status.messages - before) as f64 / seconds) as u64;
             (before, at) = (status.messages, Instant::now());
-            let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref why, is_warning } =
-                *status;
+            let StreamStatus { messages, dead, lag, latency_ms, ref partitions, ref why, .. } = *status;
             let (partitions, why) = (partitions.clone(), why.clone());
-            report(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why }, is_warning);
+            report(StreamReport { messages, dead, per_second, lag, latency_ms, partitions, why }, status);
         };
         let parts = RowParts { part: scorer.row_path.clone(), keep: scorer.options.keep.clone() };
         let parts = Some(&parts).filter(|_| scorer.values == Values::Json);
