@@ -7,7 +7,7 @@ pub mod peer_stream;
 pub mod secret;
 pub mod tls;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -97,6 +97,8 @@ struct Inner {
     links: Mutex<Links>,
     health: watch::Sender<ClusterHealth>,
     agreed_time: Mutex<Option<ClockReading>>,
+    /// For how long each silent member has been silent, at least.
+    absences: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
 /// The channels to all other nodes. Cheap to clone.
@@ -123,6 +125,7 @@ impl Peers {
             contacts: Mutex::default(),
             links: Mutex::default(),
             agreed_time: Mutex::default(),
+            absences: Mutex::default(),
             health: watch::Sender::new(ClusterHealth {
                 healthy: [identity.node_id].into(),
                 ..ClusterHealth::default()
@@ -165,6 +168,15 @@ impl Peers {
     /// deleted by its age.
     pub fn trusted_time(&self) -> Option<WallTime> {
         (*self.inner.agreed_time.lock())?.confirm_own()
+    }
+
+    /// For how long a member has been silent. Time in which this node could not have heard it does not count.
+    pub(crate) fn absence(&self, node_id: NodeId) -> Duration {
+        self.inner.absences.lock().get(&node_id).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn set_absences(&self, absences: BTreeMap<NodeId, Duration>) {
+        *self.inner.absences.lock() = absences;
     }
 
     pub(crate) fn set_agreed_time(&self, time: Option<ClockReading>) {

@@ -10,6 +10,7 @@ pub mod clock;
 pub mod cluster;
 pub mod codec;
 pub mod decision;
+pub mod handover;
 pub mod identifiers;
 pub mod members;
 pub mod models;
@@ -30,6 +31,7 @@ use serde::Serialize;
 pub use clock::{LogTime, WallTime};
 pub use cluster::{Cluster, ClusterCommand, ClusterEvent};
 use codec::{Decode, Encode};
+pub use handover::CopyStamp;
 pub use identifiers::{
     ArmName, ArtifactDigest, ClusterId, Epoch, FeatureLevel, KindName, LogIndex, MetricName, ModelName,
     NodeId, NodeUuid, Ordinal, PartsPerMillion, Principal, RequestId, ResourceName, RolloutName, RuleName,
@@ -72,6 +74,9 @@ impl Command {
         match self {
             Self::Cluster(ClusterCommand::Found { .. }) => FeatureLevel::new(0),
             Self::Member(MemberCommand::SetLabels { .. }) => FeatureLevel::new(2),
+            Self::Member(MemberCommand::SetHandedOver { .. } | MemberCommand::RemoveLost { .. }) => {
+                handover::HANDOVER_SINCE
+            }
             Self::Model(ModelCommand::RegisterVersion { packages: Some(_), .. }) => models::PACKAGES_SINCE,
             Self::Model(ModelCommand::RegisterVersion { signature, .. }) if signature.matrix.is_some() => {
                 models::NAMED_COLUMNS_SINCE
@@ -197,7 +202,7 @@ impl State {
         self.cluster.advance_clock(context.log_time, context.wall_time);
         match event {
             Event::Cluster(event) => cluster::evolve(self, event),
-            Event::Member(event) => members::evolve(self, event),
+            Event::Member(event) => members::evolve(self, context, event),
             Event::Model(event) => models::evolve(self, context, event),
             Event::Route(event) => routes::evolve(self, context, event),
             Event::Rollout(event) => rollouts::evolve(self, context, event),

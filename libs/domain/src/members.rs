@@ -7,8 +7,9 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::Serialize;
 
+use super::handover::{CopyStamp, Handovers, Loss};
 use super::rollouts::SUCCESSORS_SINCE;
-use super::{EntryContext, Event, FeatureLevel, NodeId, NodeUuid, Rejection, State};
+use super::{EntryContext, Event, FeatureLevel, NodeId, NodeUuid, Rejection, State, WallTime};
 use crate::codec::{Decode, Encode};
 
 /// Added to the index of the join entry to make a node id, so that an id never
@@ -65,6 +66,7 @@ pub struct Members {
     by_id: OrdMap<NodeId, Arc<Member>>,
     /// The latest [`REMOVED_MAX`] removed ids, each with the node's UUID.
     removed: OrdMap<NodeId, NodeUuid>,
+    pub handovers: Handovers,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,6 +94,17 @@ pub enum MemberCommand {
     /// Removes a member for good. Its id is never used again.
     Remove {
         node_id: NodeId,
+    },
+    /// Notes that a member logs nothing more and has handed over its inference log. `None` takes that back.
+    SetHandedOver {
+        node_id: NodeId,
+        stamp: Option<CopyStamp>,
+    },
+    /// Like [`MemberCommand::Remove`], and remembers that rows of the inference log may be lost.
+    RemoveLost {
+        node_id: NodeId,
+        is_non_voting: bool,
+        last_heard: WallTime,
     },
 }
 
@@ -128,6 +141,17 @@ pub enum MemberEvent {
         node_id: NodeId,
         labels: BTreeMap<String, String>,
     },
+    /// Without a stamp: the member has started again.
+    NodeHandedOver {
+        node_id: NodeId,
+        stamp: Option<CopyStamp>,
+    },
+    /// [`MemberEvent::NodeRemoved`] follows in the same entry.
+    NodeLost {
+        node_id: NodeId,
+        is_non_voting: bool,
+        last_heard: WallTime,
+    },
 }
 
 impl MemberEvent {
@@ -140,6 +164,8 @@ impl MemberEvent {
             Self::NodeUndrained { .. } => "NodeUndrained",
             Self::NodeRemoved { .. } => "NodeRemoved",
             Self::NodeLabelsSet { .. } => "NodeLabelsSet",
+            Self::NodeHandedOver { .. } => "NodeHandedOver",
+            Self::NodeLost { .. } => "NodeLost",
         }
     }
 }
@@ -279,19 +305,40 @@ pub(super) fn decide(
             }
             vec![MemberEvent::NodeLabelsSet { node_id: *node_id, labels: labels.clone() }]
         }
+        MemberCommand::Remove { node_id } | MemberCommand::RemoveLost { node_id, .. }
+            if members.was_removed(*node_id) =>
+        {
+            vec![]
+        }
         MemberCommand::Remove { node_id } => {
-            if members.was_removed(*node_id) {
+            check_removal(state, *node_id)?;
+            vec![MemberEvent::NodeRemoved { node_id: *node_id }]
+        }
+        &MemberCommand::RemoveLost { node_id, is_non_voting, last_heard } => {
+            check_removal(state, node_id)?;
+            vec![
+                MemberEvent::NodeLost { node_id, is_non_voting, last_heard },
+                MemberEvent::NodeRemoved { node_id },
+            ]
+        }
+        &MemberCommand::SetHandedOver { node_id, stamp } => {
+            members.get(node_id).ok_or(Rejection::UnknownNode(node_id))?;
+            if members.handovers.stamp(node_id) == stamp {
                 return Ok(vec![]);
             }
-            members.get(*node_id).ok_or(Rejection::UnknownNode(*node_id))?;
-            require_another_server(state, *node_id)?;
-            vec![MemberEvent::NodeRemoved { node_id: *node_id }]
+            vec![MemberEvent::NodeHandedOver { node_id, stamp }]
         }
     };
     Ok(events.into_iter().map(Event::Member).collect())
 }
 
-pub(super) fn evolve(state: &mut State, event: &MemberEvent) {
+/// Checks that the node is a member which may be removed now.
+pub fn check_removal(state: &State, node_id: NodeId) -> Result<(), Rejection> {
+    state.members.get(node_id).ok_or(Rejection::UnknownNode(node_id))?;
+    require_another_server(state, node_id)
+}
+
+pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &MemberEvent) {
     let members = &mut state.members;
     match event {
         MemberEvent::NodeJoined {
@@ -325,7 +372,14 @@ pub(super) fn evolve(state: &mut State, event: &MemberEvent) {
         MemberEvent::NodeLabelsSet { node_id, labels } => {
             members.update(*node_id, |member| member.labels = labels.clone());
         }
+        MemberEvent::NodeHandedOver { node_id, stamp } => members.handovers.set_stamp(*node_id, *stamp),
+        &MemberEvent::NodeLost { node_id, is_non_voting, last_heard } => {
+            let index = context.log_index;
+            members.handovers.note_logging_models(&state.resources);
+            members.handovers.add_loss(Loss { node_id, is_non_voting, last_heard, index, merged: 0 });
+        }
         MemberEvent::NodeRemoved { node_id } => {
+            members.handovers.set_stamp(*node_id, None);
             let removed = members.by_id.remove(node_id);
             let forgotten = removed.and_then(|member| members.remember_removed(*node_id, member.node_uuid));
             let has_successor = state.cluster.feature_level >= SUCCESSORS_SINCE;

@@ -62,6 +62,10 @@ impl Absences {
         count(&mut self.away, members, is_heard, passed);
     }
 
+    pub(super) fn all(&self) -> BTreeMap<NodeId, Duration> {
+        self.away.clone()
+    }
+
     /// Members that have been silent for at least `limit`.
     pub(super) fn of_at_least(&self, limit: Duration) -> BTreeSet<NodeId> {
         self.away.iter().filter(|(_, away)| **away >= limit).map(|(node, _)| *node).collect()

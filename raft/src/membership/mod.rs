@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::FutureExt;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -33,7 +33,11 @@ use crate::consensus::raft_types::TypeConfig;
 use crate::consensus::stale_disk::Acknowledgements;
 use crate::consensus::{AppliedState, Consensus};
 use crate::health::monitor::HealthMonitor;
-use starling_domain::{ClusterCommand, Command, Member, MemberCommand, NodeId, Principal, RequestId};
+use crate::peers::Peers;
+use starling_domain::handover::HANDOVER_SINCE;
+use starling_domain::{
+    ClusterCommand, Command, Member, MemberCommand, NodeId, Principal, RequestId, State, WallTime,
+};
 
 /// A change that takes longer is planned anew. Raft may still complete it.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
@@ -49,6 +53,20 @@ pub const NON_VOTING_LABEL: &str = "starling/non-voting";
 
 pub fn is_non_voting(member: &Member) -> bool {
     member.labels.get(NON_VOTING_LABEL).is_some_and(|value| value == "true")
+}
+
+/// The command that removes a member whose inference log no other member is known to have.
+pub fn remove_lost(state: &State, peers: &Peers, node_id: NodeId) -> MemberCommand {
+    if state.cluster.feature_level < HANDOVER_SINCE {
+        return MemberCommand::Remove { node_id };
+    }
+    let is_non_voting = state.members.get(node_id).is_some_and(|member| is_non_voting(member));
+    let silent_since = || {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        WallTime::from_unix_micros(starling_timing::as_micros(now.saturating_sub(peers.absence(node_id))))
+    };
+    let last_heard = state.members.handovers.stamp(node_id).map_or_else(silent_since, |stamp| stamp.at);
+    MemberCommand::RemoveLost { node_id, is_non_voting, last_heard }
 }
 
 #[derive(Debug, Clone)]
@@ -129,6 +147,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         let live: BTreeSet<NodeId> = self.consensus.core().peers.live().borrow().keys().copied().collect();
         let now = Instant::now();
         self.absences.update(now, &members, |node| live.contains(&node) || reached.contains(&node));
+        self.consensus.core().peers.set_absences(self.absences.all());
         self.absences.keep(now).await;
     }
 
@@ -244,7 +263,11 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
             }
             VoterChange::TransferLeadership(node) => self.transfer(*node).await,
             VoterChange::Forget(node) => {
-                self.propose(Command::Member(MemberCommand::Remove { node_id: *node })).await
+                let command = match applied.state.members.handovers.stamp(*node) {
+                    Some(_) => MemberCommand::Remove { node_id: *node },
+                    None => remove_lost(&applied.state, &self.consensus.core().peers, *node),
+                };
+                self.propose(Command::Member(command)).await
             }
             VoterChange::RaiseFeatureLevel(level) => {
                 self.propose(Command::Cluster(ClusterCommand::RaiseFeatureLevel { level: *level })).await

@@ -18,10 +18,10 @@ use crate::{
 };
 
 /// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
-/// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Nor does level 18, which
+/// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Level 18 also
 /// keeps out nodes that fetch history by the list in a snapshot.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(18);
-pub(super) const STATE_NEWEST: u16 = 21;
+pub(super) const STATE_NEWEST: u16 = 22;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
@@ -225,6 +225,9 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let declared: Vec<_> =
         state.routes.iter().filter_map(|(model, route)| Some((model, route.declared.as_ref()?))).collect();
     let packages: Vec<_> = state.models.iter().flat_map(|model| packages(model)).collect();
+    let handovers = &state.members.handovers;
+    let (stamps, losses) = (Vec::from_iter(handovers.stamps()), Vec::from_iter(handovers.losses()));
+    let logging = Vec::from_iter(handovers.logging_since());
 
     vec![
         (3, !beside_weights.is_empty(), freeze(&beside_weights)),
@@ -250,6 +253,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (19, !standings.is_empty(), freeze(&standings)),
         (20, !declared.is_empty(), freeze(&declared)),
         (21, !packages.is_empty(), freeze(&packages)),
+        (22, !stamps.is_empty() || !losses.is_empty(), freeze(&(&stamps, &losses, &logging))),
     ]
 }
 
@@ -366,6 +370,17 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
     if found.version >= 21 {
         for (model, ordinal, packages) in found.next_of_state::<Vec<(ModelName, Ordinal, String)>>()? {
             state.models.set_packages(&model, ordinal, &packages);
+        }
+    }
+    if found.version >= 22 {
+        for (node_id, stamp) in found.next_of_state::<Vec<_>>()? {
+            state.members.handovers.set_stamp(node_id, Some(stamp));
+        }
+        for loss in found.next_of_state::<Vec<_>>()? {
+            state.members.handovers.add_loss(loss);
+        }
+        for (model, since) in found.next_of_state::<Vec<_>>()? {
+            state.members.handovers.note_logging(model, since);
         }
     }
     Ok(())

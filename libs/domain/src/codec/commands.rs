@@ -39,6 +39,8 @@ numbered! {
         0x0203 Undrain { node_id },
         0x0204 Remove { node_id },
         0x0205 SetLabels { node_id, labels },
+        0x0206 SetHandedOver { node_id, stamp },
+        0x0207 RemoveLost { node_id, is_non_voting, last_heard },
     }
 }
 

@@ -39,6 +39,8 @@ numbered! {
         0x8204 NodeUndrained { node_id },
         0x8205 NodeRemoved { node_id },
         0x8206 NodeLabelsSet { node_id, labels },
+        0x8207 NodeHandedOver { node_id, stamp },
+        0x8208 NodeLost { node_id, is_non_voting, last_heard },
     }
 }
 

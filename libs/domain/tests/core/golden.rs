@@ -24,8 +24,8 @@ use crate::log::{
 };
 use crate::rollouts::{by_decision, described, new_inputs, steered};
 use crate::{
-    golden_additions, golden_credits, golden_fences, golden_resources, golden_rollouts, idle_times,
-    memory_limits, named_columns, origins, packages, sizes, standings,
+    golden_additions, golden_credits, golden_fences, golden_resources, golden_rollouts, handovers,
+    idle_times, memory_limits, named_columns, origins, packages, sizes, standings,
 };
 
 /// If this variable is set, missing files are written. Existing files are never changed.
@@ -528,6 +528,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(new_inputs::commands())
         .chain(sizes::commands())
         .chain(packages::commands())
+        .chain(handovers::commands())
         .chain(standings::commands())
         .chain(crate::rollouts::quality::commands())
 }
@@ -545,6 +546,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(new_inputs::events())
         .chain(sizes::events())
         .chain(packages::events())
+        .chain(handovers::events())
         .chain(standings::events())
         .chain(crate::rollouts::quality::events())
 }
@@ -577,6 +579,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v19", standings::full_state()),
         ("state-0601-v20", standings::state_with_declared_route()),
         ("state-0601-v21", packages::full_state()),
+        ("state-0601-v22", handovers::full_state()),
     ]
 }
 

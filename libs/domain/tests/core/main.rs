@@ -13,6 +13,7 @@ mod golden_credits;
 mod golden_fences;
 mod golden_resources;
 mod golden_rollouts;
+mod handovers;
 mod idle_times;
 mod log;
 mod members;

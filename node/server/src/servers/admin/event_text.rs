@@ -127,6 +127,9 @@ fn of_member(event: &MemberEvent) -> String {
         MemberEvent::NodeUndrained { .. } => "gets work again".to_owned(),
         MemberEvent::NodeRemoved { .. } => "was removed".to_owned(),
         MemberEvent::NodeLabelsSet { .. } => "has other labels".to_owned(),
+        MemberEvent::NodeHandedOver { stamp: Some(_), .. } => "has handed over its inference log".to_owned(),
+        MemberEvent::NodeHandedOver { stamp: None, .. } => "logs predictions again".to_owned(),
+        MemberEvent::NodeLost { .. } => "has not handed over its inference log before its removal".to_owned(),
     };
     format!("node {} {happened}", node_of(event))
 }
@@ -138,6 +141,8 @@ fn node_of(event: &MemberEvent) -> starling_domain::NodeId {
         | MemberEvent::NodeDrained { node_id }
         | MemberEvent::NodeUndrained { node_id }
         | MemberEvent::NodeRemoved { node_id }
+        | MemberEvent::NodeHandedOver { node_id, .. }
+        | MemberEvent::NodeLost { node_id, .. }
         | MemberEvent::NodeLabelsSet { node_id, .. } => *node_id,
     }
 }

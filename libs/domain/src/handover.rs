@@ -1,0 +1,106 @@
+//! Which members have handed over their inference logs, and which were removed without doing so.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use serde::Serialize;
+
+use super::{FeatureLevel, LogIndex, NodeId, ResourceName, Resources, WallTime};
+use crate::codec::{Decode, Encode};
+
+pub const HANDOVER_SINCE: FeatureLevel = FeatureLevel::new(18);
+/// Most losses in the state. Beyond this number the two oldest are merged.
+pub const LOSSES_MAX: usize = 256;
+/// Kind of the resource that makes the model of the same name log its predictions.
+pub const LOGGING_KIND: &str = "Capture";
+/// Most models whose first loss is remembered. Beyond this number the oldest entry goes.
+const LOGGING_MODELS_MAX: usize = 10_000;
+
+/// A point in the life of a node. A copy with this stamp has everything that the node had logged by then. The default
+/// is older than all others.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
+pub struct CopyStamp {
+    /// Rises with each start of the node.
+    pub boot: u32,
+    /// By the node's own clock.
+    pub at: WallTime,
+}
+
+/// The removal of a member whose inference log no other member was known to have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct Loss {
+    pub node_id: NodeId,
+    pub is_non_voting: bool,
+    /// Time of its handover, or else at which the cluster last heard from it.
+    pub last_heard: WallTime,
+    /// Index of the log entry that removed the node.
+    pub index: LogIndex,
+    /// Number of earlier losses that were merged into this one.
+    pub merged: u32,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Handovers {
+    /// The members that log nothing more, each with the stamp of its last copy.
+    stamps: OrdMap<NodeId, CopyStamp>,
+    /// The oldest first.
+    losses: Arc<VecDeque<Loss>>,
+    /// For each model that has logged at the time of a loss, the index from which it did. Its tables outlive its
+    /// resource, which may be deleted and created again.
+    logging_since: OrdMap<ResourceName, LogIndex>,
+}
+
+impl Handovers {
+    /// `None` unless the node is a member that has handed over, and has not started again since.
+    pub fn stamp(&self, node_id: NodeId) -> Option<CopyStamp> {
+        self.stamps.get(&node_id).copied()
+    }
+
+    pub fn losses(&self) -> impl Iterator<Item = &Loss> {
+        self.losses.iter()
+    }
+
+    pub fn logging_since(&self) -> impl Iterator<Item = (&ResourceName, &LogIndex)> {
+        self.logging_since.iter()
+    }
+
+    pub(crate) fn note_logging_models(&mut self, resources: &Resources) {
+        for resource in resources.iter().filter(|resource| resource.key.kind.as_str() == LOGGING_KIND) {
+            self.note_logging(resource.key.name.clone(), resource.uid);
+        }
+    }
+
+    pub(crate) fn note_logging(&mut self, model: ResourceName, since: LogIndex) {
+        self.logging_since.entry(model).or_insert(since);
+        if self.logging_since.len() > LOGGING_MODELS_MAX
+            && let Some(oldest) =
+                self.logging_since().min_by_key(|(_, since)| **since).map(|(name, _)| name.clone())
+        {
+            self.logging_since.remove(&oldest);
+        }
+    }
+
+    pub(crate) fn stamps(&self) -> impl Iterator<Item = (&NodeId, &CopyStamp)> {
+        self.stamps.iter()
+    }
+
+    pub(crate) fn set_stamp(&mut self, node_id: NodeId, stamp: Option<CopyStamp>) {
+        match stamp {
+            Some(stamp) => self.stamps.insert(node_id, stamp),
+            None => self.stamps.remove(&node_id),
+        };
+    }
+
+    pub(crate) fn add_loss(&mut self, loss: Loss) {
+        let losses = Arc::make_mut(&mut self.losses);
+        losses.push_back(loss);
+        if losses.len() > LOSSES_MAX
+            && let Some(oldest) = losses.pop_front()
+            && let Some(next) = losses.front_mut()
+        {
+            next.merged = next.merged.saturating_add(oldest.merged).saturating_add(1);
+            next.last_heard = next.last_heard.max(oldest.last_heard);
+        }
+    }
+}
