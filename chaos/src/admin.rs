@@ -270,7 +270,7 @@ impl Admin {
     }
 
     pub async fn remove(&self, node_id: u64) -> Result<wire::WriteResponse> {
-        let request = wire::RemoveNodeRequest { node_id, request_id: request_id() };
+        let request = wire::RemoveNodeRequest { node_id, request_id: request_id(), if_safe: false };
         self.write(|mut client| {
             let request = request.clone();
             async move { client.remove_node(request).await }

@@ -260,9 +260,13 @@ impl ClusterNode {
         }
     }
 
-    /// Returns the check for events that only one member has.
+    /// Returns the check for events and files that only one member has.
     pub fn last_copies(&self) -> LastCopies {
-        LastCopies { consensus: self.consensus.clone(), history: self.history.clone() }
+        LastCopies {
+            consensus: self.consensus.clone(),
+            history: self.history.clone(),
+            artifacts: self.artifacts.clone(),
+        }
     }
 
     pub fn data_dir(&self) -> &Path {

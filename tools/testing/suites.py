@@ -22,6 +22,7 @@ SAMPLED = {
     "test_native": [],
     "test_native_kinds": [],
     "test_contacts": ["thousands_are_declared", "tried_by_a_command"],
+    "test_handover": ["a_shared_place", "a_long_handover"],
     "test_manual": ["operate_tuning", "release_ab_tests", "release_bandits"],
     "test_memory_budget": ["200_idle_models"],
     "test_page": ["every_page_can_be_read"],

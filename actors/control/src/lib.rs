@@ -16,7 +16,7 @@ pub mod lookups;
 pub mod manifest;
 pub mod notifier;
 pub mod pass_through;
-mod peer_health;
+pub mod peer_health;
 pub mod percent;
 pub mod periods;
 pub mod quality;

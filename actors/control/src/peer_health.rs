@@ -1,5 +1,5 @@
 //! Applies the cluster's health to calls between nodes: which node can be called, how long to wait for it, and
-//! which node takes over the data of a non-voting one.
+//! which node takes over the data of another one.
 
 use std::future::Future;
 use std::time::Duration;
@@ -18,18 +18,14 @@ pub(crate) fn problem(health: &ClusterHealth, node: NodeId) -> Option<&NodeProbl
 }
 
 /// Says why `from` should not wait for `to`. `None` if nothing is known to be wrong.
-pub(crate) fn obstacle(health: &ClusterHealth, from: NodeId, to: NodeId) -> Option<String> {
+pub fn obstacle(health: &ClusterHealth, from: NodeId, to: NodeId) -> Option<String> {
     let is_cut = health.broken_links.contains(&(from, to));
     let broken_link = || is_cut.then(|| format!("the link from node {from} to node {to} is down"));
     problem(health, to).map(ToString::to_string).or_else(broken_link)
 }
 
 /// Runs a call to another node. Gives up with the reason if that node is or becomes unhealthy.
-pub(crate) async fn while_healthy<T>(
-    peers: &Peers,
-    to: NodeId,
-    call: impl Future<Output = T>,
-) -> Result<T, String> {
+pub async fn while_healthy<T>(peers: &Peers, to: NodeId, call: impl Future<Output = T>) -> Result<T, String> {
     let (from, mut health) = (peers.identity().node_id, peers.health());
     let unhealthy = async {
         tokio::time::sleep(CALL_TIME_MIN).await;
@@ -56,11 +52,26 @@ pub(crate) fn custodian(state: &State, health: &ClusterHealth, from: NodeId) -> 
     choose(ordinary, health, from).ok_or_else(|| "no node without `non_voting` can be reached".to_owned())
 }
 
+/// Returns the ordinary members that `from` can reach and that stay when `leaving` goes, the best custodian first.
+pub fn staying(state: &State, health: &ClusterHealth, from: NodeId, leaving: NodeId) -> Vec<NodeId> {
+    let stays = |node: NodeId| {
+        node != leaving && !health.stopping.contains(&node) && state.members.handovers.stamp(node).is_none()
+    };
+    let members = state.members.iter().filter(|member| !is_non_voting(member) && stays(member.node_id));
+    let mut members =
+        Vec::from_iter(members.filter(|member| obstacle(health, from, member.node_id).is_none()));
+    members.sort_by_key(|member| (member.draining, rank(member.node_id, leaving)));
+    members.into_iter().map(|member| member.node_id).collect()
+}
+
+/// Spreads the data of nodes over the others.
+fn rank(custodian: NodeId, of: NodeId) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(&custodian.get().to_le_bytes(), of.get())
+}
+
 fn choose(ordinary: impl Iterator<Item = NodeId>, health: &ClusterHealth, from: NodeId) -> Option<NodeId> {
     let reachable = ordinary.filter(|node| *node != from && obstacle(health, from, *node).is_none());
-    // The hash spreads the non-voting nodes over the others.
-    let rank = |node: &NodeId| xxhash_rust::xxh3::xxh3_64_with_seed(&node.get().to_le_bytes(), from.get());
-    reachable.min_by_key(|node| (health.stopping.contains(node), rank(node)))
+    reachable.min_by_key(|node| (health.stopping.contains(node), rank(*node, from)))
 }
 
 #[cfg(test)]

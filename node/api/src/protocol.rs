@@ -10,3 +10,15 @@ pub const CALL_REQUESTS_MAX: usize = 1_000;
 pub const CALL_BYTES_MAX: usize = 256 * 1024;
 /// Tells gRPC clients when to try again, in milliseconds.
 pub const PUSHBACK: &str = "grpc-retry-pushback-ms";
+/// Metadata of an error of `RemoveNode` that has one of the two values below.
+pub const REMOVAL: &str = "starling-removal";
+/// Only `if_safe` has prevented the removal.
+pub const REMOVAL_LOSES_DATA: &str = "loses-data";
+/// The node is still handing over its data.
+pub const REMOVAL_GOES_ON: &str = "goes-on";
+/// Ends the message of [`REMOVAL_LOSES_DATA`]. Clients that ask a person leave it out.
+pub const REMOVAL_WITHOUT_FLAG: &str = ", or remove it without --if-safe";
+
+pub fn is_removal(status: &tonic::Status, value: &str) -> bool {
+    status.metadata().get(REMOVAL).is_some_and(|found| found == value)
+}

@@ -57,7 +57,8 @@ impl StartupError {
 /// What the process does after its node has stopped.
 enum Ending {
     Exit(u8),
-    /// Start again with the same flags. This is for a non-voting node that was removed while it was away.
+    /// Start again with the same flags. This is for a non-voting node that was removed while it was away,
+    /// and for a node whose removal has failed.
     Rejoin,
 }
 

@@ -18,6 +18,7 @@ use starling_engine::{EngineContext, gpu::gpu_context};
 use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Fatal, FatalKind, StartError};
 use starling_server::config::Settings;
 use starling_server::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
+use starling_server::servers::handover::{Departure, answer_own_removal};
 use starling_server::servers::{self, Deployer, Node, PeerAdminService, PeerRolloutService};
 use starling_server::telemetry::{self, ExportTasks, Exporter, GpuInventory, Metrics};
 use starling_serving::Inference;
@@ -125,6 +126,10 @@ pub(super) async fn run(
     let reason = tokio::select! {
         told = stop_signal.recv() => Reason::Told(told),
         loss = gpu_loss(&node) => Reason::GpuLost(loss),
+        () = node.was_not_removed.cancelled() => {
+            tracing::warn!("the removal of this node has not happened; it restarts");
+            Reason::NotRemoved
+        }
         refusal = non_voting::unsupported(&node) => Reason::Unsupported(refusal),
         fatal = failure(&node, &mut plane, &mut sayers) => match non_voting::rejoins_after(&node, &fatal) {
             true => Reason::Removed,
@@ -137,7 +142,7 @@ pub(super) async fn run(
     let told = match &reason {
         Reason::Told(told) => Some(*told),
         Reason::GpuLost(_) => Some(StopSignal::Terminate),
-        Reason::Unsupported(_) | Reason::Removed => None,
+        Reason::Unsupported(_) | Reason::Removed | Reason::NotRemoved => None,
     };
     if let Some(told) = told {
         let delay = told.delay(node.settings.shutdown_delay);
@@ -155,9 +160,13 @@ pub(super) async fn run(
     }
     let left = deadline.saturating_duration_since(Instant::now());
     tracing::info!(grace = ?left, "the ports close; running requests may finish");
-    let leaves = node.settings.non_voting && !matches!(reason, Reason::Removed);
+    let departure = match reason {
+        Reason::Removed | Reason::NotRemoved => None,
+        _ if node.settings.non_voting => Some(Departure::Leave),
+        _ => Some(Departure::Stop),
+    };
     tokio::select! {
-        () = Box::pin(stop(&node, plane, beside, health, deadline, leaves)) => {}
+        () = Box::pin(stop(&node, plane, beside, health, deadline, departure)) => {}
         _ = stop_signal.recv() => {
             tracing::warn!("told to stop again; ending at once");
             return Ok(Ending::Exit(exit::FAILED));
@@ -170,7 +179,7 @@ pub(super) async fn run(
             Ok(Ending::Exit(exit::FAILED))
         }
         Reason::Unsupported(refusal) => Err(StartupError::AsItIsSet(refusal)),
-        Reason::Removed => Ok(Ending::Rejoin),
+        Reason::Removed | Reason::NotRemoved => Ok(Ending::Rejoin),
     }
 }
 
@@ -183,6 +192,8 @@ enum Reason {
     Unsupported(String),
     /// The node is non-voting, and was removed while it was down or cut off.
     Removed,
+    /// The node has stopped serving for a removal that has failed.
+    NotRemoved,
 }
 
 /// Joins the cluster, starts inference, and makes both available to the handlers.
@@ -347,6 +358,7 @@ async fn end(node: &Node, Fatal { reason, kind }: &Fatal, exports: &ExportTasks)
     if let Ok(running) = node.running() {
         running.record.stop().await;
     }
+    answer_own_removal(node).await;
     exports.clone().finish().await;
     exit::end(code)
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_server::data_plane::DataPlane;
+use starling_server::servers::handover::{self, Departure};
 use starling_server::servers::{HealthReporter, Node};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -58,37 +59,40 @@ impl SignalListener {
 }
 
 /// Longest time from the signal until the ports close. It leaves two fifths of the grace period: one for
-/// running requests, and one in which a non-voting node leaves.
+/// running requests, and one for the rest of the handover.
 fn hand_over_limit(delay: Duration, grace: Duration) -> Duration {
     delay + grace * 3 / 5
 }
 
 /// Gives up what other nodes depend on, while the node still serves: leadership, its vote and its models.
-/// Takes at least `delay`.
+/// Also copies its data. Takes at least `delay`.
 pub(super) async fn hand_over(node: &Node, delay: Duration) {
     let limit = hand_over_limit(delay, grace(&node.settings));
     let Ok(running) = node.running() else { return };
-    let vote = async {
-        if let Some(cluster) = running.cluster.read().await.as_ref() {
-            cluster.hand_over(limit).await;
+    let departure = if node.settings.non_voting { Departure::Leave } else { Departure::Stop };
+    let data = async {
+        let copied = tokio::time::timeout(limit, handover::prepare(running, departure)).await;
+        if let Err(reason) = copied.unwrap_or_else(|_| Err(format!("it takes longer than {limit:?}"))) {
+            tracing::warn!(reason, "not all data of this node was copied while it served");
         }
     };
-    let models = running.inference.hand_over_models(limit);
-    tokio::join!(Box::pin(vote), Box::pin(models), tokio::time::sleep(delay));
+    tokio::join!(handover::give_up_work(running, limit), Box::pin(data), tokio::time::sleep(delay));
 }
 
 /// Closes the ports, answers the open requests, frees the sessions and flushes the log, by about `deadline`.
-/// The node remains a member of the cluster, unless it `leaves`.
+/// Without a `departure` it hands nothing over.
 pub(super) async fn stop(
     node: &Arc<Node>,
     plane: DataPlane,
     beside: DataPlane,
     health: HealthReporter,
     deadline: Instant,
-    leaves: bool,
+    departure: Option<Departure>,
 ) {
     let grace = grace(&node.settings);
-    let for_leaving = if leaves { grace / 5 } else { Duration::ZERO };
+    let includes_log =
+        departure.zip(node.running().ok()).is_some_and(|(it, running)| it.includes_log(running));
+    let for_leaving = if includes_log { grace / 5 } else { Duration::ZERO };
     let time_left = |reserved: Duration| {
         let left = deadline.saturating_duration_since(Instant::now());
         left.saturating_sub(reserved).max(STEP_TIME_MIN.min(grace))
@@ -98,11 +102,18 @@ pub(super) async fn stop(
     starling_server::servers::set_not_serving(&health).await;
     plane.stop(time_left(for_leaving)).await;
     let Ok(running) = node.running() else { return };
-    running.rollouts.stop();
-    running.resources.stop();
-    running.inference.shutdown(time_left(for_leaving)).await;
-    if leaves {
-        non_voting::leave(node, time_left(Duration::ZERO)).await;
+    handover::stop_serving(running, time_left(for_leaving)).await;
+    match departure {
+        Some(Departure::Leave) => non_voting::leave(node, time_left(Duration::ZERO)).await,
+        Some(departure) => {
+            if let Err(reason) = handover::finish(node, departure, time_left(Duration::ZERO)).await {
+                tracing::warn!(
+                    reason,
+                    "this node keeps data that no other node has; start it again before you remove it"
+                );
+            }
+        }
+        None => {}
     }
     running.feedback.shutdown().await;
     running.record.stop().await;

@@ -13,18 +13,18 @@ use starling_proto::admin::admin_server::Admin;
 use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::rollouts_server::Rollouts;
 use starling_proto::admin::{
-    AbortRolloutRequest, DecisionFactorsRequest, DecisionFactorsResponse, DeleteResourceRequest,
-    DrainNodeRequest, DriftRequest, DriftResponse, EventRecord, EventsRequest, ExplainRequest, Explanation,
-    GateHistoryRequest, GateHistoryResponse, GetResourceRequest, GetRolloutRequest, ListDecisionsRequest,
-    ListDecisionsResponse, ListErrorsRequest, ListErrorsResponse, ListModelsResponse, ListNodesResponse,
-    ListRequest, ListResourcesRequest, ListResourcesResponse, ListRolloutsRequest, ListRolloutsResponse,
-    ListRoutesResponse, ListVersionsResponse, LogsRequest, ModelFactorsRequest, ModelFactorsResponse,
-    ModelSampleRequest, ModelSampleResponse, OverviewRequest, OverviewResponse, PromoteRolloutRequest,
-    PutResourceRequest, PutResourceResponse, QualityRequest, QualityResponse, QueryRequest,
-    RemoveNodeRequest, RequestSchemaRequest, RequestSchemaResponse, Resource, Rollout, RolloutHistoryRequest,
-    RolloutRequest, SeriesRequest, SeriesResponse, SetRouteRequest, SignalsRequest, SignalsResponse,
-    SteerJobRequest, SteerJobResponse, TestAlertRequest, TestAlertResponse, UndrainNodeRequest,
-    WriteResponse,
+    AbortRolloutRequest, ClusterStatusRequest, ClusterStatusResponse, DecisionFactorsRequest,
+    DecisionFactorsResponse, DeleteResourceRequest, DrainNodeRequest, DriftRequest, DriftResponse,
+    EventRecord, EventsRequest, ExplainRequest, Explanation, GateHistoryRequest, GateHistoryResponse,
+    GetResourceRequest, GetRolloutRequest, ListDecisionsRequest, ListDecisionsResponse, ListErrorsRequest,
+    ListErrorsResponse, ListModelsResponse, ListNodesResponse, ListRequest, ListResourcesRequest,
+    ListResourcesResponse, ListRolloutsRequest, ListRolloutsResponse, ListRoutesResponse,
+    ListVersionsResponse, LogsRequest, ModelFactorsRequest, ModelFactorsResponse, ModelSampleRequest,
+    ModelSampleResponse, OverviewRequest, OverviewResponse, PromoteRolloutRequest, PutResourceRequest,
+    PutResourceResponse, QualityRequest, QualityResponse, QueryRequest, RemoveNodeRequest,
+    RequestSchemaRequest, RequestSchemaResponse, Resource, Rollout, RolloutHistoryRequest, RolloutRequest,
+    SeriesRequest, SeriesResponse, SetRouteRequest, SignalsRequest, SignalsResponse, SteerJobRequest,
+    SteerJobResponse, TestAlertRequest, TestAlertResponse, UndrainNodeRequest, WriteResponse,
 };
 use starling_server::servers::{AdminService, AuthContext, AuthError, ModelPatterns, least_role};
 use tokio::sync::Mutex;
@@ -91,6 +91,7 @@ calls! {
     Admin::model_factors("ModelFactors", ModelFactorsRequest) -> ModelFactorsResponse;
     Admin::model_sample("ModelSample", ModelSampleRequest) -> ModelSampleResponse;
     Admin::request_schema("RequestSchema", RequestSchemaRequest) -> RequestSchemaResponse;
+    Admin::cluster_status("ClusterStatus", ClusterStatusRequest) -> ClusterStatusResponse;
     Admin::drain_node("DrainNode", DrainNodeRequest) -> WriteResponse;
     Admin::drift("Drift", DriftRequest) -> DriftResponse;
     Admin::quality("Quality", QualityRequest) -> QualityResponse;

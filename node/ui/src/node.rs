@@ -1,18 +1,26 @@
 //! `/ui/nodes/{node}`: how busy a node is, what it has loaded, and its log.
 
 use axum::extract::{Form, Path};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use jiff::{SignedDuration, Timestamp};
 use maud::{Markup, html};
+use serde::Deserialize;
+use starling_api::protocol::{REMOVAL_GOES_ON, REMOVAL_LOSES_DATA, REMOVAL_WITHOUT_FLAG, is_removal};
+use starling_domain::handover::HANDOVER_SINCE;
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::series_response::Line;
 use starling_proto::admin::{
-    ListRequest, ListVersionsResponse, RemoveNodeRequest, SeriesRequest, SeriesResponse, Version,
+    ClusterStatusRequest, ListRequest, ListVersionsResponse, RemoveNodeRequest, SeriesRequest,
+    SeriesResponse, Version,
 };
 use tonic::Status;
+use uuid::Uuid;
 
-use super::action::{ActionForm, ActionResult, PageAction};
+use super::action::PageAction;
 use super::admin_client::AdminApi;
-use super::frame::{Page, PageRequest};
+use super::frame::{Page, PageError, PageRequest};
+use super::layout;
 use super::logs::{self, LogData};
 use super::nodes::{NodeRow, drain_or_undrain, shown_state};
 use super::parts::{Tone, command, heading, state};
@@ -189,7 +197,7 @@ fn remove_action(node: &NodeRow, view: &PageContext) -> PageAction<'static> {
         button: "Remove",
         class: "risky",
         question: format!("Remove node {id} from the cluster permanently?"),
-        follows: "The node stops, and can rejoin only with an empty data directory. Drain it first if it serves traffic.",
+        follows: "The node hands over its data and stops, and can rejoin only with an empty data directory. Drain it first if it serves traffic.",
         command: format!("starling node remove {id}"),
         seen: None,
     }
@@ -200,13 +208,58 @@ pub(super) async fn page(visit: PageRequest, Path(node_id): Path<u64>) -> Page {
     visit.page(&format!("Node {node_id}"), &show(&page, &visit.view))
 }
 
+#[derive(Debug, Deserialize)]
+pub(super) struct RemoveForm {
+    request: String,
+    /// Whether the person has seen which data could be lost.
+    #[serde(default)]
+    anyway: bool,
+}
+
 pub(super) async fn remove(
     visit: PageRequest,
     Path(node_id): Path<u64>,
-    Form(ActionForm { request }): Form<ActionForm>,
-) -> ActionResult {
-    visit.api.remove_node(RemoveNodeRequest { node_id, request_id: request }).await?;
-    visit.done(&["nodes"]).await
+    Form(RemoveForm { request, anyway }): Form<RemoveForm>,
+) -> Result<Response, PageError> {
+    let level = visit.api.cluster_status(ClusterStatusRequest::default()).await?.feature_level;
+    let if_safe = !anyway && level >= HANDOVER_SINCE.get();
+    let (text, is_refusal) = match visit
+        .api
+        .remove_node(RemoveNodeRequest { node_id, request_id: request.clone(), if_safe })
+        .await
+    {
+        Err(status) if is_removal(&status, REMOVAL_LOSES_DATA) => {
+            (status.message().trim_end_matches(REMOVAL_WITHOUT_FLAG).to_owned(), true)
+        }
+        Err(status) if is_removal(&status, REMOVAL_GOES_ON) => (status.message().to_owned(), false),
+        answer => {
+            answer?;
+            return Ok(visit.done(&["nodes"]).await?.into_response());
+        }
+    };
+    let (title, button, request) = match is_refusal {
+        true => {
+            (format!("Removing node {node_id} may lose data"), "Remove anyway", Uuid::now_v7().to_string())
+        }
+        false => (format!("Node {node_id} is being removed"), "Wait for the result", request),
+    };
+    let (view, id) = (&visit.view, node_id.to_string());
+    let content = html! {
+        section {
+            h1 { (title) }
+            p { (text) "." }
+            form method="post" action=(view.link(&["nodes", &id, "remove"])) {
+                input type="hidden" name="request" value=(request);
+                input type="hidden" name="anyway" value=(anyway || is_refusal);
+                div.actions {
+                    button.risky[is_refusal] { (button) }
+                    a href=(view.link(&["nodes"])) { "Back to the nodes" }
+                }
+            }
+        }
+    };
+    let status = if is_refusal { StatusCode::CONFLICT } else { StatusCode::ACCEPTED };
+    Ok((status, layout::page(view, &title, false, &content)).into_response())
 }
 
 #[cfg(test)]

@@ -298,9 +298,38 @@ impl ArtifactStore {
     ) -> BTreeSet<ArtifactDigest> {
         let absent = digests.filter(|digest| self.path(*digest).is_none()).collect();
         match self.inner.artifact_peers.get() {
-            Some(artifact_peers) => transfer::held_by_nobody(&**artifact_peers, absent).await,
+            Some(artifact_peers) => {
+                transfer::held_by_none_of(&**artifact_peers, artifact_peers.live(), absent).await
+            }
             None => absent,
         }
+    }
+
+    /// Returns those of the artifacts that none of these nodes holds. Takes a few seconds at most.
+    pub(crate) async fn held_by_none_of(
+        &self,
+        nodes: &[NodeId],
+        mut digests: BTreeSet<ArtifactDigest>,
+    ) -> BTreeSet<ArtifactDigest> {
+        let Some(artifact_peers) = self.inner.artifact_peers.get() else { return digests };
+        if nodes.contains(&artifact_peers.this_node()) {
+            digests.retain(|digest| self.path(*digest).is_none());
+        }
+        transfer::held_by_none_of(&**artifact_peers, nodes.to_vec(), digests).await
+    }
+
+    /// Returns once another node holds the artifact, which this node must have.
+    pub(crate) async fn replicate_to(
+        &self,
+        node: NodeId,
+        digest: ArtifactDigest,
+        size_bytes: u64,
+        timeout: Duration,
+    ) -> Result<(), String> {
+        let artifact_peers =
+            self.inner.artifact_peers.get().ok_or("this node takes part in no cluster yet")?;
+        let request = replicate::request(&**artifact_peers, digest, size_bytes);
+        replicate::ask_until(artifact_peers, node, request, Instant::now() + timeout).await.1
     }
 
     /// Returns the transfer of this artifact that is under way, or begins one.

@@ -35,8 +35,7 @@ pub(super) async fn replicate(
     if !voters.is_empty() && holders >= needed {
         return Ok(());
     }
-    let request =
-        ReplicateRequest { sha256: digest.bytes().to_vec().into(), size_bytes, holders: vec![own.get()] };
+    let request = request(&**artifact_peers, digest, size_bytes);
     let others: Vec<NodeId> = voters.iter().copied().filter(|voter| *voter != own).collect();
     let mut answers: FuturesUnordered<_> =
         others.iter().map(|voter| ask_until(artifact_peers, *voter, request.clone(), deadline)).collect();
@@ -68,8 +67,17 @@ pub(super) async fn replicate(
     Err(ArtifactError::NoMajority { digest, holders, voters: voters.len(), reason: faults.join("; ") })
 }
 
+pub(super) fn request(
+    artifact_peers: &dyn ArtifactPeers,
+    digest: ArtifactDigest,
+    size_bytes: u64,
+) -> ReplicateRequest {
+    let holders = vec![artifact_peers.this_node().get()];
+    ReplicateRequest { sha256: digest.bytes().to_vec().into(), size_bytes, holders }
+}
+
 /// Repeats the request until the voter holds the artifact, since the voter may just be restarting.
-async fn ask_until(
+pub(super) async fn ask_until(
     artifact_peers: &Arc<dyn ArtifactPeers>,
     voter: NodeId,
     request: ReplicateRequest,

@@ -59,13 +59,14 @@ pub(super) async fn fetch(
     }
 }
 
-/// Asks all live peers at once, and returns the artifacts that none of them holds.
-pub(super) async fn held_by_nobody(
+/// Asks these peers at once, and returns the artifacts that none of them holds.
+pub(super) async fn held_by_none_of(
     artifact_peers: &dyn ArtifactPeers,
+    nodes: Vec<NodeId>,
     mut digests: BTreeSet<ArtifactDigest>,
 ) -> BTreeSet<ArtifactDigest> {
     let all: Vec<_> = digests.iter().map(|digest| digest.bytes().to_vec().into()).collect();
-    let others = artifact_peers.live().into_iter().filter(|node| *node != artifact_peers.this_node());
+    let others = nodes.into_iter().filter(|node| *node != artifact_peers.this_node());
     let channels = others.filter_map(|node| artifact_peers.channel(node).ok());
     let mut calls = Vec::new();
     for channel in channels {

@@ -1,16 +1,19 @@
-//! Finds the events that the cluster would lose with one of its members.
+//! Finds the events and model files that the cluster would lose with one of its members.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 use super::history_gaps::reachable_peers;
+use super::model_files::{copy_time, files};
+use crate::artifacts::ArtifactStore;
 use crate::consensus::Consensus;
 use crate::consensus::state_machine::SharedHistory;
 use crate::log::history::Gaps;
 use crate::log::history_transfer;
-use starling_domain::NodeId;
+use starling_domain::{ArtifactDigest, NodeId};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
@@ -28,9 +31,28 @@ pub struct LastCopy {
 pub struct LastCopies {
     pub(super) consensus: Consensus,
     pub(super) history: SharedHistory,
+    pub(super) artifacts: ArtifactStore,
 }
 
 impl LastCopies {
+    /// Returns the files of versions that none of these members has.
+    pub async fn files_lacked_by(&self, staying: &[NodeId]) -> BTreeSet<ArtifactDigest> {
+        self.artifacts.held_by_none_of(staying, files(&self.consensus).into_keys().collect()).await
+    }
+
+    /// Gives the first of these members the files that this node has, and that they all lack.
+    pub async fn copy_files(&self, staying: &[NodeId]) -> Result<(), String> {
+        let mut held = files(&self.consensus);
+        held.retain(|digest, _| self.artifacts.path(*digest).is_some());
+        let lacked = self.artifacts.held_by_none_of(staying, held.keys().copied().collect()).await;
+        for (digest, size_bytes) in held.into_iter().filter(|(digest, _)| lacked.contains(digest)) {
+            let to = *staying.first().ok_or("no other node without `non_voting` is running")?;
+            let copied = self.artifacts.replicate_to(to, digest, size_bytes, copy_time(size_bytes)).await;
+            copied.map_err(|why| format!("node {to} has not copied a model file: {why}"))?;
+        }
+        Ok(())
+    }
+
     /// Waits for up to `limit` while a reachable member has the last copy of some events. Returns the events that
     /// are still only there.
     pub async fn wait_for_copies(&self, member: NodeId, limit: Duration) -> LastCopy {

@@ -57,12 +57,12 @@ pub(super) async fn copy_to_voters(
 }
 
 /// The files of all versions, with their sizes.
-fn files(consensus: &Consensus) -> BTreeMap<ArtifactDigest, u64> {
+pub(super) fn files(consensus: &Consensus) -> BTreeMap<ArtifactDigest, u64> {
     let state = consensus.applied().state;
     let versions = state.models.iter().flat_map(|model| model.versions.values());
     versions.map(|version| (version.digest, version.size_bytes)).collect()
 }
 
-fn copy_time(size_bytes: u64) -> Duration {
+pub(super) fn copy_time(size_bytes: u64) -> Duration {
     COPY_TIME_MIN + Duration::from_secs(size_bytes / BYTES_PER_SECOND_MIN)
 }

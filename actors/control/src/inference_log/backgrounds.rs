@@ -24,7 +24,7 @@ use starling_serving::routing::routing_table::VersionId;
 
 use super::cases::{recorded_inputs, redacted_inputs, take};
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner};
-use super::{Capture, peers};
+use super::{Capture, transfer};
 use crate::explanations::Factors;
 use crate::explanations::frozen::{self, StoredBackground};
 use crate::resources::all_of;
@@ -128,7 +128,7 @@ impl InferenceLogInner {
             if place.is_file() {
                 break;
             }
-            if let Err(error) = peers::fetch_background(&self.peers, node, sha256, &self.folder).await {
+            if let Err(error) = transfer::fetch_background(&self.peers, node, sha256, &self.folder).await {
                 tracing::debug!(%node, %error, "a background was not fetched");
             }
         }

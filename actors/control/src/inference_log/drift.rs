@@ -15,8 +15,9 @@ use starling_proto::peer::node_report::Drift;
 use tokio::time::Instant;
 
 use super::drift_reference::{DriftReference, orphans};
+use super::losses::micros;
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, call_worker, captures, work};
-use super::worker_protocol::{DriftQuestion, DriftResult, RecordReply, RecordRequest};
+use super::worker_protocol::{Baseline, DriftQuestion, DriftResult, RecordReply, RecordRequest};
 use super::{Capture, INTERVALS_AFTER_FAILURE};
 use crate::alerts::Alert;
 use crate::resources::all_of;
@@ -55,6 +56,10 @@ impl InferenceLog {
         let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let (out, mut notes) = (folder.path().join("drift"), Vec::new());
         let tables = self.record.tables_of(&model, &mut notes).await;
+        let until = question.until_unix_us.unwrap_or_else(|| jiff::Timestamp::now().as_microsecond());
+        let earlier = if let Baseline::Earlier(length) = question.baseline { micros(length) } else { 0 };
+        let from = until.saturating_sub(micros(question.last)).saturating_sub(earlier);
+        notes.extend(self.record.note_on_losses(&[&model], &(from..until)));
         work(&RecordRequest::CompareDrift { model, tables, question, out: out.clone() }).await?;
         let found = DriftResponse::decode(&*tokio::fs::read(out).await?);
         Ok(DriftResponse { notes, ..found.map_err(|error| InferenceLogError::Failed(error.to_string()))? })

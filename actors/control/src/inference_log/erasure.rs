@@ -1,6 +1,6 @@
 //! `starling forget`: deletes rows from every part of the record, on all members of the cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::{fs, io};
 
@@ -10,6 +10,7 @@ use starling_domain::{ModelName, NodeId};
 use starling_serving::erasure::{ErasedRow, Erasure};
 use uuid::Uuid;
 
+use super::copies::{Stamps, mark_changed};
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, hash_key, table, work};
 use super::stores::{ErasedCounts, Origin, Store};
 use super::worker_protocol::{MatchedDecisions, RecordRequest, RowFilter};
@@ -17,6 +18,8 @@ use super::{erased_rows, peers};
 
 /// Subfolder of the record with the erasures that other nodes still have to carry out.
 const PENDING_FOLDER: &str = "owed";
+/// Most repetitions of an erasure because of copies that were made during it.
+const ROUNDS_MAX: usize = 2;
 
 /// An erasure for a node that cannot be reached. It is stored, because once the predictions are deleted, nothing else
 /// tells what belongs to them.
@@ -69,6 +72,7 @@ impl InferenceLog {
         let (heard, mut problems) = record.others();
         let (non_voting, ordinary) = record.non_voting_first([me].into_iter().chain(heard).collect());
         let mut members = [non_voting, ordinary].concat();
+        let mut copies = record.kept_copies_on(&members).await;
         let mut found = record.find_everywhere(&mut members, model, &condition, &mut problems).await?;
         // A misspelt name must not look as if the rows were deleted.
         if !found.is_recorded && record.consensus.applied().state.models.get(model).is_none() {
@@ -89,15 +93,16 @@ impl InferenceLog {
         }
         let mut counts = ErasedCounts::from(Store::ALL.map(|store| (store, 0)));
         let everyone: Vec<NodeId> = members.iter().chain(problems.keys()).copied().collect();
-        for erasure in erased_rows::erasures(model, &found, &namesakes) {
+        let erasures = Vec::from_iter(erased_rows::erasures(model, &found, &namesakes));
+        for erasure in &erasures {
             for node in &everyone {
                 if members.contains(node) {
-                    match record.erase_on(*node, &erasure, &mut counts).await {
+                    match record.erase_on(*node, erasure, &mut counts).await {
                         Ok(()) => continue,
                         Err(error) => drop(problems.insert(*node, still_has_rows(*node, &error))),
                     }
                 }
-                record.store_pending(&PendingErasure::new(*node, &erasure))?;
+                record.store_pending(&PendingErasure::new(*node, erasure))?;
             }
         }
         if let Some(column) = missing {
@@ -115,10 +120,30 @@ impl InferenceLog {
                 problems.insert(*node, still_has_rows(*node, &error));
             }
         }
-        // A query may have run in the meantime, and copied the rows from a node that still had them.
-        for node in &members {
-            if let Err(error) = record.drop_copies_on(*node).await {
-                problems.entry(*node).or_insert_with(|| format!("node {node} still has copies: {error}"));
+        // A query or a handover may have copied the rows meanwhile from a node that still had them. Copies that cannot
+        // be dropped are erased from again.
+        for round in 0.. {
+            for node in &members {
+                if let Err(error) = record.drop_copies_on(*node).await {
+                    problems.entry(*node).or_insert_with(|| format!("node {node} still has copies: {error}"));
+                }
+            }
+            let before = std::mem::replace(&mut copies, record.kept_copies_on(&members).await);
+            // After the first round, a copy that comes from a searched node is clean.
+            let is_suspect = |source: &NodeId| round == 0 || !members.contains(source);
+            let changed = changed_holders(&before, &copies, is_suspect);
+            if changed.is_empty() || round == ROUNDS_MAX {
+                let still_moving =
+                    |node| (node, format!("node {node} has copied tables again and again meanwhile"));
+                problems.extend(changed.into_iter().map(still_moving));
+                break;
+            }
+            for node in changed {
+                for erasure in erasures.iter().chain([&predictions]) {
+                    if let Err(error) = record.erase_on(node, erasure, &mut counts).await {
+                        problems.insert(node, still_has_rows(node, &error));
+                    }
+                }
             }
         }
         match record.forget_in_new_backgrounds(model, &condition).await {
@@ -135,6 +160,24 @@ impl InferenceLog {
             problems.join("; ")
         )))
     }
+}
+
+/// The kept copies of each member; `None` if it has not answered.
+type KeptCopies = BTreeMap<NodeId, Option<Stamps>>;
+
+/// Returns the members that may have received a copy of a suspect node.
+fn changed_holders(
+    before: &KeptCopies,
+    now: &KeptCopies,
+    is_suspect: impl Fn(&NodeId) -> bool,
+) -> Vec<NodeId> {
+    let has_changed = |(holder, now): &(&NodeId, &Option<Stamps>)| match (before.get(holder), now) {
+        (Some(Some(before)), Some(now)) => {
+            now.iter().any(|(source, stamp)| is_suspect(source) && before.get(source) != Some(stamp))
+        }
+        _ => true,
+    };
+    now.iter().filter(has_changed).map(|(holder, _)| *holder).collect()
 }
 
 fn still_has_rows(node: NodeId, error: &InferenceLogError) -> String {
@@ -197,6 +240,16 @@ impl InferenceLogInner {
         Ok(())
     }
 
+    async fn kept_copies_on(&self, nodes: &[NodeId]) -> KeptCopies {
+        let list = |node: NodeId| async move {
+            match node == self.consensus.node_id() {
+                true => (node, self.kept_copies().ok()),
+                false => (node, peers::list_copies(&self.peers, node).await.ok()),
+            }
+        };
+        join_all(nodes.iter().copied().map(list)).await.into_iter().collect()
+    }
+
     async fn drop_copies_on(&self, node: NodeId) -> Result<(), InferenceLogError> {
         if node == self.consensus.node_id() {
             return self.drop_copies().await;
@@ -214,16 +267,17 @@ impl InferenceLogInner {
         fs::rename(path, whole)
     }
 
-    /// Sends nodes that are back the erasures that they have missed.
-    pub(super) async fn send_pending_erasures(&self) -> Result<(), InferenceLogError> {
+    pub(super) fn pending_erasures(&self) -> io::Result<Vec<PathBuf>> {
         let files = match fs::read_dir(self.folder.join(PENDING_FOLDER)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             files => files?.collect::<Result<Vec<_>, _>>()?,
         };
-        for path in files.into_iter().map(|file| file.path()) {
-            if path.extension().is_none() {
-                continue;
-            }
+        Ok(files.into_iter().map(|file| file.path()).filter(|path| path.extension().is_some()).collect())
+    }
+
+    /// Sends nodes that are back the erasures that they have missed.
+    pub(super) async fn send_pending_erasures(&self) -> Result<(), InferenceLogError> {
+        for path in self.pending_erasures()? {
             let pending: PendingErasure =
                 serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from)?;
             let (heard, silent) = self.others();
@@ -257,10 +311,10 @@ impl InferenceLogInner {
             tracing::warn!(%error, "an earlier erasure is still incomplete");
         }
         // Entries that cannot be written to the tables are searched in the journal.
-        let _ = self.write_for_erasure().await;
+        let _ = self.write_at_once().await;
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
-        self.drop_copies_of_heard()?;
+        self.drop_replaceable_copies()?;
         let places = self.copies()?.into_iter().map(|copy| copy.display().to_string()).chain([self.place()]);
         let tables = places.map(|place| table(&place, model)).collect();
         let which = self.which(condition);
@@ -295,10 +349,10 @@ impl InferenceLogInner {
     /// first error.
     pub(super) async fn forget(&self, name: &str, condition: String) -> Result<u64, InferenceLogError> {
         // Entries that cannot be written to the tables are deleted from the journal.
-        let _ = self.write_for_erasure().await;
+        let _ = self.write_at_once().await;
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
-        self.drop_copies_of_heard()?;
+        self.drop_replaceable_copies()?;
         let (which, is_shared) = (self.which(condition), self.config.place.is_some());
         let is_clock_trusted = self.peers.trusted_time().is_some();
         let (mut forgotten, mut outcome) = (0, Ok(()));
@@ -319,7 +373,7 @@ impl InferenceLogInner {
         }
         for copy in self.copies()? {
             // The copy may be all that is left of its node, so it is changed instead of deleted.
-            peers::mark_changed(&copy)?;
+            mark_changed(&copy)?;
             let table = table(&copy.display().to_string(), name);
             let done = work(&RecordRequest::Forget {
                 table,
@@ -346,18 +400,30 @@ impl InferenceLogInner {
     pub(super) async fn drop_copies(&self) -> Result<(), InferenceLogError> {
         // A background that is being drawn may have erased rows. It can be searched once the log names it.
         drop(self.sampling.lock().await);
-        let _copying = self.copying.lock().await;
-        Ok(self.drop_copies_of_heard()?)
+        let (_transferring, _copying) = (self.transferring.lock().await, self.copying.lock().await);
+        self.drop_incoming()?;
+        Ok(self.drop_replaceable_copies()?)
     }
+}
 
-    fn drop_copies_of_heard(&self) -> io::Result<()> {
-        let (heard, _) = self.others();
-        let heard: BTreeSet<String> = heard.iter().map(ToString::to_string).collect();
-        for copy in self.copies()? {
-            if copy.file_name().and_then(|name| name.to_str()).is_some_and(|name| heard.contains(name)) {
-                fs::remove_dir_all(copy)?;
-            }
-        }
-        Ok(())
+#[cfg(test)]
+mod tests {
+    use starling_domain::CopyStamp;
+
+    use super::*;
+
+    #[test]
+    fn an_erasure_is_repeated_where_a_copy_has_arrived_or_may_have() {
+        let [same, newer, new, silent, removed] = [1, 2, 3, 4, 9].map(NodeId::new);
+        let copy = |boot| Some(Stamps::from([(removed, CopyStamp { boot, ..CopyStamp::default() })]));
+        let before = KeptCopies::from([
+            (same, copy(1)),
+            (newer, copy(1)),
+            (new, Some(Stamps::new())),
+            (silent, copy(1)),
+        ]);
+        let now = KeptCopies::from([(same, copy(1)), (newer, copy(2)), (new, copy(1)), (silent, None)]);
+        assert_eq!(changed_holders(&before, &now, |_| true), [newer, new, silent]);
+        assert_eq!(changed_holders(&before, &now, |source| *source != removed), [silent]);
     }
 }

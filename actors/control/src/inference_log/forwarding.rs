@@ -12,7 +12,8 @@ use tonic::{Code, Status, Streaming};
 
 use super::journal;
 use super::node_log::{InferenceLogError, InferenceLogInner};
-use super::peers::{CHUNK_BYTES, client};
+use super::peers::CHUNK_BYTES;
+use super::transfer::client;
 use crate::peer_health::{custodian, while_healthy};
 
 const STORED_WITHIN: Duration = Duration::from_mins(5);

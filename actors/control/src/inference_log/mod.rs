@@ -10,16 +10,19 @@ mod backgrounds;
 pub mod batch_entries;
 pub mod batch_logs;
 mod cases;
+mod copies;
 pub(crate) mod drift;
 pub mod drift_reference;
 mod entry;
 mod erased_rows;
 mod erasure;
 mod forwarding;
+mod handover;
 pub mod input_gaps;
 mod joined_rows;
 pub mod journal;
 mod labels;
+mod losses;
 pub mod names;
 pub mod node_log;
 mod peers;
@@ -27,10 +30,12 @@ pub mod quality;
 mod resolved_rules;
 pub mod stores;
 mod table_writer;
+mod transfer;
 pub mod worker_protocol;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use starling_domain::handover::LOGGING_KIND;
 use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::{FeatureLevel, PartsPerMillion, State};
 
@@ -43,6 +48,7 @@ use starling_serving::inference_log::{CaptureRules, KeyCapture};
 pub use backgrounds::VersionBackground;
 pub use cases::{RecordedRows, recorded_inputs, redacted_names};
 pub use entry::Hasher;
+pub use handover::{HandoverError, LogHoldings};
 pub use labels::FeedbackEntries;
 pub use node_log::{InferenceLog, InferenceLogConfig};
 pub use peers::PeerRecordService;
@@ -124,7 +130,7 @@ impl Capture {
 }
 
 impl Kind for Capture {
-    const NAME: &'static str = "Capture";
+    const NAME: &'static str = LOGGING_KIND;
     const PLURAL: &'static str = "captures";
     const SINCE: FeatureLevel = RESOURCES_SINCE;
     const ALIASED: &'static [&'static str] = &["keep"];

@@ -6,9 +6,9 @@ use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::{Duration, Instant};
 
-use futures::future::join_all;
 use prometheus::Registry;
 use starling_domain::{LogIndex, NodeId, State};
 use starling_proto::admin::AnswerFormat;
@@ -24,7 +24,8 @@ use super::batch_logs::{self, AttemptOutcomeOf};
 use super::drift;
 use super::entry::Hasher;
 use super::journal::Journal;
-use super::peers::{self, PeerRecordService};
+use super::losses::{ALL_TIME, models_in};
+use super::peers::PeerRecordService;
 use super::table_writer::WriterState;
 use super::worker_protocol::{REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths};
 use crate::feedback::FeedbackHandle;
@@ -40,9 +41,8 @@ pub const COMMAND: &str = "record-work";
 const SILENT_MAX: Duration = Duration::from_mins(10);
 /// Longest time that the end of a node waits for its journal.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Subfolders of the record: the node's own tables, and copies of other nodes' tables.
+/// Subfolder of the record with the node's own tables.
 const TABLES: &str = "tables";
-const COPIES: &str = "copies";
 
 #[derive(Debug, Clone)]
 pub struct InferenceLogConfig {
@@ -96,9 +96,18 @@ pub(super) struct InferenceLogInner {
     pub(super) config: InferenceLogConfig,
     /// Only one process writes at a time.
     pub(super) writing: Mutex<WriterState>,
-    /// Two copies of the same files at the same time would damage each other.
+    /// Held while tables are fetched. Two transfers of the same files would damage each other. It is locked before
+    /// `writing`, and that before `copying`.
+    pub(super) transferring: Mutex<()>,
+    /// Held while a copy is changed.
     pub(super) copying: Mutex<()>,
-    /// The same for backgrounds. A damaged one would look lost.
+    /// The nodes whose copies were taken for a handover, each with the time of that.
+    pub(super) custody: parking_lot::Mutex<BTreeMap<NodeId, Instant>>,
+    /// The earliest time that the next stamp may have.
+    pub(super) stamped_micros: AtomicU64,
+    /// Whether this node has begun its handover, and takes no further rows.
+    pub(super) is_sealed: AtomicBool,
+    /// Held while a background is fetched. A damaged one would look lost.
     pub(super) fetching: Mutex<()>,
     /// Held from reading the rows for a background until the log names it.
     pub(super) sampling: Mutex<()>,
@@ -173,7 +182,11 @@ impl InferenceLog {
             batches: batch_logs::folder(cluster.data_dir()),
             config,
             writing: Mutex::default(),
+            transferring: Mutex::default(),
             copying: Mutex::default(),
+            custody: parking_lot::Mutex::default(),
+            stamped_micros: AtomicU64::default(),
+            is_sealed: AtomicBool::default(),
             fetching: Mutex::default(),
             sampling: Mutex::default(),
         });
@@ -191,6 +204,8 @@ impl InferenceLog {
         tasks.supervise("record", move || Arc::clone(&writing).run_writer());
         let batches = Arc::clone(&record);
         tasks.supervise("batch logs", move || Arc::clone(&batches).follow_batches());
+        let restarted = Arc::clone(&record);
+        tasks.supervise("handover", move || Arc::clone(&restarted).withdraw_handovers());
         drift::start(&record, reports, &tasks);
         Ok(Self { record, tasks: Arc::new(tasks) })
     }
@@ -210,17 +225,17 @@ impl InferenceLog {
         if entries.is_empty() {
             return Ok(());
         }
+        self.record.check_not_sealed()?;
         self.record.journal.store(entries).await.map_err(InferenceLogError::Failed)
     }
 
-    /// Writes all predictions that were logged until now to the tables. Call it before [`Self::stop`].
-    pub async fn flush(&self) -> Result<(), InferenceLogError> {
-        self.record.write().await
+    pub(super) fn stop_tasks(&self) {
+        self.tasks.stop();
     }
 
     /// Writes the queued predictions to the journal, and takes no more.
     pub async fn stop(&self) {
-        self.tasks.stop();
+        self.stop_tasks();
         if tokio::time::timeout(CLOSE_TIMEOUT, self.record.journal.close()).await.is_err() {
             tracing::warn!(
                 "the disk does not respond, so the newest predictions may be missing in the inference log"
@@ -314,40 +329,13 @@ impl InferenceLogInner {
             is_limited: !sees_all,
             events,
         };
+        notes.extend(self.note_on_losses(&models_in(&sql, tables.predictions.keys()), &ALL_TIME));
         let (rows, columns) =
             match call_worker(&RecordRequest::Query { sql, tables, format, out, may_quote }).await? {
                 RecordReply::Done { rows, columns } => (rows, columns),
                 _ => (0, Vec::new()),
             };
         Ok(QueryInfo { rows, columns, notes })
-    }
-
-    /// Copies the tables of other nodes. Returns the path of each copy, and the number of predictions that
-    /// the other nodes could not log.
-    async fn copy_others(&self, notes: &mut Vec<String>) -> (Vec<String>, u64) {
-        let copies = self.folder.join(COPIES);
-        let (heard, silent) = self.others();
-        notes.extend(silent.values().map(|problem| format!("{problem}: what is new there is missing")));
-        let copy = |node: NodeId| {
-            let folder = copies.join(node.to_string());
-            async move { (node, peers::copy(&self.peers, node, &folder).await) }
-        };
-        // Non-voting nodes have no files to copy, but the call makes them pass on their journals. This node
-        // may be the receiver, so it must hold no lock meanwhile.
-        let (non_voting, ordinary) = self.non_voting_first(heard);
-        let mut results = join_all(non_voting.into_iter().map(copy)).await;
-        let _copying = self.copying.lock().await;
-        results.extend(join_all(ordinary.into_iter().map(copy)).await);
-        let mut missing = 0;
-        for (node, copied) in results {
-            match copied {
-                Ok(of_node) => missing += of_node,
-                Err(error) => notes.push(format!("what is new on node {node} is missing: {error}")),
-            }
-        }
-        // Copies of removed nodes are included, because they may be all that is left.
-        let known = self.copies().unwrap_or_default().into_iter().map(|copy| copy.display().to_string());
-        (if self.config.place.is_some() { Vec::new() } else { known.collect() }, missing)
     }
 
     /// Returns `None` if the tables are in a bucket.
@@ -358,22 +346,6 @@ impl InferenceLogInner {
     /// Number of predictions that are missing in the record since this node started.
     pub(super) fn missing(&self) -> u64 {
         self.journal.dropped()
-    }
-
-    /// Returns the copies of other nodes' tables on this node.
-    pub(super) fn copies(&self) -> io::Result<Vec<PathBuf>> {
-        match fs::read_dir(self.folder.join(COPIES)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            copies => copies?.map(|copy| Ok(copy?.path())).collect(),
-        }
-    }
-
-    /// Returns the copies of nodes that were removed. No other node maintains them.
-    pub(super) fn left_copies(&self) -> io::Result<Vec<PathBuf>> {
-        let state = &self.consensus.applied().state;
-        let is_left =
-            |copy: &PathBuf| !state.members.iter().any(|member| copy.ends_with(member.node_id.to_string()));
-        Ok(self.copies()?.into_iter().filter(is_left).collect())
     }
 
     /// Returns the paths of a model's tables on all nodes, and adds notes about the rows that they lack.
@@ -397,7 +369,7 @@ impl InferenceLogInner {
     }
 
     /// Includes models that are not captured any more, as far as this node can see them.
-    fn recorded_models(&self, places: &[String]) -> io::Result<BTreeSet<String>> {
+    pub(super) fn recorded_models(&self, places: &[String]) -> io::Result<BTreeSet<String>> {
         let state = &self.consensus.applied().state;
         let mut models: BTreeSet<String> = captures(state).map(|(model, _)| model).collect();
         for place in places.iter().filter(|_| self.config.place.is_none()) {

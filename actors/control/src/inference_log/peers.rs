@@ -1,50 +1,40 @@
-//! Access to the tables of other nodes. Each node keeps its own tables on its disk; a node that answers a
-//! query copies what is new.
+//! The calls with which nodes reach each other's inference logs.
 
 use std::collections::BTreeMap;
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
-use std::{fs, io};
 
 use bytes::{Bytes, BytesMut};
 use futures::Stream;
 use starling_domain::NodeId;
-use starling_proto::peer::peer_record_client::PeerRecordClient;
 use starling_proto::peer::peer_record_server::{PeerRecord, PeerRecordServer};
-use starling_proto::peer::record_files_response::File;
 use starling_proto::peer::{
     EraseHereRequest, EraseHereResponse, FetchRecordFileRequest, FetchRecordFileResponse, FindHereRequest,
-    FindHereResponse, ForgetHereRequest, ForgetHereResponse, RecordFilesRequest, RecordFilesResponse,
-    StoreSegmentRequest, StoreSegmentResponse,
+    FindHereResponse, ForgetHereRequest, ForgetHereResponse, ListCopiesRequest, ListCopiesResponse,
+    RecordFilesRequest, RecordFilesResponse, StoreSegmentRequest, StoreSegmentResponse, TakeOverRequest,
+    TakeOverResponse,
 };
-use starling_raft::peers::{PeerChannel, Peers};
+use starling_raft::peers::Peers;
 use starling_serving::erasure::Erasure;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backgrounds::BACKGROUNDS;
+use super::copies::{Stamps, stamps_from_wire, stamps_to_wire};
 use super::node_log::{InferenceLogError, InferenceLogInner};
 use super::stores::{ErasedCounts, Origin};
+use super::transfer::{CopyError, LIST_BYTES_MAX, client, is_below};
 use super::worker_protocol::{MatchedDecisions, MatchedRequest};
 use crate::peer_health::while_healthy;
 
 pub(super) const CHUNK_BYTES: usize = 256 * 1024;
-/// Time for another node to list its files. It writes its journal to its tables first.
-const LISTED_WITHIN: Duration = Duration::from_secs(30);
-/// Time for the next chunk of a file.
-const CHUNK_WITHIN: Duration = Duration::from_secs(30);
+const COPIES_LISTED_WITHIN: Duration = Duration::from_secs(10);
 const FORGOTTEN_WITHIN: Duration = Duration::from_mins(5);
 /// Most decisions in one message.
 const DECISIONS_AT_ONCE: usize = 10_000;
-/// Enough for the names of some hundred thousand files.
-const LIST_BYTES_MAX: usize = 32 << 20;
 const OLDER_RELEASE: &str = "it runs an older release; upgrade it";
-/// File that marks a copy as different from the tables of its node.
-const CHANGED: &str = "_changed";
-/// The content of this file changes while its name stays the same.
-const LAST_CHECKPOINT: &str = "_last_checkpoint";
 
 /// The peer service `PeerRecord`. It is passed to `ClusterNode::start` before there is a record, and answers
 /// UNAVAILABLE until then.
@@ -72,15 +62,35 @@ impl PeerRecordService {
 
 #[tonic::async_trait]
 impl PeerRecord for PeerRecordService {
-    async fn files(&self, _: Request<RecordFilesRequest>) -> Result<Response<RecordFilesResponse>, Status> {
+    async fn files(
+        &self,
+        request: Request<RecordFilesRequest>,
+    ) -> Result<Response<RecordFilesResponse>, Status> {
         let record = self.record()?;
-        record.write().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        let files = match record.own_tables() {
-            Some(tables) => listed(&tables).map_err(|error| Status::unavailable(error.to_string()))?,
-            None => BTreeMap::new(),
+        let listing = match request.into_inner().copy_of {
+            0 => record.list_own_tables().await,
+            node => record.list_copy(NodeId::new(node)).await,
         };
-        let files = files.into_iter().map(|(path, size_bytes)| File { path, size_bytes });
-        Ok(Response::new(RecordFilesResponse { files: files.collect(), missing: record.missing() }))
+        listing.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    async fn list_copies(
+        &self,
+        _: Request<ListCopiesRequest>,
+    ) -> Result<Response<ListCopiesResponse>, Status> {
+        let stamps = self.record()?.kept_copies().map_err(InferenceLogError::from)?;
+        Ok(Response::new(ListCopiesResponse { copies: stamps_to_wire(&stamps) }))
+    }
+
+    async fn take_over(
+        &self,
+        request: Request<TakeOverRequest>,
+    ) -> Result<Response<TakeOverResponse>, Status> {
+        match self.record()?.take_over(NodeId::new(request.into_inner().node_id)).await {
+            Ok(()) => Ok(Response::new(TakeOverResponse {})),
+            Err(CopyError::DiskFull(full)) => Err(Status::resource_exhausted(full.to_string())),
+            Err(CopyError::Failed(why)) => Err(Status::unavailable(why)),
+        }
     }
 
     type FetchFileStream = Pin<Box<dyn Stream<Item = Result<FetchRecordFileResponse, Status>> + Send>>;
@@ -90,10 +100,14 @@ impl PeerRecord for PeerRecordService {
         request: Request<FetchRecordFileRequest>,
     ) -> Result<Response<Self::FetchFileStream>, Status> {
         let record = self.record()?;
-        let path = request.into_inner().path;
+        let FetchRecordFileRequest { path, copy_of } = request.into_inner();
         // Backgrounds stand beside the tables, and also where a bucket has these.
         let is_background = Path::new(&path).starts_with(BACKGROUNDS);
-        let tables = if is_background { Some(record.folder.clone()) } else { record.own_tables() };
+        let tables = match copy_of {
+            0 if is_background => Some(record.folder.clone()),
+            0 => record.own_tables(),
+            node => Some(record.copy_of(NodeId::new(node))),
+        };
         let tables = tables
             .filter(|_| is_below(&path))
             .ok_or_else(|| Status::invalid_argument("there is no such file of a table here"))?;
@@ -182,105 +196,20 @@ impl From<InferenceLogError> for Status {
     }
 }
 
-/// Whether the path stays below the folder that it is joined to.
-fn is_below(path: &str) -> bool {
-    !path.is_empty() && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)))
-}
-
-/// Returns every file below a folder, with its size.
-fn listed(folder: &Path) -> io::Result<BTreeMap<String, u64>> {
-    let (mut files, mut folders) = (BTreeMap::new(), vec![PathBuf::new()]);
-    while let Some(below) = folders.pop() {
-        let entries = match fs::read_dir(folder.join(&below)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            entries => entries?,
-        };
-        for entry in entries {
-            let entry = entry?;
-            let path = below.join(entry.file_name());
-            match entry.metadata() {
-                Ok(found) if found.is_dir() => folders.push(path),
-                Ok(found) => drop(files.insert(path.to_string_lossy().into_owned(), found.len())),
-                // The file was deleted in the meantime.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
-    Ok(files)
-}
-
-pub(super) fn client(peers: &Peers, node: NodeId) -> Result<PeerRecordClient<PeerChannel>, String> {
-    let channel = peers.channel(node).map_err(|error| error.to_string())?;
-    Ok(PeerRecordClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX))
-}
-
-/// Makes a folder the copy of a node's tables, with everything that the node has answered until now. Returns
-/// the number of predictions that are missing there.
-pub(super) async fn copy(peers: &Peers, node: NodeId, folder: &Path) -> Result<u64, String> {
-    while_healthy(peers, node, Box::pin(copy_files(peers, node, folder))).await?
-}
-
-async fn copy_files(peers: &Peers, node: NodeId, folder: &Path) -> Result<u64, String> {
+/// Asks another node for its copies of nodes that have left or are leaving.
+pub(super) async fn list_copies(peers: &Peers, node: NodeId) -> Result<Stamps, String> {
     let mut client = client(peers, node)?;
-    let listing = tokio::time::timeout(LISTED_WITHIN, client.files(RecordFilesRequest {}));
-    let listing = listing.await.map_err(|_| format!("no answer within {LISTED_WITHIN:?}"))?;
-    let RecordFilesResponse { files, missing } =
-        listing.map_err(|status| status.message().to_owned())?.into_inner();
-    let wrong = |error: io::Error| error.to_string();
-    if folder.join(CHANGED).exists() {
-        fs::remove_dir_all(folder).map_err(wrong)?;
+    let answer =
+        Box::pin(tokio::time::timeout(COPIES_LISTED_WITHIN, client.list_copies(ListCopiesRequest {})));
+    match while_healthy(peers, node, answer)
+        .await?
+        .map_err(|_| format!("no answer within {COPIES_LISTED_WITHIN:?}"))?
+    {
+        Ok(answer) => Ok(stamps_from_wire(&answer.into_inner().copies)),
+        // An older release takes copies only from their own nodes.
+        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Stamps::new()),
+        Err(status) => Err(status.message().to_owned()),
     }
-    let mut known = listed(folder).map_err(wrong)?;
-    for File { path, size_bytes } in files.into_iter().filter(|file| is_below(&file.path)) {
-        let is_known = known.remove(&path).is_some_and(|bytes| bytes == size_bytes);
-        if !is_known || path.ends_with(LAST_CHECKPOINT) {
-            fetch(&mut client, &path, folder).await?;
-        }
-    }
-    for gone in known.into_keys() {
-        fs::remove_file(folder.join(gone)).map_err(wrong)?;
-    }
-    Ok(missing)
-}
-
-/// Marks a copy as changed, so that it is made again if its node comes back.
-pub(super) fn mark_changed(copy: &Path) -> io::Result<()> {
-    fs::write(copy.join(CHANGED), [])
-}
-
-/// Brings a background from another node, if that has it.
-pub(super) async fn fetch_background(
-    peers: &Peers,
-    node: NodeId,
-    sha256: &str,
-    folder: &Path,
-) -> Result<(), String> {
-    let (mut client, path) = (client(peers, node)?, format!("{BACKGROUNDS}/{sha256}"));
-    while_healthy(peers, node, Box::pin(fetch(&mut client, &path, folder))).await?
-}
-
-async fn fetch(client: &mut PeerRecordClient<PeerChannel>, path: &str, folder: &Path) -> Result<(), String> {
-    let wrong = |error: io::Error| error.to_string();
-    let late = |_| format!("no answer within {CHUNK_WITHIN:?}");
-    let answer = client.fetch_file(FetchRecordFileRequest { path: path.to_owned() });
-    let answer = tokio::time::timeout(CHUNK_WITHIN, answer).await.map_err(late)?;
-    let mut chunks = match answer {
-        // The file was removed from the table after it was listed.
-        Err(status) if status.code() == tonic::Code::NotFound => return Ok(()),
-        answer => answer.map_err(|status| status.message().to_owned())?.into_inner(),
-    };
-    let place = folder.join(path);
-    let aside = place.with_extension("part");
-    fs::create_dir_all(place.parent().unwrap_or(folder)).map_err(wrong)?;
-    let mut file = tokio::fs::File::create(&aside).await.map_err(wrong)?;
-    loop {
-        let part = tokio::time::timeout(CHUNK_WITHIN, chunks.message()).await.map_err(late)?;
-        let Some(part) = part.map_err(|status| status.message().to_owned())? else { break };
-        file.write_all(&part.chunk).await.map_err(wrong)?;
-    }
-    file.flush().await.map_err(wrong)?;
-    fs::rename(aside, place).map_err(wrong)
 }
 
 /// Asks another node for the decisions whose rows are to be forgotten.
@@ -343,24 +272,5 @@ async fn erased<T>(
         Ok(answer) => Ok(answer.into_inner()),
         Err(status) if status.code() == tonic::Code::Unimplemented => Err(OLDER_RELEASE.to_owned()),
         Err(status) => Err(status.message().to_owned()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::is_below;
-
-    #[test]
-    fn only_files_of_tables_are_given_away() {
-        for (path, is_one) in [
-            ("churn/part-0.parquet", true),
-            ("churn/_delta_log/00000000000000000000.json", true),
-            ("../journal/1", false),
-            ("/etc/passwd", false),
-            ("churn/../../secret", false),
-            ("", false),
-        ] {
-            assert_eq!(is_below(path), is_one, "{path}");
-        }
     }
 }

@@ -8,6 +8,7 @@ use starling_domain::Signature;
 use starling_engine::PythonSettings;
 use starling_statistics::quality::{QualityQuery, QualityReport};
 
+use super::losses::micros;
 use super::names;
 use super::node_log::{InferenceLog, InferenceLogError, captures, hash_key, table, work};
 use super::worker_protocol::{RecordRequest, SHADOWS};
@@ -100,6 +101,11 @@ impl InferenceLog {
         let state = record.consensus.applied().state;
         let capture = captures(&state).find(|(model, _)| *model == request.model);
         let (hashed, dropped) = capture.map(|(_, capture)| (capture.hash, capture.drop)).unwrap_or_default();
+        // The labels of a prediction are logged later than it.
+        let labelled_within =
+            request.query.after.filter(|_| request.query.labels.is_none()).map_or(0, micros);
+        let period = request.query.from_us..request.query.until_us.saturating_add(labelled_within);
+        let lost = record.note_on_losses(&[&request.model], &period);
         let hash_key = hash_key(&record.consensus);
         let file = tempfile::NamedTempFile::new()?;
         let task = QualityWork {
@@ -118,7 +124,7 @@ impl InferenceLog {
                 .map_err(|error| InferenceLogError::Failed(error.to_string()))?,
         };
         report.is_incomplete = !notes.is_empty();
-        report.notes.extend(notes);
+        report.notes.extend(notes.into_iter().chain(lost));
         Ok(report)
     }
 }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use starling_domain::{NodeId, State, WallTime};
 use starling_raft::test_speedup::shortened;
 
+use super::copies::mark_changed;
 use super::node_log::{InferenceLogError, InferenceLogInner, captures, table, work};
-use super::peers;
 use super::stores::Cutoffs;
 use super::worker_protocol::{OutcomeRetention, REWARDS, RecordRequest, labels_table};
 use crate::duration::Lasting;
@@ -55,6 +55,9 @@ impl InferenceLogInner {
             if let Err(error) = self.send_pending_erasures().await {
                 tracing::warn!(%error, "another node still has data that is to be erased; trying again");
             }
+            if let Err(error) = self.copy_while_draining().await {
+                tracing::warn!(%error, "this draining node has the only copy of some logged rows; trying again");
+            }
             if let Err(error) = self.tidy().await {
                 tracing::warn!(%error, "tables of the record were not looked after; trying again in an hour");
             }
@@ -67,8 +70,8 @@ impl InferenceLogInner {
     }
 
     /// Like [`Self::write`], without waiting for an idle core.
-    pub(super) async fn write_for_erasure(&self) -> Result<(), InferenceLogError> {
-        self.bring(Occasion::Erasure).await
+    pub(super) async fn write_at_once(&self) -> Result<(), InferenceLogError> {
+        self.bring(Occasion::Urgent).await
     }
 
     async fn bring(&self, occasion: Occasion) -> Result<(), InferenceLogError> {
@@ -90,7 +93,7 @@ impl InferenceLogInner {
             let written = match self.forwards_journal() {
                 true => self.forward(&pieces[0]).await,
                 false => {
-                    self.append(self.consensus.node_id(), pieces.clone(), occasion == Occasion::Erasure).await
+                    self.append(self.consensus.node_id(), pieces.clone(), occasion == Occasion::Urgent).await
                 }
             };
             match (written, &pieces[..]) {
@@ -115,6 +118,7 @@ impl InferenceLogInner {
     /// Writes a file of another node's journal to the tables of this node.
     pub(super) async fn write_for(&self, node: NodeId, piece: PathBuf) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
+        self.check_not_sealed()?;
         writing.commits += 1;
         self.append(node, vec![piece], false).await
     }
@@ -152,13 +156,16 @@ impl InferenceLogInner {
         drop(writing);
         let cutoffs = cutoffs(&state, now);
         let outcomes = self.outcome_retention(&cutoffs, now).await;
+        if let Ok(_transferring) = self.transferring.try_lock() {
+            self.drop_incoming()?;
+        }
         let (_writing, _copying) = (self.writing.lock().await, self.copying.lock().await);
         let tables = self.expire(&cutoffs);
         let tidy =
             |place: String| RecordRequest::Tidy { place, tables: tables.clone(), outcomes: outcomes.clone() };
         work(&tidy(self.place())).await?;
-        for copy in self.left_copies()? {
-            peers::mark_changed(&copy)?;
+        for copy in self.unused_copies(shortened(TIDY_EVERY))? {
+            mark_changed(&copy)?;
             work(&tidy(copy.display().to_string())).await?;
         }
         Ok(())
@@ -166,8 +173,7 @@ impl InferenceLogInner {
 
     /// Finds the predictions of all nodes for the models whose feedback or labels may have expired here.
     async fn outcome_retention(&self, cutoffs: &Cutoffs, now: WallTime) -> OutcomeRetention {
-        let folders =
-            self.own_tables().map(|own| [vec![own], self.left_copies().unwrap_or_default()].concat());
+        let folders = self.own_tables().map(|own| [vec![own], self.copies().unwrap_or_default()].concat());
         let has = |name: &str| {
             folders
                 .as_ref()
@@ -202,7 +208,8 @@ enum Occasion {
     /// Only these failures count as tries of a piece, because queries may repeat within seconds.
     Timer,
     Read,
-    Erasure,
+    /// An erasure or a handover.
+    Urgent,
 }
 
 fn cutoffs(state: &State, now: WallTime) -> Cutoffs {

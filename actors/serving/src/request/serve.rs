@@ -410,6 +410,10 @@ impl Inference {
         // Checked first, because a group that is logged and then fails would be logged twice.
         counts.check_held(group)?;
         self.inner.capturing.record_held(group).await?;
+        // A node that is leaving may have handed over its inference log without these predictions.
+        if self.inner.admission.is_closed() {
+            return Err(InferError::Unavailable("this node is leaving the cluster".to_owned()));
+        }
         Ok(counts.count_held(group, &self.inner.metrics)?)
     }
 

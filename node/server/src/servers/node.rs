@@ -25,6 +25,7 @@ use tonic::Status;
 use super::admin::ChangeCache;
 use super::large_messages::LargeMessageThreads;
 use super::refusals::Refusals;
+use super::removals::Removals;
 use super::security::Security;
 use super::sign_in_codes::SignInCodes;
 use crate::config::Settings;
@@ -55,6 +56,9 @@ pub struct Node {
     pub tracer: Option<Tracer>,
     /// Cancelled once this node accepts no new work. Endless streams end then.
     pub stopping: CancellationToken,
+    /// Cancelled if this node has stopped serving for a removal that has not happened. It must start again.
+    pub was_not_removed: CancellationToken,
+    pub(super) removals: Removals,
     /// The address at which its own processes reach this node, and the file with the secret for that.
     pub own_address: OnceLock<(String, Option<PathBuf>)>,
     leaving: AtomicBool,
@@ -82,12 +86,13 @@ pub struct RunningNode {
 
 impl RunningNode {
     /// Whether a starting node still waits for the leader to call it healthy. Until then the other nodes leave it
-    /// out, for example of queries.
+    /// out, for example of queries. It also waits until the Raft log knows that it logs again.
     fn awaits_health(&self) -> bool {
         let is_healthy = |health: &ClusterHealth| {
             health.is_confirmed && health.healthy.contains(&self.consensus.node_id())
         };
-        self.joined_at.elapsed() < HEALTH_AWAITED_MAX && !is_healthy(&self.peers.health().borrow())
+        self.joined_at.elapsed() < HEALTH_AWAITED_MAX
+            && (!is_healthy(&self.peers.health().borrow()) || self.record.has_outdated_handover())
     }
 
     /// Whether a new node is still within the time in which it should become a voter. Tools that replace
@@ -126,6 +131,8 @@ impl Node {
             large_messages: LargeMessageThreads(large_messages),
             tracer,
             stopping: CancellationToken::new(),
+            was_not_removed: CancellationToken::new(),
+            removals: Removals::default(),
             own_address: OnceLock::new(),
             leaving: AtomicBool::new(false),
             running: OnceLock::new(),

@@ -35,6 +35,7 @@ mod recall;
 mod recent_changes;
 mod recent_fields;
 mod remotes;
+mod removal;
 mod request_errors;
 mod resource_permissions;
 mod resources;
@@ -273,11 +274,8 @@ impl AdminService {
     }
 
     async fn remove_node(&self, caller: Caller, request: RemoveNodeRequest) -> Result<WriteResponse> {
-        let (node, member) = (self.node.clone(), starling_domain::NodeId::new(request.node_id));
-        let write = writes::remove_node(request)?;
-        let checked = writes::keep_last_copy(node, member, caller.timeout / 2);
-        let notice = self.on_control(caller.timeout, checked).await?;
-        Ok(WriteResponse { notice, ..self.write(caller, write).await? })
+        self.on_control(self.time_to_write(&caller), removal::remove(self.node.clone(), caller, request))
+            .await
     }
 
     async fn list_models(&self, caller: Caller, request: ListRequest) -> Result<ListModelsResponse> {

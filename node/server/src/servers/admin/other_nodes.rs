@@ -16,7 +16,8 @@ use starling_proto::peer::MeasureQualityRequest;
 use starling_proto::peer::peer_admin_client::PeerAdminClient;
 use starling_proto::peer::peer_admin_server::{PeerAdmin, PeerAdminServer};
 use starling_proto::peer::{
-    CheckStreamSchemasRequest, CheckStreamSchemasResponse, RecentFieldsRequest, RecentFieldsResponse,
+    CheckStreamSchemasRequest, CheckStreamSchemasResponse, HandOverRequest, HandOverResponse,
+    RecentFieldsRequest, RecentFieldsResponse,
 };
 use starling_raft::peers::PeerChannel;
 use tonic::{Code, Request, Response, Status};
@@ -25,10 +26,10 @@ use super::{
     ResponseStream, decisions, logs, model_sample, quality, recent_fields, request_errors, shadows,
     stream_schemas,
 };
-use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
 use crate::servers::grpc_calls::grpc_calls;
 use crate::servers::node::RunningNode;
+use crate::servers::{Node, handover};
 
 /// Longest wait for another node.
 pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -158,10 +159,19 @@ grpc_calls! {
         fn check_stream_schemas(CheckStreamSchemasRequest) -> CheckStreamSchemasResponse;
         fn measure_quality(MeasureQualityRequest) -> QualityResponse;
         fn recent_fields(RecentFieldsRequest) -> RecentFieldsResponse;
+        fn hand_over(HandOverRequest) -> HandOverResponse;
     }
 }
 
 impl PeerAdminService {
+    async fn hand_over(
+        &self,
+        request: Request<HandOverRequest>,
+    ) -> Result<Response<HandOverResponse>, Status> {
+        let handed_over = handover::before_removal(self.node.clone(), request.into_inner().is_final).await;
+        handed_over.map(|()| Response::new(HandOverResponse {})).map_err(Status::aborted)
+    }
+
     async fn list_errors(
         &self,
         request: Request<ListErrorsRequest>,

@@ -1,6 +1,5 @@
 //! Turns messages into commands, and their outcomes into answers.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use starling_api::route_in;
@@ -11,14 +10,11 @@ use starling_domain::{
 };
 use starling_proto::admin::{
     ConfigureRouteRequest, DeclareRouteRequest, DeleteModelRequest, DeleteVersionRequest, DrainNodeRequest,
-    RemoveNodeRequest, SetPlacementRequest, SetRouteRequest, UndrainNodeRequest, WeightedVersion,
-    WriteResponse,
+    SetPlacementRequest, SetRouteRequest, UndrainNodeRequest, WeightedVersion, WriteResponse,
 };
-use starling_raft::cluster_node::{ClusterNode, LastCopy};
 use tonic::Status;
 
 use super::fences::write_route;
-use super::pages::of_cluster;
 use super::recall::{load_outdated, load_retired};
 use super::rollouts::unknown;
 use super::{AdminService, Caller, invalid, request_id};
@@ -140,28 +136,6 @@ pub(super) fn answer(accepted: &Accepted) -> WriteResponse {
     WriteResponse { log_index, changed, notice: String::new() }
 }
 
-/// Waits until the voters have copied the events that only a member has, and refuses its removal if they have not. An
-/// unreachable member must stay removable, so this returns a notice for it.
-pub(super) async fn keep_last_copy(
-    node: Arc<Node>,
-    member: NodeId,
-    limit: Duration,
-) -> Result<String, Status> {
-    let running = node.running()?;
-    if running.consensus.applied().state.members.get(member).is_none() {
-        return Ok(String::new());
-    }
-    let copies = of_cluster(running, ClusterNode::last_copies).await?;
-    let LastCopy { events, is_confirmed } = copies.wait_for_copies(member, limit).await;
-    match (events.is_empty(), is_confirmed) {
-        (true, _) => Ok(String::new()),
-        (false, false) => Ok(format!("no reachable voter has {events}; they may be lost with node {member}")),
-        (false, true) => Err(Status::failed_precondition(format!(
-            "node {member} has {events}, which no other voter has copied yet; try again when `starling status` no longer shows historyIncomplete"
-        ))),
-    }
-}
-
 pub(super) fn delete_model(request: DeleteModelRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;
     AdminWrite::new(&request.request_id, Command::Model(ModelCommand::DeleteModel { model }))
@@ -225,11 +199,6 @@ pub(super) fn drain_node(request: DrainNodeRequest) -> Result<AdminWrite, Status
 pub(super) fn undrain_node(request: UndrainNodeRequest) -> Result<AdminWrite, Status> {
     let node_id = NodeId::new(request.node_id);
     AdminWrite::new(&request.request_id, Command::Member(MemberCommand::Undrain { node_id }))
-}
-
-pub(super) fn remove_node(request: RemoveNodeRequest) -> Result<AdminWrite, Status> {
-    let node_id = NodeId::new(request.node_id);
-    AdminWrite::new(&request.request_id, Command::Member(MemberCommand::Remove { node_id }))
 }
 
 #[cfg(test)]

@@ -1,0 +1,244 @@
+//! Hands the inference log of a leaving node to a member that stays, its custodian. A handover is a last copy.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::{fs, io};
+
+use futures::future::join_all;
+use starling_domain::handover::HANDOVER_SINCE;
+use starling_domain::{Command, CopyStamp, MemberCommand, NodeId, Principal, RequestId, State};
+use starling_proto::peer::TakeOverRequest;
+use starling_raft::consensus::ProposeError;
+use starling_raft::membership::is_non_voting;
+use tonic::Code;
+use uuid::Uuid;
+
+use super::copies::{stamps_from_wire, sync_all};
+use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, captures};
+use super::transfer::{CopyError, client};
+use super::{journal, peers};
+use crate::peer_health::{staying, while_healthy};
+
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HandoverError {
+    /// Another attempt would end in the same way.
+    #[error("{0}")]
+    Blocked(String),
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<InferenceLogError> for HandoverError {
+    fn from(error: InferenceLogError) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl From<io::Error> for HandoverError {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+/// The facts that decide whether a member's logged rows outlive its removal.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LogHoldings {
+    /// The models that log or have tables.
+    pub models: BTreeSet<String>,
+    /// `None` unless the member has handed over.
+    pub handed_over: Option<CopyStamp>,
+    /// False if the member writes its rows to a bucket or to another node.
+    pub needs_copy: bool,
+    /// The newest copy on a running member that stays.
+    pub newest_copy: Option<CopyStamp>,
+}
+
+impl InferenceLog {
+    /// Whether a model logs, or this node has rows from earlier. True if that cannot be found out.
+    pub fn has_data(&self) -> bool {
+        self.record.has_data().unwrap_or(true)
+    }
+
+    /// Does most of the work of [`Self::hand_over`] while the node still logs, and fails where that would.
+    pub async fn copy_ahead(&self) -> Result<(), HandoverError> {
+        self.record.copy_to_custodian().await?;
+        self.record.check_nothing_is_left()
+    }
+
+    /// Ends the logging on this node for good, and returns once other members or the bucket have all its rows. May be
+    /// repeated and cancelled.
+    pub async fn hand_over(&self) -> Result<CopyStamp, HandoverError> {
+        let record = &self.record;
+        record.is_sealed.store(true, Ordering::SeqCst);
+        self.stop_tasks();
+        // The rows of batch jobs pass through the journal, so it is closed only afterwards.
+        record.write_at_once().await?;
+        record.journal.close().await;
+        let stamp = record.next_stamp();
+        record.copy_to_custodian().await?;
+        // If this fails, the erasure is left, and is reported.
+        let _ = record.send_pending_erasures().await;
+        record.check_nothing_is_left()?;
+        Ok(stamp)
+    }
+
+    /// Tells the Raft log the result of [`Self::hand_over`].
+    pub async fn announce_handover(&self, stamp: CopyStamp) -> Result<(), ProposeError> {
+        self.record.set_handed_over(Some(stamp)).await
+    }
+
+    /// Whether the Raft log still has the handover from before this node's start.
+    pub fn has_outdated_handover(&self) -> bool {
+        self.record.has_outdated_handover(&self.record.consensus.applied().state)
+    }
+
+    pub async fn holdings_of(&self, member: NodeId) -> Result<LogHoldings, InferenceLogError> {
+        let (record, me) = (&self.record, self.record.consensus.node_id());
+        let (state, health) = (record.consensus.applied().state, record.peers.health().borrow().clone());
+        let copies = record.copies()?.into_iter().map(|copy| copy.display().to_string());
+        let models = record.recorded_models(&Vec::from_iter(copies.chain([record.place()])))?;
+        let handed_over = state.members.handovers.stamp(member);
+        let needs_copy =
+            record.config.place.is_none() && !state.members.get(member).is_some_and(|it| is_non_voting(it));
+        let ask = |holder: NodeId| async move {
+            match holder == me {
+                true => record.stamp_of(member),
+                false => peers::list_copies(&record.peers, holder).await.ok()?.remove(&member),
+            }
+        };
+        let holders =
+            staying(&state, &health, me, member).into_iter().filter(|_| needs_copy && handed_over.is_some());
+        let newest_copy = join_all(holders.map(ask)).await.into_iter().flatten().max();
+        Ok(LogHoldings { models, handed_over, needs_copy, newest_copy })
+    }
+}
+
+impl InferenceLogInner {
+    fn has_data(&self) -> io::Result<bool> {
+        Ok(captures(&self.consensus.applied().state).next().is_some()
+            || !self.unwritten()?.is_empty()
+            || !self.pending_erasures()?.is_empty()
+            || self.has_local_tables()?)
+    }
+
+    /// Whether this node's disk has tables that no query could copy from elsewhere.
+    fn has_local_tables(&self) -> io::Result<bool> {
+        let Some(own) = self.own_tables() else { return Ok(false) };
+        let kept = self.kept_copies()?.into_keys().map(|node| self.copy_of(node));
+        Ok(kept.chain([own]).any(|folder| has_tables(&folder)))
+    }
+
+    /// Runs at every interval of the journal, so that a large log is copied long before the stop.
+    pub(super) async fn copy_while_draining(&self) -> Result<(), HandoverError> {
+        let state = self.consensus.applied().state;
+        let is_draining = state.members.get(self.consensus.node_id()).is_some_and(|me| me.draining);
+        if is_draining && self.has_local_tables()? {
+            self.copy_to_custodian().await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_to_custodian(&self) -> Result<(), HandoverError> {
+        self.write_at_once().await?;
+        let (me, state) = (self.consensus.node_id(), self.consensus.applied().state);
+        let keeps_tables = self.own_tables().is_some() && !self.forwards_journal();
+        if state.cluster.feature_level < HANDOVER_SINCE || !(keeps_tables || self.has_local_tables()?) {
+            return Ok(());
+        }
+        let health = self.peers.health().borrow().clone();
+        let Some(&to) = staying(&state, &health, me, me).first() else {
+            return Err(HandoverError::Blocked("no other node without `non_voting` is running".to_owned()));
+        };
+        let text = |why: &str| format!("node {to} has not copied the inference log: {why}");
+        let failed = |why: String| HandoverError::Failed(text(&why));
+        let mut client = client(&self.peers, to).map_err(failed)?;
+        // Each file of the copy has a time limit of its own.
+        let call = client.take_over(TakeOverRequest { node_id: me.get() });
+        match while_healthy(&self.peers, to, Box::pin(call)).await.map_err(failed)? {
+            Ok(_) => Ok(()),
+            Err(status) if status.code() == Code::ResourceExhausted => {
+                Err(HandoverError::Blocked(text(status.message())))
+            }
+            Err(status) => Err(failed(status.message().to_owned())),
+        }
+    }
+
+    /// Checks for data that exists only on this node, and that a copy of its tables lacks.
+    fn check_nothing_is_left(&self) -> Result<(), HandoverError> {
+        let unwritten = self.unwritten()?;
+        let why = if let Some(piece) = unwritten.iter().find(|piece| journal::is_put_aside(piece)) {
+            format!("{} has predictions that fit into no table; delete it", piece.display())
+        } else if unwritten.iter().any(|piece| piece.starts_with(&self.batches)) {
+            "it has predictions of a batch job that is still running; wait until the run ends".to_owned()
+        } else if !self.pending_erasures()?.is_empty() {
+            "it still has to send an erasure to an unreachable node; start or remove that node first"
+                .to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(HandoverError::Blocked(why))
+    }
+
+    /// The custodian's side: updates the copy of a leaving node, takes its copies of others, and syncs them all.
+    pub(super) async fn take_over(&self, leaving: NodeId) -> Result<(), CopyError> {
+        let _transferring = self.transferring.lock().await;
+        self.keep_copy_of(leaving);
+        let listing = {
+            // A non-voting node may send its journal here during the call.
+            let is_ordinary = self.non_voting_first(vec![leaving]).0.is_empty();
+            let _copying = if is_ordinary { Some(self.copying.lock().await) } else { None };
+            self.update_copy(leaving).await?
+        };
+        let offered = stamps_from_wire(&listing.copies);
+        for (node, stamp) in &offered {
+            self.keep_copy_of(*node);
+            self.adopt(leaving, *node, *stamp).await?;
+        }
+        for node in offered.into_keys().chain([leaving]) {
+            self.keep_copy_of(node);
+            sync_all(self.copy_of(node)).await?;
+        }
+        // Checked last: if this node is sealed later, its own handover includes these copies.
+        Ok(self.check_not_sealed().map_err(|error| error.to_string())?)
+    }
+
+    pub(super) fn check_not_sealed(&self) -> Result<(), InferenceLogError> {
+        match self.is_sealed.load(Ordering::SeqCst) {
+            true => Err(InferenceLogError::Failed("the node is leaving the cluster".to_owned())),
+            false => Ok(()),
+        }
+    }
+
+    fn has_outdated_handover(&self, state: &State) -> bool {
+        let stamp = state.members.handovers.stamp(self.consensus.node_id());
+        stamp.is_some_and(|stamp| stamp.boot != self.consensus.boot())
+    }
+
+    /// Takes back the handover of an earlier boot. Runs until the node stops.
+    pub(super) async fn withdraw_handovers(self: Arc<Self>) {
+        let mut applied = self.consensus.watch_applied();
+        while applied.wait_for(|applied| self.has_outdated_handover(&applied.state)).await.is_ok() {
+            if let Err(error) = self.set_handed_over(None).await {
+                tracing::debug!(%error, "the Raft log does not know yet that this node logs again");
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn set_handed_over(&self, stamp: Option<CopyStamp>) -> Result<(), ProposeError> {
+        let node_id = self.consensus.node_id();
+        let command = Command::Member(MemberCommand::SetHandedOver { node_id, stamp });
+        let (principal, request_id) = (Principal::node(node_id), RequestId::new(Uuid::now_v7()));
+        self.consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await.map(drop)
+    }
+}
+
+fn has_tables(folder: &Path) -> bool {
+    fs::read_dir(folder).is_ok_and(|entries| entries.flatten().any(|entry| entry.path().is_dir()))
+}

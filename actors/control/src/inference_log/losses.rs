@@ -1,0 +1,203 @@
+//! Notes about rows that were lost with removed nodes.
+//!
+//! Such a note never makes a measurement incomplete. The rows do not come back, so one killed machine would otherwise
+//! block quality gates, and keep alerts from resolving, for their whole window.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use starling_domain::handover::Loss;
+use starling_domain::{CopyStamp, LogIndex, NodeId};
+
+use super::Capture;
+use super::node_log::InferenceLogInner;
+use crate::resources::all_of;
+use crate::resources::document::spec_of;
+
+/// The cluster notices the silence of a node within this time.
+const NOTICED_WITHIN: Duration = Duration::from_mins(1);
+const NAMED_MAX: usize = 3;
+/// SQL tables that have rows of all models.
+const SHARED_TABLES: [&str; 4] = ["predictions", "labels", "feedback", "shadows"];
+
+/// Times in microseconds since 1970.
+pub(super) type Period = Range<i64>;
+pub(super) const ALL_TIME: Period = i64::MIN..i64::MAX;
+
+/// Rows that a node has logged in a period, and that no member has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Gap {
+    node: NodeId,
+    nodes: u64,
+    period: Period,
+    index: LogIndex,
+}
+
+/// The rows of one model that a question reads.
+#[derive(Debug, Clone)]
+struct Read {
+    period: Period,
+    /// Index of the log entry from which the model logs; the default if it does not log any more.
+    logs_since: LogIndex,
+}
+
+impl InferenceLogInner {
+    /// Returns the note for a question about these models and this period. The copies must be up to date.
+    pub(super) fn note_on_losses(&self, models: &[&str], period: &Period) -> Option<String> {
+        let state = self.consensus.applied().state;
+        let journal_lasts = self.config.interval * 2 + NOTICED_WITHIN;
+        let gap = |loss: &Loss| match self.config.place.is_some() || loss.is_non_voting {
+            true => gap_of_journal(loss, journal_lasts),
+            false => gap_of_tables(loss, self.stamp_of(loss.node_id)),
+        };
+        let gaps = Vec::from_iter(state.members.handovers.losses().map(gap));
+        let now = Timestamp::now().as_microsecond();
+        let read = |model: &&str| {
+            let capture = all_of::<Capture>(&state).find(|capture| capture.key.name.as_str() == *model);
+            let keep = capture.and_then(|capture| spec_of::<Capture>(capture)?.keep);
+            let kept_from = keep.map_or(i64::MIN, |keep| now.saturating_sub(micros(keep.0)));
+            let earlier = state.members.handovers.logging_since().find(|(name, _)| name.as_str() == *model);
+            let logs_since =
+                earlier.map(|(_, since)| *since).or_else(|| Some(capture?.uid)).unwrap_or_default();
+            Read { period: period.start.max(kept_from)..period.end, logs_since }
+        };
+        (!gaps.is_empty()).then(|| note(&gaps, &Vec::from_iter(models.iter().map(read))))?
+    }
+}
+
+/// Returns the models whose rows a query may read.
+pub(super) fn models_in<'a>(sql: &str, models: impl Iterator<Item = &'a String>) -> Vec<&'a str> {
+    let sql = sql.to_lowercase();
+    let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
+    let has = |name: &str| {
+        let mut found = sql.match_indices(name);
+        found.any(|(at, _)| !sql[..at].ends_with(is_word) && !sql[at + name.len()..].starts_with(is_word))
+    };
+    let reads_all = SHARED_TABLES.into_iter().any(has);
+    models.map(String::as_str).filter(|model| reads_all || has(&model.to_lowercase())).collect()
+}
+
+pub(super) fn micros(span: Duration) -> i64 {
+    i64::try_from(span.as_micros()).unwrap_or(i64::MAX)
+}
+
+/// For a node that kept tables: everything after its newest copy is lost.
+fn gap_of_tables(loss: &Loss, copy: Option<CopyStamp>) -> Gap {
+    let copied = copy.filter(|stamp| *stamp != CopyStamp::default());
+    gap(loss, copied.map_or(i64::MIN, |stamp| stamp.at.as_unix_micros().cast_signed()))
+}
+
+/// For a node that wrote its rows elsewhere: only its journal is lost.
+fn gap_of_journal(loss: &Loss, lasts: Duration) -> Gap {
+    gap(loss, loss.last_heard.as_unix_micros().cast_signed().saturating_sub(micros(lasts)))
+}
+
+fn gap(loss: &Loss, from: i64) -> Gap {
+    let from = if loss.merged > 0 { i64::MIN } else { from };
+    let period = from..loss.last_heard.as_unix_micros().cast_signed();
+    Gap { node: loss.node_id, nodes: u64::from(loss.merged) + 1, period, index: loss.index }
+}
+
+fn note(gaps: &[Gap], reads: &[Read]) -> Option<String> {
+    let is_met = |gap: &&Gap| {
+        reads.iter().any(|Read { period, logs_since }| {
+            *logs_since < gap.index && gap.period.start.max(period.start) < gap.period.end.min(period.end)
+        })
+    };
+    let met = Vec::from_iter(gaps.iter().filter(is_met));
+    let from = met.iter().map(|gap| gap.period.start).min()?;
+    let until = time(met.iter().map(|gap| gap.period.end.saturating_add(999_999)).max()?);
+    let when = if from == i64::MIN {
+        format!("before {until}")
+    } else {
+        format!("between {} and {until}", time(from))
+    };
+    let named = Vec::from_iter(met.iter().rev().take(NAMED_MAX).map(|gap| gap.node.to_string()));
+    let more = met.iter().map(|gap| gap.nodes).sum::<u64>() - named.len() as u64;
+    let nodes = match (&named[..], more) {
+        ([node], 0) => format!("node {node} was removed without handing over its inference log"),
+        (_, 0) => {
+            format!("nodes {} were removed without handing over their inference logs", named.join(", "))
+        }
+        _ => format!(
+            "nodes {} and {more} more were removed without handing over their inference logs",
+            named.join(", ")
+        ),
+    };
+    Some(format!("rows that were logged {when} may be missing, because {nodes}"))
+}
+
+fn time(micros: i64) -> Timestamp {
+    Timestamp::from_second(micros / 1_000_000).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_domain::WallTime;
+
+    use super::*;
+
+    const MINUTE: i64 = 60_000_000;
+
+    fn at(minute: i64) -> WallTime {
+        WallTime::from_unix_micros((minute * MINUTE).cast_unsigned())
+    }
+
+    /// Last heard at minute 30, and removed at log index 100.
+    fn loss(node: u64) -> Loss {
+        Loss {
+            node_id: NodeId::new(node),
+            is_non_voting: false,
+            last_heard: at(30),
+            index: LogIndex::new(100),
+            merged: 0,
+        }
+    }
+
+    fn read(minutes: Range<i64>, logs_since: u64) -> [Read; 1] {
+        [Read { period: minutes.start * MINUTE..minutes.end * MINUTE, logs_since: LogIndex::new(logs_since) }]
+    }
+
+    #[test]
+    fn a_loss_reaches_from_the_newest_copy_to_the_last_sign_of_its_node() {
+        let copied_at = |minute| [gap_of_tables(&loss(7), Some(CopyStamp { boot: 1, at: at(minute) }))];
+        assert_eq!(
+            note(&copied_at(20), &read(0..21, 5)).unwrap(),
+            "rows that were logged between 1970-01-01T00:20:00Z and 1970-01-01T00:30:00Z may be missing, because node 7 was removed without handing over its inference log"
+        );
+        for (gaps, reads, why) in [
+            (copied_at(20), read(0..20, 5), "the copy has the period"),
+            (copied_at(20), read(30..60, 5), "the node was gone"),
+            (copied_at(20), read(0..60, 101), "the model began to log later"),
+            (copied_at(30), read(0..60, 5), "the holder of the last copy is back"),
+            ([gap_of_journal(&loss(7), NOTICED_WITHIN)], read(0..29, 5), "the bucket has the period"),
+        ] {
+            assert_eq!(note(&gaps, &reads), None, "{why}");
+        }
+    }
+
+    #[test]
+    fn losses_share_a_note_and_those_without_a_known_start_reach_back_without_end() {
+        let merged = gap_of_journal(&Loss { merged: 4, ..loss(1) }, NOTICED_WITHIN);
+        let gaps =
+            [merged, gap_of_tables(&loss(2), None), gap_of_tables(&loss(3), Some(CopyStamp::default()))];
+        assert_eq!(
+            note(&gaps, &read(0..1, 5)).unwrap(),
+            "rows that were logged before 1970-01-01T00:30:00Z may be missing, because nodes 3, 2, 1 and 4 more were removed without handing over their inference logs"
+        );
+    }
+
+    #[test]
+    fn a_query_reads_the_models_that_it_names_or_all_of_them() {
+        let models = ["m", "churn-eu"].map(str::to_owned);
+        for (sql, expected) in [
+            ("SELECT 1 FROM M", vec!["m"]),
+            ("SELECT time FROM \"churn-eu\"", vec!["churn-eu"]),
+            ("SELECT kind FROM events", vec![]),
+            ("SELECT * FROM labels", vec!["m", "churn-eu"]),
+        ] {
+            assert_eq!(models_in(sql, models.iter()), expected, "{sql}");
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! Brings the files of tables from another node into a folder.
+//!
+//! Data files come before the Delta log that names them, so an interrupted transfer leaves older, readable tables.
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use starling_domain::NodeId;
+use starling_proto::peer::peer_record_client::PeerRecordClient;
+use starling_proto::peer::record_files_response::File;
+use starling_proto::peer::{FetchRecordFileRequest, RecordFilesRequest, RecordFilesResponse};
+use starling_raft::artifacts::{DiskFull, check_space};
+use starling_raft::peers::{PeerChannel, Peers};
+use tokio::io::AsyncWriteExt;
+use tonic::{Code, Status};
+
+use super::backgrounds::BACKGROUNDS;
+use crate::peer_health::while_healthy;
+
+/// Enough for the names of some hundred thousand files.
+pub(super) const LIST_BYTES_MAX: usize = 32 << 20;
+/// Time for another node to list its files. It writes its journal to its tables first.
+const LISTED_WITHIN: Duration = Duration::from_secs(30);
+/// Time for the next chunk of a file.
+const CHUNK_WITHIN: Duration = Duration::from_secs(30);
+/// A transfer starts again if the tables are tidied or erased from meanwhile. It keeps the data files that it has.
+const TRIES_MAX: usize = 3;
+const DELTA_LOG: &str = "_delta_log";
+/// The content of this file changes while its name stays the same.
+const LAST_CHECKPOINT: &str = "_last_checkpoint";
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CopyError {
+    #[error(transparent)]
+    DiskFull(#[from] DiskFull),
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<io::Error> for CopyError {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+impl From<Status> for CopyError {
+    fn from(status: Status) -> Self {
+        Self::Failed(status.message().to_owned())
+    }
+}
+
+impl From<String> for CopyError {
+    fn from(why: String) -> Self {
+        Self::Failed(why)
+    }
+}
+
+/// How the files that a folder already has relate to the tables that are fetched.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Existing {
+    /// They are an earlier state of these tables.
+    Earlier,
+    /// Retention and erasure may have changed them separately, so equal names in the Delta log prove nothing.
+    Diverged,
+}
+
+pub(super) fn client(peers: &Peers, node: NodeId) -> Result<PeerRecordClient<PeerChannel>, String> {
+    let channel = peers.channel(node).map_err(|error| error.to_string())?;
+    Ok(PeerRecordClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX))
+}
+
+/// Makes `folder` equal to the tables of `node` as `holder` has them, apart from the file `kept`. If `holder` is that
+/// node, they include everything that it has answered until now. Returns their listing.
+pub(super) async fn fetch_tables(
+    peers: &Peers,
+    (holder, node): (NodeId, NodeId),
+    folder: &Path,
+    existing: Existing,
+    kept: &str,
+) -> Result<RecordFilesResponse, CopyError> {
+    let copy_of = if holder == node { 0 } else { node.get() };
+    let mut source = Source { client: client(peers, holder)?, copy_of };
+    let transfer = async {
+        for _ in 0..TRIES_MAX {
+            let listing = source.list().await?;
+            let is_whole = source.fetch_all(&listing.files, folder, existing, kept).await?;
+            // The holder may have replaced its copy by that of another node.
+            if is_whole && (copy_of == 0 || source.list().await? == listing) {
+                return Ok(listing);
+            }
+        }
+        Err(CopyError::Failed("its tables changed again and again while they were copied".to_owned()))
+    };
+    while_healthy(peers, holder, Box::pin(transfer)).await?
+}
+
+/// Brings a background from another node, if that has it.
+pub(super) async fn fetch_background(
+    peers: &Peers,
+    node: NodeId,
+    sha256: &str,
+    folder: &Path,
+) -> Result<(), String> {
+    let (mut source, path) =
+        (Source { client: client(peers, node)?, copy_of: 0 }, format!("{BACKGROUNDS}/{sha256}"));
+    let fetched = while_healthy(peers, node, Box::pin(source.fetch(&path, folder))).await?;
+    fetched.map(drop).map_err(|error| error.to_string())
+}
+
+struct Source {
+    client: PeerRecordClient<PeerChannel>,
+    copy_of: u64,
+}
+
+impl Source {
+    async fn list(&mut self) -> Result<RecordFilesResponse, CopyError> {
+        let listing = self.client.files(RecordFilesRequest { copy_of: self.copy_of });
+        let listing = tokio::time::timeout(LISTED_WITHIN, listing).await;
+        Ok(listing.map_err(|_| format!("no answer within {LISTED_WITHIN:?}"))??.into_inner())
+    }
+
+    /// Returns false if a file was deleted after it was listed.
+    async fn fetch_all(
+        &mut self,
+        files: &[File],
+        folder: &Path,
+        existing: Existing,
+        kept: &str,
+    ) -> Result<bool, CopyError> {
+        let mut known = listed(folder)?;
+        for File { path, size_bytes } in in_order(files) {
+            let is_known = known.remove(path).is_some_and(|bytes| bytes == *size_bytes);
+            let is_unchanged = match existing {
+                Existing::Earlier => !path.ends_with(LAST_CHECKPOINT),
+                Existing::Diverged => is_data(path),
+            };
+            if is_known && is_unchanged {
+                continue;
+            }
+            fs::create_dir_all(folder)?;
+            check_space(folder, *size_bytes)??;
+            if !self.fetch(path, folder).await? {
+                return Ok(false);
+            }
+        }
+        for gone in known.into_keys().filter(|path| path != kept) {
+            match fs::remove_file(folder.join(gone)) {
+                // An unfinished file of an earlier transfer, which this one has completed.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed?,
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns false if the other node does not have the file.
+    async fn fetch(&mut self, path: &str, folder: &Path) -> Result<bool, CopyError> {
+        let late = |_| format!("no answer within {CHUNK_WITHIN:?}");
+        let request = FetchRecordFileRequest { path: path.to_owned(), copy_of: self.copy_of };
+        let mut chunks =
+            match tokio::time::timeout(CHUNK_WITHIN, self.client.fetch_file(request)).await.map_err(late)? {
+                Err(status) if status.code() == Code::NotFound => return Ok(false),
+                answer => answer?.into_inner(),
+            };
+        let whole = folder.join(path);
+        let aside = whole.with_extension("part");
+        fs::create_dir_all(whole.parent().unwrap_or(folder))?;
+        let mut file = tokio::fs::File::create(&aside).await?;
+        while let Some(part) = tokio::time::timeout(CHUNK_WITHIN, chunks.message()).await.map_err(late)?? {
+            file.write_all(&part.chunk).await?;
+        }
+        file.flush().await?;
+        fs::rename(aside, whole)?;
+        Ok(true)
+    }
+}
+
+fn in_order(files: &[File]) -> Vec<&File> {
+    let mut files = Vec::from_iter(files.iter().filter(|file| is_below(&file.path)));
+    // Digits sort before the underscore of the last checkpoint.
+    files.sort_by_key(|file| (is_in_log(&file.path), &file.path));
+    files
+}
+
+fn is_in_log(path: &str) -> bool {
+    path.split('/').any(|part| part == DELTA_LOG)
+}
+
+/// Data files have unique names, and never change.
+pub(super) fn is_data(path: &str) -> bool {
+    path.ends_with(".parquet") && !is_in_log(path)
+}
+
+/// Whether the path stays below the folder that it is joined to.
+pub(super) fn is_below(path: &str) -> bool {
+    !path.is_empty() && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)))
+}
+
+/// Returns every file below a folder, with its size.
+pub(super) fn listed(folder: &Path) -> io::Result<BTreeMap<String, u64>> {
+    let (mut files, mut folders) = (BTreeMap::new(), vec![PathBuf::new()]);
+    while let Some(below) = folders.pop() {
+        let entries = match fs::read_dir(folder.join(&below)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            let path = below.join(entry.file_name());
+            match entry.metadata() {
+                Ok(found) if found.is_dir() => folders.push(path),
+                Ok(found) => drop(files.insert(path.to_string_lossy().into_owned(), found.len())),
+                // The file was deleted in the meantime.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_files_come_before_the_log_that_names_them() {
+        let expected = [
+            "a/part-1.parquet",
+            "b/part-0.parquet",
+            "a/_delta_log/09.json",
+            "a/_delta_log/10.checkpoint.parquet",
+            "a/_delta_log/10.json",
+            "a/_delta_log/_last_checkpoint",
+        ];
+        let files = Vec::from_iter(
+            expected.iter().rev().map(|path| File { path: (*path).to_owned(), size_bytes: 1 }),
+        );
+        assert_eq!(Vec::from_iter(in_order(&files).iter().map(|file| &file.path)), expected);
+        assert_eq!(expected.map(is_data), [true, true, false, false, false, false]);
+    }
+
+    #[test]
+    fn only_files_of_tables_are_given_away() {
+        for (path, is_one) in [
+            ("churn/part-0.parquet", true),
+            ("churn/_delta_log/00000000000000000000.json", true),
+            ("../journal/1", false),
+            ("/etc/passwd", false),
+            ("churn/../../secret", false),
+            ("", false),
+        ] {
+            assert_eq!(is_below(path), is_one, "{path}");
+        }
+    }
+}

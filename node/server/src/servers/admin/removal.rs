@@ -1,0 +1,255 @@
+//! `starling node remove`: has a running node hand over its data, finds out what would still be lost, and removes it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_api::protocol::{REMOVAL, REMOVAL_GOES_ON, REMOVAL_LOSES_DATA, REMOVAL_WITHOUT_FLAG};
+use starling_control::inference_log::LogHoldings;
+use starling_control::peer_health::{obstacle, staying, while_healthy};
+use starling_domain::handover::HANDOVER_SINCE;
+use starling_domain::members::check_removal;
+use starling_domain::{Command, MemberCommand, NodeId, Rejection};
+use starling_proto::admin::{RemoveNodeRequest, WriteResponse};
+use starling_proto::peer::HandOverRequest;
+use starling_raft::cluster_node::{ClusterNode, LastCopy};
+use starling_raft::consensus::ProposeError;
+use starling_raft::membership::remove_lost;
+use tonic::Status;
+use tonic::metadata::MetadataValue;
+
+use super::other_nodes::client;
+use super::pages::of_cluster;
+use super::writes::{AdminWrite, answer, submit};
+use super::{Caller, request_id};
+use crate::servers::errors::{propose_status, read_status};
+use crate::servers::node::RunningNode;
+use crate::servers::removals::RemovalKey;
+use crate::servers::{Node, handover};
+
+/// Most models or versions that a message lists.
+const NAMED_MAX: usize = 5;
+/// Raft's status follows a change of the voters within this time.
+const VOTERS_KNOWN_WITHIN: Duration = Duration::from_secs(1);
+
+/// The data that only a member may have.
+#[derive(Debug, Clone, Default)]
+struct Holdings {
+    log: LogHoldings,
+    /// The versions whose files no other running member has, as `model label`.
+    versions: Vec<String>,
+    /// The range of events that no other voter has; empty if there is none.
+    events: String,
+}
+
+pub(super) async fn remove(
+    node: Arc<Node>,
+    caller: Caller,
+    request: RemoveNodeRequest,
+) -> Result<WriteResponse, Status> {
+    let (member, request_id) = (NodeId::new(request.node_id), request_id(&request.request_id)?);
+    let (key, deadline) = ((request_id, member), tokio::time::Instant::now() + caller.timeout * 19 / 20);
+    if !caller.models.are_all() {
+        caller.models.check("")?;
+    }
+    if !node.removals.has(key) {
+        // A node must not stop serving for a removal that will be refused.
+        let applied = node.running()?.consensus.linearize(caller.timeout * 9 / 10).await;
+        let state = applied.map_err(|error| read_status(&error))?.state;
+        let (needed, current) = (HANDOVER_SINCE, state.cluster.feature_level);
+        let refuse = |rejection| propose_status(&ProposeError::Rejected(rejection));
+        if state.members.was_removed(member) {
+            let command = Command::Member(MemberCommand::Remove { node_id: member });
+            return Ok(answer(&submit(&node, &caller, AdminWrite { request_id, command }).await?));
+        }
+        check_removal(&state, member).map_err(refuse)?;
+        let running = node.running()?;
+        let successors =
+            staying(&state, &running.peers.health().borrow(), running.consensus.node_id(), member);
+        if successors.is_empty() && running.consensus.status().voters == [member] {
+            return Err(only_voter(member));
+        }
+        if request.if_safe && current < needed {
+            return Err(refuse(Rejection::FeatureNotEnabled { needed, current }));
+        }
+    }
+    let start = || tokio::spawn(carry_out(node.clone(), caller, key, request.if_safe));
+    tokio::time::timeout_at(deadline, node.removals.join(key, start)).await.unwrap_or_else(|_| {
+        let text = format!("node {member} is still handing over its data; its removal goes on, and `starling get nodes` shows when it is done");
+        Err(marked(Status::deadline_exceeded(text), REMOVAL_GOES_ON))
+    })
+}
+
+async fn carry_out(
+    node: Arc<Node>,
+    caller: Caller,
+    (request_id, member): RemovalKey,
+    if_safe: bool,
+) -> Result<WriteResponse, Status> {
+    let running = node.running()?;
+    let copies = of_cluster(running, ClusterNode::last_copies).await?;
+    let LastCopy { events, is_confirmed } = copies.wait_for_copies(member, caller.timeout / 2).await;
+    if is_confirmed && !events.is_empty() {
+        return Err(Status::failed_precondition(format!(
+            "node {member} has {events}, which no other voter has copied yet; try again when `starling status` no longer shows historyIncomplete"
+        )));
+    }
+    let handed_over = hand_over(&node, member, if_safe).await;
+    let state = running.consensus.linearize(caller.timeout).await.map_err(|error| read_status(&error))?.state;
+    let mut holdings = Holdings { log: running.record.holdings_of(member).await?, ..Holdings::default() };
+    if !events.is_empty() {
+        holdings.events = events.to_string();
+    }
+    if !matches!(handed_over, Some(Ok(()))) {
+        let health = running.peers.health().borrow().clone();
+        let lacked =
+            copies.files_lacked_by(&staying(&state, &health, running.consensus.node_id(), member)).await;
+        let versions =
+            state.models.iter().flat_map(|model| model.versions.values().map(move |it| (model, it)));
+        let lacking = versions.filter(|(_, version)| lacked.contains(&version.digest));
+        holdings.versions =
+            lacking.map(|(model, version)| format!("{} {}", model.name, version.label)).collect();
+    }
+    let mut risks = at_risk(member, &holdings);
+    risks.extend(
+        handed_over.clone().and_then(Result::err).map(|why| format!("its handover has failed: {why}")),
+    );
+    let notice = risks.join("; ");
+    if if_safe && !risks.is_empty() {
+        let remedy = if handed_over.is_some() { "mend that" } else { "start the node again" };
+        let text =
+            format!("{notice}. To keep the data, {remedy} and repeat the command{REMOVAL_WITHOUT_FLAG}");
+        return Err(marked(Status::failed_precondition(text), REMOVAL_LOSES_DATA));
+    }
+    // The node ends with its removal, and no other node could then be given a vote.
+    let mut status = running.consensus.watch_status();
+    let has_other_voter = async { status.wait_for(|status| status.voters != [member]).await.is_ok() };
+    if !tokio::time::timeout(VOTERS_KNOWN_WITHIN, has_other_voter).await.unwrap_or(false) {
+        return Err(only_voter(member));
+    }
+    let command = Command::Member(match loses_rows(&holdings.log) {
+        true => remove_lost(&state, &running.peers, member),
+        false => MemberCommand::Remove { node_id: member },
+    });
+    Ok(WriteResponse { notice, ..answer(&submit(&node, &caller, AdminWrite { request_id, command }).await?) })
+}
+
+/// Returns `None` if the member is not running, or the cluster is too old for a handover.
+async fn hand_over(node: &Arc<Node>, member: NodeId, if_safe: bool) -> Option<Result<(), String>> {
+    let running = node.running().ok()?;
+    let is_reachable =
+        obstacle(&running.peers.health().borrow(), running.consensus.node_id(), member).is_none();
+    if !is_reachable || running.consensus.applied().state.cluster.feature_level < HANDOVER_SINCE {
+        return None;
+    }
+    let prepared = ask(node, running, member, false).await?;
+    if prepared.is_err() && if_safe {
+        return Some(prepared);
+    }
+    Some(prepared.and(ask(node, running, member, true).await?))
+}
+
+async fn ask(
+    node: &Arc<Node>,
+    running: &RunningNode,
+    member: NodeId,
+    is_final: bool,
+) -> Option<Result<(), String>> {
+    if member == running.consensus.node_id() {
+        return Some(handover::before_removal(node.clone(), is_final).await);
+    }
+    let mut client = client(running, member).ok()?;
+    match while_healthy(&running.peers, member, client.hand_over(HandOverRequest { is_final })).await.ok()? {
+        Ok(_) => Some(Ok(())),
+        Err(status) if status.code() == tonic::Code::Aborted => Some(Err(status.message().to_owned())),
+        // The node has just stopped, and still counts as healthy.
+        Err(_) => None,
+    }
+}
+
+fn loses_rows(log: &LogHoldings) -> bool {
+    let is_safe = log.handed_over.is_some() && (!log.needs_copy || log.newest_copy >= log.handed_over);
+    !log.models.is_empty() && !is_safe
+}
+
+/// Describes each kind of data that the removal of the member may lose.
+fn at_risk(member: NodeId, Holdings { log, versions, events }: &Holdings) -> Vec<String> {
+    let mut risks = Vec::new();
+    if loses_rows(log) {
+        let why = match log.handed_over {
+            None => format!("node {member} has not handed over its inference log"),
+            Some(_) => format!("no running node has the inference log that node {member} has handed over"),
+        };
+        risks.push(format!("{why}, so logged predictions and labels of {} may be lost", listed(&log.models)));
+    }
+    if !versions.is_empty() {
+        risks.push(format!(
+            "no other running node has the files of {}; they may be lost with node {member}",
+            listed(versions)
+        ));
+    }
+    if !events.is_empty() {
+        risks.push(format!("no reachable voter has {events}; they may be lost with node {member}"));
+    }
+    risks
+}
+
+fn listed<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    let mut names = names.into_iter().map(String::as_str);
+    let first = Vec::from_iter(names.by_ref().take(NAMED_MAX)).join(", ");
+    match names.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}
+
+fn only_voter(member: NodeId) -> Status {
+    Status::failed_precondition(format!(
+        "node {member} has the only vote; make sure that another node without `non_voting` is running, and stop node {member} with SIGTERM before you remove it"
+    ))
+}
+
+fn marked(mut status: Status, value: &'static str) -> Status {
+    status.metadata_mut().insert(REMOVAL, MetadataValue::from_static(value));
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_domain::CopyStamp;
+
+    use super::*;
+
+    #[test]
+    fn rows_are_safe_once_they_are_handed_over_to_a_running_node_or_a_bucket() {
+        let stamp = |boot| Some(CopyStamp { boot, ..CopyStamp::default() });
+        for (logs, handed_over, needs_copy, newest_copy, is_lost) in [
+            (false, None, true, None, false),
+            (true, None, true, stamp(9), true),
+            (true, None, false, None, true),
+            (true, stamp(2), false, None, false),
+            (true, stamp(2), true, None, true),
+            (true, stamp(2), true, stamp(1), true),
+            (true, stamp(2), true, stamp(2), false),
+        ] {
+            let models = logs.then(|| "churn".to_owned()).into_iter().collect();
+            let log = LogHoldings { models, handed_over, needs_copy, newest_copy };
+            assert_eq!(loses_rows(&log), is_lost, "{log:?}");
+        }
+    }
+
+    #[test]
+    fn each_kind_of_loss_is_named() {
+        assert!(at_risk(NodeId::new(7), &Holdings::default()).is_empty());
+        let log = LogHoldings { models: ('a'..='g').map(String::from).collect(), ..LogHoldings::default() };
+        let holdings =
+            Holdings { log, versions: vec!["churn v1".to_owned()], events: "events 3 to 9".to_owned() };
+        assert_eq!(
+            at_risk(NodeId::new(7), &holdings),
+            [
+                "node 7 has not handed over its inference log, so logged predictions and labels of a, b, c, d, e and 2 more may be lost",
+                "no other running node has the files of churn v1; they may be lost with node 7",
+                "no reachable voter has events 3 to 9; they may be lost with node 7",
+            ]
+        );
+    }
+}

@@ -1,0 +1,215 @@
+//! Hands the data that only this node has to the members that stay: at every orderly stop, because a node cannot tell
+//! a restart from a replacement, and before `starling node remove`.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use starling_control::inference_log::HandoverError;
+use starling_control::peer_health::staying;
+use starling_domain::NodeId;
+use starling_domain::handover::HANDOVER_SINCE;
+use starling_raft::consensus::Consensus;
+use starling_raft::test_speedup::shortened;
+
+use super::node::{Node, RunningNode};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// Shortest time without a quorum after which a stopping node gives up. An election takes less.
+const QUORUM_AWAITED_MIN: Duration = Duration::from_secs(2);
+/// A node that has stopped serving for its removal starts again if it is still a member after this time.
+const REMOVED_WITHIN: Duration = Duration::from_secs(30);
+
+/// Why a node hands over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Departure {
+    /// It remains a member.
+    Stop,
+    /// It is non-voting, and removes itself.
+    Leave,
+    /// `starling node remove`.
+    Removal,
+}
+
+impl Departure {
+    /// Whether the inference log is handed over. A stop skips that if it could not succeed, as when a whole cluster stops.
+    pub fn includes_log(self, running: &RunningNode) -> bool {
+        let can_announce = running.consensus.applied().state.cluster.feature_level >= HANDOVER_SINCE;
+        let has_custodian = !custodians(running).is_empty();
+        match self {
+            Self::Stop => can_announce && has_custodian && running.record.has_data(),
+            Self::Leave => true,
+            // Other nodes may have tables, and cannot tell that this one has none.
+            Self::Removal => has_custodian || running.record.has_data(),
+        }
+    }
+}
+
+fn custodians(running: &RunningNode) -> Vec<NodeId> {
+    let (me, health) = (running.consensus.node_id(), running.peers.health().borrow().clone());
+    staying(&running.consensus.applied().state, &health, me, me)
+}
+
+/// Copies model files and the inference log while the node still serves.
+pub async fn prepare(running: &RunningNode, departure: Departure) -> Result<(), String> {
+    let custodians = custodians(running);
+    if departure != Departure::Removal && (custodians.is_empty() || !running.consensus.status().has_quorum) {
+        return Ok(());
+    }
+    let copies = running.cluster.read().await.as_ref().map(|cluster| cluster.last_copies());
+    let copies = copies.ok_or("the node has stopped")?;
+    let log = async {
+        if departure.includes_log(running) && running.record.has_data() {
+            running.record.copy_ahead().await.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    };
+    let (files, log) = tokio::join!(Box::pin(copies.copy_files(&custodians)), Box::pin(log));
+    files.and(log)
+}
+
+/// Gives up leadership, the vote if the other voters need it, and the models that only this node has loaded, while it
+/// still serves.
+pub async fn give_up_work(running: &RunningNode, limit: Duration) {
+    let vote = async {
+        if let Some(cluster) = running.cluster.read().await.as_ref() {
+            cluster.hand_over(limit).await;
+        }
+    };
+    tokio::join!(Box::pin(vote), Box::pin(running.inference.hand_over_models(limit)));
+}
+
+/// Ends jobs, streams and controllers, answers the open requests and refuses new ones.
+pub async fn stop_serving(running: &RunningNode, timeout: Duration) {
+    running.rollouts.stop();
+    running.resources.stop();
+    running.inference.shutdown(timeout).await;
+}
+
+/// Hands over feedback and the rest of the inference log, after [`stop_serving`]. Only a restart undoes this.
+pub async fn finish(node: &Node, departure: Departure, limit: Duration) -> Result<(), String> {
+    let running = node.running().map_err(|starting| starting.to_string())?;
+    let cluster = running.cluster.read().await;
+    let cluster = cluster.as_ref().ok_or("the node has stopped")?;
+    let patience = QUORUM_AWAITED_MIN.max(node.settings.election_timeout_max * 2);
+    let time = TimeLimit { consensus: &running.consensus, deadline: Instant::now() + limit, patience };
+    let is_hopeless = || {
+        departure == Departure::Stop
+            && (custodians(running).is_empty() || !running.consensus.status().has_quorum)
+    };
+    let feedback = async {
+        if is_hopeless() {
+            return Ok(());
+        }
+        let attempt = || async {
+            let handed_over = time.with_quorum(running.feedback.hand_over(cluster)).await;
+            handed_over.map_err(if is_hopeless() { HandoverError::Blocked } else { HandoverError::Failed })
+        };
+        time.repeat(attempt).await
+    };
+    let log = async {
+        if !departure.includes_log(running) {
+            return Ok(());
+        }
+        // A shared `record_place` can be written without a quorum.
+        let stamp = time.repeat(|| running.record.hand_over()).await?;
+        if departure != Departure::Leave {
+            let announce = || time.with_quorum(running.record.announce_handover(stamp));
+            time.repeat(|| async { announce().await.map_err(HandoverError::Failed) }).await?;
+        }
+        Ok::<_, String>(())
+    };
+    match tokio::join!(Box::pin(feedback), Box::pin(log)) {
+        (Ok(()), Ok(())) if departure == Departure::Leave => {
+            Box::pin(time.with_quorum(cluster.leave(time.deadline.saturating_duration_since(Instant::now()))))
+                .await
+        }
+        (Ok(()), Ok(())) => Ok(()),
+        (Err(reason), _) => Err(format!("its feedback was not handed over: {reason}")),
+        (_, Err(reason)) => Err(format!("its logged predictions were not handed over: {reason}")),
+    }
+}
+
+/// The part of a removal that runs on the node itself. Once `is_final` has begun, it goes on without its caller.
+pub(super) async fn before_removal(node: Arc<Node>, is_final: bool) -> Result<(), String> {
+    let running = node.running().map_err(|starting| starting.to_string())?;
+    if !is_final {
+        return prepare(running, Departure::Removal).await;
+    }
+    let (control, grace) = (node.control.clone(), node.settings.shutdown_grace);
+    let task = control.spawn(async move {
+        tracing::info!("this node is being removed: it stops serving, and hands over its data");
+        node.leave();
+        if let Ok(running) = node.running() {
+            give_up_work(running, grace / 2).await;
+            stop_serving(running, grace / 2).await;
+        }
+        let finished = finish(&node, Departure::Removal, grace).await;
+        tokio::spawn(async move {
+            tokio::time::sleep(shortened(REMOVED_WITHIN)).await;
+            node.was_not_removed.cancel();
+        });
+        finished
+    });
+    task.await.map_err(|panic| panic.to_string())?
+}
+
+/// Gives a node that has carried out its own removal the time to answer the call, before its process ends.
+pub async fn answer_own_removal(node: &Node) {
+    let Ok(running) = node.running() else { return };
+    let deadline = Instant::now() + QUORUM_AWAITED_MIN;
+    let mut is_open = node.removals.includes(running.consensus.node_id());
+    // One more pause follows the result, in which the response is sent.
+    while is_open && Instant::now() < deadline {
+        is_open = node.removals.includes(running.consensus.node_id());
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Ends the steps of a handover at a deadline, or early if there is no quorum, as when a whole cluster stops.
+struct TimeLimit<'a> {
+    consensus: &'a Consensus,
+    deadline: Instant,
+    /// How long the quorum may be missing.
+    patience: Duration,
+}
+
+impl TimeLimit<'_> {
+    /// Repeats a step until it succeeds or is blocked, the time is over, or it has failed without a quorum.
+    async fn repeat<T, F: Future<Output = Result<T, HandoverError>>>(
+        &self,
+        step: impl Fn() -> F,
+    ) -> Result<T, String> {
+        let (began, mut reason) = (Instant::now(), "`shutdown_grace` is over".to_owned());
+        loop {
+            match tokio::time::timeout_at(self.deadline.into(), step()).await {
+                Ok(Ok(done)) => return Ok(done),
+                Ok(Err(HandoverError::Blocked(why))) => return Err(why),
+                Ok(Err(HandoverError::Failed(why))) => reason = why,
+                Err(_) => return Err(reason),
+            }
+            let is_hopeless = began.elapsed() >= self.patience && !self.consensus.status().has_quorum;
+            if is_hopeless || Instant::now() + RETRY_PAUSE >= self.deadline {
+                return Err(reason);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Runs a step that waits for the Raft log, until the quorum has been missing for too long.
+    async fn with_quorum<E: Display>(&self, step: impl Future<Output = Result<(), E>>) -> Result<(), String> {
+        let lost = async {
+            let mut seen = Instant::now();
+            while seen.elapsed() < self.patience {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                if self.consensus.status().has_quorum {
+                    seen = Instant::now();
+                }
+            }
+        };
+        tokio::select! {
+            done = step => done.map_err(|error| error.to_string()),
+            () = lost => Err("the cluster has no quorum".to_owned()),
+        }
+    }
+}

@@ -1,0 +1,204 @@
+"""Machines are replaced and removed: logged rows, labels and model files stay, or their loss is named."""
+
+import json
+import os
+import pty
+import re
+import subprocess
+import tempfile
+import unittest
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import onnx_file
+import pyarrow.parquet
+
+from node import BINARY, Node, eventually
+from sampling import not_in_sample
+
+FLAGS = ["--record-interval", "1h"]
+MODEL = onnx_file.identity([("x", "score", "FP64", [-1])])
+LOGGED = {"capture": {}, "passThrough": ["who"], "quality": {"labels": "feedback", "score": "score"}}
+
+
+class Cluster(unittest.TestCase):
+    def begin(self, count, *flags):
+        self.flags, self.nodes, self.logged = [*FLAGS, *flags], [], []
+        for _ in range(count):
+            self.join()
+        self.nodes[0].serve("m", "v1", MODEL)
+        self.nodes[0].apply("Model", "m", LOGGED)
+        return list(self.nodes)
+
+    def join(self):
+        node = Node(*self.flags, *(["--join", self.nodes[-1].peer] if self.nodes else []))
+        self.addCleanup(node.stop)
+        self.nodes.append(node)
+        return node
+
+    def log_on(self, node, rows=1):
+        """Sends a request and its label to the node."""
+        # The read returns when the node has all writes.
+        node.run("get", "models")
+        who = f"person-{len(self.logged)}"
+        answer = lambda: node.post("/v1/models/m:predict", [{"x": row / rows, "who": who} for row in range(rows)])
+        _, headers, _ = eventually("it answers", lambda: (said := answer())[0] == 200 and said)
+        status, _, text = node.post("/v1/feedback", {"decision": headers["x-starling-decision"], "row": 0, "label": "1"})
+        self.assertEqual(status, 200, text)
+        self.logged.append(who)
+        return who
+
+    def ask(self, node, sql="SELECT DISTINCT kept.who AS who FROM m"):
+        """Returns the sorted values of the first column, and the notes."""
+        done = node.attempt("query", sql, "-o", "json")
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return sorted(next(iter(row.values())) for row in json.loads(done.stdout or "[]")), done.stderr
+
+    def remove(self, node, *flags, by=None):
+        self.nodes = [other for other in self.nodes if other is not node]
+        return (by or self.nodes[0]).attempt("node", "remove", node.node_id(), *flags)
+
+    def assert_removed_without_loss(self, done):
+        self.assertEqual((done.returncode, done.stderr), (0, ""))
+
+
+class Replacements(Cluster):
+    def replace_all(self, *flags):
+        stopped, removed, own_client = self.begin(3, *flags)
+        for old in (stopped, removed, own_client):
+            self.join()
+            for node in self.nodes:
+                self.log_on(node)
+            if old is stopped:
+                old.end()
+            self.assert_removed_without_loss(self.remove(old, "--if-safe", by=old if old is own_client else None))
+            eventually("it has ended", lambda old=old: not old.is_running())
+        for node in self.nodes:
+            self.assertEqual(self.ask(node), (sorted(self.logged), ""))
+        self.assertEqual(self.ask(self.nodes[0], "SELECT count(*) FROM labels"), ([len(self.logged)], ""))
+
+    def test_rows_and_labels_outlive_all_machines_and_are_erased_from_every_copy(self):
+        self.replace_all()
+        self.nodes[0].run("forget", "m", "--where", f"kept.who = '{self.logged.pop(0)}'")
+        in_copies = set()
+        for node in self.nodes:
+            tables = map(pyarrow.parquet.read_table, (node.data / "record").glob("*/*/m/*.parquet"))
+            found = {row["who"] for table in tables if "kept" in table.schema.names for row in table["kept"].to_pylist()}
+            self.assertNotIn("person-0", found)
+            in_copies |= found
+        self.assertIn("person-1", in_copies)
+        self.assertEqual(self.ask(self.join()), (sorted(self.logged), ""))
+
+    @not_in_sample
+    def test_with_a_shared_place_the_journals_are_written_to_it(self):
+        self.replace_all("--record-place", self.enterContext(tempfile.TemporaryDirectory()))
+
+    def test_the_last_node_gets_the_only_vote_and_the_files_of_idle_versions(self):
+        (first,) = self.begin(1)
+        first.serve("idle", "v1", unused := onnx_file.identity([("a", "b", "FP32", [-1])]))
+        first.apply("Model", "idle", {"placement": {"replicas": 1, "idle": "1s"}})
+        self.addCleanup((non_voting := Node("--non-voting", "--join", first.peer)).stop)
+        self.assertIn("has the only vote", non_voting.attempt("node", "remove", first.node_id()).stderr)
+        second = self.join()
+        self.assert_removed_without_loss(self.remove(first, "--if-safe"))
+        eventually("it has ended", lambda: not first.is_running())
+        second.run("model", "pull", "idle", "--to", pulled := second.data / "pulled.onnx")
+        self.assertEqual(pulled.read_bytes(), unused)
+
+    @not_in_sample
+    def test_a_long_handover_outlasts_the_call_and_a_node_that_is_not_removed_serves_again(self):
+        first, old = self.begin(2, "--admin-timeout", "2s")
+        self.log_on(old)
+        # Each transfer fetches a file of this name again, and waits for the pipe.
+        pipe = old.data / "record/tables/_slow/_last_checkpoint"
+        pipe.parent.mkdir(parents=True)
+        os.mkfifo(pipe)
+        with ThreadPoolExecutor() as pool:
+            removal = pool.submit(first.attempt, "node", "remove", old.node_id(), "--if-safe")
+            with pipe.open("wb"):
+                # The command goes on for longer than a call may take.
+                self.assertRaises(TimeoutError, removal.result, 3)
+                self.log_on(old)
+            eventually("it stops serving", lambda: old.ask("GET", "/readyz", port="metrics")[0] != 200)
+            with pipe.open("wb"):
+                (aside := old.data / "record/journal/0000000001-0000000099.aside").touch()
+                pipe.unlink()
+            refused = removal.result()
+        self.assertIn("has predictions that fit into no table", refused.stderr)
+        aside.unlink()
+        eventually("it has started again", lambda: "it restarts" in old.log(), 60)
+        eventually("it is back", lambda: self.ask(first) == (self.logged, ""), 60)
+        self.assert_removed_without_loss(self.remove(old, "--if-safe"))
+
+
+class Losses(Cluster):
+    def answer_at_a_terminal(self, node, by, answer):
+        ours, theirs = pty.openpty()
+        self.addCleanup(os.close, ours)
+        command = [BINARY, "--server", by.server, "node", "remove", str(node.node_id())]
+        with subprocess.Popen(command, stdin=theirs, stderr=theirs, stdout=subprocess.DEVNULL) as process:
+            os.close(theirs)
+            shown = b""
+            while b"[y/N]" not in shown:
+                shown += os.read(ours, 4_096)
+            os.write(ours, answer)
+        return process.returncode, " ".join(shown.decode().split())
+
+    def test_a_loss_is_named_before_the_removal_and_by_every_later_question(self):
+        first, second, lost = self.begin(3)
+        self.log_on(first, rows=300)
+        self.log_on(lost)
+        # The handover of an orderly stop no longer counts once the node logs again.
+        lost.end()
+        lost.start_again()
+        self.log_on(lost)
+        lost.kill()
+        risk = f"node {lost.node_id()} has not handed over its inference log, so logged predictions and labels of m may be lost"
+
+        refused = self.remove(lost, "--if-safe")
+        self.assertEqual(refused.returncode, 5)
+        self.assertIn(f"{risk}. To keep the data, start the node again", " ".join(refused.stderr.split()))
+        code, shown = self.answer_at_a_terminal(lost, first, b"n\n")
+        self.assertEqual((code, risk in shown), (1, True), shown)
+        form = {"content-type": "application/x-www-form-urlencoded", "sec-fetch-site": "same-origin"}
+        status, _, page = first.ask("POST", f"/ui/nodes/{lost.node_id()}/remove", f"request={uuid.uuid4()}", form)
+        self.assertEqual((status, risk in page.decode(), "Remove anyway" in page.decode()), (409, True, True), page)
+
+        removed = self.remove(lost)
+        self.assertEqual((removed.returncode, risk in " ".join(removed.stderr.split())), (0, True), removed.stderr)
+        note = rf"between \S+ and \S+ may be missing, because node {lost.node_id()} was removed"
+        for node in (first, second):
+            rows, notes = self.ask(node)
+            self.assertEqual(rows, self.logged[:2])
+            self.assertRegex(" ".join(notes.split()), note)
+        quality = json.loads(second.run("quality", "m", "-o", "json"))
+        self.assertRegex(" ".join(quality["notes"]), note)
+        self.assertFalse(quality.get("is_incomplete"), "gates would wait for rows that never come")
+        self.log_on(first, rows=300)
+        reference = first.data / "reference.csv"
+        reference.write_text("x\n" + "".join(f"{row / 300}\n" for row in range(300)))
+        drift = second.attempt("drift", "m", "--reference", reference, "--no-save")
+        self.assertRegex(" ".join((drift.stdout + drift.stderr).split()), note)
+        first.serve("later", "v1", MODEL)
+        first.apply("Model", "later", {"capture": {}})
+        eventually("it logs", lambda: first.post("/v1/models/later:predict", {"x": 1}) and first.attempt("query", "SELECT 1 FROM later").returncode == 0)
+        self.assertEqual(self.ask(first, "SELECT count(*) FROM later")[1], "")
+
+    def test_a_node_that_the_cluster_removes_is_a_loss_unless_it_has_handed_over(self):
+        first, stopped = self.begin(2, "--forget-after", "1s")
+        is_alone = lambda: len(json.loads(first.run("get", "nodes", "-o", "json"))) == 1
+        self.log_on(stopped)
+        stopped.end()
+        eventually("it is removed", is_alone, 60)
+        self.assertEqual(self.ask(first), (self.logged, ""))
+        self.nodes = [first]
+        self.log_on(killed := self.join())
+        killed.kill()
+        eventually("it is removed", is_alone, 60)
+        rows, notes = self.ask(first)
+        self.assertEqual(rows, self.logged[:1])
+        self.assertTrue(re.search(rf"before \S+ may be missing, because node {killed.node_id()}", " ".join(notes.split())), notes)
+
+
+if __name__ == "__main__":
+    unittest.main()
