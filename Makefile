@@ -196,7 +196,7 @@ soak: build packages-interop $(REDIS) ## Check that memory, threads, files and j
 	$(TEST_ENVIRONMENT) python3 tests/interop/soak.py --minutes $(MINUTES)
 
 .PHONY: life
-life: build packages-interop $(REDIS) ## Check every answer through seeded releases, restarts and erasures (SEEDS=1-10 EVENTS=2,5 SHRINK=1)
+life: build packages-interop $(REDIS) ## Check every answer through seeded releases, erasures and changes of machines (SEEDS=1-10 EVENTS=2,5 SHRINK=1)
 	@tests/interop/kafka.sh fetch
 	cd tests/interop && $(TEST_ENVIRONMENT) python3 -m life --seeds $(if $(filter file,$(origin SEEDS)),1-10,$(SEEDS)) $(if $(EVENTS),--events $(EVENTS)) \
 	    $(if $(filter-out 0,$(SHRINK)),--shrink)

@@ -233,6 +233,8 @@ auto.create.topics.enable=false
         self._run("crash", self._folder.name)
 
     def stop(self):
+        # The client would go on connecting to the port.
+        self.admin = None
         self.crash()
         self._folder.cleanup()
 

@@ -22,7 +22,7 @@ parser.add_argument("--shrink", action="store_true", help="repeat a failing life
 options, report, failed = parser.parse_args(), functools.partial(print, flush=True), []
 for seed in options.seeds:
     report(f"seed {seed}")
-    plan = draw_plan(seed)
+    plan = draw_plan(seed, is_long=True)
     chosen = [event for event in plan.events if not options.events or event.number in options.events]
     try:
         live(dataclasses.replace(plan, events=tuple(chosen)), report)

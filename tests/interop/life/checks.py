@@ -22,13 +22,15 @@ def letters(name):
     return re.sub("[^a-z0-9]", "", name.lower())
 
 
-def complete_query(node, sql):
-    """A query notes the nodes whose rows it lacks, as it does for a moment after a restart."""
+def complete_query(world, node, sql):
+    """A query notes the nodes whose rows it lacks: for a moment after a restart, and for ever after a loss."""
 
     def attempt():
         done = node.attempt("query", sql, "-o", "json")
         require(done.returncode == 0, "`query` works", sql, done.stderr)
-        return None if "missing" in done.stderr else [json.loads(done.stdout or "[]")]
+        notes, losses = re.subn(r"may be missing, because node \d+ was removed", "", " ".join(done.stderr.split()))
+        require(losses == world.has_lost_node, "a query names a loss, and only a loss", sql, done.stderr)
+        return None if "missing" in notes else [json.loads(done.stdout or "[]")]
 
     return eventually("a query reaches all nodes", attempt, 60)[0]
 
@@ -39,11 +41,21 @@ def logged_value(logged, field):
     return values[0] if values else None
 
 
+def same_log_everywhere(world):
+    """Every node finds the same rows, and among them each one that cannot have been lost."""
+    sql = " UNION ALL ".join(f"SELECT kept.ref AS ref FROM {name} WHERE outcome = 'OK'" for name in world.models)
+    first, *others = (sorted(row["ref"] for row in complete_query(world, node, sql)) for node in world.nodes)
+    answered = [item for model in world.models.values() for item in model.answered.items()]
+    lacking = {ref for ref, one in answered if one.copies_min} - set(first)
+    require(not lacking, "the log outlives the machine that has written it", len(lacking), sorted(lacking)[:5])
+    require(all(other == first for other in others), "every node has the same log", len(first), *map(len, others))
+
+
 def inference_log(world, model, draw):
     """The log has each answered row with its values, and a replay gives the libraries' answers."""
     node, by_ref = draw.choice(world.nodes), defaultdict(list)
     columns = "kept.ref AS ref, decision, version, outputs.output AS output, inputs.*"
-    for logged in complete_query(node, f"SELECT {columns} FROM {model.name} WHERE outcome = 'OK'"):
+    for logged in complete_query(world, node, f"SELECT {columns} FROM {model.name} WHERE outcome = 'OK'"):
         by_ref[logged["ref"]].append(logged)
     unknown = by_ref.keys() - model.answered.keys()
     require(not unknown, "the log has only answered rows that are not forgotten", model.name, sorted(unknown)[:5])
@@ -91,7 +103,7 @@ def privacy(world, draw):
     node, backup = draw.choice(world.nodes), world.folder / f"backup-{world.number()}.tar"
     world.run("cluster", "backup", backup, node=node)
     places = files(*world.directories) | {"backup": text_of(backup.read_bytes())}
-    places |= {name: json.dumps(complete_query(node, f"SELECT * FROM {name}")) for name in world.models}
+    places |= {name: json.dumps(complete_query(world, node, f"SELECT * FROM {name}")) for name in world.models}
     for path in [
         "/metrics",
         "/ui/",

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from life import checks, traffic
 from life.models import SPELLINGS, changed_inputs
-from life.world import require, side_by_side
+from life.world import NODES_AT_FIRST, require, side_by_side
 from node import eventually
 
 NODES_MAX = 4
@@ -21,6 +21,7 @@ TEMPLATE = {
 # The manual lets a kill lose the log rows of the last 10 ms. A busy machine stretches those.
 LOSS_SECONDS = 1
 REJECTED, ROLLED_BACK = 5, 7
+REMOVALS = ("replace", "scale_in", "kill_and_join")
 
 
 def create(world, model, draw):
@@ -214,6 +215,73 @@ def join(world, _, draw):
     return world.nodes[-1].data.name
 
 
+def take_node(world, draw):
+    """Chooses a node that callers stop using, and has it log rows that no query has copied."""
+    node = draw.choice(world.nodes)
+    for model in world.models.values():
+        traffic.by_json(world, model, node, draw)
+    world.nodes.remove(node)
+    return node
+
+
+def remove(world, node, draw):
+    """Returns the warnings."""
+    done = draw.choice(world.nodes).attempt("node", "remove", node.node_id())
+    require(done.returncode == 0, "`node remove` works", done.stderr)
+    eventually("a removed node ends", lambda: not node.is_running(), 60)
+    world.directories.remove(node.data)
+    return done.stderr
+
+
+def retire(world, draw, way):
+    node = take_node(world, draw)
+    with under_traffic(world, list(world.models.values()), draw, may_repeat=True):
+        if "drained" in way:
+            world.run("node", "drain", node.node_id())
+        if "stopped" in way:
+            node.end()
+            require(node.exit_code() == 0, "a node stops in order", node.log())
+        warnings = remove(world, node, draw)
+        require(not warnings, "a node that leaves in order loses nothing", warnings)
+    return f"{node.data.name}, {way}"
+
+
+def replace(world, _, draw):
+    """As the guide says."""
+    world.start_node()
+    checks.clean_status(world)
+    return retire(world, draw, "stopped")
+
+
+def scale_in(world, _, draw):
+    if len(world.nodes) == NODES_AT_FIRST:
+        world.start_node()
+    checks.clean_status(world)
+    return retire(world, draw, draw.choice(["running", "running", "drained", "drained and stopped"]))
+
+
+def kill_and_join(world, _, draw):
+    """A replacement joins while the killed node's transaction still blocks the offsets of the stream."""
+    checks.clean_status(world)
+    pause, own = draw.uniform(5, 20), random.Random(draw.random())
+    # The queries copy all earlier rows, so only later ones may be lost.
+    checks.same_log_everywhere(world)
+    copied_at, node = time.monotonic(), take_node(world, draw)
+    is_caught = world.stream.pause_in_transaction(node, own)
+    node.kill()
+    time.sleep(pause)
+    world.start_node()
+    world.stream.send(own, is_calm=False, count=100)
+    world.stream.receive(may_repeat=True)
+    for answered in [answered for model in world.models.values() for answered in model.answered.values()]:
+        if answered.node in (node, None) and answered.at > copied_at:
+            answered.copies_min = 0
+    warnings = remove(world, node, draw)
+    require("may be lost" in " ".join(warnings.split()), "`node remove` names a loss", warnings)
+    world.has_lost_node = True
+    return f"{node.data.name} {'in' if is_caught else 'outside'} a transaction, and a join after {pause:.0f} s"
+
+
 def job(world, model, draw):
     return traffic.by_job(world, model, draw.choice(world.nodes), draw)
 
@@ -241,7 +309,7 @@ def weeks(world, *_):
 
 
 EVENTS = {it.__name__: it for it in (push, release, apply, route, rollback, delete, recreate, forget)}
-EVENTS |= {it.__name__: it for it in (restart, kill, join, job, audit, weeks)}
+EVENTS |= {it.__name__: it for it in (restart, kill, join, replace, scale_in, kill_and_join, job, audit, weeks)}
 
 
 def between_events(world, event, draw):
@@ -250,7 +318,7 @@ def between_events(world, event, draw):
     for node in world.nodes:
         routes = world.routes(node)
         require(routes == expected, "a route changes only when it is asked to", json.dumps(routes), expected)
-    is_about_nodes = event is None or event.kind in ("restart", "kill", "join")
+    is_about_nodes = event is None or event.kind in ("restart", "kill", "join", *REMOVALS)
     names = list(world.models) if is_about_nodes else [event.model, draw.choice(list(world.models))]
     for model in [world.models[name] for name in names]:
         for way in (traffic.by_json, traffic.by_grpc, traffic.by_json):
@@ -259,3 +327,5 @@ def between_events(world, event, draw):
             traffic.mistake(world, model, draw.choice(world.nodes), draw)
     world.stream.send(draw)
     world.stream.receive(may_repeat=is_about_nodes)
+    if event and event.kind in REMOVALS:
+        checks.same_log_everywhere(world)

@@ -9,9 +9,11 @@ from dataclasses import dataclass
 MODELS = ("compiled", "pickled", "coded", "onnx")
 # Each life has all of these, in its own order.
 KINDS = {"push": 1, "release": 2, "apply": 2, "route": 2, "rollback": 1, "delete": 1, "forget": 2, "job": 1}
-KINDS |= {"restart": 1, "kill": 1, "join": 1}
+KINDS |= {"restart": 1, "kill": 1, "replace": 1}
 # It has one of these too. Every life ends with an audit.
 RARE_KINDS = ["recreate", "audit"]
+# A long life, as `make life` draws it, also has these.
+SLOW_KINDS = ["join", "scale_in", "kill_and_join"]
 # The share of the events that are about the model with the stream, so that they meet each other.
 FOCUS = 0.75
 
@@ -46,7 +48,7 @@ class Plan:
         return random.Random(f"{self.seed} {purpose}")
 
 
-def draw_plan(seed):
+def draw_plan(seed, is_long=False):
     draw = random.Random(seed)
 
     def settings():
@@ -60,4 +62,8 @@ def draw_plan(seed):
     models = [streamed if draw.random() < FOCUS else draw.choice(MODELS) for _ in kinds]
     events = [Event(number, *event) for number, event in enumerate(zip(kinds, models, strict=True), 1)]
     events.append(Event(len(events) + 1, "weeks", streamed))
+    # The other events keep their numbers and their details, so that a long life can repeat a short one.
+    own = random.Random(f"{seed} slow events")
+    for kind in SLOW_KINDS * is_long:
+        events.insert(own.randrange(len(events)), Event(len(events) + 1, kind, streamed))
     return Plan(seed, {model: settings() for model in MODELS}, streamed, draw.random() < 0.5, tuple(events))

@@ -2,14 +2,16 @@
 
 import json
 import math
+import signal
 import struct
 import threading
 import time
+from contextlib import closing
 
 import grpc
 import numpy as np
 import pandas as pd
-from confluent_kafka import Consumer
+from confluent_kafka import Consumer, KafkaException, TopicPartition
 from tritonclient.grpc import service_pb2, service_pb2_grpc
 
 from life.models import NUMPY_TYPES, PLANS, SPELLINGS, column
@@ -21,6 +23,9 @@ FEES = [number * 2.625 for number in range(1, 13)]
 PRECISE_FEE = 1767000123.5
 TOLERANCE = 2e-3
 STREAM_SECONDS = 120
+# Enough that every node reads several.
+PARTITIONS = 12
+PAUSES_MAX = 20
 OTHER_SPELLINGS = SPELLINGS | {"ssn": ["ssn", "SSN"], "email": ["email", "Email"]}
 
 
@@ -166,18 +171,47 @@ class Stream:
 
     def __init__(self, world, model, stack):
         self._world, self.model, self._waiting = world, model, {}
-        topics = ["--from", world.kafka.topic("rows", 2), "--to", world.kafka.topic("scores")]
+        topics = ["--from", world.kafka.topic("rows", PARTITIONS), "--to", world.kafka.topic("scores")]
         world.run("run", model.name, *topics, "--keep", "ref", "--on-cluster", "--name", "stream")
         settings = {"bootstrap.servers": world.kafka.address, "group.id": "life", "fetch.wait.max.ms": 50}
         self._consumer = Consumer(settings | {"auto.offset.reset": "earliest", "isolation.level": "read_committed"})
         stack.callback(self._consumer.close)
         self._consumer.subscribe(["scores"])
 
-    def send(self, draw, is_calm=True):
-        rows = draw_rows(self._world, self.model, draw, draw.choice([1, 25]), is_calm)
+    def send(self, draw, is_calm=True, count=None):
+        rows = draw_rows(self._world, self.model, draw, count or draw.choice([1, 25]), is_calm)
         self._waiting |= {row["ref"]: (row, time.monotonic()) for row in rows}
         messages = [(row["ref"], json.dumps(written(self.model, [row], draw)[0]), {}) for row in rows]
         self._world.kafka.write("rows", messages)
+
+    def pause_in_transaction(self, node, draw):
+        """Pauses the node while its stream has offsets in a transaction, and says whether that has worked.
+
+        The stream then waits for the node to log the batch, and reading its offsets times out.
+        """
+        kafka = self._world.kafka
+        (group,) = (it.group_id for it in kafka.admin.list_consumer_groups().result(30).valid if it.group_id != "life")
+        settings = {"bootstrap.servers": kafka.address, "group.id": group, "enable.auto.commit": False}
+        partitions = [TopicPartition("rows", number) for number in range(PARTITIONS)]
+        early = settings | {"isolation.level": "read_uncommitted", "fetch.wait.max.ms": 50, "log_level": 0}
+        with closing(Consumer(settings)) as observer, closing(Consumer(early)) as reader:
+            for _ in range(PAUSES_MAX):
+                end = reader.get_watermark_offsets(TopicPartition("scores", 0), 30)[1]
+                reader.assign([TopicPartition("scores", 0, end)])
+                reader.poll(0.5)
+                sending = threading.Thread(target=self.send, args=(draw, False, 25))
+                sending.start()
+                reader.poll(10)
+                node.signal(signal.SIGSTOP)
+                sending.join()
+                try:
+                    time.sleep(0.3)
+                    observer.committed(partitions, timeout=1.5)
+                except KafkaException:
+                    return True
+                node.signal(signal.SIGCONT)
+                self.receive(may_repeat=True)
+        return False
 
     def receive(self, may_repeat=False):
         """Waits for the answers to all that was sent. If a commit has failed, the log has its batch twice."""

@@ -135,8 +135,10 @@ class World:
             self.kafka = broker.result()
         for account in range(ACCOUNTS):
             self.redis.put(f"account:{account}", income=income_of(account))
-        # The nodes that run, and the data directories of all.
+        # The nodes that run, and the data directories of all members.
         self.nodes, self.directories, self.stream = [], [], None
+        # Whether a node was removed without its inference log.
+        self.has_lost_node, self._node_numbers = False, itertools.count(1)
         for _ in range(NODES_AT_FIRST):
             self.start_node()
         eventually("all nodes vote", lambda: self.run("get", "nodes", "-o", "json").count('"voter"') >= NODES_AT_FIRST)
@@ -151,7 +153,7 @@ class World:
     def start_node(self, data=None):
         """Starts a node on new ports: a new one, or the one with this data directory."""
         if data is None:
-            self.directories.append(data := self.folder / f"node-{len(self.directories) + 1}")
+            self.directories.append(data := self.folder / f"node-{next(self._node_numbers)}")
         flags = ["--record-interval", "30s", "--job-places", f"{self.lake},kafka://{self.kafka.address}"]
         flags += ["--model-memory", BUDGET] * self.plan.has_budget
         flags += ["--join", ",".join(node.peer for node in self.nodes)] * bool(self.nodes)
