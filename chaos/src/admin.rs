@@ -101,6 +101,7 @@ impl Admin {
     /// Sets the weights of a model's route, in parts per million.
     pub async fn set_route(&self, model: &str, weights: &[(&str, u32)]) -> Result<wire::WriteResponse> {
         let request = wire::SetRouteRequest {
+            allow_unavailable: false,
             model: model.to_owned(),
             weights: weights
                 .iter()
@@ -191,6 +192,7 @@ impl Admin {
     ) -> Result<wire::WriteResponse, Status> {
         let channel = self.nodes.first().cloned().ok_or_else(|| Status::internal("no node to ask"))?;
         let mut request = Request::new(wire::SetRouteRequest {
+            allow_unavailable: false,
             model: model.to_owned(),
             weights: vec![wire::WeightedVersion { version: version.to_owned(), weight_ppm: 1_000_000 }],
             request_id: request_id(),

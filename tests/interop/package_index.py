@@ -2,6 +2,8 @@
 
 import functools
 import http.server
+import os
+import shutil
 import threading
 import zipfile
 from pathlib import Path
@@ -36,18 +38,22 @@ def write_wheel(folder, name, version, code, requires=(), suffix="py"):
 
 
 class Index:
-    """It answers 503 for the packages in `down`."""
+    """It answers 503 for the packages in `down`. While `is_open` is cleared, requests wait and set `is_awaited`."""
 
     def __init__(self, folder):
-        self.folder, self.down = folder, set()
-        down = self.down
+        self.folder, self.down, self.is_open, self.is_awaited = folder, set(), threading.Event(), threading.Event()
+        self.is_open.set()
+        index = self
 
         class Handler(http.server.SimpleHTTPRequestHandler):
             def log_message(self, *_):
                 pass
 
             def send_head(self):
-                return self.send_error(503) if self.path.split("/")[1] in down else super().send_head()
+                if not index.is_open.is_set():
+                    index.is_awaited.set()
+                    index.is_open.wait()
+                return self.send_error(503) if self.path.split("/")[1] in index.down else super().send_head()
 
         self._server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(Handler, directory=folder))
         self.url = f"http://127.0.0.1:{self._server.server_port}"
@@ -57,9 +63,34 @@ class Index:
         return self
 
     def __exit__(self, *_):
+        self.is_open.set()
         self._server.shutdown()
         self._server.server_close()
 
     def publish(self, name, version, requires=()):
         """The module's `FACTOR` is its version."""
         return write_wheel(self.folder / name, name, version, f"FACTOR = {version}\n", requires)
+
+    def variables(self, installer):
+        """For a machine without a home folder, on which only the other installer has been told of the index."""
+        uv = Path(__file__).resolve().parents[2] / ".cache/uv/bin"
+        assert (uv / "uv").exists(), "run `make test-setup`"
+        variables = {name: value for name, value in os.environ.items() if not name.startswith(("PIP_", "UV_"))}
+        variables |= {"STARLING_PYTHON_PACKAGES": "install", "HOME": f"{os.devnull}/home"}
+        # As a proxy, the index refuses all other addresses.
+        variables |= {
+            "HTTPS_PROXY": self.url,
+            "https_proxy": self.url,
+            "NO_PROXY": "127.0.0.1",
+            "no_proxy": "127.0.0.1",
+        }
+        variables |= {"PIP_RETRIES": "0", "UV_HTTP_RETRIES": "0", "PIP_CONFIG_FILE": os.devnull}
+        if installer == "pip":
+            return variables | {"UV_DEFAULT_INDEX": self.url}
+        return variables | {"PIP_INDEX_URL": self.url, "PATH": f"{uv}{os.pathsep}{os.environ['PATH']}"}
+
+
+def uninstall(data, package):
+    """Leaves a node's data directory without the package, as that of a new machine is."""
+    for module in data.glob(f"python/*/lib/*/site-packages/{package}.py"):
+        shutil.rmtree(module.parents[3])

@@ -97,6 +97,19 @@ class Remote(unittest.TestCase):
         self.assertNotEqual(self.predict("exact", ROW)[0], 200)
         self.assertEqual(len(self.service.calls), 1)
 
+    def test_no_traffic_returns_to_a_service_that_is_down(self):
+        self.declare("back", health="/healthz")
+        joblib.dump(MODEL, self.folder / "back.joblib")
+        self.node.run("model", "push", "back", self.folder / "back.joblib", "--sample", self.sample, "--label", "v2")
+        self.node.run("route", "set", "back", "v2=100", "--force")
+        self.service.is_healthy = False
+        eventually("it is lost", lambda: "legacy is lost" in self.node.run("describe", "model", "back"))
+        self.assert_refused("its service 'back.legacy' fails", "route", "set", "back", "legacy=100", "--force")
+        self.service.is_healthy = True
+        eventually("it is back", lambda: "legacy is loaded" in self.node.run("describe", "model", "back"))
+        self.node.run("route", "set", "back", "legacy=100", "--force")
+        self.assert_answers("back", ROW, score(ROW))
+
     def test_each_format_with_rows_passes_on_gaps_and_returns_each_row(self):
         rows = [ROW, {**ROW, "items": None, "country": "fr"}]
         formats = {"row": "/score", "rows": "/batch", "mlflow": "/invocations", "kserveV1": "/v1/models/m:predict"}

@@ -62,6 +62,7 @@ fn main() -> Result<()> {
             now: LogTime::from_micros(400 * SECOND),
             unreported: &[],
             gone: &|_, _| Default::default(),
+            absent: &|_| Default::default(),
         };
         let looked = rounds.evaluate(&view, &due, Instant::now());
         let commands = looked.iter().filter(|looked| looked.plan.command.is_some()).count();

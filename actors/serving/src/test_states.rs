@@ -65,19 +65,30 @@ impl TestState {
     }
 
     pub(crate) fn register_with(&mut self, model: &str, settings: VersionSettings) -> Ordinal {
-        self.register_as(model, settings, 3)
+        self.register_as(model, settings, 3, 7)
     }
 
     pub(crate) fn register_sized(&mut self, model: &str, size_bytes: u64) -> Ordinal {
-        self.register_as(model, VersionSettings::default(), size_bytes)
+        self.register_as(model, VersionSettings::default(), size_bytes, 7)
     }
 
-    fn register_as(&mut self, model: &str, settings: VersionSettings, size_bytes: u64) -> Ordinal {
+    /// Other versions all have the same file.
+    pub(crate) fn register_file(&mut self, model: &str, digest: u8) -> Ordinal {
+        self.register_as(model, VersionSettings::default(), 3, digest)
+    }
+
+    fn register_as(
+        &mut self,
+        model: &str,
+        settings: VersionSettings,
+        size_bytes: u64,
+        digest: u8,
+    ) -> Ordinal {
         let created = self.apply(Command::Model(ModelCommand::RegisterVersion {
             packages: None,
             model: model.parse().unwrap(),
             label: None,
-            digest: ArtifactDigest::new([7; 32]),
+            digest: ArtifactDigest::new([digest; 32]),
             size_bytes,
             signature: signature(),
             settings,

@@ -183,6 +183,26 @@ impl State {
         }
     }
 
+    /// Returns the state that the command would lead to.
+    pub fn after(&self, command: &Command) -> Result<Self, Rejection> {
+        self.after_at(command, self.cluster.log_time)
+    }
+
+    /// For a command that is due only after some time. The state's own time stands still while the log is idle.
+    pub fn after_at(&self, command: &Command, log_time: LogTime) -> Result<Self, Rejection> {
+        let context = EntryContext {
+            log_index: LogIndex::new(u64::MAX),
+            log_time,
+            wall_time: self.cluster.wall_time,
+            principal: Principal::local(),
+            request_id: RequestId::new(Default::default()),
+        };
+        let mut after = self.clone();
+        after.cluster.log_time = after.cluster.log_time.max(log_time);
+        after.decide(&context, command)?.iter().for_each(|event| after.evolve(&context, event));
+        Ok(after)
+    }
+
     /// Checked also before a command is written to the log, because a member that cannot read it would stop
     /// there.
     pub fn require_feature_level(&self, command: &Command) -> Result<(), Rejection> {

@@ -28,8 +28,11 @@ use super::signature::{self, Inspection};
 use crate::gpu::gpu_options::GpuOptions;
 use crate::gpu::tensorrt::{EnginePlan, RunRows};
 use crate::process_groups::ProcessGroups;
+use crate::python::{OpenError, Starting};
 use crate::remote::RemoteServices;
+use crate::session_options::SessionOptions;
 use crate::{LoadError, VersionKey};
+use starling_reason::Reason;
 
 /// Feature level from which nodes load a version with the signature that it was registered with.
 const REGISTERED_SIGNATURES_SINCE: FeatureLevel = FeatureLevel::new(13);
@@ -230,6 +233,17 @@ impl EngineContext {
     /// Returns the engine that runs the model here. Blocking.
     pub fn kind_of(&self, path: &Path) -> Result<ModelKind, BundleError> {
         ModelKind::running(path, self.registered(), self.has_tree_engine)
+    }
+
+    /// Installs or checks the packages of a Python model, without running its code. Other models need nothing. Blocking.
+    pub fn prepare_packages(&self, path: &Path) -> Result<(), Reason> {
+        if !matches!(self.kind_of(path), Ok(ModelKind::Python)) {
+            return Ok(());
+        }
+        // Before an export, the process stops in the model's environment until it is told to load.
+        Starting::begin(self, path, &SessionOptions::INSPECTION, true)
+            .map(drop)
+            .map_err(OpenError::into_reason)
     }
 
     /// Devices for sessions, in order of preference.

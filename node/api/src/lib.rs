@@ -14,6 +14,7 @@ pub mod model_sources;
 pub mod process;
 pub mod protocol;
 pub mod rest;
+pub mod rollback;
 pub mod rollout_text;
 pub mod rollout_wire;
 pub mod route_in;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use starling_api::client::connection::Channel;
 use starling_api::route_text::waits_for;
 use starling_proto::admin::admin_client::AdminClient;
-use starling_proto::admin::{ListRequest, RouteFence, WriteResponse};
+use starling_proto::admin::{ListRequest, Model, RouteFence, WriteResponse};
 use tonic::{Code, Response, Status};
 
 use super::{CliError, output};
@@ -25,16 +25,9 @@ where
     F: Future<Output = Result<Response<WriteResponse>, Status>>,
 {
     let deadline = Instant::now() + timeout;
-    let mut said = Vec::new();
     loop {
-        let answer = call(client.clone());
-        tokio::pin!(answer);
-        let answer = loop {
-            tokio::select! {
-                answer = &mut answer => break answer,
-                () = tokio::time::sleep(LOOK_EVERY) => say_news(client, model, &mut said).await,
-            }
-        };
+        let answer =
+            with_news(async { Some((client.clone(), model.to_owned())) }, call(client.clone())).await;
         match answer {
             Ok(answer) => return Ok(answer.into_inner()),
             Err(status) if status.code() == Code::DeadlineExceeded && Instant::now() < deadline => {
@@ -47,21 +40,48 @@ where
     }
 }
 
-/// Prints to standard error which nodes the write waits for, if they have changed.
-async fn say_news(client: &AdminClient<Channel>, model: &str, said: &mut Vec<String>) {
-    let waits_for = fence(client, model).await.map(|fence| waits_for(&fence)).unwrap_or_default();
-    if waits_for != *said {
-        for line in &waits_for {
-            output::remark(&format!("model {model}: waits for {line}"));
+/// Prints to standard error which nodes and versions the call waits for, whenever they change. `model` is only awaited
+/// if the call takes a while.
+pub async fn with_news<T>(
+    model: impl Future<Output = Option<(AdminClient<Channel>, String)>>,
+    call: impl Future<Output = T>,
+) -> T {
+    let news = async {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let Some((client, name)) = model.await else { return std::future::pending().await };
+        let mut said = Vec::new();
+        loop {
+            let now = stale_model(&client, &name).await.as_ref().map(awaited).unwrap_or_default();
+            if now != said {
+                now.iter().for_each(|line| output::remark(&format!("model {name}: waits for {line}")));
+                said = now;
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
         }
-        *said = waits_for;
+    };
+    tokio::select! {
+        answer = Box::pin(call) => answer,
+        never = Box::pin(news) => never,
     }
 }
 
-/// Returns the fence as the connected node knows it. Any node will do, because all of them wait for the same
-/// entries.
+fn awaited(model: &Model) -> Vec<String> {
+    let loading = model.versions.iter().filter(|version| version.awaited && version.loaded_on.is_empty());
+    let fence = model.route.as_ref().and_then(|route| route.fence.as_ref());
+    loading
+        .map(|version| format!("a node to load {}", version.label))
+        .chain(fence.into_iter().flat_map(waits_for))
+        .collect()
+}
+
 async fn fence(client: &AdminClient<Channel>, model: &str) -> Option<RouteFence> {
+    stale_model(client, model).await?.route?.fence
+}
+
+/// Returns the model as the connected node knows it. Any node will do, because all of them wait for the same
+/// entries.
+async fn stale_model(client: &AdminClient<Channel>, model: &str) -> Option<Model> {
     let request = ListRequest { model: model.to_owned(), stale: true };
     let models = client.clone().list_models(request).await.ok()?.into_inner().models;
-    models.into_iter().find(|known| known.name == model)?.route?.fence
+    models.into_iter().find(|known| known.name == model)
 }

@@ -79,6 +79,9 @@ pub struct SetArgs {
     /// Split traffic even between versions whose inputs or outputs differ
     #[arg(long)]
     force: bool,
+    /// Move the traffic at once, even if no node can load the version that gets it
+    #[arg(long)]
+    allow_unavailable: bool,
     /// With a fence: how long to wait for the switch to take effect on every node
     #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = duration::wait)]
     timeout: Duration,
@@ -121,7 +124,7 @@ async fn show(server: &str, args: ShowArgs) -> Result<(), CliError> {
 }
 
 async fn set(server: &str, args: SetArgs) -> Result<(), CliError> {
-    let SetArgs { model, weights, expected_epoch, force, timeout } = args;
+    let SetArgs { model, weights, expected_epoch, force, allow_unavailable, timeout } = args;
     let shown: Vec<String> =
         weights.iter().map(|(version, percent)| format!("{version}={percent}")).collect();
     let request = SetRouteRequest {
@@ -130,6 +133,7 @@ async fn set(server: &str, args: SetArgs) -> Result<(), CliError> {
         request_id: new_request_id(),
         expected_epoch,
         force,
+        allow_unavailable,
     };
     let client = admin(server).await?;
     let answer = fenced_write::write(&client, &model, timeout, |mut client| {

@@ -1,7 +1,10 @@
 //! Links the things that findings, alerts and events name, such as `version eta v5` or `model/eta`, to their
 //! pages.
 
+use std::collections::BTreeSet;
+
 use maud::{Markup, html};
+use starling_control::alerts::version_of;
 use starling_proto::admin::Finding;
 
 use super::documents;
@@ -26,6 +29,35 @@ pub(super) fn leading_to(thing: &str, text: &str, view: &PageContext) -> Markup 
 /// beside the reason.
 pub(super) fn reason(finding: &Finding) -> &str {
     if finding.reason.is_empty() { &finding.why } else { &finding.reason }
+}
+
+/// All things that a finding is about, such as `version eta v5`.
+pub(super) fn subjects(finding: &Finding) -> Vec<String> {
+    match finding.subjects.is_empty() {
+        true => vec![format!("{} {}", finding.kind, finding.name)],
+        false => finding.subjects.clone(),
+    }
+}
+
+/// The labels of the model's versions that a finding is about.
+pub(super) fn versions(finding: &Finding, model: &str) -> BTreeSet<String> {
+    let label = |subject: &String| Some(version_of(subject).filter(|(of, _)| *of == model)?.1.to_owned());
+    subjects(finding).iter().filter_map(label).collect()
+}
+
+/// Warns of the findings about versions that a button would give traffic. `None` if there are none.
+pub(super) fn warning(findings: &[Finding], model: &str, offered: &[&str]) -> Option<String> {
+    let line = |finding: &Finding| {
+        let label = versions(finding, model).into_iter().find(|label| offered.contains(&label.as_str()))?;
+        Some(match finding.about.strip_prefix("alert ") {
+            Some(alert) => format!(
+                "Alert {alert} is {} for {label}.",
+                if finding.is_pending { "pending" } else { "firing" }
+            ),
+            None => format!("{label} has a problem: {}.", reason(finding)),
+        })
+    };
+    Some(Vec::from_iter(findings.iter().filter_map(line)).join(" ")).filter(|text| !text.is_empty())
 }
 
 /// Address of the page about a thing.

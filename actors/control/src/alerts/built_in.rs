@@ -19,6 +19,9 @@ use crate::resources::all_of;
 use crate::scaling::advice::Advisor;
 use crate::signals::{ClusterView, Monitored, Probe, Reading, Unit, name_of};
 
+/// Most subjects that the finding of an alert lists.
+const SUBJECTS_MAX: usize = 1_000;
+
 /// Returns the conditions in the order in which they are shown.
 fn built_in() -> Vec<AlertCondition> {
     let whens = [
@@ -184,6 +187,7 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
             severity: first.severity.name().to_owned(),
             runbook: first.runbook.clone().unwrap_or_default(),
             is_pending: !fires,
+            subjects: about.iter().take(SUBJECTS_MAX).map(|it| (*it).to_owned()).collect(),
             reason: if about.len() == 1 { format!("{now}{resolving}") } else { String::new() },
             ..found("alert", thing.clone(), why, command)
         };

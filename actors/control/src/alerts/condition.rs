@@ -71,7 +71,7 @@ pub struct When {
 /// Such as `1%`, `200ms` or `5/min`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(from = "serde_json::Value")]
-#[schemars(with = "String")]
+#[schemars(with = "String", extend("type" = ["string", "number"]))]
 struct Amount(String);
 
 /// Accepts any JSON value. A bare number is refused later, with an example in the unit of the signal.

@@ -176,6 +176,22 @@ pub fn test(
     seen.indexes(condition).into_iter().map(one).collect()
 }
 
+/// Returns the names of the alerts that fire for a version, or for a segment of it.
+pub fn firing_for_version(state: &State, model: &str, label: &str) -> Vec<String> {
+    let fires =
+        |alert: &Resource| firing(alert).any(|(subject, _)| version_of(subject) == Some((model, label)));
+    crate::resources::all_of::<Alert>(state)
+        .filter(|alert| fires(alert))
+        .map(|alert| alert.key.name.to_string())
+        .collect()
+}
+
+/// Returns the model and the label that a subject such as `version eta v5` or `segment eta v5 city=Rome` names.
+pub fn version_of(subject: &str) -> Option<(&str, &str)> {
+    let mut words = subject.strip_prefix("version ").or_else(|| subject.strip_prefix("segment "))?.split(' ');
+    words.next().zip(words.next())
+}
+
 /// Returns the subjects for which an alert fires, each with the time since which its condition holds.
 pub(crate) fn firing(alert: &Resource) -> impl Iterator<Item = (&str, Timestamp)> {
     alert.details.iter().filter_map(|(about, detail)| {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::Value;
-use starling_domain::models::TrafficLoss;
 use starling_domain::resources::DetailUpdate;
 use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
 use starling_domain::{
@@ -258,7 +257,7 @@ fn roll_out(
     let owner = push.model.parse::<ModelName>().ok().and_then(|model| state.rollouts.owner_of(&model));
     let in_the_way = owner.or_else(|| same_name.filter(|other| !other.is_over()));
     let has_lost_traffic =
-        matches!(version.traffic_loss(), Some(TrafficLoss::Refused | TrafficLoss::TakenBack));
+        state.models.get(&push.model).is_some_and(|model| model.objection(version).is_some());
     let situation = Situation {
         has_own_rollout: own.is_some(),
         is_live: has_whole_route(state, &push.model, version.ordinal),

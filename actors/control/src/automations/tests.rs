@@ -100,7 +100,8 @@ impl World {
                 let existing =
                     state.models.get("churn").unwrap().version(&wanted).map(|version| version.ordinal);
                 let ordinal = existing.unwrap_or_else(|| {
-                    let ordinal = self.cluster.register("churn");
+                    let count = state.models.get("churn").unwrap().versions.len();
+                    let ordinal = self.cluster.register_file("churn", 100 + count as u8);
                     self.cluster.ready("churn", ordinal);
                     ordinal
                 });

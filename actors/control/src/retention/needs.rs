@@ -97,6 +97,7 @@ pub(super) fn old_versions<'a>(
     let of_model =
         state.rollouts.iter().filter(|rollout| rollout.is_over() && rollout.spec.model == model.name);
     let last_rollout = of_model.max_by_key(|rollout| rollout.started_at);
+    let target = state.rollback_target(model).map(|target| target.ordinal);
     let need = move |version: &Version| {
         let (ordinal, label) = (version.ordinal, &version.label);
         if route.is_some_and(|route| route.names(ordinal)) {
@@ -110,7 +111,7 @@ pub(super) fn old_versions<'a>(
         }
         let is_before_last_rollout =
             last_rollout.is_some_and(|last| last.before.iter().any(|(had, _)| *had == ordinal));
-        if is_before_last_rollout || (version.standing.is_some() && !model.is_outdated(ordinal)) {
+        if is_before_last_rollout || target == Some(ordinal) {
             return Some(Need::Rollback);
         }
         let is_this = |used: &VersionRef| model.version(used).is_some_and(|used| used.ordinal == ordinal);

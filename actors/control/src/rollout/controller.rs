@@ -208,6 +208,7 @@ impl RolloutController {
             failing_lookups: &failing_lookups,
             quality: &quality,
             gone: &|rollout, model| presence.lost(rollout, model, at),
+            absent: &|model| presence.absent(model),
         };
         use_view(&view, rounds)
     }

@@ -5,6 +5,7 @@
 //! running rollout the next question is whether its stage is over, or its arms have a winner. The plan names
 //! everything that is missing. No version is promoted for lack of data.
 
+mod absent;
 mod arms;
 mod declines;
 mod stages;
@@ -16,7 +17,10 @@ use starling_domain::rollouts::commands::StepHeader;
 use starling_domain::rollouts::spec::{Arm, OnFailure, Strategy};
 use starling_domain::rollouts::stages::Stage;
 use starling_domain::rollouts::{EVIDENCE_MAX, Measure, RolloutOutcome, RolloutPhase, SECOND_FORM_SINCE};
-use starling_domain::{FeatureLevel, LogIndex, LogTime, Model, NodeId, Ordinal, Rollout, RolloutCommand};
+use starling_domain::{
+    FeatureLevel, LogIndex, LogTime, Model, NodeId, Ordinal, Rollout, RolloutCommand, State,
+};
+use starling_serving::placement::availability::Availability;
 
 use super::bandit_analysis::BanditAnalysis;
 use super::experiment_analysis::{ExperimentAnalysis, RunningPValues};
@@ -27,6 +31,7 @@ use super::report::NextStep;
 
 #[derive(Debug, Clone, Copy)]
 pub struct PlanInput<'a> {
+    pub state: &'a State,
     pub rollout: &'a Rollout,
     pub model: &'a Model,
     pub measures: &'a Measures,
@@ -36,6 +41,7 @@ pub struct PlanInput<'a> {
     pub feature_level: FeatureLevel,
     /// Versions that no live node has had loaded for a while, although some live node has the stable one.
     pub gone: &'a LostVersions,
+    pub absent: &'a AbsentVersions,
     /// Live nodes whose present counts are not known. These might forbid a step that the counts of the others
     /// allow.
     pub unreported: &'a [NodeId],
@@ -50,6 +56,9 @@ pub struct PlanInput<'a> {
 /// Versions that no node can serve. The value is the reason why a node cannot load the version, if one is
 /// known.
 pub type LostVersions = BTreeMap<Ordinal, Option<String>>;
+
+/// The versions that no live node holds now. Empty if that is not known.
+pub type AbsentVersions = BTreeMap<Ordinal, Availability>;
 
 /// The state that a look leaves for the next one. It is not replicated: a new leader begins without it, and
 /// needs one more look before it goes on.
@@ -153,7 +162,7 @@ pub fn plan(input: &PlanInput<'_>) -> RolloutPlan {
     let lately = windows().filter_map(lately).collect();
     let gates = judge(rollout, &stage, input.measures, &lately, &memory.streaks);
     let arms = arms::analyze(input, &memory.p_values);
-    let decided = decide(input, &stage, &gates, &arms, memory.declines_are_known);
+    let decided = absent::defer(input, decide(input, &stage, &gates, &arms, memory.declines_are_known));
     memory.streaks = streaks_after(&memory.streaks, &gates);
     if let ArmsAnalysis::Experiment(look) = &arms {
         memory.p_values = look.kept.clone();

@@ -9,7 +9,8 @@ use starling_domain::rollouts::spec::GATE_WINDOW;
 use starling_domain::{Model, NodeId, Rollout, State};
 
 use super::gates::gates_of;
-use super::plan::LostVersions;
+use super::plan::{AbsentVersions, LostVersions};
+use starling_serving::placement::availability::{Outlook, TrafficChange};
 use starling_serving::placement::readiness_view::ReadinessView;
 use starling_serving::routing::routing_table::VersionId;
 
@@ -23,6 +24,8 @@ const NOTED_EVERY: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct MissingVersions {
     missed: HashMap<VersionId, Missed>,
+    /// By the id of the model. Empty while a live node has not reported.
+    absent: HashMap<u64, AbsentVersions>,
     noted: Option<Instant>,
 }
 
@@ -44,31 +47,41 @@ impl MissingVersions {
         }
         self.noted = Some(at);
         let mut missed = HashMap::new();
-        let heard: BTreeSet<NodeId> = view.nodes().collect();
-        if live.is_subset(&heard) {
+        let outlook = Outlook::new(state, live, view);
+        self.absent.clear();
+        if outlook.is_complete() {
             for rollout in state.rollouts.active() {
                 let Some(model) = state.models.get(rollout.spec.model.as_str()) else { continue };
-                let has = |ordinal| {
-                    let version = VersionId { model_id: model.id, ordinal };
-                    live.iter().any(|node| view.has(*node, version))
+                let has = |ordinal| outlook.is_held(VersionId { model_id: model.id, ordinal });
+                let judge = |ordinal| {
+                    (
+                        ordinal,
+                        outlook.availability(model, ordinal, &TrafficChange::to(state, model, ordinal).freed),
+                    )
                 };
+                self.absent.insert(
+                    model.id,
+                    rollout.versions().into_iter().filter(|it| !has(*it)).map(judge).collect(),
+                );
                 if !has(rollout.stable()) {
                     continue;
                 }
                 for ordinal in rollout.versions().into_iter().filter(|ordinal| !has(*ordinal)) {
                     let version = VersionId { model_id: model.id, ordinal };
-                    let before = self.missed.remove(&version);
-                    let since = before.as_ref().map_or(at, |missed| missed.since);
+                    let since = self.missed.get(&version).map_or(at, |missed| missed.since);
                     let failure = view.failure(version).filter(|(node, _)| live.contains(node));
                     let reason = failure.map(|(node, failure)| format!("node {node}: {}", failure.reason));
-                    // While a node tries again, it does not report the last failure.
-                    let reason = reason.or_else(|| before?.reason);
                     let is_loading = live.iter().any(|node| view.is_loading(*node, version));
                     missed.insert(version, Missed { since, reason, is_loading });
                 }
             }
         }
         self.missed = missed;
+    }
+
+    /// The versions of the model's rollout that no live node holds now.
+    pub fn absent(&self, model: &Model) -> AbsentVersions {
+        self.absent.get(&model.id).cloned().unwrap_or_default()
     }
 
     /// Versions of a rollout that have been missing for long enough.
@@ -225,21 +238,21 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_is_kept_while_a_node_tries_again() {
+    fn a_node_that_tries_again_after_a_failure_gets_no_extra_time() {
         let input = Scene::new();
         let live: BTreeSet<NodeId> = input.nodes.into_iter().collect();
         let model = input.state.models.get("digits").unwrap();
         let tries = input.view([Some(&[STABLE]), Some(&[STABLE])]);
         let tries = tries.with(input.nodes[0], loading(model), 0).unwrap();
-        let failure = LoadFailure { reason: "no such operator".to_owned(), refused: true };
+        let failure = LoadFailure::new("no such operator", true);
         let failed = NodeReadiness {
             loaded: [(VersionId { model_id: model.id, ordinal: STABLE }, 8_u32)].into_iter().collect(),
             failed: [(VersionId { model_id: model.id, ordinal: CANDIDATE }, failure)].into_iter().collect(),
-            ..NodeReadiness::default()
+            ..loading(model)
         };
         let failed = tries.with(input.nodes[0], failed, 0).unwrap();
         let (mut presence, began) = (MissingVersions::default(), Instant::now());
-        for (second, view) in [(0, &tries), (1, &failed), (3, &tries)] {
+        for (second, view) in [(0, &tries), (1, &failed), (3, &failed)] {
             presence.update(&input.state, view, &live, began + Duration::from_secs(second));
         }
         let rollout = input.state.rollouts.get("digits-v2").unwrap();

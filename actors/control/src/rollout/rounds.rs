@@ -13,7 +13,7 @@ use super::approvals;
 use super::fence_wait::pending_conditions;
 use super::gates::tried_versions;
 use super::measures::Measures;
-use super::plan::{LostVersions, PlanInput, PlanMemory, RolloutPlan, plan};
+use super::plan::{AbsentVersions, LostVersions, PlanInput, PlanMemory, RolloutPlan, plan};
 use super::quality_watch::ProgressByRun;
 use starling_serving::lookups::bindings::{self, BoundInput, BoundLookup};
 use starling_serving::traffic::drops::Drops;
@@ -32,6 +32,8 @@ pub struct RoundInput<'a> {
     pub quality: &'a ProgressByRun,
     /// Returns the versions of a rollout that no live node has had loaded for a while.
     pub gone: &'a dyn Fn(&Rollout, &Model) -> LostVersions,
+    /// Returns the versions of a model's rollout that no live node holds now.
+    pub absent: &'a dyn Fn(&Model) -> AbsentVersions,
 }
 
 #[derive(Debug)]
@@ -65,12 +67,14 @@ impl RoundInput<'_> {
         let behind_fence =
             pending_conditions(self.state.routes.get(model.name.as_str()).map(|route| &**route));
         let plan = plan(&PlanInput {
+            state: self.state,
             rollout,
             model,
             measures: &measures,
             now: self.now,
             feature_level: self.state.cluster.feature_level,
             gone: &gone,
+            absent: &(self.absent)(model),
             unreported: self.unreported,
             behind_fence: &behind_fence,
             outages: &self.outages(rollout, model),
@@ -266,6 +270,7 @@ mod tests {
                 unreported: &[],
                 failing_lookups: &BTreeMap::new(),
                 gone: &|rollout, model| presence.lost(rollout, model, at),
+                absent: &|model| presence.absent(model),
             };
             let looked = rounds.evaluate(&view, &rounds.due(&state, at), at);
             for command in looked.into_iter().filter_map(|looked| looked.plan.command) {
@@ -295,6 +300,7 @@ mod tests {
                 unreported: &[],
                 failing_lookups: &BTreeMap::new(),
                 gone: &|_, _| LostVersions::new(),
+                absent: &|_| AbsentVersions::new(),
             };
             let rollout = world.cluster.state.rollouts.active().next().unwrap();
             let waits_for = view.evaluate(rollout, &PlanMemory::default()).unwrap().plan.next.waits_for;

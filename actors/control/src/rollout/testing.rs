@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::fence_wait::pending_conditions;
 use super::measures::Measures;
-use super::plan::{LostVersions, PlanInput, PlanMemory, RolloutPlan, plan};
+use super::plan::{AbsentVersions, LostVersions, PlanInput, PlanMemory, RolloutPlan, plan};
 use super::quality_gate::QualityProgress;
 use crate::test_states::TestState;
 use starling_serving::fault::Fault;
@@ -38,6 +38,7 @@ pub(crate) struct World {
     pub(crate) traffic: Traffic,
     pub(crate) memory: PlanMemory,
     pub(crate) gone: LostVersions,
+    pub(crate) absent: AbsentVersions,
     pub(crate) unreported: Vec<NodeId>,
     pub(crate) outages: Vec<String>,
     pub(crate) quality: BTreeMap<u32, QualityProgress>,
@@ -67,6 +68,7 @@ impl World {
             traffic: Traffic::default(),
             memory: PlanMemory::default(),
             gone: LostVersions::new(),
+            absent: AbsentVersions::new(),
             unreported: Vec::new(),
             outages: Vec::new(),
             quality: BTreeMap::new(),
@@ -229,25 +231,30 @@ impl World {
 
     /// Looks once, and keeps the memory.
     pub(crate) fn look(&mut self) -> RolloutPlan {
+        let plan = self.with_input(&self.measures(), plan);
+        self.memory = plan.memory.clone();
+        plan
+    }
+
+    pub(crate) fn with_input<T>(&self, measures: &Measures, look: impl FnOnce(&PlanInput<'_>) -> T) -> T {
         let rollout = self.rollout();
         let model = self.cluster.state.models.get("digits").unwrap();
-        let measures = self.measures();
         let route = self.cluster.state.routes.get("digits");
         let behind_fence = pending_conditions(route.map(|route| &**route));
-        let plan = plan(&PlanInput {
+        look(&PlanInput {
+            state: &self.cluster.state,
             rollout: &rollout,
             model,
-            measures: &measures,
+            measures,
             now: LogTime::from_micros(self.now_micros),
             feature_level: self.cluster.state.cluster.feature_level,
             gone: &self.gone,
+            absent: &self.absent,
             unreported: &self.unreported,
             behind_fence: &behind_fence,
             outages: &self.outages,
             memory: &self.memory,
-        });
-        self.memory = plan.memory.clone();
-        plan
+        })
     }
 
     /// Looks once, and commits the command if there is one. The command must be accepted.

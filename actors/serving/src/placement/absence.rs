@@ -60,8 +60,10 @@ fn of_model(
         let id = VersionId { model_id: model.id, ordinal };
         let mut placed = assignments.nodes(model, ordinal, &nodes);
         placed.sort_unstable();
-        let missing =
-            placed.iter().filter(|node_id| !view.has(**node_id, id) && !view.is_displaced(**node_id, id));
+        let has_given_way = |node_id| {
+            view.node(node_id).is_some_and(|it| it.displaced.contains(&id) && !it.failed.contains_key(&id))
+        };
+        let missing = placed.iter().filter(|node_id| !view.has(**node_id, id) && !has_given_way(**node_id));
         missing.map(|node_id| Absence { node_id: *node_id, reason: reason(*node_id, id) }).collect()
     };
     wanted.into_iter().map(|ordinal| (ordinal, of(ordinal))).collect()
@@ -82,7 +84,7 @@ mod tests {
         let model_id = cluster.state.models.get("digits").unwrap().id;
         let id = VersionId { model_id, ordinal };
         let has = NodeReadiness { loaded: imbl::OrdMap::unit(id, 8), ..NodeReadiness::default() };
-        let failure = LoadFailure { reason: "it has no GPU".into(), refused: true };
+        let failure = LoadFailure::new("it has no GPU", true);
         let refuses = NodeReadiness { failed: imbl::OrdMap::unit(id, failure), ..NodeReadiness::default() };
         let view =
             ReadinessView::default().with(nodes[0], has, 0).unwrap().with(nodes[1], refuses, 0).unwrap();

@@ -72,7 +72,7 @@ fn publishing(state: &State) -> impl Iterator<Item = &Member> {
 }
 
 /// Empty unless every candidate has published one.
-fn budgets(state: &State, candidates: &[NodeId]) -> BTreeMap<NodeId, u64> {
+pub(super) fn budgets(state: &State, candidates: &[NodeId]) -> BTreeMap<NodeId, u64> {
     let budget = |member: &Member| Some((member.node_id, member.labels.get(MEMORY_LABEL)?.parse().ok()?));
     let members = publishing(state).filter(|member| candidates.contains(&member.node_id));
     members.map(budget).collect::<Option<_>>().unwrap_or_default()

@@ -122,7 +122,7 @@ mod tests {
         assert!(waits(&health, &heard));
         assert!(!waits(&health, &heard.with(other, has, 0).unwrap()), "the other node has it");
         assert!(!waits(&health, &alone), "the other node cannot be reached");
-        let failure = LoadFailure { reason: "it has no GPU".into(), refused: true };
+        let failure = LoadFailure::new("it has no GPU", true);
         let failed = NodeReadiness { failed: OrdMap::unit(id, failure), ..NodeReadiness::default() };
         assert!(!waits(&health, &heard.with(other, failed, 0).unwrap()), "the other node cannot load it");
         assert!(!waits(&ClusterHealth { stopping: [this, other].into(), ..health.clone() }, &heard));

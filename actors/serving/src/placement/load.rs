@@ -25,13 +25,7 @@ pub(super) async fn load(
     has_tree_engine: bool,
 ) -> Result<Arc<LoadedVersion>, LoadFailure> {
     let version = &order.version;
-    let again = |reason: String| LoadFailure { reason, refused: false };
-    let digest = version.digest;
-    let file = sound_file(&artifacts, &order, timeout).await.map_err(again)?;
-    let path = tokio::task::spawn_blocking(move || unpack::settle(&artifacts, digest, file))
-        .await
-        .map_err(|error| again(format!("unpacking panicked: {error}")))?
-        .map_err(|error| again(error.to_string()))?;
+    let path = unpacked(artifacts, &order, timeout).await?;
     let signature = Arc::new(version.signature.clone());
     let is_awaited = order.urgency == Urgency::Requested;
     let request = LoadRequest {
@@ -57,10 +51,45 @@ pub(super) async fn load(
         },
         Ok(Err(error)) => {
             let refused = !matches!(error, InferError::Unavailable(_) | InferError::Cancelled);
-            Err(LoadFailure { reason: error.to_string(), refused })
+            Err(LoadFailure::new(error.to_string(), refused))
         }
         Err(_) => Err(again(format!("it was not loaded within {timeout:?} (config key `load_timeout`)"))),
     }
+}
+
+/// Does all of a load that needs none of the version's memory: fetches its files, and installs its packages.
+pub(super) async fn prepare(
+    artifacts: ArtifactStore,
+    host: VersionHost,
+    order: LoadOrder,
+    timeout: Duration,
+) -> Result<(), LoadFailure> {
+    let path = unpacked(artifacts, &order, timeout).await?;
+    let runtime = host.runtime_for(&order.key, &order.version, order.may_fall_back);
+    let prepared = tokio::task::spawn_blocking(move || runtime.prepare_packages(&path));
+    match tokio::time::timeout(timeout, prepared).await {
+        Ok(Ok(prepared)) => prepared.map_err(|reason| again(reason.to_string())),
+        Ok(Err(panic)) => Err(again(format!("installing its packages panicked: {panic}"))),
+        Err(_) => Err(again(format!(
+            "its packages were not installed within {timeout:?} (config key `load_timeout`)"
+        ))),
+    }
+}
+
+fn again(reason: String) -> LoadFailure {
+    LoadFailure::new(reason, false)
+}
+
+async fn unpacked(
+    artifacts: ArtifactStore,
+    order: &LoadOrder,
+    timeout: Duration,
+) -> Result<PathBuf, LoadFailure> {
+    let (file, digest) = (sound_file(&artifacts, order, timeout).await.map_err(again)?, order.version.digest);
+    tokio::task::spawn_blocking(move || unpack::settle(&artifacts, digest, file))
+        .await
+        .map_err(|error| again(format!("unpacking panicked: {error}")))?
+        .map_err(|error| again(error.to_string()))
 }
 
 /// Returns the artifact after comparing it with its digest, because a disk may have changed it since it was

@@ -2,6 +2,7 @@
 
 pub mod absence;
 pub mod assignment;
+pub mod availability;
 mod footprint;
 pub(super) mod hand_over;
 mod load;

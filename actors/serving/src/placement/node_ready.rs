@@ -64,7 +64,7 @@ impl NodeReady {
             true => outlook.has_quorum,
             false => outlook.has_been_given_up(version, known_for),
         };
-        // A failure is reported only between two attempts, so it is noted as soon as it appears.
+        // An older node reports a failure only between two attempts, so it is noted as soon as it appears.
         for version in self.update(outlook.table, outlook.view) {
             if is_nowhere(&version) {
                 self.awaited.remove(&version.id);
@@ -226,7 +226,7 @@ mod tests {
 
         /// Reports the models that a node has loaded, and those that it could not load.
         fn says(&mut self, node: u64, loaded: &[&str], failed: &[&str]) {
-            let failure = || LoadFailure { reason: "no such\n operator".into(), refused: false };
+            let failure = || LoadFailure::new("no such\n operator", false);
             let readiness = NodeReadiness {
                 loaded: loaded.iter().map(|model| (self.id(model), 8_u32)).collect(),
                 failed: failed.iter().map(|model| (self.id(model), failure())).collect(),

@@ -4,6 +4,7 @@
 //!
 //! [`placement_plan`]: super::placement_plan
 
+mod entry;
 mod making_room;
 mod measuring;
 mod spare_memory;
@@ -14,26 +15,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::{ModelName, NodeId};
-use starling_engine::VersionKey;
 use starling_engine::native::TREE_ENGINE_SINCE;
 use starling_raft::artifacts::ArtifactStore;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
-use starling_timing::Backoff;
 use tokio::task::{Id as TaskId, JoinError, JoinSet};
 use tokio::time::Instant;
 
-use self::making_room::{Admission, is_needed_now};
+use self::entry::{Demand, Entry, Phase, Recent};
+use self::making_room::{Admission, demand};
 use self::measuring::Measuring;
-use super::load::{load, with_node_defaults};
+use super::load::{load, prepare, with_node_defaults};
 use super::memory_budget::MemoryUse;
 use super::memory_pressure::MemoryPressure;
 use super::model_changes::ModelChanges;
 use super::nodes::{NodeWatch, PlacementNodes};
-use super::placement_plan::{
-    LoadOrder, LocalPhase, LocalState, PlacementInput, PlacementPlan, Urgency, idle_time, plan,
-};
-use super::rank::{Rank, Turn};
+use super::placement_plan::{LoadOrder, LocalState, PlacementInput, PlacementPlan, Urgency, idle_time, plan};
+use super::rank::Rank;
 use super::readiness::ReadinessBoard;
 use super::readiness_view::{LoadFailure, NodeReadiness};
 use super::timers::{Timers, sleep_until};
@@ -72,8 +70,6 @@ const START_LOOK_AGAIN: Duration = Duration::from_millis(10);
 const REFUSALS_BELIEVED: u32 = 3;
 /// Time between two checks of a version that does not work, or that requests are waiting for.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-const RETRY_WAIT_MIN: Duration = Duration::from_secs(1);
-const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(crate) struct PlacementFollower {
@@ -127,51 +123,6 @@ impl Ticket {
     }
 }
 
-enum Phase {
-    Queued(Ticket),
-    Loading,
-    Loaded {
-        version: Arc<LoadedVersion>,
-        loaded_at: Instant,
-        release_at: Option<Instant>,
-        recent: Recent,
-    },
-    Unloading,
-    Failed {
-        failure: LoadFailure,
-        retry_at: Instant,
-    },
-    /// The version stays unloaded for lack of memory, until a request waits for it.
-    Displaced,
-}
-
-/// Whether a loaded version is kept without requests.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Recent {
-    /// Its model has had no idle time so far.
-    NoIdleTime,
-    /// It is kept for the idle time, counted from this time.
-    Since(Instant),
-    /// It has made room for versions that were loaded later.
-    Superseded,
-}
-
-struct Entry {
-    key: VersionKey,
-    phase: Phase,
-    backoff: Backoff,
-    refusals: u32,
-    file_bytes: u64,
-    /// The memory that it took when it was last measured; `None` before its first load.
-    measured_bytes: Option<u64>,
-    /// As it was when the version was last queued.
-    turn: Turn,
-    /// Whether memory was short for it, and it has not been loaded since.
-    has_given_way: bool,
-    /// The end of its last unload, if that has made room.
-    displaced_at: Option<Instant>,
-}
-
 /// What this node has and wants under the name of one model.
 #[derive(Default)]
 struct ModelWork {
@@ -183,6 +134,8 @@ struct ModelWork {
 
 enum Done {
     Load(Result<Arc<LoadedVersion>, LoadFailure>),
+    /// The files and packages of a version that is left out for lack of memory are there.
+    Prepared,
     Unload,
     /// An unload that has made room for another version.
     Displacement,
@@ -198,6 +151,7 @@ struct Work {
     report: NodeReadiness,
     queue: BTreeMap<Ticket, LoadOrder>,
     tickets_given: u64,
+    failed_attempts: u64,
     loads_running: usize,
     memory: MemoryUse,
     measuring: Measuring,
@@ -223,6 +177,12 @@ impl Work {
         self.models.get_mut(model)?.entries.get_mut(&id)
     }
 
+    /// Numbers a failure, so that other nodes can tell it from the one before.
+    fn attempt(&mut self, failure: LoadFailure) -> LoadFailure {
+        self.failed_attempts += 1;
+        LoadFailure { attempt: self.failed_attempts, ..failure }
+    }
+
     fn supersede_recent_versions(&mut self) {
         while self.recent.len() > RECENT_VERSIONS_MAX
             && let Some((model, id)) = self.recent.pop_front()
@@ -231,68 +191,6 @@ impl Work {
                 *recent = Recent::Superseded;
                 self.changed.insert(model);
             }
-        }
-    }
-}
-
-impl Entry {
-    /// `idle` is the idle time of the model.
-    fn local_phase(&self, idle: Duration, now: Instant, is_needed_now: impl Fn() -> bool) -> LocalPhase {
-        match &self.phase {
-            Phase::Displaced => LocalPhase::Failed { retry_due: is_needed_now() },
-            Phase::Queued(_) => LocalPhase::Queued,
-            Phase::Loading => LocalPhase::Loading,
-            Phase::Loaded { recent, .. } => LocalPhase::Loaded {
-                is_recent: matches!(recent, Recent::Since(since) if now < *since + idle),
-            },
-            Phase::Unloading => LocalPhase::Unloading,
-            Phase::Failed { retry_at, .. } => LocalPhase::Failed { retry_due: *retry_at <= now },
-        }
-    }
-
-    /// Next time at which the version needs attention without any event.
-    fn next_due(&self, idle: Duration, now: Instant) -> Option<Instant> {
-        let times = match &self.phase {
-            Phase::Loaded { version, release_at, recent, .. } => {
-                let is_old_at = if let Recent::Since(since) = recent { Some(*since + idle) } else { None };
-                [*release_at, is_old_at, (!version.is_healthy()).then_some(now + LOOK_AGAIN)]
-            }
-            Phase::Failed { retry_at, .. } => [Some(*retry_at), None, None],
-            Phase::Queued(_) | Phase::Loading | Phase::Unloading | Phase::Displaced => return None,
-        };
-        times.into_iter().flatten().filter(|at| *at > now).min()
-    }
-
-    /// A loaded version that does not work is reported to other nodes as failed.
-    fn add_to(&self, report: &mut NodeReadiness, id: VersionId) {
-        match &self.phase {
-            Phase::Loaded { version, .. } => match version.problem() {
-                None => {
-                    report.loaded.insert(id, u32::try_from(version.max_batch()).unwrap_or(u32::MAX));
-                    report
-                        .batching_notices
-                        .extend(version.batching_notice().map(|text| (id, text.to_owned())));
-                    report.named_classes.extend(version.named_classes().map(|classes| (id, classes.clone())));
-                    report.packages.extend(version.packages().map(|text| (id, text.to_owned())));
-                    report.engines.extend(version.engine_note().map(|text| (id, text.to_owned())));
-                    report
-                        .warnings
-                        .extend((!version.warnings().is_empty()).then(|| (id, version.warnings().to_vec())));
-                }
-                Some(reason) => {
-                    report.failed.insert(id, LoadFailure { reason, refused: false });
-                }
-            },
-            Phase::Failed { failure, .. } => {
-                report.failed.insert(id, failure.clone());
-            }
-            Phase::Queued(_) | Phase::Loading => {
-                report.loading.insert(id);
-            }
-            Phase::Displaced => {
-                report.displaced.insert(id);
-            }
-            Phase::Unloading => {}
         }
     }
 }
@@ -309,6 +207,7 @@ impl PlacementFollower {
         let (mut changes, mut silences) = (ModelChanges::default(), NodeWatch::default());
         let (mut work, mut known_nodes) = (Work::default(), PlacementNodes::default());
         work.report.installs_nothing = !self.host.installs_packages;
+        work.report.has_strict_budget = self.config.model_memory.is_strict;
         loop {
             let now = Instant::now();
             let state = Arc::clone(&applied.borrow_and_update().state);
@@ -412,7 +311,7 @@ impl PlacementFollower {
             until.is_some()
         });
         for (id, entry) in &mut model.entries {
-            self.notice_broken(*id, entry, now);
+            self.notice_broken(work, *id, entry, now);
             if matches!(entry.phase, Phase::Failed { .. }) {
                 work.memory.set(*id, 0);
             }
@@ -424,12 +323,12 @@ impl PlacementFollower {
                 work.recent.push_back((name.clone(), *id));
             }
         }
-        let phase = |id, entry: &Entry| entry.local_phase(idle, now, || is_needed_now(input, name, id));
+        let phase = |id, entry: &Entry| entry.local_phase(idle, now, || demand(input, name, id));
         let local = LocalState {
             versions: model.entries.iter().map(|(id, entry)| (*id, phase(*id, entry))).collect(),
             is_overdue: model.turn_at.is_some_and(|at| at <= now),
         };
-        self.carry_out(work, &mut model, plan(input, name, &local), now);
+        self.carry_out(work, input, &mut model, plan(input, name, &local), now);
         for (id, entry) in &model.entries {
             entry.add_to(&mut work.report, *id);
             // Without an idle time, only this tells requests that the version is worth waiting for.
@@ -446,7 +345,14 @@ impl PlacementFollower {
         }
     }
 
-    fn carry_out(&self, work: &mut Work, model: &mut ModelWork, plan: PlacementPlan, now: Instant) {
+    fn carry_out(
+        &self,
+        work: &mut Work,
+        input: &PlacementInput<'_>,
+        model: &mut ModelWork,
+        plan: PlacementPlan,
+        now: Instant,
+    ) {
         model.turn_at = plan.waits_for_turn.then(|| model.turn_at.unwrap_or(now + TURN_WAIT_MAX));
         for id in &plan.forget {
             let Some(entry) = model.entries.remove(id) else { continue };
@@ -457,7 +363,8 @@ impl PlacementFollower {
             work.changed.insert(entry.key.model);
         }
         for order in plan.load {
-            self.enqueue(work, model, order);
+            let demand = demand(input, &order.key.model, order.id);
+            self.enqueue(work, model, order, demand);
         }
         for (id, entry) in &mut model.entries {
             let Phase::Loaded { release_at, .. } = &mut entry.phase else { continue };
@@ -470,37 +377,33 @@ impl PlacementFollower {
 
     /// A version that cannot be kept running does not answer any more. It is loaded again, with a growing
     /// delay.
-    fn notice_broken(&self, id: VersionId, entry: &mut Entry, now: Instant) {
+    fn notice_broken(&self, work: &mut Work, id: VersionId, entry: &mut Entry, now: Instant) {
         let Phase::Loaded { version, .. } = &entry.phase else { return };
         let Some(reason) = version.failure() else { return };
         tracing::error!(model = %entry.key.model, ordinal = %entry.key.ordinal, %reason, "version broke down");
         self.local.remove(id);
-        let retry_at = now + entry.backoff.next_wait();
-        entry.phase = Phase::Failed { failure: LoadFailure { reason, refused: false }, retry_at };
+        entry.fail(work.attempt(LoadFailure::new(reason, false)), None, now);
     }
 
     /// Queues a load, or moves a queued one to the position for its current urgency.
-    fn enqueue(&self, work: &mut Work, model: &mut ModelWork, order: LoadOrder) {
-        let entry = model.entries.entry(order.id).or_insert_with(|| Entry {
-            key: order.key.clone(),
-            phase: Phase::Loading,
-            backoff: Backoff::new(RETRY_WAIT_MIN, RETRY_WAIT_MAX),
-            refusals: 0,
-            file_bytes: order.version.size_bytes,
-            measured_bytes: None,
-            turn: order.turn,
-            has_given_way: false,
-            displaced_at: None,
-        });
+    fn enqueue(&self, work: &mut Work, model: &mut ModelWork, order: LoadOrder, demand: Demand) {
+        let (entry, now) =
+            (model.entries.entry(order.id).or_insert_with(|| Entry::new(&order)), Instant::now());
         let number = if let Phase::Queued(ticket) = entry.phase {
             work.queue.remove(&ticket);
             ticket.number
         } else if let Some(rest) = self.crashes.cooldown(&order.key, std::time::Instant::now()) {
             tracing::warn!(model = %order.key.model, version = %order.version.label, reason = rest.reason, "version is not loaded");
-            let failure = LoadFailure { reason: rest.reason.clone(), refused: false };
-            entry.phase = Phase::Failed { failure, retry_at: rest.until.into() };
+            entry.try_again(demand, now);
+            entry.has_given_way = false;
+            entry.fail(
+                work.attempt(LoadFailure::new(rest.reason.clone(), false)),
+                Some(rest.until.into()),
+                now,
+            );
             return;
         } else {
+            entry.try_again(demand, now);
             work.tickets_given += 1;
             work.tickets_given
         };
@@ -522,16 +425,33 @@ impl PlacementFollower {
             }
             work.queue.remove(&ticket);
             let Some(entry) = work.entry(&order.key.model, order.id) else { continue };
-            if admission == Admission::LeaveOut {
-                (entry.phase, entry.has_given_way) = (Phase::Displaced, true);
+            entry.has_given_way |= admission == Admission::LeaveOut;
+            // A rollback must not be the first to find out that its target cannot be installed.
+            let is_target = || demand(input, &order.key.model, order.id).is_rollback_target;
+            if admission == Admission::LeaveOut && (entry.is_prepared || !is_target()) {
+                entry.phase = Phase::Displaced;
                 work.changed.insert(order.key.model);
                 continue;
             }
             entry.phase = Phase::Loading;
-            let displaced_at = entry.displaced_at.take();
+            let displaced_at = entry.displaced_at.take_if(|_| admission != Admission::LeaveOut);
             work.loads_running += 1;
-            if let Admission::Refuse(failure) = admission {
-                work.spawn(order.key.model, order.id, async { Done::Load(Err(failure)) });
+            let (artifacts, host, timeout) =
+                (self.artifacts.clone(), self.host.clone(), self.config.load_timeout);
+            let (model, id) = (order.key.model.clone(), order.id);
+            let unloaded = match admission {
+                Admission::LeaveOut => Some(Done::Prepared),
+                Admission::Refuse(failure) => Some(Done::Load(Err(failure))),
+                Admission::Start | Admission::Wait => None,
+            };
+            if let Some(done) = unloaded {
+                // A lack of memory lets the version take the place of the live one, so nothing else may be wrong.
+                work.spawn(model, id, async move {
+                    let is_pushed = order.turn.rank == Rank::Pushed;
+                    let prepared =
+                        if is_pushed { Ok(()) } else { prepare(artifacts, host, order, timeout).await };
+                    prepared.map_or_else(|failure| Done::Load(Err(failure)), |()| done)
+                });
                 continue;
             }
             if let Some(displaced_at) = displaced_at {
@@ -539,10 +459,7 @@ impl PlacementFollower {
             }
             work.memory.set(order.id, work.footprint_of(&order).while_loading());
             tracing::info!(model = %order.key.model, version = %order.version.label, "loading version");
-            let (artifacts, host, timeout) =
-                (self.artifacts.clone(), self.host.clone(), self.config.load_timeout);
             let settings = with_node_defaults(order.version.settings, &self.config);
-            let (model, id) = (order.key.model.clone(), order.id);
             let state = self.consensus.applied().state;
             let has_tree_engine =
                 state.members.iter().all(|member| member.max_feature_level >= TREE_ENGINE_SINCE);
@@ -585,10 +502,12 @@ impl PlacementFollower {
         let (task_id, done) = match finished {
             Ok(finished) => finished,
             Err(panicked) => {
-                let failure = LoadFailure { reason: format!("loading panicked: {panicked}"), refused: false };
+                let failure = LoadFailure::new(format!("loading panicked: {panicked}"), false);
                 (panicked.id(), Done::Load(Err(failure)))
             }
         };
+        let done =
+            if let Done::Load(Err(failure)) = done { Done::Load(Err(work.attempt(failure))) } else { done };
         let Some((name, id)) = work.task_versions.remove(&task_id) else { return };
         let Some(model) = work.models.get_mut(&name) else { return };
         let Some(entry) = model.entries.get_mut(&id) else { return };
@@ -604,25 +523,21 @@ impl PlacementFollower {
                 (work.has_grown, entry.has_given_way) = (true, false);
                 tracing::info!(model = %entry.key.model, ordinal = %entry.key.ordinal, "version is loaded");
                 self.local.insert(id, &version);
-                entry.phase = Phase::Loaded {
-                    version,
-                    loaded_at: Instant::now(),
-                    release_at: None,
-                    recent: Recent::NoIdleTime,
-                };
-                entry.refusals = 0;
+                let (loaded_at, recent) = (Instant::now(), Recent::NoIdleTime);
+                entry.succeed(Phase::Loaded { version, loaded_at, release_at: None, recent });
             }
             Done::Load(Err(mut failure)) => {
                 entry.has_given_way = false;
                 entry.refusals += u32::from(failure.refused);
                 failure.refused &= entry.refusals >= REFUSALS_BELIEVED;
-                let wait = entry.backoff.next_wait();
+                let reason = failure.reason.clone();
+                let wait = entry.fail(failure, None, Instant::now());
                 tracing::warn!(
-                    model = %entry.key.model, ordinal = %entry.key.ordinal, reason = %failure.reason,
+                    model = %entry.key.model, ordinal = %entry.key.ordinal, %reason,
                     retry_in = ?wait, "version could not be loaded"
                 );
-                entry.phase = Phase::Failed { failure, retry_at: Instant::now() + wait };
             }
+            Done::Prepared => entry.succeed(Phase::Displaced),
             Done::Displacement => {
                 (entry.phase, entry.displaced_at) = (Phase::Displaced, Some(Instant::now()))
             }

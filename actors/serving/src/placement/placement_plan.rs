@@ -3,9 +3,9 @@
 //!
 //! For each model, the plan wants the versions that its route names, and the newest
 //! [`VERSIONS_KEPT_WARM_MAX`] others that have not failed and are not retired. A rollback then finds its
-//! target warm, and a model with a thousand versions does not fill the memory. An older version can be pinned
-//! or routed to only where it is still loaded. If the model has an idle time, a ready version outside a rollout
-//! is wanted only while it is in use on any node, whatever its age. So is an [outdated](is_outdated) version.
+//! target warm, and a model with a thousand versions does not fill the memory. An older version is wanted only
+//! while it is in use on any node. So is an [outdated](is_outdated) one and, if the model has an idle time, every ready
+//! version outside a rollout.
 //!
 //! Loading takes cores and memory from the versions that answer requests. If a model already answers on a
 //! node, the node waits for its turn to load further versions of it. Peers take turns in waves, each of them
@@ -135,10 +135,27 @@ pub fn is_outdated(state: &State, model: &Model, ordinal: Ordinal) -> bool {
         && !has_traffic(state, model, ordinal)
 }
 
+/// Whether so many newer versions are kept warm that this one is not.
+fn is_too_old(state: &State, model: &Model, ordinal: Ordinal) -> bool {
+    let is_warm = |version: &&Arc<Version>| {
+        may_be_loaded(version)
+            && !has_traffic(state, model, version.ordinal)
+            && !is_outdated(state, model, version.ordinal)
+    };
+    let mut newer = model.versions.values().rev().take_while(|it| it.ordinal > ordinal).filter(is_warm);
+    model.versions.len() > VERSIONS_KEPT_WARM_MAX
+        && !has_traffic(state, model, ordinal)
+        && newer.nth(VERSIONS_KEPT_WARM_MAX - 1).is_some()
+}
+
+fn may_be_loaded(version: &&Arc<Version>) -> bool {
+    !matches!(version.phase, Phase::Failed(_) | Phase::Retired)
+}
+
 /// The time without a request after which a version is unloaded; zero if it stays loaded.
 pub fn idle_time(state: &State, model: &Model, ordinal: Ordinal) -> Duration {
     match model.idle_millis {
-        0 if is_outdated(state, model, ordinal) => OUTDATED_IDLE_TIME,
+        0 if is_outdated(state, model, ordinal) || is_too_old(state, model, ordinal) => OUTDATED_IDLE_TIME,
         millis => Duration::from_millis(millis),
     }
 }
@@ -152,7 +169,6 @@ pub fn loads_on_demand(state: &State, model: &Model, ordinal: Ordinal) -> bool {
 
 pub(super) fn routed_and_newest(state: &State, model: &Model) -> Vec<Ordinal> {
     let in_route = |ordinal: Ordinal| has_traffic(state, model, ordinal);
-    let may_be_loaded = |version: &&Arc<Version>| !matches!(version.phase, Phase::Failed(_) | Phase::Retired);
     let versions = || model.versions.values().filter(may_be_loaded);
     let routed = versions().map(|version| version.ordinal).filter(|ordinal| in_route(*ordinal));
     // A recalled version comes first, because the user who recalled it waits for it.

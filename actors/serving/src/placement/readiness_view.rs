@@ -21,6 +21,16 @@ pub struct LoadFailure {
     pub reason: String,
     /// Whether the runtime refused the file itself, so that fetching it again changes nothing.
     pub refused: bool,
+    /// Differs for each failed load on a node. 0 if no further attempt can be told from this one.
+    pub attempt: u64,
+    /// Whether only the memory budget is in the way.
+    pub lacks_memory: bool,
+}
+
+impl LoadFailure {
+    pub fn new(reason: impl Into<String>, refused: bool) -> Self {
+        Self { reason: reason.into(), refused, attempt: 0, lacks_memory: false }
+    }
 }
 
 /// Report of one node about its versions. Clones share their data. The node's load is kept apart, in
@@ -39,7 +49,9 @@ pub struct NodeReadiness {
     pub warnings: OrdMap<VersionId, Vec<String>>,
     /// Loaded classifiers that name their classes.
     pub named_classes: OrdMap<VersionId, NamedClasses>,
-    /// Versions that could not be loaded or do not work.
+    /// Loaded remote versions, each with the name of its service.
+    pub remotes: OrdMap<VersionId, String>,
+    /// Versions that could not be loaded or do not work. A version stays among them until a load succeeds.
     pub failed: OrdMap<VersionId, LoadFailure>,
     /// Versions that are being fetched or loaded, perhaps after a failure.
     pub loading: OrdSet<VersionId>,
@@ -52,6 +64,8 @@ pub struct NodeReadiness {
     pub displaced: OrdSet<VersionId>,
     /// Whether Python models run with the packages of the node's interpreter, whatever their files ask for.
     pub installs_nothing: bool,
+    /// Whether the node refuses loads beyond its memory budget.
+    pub has_strict_budget: bool,
 }
 
 /// Number of requests at a node: those that it has reported, and those that this node is sending to it.
@@ -117,6 +131,7 @@ impl NodeReadiness {
         changed.extend(differences(&older.engines, &self.engines).map(|(id, _)| *id));
         changed.extend(differences(&older.packages, &self.packages).map(|(id, _)| *id));
         changed.extend(differences(&older.warnings, &self.warnings).map(|(id, _)| *id));
+        changed.extend(differences(&older.remotes, &self.remotes).map(|(id, _)| *id));
         changed.extend(differences(&older.failed, &self.failed).map(|(id, _)| *id));
         let of_requests = older.in_use.diff(&self.in_use).chain(older.awaited.diff(&self.awaited));
         let of_loads = older.loading.diff(&self.loading).chain(older.displaced.diff(&self.displaced));
@@ -140,6 +155,7 @@ impl NodeReadiness {
         self.packages.remove(&id);
         self.warnings.remove(&id);
         self.named_classes.remove(&id);
+        self.remotes.remove(&id);
         self.failed.remove(&id);
         self.loading.remove(&id);
         self.in_use.remove(&id);
@@ -306,6 +322,11 @@ impl ReadinessView {
     /// Says which engine runs a tree model, as reported by any node that has it loaded.
     pub fn engine(&self, version: VersionId) -> Option<&str> {
         self.by_node.values().find_map(|known| known.readiness.engines.get(&version)).map(String::as_str)
+    }
+
+    /// The service of a remote version, as reported by any node that has it loaded.
+    pub fn remote(&self, version: VersionId) -> Option<&str> {
+        self.by_node.values().find_map(|known| known.readiness.remotes.get(&version)).map(String::as_str)
     }
 
     /// The packages of a Python model. There are several lists if the nodes differ.

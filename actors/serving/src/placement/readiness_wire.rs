@@ -15,6 +15,7 @@ impl NodeReadiness {
         let mut message = Readiness {
             only_changes: sent.is_some(),
             installs_nothing: self.installs_nothing,
+            has_strict_budget: self.has_strict_budget,
             ..Readiness::default()
         };
         let nothing = Self::default();
@@ -40,11 +41,21 @@ impl NodeReadiness {
                     engine,
                     named_classes,
                     packages: self.packages.get(&id).cloned().unwrap_or_default(),
+                    remote: self.remotes.get(&id).cloned().unwrap_or_default(),
                     warnings: self.warnings.get(&id).cloned().unwrap_or_default(),
                 });
             }
-            if let Some(LoadFailure { reason, refused }) = self.failed.get(&id).cloned() {
-                message.failed.push(FailedVersion { model_id, ordinal, reason, refused });
+            if let Some(LoadFailure { reason, refused, attempt, lacks_memory }) =
+                self.failed.get(&id).cloned()
+            {
+                message.failed.push(FailedVersion {
+                    model_id,
+                    ordinal,
+                    reason,
+                    refused,
+                    attempt,
+                    lacks_memory,
+                });
             }
         }
         message
@@ -63,6 +74,7 @@ impl NodeReadiness {
             *self = Self::default();
         }
         self.installs_nothing = message.installs_nothing;
+        self.has_strict_budget = message.has_strict_budget;
         for changed in &message.changed {
             self.remove(from_wire(changed));
         }
@@ -73,15 +85,17 @@ impl NodeReadiness {
                 self.named_classes.insert(id, NamedClasses { output, classes });
             }
             self.engines.extend((!version.engine.is_empty()).then(|| (id, version.engine.clone())));
+            self.remotes.extend((!version.remote.is_empty()).then(|| (id, version.remote.clone())));
             self.packages.extend((!version.packages.is_empty()).then(|| (id, version.packages.clone())));
             self.warnings.extend((!version.warnings.is_empty()).then(|| (id, version.warnings.clone())));
             if !version.batching_notice.is_empty() {
                 self.batching_notices.insert(id, version.batching_notice.clone());
             }
         }
-        for version in &message.failed {
-            let failure = LoadFailure { reason: version.reason.clone(), refused: version.refused };
-            self.failed.insert(id(version.model_id, version.ordinal), failure);
+        for FailedVersion { model_id, ordinal, reason, refused, attempt, lacks_memory } in
+            message.failed.clone()
+        {
+            self.failed.insert(id(model_id, ordinal), LoadFailure { reason, refused, attempt, lacks_memory });
         }
         self.loading.extend(message.loading.iter().map(from_wire));
         self.in_use.extend(message.in_use.iter().map(from_wire));
@@ -112,7 +126,7 @@ mod tests {
         report.engines.extend((state == 3).then(|| (id, "trees".to_owned())));
         report.packages.extend((state == 4).then(|| (id, "Python 3.12.4".to_owned())));
         report.warnings.extend((state == 4).then(|| (id, vec!["another version".to_owned()])));
-        let failure = LoadFailure { reason: "no such operator".to_owned(), refused: state == 5 };
+        let failure = LoadFailure::new("no such operator", state == 5);
         report.failed.extend((state >= 5).then_some((id, failure)));
     }
 

@@ -146,7 +146,7 @@ impl Pending {
 }
 
 fn refusal(view: &ReadinessView, node: NodeId, id: VersionId) -> Option<&LoadFailure> {
-    view.node(node)?.failed.get(&id).filter(|failure| failure.refused)
+    view.node(node)?.failed.get(&id).filter(|failure| failure.refused && !view.is_loading(node, id))
 }
 
 fn verdict(
@@ -163,7 +163,9 @@ fn verdict(
         return Some(ModelCommand::MarkReady { model, ordinal });
     }
     // A node that is still loading may succeed where another has refused, for example because it has a GPU.
-    let has_given_up = |node: &NodeId| view.node(*node).is_none_or(|report| report.failed.contains_key(&id));
+    let has_given_up = |node: &NodeId| {
+        view.node(*node).is_none_or(|report| report.failed.contains_key(&id) && !report.loading.contains(&id))
+    };
     let has_failed = all_finished || (is_overdue && placed.iter().all(has_given_up));
     let first = placed.iter().find_map(|node| refusal(view, *node, id)).filter(|_| has_failed)?;
     Some(ModelCommand::MarkFailed { model, ordinal, reason: first.reason.clone() })
@@ -203,7 +205,7 @@ mod tests {
         }
 
         fn fails(&mut self, node: NodeId, reason: &str, refused: bool) {
-            let failure = LoadFailure { reason: reason.into(), refused };
+            let failure = LoadFailure::new(reason, refused);
             let failed = [(self.id, failure)].into_iter().collect();
             let readiness = NodeReadiness { failed, ..NodeReadiness::default() };
             self.view = self.view.with(node, readiness, 0).unwrap();

@@ -280,6 +280,18 @@ impl InferenceInner {
         }
     }
 
+    /// The version with the most traffic, if the route no longer names `version`, and both take the same requests.
+    fn successor_of(&self, version: &RoutedVersion) -> Option<Arc<RoutedVersion>> {
+        let table = self.routing.table();
+        let model =
+            table.model(version.key.model.as_str()).filter(|it| it.model.id == version.id.model_id)?;
+        let is_routed = model.versions_in_route().any(|routed| routed.id == version.id);
+        model
+            .representative()
+            .filter(|it| !is_routed && it.version.signature == version.version.signature)
+            .cloned()
+    }
+
     /// Asks peers. If none can answer, runs the request here if that has become possible; otherwise waits for
     /// the next change of the versions that nodes have. `refused_here` is the error of this node's own
     /// version, if it had the request.
@@ -306,9 +318,14 @@ impl InferenceInner {
         let is_serving = |node_id: NodeId| !self.routing.is_draining(node_id);
         let mut view = self.board.watch_view();
         let mut waiter = None;
-        let mut waiting_since = None;
+        let (mut waiting_since, mut waits_in_place, mut has_failed_in_place) = (None, false, false);
         loop {
             view.mark_unchanged();
+            if has_failed_in_place && let Some(successor) = self.successor_of(version) {
+                drop(waiter);
+                let answer = Box::pin(self.answer(request, &successor, decision, context, patience)).await?;
+                return Ok(NodeResponse { retried_on: Some(successor), ..answer });
+            }
             let mut candidates = self.forwarder.candidates(version, is_serving);
             let here = self.local.get(version.id);
             if here.is_some() {
@@ -334,6 +351,11 @@ impl InferenceInner {
                 waiter = Some((place, self.usage.wait_for(version)));
             }
             let is_on_demand = self.board.view().is_available_on_demand(version);
+            // If a version has not loaded in the place of the live one, the earlier split is about to return.
+            if waits_in_place && !is_on_demand {
+                (waiting_since, has_failed_in_place) = (None, true);
+            }
+            waits_in_place = is_on_demand && !version.loads_on_demand && request.model_version.is_empty();
             let longest = if is_on_demand { self.config.load_timeout } else { patience };
             let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
             let left = bounded_by(context.deadline, longest.saturating_sub(waited));

@@ -308,7 +308,7 @@ mod tests {
         let model = table.model("digits").unwrap();
         let versions: Vec<_> = model.versions().collect();
         let view = loaded_by_one_node(versions[0], 8);
-        let failed = [(versions[1].id, LoadFailure { reason: "no peer answered".into(), refused: false })];
+        let failed = [(versions[1].id, LoadFailure::new("no peer answered", false))];
         let readiness = NodeReadiness { failed: failed.into_iter().collect(), ..NodeReadiness::default() };
         let view = view.with(NodeId::new(2), readiness, 0).unwrap();
         let entries: Vec<_> = versions

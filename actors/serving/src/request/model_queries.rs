@@ -20,6 +20,7 @@ use super::model_config::{config, index_entry, metadata, statistics_of_none};
 use super::serve::Inference;
 use crate::placement::node_ready::{MissingVersion, missing_versions};
 use crate::placement::readiness_view::ReadinessView;
+use crate::placement::usage::UsageGuard;
 use crate::request_schema::RequestSchema;
 use crate::routing::router::{find_model, find_version};
 use crate::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable, VersionId};
@@ -241,14 +242,10 @@ impl Inference {
         version.is_some_and(|version| view.is_available_on_demand(version))
     }
 
-    /// Has an unloaded version loaded, as a request for it would. Returns whether a node has it within `load_timeout`.
-    pub async fn load_on_demand(&self, model: &str, ordinal: Ordinal) -> bool {
-        let (inner, table) = (&*self.inner, self.inner.routing.table());
-        let Some(version) = table.model(model).and_then(|model| model.version(ordinal)) else { return false };
-        let (_waiting, mut view) = (inner.usage.wait_for(version), inner.board.watch_view());
-        let is_settled = view.wait_for(|view| !view.is_available_on_demand(version));
-        drop(tokio::time::timeout(inner.config.load_timeout, is_settled).await);
-        !inner.board.view().holders(version.id).is_empty()
+    /// Has a version loaded and kept, as a waiting request would, until the result is dropped.
+    pub fn request_load(&self, model: &str, ordinal: Ordinal) -> Option<UsageGuard<'_>> {
+        let table = self.inner.routing.table();
+        Some(self.inner.usage.wait_for(table.model(model)?.version(ordinal)?))
     }
 
     /// The versions that each node has, as far as this node knows.

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use super::request_timer::SHARED_RUN_PARAMETER;
 use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
-use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
+use starling_domain::{Signature, Version};
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::Device;
 use starling_engine::named_classes::NamedClasses;
@@ -253,6 +253,10 @@ impl LoadedVersion {
     }
 
     /// Whether another service answers it.
+    pub(crate) fn remote_service(&self) -> Option<&str> {
+        self.version.plan.remote.as_ref().map(|(link, _)| link.name.as_str())
+    }
+
     pub(crate) fn is_remote(&self) -> bool {
         self.version.plan.remote.is_some()
     }
@@ -352,6 +356,8 @@ pub struct VersionHost {
     refused_for_memory: IntCounter,
     /// Whether Python models get environments of their own.
     pub(crate) installs_packages: bool,
+    runtime: EngineContext,
+    metrics: InferenceMetrics,
 }
 
 impl VersionHost {
@@ -378,12 +384,31 @@ impl VersionHost {
         })?;
         let refused_for_memory = metrics.refused_for_memory();
         let table = Arc::new(VersionTable::default());
-        let arguments =
-            SupervisorArguments { runtime, metrics, queue_defaults, table: Arc::clone(&table), cores, vital };
+        let arguments = SupervisorArguments {
+            runtime: runtime.clone(),
+            metrics: metrics.clone(),
+            queue_defaults,
+            table: Arc::clone(&table),
+            cores,
+            vital,
+        };
         let (supervisor, _) = Actor::spawn(None, InferenceSupervisor, arguments)
             .await
             .map_err(|error| InferError::Internal(format!("inference cannot start: {error}")))?;
-        Ok(Self { table, supervisor, refused_for_memory, installs_packages })
+        Ok(Self { table, supervisor, refused_for_memory, installs_packages, runtime, metrics })
+    }
+
+    /// The context in which a load would open the version's files.
+    pub(crate) fn runtime_for(
+        &self,
+        key: &VersionKey,
+        version: &Version,
+        may_fall_back: bool,
+    ) -> EngineContext {
+        let runtime = self.runtime.for_version(key.clone(), self.metrics.texts_cut(key));
+        runtime
+            .with_registered(Arc::new(version.signature.clone()))
+            .with_packages(version.packages.as_deref(), !may_fall_back)
     }
 
     /// Loads and warms a version, and returns when it can answer requests. A version that is already loaded

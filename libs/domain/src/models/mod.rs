@@ -6,6 +6,7 @@ mod evolving;
 mod name_finder;
 mod named_matrix;
 mod origin;
+mod rollback;
 mod settings;
 mod signature;
 mod standing;
@@ -21,6 +22,7 @@ pub(super) use evolving::evolve;
 pub use name_finder::NameFinder;
 pub use named_matrix::{NAMED_COLUMNS_SINCE, NamedMatrix};
 pub use origin::{FINGERPRINTS_SINCE, ORIGINS_SINCE, Origin};
+pub use rollback::RollbackTarget;
 pub use settings::{
     DeviceKind, InstanceMode, OTHER_ENGINES_SINCE, Oversize, PRIORITY_LEVELS_MAX, QUEUE_TIMEOUT_MICROS_MAX,
     VersionSettings,

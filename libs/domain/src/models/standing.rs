@@ -1,6 +1,8 @@
 //! Remembers how a version lost its traffic. Finished rollouts cannot tell that: old ones are forgotten, and a change
 //! of the route leaves none.
 
+use std::sync::Arc;
+
 use super::{Model, Version};
 use crate::codec::{Decode, Encode};
 use crate::{FeatureLevel, LogIndex, ModelName, Ordinal, State};
@@ -31,6 +33,23 @@ impl Version {
 }
 
 impl Model {
+    /// The reason why a person must agree before `version` gets traffic: it, or a version with the same file, was taken
+    /// back, or was refused with the same settings. A later version of that file that has served well ends this.
+    pub fn objection(&self, version: &Version) -> Option<&Version> {
+        let counts = |other: &&Arc<Version>| {
+            other.digest == version.digest
+                && other
+                    .traffic_loss()
+                    .is_some_and(|loss| loss != TrafficLoss::Refused || other.settings == version.settings)
+        };
+        let last = self
+            .versions
+            .values()
+            .filter(counts)
+            .max_by_key(|it| it.standing.map(|standing| standing.since))?;
+        (last.traffic_loss() != Some(TrafficLoss::Replaced)).then_some(&**last)
+    }
+
     /// Whether the version has lost its traffic, and is not the one that a rollback would return to. An aborted
     /// candidate does not take that place from the version that the live one has replaced.
     pub fn is_outdated(&self, ordinal: Ordinal) -> bool {

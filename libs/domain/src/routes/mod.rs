@@ -51,6 +51,11 @@ impl Route {
             || self.fence.as_ref().is_some_and(|fence| fence.stable == ordinal)
     }
 
+    /// In parts per million.
+    pub fn weight_of(&self, ordinal: Ordinal) -> u32 {
+        self.weights.iter().find(|(named, _)| *named == ordinal).map_or(0, |(_, weight)| weight.get())
+    }
+
     /// Whether a rule, a shadow or prepared weights name a version.
     pub fn names_beside_weights(&self, ordinal: Ordinal) -> bool {
         let prepared = self.fence.as_ref().and_then(|fence| fence.prepared.as_ref());

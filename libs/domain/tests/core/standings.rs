@@ -3,7 +3,7 @@
 use starling_domain::models::TrafficLoss::{self, Refused, Replaced, TakenBack};
 use starling_domain::{Command, Event, Rejection, RouteCommand, RouteEvent, State};
 
-use crate::log::{Log, join, label, model, ppm, raise, set_route};
+use crate::log::{Log, delete_version, join, label, model, ppm, raise, set_route};
 use crate::plans::{abort, canary, promote, promote_fully, roll_back, start, undo, version};
 
 fn at_level(level: u32) -> Log {
@@ -50,6 +50,49 @@ fn each_way_of_losing_traffic_is_remembered_until_traffic_returns() {
         );
     }
     assert_eq!(standings(&promoted(16)), [None; 3]);
+}
+
+#[test]
+fn the_target_of_a_rollback_is_the_last_version_that_served_well() {
+    let target = |log: &Log| {
+        let target = log.state.rollback_target(log.state.models.get("digits").unwrap())?;
+        Some((target.ordinal.get(), target.rollout.is_some()))
+    };
+    let mut log = at_level(17);
+    assert_eq!(target(&log), None);
+    for (command, expected) in [
+        (start("trial", canary()), Some((1, true))),
+        (promote_fully("trial"), Some((1, true))),
+        (promote("trial"), Some((1, true))),
+        (set_route("digits", &[("v3", 1_000_000)]), Some((2, false))),
+        (delete_version("digits", "v2"), Some((1, false))),
+        (set_route("digits", &[("v1", 1_000_000)]), None),
+    ] {
+        log.accept(command.clone());
+        assert_eq!(target(&log), expected, "{command:?}");
+    }
+
+    let mut log = at_level(17);
+    log.accept(start("trial", canary()));
+    log.accept(roll_back(log.step()));
+    log.accept(set_route("digits", &[("v3", 1_000_000)]));
+    assert_eq!(target(&log), Some((1, false)), "v2 was refused");
+}
+
+#[test]
+fn a_file_that_was_taken_back_needs_a_person_under_any_label() {
+    let objection = |log: &Log, named| {
+        let model = log.state.models.get("digits").unwrap();
+        model.objection(model.version(&version(named)).unwrap()).map(|earlier| earlier.label.to_string())
+    };
+    let mut log = promoted(17);
+    assert_eq!(objection(&log, "v1"), None, "it was only replaced");
+    log.accept(undo("trial"));
+    log.push_ready("digits", "copy", 2);
+    assert_eq!(
+        ["v2", "copy", "v3"].map(|it| objection(&log, it)),
+        [Some("v2".into()), Some("v2".into()), None]
+    );
 }
 
 fn declare(named: &str) -> Command {

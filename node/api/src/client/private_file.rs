@@ -21,7 +21,8 @@ pub fn path(name: &str) -> Option<PathBuf> {
 pub fn read(path: &Path) -> Result<Option<String>, ClientError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        // Some service accounts have /dev/null as their home.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
         Err(error) => Err(failed(path, &error)),
     }
 }

@@ -1,7 +1,10 @@
-//! Keeps a manifest's unchanged route from undoing a release. The cluster remembers the route that was last applied.
+//! Keeps a manifest's unchanged route from undoing a release or a rollback. The cluster remembers the route that was last applied.
 
 use starling_api::client::connection::{Channel, new_request_id, rollouts};
+use starling_api::rollout_text::candidate_of;
+use starling_api::standing;
 use starling_control::percent::Percent;
+use starling_domain::models::TrafficLoss;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{
     DeclareRouteRequest, ListRolloutsRequest, Model, Rollout, RolloutEnding, WeightedVersion,
@@ -33,6 +36,41 @@ pub async fn is_superseded(server: &str, route: &Weights, model: &Model) -> Resu
     let moves = |rollout: &Rollout| matches!(rollout.ending(), RolloutEnding::None | RolloutEnding::Promoted);
     let first = all.iter().min_by_key(|rollout| rollout.started_at_index);
     Ok(first.is_some_and(|first| is_same(route, &first.before, model)) && all.iter().any(moves))
+}
+
+/// Names the first version that the route would give more traffic although it was rolled back. A version that
+/// `starling route set` has left for a newer one was not.
+pub async fn objection(server: &str, route: &Weights, model: &Model) -> Result<Option<String>, CliError> {
+    let current = model.route.as_ref().map_or(&[][..], |route| &route.weights);
+    let weight_of = |label: &str| current.iter().find(|it| it.version == label).map_or(0, |it| it.weight_ppm);
+    for (named, share) in route {
+        let gaining = version(model, named).filter(|it| share.ppm() > 0 && weight_of(&it.label) == 0);
+        let Some((gaining, earlier)) = gaining.and_then(|it| Some((it, version(model, &it.objection)?)))
+        else {
+            continue;
+        };
+        let has_successor =
+            model.versions.iter().any(|it| it.ordinal > earlier.ordinal && weight_of(&it.label) > 0);
+        let was_left = has_successor && earlier.standing == standing::word(TrafficLoss::TakenBack);
+        if !was_left || was_undone(server, model, &earlier.label).await? {
+            return Ok(Some(standing::objection(&gaining.label, &earlier.label, &earlier.standing)));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether the last rollout of the version was aborted or undone.
+async fn was_undone(server: &str, model: &Model, label: &str) -> Result<bool, CliError> {
+    let request = ListRolloutsRequest { model: model.name.clone(), stale: false };
+    let all = rollouts(server).await?.list_rollouts(request).await?.into_inner().rollouts;
+    let of_version = all.iter().filter(|rollout| rollout.spec.as_ref().and_then(candidate_of) == Some(label));
+    let last = of_version.max_by_key(|rollout| rollout.started_at_index);
+    Ok(last.is_some_and(|last| matches!(last.ending(), RolloutEnding::Aborted | RolloutEnding::Undone)))
+}
+
+/// Whether the manifest has the route with which it was last applied.
+pub fn is_unchanged(route: &Weights, model: &Model) -> bool {
+    model.declared_route.as_ref().is_some_and(|declared| is_same(route, &declared.weights, model))
 }
 
 /// Called once the manifest is applied. `before` is the model as the cluster had it.

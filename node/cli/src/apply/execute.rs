@@ -65,6 +65,7 @@ pub async fn execute(
                     request_id: new_request_id(),
                     expected_epoch: 0,
                     force,
+                    allow_unavailable: false,
                 };
                 let answer = fenced_write::write(client, name, timeout, |mut client| {
                     let request = request.clone();

@@ -204,6 +204,20 @@ async fn apply(
                 "model {0}: the traffic split is left as it is, because the manifest has the route from before a rollout; `starling route set {0}` moves the traffic",
                 manifest.name
             ))?;
+        } else if let Some((route, model)) = manifest.route.as_ref().zip(current.as_ref())
+            && let Some(objection) = declared_route::objection(server, route, model).await?
+        {
+            let name = &model.name;
+            if declared_route::is_unchanged(route, model) {
+                manifest.route = None;
+                output::print_done(&format!(
+                    "model {name}: the traffic split is left as it is, because {objection}; `starling route set {name}` moves the traffic"
+                ))?;
+            } else {
+                output::remark(&format!(
+                    "warning: model {name}: {objection}, and the changed route gives it traffic again"
+                ));
+            }
         }
         fetched.extend(sources::fetch(&mut manifest, current.as_ref(), args.trust_code).await?);
         let plan = plan::plan(&manifest, current.as_ref()).map_err(refused)?;

@@ -5,7 +5,7 @@ use serde::Serialize;
 use starling_api::client::connection::admin;
 use starling_api::client::credentials::UserAuth;
 use starling_api::example_request::{Example, SnippetTarget, Snippets, offered_fields, tensor};
-use starling_api::{route_text, version_settings};
+use starling_api::{rollback, route_text, version_settings};
 use starling_control::inference_log::Capture;
 use starling_control::resources::Kind;
 use starling_proto::admin::series_request::About;
@@ -104,6 +104,9 @@ pub async fn describe(
                 let beside = route_text::lines(route);
                 lines.extend(section("route", beside.into_iter()));
             }
+            let back =
+                model.rollback.iter().flat_map(|it| [rollback::summary(it), rollback::command(name, it)]);
+            lines.extend(section("rollback", back));
             lines.extend(section("capture", unknown_names(server, &model).await.into_iter()));
         }
         Some(_) => lines.extend(section("version", facts(&model, version).into_iter())),

@@ -232,6 +232,7 @@ async fn route(
         request_id: new_request_id(),
         expected_epoch: 0,
         force: false,
+        allow_unavailable: false,
     });
     request.set_timeout(timeout);
     let answer = client.set_route(request).await?;

@@ -140,6 +140,8 @@ impl Known {
         let by_person =
             self.model.versions.iter().rev().filter(|it| candidate.inspected.taken_back.contains(&it.label));
         self.same(candidate).chain(by_person).find_map(|version| {
+            let version =
+                self.model.versions.iter().find(|it| it.label == version.objection).unwrap_or(version);
             let (model, label) = (&self.model.name, &version.label);
             let last = self
                 .last_rollout_of(label)

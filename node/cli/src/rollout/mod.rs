@@ -52,7 +52,7 @@ pub enum RolloutSubcommand {
     /// Stop a rollout and send all traffic to the stable version
     Abort(steer::AbortArgs),
     /// Roll back to the traffic split from before the rollout, even if it has finished
-    Undo(NameArgs),
+    Undo(steer::UndoArgs),
     /// Show each step of a rollout, with its reason and measurements
     History(history::HistoryArgs),
     /// Show requests for which a shadow and the live version disagreed
@@ -93,7 +93,7 @@ pub async fn run(server: &str, command: RolloutSubcommand) -> Result<(), CliErro
         RolloutSubcommand::Resume(args) => steer::resume(server, args.name).await,
         RolloutSubcommand::Promote(args) => steer::promote(server, args).await,
         RolloutSubcommand::Abort(args) => steer::abort(server, args).await,
-        RolloutSubcommand::Undo(args) => steer::undo(server, args.name).await,
+        RolloutSubcommand::Undo(args) => steer::undo(server, args).await,
         RolloutSubcommand::History(args) => history::run(server, args).await,
         RolloutSubcommand::Examples(args) => examples::run(server, args).await,
         RolloutSubcommand::List(args) => {

@@ -1,7 +1,7 @@
 //! Commands by which people decide about an existing rollout.
 
 use clap::{Args, Subcommand};
-use starling_api::client::connection::{new_request_id, rollouts};
+use starling_api::client::connection::{admin, new_request_id, rollouts};
 use starling_control::percent::Percent;
 use starling_proto::admin::{
     AbortRolloutRequest, GetRolloutRequest, PromoteRolloutRequest, Rollout, RolloutArm, RolloutEnding,
@@ -9,7 +9,7 @@ use starling_proto::admin::{
 };
 
 use super::super::route::parse_weight;
-use super::super::{CliError, output};
+use super::super::{CliError, fenced_write, output};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -26,6 +26,9 @@ pub struct PromoteArgs {
     /// For an A/B test or a bandit: the version that gets all traffic, by label or number
     #[arg(long, value_name = "VERSION", default_value = "", hide_default_value = true)]
     winner: String,
+    /// Move the traffic at once, even if no node can load the version that gets it
+    #[arg(long)]
+    allow_unavailable: bool,
 }
 
 #[derive(Debug, Args)]
@@ -36,6 +39,19 @@ pub struct AbortArgs {
     /// A reason, which is saved in the rollout's history
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     why: String,
+    /// Move the traffic at once, even if no node can load the version that gets it
+    #[arg(long)]
+    allow_unavailable: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "Example: starling rollout undo digits-v2")]
+pub struct UndoArgs {
+    /// Name of the rollout
+    name: String,
+    /// Move the traffic at once, even if no node can load the version that gets it
+    #[arg(long)]
+    allow_unavailable: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -55,20 +71,34 @@ pub struct ArmsArgs {
     arms: Vec<(String, Percent)>,
 }
 
+fn request_for(name: &str) -> RolloutRequest {
+    RolloutRequest { name: name.to_owned(), request_id: new_request_id(), ..RolloutRequest::default() }
+}
+
+/// Says which versions the call waits for, if it takes a while.
+async fn steer<T>(server: &str, name: &str, call: impl Future<Output = T>) -> T {
+    let model = async {
+        let request = GetRolloutRequest { name: name.to_owned(), stale: true };
+        let rollout = rollouts(server).await.ok()?.get_rollout(request).await.ok()?.into_inner();
+        Some((admin(server).await.ok()?, rollout.spec?.model))
+    };
+    fenced_write::with_news(model, call).await
+}
+
 pub(super) async fn pause(server: &str, name: String) -> Result<(), CliError> {
-    let request = RolloutRequest { name: name.clone(), request_id: new_request_id(), expected_revision: 0 };
+    let request = request_for(&name);
     let answer = rollouts(server).await?.pause_rollout(request).await?;
     say(&name, answer.into_inner(), "is paused; its gates are still checked", "was already paused or held")
 }
 
 pub(super) async fn resume(server: &str, name: String) -> Result<(), CliError> {
-    let request = RolloutRequest { name: name.clone(), request_id: new_request_id(), expected_revision: 0 };
+    let request = request_for(&name);
     let answer = rollouts(server).await?.resume_rollout(request).await?;
     say(&name, answer.into_inner(), "is resumed", "was already running")
 }
 
 pub(super) async fn promote(server: &str, args: PromoteArgs) -> Result<(), CliError> {
-    let PromoteArgs { name, full, winner } = args;
+    let PromoteArgs { name, full, winner, allow_unavailable } = args;
     let mut client = rollouts(server).await?;
     let request = PromoteRolloutRequest {
         name: name.clone(),
@@ -76,8 +106,9 @@ pub(super) async fn promote(server: &str, args: PromoteArgs) -> Result<(), CliEr
         winner: winner.clone(),
         request_id: new_request_id(),
         expected_revision: 0,
+        allow_unavailable,
     };
-    let answer = client.promote_rollout(request).await?.into_inner();
+    let answer = steer(server, &name, client.promote_rollout(request)).await?.into_inner();
     let request = GetRolloutRequest { name: name.clone(), stale: false };
     let now = client.get_rollout(request).await?.into_inner();
     let already = "was already approved; `starling rollout status` shows what it waits for";
@@ -98,16 +129,24 @@ fn promoted(now: &Rollout, winner: &str) -> String {
 }
 
 pub(super) async fn abort(server: &str, args: AbortArgs) -> Result<(), CliError> {
-    let AbortArgs { name, why } = args;
-    let request =
-        AbortRolloutRequest { name: name.clone(), why, request_id: new_request_id(), expected_revision: 0 };
-    let answer = rollouts(server).await?.abort_rollout(request).await?;
+    let AbortArgs { name, why, allow_unavailable } = args;
+    let request = AbortRolloutRequest {
+        name: name.clone(),
+        why,
+        request_id: new_request_id(),
+        expected_revision: 0,
+        allow_unavailable,
+    };
+    let answer = steer(server, &name, rollouts(server).await?.abort_rollout(request)).await?;
     say(&name, answer.into_inner(), "aborted: the stable version gets all traffic", "did not change")
 }
 
-pub(super) async fn undo(server: &str, name: String) -> Result<(), CliError> {
-    let request = RolloutRequest { name: name.clone(), request_id: new_request_id(), expected_revision: 0 };
-    let answer = rollouts(server).await?.undo_rollout(request).await?;
+pub(super) async fn undo(
+    server: &str,
+    UndoArgs { name, allow_unavailable }: UndoArgs,
+) -> Result<(), CliError> {
+    let request = RolloutRequest { allow_unavailable, ..request_for(&name) };
+    let answer = steer(server, &name, rollouts(server).await?.undo_rollout(request)).await?;
     say(
         &name,
         answer.into_inner(),

@@ -128,12 +128,8 @@ async fn is_recorded(api: &AdminApi, name: &str) -> bool {
 }
 
 fn is_about(finding: &Finding, model: &str) -> bool {
-    match finding.kind.as_str() {
-        "model" => finding.name == model,
-        // A version follows the name of its model.
-        "version" => finding.name.split(' ').next() == Some(model),
-        _ => false,
-    }
+    subject::subjects(finding).contains(&format!("model {model}"))
+        || !subject::versions(finding, model).is_empty()
 }
 
 fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
@@ -152,11 +148,12 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
             div {
                 p.way { a href=(view.link(&["models"])) { "Models" } " /" }
                 h1 { (name) }
-                @for finding in &page.findings { (found(finding, now, view)) }
+                @for finding in &page.findings { (found(finding, name, now, view)) }
                 @if let Some(since) = route::since(model, past, view) { p { (since) } }
+                @if let Some(target) = &model.rollback { p.long { "Rollback target: " (starling_api::rollback::summary(target)) "." } }
             }
             div.actions {
-                @if let Some(back) = route::back(model, past, &failing, view) { (back) }
+                @if let Some(back) = route::back(model, past, &failing, &page.findings, view) { (back) }
                 @if view.may("SetRoute") { a.button href="#route" { "Change traffic split" } }
             }
         }
@@ -225,13 +222,15 @@ fn silent(nodes: impl Iterator<Item = u64>) -> Markup {
     } }
 }
 
-fn found(finding: &Finding, now: Timestamp, view: &PageContext) -> Markup {
+fn found(finding: &Finding, model: &str, now: Timestamp, view: &PageContext) -> Markup {
     let look = if finding.severity == "info" { Tone::Waits } else { Tone::Wrong };
     let is_alert = finding.about.starts_with("alert ");
+    let versions = Vec::from_iter(subject::versions(finding, model));
     html! {
         p.long {
             (state(look, if is_alert { "firing" } else { "fails" })) " "
             @if is_alert { (subject::link(&finding.about, view)) ": " }
+            @if !versions.is_empty() { "version " (versions.join(", ")) ": " }
             (subject::reason(finding))
             @if let Some(since) = finding.since_unix_us.and_then(moment) {
                 ", for " (duration(now.duration_since(since)))

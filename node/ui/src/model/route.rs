@@ -5,7 +5,9 @@ use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use starling_api::route_text;
 use starling_control::percent::Percent;
-use starling_proto::admin::{Model, Route, SetRouteRequest, ShadowTraffic, Version, WeightedVersion};
+use starling_proto::admin::{
+    Finding, Model, Route, SetRouteRequest, ShadowTraffic, Version, WeightedVersion,
+};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -14,6 +16,7 @@ use super::super::formatting::{count, percent, several, weight};
 use super::super::frame::{PageError, PageRequest};
 use super::super::layout;
 use super::super::parts::{Tone, command, state};
+use super::super::subject;
 use super::super::view::{PageContext, encoded};
 use super::find;
 use super::history::{ModelHistory, labelled};
@@ -80,6 +83,7 @@ pub(super) fn back(
     model: &Model,
     past: &ModelHistory,
     failing: &[&str],
+    findings: &[Finding],
     view: &PageContext,
 ) -> Option<Markup> {
     let route = model.route.as_ref().filter(|route| route.owner.is_empty())?;
@@ -87,7 +91,7 @@ pub(super) fn back(
     labelled(&past.changes.first()?.weights, model).filter(|weights| *weights == route.weights)?;
     let is_healthy = |ordinal| {
         let version = model.versions.iter().find(|version| version.ordinal == ordinal);
-        version.is_some_and(|version| version.phase != "failed" && !failing.contains(&version.label.as_str()))
+        version.is_some_and(|version| !is_lost(model, version) && !failing.contains(&version.label.as_str()))
     };
     let before = match rollback::target(&past.changes, is_healthy) {
         Rollback::To(change) => labelled(&change.weights, model)?,
@@ -112,21 +116,35 @@ pub(super) fn back(
         nodes => format!("It is still loaded on {}.", several(nodes, "node")),
     };
     let button = format!("Roll back to {who}");
+    let warning =
+        subject::warning(findings, name, &Vec::from_iter(versions.iter().map(|it| it.label.as_str())));
     let follows = format!(
-        "{loaded} Every node applies the change within a second. Requests in progress are completed."
+        "{}{loaded} Every node applies the change within a second. Requests in progress are completed.",
+        warning.as_ref().map(|warning| format!("{warning} ")).unwrap_or_default()
     );
     let action = PageAction {
         id: "back".to_owned(),
         call: "SetRoute",
         to: format!("{}?{}", view.link(&["models", name, "route"]), fields.join("&")),
         button: &button,
-        class: "main",
+        class: if warning.is_some() { "" } else { "main" },
         question: format!("Roll back from {} to {who}?", self::who(&route.weights)),
         follows: &follows,
         command: change_command(name, &before, route.epoch),
         seen: Some(("epoch", route.epoch)),
     };
     Some(action.offer(view))
+}
+
+fn is_lost(model: &Model, version: &Version) -> bool {
+    match model.rollback.as_ref().filter(|target| target.version == version.label) {
+        Some(target) => target.availability == starling_api::rollback::LOST,
+        None => {
+            let all_have_failed =
+                !version.missing_on.is_empty() && version.missing_on.iter().all(|it| !it.reason.is_empty());
+            version.phase == "failed" || version.loaded_on.is_empty() && all_have_failed
+        }
+    }
 }
 
 fn change_command(model: &str, weights: &[WeightedVersion], epoch: u64) -> String {
@@ -348,7 +366,7 @@ mod tests {
             said.starts_with("v5 has served all requests since <time") && said.ends_with("previously v4"),
             "{said}"
         );
-        let offered = back(&model, &past(), &[], &view(Role::Deployer)).unwrap().into_string();
+        let offered = back(&model, &past(), &[], &[], &view(Role::Deployer)).unwrap().into_string();
         for part in [
             ">Roll back to v4</button>",
             "action=\"../models/%3Cb%3E%26%22/route?weight.v4=100%25\"",
@@ -358,7 +376,7 @@ mod tests {
         ] {
             assert!(offered.contains(part), "{part}: {offered}");
         }
-        let offered = back(&model, &past(), &[], &view(Role::Viewer)).unwrap().into_string();
+        let offered = back(&model, &past(), &[], &[], &view(Role::Viewer)).unwrap().into_string();
         assert!(offered.contains("requires the role deployer") && !offered.contains("<form"), "{offered}");
     }
 
@@ -366,7 +384,7 @@ mod tests {
     fn nobody_goes_back_to_a_version_that_is_gone_or_past_a_rollout() {
         let serving = model(vec![weighted("v5", 1_000_000)]);
         let offered = |model: &Model, failing| {
-            back(model, &past(), failing, &view(Role::Deployer)).map(Markup::into_string)
+            back(model, &past(), failing, &[], &view(Role::Deployer)).map(Markup::into_string)
         };
         let mut without = serving.clone();
         without.versions.remove(0);
@@ -376,6 +394,33 @@ mod tests {
         let mut owned = serving;
         owned.route.as_mut().unwrap().owner = "eta-v5".to_owned();
         assert!(offered(&owned, &[]).is_none());
+    }
+
+    #[test]
+    fn a_lost_version_is_not_offered_and_one_with_an_alert_only_with_a_warning() {
+        let mut model = model(vec![weighted("v5", 1_000_000)]);
+        let offered = |model: &Model, findings| {
+            back(model, &past(), &[], findings, &view(Role::Deployer)).unwrap().into_string()
+        };
+        let about = |label| Finding {
+            about: "alert errors".to_owned(),
+            subjects: vec![
+                "version other v4".to_owned(),
+                format!("segment {} {label} city=Rome", model.name),
+            ],
+            ..Finding::default()
+        };
+        let (of_target, of_live) = ([about("v4")], [about("v5")]);
+        let said = offered(&model, &of_target);
+        assert!(said.contains("Alert errors is firing for v4.") && !said.contains("main"), "{said}");
+        let said = offered(&model, &of_live);
+        assert!(!said.contains("Alert") && said.contains("main"), "{said}");
+        model.rollback = Some(starling_proto::admin::Rollback {
+            version: "v4".to_owned(),
+            availability: starling_api::rollback::LOST.to_owned(),
+            ..Default::default()
+        });
+        assert!(!offered(&model, &[]).contains("<button"));
     }
 
     #[test]
@@ -434,6 +479,7 @@ mod tests {
             request_id: "r".to_owned(),
             expected_epoch: 1842,
             force: true,
+            allow_unavailable: false,
         };
         assert_eq!(read(&fields).unwrap(), expected);
         assert!(read(&[("other", "")]).unwrap().weights.is_empty());

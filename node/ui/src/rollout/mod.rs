@@ -15,8 +15,8 @@ use axum::extract::Path;
 use maud::{Markup, html};
 use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{
-    GateHistoryRequest, GateHistoryResponse, GetRolloutRequest, Rollout, RolloutArm, RolloutHappening,
-    RolloutPhase, RolloutSpec,
+    Finding, GateHistoryRequest, GateHistoryResponse, GetRolloutRequest, Rollout, RolloutArm,
+    RolloutHappening, RolloutPhase, RolloutSpec,
 };
 use tonic::{Code, Status};
 
@@ -38,6 +38,7 @@ struct RolloutData {
     gates: Result<GateHistoryResponse, Status>,
     /// The newest events first.
     history: Result<Arc<Vec<RolloutHappening>>, Status>,
+    findings: Vec<Finding>,
 }
 
 async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
@@ -50,9 +51,15 @@ async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
         };
         Ok::<_, Status>((rollout, history))
     };
-    let (told, gates) = tokio::join!(told, in_time(api.gate_history(gates)));
+    let (told, gates, overview) =
+        tokio::join!(told, in_time(api.gate_history(gates)), in_time(api.overview()));
     let (rollout, history) = told?;
-    Ok(RolloutData { rollout, gates, history })
+    Ok(RolloutData {
+        rollout,
+        gates,
+        history,
+        findings: overview.map(|it| it.findings.clone()).unwrap_or_default(),
+    })
 }
 
 /// How the rollout stands as the leader knows it, or else as this node does.
@@ -112,11 +119,11 @@ fn plan(spec: &RolloutSpec) -> (&'static str, String) {
 }
 
 fn show(known: &RolloutData, view: &PageContext) -> Markup {
-    let RolloutData { rollout, gates, history } = known;
+    let RolloutData { rollout, gates, history, findings } = known;
     let happened = history.as_deref().map_or(&[][..], Vec::as_slice);
     let differences = gates.as_ref().map_or(&[][..], |gates| gates.differences.as_slice());
     html! {
-        (lead(rollout, view))
+        (lead(rollout, findings, view))
         (stages::show(rollout, happened, view))
         (next(rollout))
         @if !rollout.problem.is_empty() {
@@ -129,7 +136,7 @@ fn show(known: &RolloutData, view: &PageContext) -> Markup {
     }
 }
 
-fn lead(rollout: &Rollout, view: &PageContext) -> Markup {
+fn lead(rollout: &Rollout, findings: &[Finding], view: &PageContext) -> Markup {
     let spec = rollout.spec.clone().unwrap_or_default();
     let (kind, versions) = plan(&spec);
     html! {
@@ -150,7 +157,7 @@ fn lead(rollout: &Rollout, view: &PageContext) -> Markup {
                 }
                 @for line in spec.description.lines() { p.long { (line) } }
             }
-            (steering::actions(rollout, view))
+            (steering::actions(rollout, findings, view))
         }
     }
 }

@@ -6,14 +6,15 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{
-    AbortRolloutRequest, PromoteRolloutRequest, Rollout, RolloutEnding, RolloutPhase, RolloutRequest,
-    RolloutVersion, StageKind, WriteResponse,
+    AbortRolloutRequest, Finding, PromoteRolloutRequest, Rollout, RolloutEnding, RolloutPhase,
+    RolloutRequest, RolloutVersion, StageKind, WriteResponse,
 };
 use tonic::Status;
 
 use super::super::action::{ActionResult, PageAction};
 use super::super::formatting::weight;
 use super::super::frame::PageRequest;
+use super::super::subject;
 use super::super::view::PageContext;
 use super::history::weights;
 use super::stages::weight_of;
@@ -49,8 +50,21 @@ impl Offer {
     }
 }
 
-pub(super) fn actions(rollout: &Rollout, view: &PageContext) -> Markup {
-    html! { div.actions { @for offer in offers(rollout) { (offer.show(rollout, view)) } } }
+pub(super) fn actions(rollout: &Rollout, findings: &[Finding], view: &PageContext) -> Markup {
+    let model = rollout.spec.as_ref().map_or("", |spec| spec.model.as_str());
+    let warned = |offer: Offer| {
+        let gaining = match offer.verb {
+            "undo" => Vec::from_iter(rollout.before.iter().map(|it| it.version.as_str())),
+            "abort" => vec![stable(rollout)],
+            "promote" => vec![candidate(rollout)],
+            _ => Vec::new(),
+        };
+        match subject::warning(findings, model, &gaining) {
+            Some(warning) => Offer { follows: format!("{warning} {}", offer.follows), ..offer },
+            None => offer,
+        }
+    };
+    html! { div.actions { @for offer in offers(rollout).into_iter().map(warned) { (offer.show(rollout, view)) } } }
 }
 
 fn offers(rollout: &Rollout) -> Vec<Offer> {
@@ -172,7 +186,7 @@ pub(crate) struct RolloutActionForm {
 impl RolloutActionForm {
     fn of(self, name: &str) -> RolloutRequest {
         let Self { request: request_id, revision: expected_revision } = self;
-        RolloutRequest { name: name.to_owned(), request_id, expected_revision }
+        RolloutRequest { name: name.to_owned(), request_id, expected_revision, allow_unavailable: false }
     }
 }
 
@@ -217,7 +231,8 @@ pub(crate) async fn abort(
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
     let RolloutRequest { request_id, expected_revision, .. } = confirmed.of(&name);
-    let asked = AbortRolloutRequest { name: name.clone(), request_id, expected_revision, why: String::new() };
+    let asked =
+        AbortRolloutRequest { name: name.clone(), request_id, expected_revision, ..Default::default() };
     let answer = visit.api.abort_rollout(asked).await?;
     done(&visit, &name, answer).await
 }
@@ -236,8 +251,13 @@ pub(crate) async fn promote_winner(
     Form(confirmed): Form<RolloutActionForm>,
 ) -> ActionResult {
     let RolloutRequest { request_id, expected_revision, .. } = confirmed.of(&name);
-    let asked =
-        PromoteRolloutRequest { name: name.clone(), full: false, winner, request_id, expected_revision };
+    let asked = PromoteRolloutRequest {
+        name: name.clone(),
+        winner,
+        request_id,
+        expected_revision,
+        ..Default::default()
+    };
     let answer = visit.api.promote_rollout(asked).await?;
     done(&visit, &name, answer).await
 }

@@ -69,7 +69,12 @@ fn version(version: &str, arm: &str) -> RolloutVersion {
 }
 
 fn known(rollout: Rollout) -> RolloutData {
-    RolloutData { rollout, gates: Ok(GateHistoryResponse::default()), history: Ok(Arc::default()) }
+    RolloutData {
+        findings: Vec::new(),
+        rollout,
+        gates: Ok(GateHistoryResponse::default()),
+        history: Ok(Arc::default()),
+    }
 }
 
 fn shown(known: &RolloutData, role: Role) -> String {
@@ -124,6 +129,7 @@ fn a_canary_that_waits_for_a_person_shows_its_stages_evidence_and_history() {
         ..happening(33, "12:40", "RolloutAdvanced", Some(1))
     };
     let known = RolloutData {
+        findings: Vec::new(),
         rollout: Rollout {
             phase: RolloutPhase::Held.into(),
             why: "errorRate could not tell".into(),
@@ -274,6 +280,7 @@ fn an_ab_test_shows_its_difference_over_time_its_lift_and_its_winner() {
         ..GateSeries::default()
     };
     let known = RolloutData {
+        findings: Vec::new(),
         gates: Ok(GateHistoryResponse { differences: vec![series], ..GateHistoryResponse::default() }),
         ..known(Rollout { versions: vec![version("v8", "a"), arm], ..rollout(Strategy::AbTest(test)) })
     };
@@ -318,7 +325,7 @@ fn a_part_that_nobody_answers_says_so_and_the_rest_is_shown() {
         weights: vec![weighted("v8", 750_000), weighted("v9", 250_000)],
         ..canary()
     };
-    let known = RolloutData { rollout, gates: Err(silent()), history: Err(silent()) };
+    let known = RolloutData { findings: Vec::new(), rollout, gates: Err(silent()), history: Err(silent()) };
     assert_has(
         &shown(&known, Role::Viewer),
         &[

@@ -2,7 +2,7 @@
 
 use starling_domain::{ModelName, Version};
 
-use super::{Done, Entry, Phase, PlacementFollower, Work};
+use super::{Demand, Done, Entry, Phase, PlacementFollower, Work};
 use crate::placement::footprint::{Footprint, Residents, binding_footprint, footprint};
 use crate::placement::memory_budget::{BUDGET_SINCE, Hold, Room, claim, make_room};
 use crate::placement::placement_plan::{LoadOrder, PlacementInput};
@@ -34,9 +34,22 @@ fn is_leaving(input: &PlacementInput<'_>, (id, entry): (&VersionId, &Entry)) -> 
 }
 
 /// Whether a version may take the place of others. Otherwise versions in use would displace each other for ever.
-pub(super) fn is_needed_now(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) -> bool {
+fn is_needed_now(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) -> bool {
     ranked(input, name, id).is_none_or(|(rank, _)| !rank.gives_way())
         || input.view.is_awaited(id) && input.view.holders(id).is_empty()
+}
+
+pub(super) fn demand(input: &PlacementInput<'_>, name: &ModelName, id: VersionId) -> Demand {
+    let (state, route) = (input.state, input.state.routes.get(name.as_str()));
+    let has_weight = route.is_some_and(|route| route.weight_of(id.ordinal) > 0);
+    let target = || state.rollback_target(state.models.get(name.as_str())?);
+    Demand {
+        is_needed_now: is_needed_now(input, name, id),
+        is_awaited: input.view.is_awaited(id),
+        has_weight,
+        is_rollback_target: !has_weight && target().is_some_and(|target| target.ordinal == id.ordinal),
+        epoch: route.map(|route| route.epoch),
+    }
 }
 
 fn has_budget(input: &PlacementInput<'_>) -> bool {
@@ -130,7 +143,8 @@ impl PlacementFollower {
             self.this_node
         );
         // A version that moves to another node frees its memory when that node has loaded it.
-        Some(LoadFailure { reason, refused: !work.entries().any(|it| is_leaving(input, it)) })
+        let refused = !work.entries().any(|it| is_leaving(input, it));
+        Some(LoadFailure { lacks_memory: true, ..LoadFailure::new(reason, refused) })
     }
 
     /// A load may begin before the push has recorded the version's size. So a new version is judged again when it has

@@ -59,7 +59,7 @@ impl Scene {
     }
 
     fn peer_failed(&mut self, node: NodeId, id: VersionId) {
-        let failure = LoadFailure { reason: "refused".into(), refused: true };
+        let failure = LoadFailure::new("refused", true);
         self.report(node, |report| report.failed.extend([(id, failure)]));
     }
 

@@ -1,5 +1,7 @@
 //! Writes to routes with a fence. Such a write is answered once no node uses the old route any more.
 
+use std::sync::Arc;
+
 use starling_domain::routes::fence::{FenceCommand, PendingNode, WhenCutOff};
 use starling_domain::{
     Accepted, Command, LogIndex, Model, ModelName, Ordinal, PartsPerMillion, Route, RouteCommand, VersionRef,
@@ -33,7 +35,7 @@ pub(super) fn set_fence(request: &SetFenceRequest) -> Result<AdminWrite, Status>
 /// Proposes a change of a route, after checking that callers are prepared for it or that it is forced. If the
 /// route has a fence, waits until every node uses the change, and returns the epoch that it created.
 pub(super) async fn write_route(
-    node: &Node,
+    node: &Arc<Node>,
     caller: &Caller,
     write: AdminWrite,
     force: bool,
@@ -55,7 +57,11 @@ pub(super) async fn write_route(
     Ok(WriteResponse { notice, ..answer(&accepted) })
 }
 
-async fn write_until_in_force(node: &Node, caller: &Caller, write: AdminWrite) -> Result<Accepted, Status> {
+async fn write_until_in_force(
+    node: &Arc<Node>,
+    caller: &Caller,
+    write: AdminWrite,
+) -> Result<Accepted, Status> {
     let (model, weights) = match &write.command {
         Command::Route(RouteCommand::Set { model, weights, .. }) => (model.clone(), Some(weights.clone())),
         Command::Route(

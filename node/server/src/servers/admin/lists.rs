@@ -21,9 +21,12 @@ use starling_raft::gossip::LivePeers;
 use starling_raft::health::ClusterHealth;
 use starling_raft::membership::is_non_voting;
 use starling_serving::placement::absence::{Absence, absences};
+use starling_serving::placement::availability::Outlook;
+use starling_serving::routing::routing_table::VersionId;
 use tonic::Status;
 
 use super::overview::{LEADER_TIMEOUT, per_second};
+use super::rollback;
 use super::{Caller, invalid};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
@@ -64,12 +67,19 @@ pub(super) async fn models(
 ) -> Result<ListModelsResponse, Status> {
     let running = node.running()?;
     let applied = state(running, request.stale, caller.timeout).await?;
+    let models = selected(&applied.state, &request.model, &caller.models)?;
+    let targets =
+        Vec::from_iter(models.iter().filter_map(|model| rollback::target_id(&applied.state, model)));
+    let (reports, live) =
+        (rollback::reports_on(running, &targets, caller.timeout).await, rollback::live_nodes(running));
     let (healthy, view) =
         (running.peers.health().borrow().healthy.clone(), running.inference.readiness_view());
     let absences = absences(&applied.state, &healthy, &view);
-    let models = selected(&applied.state, &request.model, &caller.models)?
+    let outlook = Outlook::new(&applied.state, &live, &view).with_reports(&reports);
+    let models = models
         .into_iter()
         .map(|model| ModelWire {
+            rollback: rollback::describe(&outlook, model),
             name: model.name.to_string(),
             replicas: model.replicas,
             idle_ms: model.idle_millis,
@@ -274,6 +284,11 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         size_bytes: version.size_bytes,
         memory_bytes: version.memory_bytes().unwrap_or(0),
         standing: version.traffic_loss().map_or("", starling_api::standing::word).to_owned(),
+        objection: model.objection(version).map(|it| it.label.to_string()).unwrap_or_default(),
+        awaited: running
+            .inference
+            .readiness_view()
+            .is_awaited(VersionId { model_id: model.id, ordinal: version.ordinal }),
         phase: phase.into(),
         reason,
         settings: Some(version_settings::from_stored(&version.settings)),

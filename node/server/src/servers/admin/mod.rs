@@ -31,7 +31,6 @@ mod pushed_kind;
 mod quality;
 mod query;
 mod rates;
-mod recall;
 mod recent_changes;
 mod recent_fields;
 mod remotes;
@@ -39,12 +38,14 @@ mod removal;
 mod request_errors;
 mod resource_permissions;
 mod resources;
+mod rollback;
 mod rollouts;
 mod series;
 mod shadows;
 mod signature_compatibility;
 mod stream_schemas;
 mod streams;
+mod traffic_rule;
 mod writes;
 
 use std::future::Future;
@@ -239,8 +240,8 @@ impl AdminService {
     }
 
     async fn set_route(&self, caller: Caller, request: SetRouteRequest) -> Result<WriteResponse> {
-        let force = request.force;
-        let write = writes::set_route(request)?;
+        let (force, allows_unavailable) = (request.force, request.allow_unavailable);
+        let write = writes::AdminWrite { allows_unavailable, ..writes::set_route(request)? };
         self.write_route(caller, write, force).await
     }
 

@@ -12,9 +12,11 @@ use starling_domain::{NodeId, State};
 use starling_proto::admin::{Finding, OverviewResponse, SignalsRequest, SignalsResponse};
 use starling_proto::peer::NodeReport;
 use starling_serving::placement::absence::absences;
+use starling_serving::placement::availability::Outlook;
 use tonic::Status;
 
 use super::cluster::missing_voters;
+use super::rollback;
 use super::{Caller, lists, recent_changes};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
@@ -50,6 +52,7 @@ pub(super) async fn overview(
     let heard = known.unwrap_or_default();
     let mut findings =
         with_context(running, &state, &live, heard, &models, |mut context| findings(&mut context));
+    findings.extend(lost_targets(running, &state, heard, &models));
     findings.extend(broken_links(running));
     recent_changes::add(&node.change_cache, running, &state, &mut findings).await;
     if let Err(error) = &reports {
@@ -67,6 +70,18 @@ fn without_quorum(running: &RunningNode, models: &ModelPatterns, way_out: &str) 
     let mut all = vec![cut_off(way_out)];
     all.extend(with_context(running, &state, &live, &[], models, |mut context| findings(&mut context)));
     OverviewResponse { findings: all, ..counted(&state, &live, None, models) }
+}
+
+fn lost_targets(
+    running: &RunningNode,
+    state: &State,
+    reports: &[NodeReport],
+    models: &ModelPatterns,
+) -> Vec<Finding> {
+    let (live, view) = (rollback::live_nodes(running), running.inference.readiness_view());
+    let outlook = Outlook::new(state, &live, &view).with_reports(reports);
+    let visible = state.models.iter().filter(|model| models.have(model.name.as_str()));
+    visible.filter_map(|model| rollback::finding(&outlook, model)).collect()
 }
 
 fn broken_links(running: &RunningNode) -> Vec<Finding> {

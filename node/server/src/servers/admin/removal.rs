@@ -59,7 +59,10 @@ pub(super) async fn remove(
         let refuse = |rejection| propose_status(&ProposeError::Rejected(rejection));
         if state.members.was_removed(member) {
             let command = Command::Member(MemberCommand::Remove { node_id: member });
-            return Ok(answer(&submit(&node, &caller, AdminWrite { request_id, command }).await?));
+            return Ok(answer(
+                &submit(&node, &caller, AdminWrite { request_id, command, allows_unavailable: false })
+                    .await?,
+            ));
         }
         check_removal(&state, member).map_err(refuse)?;
         let running = node.running()?;
@@ -130,7 +133,12 @@ async fn carry_out(
         true => remove_lost(&state, &running.peers, member),
         false => MemberCommand::Remove { node_id: member },
     });
-    Ok(WriteResponse { notice, ..answer(&submit(&node, &caller, AdminWrite { request_id, command }).await?) })
+    Ok(WriteResponse {
+        notice,
+        ..answer(
+            &submit(&node, &caller, AdminWrite { request_id, command, allows_unavailable: false }).await?,
+        )
+    })
 }
 
 /// Returns `None` if the member is not running, or the cluster is too old for a handover.

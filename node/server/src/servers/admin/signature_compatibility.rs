@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use starling_api::embedding_mix;
 use starling_api::signature_diff::differences;
+use starling_api::standing;
+use starling_domain::VersionRef;
+use starling_domain::models::TrafficLoss;
+use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::Strategy;
 use starling_domain::rollouts::{
     Difference, NEW_INPUTS_SINCE, NUMBER_TYPES_SINCE, difference_at, first_conflict, first_difference,
 };
 use starling_domain::routes::shadows::Comparison;
-use starling_domain::{
-    Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, State, Version, VersionRef,
-};
+use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, State, Version};
 use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
@@ -137,12 +139,23 @@ pub(super) fn with_rollout_warning(notice: String, state: &State, command: &Comm
     let other_order = pair.and_then(|(old, new)| old.reordered_matrix(new)).map(|matrix| {
         format!("the matrix '{matrix}' gets other columns or another order; a caller that sends it, and not named columns, must change or gets wrong answers")
     });
-    let notice = joined(joined(notice, other_types), other_order);
+    let notice = joined(joined(joined(notice, other_types), other_order), undone_before(state, spec));
     let splits = !matches!(spec.strategy, Strategy::BlueGreen { .. } | Strategy::Shadow { .. });
     let Some(model) = state.models.get(spec.model.as_str()).filter(|_| splits) else { return notice };
     let arms = spec.arms().iter().map(|arm| &arm.version);
     let named = spec.candidate().into_iter().flat_map(|candidate| [&spec.from, candidate]).chain(arms);
     joined(notice, embedding_mix::warning(named.filter_map(|named| Some(&**model.version(named)?))))
+}
+
+/// Warns of a candidate that was rolled back before. A version that was only left for a newer one was not.
+fn undone_before(state: &State, spec: &RolloutSpec<VersionRef>) -> Option<String> {
+    let model = state.models.get(spec.model.as_str())?;
+    let (candidate, stable) = (model.version(spec.candidate()?)?, model.version(&spec.from)?);
+    let objection = model.objection(candidate)?;
+    let loss = objection
+        .traffic_loss()
+        .filter(|loss| *loss == TrafficLoss::Refused || objection.ordinal > stable.ordinal)?;
+    Some(standing::objection(candidate.label.as_str(), objection.label.as_str(), standing::word(loss)))
 }
 
 pub(super) fn joined(notice: String, warning: Option<String>) -> String {

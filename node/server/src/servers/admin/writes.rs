@@ -15,8 +15,9 @@ use starling_proto::admin::{
 use tonic::Status;
 
 use super::fences::write_route;
-use super::recall::{load_outdated, load_retired};
 use super::rollouts::unknown;
+use super::traffic_rule::STRAGGLERS_AWAITED;
+pub(super) use super::traffic_rule::propose;
 use super::{AdminService, Caller, invalid, request_id};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
@@ -26,11 +27,13 @@ use crate::servers::errors::propose_status;
 pub(super) struct AdminWrite {
     pub(super) request_id: RequestId,
     pub(super) command: Command,
+    /// Whether traffic may move to a version that cannot answer.
+    pub(super) allows_unavailable: bool,
 }
 
 impl AdminWrite {
     pub(super) fn new(id: &str, command: Command) -> Result<Self, Status> {
-        Ok(Self { request_id: request_id(id)?, command })
+        Ok(Self { request_id: request_id(id)?, command, allows_unavailable: false })
     }
 }
 
@@ -55,22 +58,15 @@ impl AdminService {
         self.on_control(timeout, call).await
     }
 
-    /// Time for a write, which includes loading a retired version.
+    /// Time for a write, which includes loading a version beside the live one, and then in its place.
     pub(super) fn time_to_write(&self, caller: &Caller) -> Duration {
-        caller.timeout + self.node.settings.load_timeout
+        (caller.timeout + self.node.settings.load_timeout + STRAGGLERS_AWAITED) * 2
     }
-}
-
-/// Loads the retired versions that the command names, proposes it, and waits for the decision.
-pub(super) async fn propose(node: &Node, caller: &Caller, write: AdminWrite) -> Result<Accepted, Status> {
-    load_retired(node, caller, &write.command).await?;
-    load_outdated(node, caller, &write.command).await?;
-    submit(node, caller, write).await
 }
 
 /// Proposes a command, and waits for the decision.
 pub(super) async fn submit(node: &Node, caller: &Caller, write: AdminWrite) -> Result<Accepted, Status> {
-    let AdminWrite { request_id, command } = write;
+    let AdminWrite { request_id, command, .. } = write;
     let consensus = &node.running()?.consensus;
     // `resource_permissions.rs` has compared the models of resources.
     if !caller.models.are_all() && !matches!(command, Command::Resource(_)) {
@@ -217,6 +213,7 @@ mod tests {
             request_id: ID.into(),
             expected_epoch: 0,
             force: false,
+            allow_unavailable: false,
         }
     }
 
@@ -228,7 +225,10 @@ mod tests {
             weights: vec![(VersionRef::Ordinal(Ordinal::new(2)), PartsPerMillion::WHOLE)],
             expected_epoch: None,
         });
-        assert_eq!(write, AdminWrite { request_id: ID.parse().unwrap(), command: expected });
+        assert_eq!(
+            write,
+            AdminWrite { request_id: ID.parse().unwrap(), command: expected, allows_unavailable: false }
+        );
     }
 
     #[test]

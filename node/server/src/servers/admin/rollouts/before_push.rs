@@ -13,7 +13,6 @@ use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
 use super::super::new_inputs::{self, CallerChanges};
-use super::super::recall::try_out;
 use super::super::signature_compatibility::{joined, with_rollout_warning};
 use super::{Caller, commands, invalid, lists};
 use crate::servers::Node;
@@ -53,7 +52,7 @@ pub(super) async fn check(
         Status::new(status.code(), status.message().replace("spec.newInputs", "--new-inputs"))
     })?;
     let notice = with_rollout_warning(String::new(), &state, &start);
-    try_out(&mut state, &start).map_err(|rejection| propose_status(&rejection.into()))?;
+    state.after(&start).map_err(|rejection| propose_status(&rejection.into()))?;
     Ok(joined(notice, drift))
 }
 
@@ -67,7 +66,10 @@ fn make_ready(
     let version = VersionRef::Label(label.clone());
     let find = |state: &State| state.models.get(model.as_str())?.version(&version).cloned();
     let apply = |state: &mut State, command| {
-        try_out(state, &Command::Model(command)).map_err(|rejection| propose_status(&rejection.into()))
+        state
+            .after(&Command::Model(command))
+            .map(|after| *state = after)
+            .map_err(|rejection| propose_status(&rejection.into()))
     };
     match find(state).map(|known| known.phase.clone()) {
         Some(Phase::Failed(_)) => {

@@ -32,22 +32,11 @@ use crate::servers::grpc_calls::grpc_calls;
 pub use from_leader::PeerRolloutService;
 
 impl AdminService {
-    /// Proposes a command that is built from the message alone.
-    async fn command(
-        &self,
-        caller: Caller,
-        request_id: &str,
-        command: RolloutCommand,
-    ) -> Result<WriteResponse> {
-        let write = AdminWrite::new(request_id, Command::Rollout(command))?;
-        self.write(caller, write).await
-    }
-
     /// Proposes what a person wants, who may have seen this revision of the rollout.
     async fn steer(
         &self,
         caller: Caller,
-        RolloutRequest { name, request_id, expected_revision }: RolloutRequest,
+        RolloutRequest { name, request_id, expected_revision, allow_unavailable }: RolloutRequest,
         act: Steering,
     ) -> Result<WriteResponse> {
         let name = name.parse().map_err(invalid)?;
@@ -58,7 +47,8 @@ impl AdminService {
             }
             _ => act.command(name),
         };
-        self.command(caller, &request_id, command).await
+        let write = AdminWrite::new(&request_id, Command::Rollout(command))?;
+        self.write(caller, AdminWrite { allows_unavailable: allow_unavailable, ..write }).await
     }
 }
 
@@ -124,18 +114,19 @@ impl AdminService {
     }
 
     async fn promote_rollout(&self, caller: Caller, request: PromoteRolloutRequest) -> Result<WriteResponse> {
-        let PromoteRolloutRequest { name, full, winner, request_id, expected_revision } = request;
+        let PromoteRolloutRequest { name, full, winner, request_id, expected_revision, allow_unavailable } =
+            request;
         let winner = match winner.as_str() {
             "" => None,
             winner => Some(winner.parse().map_err(invalid)?),
         };
-        let request = RolloutRequest { name, request_id, expected_revision };
+        let request = RolloutRequest { name, request_id, expected_revision, allow_unavailable };
         self.steer(caller, request, Steering::Promote { full, winner }).await
     }
 
     async fn abort_rollout(&self, caller: Caller, request: AbortRolloutRequest) -> Result<WriteResponse> {
-        let AbortRolloutRequest { name, why, request_id, expected_revision } = request;
-        let request = RolloutRequest { name, request_id, expected_revision };
+        let AbortRolloutRequest { name, why, request_id, expected_revision, allow_unavailable } = request;
+        let request = RolloutRequest { name, request_id, expected_revision, allow_unavailable };
         self.steer(caller, request, Steering::Abort { why }).await
     }
 
@@ -224,7 +215,7 @@ impl AdminService {
 }
 
 /// Proposes a command that gives traffic to further versions, unless that would break a stream of the model.
-async fn propose_new_versions(node: &Node, caller: &Caller, write: AdminWrite) -> Result<WriteResponse> {
+async fn propose_new_versions(node: &Arc<Node>, caller: &Caller, write: AdminWrite) -> Result<WriteResponse> {
     let notice = stream_schemas::check(node, &write.command, caller.timeout).await?;
     let notice = with_rollout_warning(notice, &node.running()?.consensus.applied().state, &write.command);
     let accepted = writes::propose(node, caller, write).await?;

@@ -1,0 +1,216 @@
+//! The state of one version on this node, with the times at which it needs attention and its part of the report.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_domain::Epoch;
+use starling_engine::VersionKey;
+use starling_timing::Backoff;
+use tokio::time::Instant;
+
+use super::{LOOK_AGAIN, Ticket};
+use crate::LoadedVersion;
+use crate::placement::placement_plan::{LoadOrder, LocalPhase};
+use crate::placement::rank::Turn;
+use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
+use crate::routing::routing_table::VersionId;
+
+const RETRY_WAIT_MIN: Duration = Duration::from_secs(1);
+const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);
+/// Shortest time between two retries that skip their backoff because a command or a request waits for them.
+const HURRIED_EVERY: Duration = Duration::from_secs(5);
+
+pub(super) enum Phase {
+    Queued(Ticket),
+    Loading,
+    Loaded {
+        version: Arc<LoadedVersion>,
+        loaded_at: Instant,
+        release_at: Option<Instant>,
+        recent: Recent,
+    },
+    Unloading,
+    Failed {
+        retry_at: Instant,
+    },
+    /// The version stays unloaded for lack of memory, until a request waits for it.
+    Displaced,
+}
+
+/// Whether a loaded version is kept without requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recent {
+    /// Its model has had no idle time so far.
+    NoIdleTime,
+    /// It is kept for the idle time, counted from this time.
+    Since(Instant),
+    /// It has made room for versions that were loaded later.
+    Superseded,
+}
+
+pub(super) struct Entry {
+    pub(super) key: VersionKey,
+    pub(super) phase: Phase,
+    backoff: Backoff,
+    pub(super) refusals: u32,
+    pub(super) file_bytes: u64,
+    /// The memory that it took when it was last measured; `None` before its first load.
+    pub(super) measured_bytes: Option<u64>,
+    /// As it was when the version was last queued.
+    pub(super) turn: Turn,
+    /// Whether memory was short for it, and it has not been loaded since.
+    pub(super) has_given_way: bool,
+    /// The end of its last unload, if that has made room.
+    pub(super) displaced_at: Option<Instant>,
+    /// The last failure since it was loaded or prepared. A lack of memory ends with the next attempt.
+    failure: Option<LoadFailure>,
+    /// Whether this node is known to have its files and packages.
+    pub(super) is_prepared: bool,
+    /// The revision of the route when it was last queued.
+    epoch: Option<Epoch>,
+    /// The last retry that has skipped its backoff.
+    hurried_at: Option<Instant>,
+}
+
+/// The facts about a version that may make a load due before its time.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Demand {
+    /// Whether it may take the place of other versions.
+    pub(super) is_needed_now: bool,
+    pub(super) is_awaited: bool,
+    /// Whether the route's weights name it.
+    pub(super) has_weight: bool,
+    pub(super) is_rollback_target: bool,
+    /// The revision of the route.
+    pub(super) epoch: Option<Epoch>,
+}
+
+impl Entry {
+    pub(super) fn new(order: &LoadOrder) -> Self {
+        Self {
+            key: order.key.clone(),
+            phase: Phase::Loading,
+            backoff: Backoff::new(RETRY_WAIT_MIN, RETRY_WAIT_MAX),
+            refusals: 0,
+            file_bytes: order.version.size_bytes,
+            measured_bytes: None,
+            turn: order.turn,
+            has_given_way: false,
+            displaced_at: None,
+            failure: None,
+            is_prepared: false,
+            epoch: None,
+            hurried_at: None,
+        }
+    }
+
+    /// Without `retry_at`, the next attempt follows after a growing pause. Returns the time until then.
+    pub(super) fn fail(&mut self, failure: LoadFailure, retry_at: Option<Instant>, now: Instant) -> Duration {
+        let retry_at = retry_at.unwrap_or_else(|| now + self.backoff.next_wait());
+        self.is_prepared &= failure.lacks_memory;
+        (self.phase, self.failure) = (Phase::Failed { retry_at }, Some(failure));
+        retry_at.saturating_duration_since(now)
+    }
+
+    /// Called when a load or a preparation has succeeded.
+    pub(super) fn succeed(&mut self, phase: Phase) {
+        (self.phase, self.failure, self.is_prepared, self.refusals) = (phase, None, true, 0);
+    }
+
+    /// Called before a version that is not queued yet enters the queue.
+    pub(super) fn try_again(&mut self, demand: Demand, now: Instant) {
+        if self.may_fit_now(demand) {
+            // Requests wait for the load, which takes the place of the version that had the traffic.
+            self.has_given_way = true;
+        } else if matches!(self.phase, Phase::Failed { retry_at } if now < retry_at) {
+            self.hurried_at = Some(now);
+        }
+        self.failure.take_if(|failure| failure.lacks_memory);
+        self.epoch = demand.epoch;
+    }
+
+    /// Whether memory was short, and the route has changed since.
+    fn may_fit_now(&self, demand: Demand) -> bool {
+        self.failure.as_ref().is_some_and(|failure| failure.lacks_memory)
+            && demand.has_weight
+            && demand.epoch != self.epoch
+    }
+
+    /// `idle` is the idle time of the model.
+    pub(super) fn local_phase(
+        &self,
+        idle: Duration,
+        now: Instant,
+        demand: impl Fn() -> Demand,
+    ) -> LocalPhase {
+        match &self.phase {
+            Phase::Displaced => {
+                let demand = demand();
+                LocalPhase::Failed {
+                    retry_due: demand.is_needed_now || demand.is_rollback_target && !self.is_prepared,
+                }
+            }
+            Phase::Queued(_) => LocalPhase::Queued,
+            Phase::Loading => LocalPhase::Loading,
+            Phase::Loaded { recent, .. } => LocalPhase::Loaded {
+                is_recent: matches!(recent, Recent::Since(since) if now < *since + idle),
+            },
+            Phase::Unloading => LocalPhase::Unloading,
+            Phase::Failed { retry_at } => {
+                let demand = demand();
+                // Requests always wait for a version with a weight, which would never get a backoff.
+                let is_hurried = demand.is_awaited
+                    && !demand.has_weight
+                    && self.hurried_at.is_none_or(|at| at + HURRIED_EVERY <= now);
+                LocalPhase::Failed { retry_due: *retry_at <= now || is_hurried || self.may_fit_now(demand) }
+            }
+        }
+    }
+
+    /// Next time at which the version needs attention without any event.
+    pub(super) fn next_due(&self, idle: Duration, now: Instant) -> Option<Instant> {
+        let times = match &self.phase {
+            Phase::Loaded { version, release_at, recent, .. } => {
+                let is_old_at = if let Recent::Since(since) = recent { Some(*since + idle) } else { None };
+                [*release_at, is_old_at, (!version.is_healthy()).then_some(now + LOOK_AGAIN)]
+            }
+            Phase::Failed { retry_at } => {
+                [Some(*retry_at), self.hurried_at.map(|at| at + HURRIED_EVERY), None]
+            }
+            Phase::Queued(_) | Phase::Loading | Phase::Unloading | Phase::Displaced => return None,
+        };
+        times.into_iter().flatten().filter(|at| *at > now).min()
+    }
+
+    /// A loaded version that does not work is reported to other nodes as failed.
+    pub(super) fn add_to(&self, report: &mut NodeReadiness, id: VersionId) {
+        report.failed.extend(self.failure.clone().map(|failure| (id, failure)));
+        match &self.phase {
+            Phase::Loaded { version, .. } => match version.problem() {
+                None => {
+                    report.loaded.insert(id, u32::try_from(version.max_batch()).unwrap_or(u32::MAX));
+                    report
+                        .batching_notices
+                        .extend(version.batching_notice().map(|text| (id, text.to_owned())));
+                    report.named_classes.extend(version.named_classes().map(|classes| (id, classes.clone())));
+                    report.packages.extend(version.packages().map(|text| (id, text.to_owned())));
+                    report.remotes.extend(version.remote_service().map(|name| (id, name.to_owned())));
+                    report.engines.extend(version.engine_note().map(|text| (id, text.to_owned())));
+                    report
+                        .warnings
+                        .extend((!version.warnings().is_empty()).then(|| (id, version.warnings().to_vec())));
+                }
+                Some(reason) => {
+                    report.failed.insert(id, LoadFailure::new(reason, false));
+                }
+            },
+            Phase::Queued(_) | Phase::Loading => {
+                report.loading.insert(id);
+            }
+            Phase::Displaced => {
+                report.displaced.insert(id);
+            }
+            Phase::Failed { .. } | Phase::Unloading => {}
+        }
+    }
+}

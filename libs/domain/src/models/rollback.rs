@@ -1,0 +1,43 @@
+//! Finds the version to which a model would be rolled back.
+
+use super::{Model, TrafficLoss};
+use crate::rollouts::{RolloutOutcome, RolloutPhase};
+use crate::{Ordinal, Rollout, RolloutName, State};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RollbackTarget {
+    pub ordinal: Ordinal,
+    /// The rollout whose undo returns to the version; `None` if it takes a change of the route.
+    pub rollout: Option<RolloutName>,
+}
+
+impl State {
+    /// A running rollout's stable version, else the one that an undo would restore, else the older version that has lost
+    /// its traffic last and was not refused.
+    pub fn rollback_target(&self, model: &Model) -> Option<RollbackTarget> {
+        let route = self.routes.get(model.name.as_str()).filter(|_| model.versions.len() > 1)?;
+        let stable_of = |rollout: &Rollout| RollbackTarget {
+            ordinal: rollout.stable(),
+            rollout: Some(rollout.name.clone()),
+        };
+        if let Some(running) = self.rollouts.owner_of(&model.name) {
+            return Some(stable_of(running));
+        }
+        let can_be_undone = |rollout: &&Rollout| {
+            rollout.spec.model == model.name
+                && matches!(rollout.phase, RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. })
+                && rollout.after == route.weights
+                && route.weight_of(rollout.stable()) == 0
+                && rollout.before.iter().all(|(ordinal, _)| model.versions.contains_key(ordinal))
+        };
+        let promotions = self.rollouts.iter().map(|rollout| &**rollout).filter(can_be_undone);
+        if let Some(last) = promotions.max_by_key(|rollout| rollout.started_at) {
+            return Some(stable_of(last));
+        }
+        let newest = route.weights.iter().map(|(ordinal, _)| *ordinal).max()?;
+        let older = model.versions.range(..newest).filter_map(|(ordinal, it)| Some((it.standing?, *ordinal)));
+        let fit = older.filter(|(standing, _)| standing.loss != TrafficLoss::Refused);
+        let (_, ordinal) = fit.max_by_key(|(standing, ordinal)| (standing.since, *ordinal))?;
+        Some(RollbackTarget { ordinal, rollout: None })
+    }
+}

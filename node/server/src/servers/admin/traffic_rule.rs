@@ -1,0 +1,288 @@
+//! The rule for every command that gives a version traffic: the traffic moves when the version can answer. Otherwise the
+//! live version stays, and the caller gets the reason.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_domain::models::Phase;
+use starling_domain::{
+    Accepted, Command, Epoch, Model, ModelCommand, ModelName, NodeId, Ordinal, Rejection, RouteCommand,
+    State, VersionRef,
+};
+use starling_serving::placement::availability::{Availability, Outlook, TrafficChange};
+use starling_serving::placement::readiness_view::ReadinessView;
+use starling_serving::routing::routing_table::VersionId;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::Caller;
+use super::rollback::{live_nodes, reports_on};
+use super::writes::{AdminWrite, submit};
+use crate::servers::Node;
+use crate::servers::node::RunningNode;
+
+/// After the first node has a version, the others get this long, so that one node does not get all requests.
+pub(super) const STRAGGLERS_AWAITED: Duration = Duration::from_secs(10);
+/// The health of the nodes is read again after this time.
+const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const OVERRIDE: &str = "`--allow-unavailable` moves the traffic anyway";
+
+/// Proposes a command once the versions that gain traffic by it can answer.
+pub(super) async fn propose(
+    node: &Arc<Node>,
+    caller: &Caller,
+    mut write: AdminWrite,
+) -> Result<Accepted, Status> {
+    if !matches!(write.command, Command::Route(_) | Command::Rollout(_)) {
+        return submit(node, caller, write).await;
+    }
+    let running = node.running()?;
+    let mut state = current_state(running, caller).await;
+    if state.requests.answer_to(write.request_id).is_some() {
+        return submit(node, caller, write).await;
+    }
+    while let Some((model, ordinal)) = retired_in_the_way(&state, &write.command) {
+        state = recall(node, caller, model, ordinal).await?;
+    }
+    let (first, deadline) = (Arc::clone(&state), Instant::now() + node.settings.load_timeout);
+    // The guards keep the versions loaded until the command is committed.
+    let (mut guards, mut tried) = (Vec::new(), BTreeSet::new());
+    loop {
+        // The log gives the reason for a command that it rejects.
+        let Some((model, change)) = change_by(&state, &write.command).filter(|_| !write.allows_unavailable)
+        else {
+            return submit(node, caller, write).await;
+        };
+        caller.models.check(model.name.as_str())?;
+        let ids = Vec::from_iter(change.gaining.iter().map(|ordinal| id_of(&model, *ordinal)));
+        let reports = reports_on(running, &ids, caller.timeout).await;
+        let (live, view) = (live_nodes(running), running.inference.readiness_view());
+        let (verdicts, is_unprotected) = {
+            let outlook = Outlook::new(&state, &live, &view).with_reports(&reports);
+            let judge = |ordinal: &Ordinal| (*ordinal, outlook.availability(&model, *ordinal, &change.freed));
+            let verdicts =
+                change.gaining.iter().map(judge).filter(|(_, verdict)| *verdict != Availability::Loaded);
+            let verdicts: BTreeMap<Ordinal, Availability> = verdicts.collect();
+            let is_unprotected = !verdicts.is_empty() && outlook.has_nothing_to_protect(&model);
+            (verdicts, is_unprotected)
+        };
+        guards.extend(
+            change
+                .gaining
+                .iter()
+                .filter_map(|ordinal| running.inference.request_load(model.name.as_str(), *ordinal)),
+        );
+        if !tried.is_empty() {
+            expect_epoch(&mut write.command, &first);
+        }
+        if verdicts.is_empty() || is_unprotected {
+            return submit(node, caller, write).await;
+        }
+        // An old failure decides nothing, so the nodes try once more.
+        let is_open = |(ordinal, verdict): &(&Ordinal, &Availability)| {
+            !tried.contains(*ordinal) || **verdict == Availability::Loadable
+        };
+        let open = Vec::from_iter(verdicts.iter().filter(is_open).map(|(ordinal, _)| *ordinal));
+        if let Some(&awaited) = open.first() {
+            if Instant::now() >= deadline {
+                let why = format!(
+                    "it is not loaded after {:?} (config key `load_timeout`)",
+                    node.settings.load_timeout
+                );
+                return Err(refusal(&model, awaited, &why));
+            }
+            if open.iter().all(|ordinal| tried.contains(ordinal)) {
+                tokio::time::sleep(LOOK_AGAIN).await;
+            }
+            wait_for_attempts(running, &model, &open, deadline).await;
+            tried.extend(open);
+            state = current_state(running, caller).await;
+            continue;
+        }
+        for (ordinal, verdict) in &verdicts {
+            if let Availability::Lost(why) = verdict {
+                return Err(refusal(&model, *ordinal, why));
+            }
+        }
+        let in_place =
+            in_place(Arc::clone(node), caller.clone(), write, state, model, verdicts.into_keys().collect());
+        // The earlier split must return even if the caller has left.
+        let outcome = tokio::spawn(in_place).await;
+        return outcome
+            .map_err(|_| Status::internal("the call has failed inside; see the log of this node"))?;
+    }
+}
+
+/// Moves the traffic to versions that fit only in the place of the live ones, and restores the weights if they fail.
+async fn in_place(
+    node: Arc<Node>,
+    caller: Caller,
+    write: AdminWrite,
+    before: Arc<State>,
+    model: Arc<Model>,
+    awaited: Vec<Ordinal>,
+) -> Result<Accepted, Status> {
+    let (running, name) = (node.running()?, model.name.as_str());
+    let guards = Vec::from_iter(awaited.iter().map(|ordinal| running.inference.request_load(name, *ordinal)));
+    let accepted = submit(&node, &caller, write).await?;
+    let deadline = Instant::now() + node.settings.load_timeout;
+    let mut failure = None;
+    while Instant::now() < deadline {
+        wait_for_attempts(running, &model, &awaited, deadline).await;
+        let (state, live, view) =
+            (current_state(running, &caller).await, live_nodes(running), running.inference.readiness_view());
+        let outlook = Outlook::new(&state, &live, &view);
+        let verdicts = awaited.iter().map(|ordinal| (*ordinal, outlook.availability(&model, *ordinal, &[])));
+        failure = verdicts
+            .filter(|(_, verdict)| *verdict != Availability::Loaded)
+            .max_by_key(|(_, it)| matches!(it, Availability::Lost(_)));
+        if matches!(failure, None | Some((_, Availability::Lost(_)))) {
+            break;
+        }
+    }
+    let Some((ordinal, verdict)) = failure else { return Ok(accepted) };
+    drop(guards);
+    let weights = before.routes.get(name).into_iter().flat_map(|route| &route.weights);
+    let restore = RouteCommand::Set {
+        model: model.name.clone(),
+        weights: weights.map(|(ordinal, weight)| (VersionRef::Ordinal(*ordinal), *weight)).collect(),
+        expected_epoch: Some(Epoch::new(accepted.log_index.get())),
+    };
+    let restored = match submit(&node, &caller, AdminWrite::new("", Command::Route(restore))?).await {
+        Ok(_) => "the earlier traffic split is restored".to_owned(),
+        Err(status) => format!("the earlier traffic split was not restored: {}", status.message()),
+    };
+    let why = match verdict {
+        Availability::Lost(why) => why,
+        _ => format!("it is not loaded after {:?} (config key `load_timeout`)", node.settings.load_timeout),
+    };
+    let label = label(&model, ordinal);
+    tracing::warn!(
+        model = name,
+        version = label,
+        restored,
+        "a version has not loaded in the place of the live one"
+    );
+    Err(Status::failed_precondition(format!(
+        "version '{label}' of model '{name}' has not loaded in the place of the live version, and {restored}: {why}"
+    )))
+}
+
+/// Waits until a node holds each version, or each of its nodes has failed a further attempt.
+async fn wait_for_attempts(
+    running: &RunningNode,
+    model: &Model,
+    ordinals: &[Ordinal],
+    mut deadline: Instant,
+) {
+    let mut views = running.inference.watch_readiness();
+    let at_first = Arc::clone(&views.borrow());
+    while Instant::now() < deadline {
+        let (state, live, view) =
+            (running.consensus.applied().state, live_nodes(running), Arc::clone(&views.borrow_and_update()));
+        let (is_settled, has_stragglers) = {
+            let outlook = Outlook::new(&state, &live, &view);
+            let nodes = |ordinal: Ordinal| {
+                outlook.nodes_of(model, ordinal).into_iter().map(move |node| (node, id_of(model, ordinal)))
+            };
+            let is_held = |ordinal: &Ordinal| outlook.is_held(id_of(model, *ordinal));
+            let has_failed = |ordinal: &Ordinal| {
+                nodes(*ordinal).all(|(node, id)| has_failed_again(&at_first, &view, node, id))
+            };
+            let is_loading = |ordinal: &Ordinal| nodes(*ordinal).any(|(node, id)| view.is_loading(node, id));
+            (
+                ordinals.iter().all(|it| is_held(it) || has_failed(it)),
+                ordinals.iter().all(is_held) && ordinals.iter().any(is_loading),
+            )
+        };
+        if is_settled && !has_stragglers {
+            return;
+        }
+        if is_settled {
+            deadline = deadline.min(Instant::now() + STRAGGLERS_AWAITED);
+        }
+        if let Ok(Err(_)) = tokio::time::timeout(LOOK_AGAIN, views.changed()).await {
+            return;
+        }
+    }
+}
+
+fn has_failed_again(at_first: &ReadinessView, now: &ReadinessView, node: NodeId, id: VersionId) -> bool {
+    let attempt = |view: &ReadinessView| Some(view.node(node)?.failed.get(&id)?.attempt);
+    // An older node does not number its attempts.
+    attempt(now).is_some_and(|last| last == 0 || Some(last) != attempt(at_first))
+}
+
+/// Without a quorum this node's own state is used, and the proposal says why it fails.
+async fn current_state(running: &RunningNode, caller: &Caller) -> Arc<State> {
+    if running.consensus.status().has_quorum
+        && let Ok(applied) = running.consensus.linearize(caller.timeout / 2).await
+    {
+        return applied.state;
+    }
+    running.consensus.applied().state
+}
+
+/// `None` if the command is rejected, or gives no version traffic.
+fn change_by(state: &State, command: &Command) -> Option<(Arc<Model>, TrafficChange)> {
+    let after = state.after(command).ok()?;
+    after.models_changed_since(state).into_iter().find_map(|name| {
+        let model = after.models.get(name.as_str())?;
+        let change = TrafficChange::between(state, &after, model);
+        (!change.gaining.is_empty()).then(|| (Arc::clone(model), change))
+    })
+}
+
+/// Keeps a change of the route that has waited from overwriting a later one.
+fn expect_epoch(command: &mut Command, seen: &State) {
+    if let Command::Route(
+        RouteCommand::Set { model, expected_epoch, .. }
+        | RouteCommand::Configure { model, expected_epoch, .. },
+    ) = command
+        && expected_epoch.is_none()
+    {
+        *expected_epoch = seen.routes.get(model.as_str()).map(|route| route.epoch);
+    }
+}
+
+/// Returns the retired version for which the log would reject the command.
+fn retired_in_the_way(state: &State, command: &Command) -> Option<(ModelName, Ordinal)> {
+    let Err(Rejection::VersionNotReady { model, label }) = state.after(command) else { return None };
+    let version = state.models.get(model.as_str())?.version(&VersionRef::Label(label))?;
+    (version.phase == Phase::Retired).then_some((model, version.ordinal))
+}
+
+/// Makes a retired version ready again without loading it, so that a failure to load does not mark it as failed.
+async fn recall(
+    node: &Node,
+    caller: &Caller,
+    model: ModelName,
+    ordinal: Ordinal,
+) -> Result<Arc<State>, Status> {
+    let recall = ModelCommand::Recall { model: model.clone(), version: VersionRef::Ordinal(ordinal) };
+    submit(node, caller, AdminWrite::new("", Command::Model(recall))?).await?;
+    let ready = AdminWrite::new("", Command::Model(ModelCommand::MarkReady { model, ordinal }))?;
+    let index = submit(node, caller, ready).await?.log_index;
+    let mut applied = node.running()?.consensus.watch_applied();
+    let applied = applied.wait_for(|applied| applied.index >= index).await;
+    applied
+        .map(|applied| Arc::clone(&applied.state))
+        .map_err(|_| Status::unavailable("this node is stopping; ask another one"))
+}
+
+fn refusal(model: &Model, ordinal: Ordinal, why: &str) -> Status {
+    Status::failed_precondition(format!(
+        "version '{}' of model '{}' cannot answer, so the traffic stays as it is: {why}; with `route set` and `rollout promote`, `abort` or `undo`, {OVERRIDE}",
+        label(model, ordinal),
+        model.name
+    ))
+}
+
+fn label(model: &Model, ordinal: Ordinal) -> String {
+    starling_control::rollout::plan::label(model, ordinal)
+}
+
+fn id_of(model: &Model, ordinal: Ordinal) -> VersionId {
+    VersionId { model_id: model.id, ordinal }
+}
