@@ -27,8 +27,6 @@ from runner import declared, environments, installer_settings, packages, unread
 from runner.loaded import Version
 from runner.packages import Choice
 
-UV = ROOT / ".cache/uv/bin"
-
 WAIT_SECONDS = 180
 PYTHON = platform.python_version()
 NEXT_PYTHON = f"3.{sys.version_info.minor + 1}"
@@ -54,22 +52,9 @@ def setUpModule():
     installing = Node("--python-packages", "install")
     unittest.addModuleCleanup(installing.stop)
     index = unittest.enterModuleContext(Index(folder / "index"))
-    with mock.patch.dict(os.environ, variables_of("uv"), clear=True):
+    with mock.patch.dict(os.environ, index.variables("uv"), clear=True):
         with_uv = Node()
     unittest.addModuleCleanup(with_uv.stop)
-
-
-def variables_of(installer):
-    """For a machine without a home folder, on which only the other installer has been told of the index."""
-    assert (UV / "uv").exists(), "run `make test-setup`"
-    variables = {name: value for name, value in os.environ.items() if not name.startswith(("PIP_", "UV_"))}
-    variables |= {"STARLING_PYTHON_PACKAGES": "install", "HOME": f"{os.devnull}/home", "PIP_CONFIG_FILE": os.devnull}
-    # As a proxy, the index refuses all other addresses.
-    variables |= {"HTTPS_PROXY": index.url, "https_proxy": index.url, "NO_PROXY": "127.0.0.1", "no_proxy": "127.0.0.1"}
-    variables |= {"PIP_RETRIES": "0", "UV_HTTP_RETRIES": "0"}
-    if installer == "pip":
-        return variables | {"UV_DEFAULT_INDEX": index.url}
-    return variables | {"PIP_INDEX_URL": index.url, "PATH": f"{UV}{os.pathsep}{os.environ['PATH']}"}
 
 
 def using(package, requirement="", **files):
@@ -375,7 +360,7 @@ class Lists(Case):
         for name in "listed", "unlisted":
             index.publish(name, "1.0")
         own = written({"listed.py": "FACTOR = 5", "unlisted.py": "FACTOR = 5"})
-        of_first, of_second = (variables_of(installer) | with_modules(own) for installer in ("uv", "pip"))
+        of_first, of_second = (index.variables(installer) | with_modules(own) for installer in ("uv", "pip"))
         project = PROJECT + 'dependencies = ["unlisted==1.0"]\n'
         before = self.started(of_first, "--python-packages", "installed", data=folder / "first")
         unlisted = written({"model.py": WITH_RULES.replace("rules", "unlisted"), "pyproject.toml": project})
@@ -397,9 +382,26 @@ class Lists(Case):
             wait_until_loaded(second, name, 2)
             self.assert_eventual_answer(second, name, 4)
 
+    def test_an_environment_outlasts_an_update_and_a_move_of_python_without_an_index(self):
+        index.publish("lasting", "1.0")
+        for name in "before", "after":
+            subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder / name], check=True)
+        variables = index.variables("uv") | {"STARLING_PYTHON": str(folder / "before/bin/python")}
+        before = self.started(variables, data=folder / "lasting")
+        before.serve("lasting", "v1", using("lasting"))
+        before.end()
+        index.down.add("lasting")
+        [module] = before.data.glob("python/*/lib/*/site-packages/lasting.py")
+        (module.parents[3] / "bin/python").unlink()
+        (module.parents[3] / "bin/python").symlink_to(folder / "removed/python")
+        [site] = (folder / "after").glob("lib/*/site-packages")
+        (site / "update.pth").write_text("import sys; sys.version = sys.version.replace('(', '(rebuilt-', 1)\n")
+        after = self.started(variables | {"STARLING_PYTHON": str(folder / "after/bin/python")}, data=before.data)
+        self.assert_eventual_answer(after, "lasting", 4)
+
     def test_a_node_that_installs_nothing_needs_the_listed_packages(self):
         index.publish("exact", "1.0")
-        before = self.started(variables_of("uv"), data=folder / "exact")
+        before = self.started(index.variables("uv"), data=folder / "exact")
         before.serve("exact", "v1", using("exact"))
         before.end()
         own = written({"exact.py": "FACTOR = 5", "exact-5.0.dist-info/METADATA": "Name: exact\nVersion: 5.0\n"})
@@ -411,7 +413,7 @@ class Lists(Case):
         before = self.started(dict(os.environ), data=folder / "saved")
         before.serve("saved", "v1", written({"tree.pkl": tree, "pyproject.toml": PROJECT + "dependencies = []\n"}))
         before.end()
-        after = self.started(variables_of("uv"), data=folder / "saved")
+        after = self.started(index.variables("uv"), data=folder / "saved")
         wait_until_loaded(after, "saved", 1)
         eventually(
             "it is reported",

@@ -66,6 +66,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "independence.py",
     "installer_settings.py",
     "installers.py",
+    "interpreters.py",
     "json_values.py",
     "labels.py",
     "lists.py",

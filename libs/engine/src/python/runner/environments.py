@@ -7,13 +7,14 @@ import os
 import re
 import shutil
 import sys
+import sysconfig
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from . import package_lists, versions
+from . import interpreters, package_lists, versions
 from .declared import PROJECT, REQUIREMENTS, UV_LOCK, Python, is_inside, requirements, text_of, with_included
 from .errors import NotServable
-from .installers import install, prune_cache, python_in, resolve
+from .installers import install, prune_cache, resolve
 
 # Wheels in the model's folder. If there are any, packages come from there, and not from the network.
 WHEELS = "wheels"
@@ -45,17 +46,23 @@ class Recipe:
     listed: tuple[str, ...] | None = None
     # Whether an existing environment must have the releases that the index offers now.
     is_new: bool = False
+    # Whether a version without a list can only ever have had an environment of this recipe.
+    is_only: bool = field(default=False, compare=False)
 
 
 def environment(environments, recipe, stored_at):
     """Folder of the environment for this recipe. It is made once, and stays as long as a process uses it or the
     version in the folder `stored_at` exists."""
     os.makedirs(environments, exist_ok=True)
-    first = os.path.join(environments, name_of(recipe))
+    first, earlier = (os.path.join(environments, name_of(recipe, python)) for python in interpreter_names())
+    own = linked_to(environments, stored_at) if stored_at and not recipe.is_new else []
+    for place in {*own, *places_of(earlier), *places_of(first)}:
+        if os.path.exists(os.path.join(place, WHOLE)):
+            interpreters.relink(place)
     wanted = None if recipe.listed is None else package_lists.parsed(recipe.listed)
     if recipe.is_new:
-        wanted = current_list(first, recipe.file)
-    place = take(first, wanted)
+        wanted = current_list(first if any(map(is_whole, places_of(first))) else earlier, recipe.file)
+    place = take_own(own, recipe, wanted) or take(earlier, wanted) or take(first, wanted)
     if place is None:
         # One process installs at a time. That takes a lock of its own, because others keep the shared one.
         with open(first + INSTALLING, "w") as installing:
@@ -67,9 +74,37 @@ def environment(environments, recipe, stored_at):
     return place
 
 
-def name_of(recipe: Recipe) -> str:
-    """Earlier releases chose the same name, so an upgrade installs nothing."""
-    python = recipe.python.specifier if recipe.python else f"{sys.executable} {sys.version}"
+def interpreter_names() -> tuple[str, str]:
+    """The name that outlasts a patch release, and the one that earlier releases of Starling gave this interpreter."""
+    return sysconfig.get_config_var("SOABI") or interpreters.OWN_MINOR, f"{sys.executable} {sys.version}"
+
+
+def linked_to(environments: str, stored_at: str) -> list[str]:
+    """The environments that this version has used."""
+    folders = [entry.path for entry in os.scandir(environments) if entry.name.endswith(VERSIONS)]
+    name = link_name(stored_at)
+    return sorted(folder.removesuffix(VERSIONS) for folder in folders if os.path.lexists(os.path.join(folder, name)))
+
+
+def take_own(own: list[str], recipe: Recipe, wanted: dict[str, str] | None) -> str | None:
+    """Holds the environment that the version has used before, whatever its name. A version that has fallen back has
+    used two, so its list decides."""
+    for place in own:
+        if recipe.python is None and interpreters.minor_of(place) != interpreters.OWN_MINOR:
+            continue
+        lock = hold(place)
+        if wanted is None:
+            is_right = recipe.is_only and len(own) == 1
+        else:
+            is_right = not (package_lists.conflicts(place, wanted) or package_lists.differences(place, wanted))
+        if is_right and is_whole(place):
+            return place
+        os.close(lock)
+    return None
+
+
+def name_of(recipe: Recipe, interpreter: str) -> str:
+    python = recipe.python.specifier if recipe.python else interpreter
     asked = f"{python} {wheels()}{recipe.local}".encode()
     for name in {None: [], UV_LOCK: [UV_LOCK, PROJECT]}.get(recipe.file, [recipe.file]):
         with open(name, "rb") as file:
@@ -142,8 +177,8 @@ def is_whole(place: str) -> bool:
     """The link to the interpreter breaks if that is removed. Earlier releases left packages that refer to a deleted
     folder. WHOLE is read again, because another process may have begun to replace the environment."""
     whole = os.path.join(place, WHOLE)
-    is_sound = os.path.exists(whole) and os.path.exists(python_in(place)) and not package_lists.editable_sources(place)
-    return is_sound and os.path.exists(whole)
+    is_sound = os.path.exists(whole) and interpreters.has_interpreter(place)
+    return is_sound and not package_lists.editable_sources(place) and os.path.exists(whole)
 
 
 def build(first: str, recipe: Recipe) -> str:
@@ -172,8 +207,12 @@ def delete(place: str) -> None:
     shutil.rmtree(place, ignore_errors=True)
 
 
+def link_name(stored_at: str) -> str:
+    return hashlib.sha256(os.fsencode(stored_at)).hexdigest()[:32]
+
+
 def link(place: str, stored_at: str) -> None:
-    name = os.path.join(place + VERSIONS, hashlib.sha256(os.fsencode(stored_at)).hexdigest()[:32])
+    name = os.path.join(place + VERSIONS, link_name(stored_at))
     try:
         os.makedirs(place + VERSIONS, exist_ok=True)
         # A relative link still works after the data directory was moved.

@@ -79,7 +79,7 @@ def enter_declared(version: Version, order: dict[str, Any], files: list[int]) ->
     try:
         recipe = declared_recipe(declared.package_files(as_released=True))
         if recipe == earlier_recipe():
-            enter(recipe, order, files, {})
+            enter(replace(recipe, is_only=True), order, files, {})
         elif version.has_older_nodes and replace(recipe, local="") != earlier_recipe():
             versions.warn(f"Some nodes run an earlier release, so {earlier_words()}. Upgrade all nodes.")
             enter(earlier_recipe(), order, files, {})
