@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import onnx_file
 import pyarrow.parquet
+from sampling import not_in_sample
 
 from node import BINARY, Node, eventually
-from sampling import not_in_sample
 
 FLAGS = ["--record-interval", "1h"]
 MODEL = onnx_file.identity([("x", "score", "FP64", [-1])])
@@ -43,7 +43,9 @@ class Cluster(unittest.TestCase):
         who = f"person-{len(self.logged)}"
         answer = lambda: node.post("/v1/models/m:predict", [{"x": row / rows, "who": who} for row in range(rows)])
         _, headers, _ = eventually("it answers", lambda: (said := answer())[0] == 200 and said)
-        status, _, text = node.post("/v1/feedback", {"decision": headers["x-starling-decision"], "row": 0, "label": "1"})
+        status, _, text = node.post(
+            "/v1/feedback", {"decision": headers["x-starling-decision"], "row": 0, "label": "1"}
+        )
         self.assertEqual(status, 200, text)
         self.logged.append(who)
         return who
@@ -83,7 +85,9 @@ class Replacements(Cluster):
         in_copies = set()
         for node in self.nodes:
             tables = map(pyarrow.parquet.read_table, (node.data / "record").glob("*/*/m/*.parquet"))
-            found = {row["who"] for table in tables if "kept" in table.schema.names for row in table["kept"].to_pylist()}
+            found = {
+                row["who"] for table in tables if "kept" in table.schema.names for row in table["kept"].to_pylist()
+            }
             self.assertNotIn("person-0", found)
             in_copies |= found
         self.assertIn("person-1", in_copies)
@@ -181,7 +185,13 @@ class Losses(Cluster):
         self.assertRegex(" ".join((drift.stdout + drift.stderr).split()), note)
         first.serve("later", "v1", MODEL)
         first.apply("Model", "later", {"capture": {}})
-        eventually("it logs", lambda: first.post("/v1/models/later:predict", {"x": 1}) and first.attempt("query", "SELECT 1 FROM later").returncode == 0)
+        eventually(
+            "it logs",
+            lambda: (
+                first.post("/v1/models/later:predict", {"x": 1})
+                and first.attempt("query", "SELECT 1 FROM later").returncode == 0
+            ),
+        )
         self.assertEqual(self.ask(first, "SELECT count(*) FROM later")[1], "")
 
     def test_a_node_that_the_cluster_removes_is_a_loss_unless_it_has_handed_over(self):
@@ -197,7 +207,9 @@ class Losses(Cluster):
         eventually("it is removed", is_alone, 60)
         rows, notes = self.ask(first)
         self.assertEqual(rows, self.logged[:1])
-        self.assertTrue(re.search(rf"before \S+ may be missing, because node {killed.node_id()}", " ".join(notes.split())), notes)
+        self.assertTrue(
+            re.search(rf"before \S+ may be missing, because node {killed.node_id()}", " ".join(notes.split())), notes
+        )
 
 
 if __name__ == "__main__":

@@ -420,7 +420,8 @@ class Cluster(unittest.TestCase):
             first.run("node", "remove", lost.node_id())
             self.assertEqual(forget().returncode, 0)
             customers, notes = asked()
-            self.assertEqual((customers, notes), (["ada", "cay"], ""))
+            self.assertEqual(customers, ["ada", "cay"])
+            self.assertIn(f"may be missing, because node {lost.node_id()} was removed", " ".join(notes.split()))
 
     def test_who_is_forgotten_is_in_no_file_of_any_node(self):
         with tempfile.TemporaryDirectory() as folder:
