@@ -73,6 +73,8 @@ def serve(listener):
         message, files, _, _ = socket.recv_fds(connection, 1 << 20, 3)
         if message and os.fork() == 0:
             try:
+                # The small program must also outlive a change to the interpreter of an environment.
+                connection.set_inheritable(True)
                 run(files, *json.loads(message))
             except Exception:  # noqa: BLE001 - a forked child must not return to the loop
                 traceback.print_exc()

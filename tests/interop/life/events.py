@@ -8,12 +8,15 @@ import random
 import time
 from contextlib import contextmanager
 
+from package_index import uninstall
+
 from life import checks, traffic
-from life.models import SPELLINGS, changed_inputs
+from life.models import SPELLINGS, changed_inputs, first_inputs, make_version
 from life.world import NODES_AT_FIRST, require, side_by_side
 from node import eventually
 
 NODES_MAX = 4
+FILLERS_MAX = 30
 TEMPLATE = {
     "interval": "100ms",
     "strategy": {"canary": {"steps": [{"weight": "50%", "pause": "500ms"}, {"weight": "100%"}]}},
@@ -102,8 +105,9 @@ def release(world, model, draw, is_plain=False):
 def apply(world, model, draw):
     first = {"v1": 100}
     outcomes = {None: [first], "promoted": [model.route], "promoted and changed": [first, model.route]}
-    with changing_route(world, model, draw, *outcomes[model.since_apply]):
+    with changing_route(world, model, draw, *outcomes[model.since_apply], *[model.route] * model.is_first_newest):
         world.apply("Model", model.name, model.manifest(), draw.choice(world.nodes))
+    model.is_first_newest |= "v1" not in model.labels
     model.labels.add("v1")
     if model.route == first:
         changed_by_hand(model)
@@ -140,6 +144,54 @@ def rollback(world, model, draw):
     return f"from {candidate.label} to {stable.label}"
 
 
+def go_back(world, model, draw, obstacle, reason):
+    """A rollback to any earlier version moves the traffic or says why not. It works once the obstacle is gone."""
+    while len(model.labels) < 3:
+        release(world, model, draw)
+    target = model.made[draw.choice(sorted(model.labels - set(model.route)))]
+    wanted, node = {target.label: 100}, draw.choice(world.nodes)
+    with obstacle(world, model, target), changing_route(world, model, draw, wanted, model.route):
+        done = node.attempt("route", "set", model.name, f"{target.label}=100", "--force")
+    is_refused = done.returncode == REJECTED and reason in " ".join(done.stderr.split())
+    require(is_refused or done.returncode == 0, "a rollback works or gives its reason", done.stderr)
+    require(is_refused != (model.route == wanted), "a rollback says whether it has moved the traffic", done.stderr)
+    changed_by_hand(model)
+    route(world, model, draw, wanted)
+    return f"to {target.label}, {'refused at first' if is_refused else 'at once'}"
+
+
+@contextmanager
+def failing_index(world, _, target):
+    """The disks lack the target's package, as they do after all machines were replaced."""
+    world.index.down.add(target.package())
+    for data in world.directories:
+        uninstall(data, target.package())
+    yield
+    world.index.down.clear()
+
+
+@contextmanager
+def full_memory(world, model, _):
+    """Further models take the memory of all versions without traffic. An idle model would lose its own too."""
+    names, draw = [], world.plan.generator("fillers")
+    filler = make_version("onnx", world.number(), first_inputs("onnx"), world.folder / "fillers", draw)
+    while world.plan.has_budget and not model.settings.is_idle and len(names) < FILLERS_MAX:
+        names.append(f"filler-{len(names)}")
+        if world.nodes[0].attempt("model", "push", names[-1], filler.path).returncode != 0:
+            break
+    yield
+    for name in names:
+        world.nodes[0].attempt("model", "delete", name)
+
+
+def go_back_without_index(world, model, draw):
+    return go_back(world, model, draw, failing_index, "cannot be installed")
+
+
+def go_back_without_memory(world, model, draw):
+    return go_back(world, model, draw, full_memory, "memory")
+
+
 def delete(world, model, draw):
     """Callers still send `tenure`, so the last version that takes it has to stay."""
     taking = [label for label in model.labels if "tenure" in model.made[label].inputs]
@@ -157,6 +209,7 @@ def recreate(world, model, draw):
     """Deletes the model, and applies its first manifest. The log keeps its rows."""
     world.run("model", "delete", model.name, node=draw.choice(world.nodes))
     model.labels, model.promotions, model.since_apply = {"v1"}, [], None
+    model.is_first_newest = False
     model.set_route({"v1": 100})
     create(world, model, draw)
     return "the whole model"
@@ -310,6 +363,7 @@ def weeks(world, *_):
 
 EVENTS = {it.__name__: it for it in (push, release, apply, route, rollback, delete, recreate, forget)}
 EVENTS |= {it.__name__: it for it in (restart, kill, join, replace, scale_in, kill_and_join, job, audit, weeks)}
+EVENTS |= {it.__name__: it for it in (go_back_without_index, go_back_without_memory)}
 
 
 def between_events(world, event, draw):

@@ -2,12 +2,14 @@
 
 import runpy
 from dataclasses import dataclass
+from pathlib import Path
 
 import joblib
 import numpy as np
 import onnxruntime
 import pandas as pd
 from onnx import TensorProto, helper, numpy_helper
+from package_index import write_wheel
 from sklearn.compose import ColumnTransformer
 from sklearn.ensemble import GradientBoostingRegressor
 from sklearn.impute import SimpleImputer
@@ -54,6 +56,17 @@ class Version:
     # Takes columns by the version's own names, and parameters.
     library: object
 
+    def package(self):
+        return f"rules{self.label}"
+
+    def take_libraries_from(self, index):
+        """Its package leads to pandas and NumPy, which would take long to install."""
+        name, code = self.package(), self.path / "model.py"
+        leading = f"import sys\nsys.path.append({str(Path(pd.__file__).parents[1])!r})\n"
+        write_wheel(index.folder / name, name, "1.0", leading)
+        (self.path / "requirements.txt").write_text(name)
+        code.write_text(f"import {name}\n{code.read_text()}")
+
     def answers(self, rows, parameters):
         """`rows` have the fields of SPELLINGS, with None for a gap."""
         columns = {name: column([row[field] for row in rows], kind) for field, (name, kind) in self.inputs.items()}
@@ -86,7 +99,7 @@ def changed_inputs(inputs, draw, may_add):
 
 def make_version(model, number, inputs, folder, draw):
     folder = folder / f"{model}-v{number}"
-    folder.mkdir()
+    folder.mkdir(parents=True)
     make = {"compiled": pipeline, "pickled": pipeline, "coded": coded, "onnx": onnx}[model]
     return Version(f"v{number}", inputs, *make(dict(inputs.values()), number * OFFSET, folder, draw))
 

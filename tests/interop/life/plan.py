@@ -13,7 +13,7 @@ KINDS |= {"restart": 1, "kill": 1, "replace": 1}
 # It has one of these too. Every life ends with an audit.
 RARE_KINDS = ["recreate", "audit"]
 # A long life, as `make life` draws it, also has these.
-SLOW_KINDS = ["join", "scale_in", "kill_and_join"]
+SLOW_KINDS = ["join", "scale_in", "kill_and_join", "go_back_without_index", "go_back_without_memory"]
 # The share of the events that are about the model with the stream, so that they meet each other.
 FOCUS = 0.75
 
@@ -43,6 +43,8 @@ class Plan:
     streamed: str
     has_budget: bool
     events: tuple
+    # Whether the nodes install a package of its own for each version of `coded`.
+    has_index: bool
 
     def generator(self, purpose):
         return random.Random(f"{self.seed} {purpose}")
@@ -65,5 +67,8 @@ def draw_plan(seed, is_long=False):
     # The other events keep their numbers and their details, so that a long life can repeat a short one.
     own = random.Random(f"{seed} slow events")
     for kind in SLOW_KINDS * is_long:
-        events.insert(own.randrange(len(events)), Event(len(events) + 1, kind, streamed))
-    return Plan(seed, {model: settings() for model in MODELS}, streamed, draw.random() < 0.5, tuple(events))
+        place, model = own.randrange(len(events)), streamed
+        if kind.startswith("go_back"):
+            model = "coded" if kind.endswith("index") else own.choice(["onnx", "onnx", "coded"])
+        events.insert(place, Event(len(events) + 1, kind, model))
+    return Plan(seed, {model: settings() for model in MODELS}, streamed, draw.random() < 0.5, tuple(events), is_long)

@@ -13,6 +13,7 @@ from pathlib import Path
 from unittest import mock
 
 import warm_python
+from package_index import Index
 from redis_server import Redis
 from stores import Kafka
 
@@ -72,8 +73,9 @@ class Answered:
 
 
 class Model:
-    def __init__(self, name, settings, folder, draw):
+    def __init__(self, name, settings, folder, index, draw):
         self.name, self.settings, self._folder, self._numbers = name, settings, folder, itertools.count(1)
+        self._index = index if name == "coded" else None
         # All versions that it has ever had, and the labels of those that it has.
         self.made, self.labels = {}, {"v1"}
         self.make(first_inputs(name), draw)
@@ -82,10 +84,14 @@ class Model:
         self.promotions, self.undone = [], set()
         # Since the manifest's route was applied: None, "promoted", or "promoted and changed".
         self.since_apply = None
+        # Whether `apply` has pushed v1 again, so that a route to any other version is a rollback.
+        self.is_first_newest = False
         self.answered, self.forgotten = {}, set()
 
     def make(self, inputs, draw):
         version = make_version(self.name, next(self._numbers), inputs, self._folder, draw)
+        if self._index:
+            version.take_libraries_from(self._index)
         self.made[version.label] = version
         return version
 
@@ -127,9 +133,12 @@ class World:
             broker = pool.submit(self._start, Kafka)
             python = stack.enter_context(warm_python.interpreter(self.folder, LIBRARIES))
             stack.enter_context(mock.patch.dict(os.environ, STARLING_PYTHON=str(python)))
+            self.index = stack.enter_context(Index(self.folder / "index")) if plan.has_index else None
+            self._variables = dict(self.index.variables("uv") if self.index else os.environ)
+            self._variables["XDG_CACHE_HOME"] = str(self.folder / "cache")
             self.redis = self._start(Redis)
             self.models = {
-                name: Model(name, settings, self.folder, plan.generator(name))
+                name: Model(name, settings, self.folder, self.index, plan.generator(name))
                 for name, settings in plan.settings.items()
             }
             self.kafka = broker.result()
@@ -158,7 +167,8 @@ class World:
         flags += ["--model-memory", BUDGET] * self.plan.has_budget
         flags += ["--join", ",".join(node.peer for node in self.nodes)] * bool(self.nodes)
         log = self._stack.enter_context(open(logs_of(self.plan) / f"{data.name}.log", "ab"))  # noqa: SIM115
-        self.nodes.append(self._start(Node, *flags, data=data, log=log))
+        with mock.patch.dict(os.environ, self._variables, clear=True):
+            self.nodes.append(self._start(Node, *flags, data=data, log=log))
 
     def number(self):
         return next(self._numbers)
@@ -167,7 +177,9 @@ class World:
         """Runs a command that must end with one of these exit codes, and returns what it prints."""
         command = [BINARY, "--server", (node or self.nodes[0]).server, *map(str, arguments)]
         try:
-            done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_SECONDS, check=False)
+            done = subprocess.run(
+                command, capture_output=True, text=True, timeout=COMMAND_SECONDS, check=False, env=self._variables
+            )
         except subprocess.TimeoutExpired as late:
             status = self.nodes[0].attempt("status").stdout
             raise Broken(f"`{arguments[0]}` ends", arguments, late.stdout, late.stderr, status) from None
