@@ -17,7 +17,7 @@ AWAY_SECONDS = 45
 
 
 def setUpModule():
-    global asking, answering, node
+    global asking, answering, node, properties
     asking = Kafka()
     unittest.addModuleCleanup(asking.stop)
     answering = Kafka()
@@ -67,6 +67,16 @@ class OtherBrokers(unittest.TestCase):
         times = answered()
         self.assertEqual(sorted(times), list(range(15)))
         self.assertLessEqual(max(times.values()), 2, times)
+
+    def test_a_new_password_is_used_without_a_restart(self):
+        right = properties.read_text()
+        self.addCleanup(properties.write_text, right)
+        properties.write_text(right.replace("plain-secret", "outdated"))
+        self.answer("rotated")
+        asking.write("rotated", images(0, 5))
+        eventually("it is said", lambda: "uthentication" in node.attempt("status").stdout, 60)
+        properties.write_text(right)
+        self.assertEqual(len(answering.read("rotated", 5)), 5)
 
     def test_a_right_that_is_given_late_is_enough(self):
         """Without it the client's writer fails for good, and another one has to be made."""

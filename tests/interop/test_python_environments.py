@@ -23,7 +23,8 @@ from sklearn.tree import DecisionTreeClassifier
 from node import BINARY, ROOT, Node, eventually
 
 sys.path.append(str(ROOT / "libs/engine/src/python"))
-from runner import declared, environments, installer_settings, packages, unread
+from runner import declared, disk_reserve, environments, installer_settings, installers, packages, unread
+from runner.errors import NotServable
 from runner.loaded import Version
 from runner.packages import Choice
 
@@ -318,6 +319,14 @@ class Lifetime(Case):
             fcntl.flock(lock, fcntl.LOCK_SH)
             environments.delete_unused(str(kept))
         self.assertEqual([name for name in names if not (kept / name).exists()], ["deleted", "never-stored"])
+
+    def test_an_installer_is_ended_before_it_takes_the_disk_reserve(self):
+        kept = Path(tempfile.mkdtemp(dir=folder))
+        filling = f"import signal; open({str(kept / 'large')!r}, 'w'); signal.pause()"
+        usage = lambda _: mock.Mock(free=0 if (kept / "large").exists() else 2 << 20)
+        refused = self.assertRaisesRegex(NotServable, "too full to install its packages: 1 MiB stay free")
+        with mock.patch("shutil.disk_usage", usage), refused, disk_reserve.kept(str(kept), 1 << 20):
+            installers.run([sys.executable, "-c", filling], "it fails")
 
     def test_a_stored_version_links_to_its_environment(self):
         index.publish("rare", "1.0")

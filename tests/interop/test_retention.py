@@ -1,6 +1,8 @@
 """Data goes when its retention or `forget` says so and no sooner, and callers cannot make it grow without a limit."""
 
+import fcntl
 import os
+import re
 import subprocess
 import tempfile
 import unittest
@@ -135,6 +137,46 @@ class Retention(unittest.TestCase):
         stored = lambda: files(first.data / "record", second.data / "record")
         eventually("no file has the expired labels", lambda: not places_with("of-brief", stored()), 60)
         self.assert_labels(first, "of-lasting")
+
+    def test_queries_go_on_during_a_slow_expiry_and_a_failing_one_is_reported(self):
+        node = self.start(variables={"STARLING_TEST_SPEEDUP": "1000"})
+        self.serve(node, capture={"retention": "30d"})
+        count = lambda: node.query("SELECT count(*) AS n FROM sum")[0]["n"]
+        self.predict(node)
+        self.assertEqual(count(), 1)
+        table = node.data / "record/tables/sum"
+        lock = os.open(table, os.O_RDONLY)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        node.apply("Capture", "sum", {"retention": "1s"})
+        waiting = rf"-> FLOCK .*:{table.stat().st_ino} "
+        eventually("the expiry waits", lambda: re.search(waiting, Path("/proc/locks").read_text()), 60)
+        self.predict(node)
+        self.assertEqual(count(), 2)
+
+        whole = {file: file.read_bytes() for file in table.glob("*.parquet")}
+        for file in whole:
+            file.write_bytes(b"damaged")
+        os.close(lock)
+        eventually("the failure is shown", lambda: "retentionFailing" in node.attempt("status").stdout, 60)
+        for file, content in whole.items():
+            file.write_bytes(content)
+        eventually("it ends", lambda: "nothing is wrong" in node.attempt("status").stdout, 60)
+        self.assertEqual(count(), 0)
+
+    def test_nothing_is_left_of_a_removed_node_once_its_rows_have_expired(self):
+        often = {"STARLING_TEST_SPEEDUP": "20000"}
+        first = self.start(variables=often)
+        second = self.start("--join", first.peer)
+        self.serve(first, capture={"retention": "30d"})
+        second.run("get", "captures")
+        self.predict(second)
+        copy = first.data / "record/copies" / str(second.node_id())
+        first.run("node", "remove", second.node_id())
+        self.assertEqual((len(first.query("SELECT decision FROM sum")), copy.exists()), (1, True))
+        self.predict(first)
+        first.apply("Capture", "sum", {"retention": "1s"})
+        eventually("the copy is deleted", lambda: not copy.exists(), 60)
+        self.assertEqual(first.query("SELECT decision FROM sum"), [])
 
     def test_forget_erases_feedback_that_waits_for_a_node(self):
         first = self.start()

@@ -21,8 +21,15 @@ const LOG_FOLDER: &str = "log";
 /// What belongs to one member, apart from its identity. Model files, Python environments, the secret and
 /// files that Starling did not write stay.
 const MEMBER_FOLDERS: [&str; 5] = [LOG_FOLDER, "snapshots", "history", "feedback", "record"];
-const MEMBER_FILES: [&str; 6] =
-    ["absent-members.json", "crashes", "gate-history", "series", "webhooks-told", "webhooks-told.owed"];
+const MEMBER_FILES: [&str; 7] = [
+    "absent-members.json",
+    "crashes",
+    "gate-history",
+    "gate-history.changes",
+    "series",
+    "webhooks-told",
+    "webhooks-told.owed",
+];
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Mark {

@@ -178,7 +178,8 @@ async fn newest_details(
     newest: u32,
 ) -> Result<(Vec<ResourceChange>, bool), Status> {
     api.check("WatchResources")?;
-    let question = WatchResourcesRequest { kind, name, after_index, newest, until_now: true };
+    let question =
+        WatchResourcesRequest { kind, name, after_index, newest, until_now: true, since_unix_us: 0 };
     let mut request = with_caller(&api.auth, question);
     request.set_timeout(SEARCH_MAX);
     let mut changes = Resources::watch_resources(&api.service, request).await?.into_inner();

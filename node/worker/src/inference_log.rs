@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use starling_control::inference_log::journal;
 use starling_control::inference_log::worker_protocol::{
@@ -26,6 +28,8 @@ use starling_tensors::bytes_elements;
 
 use super::{cases, drift, emit, forget, log, logged, quality, read_request};
 use crate::ScoringError;
+
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// Reads a request, carries it out and reports the result.
 pub fn run() -> Result<(), ScoringError> {
@@ -102,7 +106,7 @@ async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
             }
             rows
         }
-        RecordRequest::Tidy { place, tables, outcomes } => {
+        RecordRequest::Tidy { place, tables, outcomes, .. } => {
             let mut outcome = Box::pin(expire_outcomes(&place, outcomes)).await;
             for (name, expired) in tables {
                 // A damaged table must not delay the deletion of old rows in the other tables.
@@ -119,6 +123,16 @@ fn table(place: &str, name: &str) -> Result<InferenceLogTable, RowsError> {
     Ok(InferenceLogTable::at(&format!("{}/{name}", place.trim_end_matches('/')))?.with_speedup(speedup()))
 }
 
+/// The node ends a process that is silent for long.
+fn report_progress() {
+    static REPORTED: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
+    if reported.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY) {
+        *reported = Some(Instant::now());
+        emit(&RecordReply::Working);
+    }
+}
+
 async fn expire_outcomes(place: &str, retention: OutcomeRetention) -> Result<(), RowsError> {
     let mut logs = BTreeMap::new();
     for (model, (tables, before)) in retention.logs {
@@ -128,8 +142,8 @@ async fn expire_outcomes(place: &str, retention: OutcomeRetention) -> Result<(),
     let mut outcome = Ok(());
     let shared = (!logs.is_empty()).then(|| REWARDS.to_owned());
     for name in logs.keys().map(|model| labels_table(model)).chain(shared) {
-        outcome =
-            outcome.and(table(place, &name)?.remove_expired_outcomes(&logs, retention.complete_until).await);
+        let table = table(place, &name)?.with_progress(report_progress);
+        outcome = outcome.and(table.remove_expired_outcomes(&logs, retention.complete_until).await);
     }
     outcome
 }
@@ -139,7 +153,7 @@ async fn compact(place: &str, name: &str, expired: Option<ExpiredRows>) -> Resul
     let parse = |ExpiredRows { condition, before }| {
         RowCondition::parse(&condition, |_| String::new()).map(|condition| Expired { condition, before })
     };
-    table(place, name)?.compact(expired.map(parse).transpose()?.as_ref()).await
+    table(place, name)?.with_progress(report_progress).compact(expired.map(parse).transpose()?.as_ref()).await
 }
 
 /// Returns the table of an entry, and the number of its rows there.

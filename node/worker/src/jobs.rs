@@ -30,6 +30,7 @@ use starling_rows::{RowsError, database, storage};
 use super::job_log::JobLog;
 use super::{emit, logged, read_request};
 use crate::ScoringError;
+use crate::scoring::credential_files::CredentialFiles;
 use crate::scoring::local_scorer::{LocalScorer, ModelFile};
 use crate::scoring::pipeline::{Pipeline, target_of, threads};
 use crate::scoring::stream;
@@ -154,6 +155,7 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
     )
     .await?;
     let (options, parameters) = (mapping_options(&job), job.call_options().request_parameters());
+    let mut credentials = CredentialFiles::of(request.config.kafka_properties.as_deref());
     let mut properties = stream::properties(request.config.kafka_properties.as_deref())?;
     // All jobs of the node share the file with properties. Two jobs in one group would share their messages.
     if let Some(named) = properties.get_mut("group.id") {
@@ -194,6 +196,14 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
             crate::log(&warned);
         }
         emit(&WorkerEvent::StreamProgress(report));
+        // Reports come between batches, so no transaction is open.
+        if credentials.have_changed() {
+            crate::log(
+                "the Kafka properties or their certificates have changed, so the stream connects again",
+            );
+            emit(&WorkerEvent::Finished(Ok(TaskOutput::Outdated)));
+            exit::end(0);
+        }
     };
     Ok(stream::run(stream, answers, on_report, give_up).await.map(|()| TaskOutput::Committed)?)
 }

@@ -36,6 +36,12 @@ fn kept_free_bytes(disk_bytes: u64) -> u64 {
     (disk_bytes / 20).clamp(KEPT_FREE_MIN_BYTES, KEPT_FREE_MAX_BYTES).min(disk_bytes / 3)
 }
 
+/// The reserve of the disk on which this folder is, or will be made.
+pub fn reserve_of(folder: &Path) -> u64 {
+    let disk = folder.ancestors().find_map(|folder| statvfs(folder).ok());
+    disk.map_or(0, |disk| kept_free_bytes(disk.f_blocks.saturating_mul(disk.f_frsize)))
+}
+
 /// Checks whether `bytes` more may be used in this folder, for data that the node can do without.
 pub fn check_space(folder: &Path, bytes: u64) -> io::Result<Result<(), DiskFull>> {
     let disk = statvfs(folder)?;

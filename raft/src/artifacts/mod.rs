@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::check::{FileToCheck, FilesChecked};
-pub use self::disk_space::{DiskFull, check_space};
+pub use self::disk_space::{DiskFull, check_space, reserve_of};
 use self::local_store::{LocalStore, ReadSpeed};
 use self::transfer::FetchTarget;
 pub use self::unpacked::ScratchFolder;

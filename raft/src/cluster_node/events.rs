@@ -81,6 +81,12 @@ impl EventReader {
         view.index_after(time)
     }
 
+    /// Works like [`LaneView::index_before`](crate::log::history::LaneView::index_before).
+    pub fn index_before(&self, class: EventClass, time: WallTime) -> LogIndex {
+        let view = self.history.lock().lane_view(class);
+        view.index_before(time)
+    }
+
     pub fn watch_gaps(&self) -> tokio::sync::watch::Receiver<Gaps> {
         self.history.lock().watch_gaps()
     }

@@ -15,6 +15,7 @@ from node import ROOT, Node, eventually
 NODES = 3
 # Snapshots are frequent, and every new node needs one.
 FLAGS = ("--snapshot-every-entries", "20", "--log-entries-kept", "1", "--traffic-report-interval", "100ms")
+FLAGS += ("--record-interval", "1s")
 
 
 class Cluster:

@@ -10,11 +10,13 @@ from onnx_file import text
 from sum_model import sum_of
 
 from ageing.cluster import Cluster
+from ageing.growth import Growth
 from ageing.plan import draw_days
 from node import ROOT, eventually, listed
 
 KEEP_VERSIONS = 3
 REWARD_HISTORY_DAYS = 30
+RETENTION_DAYS = 20
 # Sixteen small files are merged into one.
 AUDIT_FILES_MAX = 40
 ARMS = {"v1": "50%", "v2": "50%"}
@@ -60,9 +62,11 @@ def require_equal(found, expected, what):
 class Years:
     def __init__(self, cluster):
         self.cluster, self.experiment, self.explained, self.first_rewards = cluster, None, {}, None
-        node = cluster.nodes[0]
+        # For each prediction of the bandit that has a reward, its day.
+        self.growth, self.rewarded, self.day, node = Growth(), {}, 0, cluster.nodes[0]
         for model in ("bandit", "trial"):
             node.apply("Model", model, {"versions": {label: {"artifact": self.file(label)} for label in ARMS}})
+        node.apply("Capture", "bandit", {"retention": f"{RETENTION_DAYS}d"})
         bandit = {"arms": ARMS, "reward": "conversion", "floor": "5%", "publishEvery": "1s"}
         node.apply("Rollout", "permanent", {"model": "bandit", "from": "v1", "strategy": {"bandit": bandit}})
         node.apply("Alert", "errors", {"when": {"signal": "errorRatio", "above": "1%"}})
@@ -86,8 +90,11 @@ class Years:
     def reward(self, model, rewards):
         for number, value in enumerate(rewards):
             node = self.cluster.nodes[number % len(self.cluster.nodes)]
-            status, _, body = node.post("/v1/feedback", {"decision": self.predict(model, node), "value": value})
+            decision = self.predict(model, node)
+            status, _, body = node.post("/v1/feedback", {"decision": decision, "value": value})
             assert status == 200, body
+            if model == "bandit":
+                self.rewarded[decision] = self.day
 
     def remember_a_decision(self):
         for model in ("daily", "bandit"):
@@ -106,6 +113,7 @@ class Years:
 
     def live(self, day):
         cluster = self.cluster
+        self.day = day.number
         cluster.set_day(day.number)
         self.release(f"day{day.number}")
         self.reward("bandit", day.rewards)
@@ -154,10 +162,28 @@ class Years:
         if day.number > 2 * REWARD_HISTORY_DAYS:
             first = self.first_rewards
             eventually("old rewards expire", lambda: events_of(oldest, "telemetry")[0][0] > first[0][0])
+        self.check_log(newcomer)
+        status, _, page = newcomer.ask("GET", "/ui/rollouts/permanent")
+        assert status == 200 and b'<li id="e-' in page, "the bandit's page has its history"
+        self.growth.check(cluster.nodes)
         cluster.remove(oldest)
         cluster.run("rollout", "resume", "permanent")
         self.remember_a_decision()
         return f"day {day.number}: {len(events)} events, and a new node was ready after {seconds:.1f} s"
+
+    def check_log(self, node):
+        """The log has the predictions and rewards of the retention, whichever machines have taken them."""
+        # On the last day of the retention, the time of day decides.
+        kept = {decision for decision, day in self.rewarded.items() if self.day - day < RETENTION_DAYS}
+        expired = {decision for decision, day in self.rewarded.items() if self.day - day > RETENTION_DAYS}
+
+        def has_no_expired_row(table):
+            logged = {row["decision"] for row in node.query(f"SELECT decision FROM {table}")}
+            assert kept <= logged, f"{table} lacks {kept - logged}"
+            return not logged & expired
+
+        for table in ("bandit", "feedback"):
+            eventually(f"old rows of {table} expire", lambda table=table: has_no_expired_row(table), 90)
 
     def check_past(self, node, events, what):
         require_equal(events_of(node, "audit")[: len(events)], events, f"the events of {what}")

@@ -79,6 +79,7 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
     findings.extend(memory::findings(context));
     let of_versions = of_versions::findings(context.state, &Vec::from_iter(context.live_reports()));
     let others = of_versions.into_iter().chain(history::findings(context.live_reports()));
+    let others = others.chain(super::retention::findings(context.live_reports()));
     let others =
         others.chain(limits::findings(context.state)).chain(dropped_counts::findings(context.live_reports()));
     findings.extend(others.filter(|finding| (context.is_wanted)(&finding.about)));

@@ -85,7 +85,7 @@ fn names(state: &State, per: Per) -> Names<'_> {
         Per::Version | Per::Segment => Box::new(state.models.iter().flat_map(|model| {
             model.versions.values().map(move |version| format!("{} {}", model.name, version.label).into())
         })),
-        Per::Rollout => Box::new(state.rollouts.iter().map(|rollout| rollout.name.as_str().into())),
+        Per::Rollout => Box::new(state.rollouts.recent().map(|rollout| rollout.name.as_str().into())),
         // Every other subject is a kind of resource, and has the name of that kind.
         resource => names_of(state, &format!("{resource:?}")),
     }

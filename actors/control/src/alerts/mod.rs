@@ -18,6 +18,7 @@ mod of_versions;
 mod quality;
 pub mod readings;
 mod request_windows;
+mod retention;
 mod silence;
 mod status;
 #[cfg(test)]

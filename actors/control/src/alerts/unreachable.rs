@@ -45,7 +45,7 @@ pub(super) fn findings(state: &State) -> Vec<Finding> {
         let about = format!("alert {}", alert.key.name);
         finding(about.clone(), format!("starling describe {about}"), &names, 0)
     });
-    let of_rollouts = state.rollouts.iter().filter(|rollout| !rollout.is_over()).filter_map(|rollout| {
+    let of_rollouts = state.rollouts.active().filter_map(|rollout| {
         let told = &rollout.spec.webhooks;
         let names: Vec<&str> = told.iter().filter_map(|to| to.strip_prefix(CONTACT)).collect();
         let command = format!("starling rollout status {}", rollout.name);

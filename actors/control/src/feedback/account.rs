@@ -1,12 +1,9 @@
 //! The known state of one node's decisions: which of them have their reward, and when they were made.
 
-use std::io;
-
 use starling_domain::decision::DecisionNumber;
 
 use super::credit_records::{StoredAccount, decision_number};
 use super::decision_times::DecisionTimes;
-use super::disk::FileStore;
 use super::reward_index::RewardIndex;
 
 /// Folder of the bitmaps for this node's own decisions. Those of other nodes have folders with longer names.
@@ -25,22 +22,18 @@ pub(super) struct RewardAccount {
 impl RewardAccount {
     /// Account of this node. An older version of the program may have credited decisions up to `before`
     /// without naming them in the log.
-    pub(super) fn own(
-        disk: &impl FileStore,
-        before: DecisionNumber,
-        stored: &StoredAccount,
-    ) -> io::Result<Self> {
-        let mut account = Self::open(disk, REWARDED.to_owned(), stored)?;
+    pub(super) fn own(files: &[String], before: DecisionNumber, stored: &StoredAccount) -> Self {
+        let mut account = Self::open(files, REWARDED.to_owned(), stored);
         account.newest = account.newest.max(before);
         account.told = account.told.max(before);
-        Ok(account)
+        account
     }
 
-    pub(super) fn open(disk: &impl FileStore, folder: String, stored: &StoredAccount) -> io::Result<Self> {
+    pub(super) fn open(files: &[String], folder: String, stored: &StoredAccount) -> Self {
         let mut times = DecisionTimes::default();
         stored.marks.iter().for_each(|mark| times.mark(mark.into()));
         let (newest, told) = (decision_number(stored.newest), decision_number(stored.told));
-        Ok(Self { rewarded: RewardIndex::open(disk, folder)?, times, newest, told })
+        Self { rewarded: RewardIndex::open(files, folder), times, newest, told }
     }
 
     pub(super) fn stored(&self) -> StoredAccount {

@@ -38,6 +38,15 @@ impl DecisionTimes {
         }
     }
 
+    /// Drops the marks from before this time, except the last one.
+    pub fn forget_before(&mut self, oldest: LogTime) {
+        let old = self.marks.iter().take_while(|mark| mark.since < oldest).count().saturating_sub(1);
+        if old > 0 {
+            self.marks.drain(..old);
+            self.marks.shrink_to(self.marks.len() * 2);
+        }
+    }
+
     /// Returns the last time that is known to be before a decision. `None`: the decision was made after the
     /// last mark.
     pub fn of(&self, decision: DecisionNumber) -> Option<LogTime> {

@@ -27,18 +27,19 @@ pub(super) struct InheritedAccount {
 }
 
 impl InheritedAccount {
-    pub(super) fn open(disk: &impl FileStore, home: NodeId, stored: &StoredAccount) -> io::Result<Self> {
+    /// `files` are the names of all files on the disk.
+    pub(super) fn open(files: &[String], home: NodeId, stored: &StoredAccount) -> Self {
         let ages = stored.ages.iter().map(|mark| {
             let until = DecisionNumber { boot: mark.boot, sequence: mark.until };
             (until, LogTime::from_micros(mark.at))
         });
-        Ok(Self {
-            account: RewardAccount::open(disk, format!("{REWARDED}-of-{home}"), stored)?,
+        Self {
+            account: RewardAccount::open(files, format!("{REWARDED}-of-{home}"), stored),
             ages: ages.collect(),
             unknown_until: decision_number(stored.unknown_until),
             is_followed: stored.is_followed,
             since: stored.since.map(LogTime::from_micros),
-        })
+        }
     }
 
     pub(super) fn stored(&self, home: NodeId) -> StoredAccount {
@@ -132,11 +133,12 @@ impl InheritedAccount {
         now: LogTime,
         horizon: Duration,
     ) -> io::Result<()> {
+        let oldest = before(now, horizon);
+        self.account.times.forget_before(oldest);
+        self.ages.forget_before(oldest);
         if self.is_over(now, horizon) {
             return self.account.rewarded.forget_until(disk, DecisionNumber::ALL);
         }
-        let oldest = before(now, horizon);
-        self.ages.forget_before(oldest);
         match self.ages.made_by(oldest) {
             Some(last) => self.account.rewarded.forget_until(disk, last),
             None => Ok(()),

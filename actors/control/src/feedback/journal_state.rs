@@ -64,14 +64,14 @@ impl JournalState {
         });
         let own =
             StoredAccount { marks: checkpoint.marks.clone(), ..checkpoint.own.clone().unwrap_or_default() };
-        let mut inherited = BTreeMap::new();
+        let (files, mut inherited) = (disk.list()?, BTreeMap::new());
         for stored in &checkpoint.inherited {
             let of = NodeId::new(stored.home);
-            inherited.insert(of, InheritedAccount::open(disk, of, stored)?);
+            inherited.insert(of, InheritedAccount::open(&files, of, stored));
         }
         Ok(Some(Self {
             home,
-            own: RewardAccount::own(disk, unnamed, &own)?,
+            own: RewardAccount::own(&files, unnamed, &own),
             inherited,
             heard_until: LogIndex::new(checkpoint.heard_until),
             sealed,
@@ -146,7 +146,7 @@ impl JournalState {
 
     fn inheritance(&mut self, disk: &impl FileStore, home: NodeId) -> io::Result<&mut InheritedAccount> {
         if !self.inherited.contains_key(&home) {
-            let nothing = InheritedAccount::open(disk, home, &StoredAccount::default())?;
+            let nothing = InheritedAccount::open(&disk.list()?, home, &StoredAccount::default());
             return Ok(self.inherited.entry(home).or_insert(nothing));
         }
         self.inherited.get_mut(&home).ok_or_else(|| io::ErrorKind::NotFound.into())

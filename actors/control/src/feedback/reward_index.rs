@@ -66,10 +66,9 @@ pub struct RewardIndex {
 
 impl RewardIndex {
     /// Finds the files without reading them.
-    pub fn open(disk: &impl FileStore, folder: String) -> io::Result<Self> {
-        let names = disk.list()?;
+    pub fn open(names: &[String], folder: String) -> Self {
         let files = names.iter().filter_map(|name| Some((ChunkId::of_file(&folder, name)?, ()))).collect();
-        Ok(Self { folder, chunks: BTreeMap::new(), files, uses: 0 })
+        Self { folder, chunks: BTreeMap::new(), files, uses: 0 }
     }
 
     pub fn has_capacity(&self, key: &RewardKey) -> bool {
@@ -273,7 +272,7 @@ mod tests {
     }
 
     fn open(disk: &MemoryStore) -> RewardIndex {
-        RewardIndex::open(disk, "rewarded".to_owned()).unwrap()
+        RewardIndex::open(&disk.list().unwrap(), "rewarded".to_owned())
     }
 
     #[test]
@@ -301,14 +300,14 @@ mod tests {
     #[test]
     fn runs_from_the_log_are_set_across_chunks_and_apart_from_those_of_other_nodes() {
         let mut disk = MemoryStore::default();
-        let mut bits = RewardIndex::open(&disk, "rewarded-of-1007".to_owned()).unwrap();
+        let mut bits = RewardIndex::open(&disk.list().unwrap(), "rewarded-of-1007".to_owned());
         let border = 1 << CHUNK_BITS;
         let mut rewarded: RangeSet = [5, 6].into_iter().collect();
         rewarded.push(border - 2, 2 * border);
         let retracted = [6].into_iter().collect();
         bits.set_all(&disk, &CreditsOfLife { boot: 1, metric: None, rewarded, retracted }).unwrap();
         bits.save(&mut disk).unwrap();
-        let mut bits = RewardIndex::open(&disk, "rewarded-of-1007".to_owned()).unwrap();
+        let mut bits = RewardIndex::open(&disk.list().unwrap(), "rewarded-of-1007".to_owned());
         for (sequence, is_rewarded) in
             [(4, false), (5, true), (7, false), (border - 3, false), (border - 2, true), (border, true)]
                 .into_iter()

@@ -300,6 +300,15 @@ impl<D: FileStore> RewardJournal<D> {
         Ok(())
     }
 
+    /// Drops the account of a node for which no member answers any more. If the journal brings it back at a start, the
+    /// caller asks again.
+    pub fn forget_node(&mut self, node: NodeId) -> Result<(), LaneError> {
+        if let Some(mut inheritance) = self.journal_state.inherited.remove(&node) {
+            inheritance.account.rewarded.forget_until(&mut self.disk, DecisionNumber::ALL)?;
+        }
+        Ok(())
+    }
+
     /// Removes the labels, values and units that earlier releases have stored. Returns the number of records.
     pub fn scrub(&mut self) -> Result<u64, LaneError> {
         self.sync()?;

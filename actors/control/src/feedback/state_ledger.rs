@@ -220,7 +220,7 @@ fn learners(state: &State) -> HashMap<u64, Vec<Learner>> {
     let now = state.cluster.log_time;
     let mut by_model: HashMap<u64, Vec<Learner>> =
         state.models.iter().map(|model| (model.id, Vec::new())).collect();
-    for rollout in state.rollouts.iter() {
+    for rollout in state.rollouts.recent() {
         let model = state.models.get(rollout.spec.model.as_str());
         let Some(model) = model else { continue };
         if let Some(learners) = by_model.get_mut(&model.id) {

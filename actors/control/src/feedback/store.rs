@@ -83,6 +83,7 @@ enum StoreRequest {
     Following { reply: oneshot::Sender<FollowedNodes> },
     Hear { node: NodeId, said: Vec<(LogTime, Credits)>, reply: oneshot::Sender<()> },
     Miss { node: NodeId },
+    Forget { node: NodeId },
     HeardUntil { until: LogIndex },
     Succeed { node: NodeId, newest: DecisionNumber, reply: oneshot::Sender<()> },
     Erase { erasure: Erasure, model_id: Option<u64>, reply: oneshot::Sender<u64> },
@@ -196,6 +197,10 @@ impl RewardStore {
 
     pub(super) async fn mark_gap(&self, node: NodeId) -> Result<(), FeedbackError> {
         self.tell(StoreRequest::Miss { node }).await
+    }
+
+    pub(super) async fn forget_node(&self, node: NodeId) -> Result<(), FeedbackError> {
+        self.tell(StoreRequest::Forget { node }).await
     }
 
     pub(super) async fn mark_read(&self, until: LogIndex) -> Result<(), FeedbackError> {
@@ -387,6 +392,10 @@ impl<D: FileStore> Writer<D> {
             }
             StoreRequest::Miss { node } => {
                 self.home.mark_gap(node)?;
+                None
+            }
+            StoreRequest::Forget { node } => {
+                self.home.forget_node(node)?;
                 None
             }
             StoreRequest::HeardUntil { until } => {

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use super::FeedbackError;
 use super::following::FollowedNodes;
-use super::replicated::{Predecessor, ReplicatedLog};
+use super::replicated::{DecisionOwner, Predecessor, ReplicatedLog};
 use super::store::RewardStore;
 
 /// Time between checks for removed nodes.
@@ -83,6 +83,7 @@ async fn take_over(
     following: &mut FollowedNodes,
     removed: &[Predecessor],
 ) -> Result<(), NotHeard> {
+    forget_unknown(store, replicated, following).await?;
     let nodes = replicated.followed().into_iter().chain(removed.iter().map(|removed| removed.node));
     let nodes = nodes.filter(|node| !following.answered.contains(node)).collect();
     listen(store, replicated, following, nodes).await?;
@@ -90,6 +91,26 @@ async fn take_over(
         store.take_over(*node, *newest).await?;
         following.answered.insert(*node);
         tracing::info!(%node, "this node answers for the decisions of a removed one");
+    }
+    Ok(())
+}
+
+/// Drops the accounts of the removed nodes that the state has forgotten.
+async fn forget_unknown(
+    store: &RewardStore,
+    replicated: &dyn ReplicatedLog,
+    following: &mut FollowedNodes,
+) -> Result<(), FeedbackError> {
+    let applied = replicated.view().applied.get();
+    // After a start, the state may be older than the journal, and not know a node yet.
+    let is_forgotten = |node: &&NodeId| {
+        node.get().saturating_sub(NODE_ID_OFFSET) < applied
+            && replicated.judge_of(**node) == DecisionOwner::Stranger
+    };
+    for node in Vec::from_iter(following.nodes.union(&following.answered).filter(is_forgotten).copied()) {
+        store.forget_node(node).await?;
+        following.nodes.remove(&node);
+        following.answered.remove(&node);
     }
     Ok(())
 }

@@ -304,3 +304,26 @@ fn decisions_of_another_node_grow_old_as_well() {
         "it was decided more than 3600 seconds ago (config key `feedback_horizon`)"
     );
 }
+
+#[test]
+fn the_account_of_a_removed_node_shrinks_after_the_horizon_and_goes_when_the_node_is_forgotten() {
+    use starling_domain::rollouts::credits::CountedUntil;
+
+    use super::journal_state::JournalState;
+
+    let mut successor = RewardJournal::open(MemoryStore::default(), SUCCESSORS[0], 1, LIMITS).unwrap();
+    let mark = |sequence| CountedUntil { until: DecisionNumber { boot: 1, sequence }, since: NOW };
+    let (before, newest) = (DecisionNumber::NONE, DecisionNumber::NONE);
+    let credits =
+        Credits { home: HOME, before, newest, lives: Vec::new(), times: (1..100).map(mark).collect() };
+    successor.apply_credits(HOME, &[(NOW, credits)]).unwrap();
+    successor.take_over(HOME, newest, NOW).unwrap();
+    let marks =
+        |state: &JournalState| Vec::from_iter(state.checkpoint(0).inherited.iter().map(|it| it.marks.len()));
+    successor.maintain(NOW, 0).unwrap();
+    assert_eq!(marks(&successor.journal_state), [99]);
+    successor.maintain(NOW.plus_micros(2 * starling_timing::as_micros(LIMITS.horizon)), 0).unwrap();
+    assert_eq!(marks(&successor.journal_state), [1]);
+    successor.forget_node(HOME).unwrap();
+    assert_eq!(marks(&successor.journal_state), [0; 0]);
+}

@@ -2,7 +2,6 @@
 //! the newest copy of every other node from whichever member has it. So all nodes give the same answer.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -13,6 +12,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use starling_domain::{CopyStamp, NodeId, WallTime};
 use starling_proto::peer::record_files_response::File;
 use starling_proto::peer::{self, RecordFilesResponse, TablesCopy};
+use starling_raft::test_speedup::shortened;
 
 use super::node_log::{InferenceLogError, InferenceLogInner};
 use super::transfer::{CopyError, Existing, fetch_tables, is_data, listed};
@@ -24,6 +24,11 @@ const INCOMING: &str = "incoming";
 const CHANGED: &str = "_changed";
 /// File with the boot and the time of a copy's stamp, as two numbers.
 const STAMP: &str = "_stamp";
+/// File that marks the copy of a removed node as having no rows. Queries and other nodes no longer get to see it.
+const EMPTY: &str = "_empty";
+/// An empty copy keeps its stamp for this long. Otherwise it would be fetched again from a node that has not yet deleted
+/// the same rows.
+const EMPTY_KEPT: Duration = Duration::from_hours(24);
 /// A copy that was taken for a handover is kept for this long, until the Raft log says that its node is leaving.
 const CUSTODY: Duration = Duration::from_mins(10);
 
@@ -74,6 +79,7 @@ impl InferenceLogInner {
     pub(super) async fn update_copy(&self, node: NodeId) -> Result<RecordFilesResponse, CopyError> {
         let copy = self.copy_of(node);
         if copy.join(CHANGED).exists() {
+            self.upkeep.release_copies().await;
             let (incoming, listing) = self.fetch_aside(node, node).await?;
             replace(&copy, &incoming)?;
             return Ok(listing);
@@ -97,6 +103,7 @@ impl InferenceLogInner {
         let (incoming, listing) = self.fetch_aside(holder, node).await?;
         if self.stamp_of(node) < listing.stamp.map(stamp_from_wire) {
             let (_writing, _copying) = (self.writing.lock().await, self.copying.lock().await);
+            self.upkeep.release_copies().await;
             return Ok(replace(&self.copy_of(node), &incoming)?);
         }
         Ok(fs::remove_dir_all(incoming)?)
@@ -138,6 +145,7 @@ impl InferenceLogInner {
 
     pub(super) async fn list_copy(&self, node: NodeId) -> Result<RecordFilesResponse, InferenceLogError> {
         let _writing = self.writing.lock().await;
+        self.upkeep.release_copies().await;
         let gone = || InferenceLogError::Failed(format!("its copy of node {node} is gone"));
         let stamp = Some(stamp_to_wire(self.stamp_of(node).ok_or_else(gone)?));
         Ok(RecordFilesResponse {
@@ -168,6 +176,30 @@ impl InferenceLogInner {
 
     /// Returns the copies of other nodes' tables on this node.
     pub(super) fn copies(&self) -> io::Result<Vec<PathBuf>> {
+        Ok(self.folders_of_copies()?.into_iter().filter(|copy| !copy.join(EMPTY).exists()).collect())
+    }
+
+    /// Marks the copies of removed nodes whose rows have all expired, and deletes them later. The caller must hold
+    /// `copying`.
+    pub(super) fn retire_empty_copies(&self) -> io::Result<()> {
+        let state = &self.consensus.applied().state;
+        let is_removed = |copy: &PathBuf| node_of(copy).is_some_and(|node| state.members.get(node).is_none());
+        for copy in self.folders_of_copies()?.into_iter().filter(is_removed) {
+            let now = starling_timing::since_epoch().as_secs();
+            match fs::read_to_string(copy.join(EMPTY)).map(|since| since.parse::<u64>().unwrap_or_default()) {
+                Ok(since) if now.saturating_sub(since) >= shortened(EMPTY_KEPT).as_secs() => {
+                    fs::remove_dir_all(copy)?
+                }
+                Err(_) if !listed(&copy)?.keys().any(|path| is_data(path)) => {
+                    fs::write(copy.join(EMPTY), now.to_string())?
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn folders_of_copies(&self) -> io::Result<Vec<PathBuf>> {
         match fs::read_dir(self.folder.join(COPIES)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             copies => copies?.map(|copy| Ok(copy?.path())).collect(),
@@ -179,12 +211,9 @@ impl InferenceLogInner {
     pub(super) fn unused_copies(&self, age: Duration) -> io::Result<Vec<PathBuf>> {
         let state = &self.consensus.applied().state;
         let is_member = |copy: &Path| node_of(copy).is_some_and(|node| state.members.get(node).is_some());
-        let is_recent = |copy: &Path| {
-            let updated = fs::metadata(copy.join(STAMP)).map(|stamp| stamp.mtime().cast_unsigned());
-            updated.is_ok_and(|at| {
-                (UNIX_EPOCH + Duration::from_secs(at)).elapsed().is_ok_and(|since| since < age)
-            })
-        };
+        let (now, age) = (starling_timing::unix_micros(), starling_timing::as_micros(age));
+        let is_recent =
+            |copy: &Path| read_stamp(copy).is_some_and(|stamp| stamp.at.as_unix_micros().abs_diff(now) < age);
         Ok(self.copies()?.into_iter().filter(|copy| !(is_member(copy) && is_recent(copy))).collect())
     }
 
@@ -210,13 +239,15 @@ impl InferenceLogInner {
     }
 
     /// Deletes the copies that the next query makes again. The caller must hold `copying`.
-    pub(super) fn drop_replaceable_copies(&self) -> io::Result<()> {
+    pub(super) async fn drop_replaceable_copies(&self) -> io::Result<()> {
         let kept = self.kept_copies()?;
-        let mut copies = self.copies()?.into_iter();
-        copies.try_for_each(|copy| match node_of(&copy) {
-            Some(node) if !kept.contains_key(&node) => fs::remove_dir_all(copy),
-            _ => Ok(()),
-        })
+        for copy in self.copies()? {
+            if node_of(&copy).is_some_and(|node| !kept.contains_key(&node)) {
+                self.upkeep.release_copies().await;
+                fs::remove_dir_all(copy)?;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the files of interrupted transfers. The caller must hold `transferring`.
@@ -251,8 +282,14 @@ fn node_of(copy: &Path) -> Option<NodeId> {
     copy.file_name()?.to_str()?.parse().ok().map(NodeId::new)
 }
 
+/// Retention may commit meanwhile. So data files are listed after the commits that name them, and unfinished files not
+/// at all.
 fn files_of(tables: &Path) -> io::Result<Vec<File>> {
-    let files = listed(tables)?.into_iter().filter(|(path, _)| path != STAMP);
+    let is_whole = |path: &str| path != STAMP && !path.contains('#') && !path.ends_with(".tmp");
+    let mut files = listed(tables)?;
+    files.retain(|path, _| !is_data(path));
+    files.extend(listed(tables)?.into_iter().filter(|(path, _)| is_data(path)));
+    let files = files.into_iter().filter(|(path, _)| is_whole(path));
     Ok(files.map(|(path, size_bytes)| File { path, size_bytes }).collect())
 }
 

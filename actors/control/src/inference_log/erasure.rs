@@ -314,7 +314,7 @@ impl InferenceLogInner {
         let _ = self.write_at_once().await;
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
-        self.drop_replaceable_copies()?;
+        self.drop_replaceable_copies().await?;
         let places = self.copies()?.into_iter().map(|copy| copy.display().to_string()).chain([self.place()]);
         let tables = places.map(|place| table(&place, model)).collect();
         let which = self.which(condition);
@@ -352,7 +352,7 @@ impl InferenceLogInner {
         let _ = self.write_at_once().await;
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
-        self.drop_replaceable_copies()?;
+        self.drop_replaceable_copies().await?;
         let (which, is_shared) = (self.which(condition), self.config.place.is_some());
         let is_clock_trusted = self.peers.trusted_time().is_some();
         let (mut forgotten, mut outcome) = (0, Ok(()));
@@ -402,7 +402,7 @@ impl InferenceLogInner {
         drop(self.sampling.lock().await);
         let (_transferring, _copying) = (self.transferring.lock().await, self.copying.lock().await);
         self.drop_incoming()?;
-        Ok(self.drop_replaceable_copies()?)
+        Ok(self.drop_replaceable_copies().await?)
     }
 }
 

@@ -31,6 +31,7 @@ mod resolved_rules;
 pub mod stores;
 mod table_writer;
 mod transfer;
+mod upkeep;
 pub mod worker_protocol;
 
 use schemars::JsonSchema;

@@ -27,6 +27,7 @@ use super::journal::Journal;
 use super::losses::{ALL_TIME, models_in};
 use super::peers::PeerRecordService;
 use super::table_writer::WriterState;
+use super::upkeep::Upkeep;
 use super::worker_protocol::{REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths};
 use crate::feedback::FeedbackHandle;
 use crate::peer_health::obstacle;
@@ -101,6 +102,7 @@ pub(super) struct InferenceLogInner {
     pub(super) transferring: Mutex<()>,
     /// Held while a copy is changed.
     pub(super) copying: Mutex<()>,
+    pub(super) upkeep: Arc<Upkeep>,
     /// The nodes whose copies were taken for a handover, each with the time of that.
     pub(super) custody: parking_lot::Mutex<BTreeMap<NodeId, Instant>>,
     /// The earliest time that the next stamp may have.
@@ -166,10 +168,12 @@ impl InferenceLog {
             .ok_or_else(|| io::Error::other("the cluster's id is no key"))?;
         let journal = Journal::start(folder.join("journal"), consensus.boot(), hasher, registry)?;
         inference.capturing().set_sink(Arc::clone(&journal) as _);
-        let missing = Arc::clone(&journal);
+        let upkeep = Arc::new(Upkeep::default());
+        let (missing, failing) = (Arc::clone(&journal), Arc::clone(&upkeep));
         let reports = inference.reports();
         reports.add_section(move |report| {
             report.machine.get_or_insert_default().unrecorded = Some(missing.dropped_of_late());
+            report.failing_retention = failing.problem();
         });
         let peers = cluster.peers.clone();
         let record = Arc::new(InferenceLogInner {
@@ -184,6 +188,7 @@ impl InferenceLog {
             writing: Mutex::default(),
             transferring: Mutex::default(),
             copying: Mutex::default(),
+            upkeep,
             custody: parking_lot::Mutex::default(),
             stamped_micros: AtomicU64::default(),
             is_sealed: AtomicBool::default(),
@@ -202,6 +207,8 @@ impl InferenceLog {
         tasks.supervise("captures", move || follow(Arc::clone(&following)));
         let writing = Arc::clone(&record);
         tasks.supervise("record", move || Arc::clone(&writing).run_writer());
+        let tidying = Arc::clone(&record);
+        tasks.supervise("retention", move || Arc::clone(&tidying).run_upkeep());
         let batches = Arc::clone(&record);
         tasks.supervise("batch logs", move || Arc::clone(&batches).follow_batches());
         let restarted = Arc::clone(&record);
@@ -408,7 +415,9 @@ pub(super) async fn call_worker(order: &RecordRequest) -> Result<RecordReply, In
         Some(RecordReply::NothingRecorded { why }) => Err(InferenceLogError::NothingRecorded(why)),
         Some(RecordReply::Failed { why, is_mistake: true }) => Err(InferenceLogError::Mistake(why)),
         Some(RecordReply::Failed { why, is_mistake: false }) => Err(InferenceLogError::Failed(why)),
+        Some(RecordReply::Working) | None => {
+            Err(InferenceLogError::Failed("the process ended without a word".to_owned()))
+        }
         Some(said) => Ok(said),
-        None => Err(InferenceLogError::Failed("the process ended without a word".to_owned())),
     }
 }

@@ -1,37 +1,23 @@
-//! Writes the journal of one node to its tables, and maintains the tables.
+//! Writes the journal of one node to its tables.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use starling_domain::{NodeId, State, WallTime};
-use starling_raft::test_speedup::shortened;
+use starling_domain::NodeId;
 
-use super::copies::mark_changed;
-use super::node_log::{InferenceLogError, InferenceLogInner, captures, table, work};
-use super::stores::Cutoffs;
-use super::worker_protocol::{OutcomeRetention, REWARDS, RecordRequest, labels_table};
-use crate::duration::Lasting;
+use super::node_log::{InferenceLogError, InferenceLogInner, work};
+use super::worker_protocol::RecordRequest;
 
 /// Most pieces for one process. If a process fails, only its own pieces are repeated.
 const PIECES_AT_ONCE: usize = 16;
-const TIDY_EVERY: Duration = Duration::from_hours(1);
-/// A prediction is in its journal at most this long after its response, also if a stream holds it back.
-const LOGGED_WITHIN: Duration = Duration::from_mins(2);
-/// After this many writes the tables are tidied, because each write adds a file to each table.
-const COMMITS_MAX: u32 = 20;
 /// A piece is put aside if the process fails this often with that piece alone.
 const TRIES_MAX: u32 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct WriterState {
-    /// Time at which all tables were last tidied.
-    tidied: Option<Instant>,
-    /// Number of writes since then.
-    commits: u32,
-    /// Whether the last try to tidy found no trusted clock.
-    distrusts_clock: bool,
+    /// Number of writes since the tables were last tidied.
+    pub(super) commits: u32,
     /// A piece of the journal that could not be written to the tables, and the number of tries.
     stuck: Option<(PathBuf, u32)>,
 }
@@ -57,9 +43,6 @@ impl InferenceLogInner {
             }
             if let Err(error) = self.copy_while_draining().await {
                 tracing::warn!(%error, "this draining node has the only copy of some logged rows; trying again");
-            }
-            if let Err(error) = self.tidy().await {
-                tracing::warn!(%error, "tables of the record were not looked after; trying again in an hour");
             }
         }
     }
@@ -134,72 +117,6 @@ impl InferenceLogInner {
         let writer = format!("starling-{}-{node}", &cluster[..8]);
         work(&RecordRequest::Write { pieces, writer, place: self.place(), is_waited_for }).await.map(drop)
     }
-
-    /// Merges small files and deletes expired data, if that is due.
-    async fn tidy(&self) -> Result<(), InferenceLogError> {
-        let mut writing = self.writing.lock().await;
-        let is_due = writing.tidied.is_none_or(|tidied| tidied.elapsed() >= shortened(TIDY_EVERY));
-        let state = Arc::clone(&self.consensus.applied().state);
-        if !(is_due || writing.commits >= COMMITS_MAX) || captures(&state).next().is_none() {
-            return Ok(());
-        }
-        let now = self.peers.trusted_time();
-        if now.is_none() && !writing.distrusts_clock {
-            tracing::warn!(
-                "a majority of the nodes does not confirm this node's clock, so it deletes no expired rows for now"
-            );
-        }
-        writing.distrusts_clock = now.is_none();
-        let Some(now) = now else { return Ok(()) };
-        (writing.tidied, writing.commits) = (Some(Instant::now()), 0);
-        // Other nodes write their journals when they are asked for their tables, and may be asking this one.
-        drop(writing);
-        let cutoffs = cutoffs(&state, now);
-        let outcomes = self.outcome_retention(&cutoffs, now).await;
-        if let Ok(_transferring) = self.transferring.try_lock() {
-            self.drop_incoming()?;
-        }
-        let (_writing, _copying) = (self.writing.lock().await, self.copying.lock().await);
-        let tables = self.expire(&cutoffs);
-        let tidy =
-            |place: String| RecordRequest::Tidy { place, tables: tables.clone(), outcomes: outcomes.clone() };
-        work(&tidy(self.place())).await?;
-        for copy in self.unused_copies(shortened(TIDY_EVERY))? {
-            mark_changed(&copy)?;
-            work(&tidy(copy.display().to_string())).await?;
-        }
-        Ok(())
-    }
-
-    /// Finds the predictions of all nodes for the models whose feedback or labels may have expired here.
-    async fn outcome_retention(&self, cutoffs: &Cutoffs, now: WallTime) -> OutcomeRetention {
-        let folders = self.own_tables().map(|own| [vec![own], self.copies().unwrap_or_default()].concat());
-        let has = |name: &str| {
-            folders
-                .as_ref()
-                .is_none_or(|folders| folders.iter().any(|it| it.join(name).join("_delta_log").exists()))
-        };
-        let retained = cutoffs.iter().filter_map(|(model, before)| Some((model, (*before)?)));
-        let retained: Vec<_> =
-            retained.filter(|(model, _)| has(REWARDS) || has(&labels_table(model))).collect();
-        if retained.is_empty() {
-            return OutcomeRetention::default();
-        }
-        let mut notes = Vec::new();
-        let places = self.places(&mut notes).await;
-        if let Some(note) = notes.first() {
-            tracing::warn!(note, "feedback and labels whose predictions cannot be found are kept for now");
-        }
-        let log = |(model, before): (&String, i64)| {
-            (model.clone(), (places.iter().map(|place| table(place, model)).collect(), before))
-        };
-        let settled =
-            now.as_unix_micros().saturating_sub(starling_timing::as_micros(shortened(LOGGED_WITHIN)));
-        OutcomeRetention {
-            logs: retained.into_iter().map(log).collect(),
-            complete_until: notes.is_empty().then_some(settled.cast_signed()),
-        }
-    }
 }
 
 /// Why the journal is written to the tables.
@@ -210,14 +127,6 @@ enum Occasion {
     Read,
     /// An erasure or a handover.
     Urgent,
-}
-
-fn cutoffs(state: &State, now: WallTime) -> Cutoffs {
-    let before = |keep: Lasting| {
-        let keep = starling_timing::as_micros(keep.0);
-        now.as_unix_micros().saturating_sub(keep).cast_signed()
-    };
-    captures(state).map(|(model, capture)| (model, capture.keep.map(before))).collect()
 }
 
 #[cfg(test)]

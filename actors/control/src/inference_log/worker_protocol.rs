@@ -31,6 +31,9 @@ pub enum RecordRequest {
         /// The tables, each with its expired rows; `None` if its rows are kept for ever.
         tables: Vec<(String, Option<ExpiredRows>)>,
         outcomes: OutcomeRetention,
+        /// Whether idle cores were not enough for the last attempt.
+        #[serde(default)]
+        is_overdue: bool,
     },
     /// Answer a query.
     Query {
@@ -124,7 +127,9 @@ impl RecordRequest {
     pub fn is_waited_for(&self) -> bool {
         match self {
             Self::Quality(task) => task.request.is_waited_for,
-            Self::Write { is_waited_for, .. } => *is_waited_for,
+            Self::Write { is_waited_for, .. } | Self::Tidy { is_overdue: is_waited_for, .. } => {
+                *is_waited_for
+            }
             Self::Query { .. }
             | Self::Find { .. }
             | Self::Forget { .. }
@@ -139,9 +144,11 @@ impl RecordRequest {
     pub fn may_quote(&self) -> bool {
         match self {
             Self::Query { may_quote, .. } => *may_quote,
-            Self::Write { .. } | Self::Forget { .. } | Self::ForgetPiece { .. } | Self::TakeCases { .. } => {
-                false
-            }
+            Self::Write { .. }
+            | Self::Tidy { .. }
+            | Self::Forget { .. }
+            | Self::ForgetPiece { .. }
+            | Self::TakeCases { .. } => false,
             _ => self.is_waited_for(),
         }
     }
@@ -288,6 +295,8 @@ pub enum RecordReply {
         columns: Vec<(String, String)>,
     },
     Looked(DriftResult),
+    /// Long work gets on. Another reply follows.
+    Working,
     /// There is no table to query.
     NothingRecorded {
         /// Explains how a table is created.

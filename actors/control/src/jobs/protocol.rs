@@ -162,6 +162,8 @@ pub enum TaskOutput {
         /// Describes for people which columns feed which inputs.
         fed: String,
     },
+    /// The files with a stream's properties or certificates have changed, so it needs a new process.
+    Outdated,
     /// Planning has found nothing to score.
     NothingNew,
     Scored {

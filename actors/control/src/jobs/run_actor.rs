@@ -62,6 +62,6 @@ fn updates(attempt: &Attempt, output: TaskOutput) -> Result<Vec<DetailUpdate>, W
             }));
             Ok(updates)
         }
-        TaskOutput::Committed | TaskOutput::Scored { .. } => Ok(attempt.run_done("")),
+        TaskOutput::Committed | TaskOutput::Outdated | TaskOutput::Scored { .. } => Ok(attempt.run_done("")),
     }
 }

@@ -4,30 +4,30 @@
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::attempt::Attempt;
-use super::protocol::{WorkerEvent, WorkerTask};
+use super::protocol::{TaskOutput, WorkerEvent, WorkerTask};
 use super::run::set_begun_stream;
 
 pub(super) struct StreamConsumerActor;
 
 impl Actor for StreamConsumerActor {
     type Msg = WorkerEvent;
-    type State = Attempt;
+    type State = (Attempt, u64);
     type Arguments = (Attempt, u64);
 
     async fn pre_start(
         &self,
         myself: ActorRef<WorkerEvent>,
         (mut attempt, node): Self::Arguments,
-    ) -> Result<Attempt, ActorProcessingErr> {
+    ) -> Result<Self::State, ActorProcessingErr> {
         attempt.start_worker(WorkerTask::Consume { node }, myself);
-        Ok(attempt)
+        Ok((attempt, node))
     }
 
     async fn handle(
         &self,
         myself: ActorRef<WorkerEvent>,
         event: WorkerEvent,
-        attempt: &mut Attempt,
+        (attempt, node): &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         match event {
             WorkerEvent::StreamProgress(report) => {
@@ -38,6 +38,9 @@ impl Actor for StreamConsumerActor {
                 if let Err(rejection) = attempt.host.propose(vec![update]).await {
                     tracing::warn!(%rejection, "if the stream's offsets expire, its start position applies again");
                 }
+            }
+            WorkerEvent::Finished(Ok(TaskOutput::Outdated)) => {
+                attempt.start_worker(WorkerTask::Consume { node: *node }, myself);
             }
             // After a failure the leader assigns the consumer again, with a backoff.
             WorkerEvent::Finished(result) => {

@@ -1,6 +1,6 @@
 //! The numbers that the gates of rollouts have seen over time. Bounded; uses no clock and no network.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use starling_domain::rollouts::FINISHED_KEPT_MAX;
 use starling_domain::rollouts::spec::{RolloutSpec, Strategy};
@@ -35,7 +35,9 @@ pub(super) struct GateHistory {
     last_looks: BTreeMap<u64, LastLook>,
     /// Added to the clock of this node while it is behind the points of earlier leaders.
     behind_us: u64,
-    has_changed: bool,
+    /// For each gate, the time from which its points have changed since they were saved.
+    unsaved_points: BTreeMap<Key, u64>,
+    unsaved_looks: BTreeSet<u64>,
 }
 
 /// The history of one gate or guardrail for one version.
@@ -111,13 +113,13 @@ impl GateHistory {
         if self.last_looks.get(&look.started_at_index).is_some_and(|known| known.unix_us >= look.unix_us) {
             return;
         }
+        self.unsaved_looks.insert(look.started_at_index);
         self.last_looks.insert(look.started_at_index, look);
         if self.last_looks.len() > LAST_LOOKS_MAX
             && let Some((_, oldest)) = self.last_looks.iter().map(|(run, look)| (look.unix_us, *run)).min()
         {
             self.last_looks.remove(&oldest);
         }
-        self.has_changed = true;
     }
 
     pub(super) fn last_look(&self, rollout: &Rollout) -> Option<&LastLook> {
@@ -146,12 +148,16 @@ impl GateHistory {
             return;
         }
         let points = self.points.entry(key).or_default();
+        if points.ends_with(&newer) {
+            return;
+        }
         points.retain(|point| point.unix_us < from);
         points.extend(newer);
         while points.len() > POINTS_MAX {
             thin(points);
         }
-        self.has_changed = true;
+        let unsaved = self.unsaved_points.entry(key).or_insert(from);
+        *unsaved = from.min(*unsaved);
     }
 
     /// Forgets the gate that has seen nothing for longest. Returns false if all have seen something lately:
@@ -174,23 +180,33 @@ impl GateHistory {
         series.collect()
     }
 
-    /// The points of the run that this log index started; 0: of all.
-    pub(super) fn to_wire(&self, started_at_index: u64) -> GatePoints {
+    /// The points after a time, of the run that this log index started; 0: of all.
+    pub(super) fn to_wire(&self, started_at_index: u64, after_unix_us: u64) -> GatePoints {
         let is_wanted = |run: u64| started_at_index == 0 || run == started_at_index;
-        let wanted = self.points.iter().filter(|((run, ..), _)| is_wanted(*run));
-        let series = wanted.map(|((run, gate, ordinal), points)| Series {
-            started_at_index: *run,
-            gate: *gate,
-            ordinal: *ordinal,
-            points: points.clone(),
-        });
-        let last_looks = self.last_looks.values().filter(|look| is_wanted(look.started_at_index));
+        let wanted = self.points.keys().filter(|(run, ..)| is_wanted(*run));
+        let series = wanted.filter_map(|key| self.series(*key, after_unix_us.saturating_add(1)));
+        let last_looks = self
+            .last_looks
+            .values()
+            .filter(|look| is_wanted(look.started_at_index) && look.unix_us > after_unix_us);
         GatePoints { series: series.collect(), last_looks: last_looks.cloned().collect() }
     }
 
-    /// Everything, if it has changed since the last call.
+    /// `None` if the gate has no point from this time on.
+    fn series(&self, key: Key, from_unix_us: u64) -> Option<Series> {
+        let points =
+            Vec::from_iter(self.points.get(&key)?.iter().filter(|it| it.unix_us >= from_unix_us).cloned());
+        let (started_at_index, gate, ordinal) = key;
+        (!points.is_empty()).then_some(Series { started_at_index, gate, ordinal, points })
+    }
+
+    /// The changes since the last call. Merged into the history of that time, they give the present one.
     pub(super) fn take_changed(&mut self) -> Option<GatePoints> {
-        std::mem::take(&mut self.has_changed).then(|| self.to_wire(0))
+        let (points, looks) =
+            (std::mem::take(&mut self.unsaved_points), std::mem::take(&mut self.unsaved_looks));
+        let series = points.into_iter().filter_map(|(key, from)| self.series(key, from)).collect();
+        let last_looks = looks.iter().filter_map(|run| self.last_looks.get(run).cloned()).collect();
+        Some(GatePoints { series, last_looks }).filter(|changed| *changed != GatePoints::default())
     }
 }
 
@@ -239,6 +255,22 @@ mod tests {
 
     fn seconds(points: &[GatePoint]) -> Vec<u64> {
         points.iter().map(|point| point.unix_us / SECOND).collect()
+    }
+
+    #[test]
+    fn a_copy_and_a_save_have_only_the_new_points() {
+        let (mut leader, mut follower, mut saved) = <(GateHistory, GateHistory, GateHistory)>::default();
+        (1..=20).for_each(|run| leader.extend((run, 0, 1), (1..=100).map(point).collect()));
+        for second in 100..110 {
+            leader.extend((7, 0, 1), vec![point(second + 1)]);
+            let copied = leader.to_wire(0, if second == 100 { 0 } else { second * SECOND });
+            follower.merge(copied.clone());
+            let changed = follower.take_changed().unwrap();
+            let count = |points: &GatePoints| points.series.iter().map(|it| it.points.len()).sum::<usize>();
+            assert_eq!([count(&copied), count(&changed)], [if second == 100 { 2_001 } else { 1 }; 2]);
+            saved.merge(changed);
+        }
+        assert_eq!(saved.to_wire(0, 0), leader.to_wire(0, 0));
     }
 
     #[test]
@@ -293,10 +325,10 @@ mod tests {
             let mut history = GateHistory::default();
             history.merge(series(&own));
             history.merge(series(&leaders));
-            let wire = history.to_wire(1);
+            let wire = history.to_wire(1, 0);
             let points = wire.series.iter().flat_map(|series| &series.points).copied();
             assert_eq!(seconds(&points.collect::<Vec<_>>()), merged, "{own:?} and {leaders:?}");
-            assert_eq!(history.to_wire(2), GatePoints::default());
+            assert_eq!(history.to_wire(2, 0), GatePoints::default());
             assert!(history.take_changed().is_some() && history.take_changed().is_none());
         }
     }

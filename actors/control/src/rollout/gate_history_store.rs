@@ -1,18 +1,15 @@
 //! Keeps the history of gates on every node. The leader writes it, the others copy it from there, and each
 //! has it on disk. If a leader dies, or all nodes stop, the points since the last copy are lost.
 
-use std::io::{self, ErrorKind, Write};
-use std::path::PathBuf;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use prost::Message;
-use starling_domain::{Ordinal, Rollout, State};
+use starling_domain::{NodeId, Ordinal, Rollout, State};
 use starling_proto::admin::GatePoint;
 use starling_proto::peer::peer_rollouts_client::PeerRolloutsClient;
 use starling_proto::peer::{GatePoints, GatePointsRequest};
-use starling_raft::atomic_file;
 use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
@@ -20,11 +17,10 @@ use starling_raft::peers::Peers;
 use super::describe::describe;
 use super::final_analysis;
 use super::gate_history::{GateHistory, GateSeries};
+use super::gate_history_file::GateHistoryFile;
 use super::report::RolloutReport;
 use super::rounds::PlannedRollout;
 
-/// File in the data directory.
-const FILE: &str = "gate-history";
 const COPY_EVERY: Duration = Duration::from_secs(30);
 /// Shortest time between two copies, which matters when many rollouts finish in a row.
 const COPY_PAUSE: Duration = Duration::from_secs(1);
@@ -35,24 +31,30 @@ const COPY_BYTES_MAX: usize = 64 << 20;
 pub struct GateHistoryStore {
     consensus: Consensus,
     peers: Peers,
-    file: PathBuf,
+    file: Mutex<GateHistoryFile>,
+    /// The last leader from which everything was copied, and the time of its newest point.
+    copied: Mutex<Option<(NodeId, u64)>>,
     history: Mutex<GateHistory>,
 }
 
 impl GateHistoryStore {
     pub(super) fn open(cluster: &ClusterNode) -> Self {
-        let file = cluster.data_dir().join(FILE);
-        let read = std::fs::read(&file).and_then(|bytes| Ok(GatePoints::decode(&*bytes)?));
-        let mut history = GateHistory::default();
-        match read {
-            Ok(kept) => history.merge(kept),
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
+        let (file, mut history) = (GateHistoryFile::new(cluster.data_dir()), GateHistory::default());
+        match file.read() {
+            Ok(parts) => parts.into_iter().for_each(|part| history.merge(part)),
             Err(error) => {
-                tracing::warn!(%error, file = %file.display(), "what gates saw earlier cannot be read");
+                tracing::warn!(%error, "the file `gate-history` cannot be read, so earlier plots are lost")
             }
         }
+        history.take_changed();
         let (consensus, peers) = (cluster.consensus.clone(), cluster.peers.clone());
-        Self { consensus, peers, file, history: Mutex::new(history) }
+        Self {
+            consensus,
+            peers,
+            file: Mutex::new(file),
+            copied: Mutex::default(),
+            history: Mutex::new(history),
+        }
     }
 
     /// Adds the looks of one pass, on the leader.
@@ -86,24 +88,36 @@ impl GateHistoryStore {
         self.history.lock().of(rollout)
     }
 
-    /// The points of the run that this log index started, for another node; 0: of all.
-    pub fn points(&self, started_at_index: u64) -> GatePoints {
-        self.history.lock().to_wire(started_at_index)
+    /// The points that another node asks for.
+    pub fn points(&self, asked: &GatePointsRequest) -> GatePoints {
+        self.history.lock().to_wire(asked.started_at_index, asked.after_unix_us)
     }
 
     /// Copies the points of a run from the leader; 0: of all.
     pub async fn copy(&self, started_at_index: u64) -> Result<(), String> {
         let leader = self.consensus.status().leader.ok_or("there is no leader")?;
+        // The points of one leader come in the order of their times, so only later ones are new.
+        let after_unix_us = {
+            let mut copied = self.copied.lock();
+            copied.take_if(|(from, _)| *from != leader);
+            copied.map_or(0, |(_, newest)| newest)
+        };
         if leader == self.consensus.node_id() {
             return Ok(());
         }
         let channel = self.peers.channel(leader).map_err(|error| error.to_string())?;
         let mut client = PeerRolloutsClient::new(channel).max_decoding_message_size(COPY_BYTES_MAX);
-        let asked = client.copy_gate_points(GatePointsRequest { started_at_index });
+        let asked = client.copy_gate_points(GatePointsRequest { started_at_index, after_unix_us });
         let answer = tokio::time::timeout(COPY_TIMEOUT, asked).await;
         let answer = answer.map_err(|_| format!("no answer within {COPY_TIMEOUT:?}"))?;
         let points = answer.map_err(|status| status.message().to_owned())?.into_inner();
+        let of_points = points.series.iter().filter_map(|series| Some(series.points.last()?.unix_us));
+        let newest =
+            of_points.chain(points.last_looks.iter().map(|look| look.unix_us)).fold(after_unix_us, u64::max);
         self.history.lock().merge(points);
+        if started_at_index == 0 {
+            *self.copied.lock() = Some((leader, newest));
+        }
         Ok(())
     }
 
@@ -139,14 +153,14 @@ impl GateHistoryStore {
         }
     }
 
-    async fn write(&self) {
-        let changed = self.history.lock().take_changed();
-        let (Some(points), file) = (changed, self.file.clone()) else { return };
-        let written = tokio::task::spawn_blocking(move || {
-            atomic_file::replace(&file, |mut file| file.write_all(&points.encode_to_vec()))
-        });
-        if let Err(error) = written.await.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
-            tracing::warn!(%error, file = %self.file.display(), "what gates saw is not on disk");
+    async fn write(self: &Arc<Self>) {
+        let Some(changes) = self.history.lock().take_changed() else { return };
+        let store = Arc::clone(self);
+        let save = move || store.file.lock().save(&changes, || store.history.lock().to_wire(0, 0));
+        if let Err(error) =
+            tokio::task::spawn_blocking(save).await.unwrap_or_else(|panic| Err(io::Error::other(panic)))
+        {
+            tracing::warn!(%error, "the file `gate-history` cannot be written");
         }
     }
 }

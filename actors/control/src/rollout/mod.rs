@@ -11,6 +11,7 @@ mod explain_text;
 mod fence_wait;
 mod final_analysis;
 mod gate_history;
+mod gate_history_file;
 mod gate_history_store;
 mod gate_text;
 pub mod gates;

@@ -14,7 +14,7 @@ use starling_tensors::elements::{Elements, show};
 use super::comparison::OutputVerdict;
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 
-/// Most shadows with examples. Later shadows get none.
+/// Most shadows with examples. The one whose last example is the oldest makes room.
 const SHADOWS_MAX: usize = 256;
 /// Minimum time between replacements once a shadow has its maximum number of examples. So a shadow that never
 /// agrees costs little.
@@ -88,6 +88,16 @@ struct ExampleRing {
     newest_at: Option<Instant>,
 }
 
+impl ExampleRing {
+    fn has_rested(&self, now: Instant) -> bool {
+        self.newest_at.is_none_or(|newest| now.saturating_duration_since(newest) >= REPLACE_INTERVAL)
+    }
+}
+
+fn oldest(by_shadow: &HashMap<VersionId, ExampleRing>) -> Option<(VersionId, &ExampleRing)> {
+    by_shadow.iter().min_by_key(|(_, kept)| kept.newest_at).map(|(shadow, kept)| (*shadow, kept))
+}
+
 impl ShadowExamples {
     /// Keeps up to `max_each` examples of each shadow; 0 for none.
     pub fn new(max_each: usize) -> Self {
@@ -102,6 +112,12 @@ impl ShadowExamples {
         }
         let example = example_of(disagreement);
         let mut by_shadow = self.by_shadow.lock();
+        if by_shadow.len() >= SHADOWS_MAX
+            && !by_shadow.contains_key(&shadow)
+            && let Some((oldest, _)) = oldest(&by_shadow)
+        {
+            by_shadow.remove(&oldest);
+        }
         let kept = by_shadow.entry(shadow).or_default();
         kept.newest_at = Some(now);
         kept.examples.push_back(example);
@@ -115,10 +131,12 @@ impl ShadowExamples {
             return false;
         }
         let by_shadow = self.by_shadow.lock();
-        let Some(kept) = by_shadow.get(&shadow) else { return by_shadow.len() < SHADOWS_MAX };
-        let rested =
-            kept.newest_at.is_none_or(|newest| now.saturating_duration_since(newest) >= REPLACE_INTERVAL);
-        kept.examples.len() < self.max_each || rested
+        match by_shadow.get(&shadow) {
+            Some(kept) => kept.examples.len() < self.max_each || kept.has_rested(now),
+            None => {
+                by_shadow.len() < SHADOWS_MAX || oldest(&by_shadow).is_some_and(|(_, it)| it.has_rested(now))
+            }
+        }
     }
 
     /// The newest examples that `wanted` accepts, newest first, `limit` at most.
@@ -212,10 +230,13 @@ mod tests {
         let mut cluster = TestState::default();
         let first = cluster.register("digits");
         cluster.ready("digits", first);
+        routed_in(&cluster, "digits")
+    }
+
+    fn routed_in(cluster: &TestState, model: &str) -> Routed {
         let table = RoutingTable::default().updated(&cluster.state).unwrap();
         let ids = DecisionIds::new(NodeId::new(1), 1);
-        let asked =
-            RouteRequest { model: "digits", version: "", key: None, attributes: Attributes::default() };
+        let asked = RouteRequest { model, version: "", key: None, attributes: Attributes::default() };
         route(&table, asked, || ids.next()).unwrap()
     }
 
@@ -286,6 +307,20 @@ mod tests {
         assert_eq!(examples.newest(|_| false, 10).len(), 0);
         examples.retain(|_| false);
         assert_eq!(examples.newest(|_| true, 10).len(), 0);
+    }
+
+    #[test]
+    fn a_new_shadow_takes_the_place_of_the_oldest() {
+        let (examples, begin) = (ShadowExamples::new(1), Instant::now());
+        let mut cluster = TestState::default();
+        for number in 0..=SHADOWS_MAX {
+            let model = format!("m{number}");
+            let first = cluster.register(&model);
+            cluster.ready(&model, first);
+            keep(&examples, &routed_in(&cluster, &model), &model, begin + Duration::from_secs(number as u64));
+        }
+        let has = |number: usize| examples.newest(|it| it.request_id == format!("m{number}"), 1).len();
+        assert_eq!([0, 1, SHADOWS_MAX].map(has), [0, 1, 1]);
     }
 
     #[test]

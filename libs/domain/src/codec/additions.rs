@@ -19,7 +19,7 @@ use crate::{
 
 /// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
 /// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Level 18 also
-/// keeps out nodes that fetch history by the list in a snapshot.
+/// keeps out nodes that fetch history by the list in a snapshot, or forget finished rollouts too early.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(18);
 pub(super) const STATE_NEWEST: u16 = 22;
 

@@ -59,6 +59,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             state.models.update(model, |model| {
                 model.versions.remove(ordinal);
             });
+            crate::rollouts::forget_unneeded(state, model);
         }
         ModelEvent::ModelDeleted { model } => {
             if let Some(deleted) = state.models.by_name.remove(model) {

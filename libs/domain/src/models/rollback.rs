@@ -24,13 +24,13 @@ impl State {
             return Some(stable_of(running));
         }
         let can_be_undone = |rollout: &&Rollout| {
-            rollout.spec.model == model.name
-                && matches!(rollout.phase, RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. })
+            matches!(rollout.phase, RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. })
                 && rollout.after == route.weights
                 && route.weight_of(rollout.stable()) == 0
                 && rollout.before.iter().all(|(ordinal, _)| model.versions.contains_key(ordinal))
         };
-        let promotions = self.rollouts.iter().map(|rollout| &**rollout).filter(can_be_undone);
+        let promotions =
+            self.rollouts.of_model(model.name.as_str()).map(|rollout| &**rollout).filter(can_be_undone);
         if let Some(last) = promotions.max_by_key(|rollout| rollout.started_at) {
             return Some(stable_of(last));
         }

@@ -74,8 +74,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             reweigh(state, context, name, weights);
             if let Some(model) = state.rollouts.get(name.as_str()).map(|rollout| rollout.spec.model.clone()) {
                 fence::stand_by_weights(state, &model);
+                note_ending(state, context, name, *ending);
+                super::forget_unneeded(state, &model);
             }
-            note_ending(state, context, name, *ending);
         }
         RolloutEvent::RolloutArmsSet { name, arms, weights } => {
             touch(state, context, name, |rollout| {

@@ -10,6 +10,7 @@ pub mod credits;
 mod deciding;
 mod evolving;
 mod field_units;
+mod finished;
 pub mod learning;
 mod new_inputs;
 mod number_types;
@@ -22,7 +23,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use serde::Serialize;
 
 pub use check::{CLICKS_SINCE, QUALITY_LABELS_MAX, SpecProblem, check_plan, first_difference};
@@ -30,6 +31,7 @@ pub use commands::{RolloutCommand, RolloutEvent};
 pub use credits::Credits;
 pub(super) use deciding::{decide, require_no_owner};
 pub(super) use evolving::{epoch_began, evolve, stage_in_force};
+pub(super) use finished::forget_unneeded;
 pub use learning::{FeedbackDelta, Learning, RewardCell, RewardSum, RewardTotals};
 pub use new_inputs::{NEW_INPUTS_SINCE, first_conflict, newly_required};
 pub use number_types::{Difference, NUMBER_TYPES_SINCE, difference_at};
@@ -50,8 +52,10 @@ use learning::{CLUSTERED_SLICES_MAX, SLICES_MAX};
 use spec::{Arm, Micro, Millis, Strategy};
 
 pub const ACTIVE_MAX: usize = 10_000;
-/// Most finished rollouts in the state; the oldest is dropped first. The event history keeps all of them.
+/// This many finished rollouts are recent. It is also the most that one model keeps. The event history has all of them.
 pub const FINISHED_KEPT_MAX: usize = 1_000;
+/// Feature level from which a finished rollout that is no longer recent stays as long as one of its candidates.
+pub const DECISIONS_KEPT_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// Most epochs of one rollout whose decisions can still be credited.
 pub const EPOCHS_KEPT_MAX: usize = 256;
 /// Most intervals in the tables of these epochs together, so that a thousand bandits fit into memory and into
@@ -365,6 +369,9 @@ pub struct Rollouts {
     by_name: OrdMap<RolloutName, Arc<Rollout>>,
     /// Names of the rollouts that are not over, by model.
     owners: OrdMap<ModelName, RolloutName>,
+    /// The others, in the order of their last change.
+    finished: OrdSet<(LogIndex, RolloutName)>,
+    by_model: OrdMap<ModelName, OrdSet<RolloutName>>,
     /// Sequence number of the last delta from each node.
     feedback_marks: OrdMap<NodeId, u64>,
     /// Newest decision of each node, removed ones included, that may have been rewarded.
@@ -381,6 +388,19 @@ impl Rollouts {
 
     pub fn get(&self, name: &str) -> Option<&Arc<Rollout>> {
         self.by_name.get(name)
+    }
+
+    /// In order of name.
+    pub fn of_model(&self, model: &str) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
+        self.by_model.get(model).into_iter().flatten().filter_map(|name| self.by_name.get(name))
+    }
+
+    /// The active rollouts and the last [`FINISHED_KEPT_MAX`] finished ones, in order of name.
+    pub fn recent(&self) -> impl Iterator<Item = &Arc<Rollout>> {
+        let finished = self.finished.iter().rev().take(FINISHED_KEPT_MAX).map(|(_, name)| name);
+        BTreeSet::from_iter(finished.chain(self.owners.values()))
+            .into_iter()
+            .filter_map(|name| self.by_name.get(name))
     }
 
     /// The rollout that owns the weights of a model's route.
@@ -447,41 +467,45 @@ impl Rollouts {
 
     /// Inserts a rollout without a check, for snapshots and folding.
     pub(crate) fn insert(&mut self, rollout: Rollout) {
+        self.remove(&rollout.name);
         if rollout.is_over() {
-            if self.owners.get(&rollout.spec.model) == Some(&rollout.name) {
-                self.owners.remove(&rollout.spec.model);
-            }
+            self.finished.insert((rollout.revision, rollout.name.clone()));
         } else {
             self.owners.insert(rollout.spec.model.clone(), rollout.name.clone());
         }
+        self.by_model.entry(rollout.spec.model.clone()).or_default().insert(rollout.name.clone());
         self.by_name.insert(rollout.name.clone(), Arc::new(rollout));
-        self.forget_finished();
+    }
+
+    fn remove(&mut self, name: &RolloutName) {
+        let Some(rollout) = self.by_name.remove(name) else { return };
+        let model = &rollout.spec.model;
+        self.finished.remove(&(rollout.revision, name.clone()));
+        if self.owners.get(model) == Some(name) {
+            self.owners.remove(model);
+        }
+        let names = self.by_model.entry(model.clone()).or_default();
+        names.remove(name);
+        if names.is_empty() {
+            self.by_model.remove(model);
+        }
     }
 
     /// Copies the rollout before the change only if another holder still uses it.
     fn update(&mut self, name: &RolloutName, change: impl FnOnce(&mut Rollout)) {
         let Some(shared) = self.by_name.get_mut(name) else { return };
-        let was_over = shared.is_over();
+        let (was_over, revision) = (shared.is_over(), shared.revision);
         let rollout = Arc::make_mut(shared);
         change(rollout);
-        if was_over || !rollout.is_over() {
+        if !rollout.is_over() {
             return;
         }
-        let model = rollout.spec.model.clone();
-        self.owners.remove(&model);
-        self.forget_finished();
-    }
-
-    /// Drops the rollout that ended first, if more than [`FINISHED_KEPT_MAX`] are over.
-    fn forget_finished(&mut self) {
-        if self.by_name.len() - self.owners.len() <= FINISHED_KEPT_MAX {
-            return;
+        if was_over {
+            self.finished.remove(&(revision, name.clone()));
+        } else {
+            self.owners.remove(&rollout.spec.model);
         }
-        let over = self.by_name.values().filter(|rollout| rollout.is_over());
-        if let Some(oldest) = over.min_by_key(|rollout| rollout.revision).map(|rollout| rollout.name.clone())
-        {
-            self.by_name.remove(&oldest);
-        }
+        self.finished.insert((rollout.revision, name.clone()));
     }
 
     /// Drops the node's sequence number: its id is never used again, so none of its deltas can come twice. If
@@ -501,11 +525,8 @@ impl Rollouts {
 
     /// Called when a model is deleted. Drops its rollouts.
     pub(super) fn forget_model(&mut self, model: &ModelName) {
-        self.owners.remove(model);
-        let gone = |rollout: &&Arc<Rollout>| rollout.spec.model == *model;
-        let names: Vec<RolloutName> = self.iter().filter(gone).map(|rollout| rollout.name.clone()).collect();
-        for name in names {
-            self.by_name.remove(&name);
+        for name in self.by_model.get(model).cloned().unwrap_or_default() {
+            self.remove(&name);
         }
     }
 }

@@ -40,6 +40,7 @@ pub(super) fn command(
         "file": file.map(text),
         "steps": if let PythonForm::Steps(steps) = form { &steps[..] } else { &[] },
         "environments": settings.environments.as_ref().map(text),
+        "kept_free_bytes": settings.kept_free_bytes,
         "byte_code": settings.byte_code.as_ref().map(text),
         "of_installers": of_installers,
         "max_memory_bytes": options.max_memory_bytes.or(settings.max_memory_bytes),

@@ -36,6 +36,7 @@ const RUNNER_FILES: &[(&str, &str)] = &files![
     "columns.py",
     "declared.py",
     "encoders.py",
+    "disk_reserve.py",
     "environments.py",
     "errors.py",
     "estimators.py",

@@ -17,6 +17,9 @@ pub struct PythonSettings {
     /// Folder for environments with the packages of a `requirements.txt`. `None` if the interpreter must
     /// have the packages already.
     pub environments: Option<PathBuf>,
+    /// An installation fails rather than leave less than this free on the disk of the environments.
+    #[serde(default)]
+    pub kept_free_bytes: u64,
     /// Folder for the byte code of packages that were installed without it; `None` if there is no lasting one.
     pub byte_code: Option<PathBuf>,
     /// Folder for the cache of compiled models; `None` if each load compiles again.
@@ -56,6 +59,7 @@ impl PythonSettings {
             interpreter,
             variables: Vec::new(),
             environments: None,
+            kept_free_bytes: 0,
             byte_code: None,
             plans: None,
             devices: vec![Device::Cpu],

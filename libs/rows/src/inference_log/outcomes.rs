@@ -15,6 +15,7 @@ use crate::RowsError;
 
 /// The predictions are read once for about this many ids, which are in memory meanwhile.
 const IDS_AT_ONCE: usize = 1 << 20;
+const TRIES_MAX: usize = 3;
 /// A label may be sent by request id before its request. It waits this long.
 const EARLY_LABEL_MICROS: i64 = 24 * 3_600 * 1_000_000;
 
@@ -76,21 +77,33 @@ impl InferenceLogTable {
             while let Some(file) =
                 files.next_if(|_| index.values().map(HashMap::len).sum::<usize>() < IDS_AT_ONCE)
             {
-                let mut batches = self.read(std::slice::from_ref(&file)).await?.execute_stream().await?;
-                while let Some(batch) = batches.next().await {
-                    for Outcome { model, id, .. } in outcomes(&batch?)?.into_iter().flatten() {
-                        if logs.contains_key(&model) {
-                            index.entry(model).or_default().insert(id, Found::default());
-                        }
-                    }
-                }
+                let files = std::slice::from_ref(&file);
+                self.with_files(files, self.add_ids(files, logs, &mut index)).await?;
                 indexed.push(file);
             }
             for (model, ids) in &mut index {
-                logs[model].look_up(ids).await?;
+                logs[model].look_up(ids, self.on_progress).await?;
             }
             for file in indexed.into_iter().filter(|_| !index.is_empty()) {
-                self.remove_from(file, &index, logs, complete_until).await?;
+                let files = [file];
+                self.with_files(&files, self.remove_from(&files, &index, logs, complete_until)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_ids(
+        &self,
+        files: &[LogicalFileView],
+        logs: &BTreeMap<String, RetainedLog>,
+        index: &mut Index,
+    ) -> Result<(), RowsError> {
+        let mut batches = self.read(files).await?.execute_stream().await?;
+        while let Some(batch) = batches.next().await {
+            for Outcome { model, id, .. } in outcomes(&batch?)?.into_iter().flatten() {
+                if logs.contains_key(&model) {
+                    index.entry(model).or_default().insert(id, Found::default());
+                }
             }
         }
         Ok(())
@@ -98,7 +111,7 @@ impl InferenceLogTable {
 
     async fn remove_from(
         &self,
-        file: LogicalFileView,
+        files @ [file]: &[LogicalFileView; 1],
         index: &Index,
         logs: &BTreeMap<String, RetainedLog>,
         complete_until: Option<i64>,
@@ -118,8 +131,7 @@ impl InferenceLogTable {
             let stays = |outcome: &Option<Outcome>| Some(outcome.as_ref().and_then(goes) != Some(true));
             Ok(outcomes(batch)?.iter().map(stays).collect())
         };
-        let files = [file];
-        let (rows, mut has_expired) = (self.read(&files).await?, false);
+        let (rows, mut has_expired) = (self.read(files).await?, false);
         let mut batches = rows.clone().execute_stream().await?;
         while !has_expired && let Some(batch) = batches.next().await {
             has_expired = staying(&batch?)?.false_count() > 0;
@@ -131,34 +143,47 @@ impl InferenceLogTable {
             let batch = batch?;
             Ok(filter_record_batch(&batch, &staying(&batch)?)?)
         });
-        self.replace(&files, left, true).await
+        self.replace(files, left, true).await.map(drop)
     }
 }
 
 impl RetainedLog {
-    async fn look_up(&self, ids: &mut HashMap<Id, Found>) -> Result<(), RowsError> {
+    async fn look_up(&self, ids: &mut HashMap<Id, Found>, on_progress: fn()) -> Result<(), RowsError> {
         for table in &self.tables {
-            let Some((files, schema)) = table.files().await? else { continue };
-            let rows = context(table.folder())?.read_table(files_table(files, schema)?)?;
-            let mut batches =
-                rows.select_columns(&["decision", "request_id", "outcome", "time"])?.execute_stream().await?;
-            while let Some(batch) = batches.next().await {
-                let batch = batch?;
-                let [decisions, requests, statuses] = texts(&batch, ["decision", "request_id", "outcome"])?;
-                let times = column(&batch, "time", &DataType::Int64)?;
-                for (row, time) in times.as_primitive::<Int64Type>().values().iter().enumerate() {
-                    let request =
-                        text(&requests, row).filter(|_| text(&statuses, row).as_deref() == Some("OK"));
-                    for id in
-                        text(&decisions, row).map(Id::Decision).into_iter().chain(request.map(Id::Request))
-                    {
-                        match ids.get_mut(&id) {
-                            Some(found) if *time < self.before => found.has_expired = true,
-                            Some(found) => {
-                                found.oldest_kept = Some(found.oldest_kept.map_or(*time, |it| it.min(*time)))
-                            }
-                            None => {}
+            let mut tries = 1..TRIES_MAX;
+            // `forget`, or the update of a copy, may delete a file meanwhile.
+            while let Err(error) = self.look_up_in(table, ids, on_progress).await {
+                tries.next().ok_or(error)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn look_up_in(
+        &self,
+        table: &InferenceLogTable,
+        ids: &mut HashMap<Id, Found>,
+        on_progress: fn(),
+    ) -> Result<(), RowsError> {
+        let Some((files, schema)) = table.files().await? else { return Ok(()) };
+        let rows = context(table.folder())?.read_table(files_table(files, schema)?)?;
+        let mut batches =
+            rows.select_columns(&["decision", "request_id", "outcome", "time"])?.execute_stream().await?;
+        while let Some(batch) = batches.next().await {
+            let batch = batch?;
+            on_progress();
+            let [decisions, requests, statuses] = texts(&batch, ["decision", "request_id", "outcome"])?;
+            let times = column(&batch, "time", &DataType::Int64)?;
+            for (row, time) in times.as_primitive::<Int64Type>().values().iter().enumerate() {
+                let request = text(&requests, row).filter(|_| text(&statuses, row).as_deref() == Some("OK"));
+                for id in text(&decisions, row).map(Id::Decision).into_iter().chain(request.map(Id::Request))
+                {
+                    match ids.get_mut(&id) {
+                        Some(found) if *time < self.before => found.has_expired = true,
+                        Some(found) => {
+                            found.oldest_kept = Some(found.oldest_kept.map_or(*time, |it| it.min(*time)))
                         }
+                        None => {}
                     }
                 }
             }

@@ -2,6 +2,7 @@
 //! rows are removed.
 
 use std::collections::HashSet;
+use std::fs::File;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,11 +45,19 @@ const COMMITS_AWAITED: usize = 3;
 const COMMIT_WAIT: Duration = Duration::from_secs(5);
 /// Commits, and the names of removed files, are kept for one day instead of thirty and seven.
 const HISTORY_KEPT: Duration = Duration::from_hours(24);
+/// Each start of a node adds a marker with its last piece. That is needed only to repeat a write after a crash.
+const MARKERS_KEPT: (&str, &str) = ("delta.setTransactionRetentionDuration", "interval 90 days");
+/// The subfolders that stand for the two locks of a local table. `forget` and the rewriting of a file exclude each other.
+const REWRITING: &str = "";
+/// Appends share this lock, so that their files are not taken for those of a killed process.
+const APPENDING: &str = "_delta_log";
 
 pub struct InferenceLogTable {
     folder: Folder,
     /// Divides the times for which unused files stay; 1 outside tests.
     speedup: NonZeroU32,
+    /// Called often while long work gets on.
+    pub(super) on_progress: fn(),
 }
 
 /// The rows whose retention is over.
@@ -82,20 +91,57 @@ impl InferenceLogTable {
     /// Opens the folder of a table, and creates it if it is local. The first rows create the table.
     pub fn at(address: &str) -> Result<Self, RowsError> {
         register_stores();
-        Ok(Self { folder: Folder::open(address)?, speedup: NonZeroU32::MIN })
+        Ok(Self { folder: Folder::open(address)?, speedup: NonZeroU32::MIN, on_progress: || () })
     }
 
     pub fn with_speedup(self, speedup: NonZeroU32) -> Self {
         Self { speedup, ..self }
     }
 
+    pub fn with_progress(self, on_progress: fn()) -> Self {
+        Self { on_progress, ..self }
+    }
+
+    /// The lock lasts until the file is dropped. `None` in a bucket, and if the table does not exist yet.
+    async fn lock(
+        &self,
+        name: &str,
+        how: fn(&File) -> std::io::Result<()>,
+    ) -> Result<Option<File>, RowsError> {
+        let Some(folder) = self.folder.url.to_file_path().ok().filter(|_| self.folder.url.scheme() == "file")
+        else {
+            return Ok(None);
+        };
+        let file = match File::open(folder.join(name)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
+        let locked = tokio::task::spawn_blocking(move || how(&file).map(|()| file)).await;
+        Ok(Some(locked.map_err(std::io::Error::other)??))
+    }
+
+    /// Does some work on files while `forget` waits. Skips it if the table no longer has all of them.
+    pub(super) async fn with_files<T>(
+        &self,
+        files: &[LogicalFileView],
+        work: impl Future<Output = Result<T, RowsError>>,
+    ) -> Result<Option<T>, RowsError> {
+        let _lock = self.lock(REWRITING, File::lock).await?;
+        (self.on_progress)();
+        match names_all(&self.existing().await?, files).map_err(|error| self.wrong(&error))? {
+            true => work.await.map(Some),
+            false => Ok(None),
+        }
+    }
+
     /// Commits repeat the smallest and largest value of the column `time` only, because values of other columns may
     /// identify a person.
-    fn properties(&self) -> [(String, Option<String>); 4] {
+    fn properties(&self) -> [(String, Option<String>); 5] {
         let history = format!("interval {} seconds", (HISTORY_KEPT / self.speedup.get()).as_secs());
         let properties = [
             ("delta.logRetentionDuration", history.as_str()),
             ("delta.deletedFileRetentionDuration", history.as_str()),
+            MARKERS_KEPT,
             ("delta.checkpointInterval", "50"),
             ("delta.dataSkippingStatsColumns", "time"),
         ];
@@ -160,7 +206,9 @@ impl InferenceLogTable {
                 made.await.map_err(wrong)?
             }
         };
-        let transaction = Transaction::new(&piece.job, piece.number);
+        let _lock = self.lock(APPENDING, File::lock_shared).await?;
+        let now = Some(Timestamp::now().as_millisecond());
+        let transaction = Transaction::new_with_last_update(&piece.job, piece.number, now);
         let properties = CommitProperties::default().with_application_transaction(transaction);
         let mut writer =
             RecordBatchWriter::for_table(&table).map_err(wrong)?.with_commit_properties(properties);
@@ -172,20 +220,22 @@ impl InferenceLogTable {
 
     /// Deletes the files of a commit that has lost against another writer. `forget` would have to wait for them.
     async fn remove_uncommitted(&self, written: &[Add], error: &DeltaTableError) -> Result<(), RowsError> {
-        let DeltaTableError::Transaction { source: TransactionError::CommitConflict(_) } = error else {
+        if !is_conflict(error) {
             return Ok(());
-        };
+        }
         // If the store's reply to a commit was lost, the commit conflicts with itself.
         let named = self.named_files().await?;
         let unnamed = written.iter().filter(|file| named.iter().all(|named| named.path() != file.path));
         self.folder.remove(unnamed.map(|file| file.path.clone()).collect()).await
     }
 
-    /// Removes expired rows, and merges small files. Call this only on a node whose clock is trusted.
+    /// Removes expired rows, and merges small files. Call this only on a node whose clock is trusted. Appends and queries
+    /// go on meanwhile. A file that another writer changes is left for the next call.
     pub async fn compact(&self, expired: Option<&Expired>) -> Result<(), RowsError> {
         if let Some(Expired { condition, before }) = expired {
             for file in self.named_files().await?.into_iter().filter(|file| begins_before(file, *before)) {
-                self.rewrite(&[file], Some(condition)).await?;
+                let files = [file];
+                self.with_files(&files, self.rewrite(&files, Some(condition))).await?;
             }
         }
         let files = self.named_files().await?;
@@ -194,9 +244,22 @@ impl InferenceLogTable {
             by_size.entry(file.size().max(1).ilog2() / 3).or_default().push(file);
         }
         for files in by_size.into_values().filter(|files| files.len() >= FILES_OF_A_SIZE) {
-            self.rewrite(&files, None).await?;
+            self.with_files(&files, self.rewrite(&files, None)).await?;
         }
+        let _locks = (self.lock(REWRITING, File::lock).await?, self.lock(APPENDING, File::lock).await?);
+        self.limit_markers().await?;
+        (self.on_progress)();
         self.sweep(VacuumMode::Full, READ_TIME_MAX.max(COMMIT_TIME_MAX) / self.speedup.get()).await
+    }
+
+    /// Tables of earlier releases lack the property.
+    async fn limit_markers(&self) -> Result<(), RowsError> {
+        let (Some(table), wrong) = (self.open().await?, |error| self.wrong(&error)) else { return Ok(()) };
+        if table.snapshot().map_err(wrong)?.metadata().configuration().contains_key(MARKERS_KEPT.0) {
+            return Ok(());
+        }
+        let property = [(MARKERS_KEPT.0.to_owned(), MARKERS_KEPT.1.to_owned())];
+        table.set_tbl_properties().with_properties(property.into()).await.map(drop).map_err(wrong)
     }
 
     pub(super) async fn named_files(&self) -> Result<Vec<LogicalFileView>, RowsError> {
@@ -207,12 +270,16 @@ impl InferenceLogTable {
     /// Deletes the rows that match the condition from all files, including those that no commit names.
     /// Returns their number.
     pub async fn forget(&self, condition: &RowCondition, writers: Writers) -> Result<u64, RowsError> {
-        let mut forgotten = 0;
+        let (mut forgotten, _lock) = (0, self.lock(REWRITING, File::lock).await?);
+        let changed = || RowsError::Storage {
+            path: self.folder.name.clone(),
+            reason: "another node has changed the table meanwhile; repeat this".to_owned().into(),
+        };
         for _ in 0..COMMITS_AWAITED {
             let Some(table) = self.open().await? else { return Ok(forgotten) };
             let all = table.snapshot().map_err(|error| self.wrong(&error))?.log_data();
             for file in all.iter() {
-                forgotten += self.rewrite(&[file], Some(condition)).await?;
+                forgotten += self.rewrite(&[file], Some(condition)).await?.ok_or_else(changed)?;
             }
             // Queries that are reading these files fail now. They succeed when repeated.
             self.sweep(VacuumMode::Lite, Duration::ZERO).await?;
@@ -273,25 +340,27 @@ impl InferenceLogTable {
     }
 
     /// Replaces the files by a single one, without the rows in `left_out`. Returns the number of rows left
-    /// out.
+    /// out; `None` if another writer was faster.
     async fn rewrite(
         &self,
         files: &[LogicalFileView],
         left_out: Option<&RowCondition>,
-    ) -> Result<u64, RowsError> {
+    ) -> Result<Option<u64>, RowsError> {
         let mut rows = self.read(files).await?;
         let mut gone = 0;
         if let Some(condition) = left_out {
             let meant = translated(&rows, condition).await?.sql;
             gone = rows.clone().filter(rows.parse_sql_expr(&meant)?)?.count().await? as u64;
             if gone == 0 {
-                return Ok(0);
+                return Ok(Some(0));
             }
             // Rows for which the condition is NULL stay.
             rows = rows.clone().filter(rows.parse_sql_expr(&format!("({meant}) IS NOT TRUE"))?)?;
         }
-        self.replace(files, rows.execute_stream().await?.err_into(), left_out.is_some()).await?;
-        Ok(gone)
+        Ok(self
+            .replace(files, rows.execute_stream().await?.err_into(), left_out.is_some())
+            .await?
+            .then_some(gone))
     }
 
     async fn existing(&self) -> Result<DeltaTable, RowsError> {
@@ -305,17 +374,23 @@ impl InferenceLogTable {
         Ok(super::query::context(&self.folder)?.read_table(files_table(paths, schema)?)?)
     }
 
-    /// Replaces the files by a single one with these rows. `changes` says that some of theirs are left out.
+    /// Replaces the files by a single one with these rows. `changes` says that some of theirs are left out. Returns false if
+    /// another writer was faster.
     pub(super) async fn replace(
         &self,
         files: &[LogicalFileView],
         mut rows: impl Stream<Item = Result<RecordBatch, RowsError>> + Unpin,
         changes: bool,
-    ) -> Result<(), RowsError> {
+    ) -> Result<bool, RowsError> {
         let (table, wrong) = (self.existing().await?, |error| self.wrong(&error));
+        // A commit notices only the changes after this moment.
+        if !names_all(&table, files).map_err(wrong)? {
+            return Ok(false);
+        }
         let mut writer = RecordBatchWriter::for_table(&table).map_err(wrong)?;
         while let Some(batch) = rows.next().await {
             let batch = batch?;
+            (self.on_progress)();
             if batch.num_rows() > 0 {
                 writer.write(batch).await.map_err(wrong)?;
             }
@@ -335,10 +410,10 @@ impl InferenceLogTable {
         let commit =
             CommitBuilder::from(CommitProperties::default()).with_actions(removed.chain(added).collect());
         let Err(error) = commit.build(Some(snapshot), table.log_store(), operation).await else {
-            return Ok(());
+            return Ok(true);
         };
         self.remove_uncommitted(&written, &error).await?;
-        Err(wrong(error))
+        if is_conflict(&error) { Ok(false) } else { Err(wrong(error)) }
     }
 
     /// Deletes files that the table has not used for this long. Full mode also deletes files that were never
@@ -370,6 +445,16 @@ impl InferenceLogTable {
     }
 }
 
+fn is_conflict(error: &DeltaTableError) -> bool {
+    matches!(error, DeltaTableError::Transaction { source: TransactionError::CommitConflict(_) })
+}
+
+fn names_all(table: &DeltaTable, files: &[LogicalFileView]) -> Result<bool, DeltaTableError> {
+    let named: HashSet<String> =
+        table.snapshot()?.log_data().iter().map(|file| file.path().into_owned()).collect();
+    Ok(files.iter().all(|file| named.contains(&*file.path())))
+}
+
 fn schema_of(table: &DeltaTable) -> Result<SchemaRef, DeltaTableError> {
     let schema: Schema = (&table.snapshot()?.metadata().parse_schema()?).try_into_arrow()?;
     Ok(Arc::new(schema))
@@ -380,4 +465,36 @@ fn begins_before(file: &LogicalFileView, time: i64) -> bool {
     let stats: Option<serde_json::Value> = file.stats().and_then(|stats| serde_json::from_str(&stats).ok());
     let oldest = stats.and_then(|stats| stats["minValues"]["time"].as_str()?.parse::<Timestamp>().ok());
     oldest.is_none_or(|oldest| oldest.as_microsecond() < time)
+}
+
+#[cfg(test)]
+mod tests {
+    use deltalake_core::kernel::{DataType, StructField};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn markers_expire_also_in_a_table_of_an_earlier_release() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = InferenceLogTable::at(folder.path().to_str().unwrap()).unwrap();
+        let dated = |name, days_ago: i64| {
+            Transaction::new_with_last_update(
+                name,
+                1,
+                Some(Timestamp::now().as_millisecond() - days_ago * 86_400_000),
+            )
+        };
+        let markers = CommitProperties::default()
+            .with_application_transactions(vec![dated("old", 91), dated("new", 89)]);
+        let columns = [StructField::nullable("time", DataType::LONG)];
+        let made = CreateBuilder::new().with_location(log.folder.url.as_str()).with_columns(columns);
+        made.with_commit_properties(markers).await.unwrap();
+        let has = async |name: &str| {
+            has(&log.existing().await.unwrap(), &RunKey { job: name.to_owned(), number: 1 }).await.unwrap()
+        };
+        assert!(has("old").await);
+        log.compact(None).await.unwrap();
+        deltalake_core::checkpoints::create_checkpoint(&log.existing().await.unwrap(), None).await.unwrap();
+        assert_eq!((has("old").await, has("new").await), (false, true));
+    }
 }

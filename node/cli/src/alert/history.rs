@@ -18,25 +18,27 @@ const COLUMNS: &[&str] = &["time", "alert", "about", "state", "notified", "not n
 pub async fn run(server: &str, name: String, since: Option<Duration>) -> Result<(), CliError> {
     let from = since.and_then(|since| SystemTime::now().checked_sub(since));
     let from = from.and_then(|from| from.duration_since(SystemTime::UNIX_EPOCH).ok()).unwrap_or_default();
-    let mut alerts = details(server, "Alert", name).await?;
+    let since_unix_us = u64::try_from(from.as_micros()).unwrap_or(u64::MAX);
+    let asked = WatchResourcesRequest { name, since_unix_us, ..WatchResourcesRequest::default() };
+    let mut alerts = details(server, "Alert", asked).await?;
     alerts.retain(|change| u128::from(change.wall_time_us) >= from.as_micros());
-    if alerts.is_empty() {
+    let Some(after_index) = alerts.first().map(|first| first.log_index.saturating_sub(1)) else {
         return output::print_done("no alert has been pending or firing");
-    }
+    };
+    let later = WatchResourcesRequest { after_index, ..WatchResourcesRequest::default() };
     // Read after the alerts, because a message follows the event that it is about.
-    let answers = Deliveries::of(&details(server, "Contact", String::new()).await?);
+    let answers = Deliveries::of(&details(server, "Contact", later).await?);
     let declared = all(&mut resources(server).await?, "Contact".to_owned(), false).await?;
     let declared = declared.into_iter().map(|contact| contact.name).collect();
     output::print_table(COLUMNS, alerts.iter().map(|change| row(change, &answers, &declared)).collect())
 }
 
-async fn details(server: &str, kind: &str, name: String) -> Result<Vec<ResourceChange>, CliError> {
-    let request = WatchResourcesRequest {
-        kind: kind.to_owned(),
-        name,
-        until_now: true,
-        ..WatchResourcesRequest::default()
-    };
+async fn details(
+    server: &str,
+    kind: &str,
+    asked: WatchResourcesRequest,
+) -> Result<Vec<ResourceChange>, CliError> {
+    let request = WatchResourcesRequest { kind: kind.to_owned(), until_now: true, ..asked };
     let mut changes = resources(server).await?.watch_resources(request).await?.into_inner();
     let mut details = Vec::new();
     while let Some(change) = changes.message().await? {

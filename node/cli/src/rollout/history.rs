@@ -27,7 +27,7 @@ pub struct HistoryArgs {
 const COLUMNS: &[&str] = &["index", "time", "by", "event", "weights", "why", "numbers"];
 
 pub(super) async fn run(server: &str, args: HistoryArgs) -> Result<(), CliError> {
-    let request = RolloutHistoryRequest { name: args.name, all_runs: args.all_runs };
+    let request = RolloutHistoryRequest { name: args.name, all_runs: args.all_runs, newest: 0 };
     let mut happenings = rollouts(server).await?.rollout_history(request).await?.into_inner();
     let mut rows = Vec::new();
     while let Some(happening) = happenings.message().await? {

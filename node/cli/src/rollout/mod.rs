@@ -118,6 +118,11 @@ pub async fn describe(server: &str, name: String) -> Result<(), CliError> {
 pub async fn list(server: &str, format: OutputFormat, model: String, stale: bool) -> Result<(), CliError> {
     let request = ListRolloutsRequest { model, stale };
     let answer = rollouts(server).await?.list_rollouts(request).await?.into_inner();
+    if answer.has_older {
+        output::remark(
+            "older finished rollouts are left out; `starling get rollouts MODEL` lists those of one model",
+        );
+    }
     let columns = if format == OutputFormat::Wide { COLUMNS_WIDE } else { COLUMNS };
     output::print(format, &answer.rollouts, columns, |rollouts| {
         rollouts.iter().map(|rollout| row(rollout, columns.len())).collect()

@@ -27,7 +27,8 @@ pub(super) async fn gather(api: &AdminApi, rollout: &Rollout) -> Result<Arc<Vec<
     if let Some(known) = kept.get(&revision) {
         return Ok(known);
     }
-    let asked = RolloutHistoryRequest { name: rollout.name.clone(), all_runs: false };
+    let asked =
+        RolloutHistoryRequest { name: rollout.name.clone(), all_runs: false, newest: SHOWN_MAX as u32 };
     let mut happenings = api.rollout_history(asked).await?;
     let mut newest = VecDeque::new();
     while let Some(happening) = happenings.try_next().await? {

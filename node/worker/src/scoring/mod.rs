@@ -1,6 +1,7 @@
 //! Scores tables and messages, for jobs and for `starling run`.
 
 mod cluster_scorer;
+pub mod credential_files;
 pub mod local_scorer;
 pub mod looked_up;
 mod message_reader;

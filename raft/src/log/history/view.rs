@@ -193,6 +193,14 @@ impl LaneView {
         LogIndex::new(later.map_or(u64::MAX, |(_, last)| last.index.get() + 1))
     }
 
+    /// Returns an index before which all events are older than this time. Reads no file.
+    pub fn index_before(&self, time: WallTime) -> LogIndex {
+        let older = self.segments.sealed.iter().take_while(|sealed| sealed.last_wall_time < time).last();
+        let after = older.map_or(0, |sealed| sealed.last.index.get());
+        // Events that are missing here may be of any time.
+        LogIndex::new(self.gaps.open().iter().next().map_or(after, |gap| after.min(gap.indexes.start)))
+    }
+
     /// Returns about `limit` of the wanted events at these indexes, the newest first and only whole entries.
     /// Reads one file, which can only be read forwards, and keeps no more than the events that it returns.
     pub fn read_back(

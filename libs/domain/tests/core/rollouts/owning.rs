@@ -239,6 +239,36 @@ fn finished_rollouts_are_kept_up_to_a_number_and_the_oldest_go_first() {
 }
 
 #[test]
+fn a_decision_is_remembered_while_its_candidate_exists_however_busy_other_models_are() {
+    let mut log = Log::for_rollouts();
+    log.accept(crate::log::join(1, 18));
+    log.accept(crate::log::raise(18));
+    log.accept(start("quiet", canary()));
+    log.accept(crate::plans::promote_fully("quiet"));
+    log.accept(crate::plans::promote("quiet"));
+    log.push_ready("busy", "v1", 1);
+    log.push_ready("busy", "v2", 2);
+    let mut busy = canary();
+    busy.model = crate::log::model("busy");
+    for number in 0..FINISHED_KEPT_MAX + 5 {
+        log.accept(start(&format!("r{number}"), busy.clone()));
+        log.accept(abort(&format!("r{number}")));
+    }
+    let rollouts = &log.state.rollouts;
+    assert_eq!([rollouts.of_model("busy").count(), rollouts.recent().count()], [FINISHED_KEPT_MAX; 2]);
+    assert_eq!(log.apply(start("quiet", canary())).0, vec![], "the manifest is unchanged");
+
+    let undone = log.state.after(&crate::plans::undo("quiet")).unwrap();
+    assert_eq!(undone.routes.get("digits").unwrap().weights, log.state.rollouts.get("quiet").unwrap().before);
+
+    log.accept(crate::log::set_route("digits", &[("v3", WHOLE)]));
+    log.accept(crate::log::delete_version("digits", "v1"));
+    assert!(log.state.rollouts.get("quiet").is_some());
+    log.accept(crate::log::delete_version("digits", "v2"));
+    assert!(log.state.rollouts.get("quiet").is_none());
+}
+
+#[test]
 fn a_route_that_is_nobodys_keeps_its_rules_through_a_rollout() {
     let mut log = Log::for_rollouts();
     log.accept(configure_route("digits", vec![rule("gold", WHOLE, "v3")], vec![], None));

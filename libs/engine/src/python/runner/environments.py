@@ -11,7 +11,7 @@ import sysconfig
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from . import interpreters, package_lists, versions
+from . import disk_reserve, interpreters, package_lists, versions
 from .declared import PROJECT, REQUIREMENTS, UV_LOCK, Python, is_inside, requirements, text_of, with_included
 from .errors import NotServable
 from .installers import install, prune_cache, resolve
@@ -48,6 +48,8 @@ class Recipe:
     is_new: bool = False
     # Whether a version without a list can only ever have had an environment of this recipe.
     is_only: bool = field(default=False, compare=False)
+    # The disk space that installing must leave free.
+    kept_free_bytes: int = field(default=0, compare=False)
 
 
 def environment(environments, recipe, stored_at):
@@ -182,13 +184,14 @@ def is_whole(place: str) -> bool:
 
 
 def build(first: str, recipe: Recipe) -> str:
-    delete_unused(os.path.dirname(first))
+    environments = os.path.dirname(first)
+    delete_unused(environments, 0 if disk_reserve.is_short(environments, 2 * recipe.kept_free_bytes) else UNUSED_MAX)
     place = next(place for place in places_of(first) if not is_whole(place))
     hold(place)
     delete(place)
     source, listed = ["--no-index", "--find-links", WHEELS] if wheels() else [], recipe.listed or ()
     try:
-        with locked(os.path.dirname(place), fcntl.LOCK_SH):
+        with locked(environments, fcntl.LOCK_SH), disk_reserve.kept(environments, recipe.kept_free_bytes):
             install(place, recipe.python, recipe.file, source, listed)
         if conflicts := package_lists.conflicts(place, package_lists.parsed(listed)):
             raise NotServable(f"this version was pushed with {versions.some_of(conflicts)} from {recipe.file}")
@@ -196,7 +199,10 @@ def build(first: str, recipe: Recipe) -> str:
         with open(os.path.join(place, WHOLE), "w"):
             pass
     except BaseException:
+        is_short = disk_reserve.is_short(environments, recipe.kept_free_bytes)
         delete(place)
+        if is_short:
+            free_cache(place)
         raise
     return place
 
@@ -258,12 +264,13 @@ def local_digest(file: str | None) -> str:
     return digest.hexdigest() if found else ""
 
 
-def delete_unused(environments):
+def delete_unused(environments, latest=UNUSED_MAX):
     """Keeps the latest environments, those of running processes, and those of stored versions."""
     locks = [entry for entry in os.scandir(environments) if entry.name.endswith(LOCK)]
     places = [lock.path.removesuffix(LOCK) for lock in sorted(locks, key=lambda lock: lock.stat().st_mtime)]
     deleted = None
-    for place in [place for place in places if os.path.isdir(place) and not is_needed(place)][:-UNUSED_MAX]:
+    unused = [place for place in places if os.path.isdir(place) and not is_needed(place)]
+    for place in unused[: max(len(unused) - latest, 0)]:
         with contextlib.suppress(BlockingIOError), locked(place + LOCK, fcntl.LOCK_EX | fcntl.LOCK_NB):
             # A version may have been linked before the lock was taken.
             if not is_needed(place):
@@ -271,8 +278,12 @@ def delete_unused(environments):
                 shutil.rmtree(place + VERSIONS, ignore_errors=True)
                 deleted = place
     if deleted:
-        with contextlib.suppress(BlockingIOError), locked(environments, fcntl.LOCK_EX | fcntl.LOCK_NB):
-            prune_cache(deleted)
+        free_cache(deleted)
+
+
+def free_cache(place: str) -> None:
+    with contextlib.suppress(BlockingIOError), locked(os.path.dirname(place), fcntl.LOCK_EX | fcntl.LOCK_NB):
+        prune_cache(place)
 
 
 def is_needed(place: str) -> bool:

@@ -9,10 +9,11 @@ import site
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from typing import Any
 
-from . import declared, installer_settings, package_lists, specifiers
+from . import declared, disk_reserve, installer_settings, package_lists, specifiers
 from .declared import PROJECT, PYTHON_VERSION, UV_LOCK, Python
 from .errors import NotServable
 
@@ -25,6 +26,8 @@ PIP_FOR_OTHERS = (22, 3)
 # The first pip that also runs in the later versions of Python.
 PIP_FOR_OTHER_PYTHONS = (23, 2)
 PROBE_SECONDS_MAX = 30
+# The free disk space is checked this often during an installation.
+LOOK_SECONDS = 0.05
 # It leaves most of the time of a load to an installation.
 RESOLVE_SECONDS_MAX = 120
 HASH = re.compile(r"^[^#\n]*--hash\b", re.MULTILINE)
@@ -188,12 +191,25 @@ def run(
     packages there for installed ones, which the model then lacks."""
     given = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"} | (variables or {})
     output: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "errors": "replace"}
-    try:
-        done = subprocess.run(command, env=given, timeout=seconds_max, check=False, **output)
-    except subprocess.TimeoutExpired:
-        raise kind(f"{failure} within {seconds_max} s") from None
-    print(done.stdout)
-    if done.returncode:
-        said = " ".join(done.stdout.split())
+    began = time.monotonic()
+    with subprocess.Popen(command, env=given, **output) as installer:
+        try:
+            while (written := output_of(installer)) is None:
+                disk_reserve.check()
+                if seconds_max and time.monotonic() - began > seconds_max:
+                    raise kind(f"{failure} within {seconds_max} s")
+        finally:
+            installer.kill()
+    print(written)
+    if installer.returncode:
+        said = " ".join(written.split())
         raise kind(f"{failure}: {said[max(said.lower().find('error:'), 0) :][:INSTALLER_CHARACTERS_MAX]}")
-    return str(done.stdout)
+    return written
+
+
+def output_of(installer: "subprocess.Popen[str]") -> str | None:
+    """None if it is still running after a moment."""
+    try:
+        return installer.communicate(timeout=LOOK_SECONDS)[0]
+    except subprocess.TimeoutExpired:
+        return None

@@ -150,7 +150,7 @@ def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[s
         for name in order["of_installers"]:
             os.environ.pop(name, None)
         return
-    stored_at = Version.read().stored_at
+    stored_at, recipe = Version.read().stored_at, replace(recipe, kept_free_bytes=order.get("kept_free_bytes", 0))
     try:
         place = environment(order["environments"], recipe, stored_at)
     except NoInterpreter as error:

@@ -57,6 +57,11 @@ pub(super) async fn index_after(running: &RunningNode, time: WallTime) -> Result
     Ok(reader(running).await?.index_after(EventClass::Audit, time))
 }
 
+/// Returns an index before which all audit events are older than this time.
+pub(super) async fn index_before(running: &RunningNode, time: WallTime) -> Result<LogIndex, Status> {
+    Ok(reader(running).await?.index_before(EventClass::Audit, time))
+}
+
 /// Describes a lost gap for people.
 pub(in crate::servers) fn lost_text(gap: &Gap) -> String {
     format!("{gap} are lost, because no node has them any more")

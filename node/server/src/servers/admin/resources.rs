@@ -404,6 +404,10 @@ async fn send_changes(
 ) -> Result<()> {
     let running = node.running()?;
     let (mut applied, mut from) = (running.consensus.watch_applied(), request.after_index + 1);
+    if request.since_unix_us > 0 {
+        let since = starling_domain::WallTime::from_unix_micros(request.since_unix_us);
+        from = from.max(super::pages::index_before(running, since).await?.get());
+    }
     loop {
         applied.mark_unchanged();
         let HistoryPage { records, lost } =

@@ -61,7 +61,7 @@ impl PeerRolloutService {
         request: Request<GatePointsRequest>,
     ) -> Result<Response<GatePoints>, Status> {
         let seen = self.node.running()?.rollouts.gate_store();
-        Ok(Response::new(seen.points(request.get_ref().started_at_index)))
+        Ok(Response::new(seen.points(request.get_ref())))
     }
 }
 

@@ -1,9 +1,11 @@
 //! Finds the events of a rollout in the event history.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
-use starling_domain::Event;
 use starling_domain::rollouts::RolloutEvent;
+use starling_domain::{Event, LogIndex};
 use starling_proto::admin::{RolloutHappening, RolloutHistoryRequest};
 use starling_raft::log::history::{HistoryPage, HistoryRecord};
 use tonic::Status;
@@ -11,8 +13,9 @@ use tonic::Status;
 use super::to_wire::{VersionLabels, ending_wire};
 use super::unknown;
 use crate::servers::Node;
-use crate::servers::admin::pages::{EventFilter, HISTORY_LOST, lost_text, lost_time_us, page};
+use crate::servers::admin::pages::{EventFilter, HISTORY_LOST, lost_text, lost_time_us, page, page_back};
 use crate::servers::admin::{Caller, ResponseStream, lists, streams};
+use crate::servers::node::RunningNode;
 
 /// Number of events that are read at a time.
 const PAGE: usize = 256;
@@ -30,6 +33,9 @@ pub(super) fn stream(
         let known = applied.state.rollouts.get(&request.name);
         // The history may contain a rollout that the state has dropped.
         let first = known.filter(|_| !request.all_runs).map_or(0, |rollout| rollout.started_at.get());
+        // No event of a rollout is later than its revision.
+        let end = known.map_or(u64::MAX, |rollout| rollout.revision.get() + 1);
+        let first = start_of_newest(running, &request, first..end, caller.timeout).await?;
         let mut model = known.map(|rollout| rollout.spec.model.to_string()).unwrap_or_default();
         let (mut from, mut sent, mut has_lost) = (first, 0_u64, false);
         loop {
@@ -67,13 +73,38 @@ pub(super) fn stream(
                     return Ok(());
                 }
             }
-            if is_end {
+            if is_end || from >= end {
                 break;
             }
         }
         let is_only_lost = has_lost && known.is_some() && caller.models.have(&model);
         if sent == 0 && !is_only_lost { Err(unknown(&request.name)) } else { Ok(()) }
     })
+}
+
+/// Searches backwards for the index at which the wanted number of last events begin.
+async fn start_of_newest(
+    running: &RunningNode,
+    request: &RolloutHistoryRequest,
+    within: Range<u64>,
+    timeout: Duration,
+) -> Result<u64, Status> {
+    let (mut left, mut next) = (request.newest as usize, Some(LogIndex::new(within.end)));
+    while let Some(before) = next.filter(|before| left > 0 && before.get() > within.start) {
+        let name = request.name.clone();
+        let is_wanted = move |record: &HistoryRecord| matches!(&record.event, Event::Rollout(event) if event.rollout().is_some_and(|it| it.as_str() == name));
+        let older = page_back(running, LogIndex::new(within.start)..before, left, timeout, is_wanted).await?;
+        (left, next) = (left.saturating_sub(older.records.len()), older.before);
+        if left == 0 {
+            return Ok(older
+                .records
+                .iter()
+                .map(|record| record.log_index.get())
+                .min()
+                .unwrap_or(within.start));
+        }
+    }
+    Ok(within.start)
 }
 
 fn happening(record: &HistoryRecord, event: &RolloutEvent, labels: VersionLabels<'_>) -> RolloutHappening {

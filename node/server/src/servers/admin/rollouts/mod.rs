@@ -251,8 +251,13 @@ async fn list(
     Caller { timeout, models, .. }: Caller,
 ) -> Result<ListRolloutsResponse> {
     let applied = lists::state(node.running()?, request.stale, timeout).await?;
-    let asked = |model: &str| (request.model.is_empty() || request.model == model) && models.have(model);
-    let rollouts = applied.state.rollouts.iter().filter(|rollout| asked(rollout.spec.model.as_str()));
+    let all = &applied.state.rollouts;
+    let listed = match request.model.as_str() {
+        "" => Vec::from_iter(all.recent()),
+        model => Vec::from_iter(all.of_model(model)),
+    };
+    let has_older = request.model.is_empty() && all.iter().nth(listed.len()).is_some();
+    let rollouts = listed.into_iter().filter(|rollout| models.have(rollout.spec.model.as_str()));
     let rollouts = rollouts.map(|rollout| to_wire::rollout(&applied.state, rollout)).collect();
-    Ok(ListRolloutsResponse { rollouts, applied_index: applied.index.get() })
+    Ok(ListRolloutsResponse { rollouts, has_older, applied_index: applied.index.get() })
 }

@@ -1,0 +1,282 @@
+//! Deletes expired rows and merges small files, in this node's tables and in the copies that no query keeps current.
+//! Writes, queries and `forget` go on meanwhile.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::{fs, io};
+
+use starling_domain::{State, WallTime};
+use starling_proto::record::entry::Entry;
+use starling_raft::test_speedup::shortened;
+use tokio_util::sync::CancellationToken;
+
+use super::copies::mark_changed;
+use super::journal;
+use super::node_log::{InferenceLogError, InferenceLogInner, captures, table, work};
+use super::stores::Cutoffs;
+use super::worker_protocol::{ExpiredRows, OutcomeRetention, REWARDS, RecordRequest, labels_table};
+use crate::duration::Lasting;
+
+const TIDY_EVERY: Duration = Duration::from_hours(1);
+const RETRY_AFTER: Duration = Duration::from_mins(5);
+/// A round gets this long on idle cores. The next one then competes with requests, so that it finishes.
+const IDLE_TIME_MAX: Duration = Duration::from_hours(1);
+/// A prediction is in its journal at most this long after its response, also if a stream holds it back.
+const LOGGED_WITHIN: Duration = Duration::from_mins(2);
+/// After this many writes the tables are tidied, because each write adds a file to each table.
+const COMMITS_MAX: u32 = 20;
+/// `starling status` shows a failure after this many in a row.
+const FAILURES_SHOWN: u32 = 3;
+
+#[derive(Default)]
+pub(super) struct Upkeep {
+    /// The failed rounds since the last complete one, and the last reason.
+    failures: parking_lot::Mutex<(u32, String)>,
+    /// Cancelled when a copy is about to be replaced or deleted.
+    copies_stay: parking_lot::Mutex<CancellationToken>,
+    /// Held while a process reads or changes copies.
+    using_copies: tokio::sync::Mutex<()>,
+}
+
+impl Upkeep {
+    /// Empty unless it fails again and again.
+    pub(super) fn problem(&self) -> String {
+        let (count, why) = &*self.failures.lock();
+        if *count >= FAILURES_SHOWN { why.clone() } else { String::new() }
+    }
+
+    /// Ends any process that uses copies. No other begins while the caller holds `copying`.
+    pub(super) async fn release_copies(&self) {
+        self.copies_stay.lock().cancel();
+        drop(self.using_copies.lock().await);
+    }
+
+    async fn while_copies_stay(
+        &self,
+        stay: &CancellationToken,
+        order: &RecordRequest,
+    ) -> Result<(), InferenceLogError> {
+        let _using = self.using_copies.lock().await;
+        tokio::select! {
+            biased;
+            () = stay.cancelled() => {
+                Err(InferenceLogError::Failed("`forget` or the transfer of a copy has interrupted the work".to_owned()))
+            }
+            done = work(order) => done.map(drop),
+        }
+    }
+}
+
+impl InferenceLogInner {
+    pub(super) async fn run_upkeep(self: Arc<Self>) {
+        let (mut ended, mut distrusts_clock) = (None::<Instant>, false);
+        loop {
+            tokio::time::sleep(self.config.interval).await;
+            let (state, has_failed) = (self.consensus.applied().state, self.upkeep.failures.lock().0 > 0);
+            if captures(&state).next().is_none() {
+                *self.upkeep.failures.lock() = Default::default();
+                continue;
+            }
+            let pause = shortened(if has_failed { RETRY_AFTER } else { TIDY_EVERY });
+            if ended.is_some_and(|at| at.elapsed() < pause) && self.writing.lock().await.commits < COMMITS_MAX
+            {
+                continue;
+            }
+            let now = self.peers.trusted_time();
+            if now.is_none() && !distrusts_clock {
+                tracing::warn!(
+                    "a majority of the nodes does not confirm this node's clock, so it deletes no expired rows for now"
+                );
+            }
+            distrusts_clock = now.is_none();
+            let Some(now) = now else { continue };
+            self.writing.lock().await.commits = 0;
+            let limit = if has_failed { Duration::MAX } else { IDLE_TIME_MAX };
+            let late =
+                |_| Err(InferenceLogError::Failed("the cores were not idle for long enough".to_owned()));
+            let outcome =
+                tokio::time::timeout(limit, self.tidy(&state, now, has_failed)).await.unwrap_or_else(late);
+            ended = Some(Instant::now());
+            let mut failures = self.upkeep.failures.lock();
+            *failures = match outcome {
+                Ok(()) => Default::default(),
+                Err(error) => {
+                    tracing::warn!(%error, "the tables of the inference log were not maintained; trying again");
+                    (failures.0.saturating_add(1), error.to_string())
+                }
+            };
+        }
+    }
+
+    /// Goes on after a failure, and returns the first error.
+    async fn tidy(&self, state: &State, now: WallTime, is_overdue: bool) -> Result<(), InferenceLogError> {
+        let cutoffs = cutoffs(state, now);
+        let tables = self.expire(&cutoffs);
+        let order = |place: &str, tables: &[(String, Option<ExpiredRows>)], outcomes| RecordRequest::Tidy {
+            place: place.to_owned(),
+            tables: tables.to_vec(),
+            outcomes,
+            is_overdue,
+        };
+        let mut stay = self.watch_copies().await;
+        let mut outcomes = self.outcome_retention(&cutoffs, now).await;
+        if stay.is_cancelled() {
+            // Bringing the copies up to date has replaced some.
+            stay = self.watch_copies().await;
+            outcomes = self.outcome_retention(&cutoffs, now).await;
+        }
+        let mut done = self.delete_leftovers(&cutoffs).await;
+        let copies = self.unused_copies(shortened(TIDY_EVERY))?;
+        // Feedback and labels go first, while their predictions still show that they have expired.
+        if !outcomes.logs.is_empty() {
+            done = done.and(
+                self.upkeep.while_copies_stay(&stay, &order(&self.place(), &[], outcomes.clone())).await,
+            );
+            for copy in copies.iter().filter(|copy| has_outcomes(copy, &cutoffs)) {
+                done = done.and(
+                    self.change_copy(copy, &stay, &order(&copy.display().to_string(), &[], outcomes.clone()))
+                        .await,
+                );
+            }
+        }
+        done = done.and(work(&order(&self.place(), &tables, OutcomeRetention::default())).await.map(drop));
+        for copy in &copies {
+            let of_rows = order(&copy.display().to_string(), &tables, OutcomeRetention::default());
+            done = done.and(self.change_copy(copy, &self.watch_copies().await, &of_rows).await);
+        }
+        let _copying = self.copying.lock().await;
+        self.retire_empty_copies()?;
+        done
+    }
+
+    /// Returns a token that is cancelled before any copy is replaced or deleted.
+    async fn watch_copies(&self) -> CancellationToken {
+        let _copying = self.copying.lock().await;
+        let mut stay = self.upkeep.copies_stay.lock();
+        if stay.is_cancelled() {
+            *stay = CancellationToken::new();
+        }
+        stay.clone()
+    }
+
+    async fn change_copy(
+        &self,
+        copy: &Path,
+        stay: &CancellationToken,
+        order: &RecordRequest,
+    ) -> Result<(), InferenceLogError> {
+        let copying = self.copying.lock().await;
+        if !copy.exists() {
+            return Ok(());
+        }
+        // From now on, an update replaces the copy as a whole.
+        mark_changed(copy)?;
+        drop(copying);
+        self.upkeep.while_copies_stay(stay, order).await
+    }
+
+    /// Deletes the files of interrupted transfers, and the expired entries of the journal's files that were put aside.
+    async fn delete_leftovers(&self, cutoffs: &Cutoffs) -> Result<(), InferenceLogError> {
+        if let Ok(_transferring) = self.transferring.try_lock() {
+            self.drop_incoming()?;
+        }
+        for piece in self.journal.left()?.into_iter().filter(|piece| journal::is_put_aside(piece)) {
+            let (cutoffs, _writing) = (cutoffs.clone(), self.writing.lock().await);
+            tokio::task::spawn_blocking(move || expire_in(&piece, &cutoffs))
+                .await
+                .map_err(io::Error::other)??;
+        }
+        Ok(())
+    }
+
+    /// Finds the predictions of all nodes for the models whose feedback or labels may have expired here.
+    async fn outcome_retention(&self, cutoffs: &Cutoffs, now: WallTime) -> OutcomeRetention {
+        let folders = self.own_tables().map(|own| [vec![own], self.copies().unwrap_or_default()].concat());
+        let has = |name: &str| {
+            folders
+                .as_ref()
+                .is_none_or(|folders| folders.iter().any(|it| it.join(name).join("_delta_log").exists()))
+        };
+        let retained = cutoffs.iter().filter_map(|(model, before)| Some((model, (*before)?)));
+        let retained: Vec<_> =
+            retained.filter(|(model, _)| has(REWARDS) || has(&labels_table(model))).collect();
+        if retained.is_empty() {
+            return OutcomeRetention::default();
+        }
+        let mut notes = Vec::new();
+        let places = self.places(&mut notes).await;
+        if let Some(note) = notes.first() {
+            tracing::warn!(note, "feedback and labels whose predictions cannot be found are kept for now");
+        }
+        let log = |(model, before): (&String, i64)| {
+            (model.clone(), (places.iter().map(|place| table(place, model)).collect(), before))
+        };
+        let settled =
+            now.as_unix_micros().saturating_sub(starling_timing::as_micros(shortened(LOGGED_WITHIN)));
+        OutcomeRetention {
+            logs: retained.into_iter().map(log).collect(),
+            complete_until: notes.is_empty().then_some(settled.cast_signed()),
+        }
+    }
+}
+
+fn has_outcomes(place: &Path, cutoffs: &Cutoffs) -> bool {
+    let mut tables = cutoffs.keys().map(|model| labels_table(model)).chain([REWARDS.to_owned()]);
+    tables.any(|name| place.join(name).join("_delta_log").exists())
+}
+
+/// No entry is later than its file, whose time is therefore kept.
+fn expire_in(piece: &Path, cutoffs: &Cutoffs) -> io::Result<()> {
+    let Ok(written) = fs::metadata(piece).and_then(|file| file.modified()) else { return Ok(()) };
+    let micros =
+        starling_timing::as_micros(written.duration_since(UNIX_EPOCH).unwrap_or_default()).cast_signed();
+    let has_expired =
+        |model: &String| cutoffs.get(model).copied().flatten().is_some_and(|before| micros < before);
+    if !cutoffs.keys().any(has_expired) {
+        return Ok(());
+    }
+    journal::erase(piece, |entry| match &entry.entry {
+        Some(Entry::Prediction(one)) => has_expired(&one.model),
+        Some(Entry::Shadow(one)) => has_expired(&one.model),
+        Some(Entry::Reward(one)) => has_expired(&one.model),
+        Some(Entry::Label(one)) => has_expired(&one.model),
+        Some(Entry::Joined(_)) | None => false,
+    })?;
+    if piece.exists() { fs::File::open(piece)?.set_modified(written) } else { Ok(()) }
+}
+
+fn cutoffs(state: &State, now: WallTime) -> Cutoffs {
+    let before = |keep: Lasting| {
+        let keep = starling_timing::as_micros(keep.0);
+        now.as_unix_micros().saturating_sub(keep).cast_signed()
+    };
+    captures(state).map(|(model, capture)| (model, capture.keep.map(before))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use starling_proto::record::{self, Prediction};
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_was_put_aside_keeps_each_entry_for_the_retention_of_its_model() {
+        let folder = tempfile::tempdir().unwrap();
+        let (piece, mut content) = (folder.path().join("0000000001-0000000001.aside"), Vec::new());
+        for model in ["brief", "lasting"] {
+            let entry = Entry::Prediction(Prediction { model: model.to_owned(), ..Prediction::default() });
+            crate::frames::push(&mut content, &record::Entry { entry: Some(entry) }.encode_to_vec());
+        }
+        fs::write(&piece, content).unwrap();
+        fs::File::open(&piece).unwrap().set_modified(UNIX_EPOCH + Duration::from_secs(1)).unwrap();
+        let left_after = |lasting| {
+            let cutoffs =
+                Cutoffs::from([("brief".to_owned(), Some(2_000_000)), ("lasting".to_owned(), lasting)]);
+            expire_in(&piece, &cutoffs).unwrap();
+            fs::read(&piece).ok().map(|content| journal::read(&content.into()).count())
+        };
+        assert_eq!([None, Some(500_000), Some(2_000_000)].map(left_after), [Some(1), Some(1), None]);
+    }
+}

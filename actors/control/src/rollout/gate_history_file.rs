@@ -1,0 +1,84 @@
+//! The history of gates on disk: one file with all of it, and one to which later changes are appended.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use prost::Message;
+use starling_proto::peer::GatePoints;
+use starling_raft::atomic_file;
+
+/// Files in the data directory.
+const WHOLE: &str = "gate-history";
+const CHANGES: &str = "gate-history.changes";
+
+pub(super) struct GateHistoryFile {
+    folder: PathBuf,
+    /// Bytes that may still be appended before everything is written again. Nothing follows the end of an earlier
+    /// run's file, which may be torn.
+    room: usize,
+}
+
+impl GateHistoryFile {
+    pub(super) fn new(folder: &Path) -> Self {
+        Self { folder: folder.to_owned(), room: 0 }
+    }
+
+    /// Returns the parts in the order in which they are merged.
+    pub(super) fn read(&self) -> io::Result<Vec<GatePoints>> {
+        let read = |name| match fs::read(self.folder.join(name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            read => read,
+        };
+        let (whole, changes) = (GatePoints::decode(&*read(WHOLE)?)?, read(CHANGES)?);
+        let mut rest = &changes[..];
+        let changes = std::iter::from_fn(|| GatePoints::decode_length_delimited(&mut rest).ok());
+        Ok([whole].into_iter().chain(changes).collect())
+    }
+
+    /// `whole` returns the history with these changes. Blocking.
+    pub(super) fn save(
+        &mut self,
+        changes: &GatePoints,
+        whole: impl FnOnce() -> GatePoints,
+    ) -> io::Result<()> {
+        let (changes, path) = (changes.encode_length_delimited_to_vec(), self.folder.join(CHANGES));
+        // After a failure, the next call writes everything.
+        self.room = match std::mem::take(&mut self.room).checked_sub(changes.len()) {
+            Some(left) => {
+                File::options().append(true).create(true).open(path)?.write_all(&changes).map(|()| left)?
+            }
+            None => {
+                let whole = whole().encode_to_vec();
+                atomic_file::replace(&self.folder.join(WHOLE), |mut file| file.write_all(&whole))?;
+                File::create(path)?;
+                whole.len()
+            }
+        };
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::peer::LastLook;
+
+    use super::*;
+
+    #[test]
+    fn changes_are_appended_until_they_outgrow_the_rest_and_a_torn_end_is_left_out() {
+        let looks = |count| GatePoints {
+            last_looks: vec![LastLook { started_at_index: 1, ..LastLook::default() }; count],
+            ..GatePoints::default()
+        };
+        let folder = tempfile::tempdir().unwrap();
+        let mut file = GateHistoryFile::new(folder.path());
+        let mut parts_after_saving = |count| {
+            file.save(&looks(count), || looks(100)).unwrap();
+            Vec::from_iter(file.read().unwrap().iter().map(|part| part.last_looks.len()))
+        };
+        assert_eq!([1, 60, 60, 2].map(&mut parts_after_saving), [&[100][..], &[100, 60], &[100], &[100, 2]]);
+        File::options().append(true).open(folder.path().join(CHANGES)).unwrap().write_all(&[9, 1]).unwrap();
+        assert_eq!(file.read().unwrap(), [looks(100), looks(2)]);
+    }
+}

@@ -1,0 +1,41 @@
+//! Decides how long the state keeps a finished rollout. Once it is forgotten, its manifest would start it again.
+
+use std::sync::Arc;
+
+use super::spec::Strategy;
+use super::{DECISIONS_KEPT_SINCE, FINISHED_KEPT_MAX, Rollout};
+use crate::{ModelName, State};
+
+/// Called when a rollout of the model has finished, or one of its versions was deleted.
+pub(crate) fn forget_unneeded(state: &mut State, model: &ModelName) {
+    // This is the newest of the rollouts that are not recent.
+    let Some((last_old, name)) = state.rollouts.finished.iter().rev().nth(FINISHED_KEPT_MAX).cloned() else {
+        return;
+    };
+    if state.cluster.feature_level < DECISIONS_KEPT_SINCE {
+        return state.rollouts.remove(&name);
+    }
+    let of_model = || state.rollouts.of_model(model.as_str()).filter(|rollout| rollout.is_over());
+    let old =
+        of_model().filter(|rollout| rollout.revision <= last_old).chain(state.rollouts.get(name.as_str()));
+    let oldest =
+        of_model().min_by_key(|rollout| rollout.revision).filter(|_| of_model().count() > FINISHED_KEPT_MAX);
+    let unneeded = old.filter(|rollout| !has_candidate(state, rollout)).chain(oldest);
+    for name in Vec::from_iter(unneeded.map(|rollout| rollout.name.clone())) {
+        state.rollouts.remove(&name);
+    }
+    // A bandit's epochs are large, and only rewards need the earlier ones.
+    state.rollouts.update(&name, |rollout| {
+        if matches!(rollout.spec.strategy, Strategy::Bandit(_)) {
+            rollout.epochs = Arc::new(Vec::from_iter(rollout.epochs.last().cloned()));
+        }
+    });
+}
+
+fn has_candidate(state: &State, rollout: &Rollout) -> bool {
+    let Some(model) = state.models.get(rollout.spec.model.as_str()) else { return false };
+    rollout
+        .versions()
+        .iter()
+        .any(|version| *version != rollout.stable() && model.versions.contains_key(version))
+}

@@ -1,0 +1,51 @@
+"""Checks that a cluster stops growing once its retentions are full."""
+
+from collections import Counter
+
+from node import eventually
+
+# The months after which all retentions are full. The largest sizes until then are the standard.
+FIRST_MONTHS = 6
+# Sizes vary with the day on which a node has joined or tidied up.
+FACTOR, BYTES_MORE, FILES_MORE = 1.5, 256 << 10, 40
+# These are kept for ever.
+AUDIT = ("history/audit-", "checkpoints/")
+
+
+def sizes_of(node):
+    """The bytes and the files in each folder of the data directory, and the bytes in memory."""
+    sizes = Counter({("memory", "bytes"): node.resident_bytes()})
+    for file in node.data.rglob("*"):
+        path = file.relative_to(node.data).as_posix()
+        if not path.startswith(AUDIT):
+            folder = path.split("/")[0]
+            try:
+                sizes.update({(folder, "bytes"): file.stat().st_blocks * 512, (folder, "files"): 1})
+            except FileNotFoundError:
+                continue
+    return sizes
+
+
+class Growth:
+    def __init__(self):
+        self._months, self._largest = 0, Counter()
+
+    def check(self, nodes):
+        self._months += 1
+        if self._months <= FIRST_MONTHS:
+            for node in nodes:
+                self._largest |= sizes_of(node)
+            return
+
+        def grown():
+            return {
+                (node.data.name, *what): (self._largest[what], size)
+                for node in nodes
+                for what, size in sizes_of(node).items()
+                if size > self._largest[what] * FACTOR + (BYTES_MORE if what[1] == "bytes" else FILES_MORE)
+            }
+
+        try:
+            eventually("the nodes have tidied up", lambda: not grown(), 90)
+        except AssertionError:
+            raise AssertionError(f"these have grown since month {FIRST_MONTHS}: {grown()}") from None
