@@ -2,6 +2,7 @@
 
 import contextlib
 import contextvars
+import os
 import shutil
 from collections.abc import Iterator
 
@@ -20,6 +21,14 @@ def kept(folder: str, free_bytes: int) -> Iterator[None]:
         check()
     finally:
         RESERVE.reset(before)
+
+
+def is_on_disk_of_parent(folder: str) -> bool:
+    """The parent is the data directory. A volume of its own for the environments needs no reserve."""
+    try:
+        return os.stat(folder).st_dev == os.stat(os.path.dirname(folder)).st_dev
+    except FileNotFoundError:
+        return True
 
 
 def is_short(folder: str, free_bytes: int) -> bool:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import Any
 
-from . import declared, errors, package_lists, pins, specifiers, unread, versions
+from . import declared, disk_reserve, errors, package_lists, pins, specifiers, unread, versions
 from .declared import MLMODEL, PROJECT, REQUIREMENTS, UV_LOCK
 from .environments import Recipe, environment, local_digest
 from .errors import NotServable
@@ -150,7 +150,9 @@ def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[s
         for name in order["of_installers"]:
             os.environ.pop(name, None)
         return
-    stored_at, recipe = Version.read().stored_at, replace(recipe, kept_free_bytes=order.get("kept_free_bytes", 0))
+    stored_at = Version.read().stored_at
+    if disk_reserve.is_on_disk_of_parent(order["environments"]):
+        recipe = replace(recipe, kept_free_bytes=order.get("kept_free_bytes", 0))
     try:
         place = environment(order["environments"], recipe, stored_at)
     except NoInterpreter as error:
