@@ -11,7 +11,7 @@ SEED = 3
 class Ageing(unittest.TestCase):
     def test_a_node_joins_and_a_backup_restores_after_every_month(self):
         months = []
-        age(SEED, days=91, step=7, report=months.append)
+        age(SEED, days=91, step=7, report=months.append, has_log=False)
         self.assertEqual(len(months), 3)
 
 

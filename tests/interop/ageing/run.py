@@ -60,13 +60,15 @@ def require_equal(found, expected, what):
 
 
 class Years:
-    def __init__(self, cluster):
+    def __init__(self, cluster, has_log):
         self.cluster, self.experiment, self.explained, self.first_rewards = cluster, None, {}, None
         # For each prediction of the bandit that has a reward, its day.
         self.growth, self.rewarded, self.day, node = Growth(), {}, 0, cluster.nodes[0]
         for model in ("bandit", "trial"):
             node.apply("Model", model, {"versions": {label: {"artifact": self.file(label)} for label in ARMS}})
-        node.apply("Capture", "bandit", {"retention": f"{RETENTION_DAYS}d"})
+        self.has_log = has_log
+        if has_log:
+            node.apply("Capture", "bandit", {"retention": f"{RETENTION_DAYS}d"})
         bandit = {"arms": ARMS, "reward": "conversion", "floor": "5%", "publishEvery": "1s"}
         node.apply("Rollout", "permanent", {"model": "bandit", "from": "v1", "strategy": {"bandit": bandit}})
         node.apply("Alert", "errors", {"when": {"signal": "errorRatio", "above": "1%"}})
@@ -162,7 +164,8 @@ class Years:
         if day.number > 2 * REWARD_HISTORY_DAYS:
             first = self.first_rewards
             eventually("old rewards expire", lambda: events_of(oldest, "telemetry")[0][0] > first[0][0])
-        self.check_log(newcomer)
+        if self.has_log:
+            self.check_log(newcomer)
         status, _, page = newcomer.ask("GET", "/ui/rollouts/permanent")
         assert status == 200 and b'<li id="e-' in page, "the bandit's page has its history"
         self.growth.check(cluster.nodes)
@@ -193,9 +196,9 @@ class Years:
             require_equal([node.run("explain", decision)], [self.explained[decision]], f"an explanation by {what}")
 
 
-def age(seed, days, step, report):
+def age(seed, days, step, report, has_log=True):
     with ExitStack() as stack:
-        years = Years(Cluster(stack, ROOT / f"target/ageing/seed-{seed}"))
+        years = Years(Cluster(stack, ROOT / f"target/ageing/seed-{seed}"), has_log)
         for day in draw_days(seed, days, step):
             years.live(day)
             if day.ends_month:
