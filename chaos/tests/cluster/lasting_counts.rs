@@ -69,7 +69,7 @@ async fn add(cluster: &mut TestCluster, flags: &[&str]) -> Result<usize> {
 }
 
 #[tokio::test]
-async fn the_last_requests_of_a_node_that_is_scaled_in_stay_counted_whoever_looks() -> Result<()> {
+async fn the_last_requests_of_a_node_that_is_scaled_in_stay_counted_when_they_are_read() -> Result<()> {
     let _turn = my_turn().await;
     let mut cluster = serving(&[("broken", "broken")]).await?;
     begin(&mut cluster, "endless", ENDLESS).await?;

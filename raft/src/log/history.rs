@@ -143,7 +143,7 @@ pub struct SegmentInfo {
     pub sha256: [u8; 32],
 }
 
-/// What a history has of one class within a range of indexes.
+/// The files and gaps of one class within a range of indexes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listing {
     /// The part of the wanted range that this listing is complete for.

@@ -24,7 +24,7 @@ pub(crate) fn keep(snapshots: &SnapshotDir, sender: NodeId, received: &Path) -> 
     written.map(drop).map_err(io::Error::other)
 }
 
-/// What a peer has of the wanted events, if the kept list is from that peer. Blocks.
+/// Returns a peer's listing of the wanted events, if the kept list is from that peer. Blocks.
 pub(crate) fn listing(snapshots: &SnapshotDir, peer: NodeId, wanted: &Gap) -> Option<Listing> {
     let kept = read_snapshot(&snapshots.path().join(FILE)).ok()?;
     let index = kept.meta_bytes.strip_prefix(&peer.get().to_be_bytes())?;

@@ -24,7 +24,7 @@ fn merge_all(history: &mut History) {
     }
 }
 
-/// What a reader learns of each index up to `last`: the events, the lost indexes, and those that it must wait for.
+/// A reader's result for each index up to `last`: the events, the lost indexes, and those that it must wait for.
 type Learned = [Vec<u64>; 3];
 
 fn read_forwards(history: &History, last: u64, limit: usize) -> Learned {

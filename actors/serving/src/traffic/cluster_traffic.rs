@@ -199,7 +199,7 @@ impl ClusterTraffic {
         self.all_ledgers().any(|ledgers| *ledgers != Ledgers::default())
     }
 
-    /// What has found no room here, though its node has counted it.
+    /// The counts that a node has reported, and for which this table had no room.
     pub(super) fn dropped(&self) -> DropCounts {
         DropCounts { of_ledgers: self.ended.dropped(), of_tests: self.exposures.dropped() }
     }

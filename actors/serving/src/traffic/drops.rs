@@ -7,7 +7,7 @@ use starling_proto::peer::node_report::Dropped;
 /// Drops count as continuing for this long after the last one.
 pub(super) const CONTINUE_FOR: Duration = Duration::from_secs(10);
 
-/// What the full tables of all nodes have left out.
+/// The counts that the full tables of all nodes have left out.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Drops {
     /// Stages that began at this log index or before lack requests or copies. 0 if there are none.
