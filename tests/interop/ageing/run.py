@@ -5,6 +5,7 @@ import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from itertools import islice, zip_longest
 
 from onnx_file import text
 from sum_model import sum_of
@@ -22,6 +23,7 @@ AUDIT_FILES_MAX = 40
 ARMS = {"v1": "50%", "v2": "50%"}
 # These say what a node has loaded or counted, which a restored one does anew.
 OF_THE_MOMENT = {"loaded_on", "missing_on", "idle", "traffic", "shadow_traffic", "reported_by", "gates", "next"}
+OF_THE_MOMENT |= {"availability"}
 RESOURCES = ("versionretentions", "alerts", "templates")
 
 
@@ -51,12 +53,20 @@ def events_of(node, of_class):
     return [(event["log_index"], event["wall_time"], event["kind"], event["event"]) for event in events]
 
 
+def differences(found, expected, place=""):
+    """Names each innermost value that differs."""
+    if isinstance(found, dict) and isinstance(expected, dict):
+        for name in found | expected:
+            yield from differences(found.get(name), expected.get(name), f"{place}.{name}")
+    elif isinstance(found, list | tuple) and isinstance(expected, list | tuple):
+        for position, pair in enumerate(zip_longest(found, expected)):
+            yield from differences(*pair, f"{place}[{position}]")
+    elif found != expected:
+        yield f"{place} is {found!r:.200} instead of {expected!r:.200}"
+
+
 def require_equal(found, expected, what):
-    if found != expected:
-        if isinstance(found, dict):
-            found, expected = list(found.items()), list(expected.items())
-        differing = next((pair for pair in zip(found, expected, strict=False) if pair[0] != pair[1]), None)
-        raise AssertionError(f"{what}: {len(found)} instead of {len(expected)} items; the first to differ: {differing}")
+    assert found == expected, "\n".join([f"{what} differs:", *islice(differences(found, expected), 5)])
 
 
 class Years:
@@ -65,7 +75,8 @@ class Years:
         # For each prediction of the bandit that has a reward, its day.
         self.growth, self.rewarded, self.day, node = Growth(), {}, 0, cluster.nodes[0]
         for model in ("bandit", "trial"):
-            node.apply("Model", model, {"versions": {label: {"artifact": self.file(label)} for label in ARMS}})
+            versions = {label: {"artifact": self.file(label)} for label in ARMS}
+            node.apply("Model", model, {"versions": versions, "route": {"v1": "100%"}})
         self.has_log = has_log
         if has_log:
             node.apply("Capture", "bandit", {"retention": f"{RETENTION_DAYS}d"})
