@@ -6,6 +6,7 @@ import re
 import struct
 import subprocess
 import tempfile
+import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
@@ -308,16 +309,18 @@ class DyingLeadersAndWrongClocks(unittest.TestCase):
         finding = re.compile(f"node {wrong.node_id()}</a>.{{0,200}}clockSkew is")
         for node in self.nodes:
             eventually("the overview names the clock", lambda: finding.search(self.overview(node)))
-        # A minute is plotted when it is over.
-        for node in self.nodes:
-            self.set_clock(node, 2 * MINUTE_SECONDS + (HOUR_SECONDS if node is wrong else 0))
+        began = time.monotonic()
 
-        def rates(node):
-            _, _, numbers = node.ask("GET", "/ui/models/eta/numbers.csv?span=15m")
-            return [line.split(",")[1] for line in numbers.decode().splitlines()[1:]]
+        def is_plotted(asked):
+            # A minute is plotted when it is over, and the node may not have put the request into one yet. So the
+            # clocks go on by a minute in every second.
+            ahead = int(time.monotonic() - began + 1) * MINUTE_SECONDS
+            for node in self.nodes:
+                self.set_clock(node, ahead + (HOUR_SECONDS if node is wrong else 0))
+            _, _, numbers = asked.ask("GET", "/ui/models/eta/numbers.csv?span=15m")
+            return any(float(line.split(",")[1] or 0) > 0 for line in numbers.decode().splitlines()[1:])
 
-        for node in self.nodes:
-            eventually("the request is plotted", lambda: any(float(rate or 0) > 0 for rate in rates(node)), 10)
+        eventually("the request is plotted", lambda: all(map(is_plotted, self.nodes)), 10)
 
     def test_a_node_with_a_wrong_clock_knows_for_how_long_an_alert_has_fired(self):
         self.assertEqual(infer(self.leader, "eta"), 200)
