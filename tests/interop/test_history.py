@@ -4,6 +4,7 @@ import json
 import resource
 import tarfile
 import tempfile
+import time
 import unittest
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from node import Node, eventually
 OFTEN = ("--snapshot-every-entries", "1", "--log-entries-kept", "1")
 # Nodes of this level never merge their files.
 UNMERGED = ("--announce-feature-level", "17")
+# The page of a rollout shows so many.
+SHOWN_EVENTS = 50
 
 
 def events_of(node, *flags):
@@ -57,6 +60,29 @@ class History(unittest.TestCase):
         with tarfile.open(self.backup) as backup:
             self.assertGreater(len(backup.getnames()), 90)
         self.assertEqual(events_of(self.start("--restore", self.backup))[: len(events)], events)
+
+    def test_the_page_of_a_rollout_and_the_recent_history_of_alerts_read_no_old_file(self):
+        node, _ = self.aged(files=0)
+        node.run("route", "set", "sum", "v1=100")
+        steps = [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]
+        node.apply("Rollout", "r", {"model": "sum", "to": "v2", "strategy": {"canary": {"steps": steps}}})
+
+        def add_events():
+            for command in ("pause", "resume"):
+                node.run("rollout", command, "r")
+
+        files = len(self.files_of(node))
+        while len(self.files_of(node)) < files + 3:
+            add_events()
+        old, began = self.files_of(node)[files + 1], time.monotonic()
+        for _ in range(SHOWN_EVENTS // 2):
+            add_events()
+        node.apply("Alert", "busy", {"when": {"signal": "requestRate", "above": "1/h"}})
+        eventually("the alert fires", lambda: self.predict(node) and "firing" in node.run("alert", "history"))
+        old.unlink()
+        self.assertEqual(node.ask("GET", "/ui/rollouts/r")[2].count(b'<li id="e-'), SHOWN_EVENTS)
+        since = f"{int((time.monotonic() - began) * 1000)}ms"
+        self.assertIn("firing", node.run("alert", "history", "--since", since))
 
     def test_missing_events_are_named_while_they_may_come_and_when_they_are_lost(self):
         old, (early, late) = self.aged(files=25)

@@ -13,7 +13,7 @@ use super::episode::{AlertState, Episode};
 use super::evaluator::{ConditionReadings, short_list};
 use super::readings::EvaluationContext;
 use super::status::AlertStatus;
-use super::{Alert, Signal, dropped_counts, history, limits, memory, of_versions, unreachable};
+use super::{Alert, Signal, limits, memory, of_nodes, of_versions, unreachable};
 use crate::contacts::message::Severity;
 use crate::resources::all_of;
 use crate::scaling::advice::Advisor;
@@ -78,10 +78,8 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
     }
     findings.extend(memory::findings(context));
     let of_versions = of_versions::findings(context.state, &Vec::from_iter(context.live_reports()));
-    let others = of_versions.into_iter().chain(history::findings(context.live_reports()));
-    let others = others.chain(super::retention::findings(context.live_reports()));
-    let others =
-        others.chain(limits::findings(context.state)).chain(dropped_counts::findings(context.live_reports()));
+    let of_nodes = context.live_reports().flat_map(of_nodes::findings);
+    let others = of_versions.into_iter().chain(of_nodes).chain(limits::findings(context.state));
     findings.extend(others.filter(|finding| (context.is_wanted)(&finding.about)));
     findings
 }
