@@ -95,6 +95,13 @@ class ModuleGraph(unittest.TestCase):
         self.assertIn("resources", graph["jobs"])
         self.assertEqual([{one: graph[one] & set(group) for one in group} for group in cycles(graph)], [])
 
+    def test_the_serving_crate_has_no_cycle(self) -> None:
+        graph = imports(ROOT / "actors/serving/src")
+        self.assertIn("routing", graph["request"])
+        self.assertEqual([{one: graph[one] & set(group) for one in group} for group in cycles(graph)], [])
+        # An import of what the crate exports again would hide its module.
+        self.assertEqual(files_with(r"\bcrate::(\{[^;]*?(?<!::)(?<!::\{)\b)?[A-Z]", "actors/serving/src"), set())
+
     def test_the_web_ui_depends_on_the_servers_and_not_the_reverse(self) -> None:
         self.assertEqual(parts_of_node_in("node/ui"), {"node/api", "node/server"})
         self.assertEqual(parts_of_node_in("node/server"), {"node/api"})

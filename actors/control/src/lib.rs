@@ -38,6 +38,6 @@ pub mod worker_process;
 #[cfg(test)]
 use starling_serving::routing;
 #[cfg(test)]
-#[path = "../../serving/src/test_states.rs"]
+#[path = "../../serving/src/routing/test_states.rs"]
 #[allow(dead_code)]
 mod test_states;

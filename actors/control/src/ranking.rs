@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::rollouts::CLICKS_SINCE;
 use starling_domain::{FeatureLevel, Signature, State};
-use starling_serving::request::ranking::{RANKING_KIND, RankRules};
+use starling_serving::request_schema::ranking::{RANKING_KIND, RankRules};
 use starling_serving::request_schema::{RequestSchema, declared};
 
 use crate::pass_through::PassThrough;

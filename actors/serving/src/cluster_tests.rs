@@ -28,9 +28,11 @@ use super::request::recent_decisions::RecordLimits;
 use super::request::serve::{Inference, InferenceConfig, PeerInferenceService, Prediction};
 use super::scheduling::load_gate::QueueTime;
 use super::shadowing::ShadowLimits;
-use super::testing::{fp32_bytes, fp32_values, inspect, model_file, raw_request, runtime as onnx_runtime};
 use super::versions::host::LoadedVersion;
-use crate::routing::request_context::{RequestContext, RoutingKey};
+use crate::context::{RequestContext, RoutingKey};
+use crate::versions::testing::{
+    fp32_bytes, fp32_values, inspect, model_file, raw_request, runtime as onnx_runtime,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -130,7 +132,7 @@ impl Node {
             decision_records: RecordLimits::default(),
             health_probe_interval: Duration::from_secs(5),
             max_request_bytes_in_flight: 1 << 30,
-            model_memory: crate::MemoryBudget::new(0, None),
+            model_memory: crate::placement::memory_budget::MemoryBudget::new(0, None),
             shadow: ShadowLimits::default(),
             spans: None,
         };
@@ -311,6 +313,9 @@ fn a_pushed_version_becomes_ready_by_itself_and_every_node_answers() {
         nodes.iter().all(|node| node.inference.model_ready("digits", "").unwrap())
     });
     for node in &nodes {
+        // Every request has such a future, which is moved and allocated as a whole.
+        let bytes = size_of_val(&node.inference.predict(Box::default(), &context()));
+        assert!(bytes <= 4_208, "{bytes}");
         let response = node.predict("digits");
         assert_right(&response);
         assert_eq!((response.model_version.as_str(), response.id.as_str()), ("1", "42"));

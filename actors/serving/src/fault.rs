@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use starling_engine::InferError;
 use starling_engine::error::RunFault;
+use tonic::Code;
 
 /// Classification of an unanswered request with regard to the version that should have answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +62,32 @@ impl Fault {
     /// Whether another version might have answered the request.
     pub fn allows_fallback(self) -> bool {
         matches!(self, Self::Version | Self::Shortage)
+    }
+}
+
+pub(crate) fn grpc_code(error: &InferError) -> Code {
+    match error {
+        InferError::InvalidArgument(_)
+        | InferError::RefusedByModel(_)
+        | InferError::Quoted(RunFault::WrongInput | RunFault::Refused | RunFault::Declined(_), _) => {
+            Code::InvalidArgument
+        }
+        InferError::NotFound(_) => Code::NotFound,
+        InferError::Overloaded { .. } => Code::ResourceExhausted,
+        InferError::DeadlineExceeded(_) => Code::DeadlineExceeded,
+        InferError::Unavailable(_) | InferError::CutOff { .. } => Code::Unavailable,
+        InferError::Cancelled => Code::Cancelled,
+        InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => Code::Internal,
+        InferError::Unimplemented(_) => Code::Unimplemented,
+    }
+}
+
+/// The code with which a peer answers.
+pub(crate) fn peer_code(error: &InferError) -> Code {
+    match error {
+        // This code is used only between peers. Callers get an invalid argument.
+        InferError::RefusedByModel(_) | InferError::Quoted(RunFault::Refused, _) => Code::FailedPrecondition,
+        other => grpc_code(other),
     }
 }
 

@@ -16,15 +16,15 @@ use starling_reason::Reason;
 use tokio::sync::{Semaphore, oneshot};
 
 pub use self::message_copy::{Column, MessageCopy};
-use super::COUNT_WITH;
 use super::deferred_counts::DeferredCounts;
-use super::request::decision_parameters::text_parameter;
-use super::request::dispatch::NodeResponse;
+use super::parameters::COUNT_WITH;
 use super::routing::decision_ids::DecisionSerial;
-use super::routing::request_context::{RequestContext, RoutingKey};
 use super::routing::router::Routed;
 use super::routing::routing_table::RoutedVersion;
 use super::traffic::request_metrics::code_of;
+use crate::context::{RequestContext, RoutingKey};
+use crate::parameters::text_parameter;
+use crate::versions::node_response::NodeResponse;
 
 /// Request parameter in which a stream says from which fields it has made inputs, as a JSON list of
 /// `[[field, ...], input]`. What the log hides of a field, it then hides of the input.
@@ -368,7 +368,7 @@ mod tests {
     use crate::routing::router::{RouteRequest, route};
     use crate::routing::routing_table::RoutingTable;
     use crate::routing::rule_matching::Attributes;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     /// Stores the ids of recorded requests.
     #[derive(Default)]

@@ -8,15 +8,18 @@
 
 #[cfg(test)]
 mod cluster_tests;
+pub mod context;
 mod deferred_counts;
 pub mod erasure;
 pub mod explanations;
 pub mod fault;
 pub mod fence;
+mod inference;
 pub mod inference_log;
 pub mod lookups;
 pub mod machine;
 pub mod node_reports;
+pub mod parameters;
 pub mod peers;
 pub mod placement;
 mod queue_policy;
@@ -26,24 +29,20 @@ pub mod request_schema;
 pub mod routing;
 pub mod scheduling;
 pub mod shadowing;
+mod sharded;
 pub mod spans;
 pub mod task_supervisor;
-#[cfg(test)]
-#[allow(dead_code)]
-pub(crate) mod test_states;
 pub mod timed_response;
 pub mod traceparent;
 pub mod traffic;
 pub mod versions;
 
-#[cfg(test)]
-mod testing;
-
+pub use context::{RequestContext, RoutingKey};
+pub use parameters::{COUNT_WITH, ParameterMap};
 pub use placement::memory_budget::MemoryBudget;
 pub use placement::node_ready::MissingVersion;
-pub use request::decision_parameters::{DecisionParameters, ParameterMap};
-pub use request::serve::{COUNT_WITH, Inference, InferenceConfig, Prediction};
-pub use routing::request_context::{RequestContext, RoutingKey};
+pub use request::decision_parameters::DecisionParameters;
+pub use request::serve::{Inference, InferenceConfig, Prediction};
 pub use scheduling::run_cost::MAX_BATCH_MAX;
 pub use traffic::run_statistics::FailureCounts;
 pub use versions::host::{LoadedVersion, VersionHost};

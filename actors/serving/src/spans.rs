@@ -10,7 +10,7 @@ use starling_domain::NodeId;
 use starling_engine::InferError;
 use tokio::sync::mpsc;
 
-use crate::peers::forward_status::code;
+use crate::fault::peer_code;
 use crate::routing::router::Routed;
 use crate::timed_response::TimedResponse;
 use crate::traceparent::Traceparent;
@@ -137,7 +137,7 @@ impl OpenSpan {
     }
 
     pub fn set_outcome<T>(&self, outcome: &Result<T, InferError>) {
-        self.set_code(outcome.as_ref().err().map_or(0, |error| code(error).into()));
+        self.set_code(outcome.as_ref().err().map_or(0, |error| peer_code(error).into()));
     }
 
     pub(crate) fn set_routed(&self, routed: &Routed) {

@@ -26,7 +26,6 @@ pub mod request_metrics;
 pub mod route_traffic;
 pub(super) mod run_statistics;
 pub mod shadow_cells;
-pub(super) mod sharded;
 pub mod stage_traffic;
 mod tiers;
 pub mod traffic_section;
@@ -46,8 +45,8 @@ use starling_proto::peer::node_report::Cell as WireCell;
 use super::routing::routing_table::VersionId;
 use super::traffic::in_use::InUse;
 use super::traffic::latency_sketch::LatencySketch;
-use super::traffic::sharded::Sharded;
 use crate::fault::Fault;
+use crate::sharded::Sharded;
 
 /// Number of epochs of one model that are kept separate.
 pub const EPOCHS_KEPT_MAX: usize = 8;

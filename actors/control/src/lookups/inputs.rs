@@ -8,8 +8,8 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use starling_domain::models::DataType;
 use starling_domain::{FeatureLevel, Resource, State};
-use starling_serving::lookups::bindings::INPUTS_KIND;
 use starling_serving::request_schema::RequestSchema;
+use starling_serving::request_schema::bindings::INPUTS_KIND;
 use starling_tensors::stored_values::{InputBuilder, text_of};
 
 use super::Lookup;

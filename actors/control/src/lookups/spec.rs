@@ -5,8 +5,8 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::{FeatureLevel, State};
-use starling_serving::lookups::bindings::LOOKUP_KIND;
-use starling_serving::lookups::key_template::KeyTemplate;
+use starling_serving::request_schema::bindings::LOOKUP_KIND;
+use starling_serving::request_schema::key_template::KeyTemplate;
 
 use crate::duration::Lasting;
 use crate::resources::connection::{Address, Tls};

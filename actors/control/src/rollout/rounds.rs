@@ -15,7 +15,7 @@ use super::gates::tried_versions;
 use super::measures::Measures;
 use super::plan::{AbsentVersions, LostVersions, PlanInput, PlanMemory, RolloutPlan, plan};
 use super::quality_watch::ProgressByRun;
-use starling_serving::lookups::bindings::{self, BoundInput, BoundLookup};
+use starling_serving::request_schema::bindings::{self, BoundInput, BoundLookup};
 use starling_serving::traffic::drops::Drops;
 use starling_serving::traffic::stage_traffic::{Traffic, stage_epochs};
 

@@ -21,10 +21,10 @@ use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferRes
 use tokio::sync::OnceCell;
 pub use wire::to_wire;
 
-use crate::LoadedVersion;
-use crate::request::decision_parameters::ParameterMap;
-use crate::request::dispatch::bounded_by;
+use crate::context::bounded_by;
+use crate::parameters::ParameterMap;
 use crate::routing::routing_table::VersionId;
+use crate::versions::host::LoadedVersion;
 
 /// Parameter of a request that asks for this many factors, or with `true` for as many as the model declares.
 pub const WANTED: &str = "factors";

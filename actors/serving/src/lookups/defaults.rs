@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use starling_proto::inference::InferParameter;
 
-use crate::ParameterMap;
+use crate::parameters::ParameterMap;
 
 /// The inputs that got their default in some row, separated by commas.
 pub const DEFAULTS_PARAMETER: &str = "starling_defaults";

@@ -9,8 +9,8 @@ use starling_domain::models::DataType;
 use starling_engine::InferError;
 use starling_tensors::stored_values::InputBuilder;
 
-use super::bindings::{BoundInput, BoundLookup};
 use super::{EntityId, FeatureStore, StoreQuery, StoredRow};
+use crate::request_schema::bindings::{BoundInput, BoundLookup};
 use crate::scheduling::admission::AdmissionPermit;
 use crate::scheduling::local::core;
 

@@ -15,20 +15,21 @@ use starling_engine::tensor::gaps::parameters as gap_parameters;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_tensors::stored_values::InputBuilder;
 
-use super::bindings::{BoundInput, BoundLookup};
 use super::defaults::UsedDefaults;
 use super::fetch::{ADDED_BYTES_MAX, Fetching, Task, Wanted, too_large};
 use super::gaps::{Gap, no_value, push};
 use super::ids::Form;
 use super::tally::Tally;
 use super::{DEFAULT_ON_OUTAGE_PARAMETER, FeatureStores, StoredRow, ValueCounts, ids, overrides};
-use crate::request::decision_parameters::boolean_parameter;
+use crate::context::RequestContext;
+use crate::parameters::COUNT_WITH;
+use crate::parameters::boolean_parameter;
 use crate::request_schema::RequestSchema;
+use crate::request_schema::bindings::{BoundInput, BoundLookup};
 use crate::routing::router::Routed;
 use crate::routing::routing_table::VersionId;
 use crate::scheduling::admission::AdmissionPermit;
 use crate::traffic::LookupOutcome;
-use crate::{COUNT_WITH, RequestContext};
 
 /// A shadow that gets no copy of a request, because it lacks an input or would get a default for a failed store.
 #[derive(Debug, Clone, Copy)]

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 use starling_engine::InferError;
 use starling_tensors::stored_values::InputBuilder;
 
-use super::bindings::BoundLookup;
 use super::fetch::Wanted;
 use super::{StoredRow, StoredValue};
+use crate::request_schema::bindings::BoundLookup;
 
 /// The reason why a row has no usable value for an input.
 pub(super) enum Gap<'a> {

@@ -4,13 +4,11 @@
 //! ids of the request ──► one round trip to each store ──► values or defaults ──► input tensors
 //! ```
 
-pub mod bindings;
 mod defaults;
 mod fetch;
 mod fill;
 mod gaps;
 mod ids;
-pub mod key_template;
 mod overrides;
 mod tally;
 #[cfg(test)]

@@ -4,9 +4,9 @@ use starling_domain::models::DataType::{self, Bool, Bytes, Fp16, Fp32, Int64, Ui
 use starling_tensors::stored_values::InputBuilder;
 
 use super::defaults::UsedDefaults;
-use super::key_template::KeyTemplate;
-use crate::ParameterMap;
-use crate::request::decision_parameters::text_parameter;
+use crate::parameters::ParameterMap;
+use crate::parameters::text_parameter;
+use crate::request_schema::key_template::KeyTemplate;
 
 fn tensor(data_type: DataType, shape: &[i64], rows: &[&str]) -> Option<(Vec<i64>, Vec<u8>)> {
     let mut column = InputBuilder::new(data_type, shape);

@@ -12,11 +12,11 @@ use starling_timing::as_millis;
 
 use super::cores::usable_cores;
 use super::processes::ProcessTree;
-use crate::LoadedVersion;
 use crate::placement::readiness::ReadinessBoard;
 use crate::routing::routing_table::VersionId;
 use crate::traffic::windows::WINDOWS;
 use crate::versions::extra_instances::InstanceUse;
+use crate::versions::host::LoadedVersion;
 use crate::versions::local_versions::LocalVersions;
 
 /// Load is measured over the same window as rejected requests, so that one can be corrected by the other.

@@ -47,7 +47,7 @@ pub struct Forwarded<'a> {
     pub deadline: Option<Instant>,
     /// The span to which the work of the peer belongs; `None` if the request is not traced.
     pub traced: Option<&'a OpenSpan>,
-    /// As in [`crate::routing::request_context::RequestContext`].
+    /// As in [`crate::context::RequestContext`].
     pub request_id: &'a str,
 }
 

@@ -10,7 +10,7 @@ use starling_timing::as_millis as millis;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-use crate::traffic::request_metrics::grpc_code;
+use crate::fault::peer_code;
 
 /// Metadata key that marks an answer of the peer's inference, as opposed to an error of the transport.
 const ANSWERED_KEY: &str = "x-starling-answered";
@@ -34,7 +34,7 @@ pub fn to_status(error: &InferError) -> Status {
         metadata.insert(OVERLOAD_KEY, MetadataValue::from_static(reason.as_str()));
         metadata.insert(RETRY_AFTER_MILLIS_KEY, MetadataValue::from(millis(*retry_after)));
     }
-    Status::with_details_and_metadata(code(error), text, description.into(), metadata)
+    Status::with_details_and_metadata(peer_code(error), text, description.into(), metadata)
 }
 
 /// Converts an error for a direct connection, where no transport can answer instead of the peer.
@@ -45,7 +45,7 @@ pub fn to_refusal(error: &InferError) -> ForwardRefusal {
     };
     let reason = error.reason().map(bounded).with_short_traceback();
     ForwardRefusal {
-        code: code(error).into(),
+        code: peer_code(error).into(),
         text: reason.with_quotation().to_owned(),
         description: if reason.has_quotation() { reason.to_string() } else { String::new() },
         traceback: reason.traceback().unwrap_or_default().to_owned(),
@@ -56,14 +56,6 @@ pub fn to_refusal(error: &InferError) -> ForwardRefusal {
         } else {
             0
         },
-    }
-}
-
-pub(crate) fn code(error: &InferError) -> Code {
-    match error {
-        // This code is used only between peers. Callers get an invalid argument.
-        InferError::RefusedByModel(_) | InferError::Quoted(RunFault::Refused, _) => Code::FailedPrecondition,
-        other => grpc_code(other),
     }
 }
 

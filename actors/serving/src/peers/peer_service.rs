@@ -28,6 +28,7 @@ use super::forward::FORWARD_BYTES_MAX;
 use super::forward_status::to_status;
 use crate::explanations::Explaining;
 use crate::fence::LeaseManager;
+use crate::machine;
 use crate::node_reports::NodeReports;
 use crate::placement::readiness::{ANNOUNCE_INTERVAL, ReadinessBoard};
 use crate::placement::readiness_view::NodeReadiness;
@@ -37,8 +38,8 @@ use crate::routing::routing_table::VersionId;
 use crate::scheduling::admission::Admission;
 use crate::spans::{OpenSpan, SpanQueue, SpanWork};
 use crate::traceparent::Traceparent;
+use crate::versions::host::LoadedVersion;
 use crate::versions::local_versions::LocalVersions;
-use crate::{LoadedVersion, machine};
 
 /// Time limit for a copy for a shadow if the sender sets no deadline.
 const COPY_TIME_MAX: Duration = Duration::from_secs(5);

@@ -73,7 +73,7 @@ fn of_model(
 mod tests {
     use super::*;
     use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     #[test]
     fn every_node_without_the_version_is_named_with_its_reason() {

@@ -10,8 +10,9 @@ use starling_proto::peer::NodeReport;
 use super::assignment::{Assignments, budgets};
 use super::footprint::{Footprint, Residents, binding_footprint};
 use super::nodes::candidates;
-use super::rank::{has_ranks, has_traffic, rank};
+use super::rank::{has_ranks, rank};
 use super::readiness_view::ReadinessView;
+use crate::routing::idle_time::has_traffic;
 use crate::routing::routing_table::VersionId;
 
 /// Most different reasons that a verdict lists.

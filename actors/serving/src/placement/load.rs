@@ -12,8 +12,8 @@ use starling_raft::artifacts::{ArtifactError, ArtifactStore};
 use super::placement_plan::{LoadOrder, Urgency};
 use super::readiness_view::LoadFailure;
 use super::unpack;
+use crate::versions::host::{LoadedVersion, VersionHost};
 use crate::versions::supervisor::LoadRequest;
-use crate::{InferenceConfig, LoadedVersion, VersionHost};
 
 /// Returns the version once a probe through its queue has worked.
 pub(super) async fn load(
@@ -119,9 +119,9 @@ async fn sound_file(
 }
 
 /// Replaces zeroes in a version's settings by the defaults of this node.
-pub(super) fn with_node_defaults(settings: VersionSettings, config: &InferenceConfig) -> VersionSettings {
+pub(super) fn with_node_defaults(settings: VersionSettings, max_run_time: Duration) -> VersionSettings {
     let max_run_time_millis = match settings.max_run_time_millis {
-        0 => starling_timing::as_millis(config.max_run_time),
+        0 => starling_timing::as_millis(max_run_time),
         set => set,
     };
     VersionSettings { max_run_time_millis, ..settings }
@@ -130,30 +130,13 @@ pub(super) fn with_node_defaults(settings: VersionSettings, config: &InferenceCo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::recent_decisions::RecordLimits;
-    use crate::scheduling::load_gate::QueueTime;
-    use crate::shadowing::ShadowLimits;
 
     #[test]
     fn a_version_that_says_nothing_gets_the_defaults_of_the_node() {
-        let config = InferenceConfig {
-            max_queue: 512,
-            max_queue_time: QueueTime::Adaptive,
-            max_run_time: Duration::from_secs(30),
-            min_epoch_wait_max: Duration::from_secs(5),
-            traffic_report_interval: Duration::from_secs(1),
-            load_timeout: Duration::from_secs(60),
-            data_plane_cores: 0,
-            decision_records: RecordLimits::default(),
-            health_probe_interval: Duration::from_secs(5),
-            max_request_bytes_in_flight: 1 << 30,
-            model_memory: crate::MemoryBudget::new(0, None),
-            shadow: ShadowLimits::default(),
-            spans: None,
-        };
-        let filled = with_node_defaults(VersionSettings::default(), &config);
+        let max_run_time = Duration::from_secs(30);
+        let filled = with_node_defaults(VersionSettings::default(), max_run_time);
         assert_eq!(filled.max_run_time_millis, 30_000);
         let own = VersionSettings { max_queue: 7, max_run_time_millis: 9, ..VersionSettings::default() };
-        assert_eq!(with_node_defaults(own, &config), own);
+        assert_eq!(with_node_defaults(own, max_run_time), own);
     }
 }

@@ -4,7 +4,6 @@ pub mod absence;
 pub mod assignment;
 pub mod availability;
 mod footprint;
-pub(super) mod hand_over;
 mod load;
 pub(super) mod memory_budget;
 pub(super) mod memory_pressure;

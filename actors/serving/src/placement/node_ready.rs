@@ -193,7 +193,7 @@ pub(crate) fn why_missing(version: &RoutedVersion, view: &ReadinessView) -> Stri
 mod tests {
     use super::*;
     use crate::placement::readiness_view::LoadFailure;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     const HERE: u64 = 1;
     const PEER: u64 = 2;

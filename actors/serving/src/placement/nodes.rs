@@ -87,7 +87,7 @@ impl NodeWatch {
 mod tests {
     use super::*;
     use crate::placement::readiness_view::NodeReadiness;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     #[test]
     fn unhealthy_and_stopping_peers_get_no_models_and_a_silent_one_becomes_unreachable() {

@@ -6,8 +6,9 @@ use std::fmt;
 use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
 
 use super::footprint::{Footprint, Residents, footprint};
-use super::placement_plan::{is_outdated, routed_and_newest};
+use super::placement_plan::routed_and_newest;
 use super::rank::{Rank, Turn, has_ranks, rank, turns};
+use crate::routing::idle_time::is_outdated;
 use crate::routing::routing_table::VersionId;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -205,7 +206,7 @@ mod tests {
     use starling_domain::placement::ranked;
 
     use super::*;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     fn packed(state: &State, budgets: &BTreeMap<NodeId, u64>) -> Packing {
         let nodes: Vec<NodeId> = budgets.keys().copied().collect();

@@ -26,23 +26,25 @@ use self::entry::{Demand, Entry, Phase, Recent};
 use self::making_room::{Admission, demand};
 use self::measuring::Measuring;
 use super::load::{load, prepare, with_node_defaults};
+use super::memory_budget::MemoryBudget;
 use super::memory_budget::MemoryUse;
 use super::memory_pressure::MemoryPressure;
 use super::model_changes::ModelChanges;
 use super::nodes::{NodeWatch, PlacementNodes};
-use super::placement_plan::{LoadOrder, LocalState, PlacementInput, PlacementPlan, Urgency, idle_time, plan};
+use super::placement_plan::{LoadOrder, LocalState, PlacementInput, PlacementPlan, Urgency, plan};
 use super::rank::Rank;
 use super::readiness::ReadinessBoard;
 use super::readiness_view::{LoadFailure, NodeReadiness};
 use super::timers::{Timers, sleep_until};
 use super::usage::VersionUsage;
 use crate::explanations::Explaining;
-use crate::request::catching_up::CatchingUp;
+use crate::routing::catching_up::CatchingUp;
+use crate::routing::idle_time::idle_time;
 use crate::routing::routing_table::VersionId;
 use crate::versions::crashes::CrashHistory;
 use crate::versions::freed_memory;
+use crate::versions::host::{LoadedVersion, VersionHost};
 use crate::versions::local_versions::LocalVersions;
-use crate::{InferenceConfig, LoadedVersion, VersionHost};
 
 /// Most versions that are fetched and loaded at the same time.
 const LOADS_AT_ONCE: usize = 2;
@@ -96,8 +98,11 @@ pub(crate) struct PlacementFollower {
     pub crashes: Arc<CrashHistory>,
     /// Is told how well the versions fit into their budget.
     pub pressure: Arc<MemoryPressure>,
-    /// Supplies defaults and limits.
-    pub config: InferenceConfig,
+    pub model_memory: MemoryBudget,
+    /// Longest time for fetching and loading a version.
+    pub load_timeout: Duration,
+    /// Default for versions whose settings have no limit.
+    pub max_run_time: Duration,
 }
 
 /// Position in the queue of loads.
@@ -207,7 +212,7 @@ impl PlacementFollower {
         let (mut changes, mut silences) = (ModelChanges::default(), NodeWatch::default());
         let (mut work, mut known_nodes) = (Work::default(), PlacementNodes::default());
         work.report.installs_nothing = !self.host.installs_packages;
-        work.report.has_strict_budget = self.config.model_memory.is_strict;
+        work.report.has_strict_budget = self.model_memory.is_strict;
         loop {
             let now = Instant::now();
             let state = Arc::clone(&applied.borrow_and_update().state);
@@ -241,10 +246,10 @@ impl PlacementFollower {
             }
             // The files of a running load are freed when it ends.
             if work.loads_running == 0 {
-                self.pressure.note_use(work.memory.total(), self.config.model_memory.bytes, now);
+                self.pressure.note_use(work.memory.total(), self.model_memory.bytes, now);
             }
             self.begin_loads(&mut work, &input);
-            work.lend_spare_memory(self.config.model_memory.bytes, has_grown);
+            work.lend_spare_memory(self.model_memory.bytes, has_grown);
             // The report must show the versions that have made room, or were left out.
             while let Some(model) = work.changed.pop_first() {
                 self.replan(&mut work, &input, &model, now);
@@ -436,8 +441,7 @@ impl PlacementFollower {
             entry.phase = Phase::Loading;
             let displaced_at = entry.displaced_at.take_if(|_| admission != Admission::LeaveOut);
             work.loads_running += 1;
-            let (artifacts, host, timeout) =
-                (self.artifacts.clone(), self.host.clone(), self.config.load_timeout);
+            let (artifacts, host, timeout) = (self.artifacts.clone(), self.host.clone(), self.load_timeout);
             let (model, id) = (order.key.model.clone(), order.id);
             let unloaded = match admission {
                 Admission::LeaveOut => Some(Done::Prepared),
@@ -459,7 +463,7 @@ impl PlacementFollower {
             }
             work.memory.set(order.id, work.footprint_of(&order).while_loading());
             tracing::info!(model = %order.key.model, version = %order.version.label, "loading version");
-            let settings = with_node_defaults(order.version.settings, &self.config);
+            let settings = with_node_defaults(order.version.settings, self.max_run_time);
             let state = self.consensus.applied().state;
             let has_tree_engine =
                 state.members.iter().all(|member| member.max_feature_level >= TREE_ENGINE_SINCE);

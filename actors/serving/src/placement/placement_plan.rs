@@ -13,22 +13,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
 use starling_engine::VersionKey;
 
 use super::nodes::PlacementNodes;
-pub use super::rank::has_traffic;
 use super::rank::{Turn, rank, turns};
 use super::readiness_view::ReadinessView;
+pub use crate::routing::idle_time::has_traffic;
+use crate::routing::idle_time::{VERSIONS_KEPT_WARM_MAX, idle_time, is_outdated, may_be_loaded};
 use crate::routing::routing_table::VersionId;
-
-/// Most versions of one model that are loaded without being in its route.
-pub const VERSIONS_KEPT_WARM_MAX: usize = 8;
-
-/// The idle time of an outdated version, if its model has none.
-const OUTDATED_IDLE_TIME: Duration = Duration::from_mins(10);
 
 /// State of a version on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,38 +120,6 @@ pub fn wanted_versions(state: &State, model: &Model, view: &ReadinessView) -> Ve
 /// Whether a version need not be loaded because no node has had a request for it within the idle time.
 pub fn is_idle(state: &State, model: &Model, ordinal: Ordinal, view: &ReadinessView) -> bool {
     loads_on_demand(state, model, ordinal) && !view.is_in_use(VersionId { model_id: model.id, ordinal })
-}
-
-/// Whether the version has lost its traffic for good, so that only requests that name it keep it loaded.
-pub fn is_outdated(state: &State, model: &Model, ordinal: Ordinal) -> bool {
-    model.is_outdated(ordinal)
-        && model.versions.get(&ordinal).is_some_and(|version| version.phase == Phase::Ready)
-        && !has_traffic(state, model, ordinal)
-}
-
-/// Whether so many newer versions are kept warm that this one is not.
-fn is_too_old(state: &State, model: &Model, ordinal: Ordinal) -> bool {
-    let is_warm = |version: &&Arc<Version>| {
-        may_be_loaded(version)
-            && !has_traffic(state, model, version.ordinal)
-            && !is_outdated(state, model, version.ordinal)
-    };
-    let mut newer = model.versions.values().rev().take_while(|it| it.ordinal > ordinal).filter(is_warm);
-    model.versions.len() > VERSIONS_KEPT_WARM_MAX
-        && !has_traffic(state, model, ordinal)
-        && newer.nth(VERSIONS_KEPT_WARM_MAX - 1).is_some()
-}
-
-fn may_be_loaded(version: &&Arc<Version>) -> bool {
-    !matches!(version.phase, Phase::Failed(_) | Phase::Retired)
-}
-
-/// The time without a request after which a version is unloaded; zero if it stays loaded.
-pub fn idle_time(state: &State, model: &Model, ordinal: Ordinal) -> Duration {
-    match model.idle_millis {
-        0 if is_outdated(state, model, ordinal) || is_too_old(state, model, ordinal) => OUTDATED_IDLE_TIME,
-        millis => Duration::from_millis(millis),
-    }
 }
 
 /// Whether only requests keep a version loaded.

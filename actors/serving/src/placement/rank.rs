@@ -1,9 +1,10 @@
 //! Orders versions by their claim to memory, from the replicated state alone. Pure.
 
 use starling_domain::placement::MEMORY_RANKS_SINCE;
-use starling_domain::{Model, Ordinal, Phase, State, Version};
+use starling_domain::{Model, Phase, State, Version};
 
 use super::placement_plan::loads_on_demand;
+use crate::routing::idle_time::has_traffic;
 
 /// The strongest claim comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,12 +48,6 @@ impl Rank {
 /// Whether all members let versions without traffic give way.
 pub(super) fn has_ranks(state: &State) -> bool {
     state.members.iter().all(|member| member.max_feature_level >= MEMORY_RANKS_SINCE)
-}
-
-/// Whether the model's route or its rollout names the version.
-pub fn has_traffic(state: &State, model: &Model, ordinal: Ordinal) -> bool {
-    state.routes.get(model.name.as_str()).is_some_and(|route| route.names(ordinal))
-        || state.rollouts.owner_of(&model.name).is_some_and(|rollout| rollout.versions().contains(&ordinal))
 }
 
 pub(super) fn rank(state: &State, model: &Model, version: &Version) -> Rank {

@@ -177,7 +177,7 @@ mod tests {
 
     use super::*;
     use crate::placement::readiness_view::NodeReadiness;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     struct Scene {
         cluster: TestState,

@@ -40,7 +40,7 @@ mod tests {
     use starling_engine::bundle::Contents;
 
     use super::*;
-    use crate::testing::{inspect, model_file};
+    use crate::versions::testing::{inspect, model_file};
 
     #[tokio::test]
     async fn an_artifact_is_unpacked_once_and_again_if_its_folder_is_gone() {

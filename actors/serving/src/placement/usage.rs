@@ -130,7 +130,7 @@ impl VersionUsage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_states::routed_version;
+    use crate::routing::test_states::routed_version;
 
     const IDLE: Duration = Duration::from_secs(3_600);
 

@@ -7,17 +7,18 @@ use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 use tonic::Code;
 
-use super::decision_parameters::text_parameter;
-use super::dispatch::NodeResponse;
 use super::recent_decisions::PendingRecord;
-use super::recent_fields::SentFields;
-use super::serve::{COUNT_WITH, InferenceInner};
-use crate::RequestContext;
+use super::serve::InferenceInner;
+use crate::context::RequestContext;
+use crate::fault::grpc_code;
 use crate::inference_log::PendingLogEntry;
+use crate::parameters::COUNT_WITH;
+use crate::parameters::text_parameter;
+use crate::request_schema::recent_fields::SentFields;
 use crate::routing::router::Routed;
 use crate::traffic::LookupOutcome;
 use crate::traffic::request_counts::CountGuard;
-use crate::traffic::request_metrics::grpc_code;
+use crate::versions::node_response::NodeResponse;
 
 /// Whether a stream sends a message again after an error with this code. Otherwise it becomes a dead letter.
 pub fn is_retried(code: Code) -> bool {

@@ -1,6 +1,5 @@
-//! Writes the routing decision as parameters of the response, and reads the parameters of a request.
+//! Writes the routing decision as parameters of the response.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
@@ -9,10 +8,9 @@ use starling_domain::NodeId;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
+use crate::parameters::ParameterMap;
 use crate::routing::router::Routed;
 use crate::routing::routing_table::RoutedVersion;
-
-pub type ParameterMap = HashMap<String, InferParameter>;
 
 /// Parameters that a response carries unless the request asks for none. `starling_rollout` is absent if no
 /// rollout drew, and `starling_arm` also if the request takes no part in it. `starling_retried` is present
@@ -142,19 +140,6 @@ fn as_int64(number: u64) -> u64 {
     number.min(i64::MAX as u64)
 }
 
-pub fn text_parameter<'a>(parameters: &'a ParameterMap, name: &str) -> Option<&'a str> {
-    parameters.get(name)?.as_text()
-}
-
-/// True for a boolean parameter that is true, or for the string `true`.
-pub fn boolean_parameter(parameters: &ParameterMap, name: &str) -> bool {
-    match parameters.get(name).and_then(|parameter| parameter.parameter_choice.as_ref()) {
-        Some(ParameterChoice::BoolParam(value)) => *value,
-        Some(ParameterChoice::StringParam(text)) => text == "true",
-        _ => false,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -166,7 +151,7 @@ mod tests {
     use crate::routing::router::{RouteRequest, route};
     use crate::routing::routing_table::RoutingTable;
     use crate::routing::rule_matching::Attributes;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     #[test]
     fn a_response_says_decision_epoch_version_propensity_sticky_and_node() {
@@ -223,17 +208,5 @@ mod tests {
                 );
             }
         }
-    }
-
-    #[test]
-    fn a_request_asks_for_quiet_by_boolean_or_text() {
-        let with = |choice| {
-            let parameter = InferParameter { parameter_choice: Some(choice) };
-            ParameterMap::from([("starling_quiet".to_owned(), parameter)])
-        };
-        assert!(boolean_parameter(&with(ParameterChoice::BoolParam(true)), "starling_quiet"));
-        assert!(boolean_parameter(&with(ParameterChoice::StringParam("true".into())), "starling_quiet"));
-        assert!(!boolean_parameter(&with(ParameterChoice::StringParam("no".into())), "starling_quiet"));
-        assert!(!boolean_parameter(&ParameterMap::new(), "starling_quiet"));
     }
 }

@@ -7,19 +7,21 @@ use std::time::{Duration, Instant};
 use starling_domain::NodeId;
 use starling_domain::decision::Decision;
 use starling_engine::InferError;
-use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_proto::inference::ModelInferRequest;
 
 use super::serve::InferenceInner;
-use crate::LoadedVersion;
+use crate::context::bounded_by;
+use crate::context::{RequestContext, RoutingKey};
 use crate::fault::Fault;
 use crate::peers::forward::{Forwarded, no_replica};
-use crate::routing::request_context::{RequestContext, RoutingKey};
 use crate::routing::router::{RouteRequest, Routed, route};
 use crate::routing::routing_table::{RoutedVersion, RoutingTable};
 use crate::routing::rule_matching::Attributes;
 use crate::scheduling::admission::AdmissionPermit;
 use crate::timed_response::TimedResponse;
 use crate::traffic::request_counts::CountGuard;
+use crate::versions::host::LoadedVersion;
+use crate::versions::node_response::NodeResponse;
 use crate::versions::request_timer::RequestTimer;
 use crate::versions::served_version::ServeError;
 
@@ -31,15 +33,6 @@ const HOLDER_WAIT_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Most requests that may wait for such a version at once. Further ones are refused.
 pub(crate) const WAITERS_MAX: usize = 1_024;
-
-pub(crate) struct NodeResponse {
-    pub(crate) response: ModelInferResponse,
-    pub(crate) by: NodeId,
-    /// The account of the run if it was on this node.
-    pub(crate) account: Option<RequestTimer>,
-    /// The version that answered in place of the chosen one.
-    pub(crate) retried_on: Option<Arc<RoutedVersion>>,
-}
 
 impl InferenceInner {
     pub(crate) async fn admit_and_route(
@@ -388,11 +381,4 @@ fn still_behind() -> InferError {
 /// Whether the failure is not the caller's fault and there is time left.
 fn is_worth_a_retry(error: &InferError, deadline: Option<Instant>) -> bool {
     Fault::of(error).allows_fallback() && deadline.is_none_or(|deadline| deadline > Instant::now())
-}
-
-pub(crate) fn bounded_by(deadline: Option<Instant>, longest: Duration) -> Duration {
-    match deadline {
-        Some(deadline) => longest.min(deadline.saturating_duration_since(Instant::now())),
-        None => longest,
-    }
 }

@@ -7,9 +7,9 @@ use starling_domain::routes::fence::WhenCutOff;
 use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 
-use crate::request::dispatch::bounded_by;
+use crate::context::RequestContext;
+use crate::context::bounded_by;
 use crate::request::serve::InferenceInner;
-use crate::routing::request_context::RequestContext;
 use crate::routing::router::Routed;
 
 /// Within this time, a node that was paused or has just started gets its lease, or it is cut off.

@@ -1,7 +1,6 @@
 //! Serves a request: admits it, routes it, answers it and records the decision.
 
 pub mod accounting;
-pub(super) mod catching_up;
 pub mod classification;
 pub mod decision_parameters;
 pub(super) mod dispatch;
@@ -13,8 +12,5 @@ pub mod pass_through;
 pub mod ranking;
 pub mod recent_data;
 pub mod recent_decisions;
-pub mod recent_fields;
-pub(super) mod restore;
 pub mod rows;
 pub mod serve;
-pub(super) mod split_run;

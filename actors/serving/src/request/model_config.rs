@@ -17,9 +17,9 @@ use starling_proto::inference::{
     ModelVersionPolicy, StatisticDuration,
 };
 
-use crate::lookups::bindings::BoundLookup;
 use crate::placement::node_ready::why_missing;
 use crate::placement::readiness_view::ReadinessView;
+use crate::request_schema::bindings::BoundLookup;
 use crate::routing::routing_table::{RoutedModel, RoutedVersion};
 
 /// Platform and backend names by which Triton's clients recognise a model of ONNX Runtime.
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
     use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
     use crate::routing::routing_table::RoutingTable;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     fn table(cluster: &TestState) -> RoutingTable {
         RoutingTable::default().updated(&cluster.state).unwrap()

@@ -1,82 +1,28 @@
 //! Orders the rows of a response by their scores, and returns the best. The node that received the request does this last,
 //! so engines, peers, shadows and the inference log see all rows. Pure.
 
-use serde::Deserialize;
 use serde_json::{Map, Value};
 use starling_domain::models::TensorSpec;
 use starling_engine::batching::request_rows::{keep_rows, repeat_single_rows};
-use starling_engine::explanations::{OutputChoice, find_output};
 use starling_engine::{InferError, message_tensors};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
-use starling_tensors::elements::{self, Elements};
-use starling_tensors::ranks::best_first;
 
-use crate::COUNT_WITH;
 use crate::explanations::FACTORS;
+use crate::parameters::COUNT_WITH;
 use crate::request_schema::RequestSchema;
+use crate::request_schema::ranking::RankRules;
 
-/// Kind of the document that holds the `rank` of the model with the same name.
-pub const RANKING_KIND: &str = "Ranking";
 /// A request with `false` gets all rows in its own order.
 pub const RANK_PARAMETER: &str = "starling_rank";
 /// Parameter of a ranked response: the position of each of its rows in the request, from 0.
 pub const RANKED_ROWS_PARAMETER: &str = "starling_ranked_rows";
 
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct RankRules {
-    pub items: String,
-    pub top: u32,
-    pub by: Option<String>,
-}
-
 /// A request that is ranked.
 pub(crate) struct Candidates<'a> {
     rules: &'a RankRules,
     rows: usize,
-}
-
-impl RankRules {
-    /// Finds the score among the outputs of a version.
-    pub fn score_in(&self, outputs: &[TensorSpec]) -> Result<OutputChoice, String> {
-        let is_score =
-            |spec: &TensorSpec| spec.data_type.is_float() && matches!(spec.shape[..], [_] | [_, 1]);
-        let Some(by) = &self.by else {
-            return match Vec::from_iter((0..outputs.len()).filter(|output| is_score(&outputs[*output])))[..] {
-                [output] => Ok(OutputChoice { output, column: None }),
-                _ => Err(
-                    "no single output is clearly the score; name it in `rank.by`, such as probabilities[2]"
-                        .to_owned(),
-                ),
-            };
-        };
-        let choice = find_output(outputs, by).map_err(|error| format!("rank.by: {error}"))?;
-        match (choice.column, &outputs[choice.output].shape[..]) {
-            (None, [_] | [_, 1]) => Ok(choice),
-            (Some(column), [_, width]) if *width < 0 || column < *width as usize => Ok(choice),
-            (_, shape) => Err(format!(
-                "rank.by: '{by}' must be one number for each row, and the output has the shape {shape:?}"
-            )),
-        }
-    }
-
-    /// The positions of all rows of a response, the best first.
-    pub fn order(&self, outputs: &[TensorSpec], response: &ModelInferResponse) -> Result<Vec<usize>, String> {
-        let OutputChoice { output, column } = self.score_in(outputs)?;
-        let (name, column) = (outputs[output].name.as_str(), column.unwrap_or(0));
-        let scores = message_tensors::outputs(response).remove(name).and_then(|tensor| {
-            let width = tensor.shape.get(1).map_or(1, |width| *width as usize);
-            let (data_type, raw) = (tensor.data_type()?, tensor.raw.filter(|_| column < width)?);
-            let all = Elements::of(data_type, &raw);
-            all.iter()
-                .skip(column)
-                .step_by(width)
-                .map(|score| elements::number(data_type, score))
-                .collect::<Option<Vec<_>>>()
-        });
-        Ok(best_first(&scores.ok_or_else(|| format!("the response lacks the scores in '{name}'"))?))
-    }
 }
 
 impl<'a> Candidates<'a> {

@@ -19,9 +19,9 @@ use starling_engine::tensor::written_parameters;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
-use super::decision_parameters::ParameterMap;
-use crate::COUNT_WITH;
-use crate::routing::request_context::{RequestContext, RoutingKey};
+use crate::context::{RequestContext, RoutingKey};
+use crate::parameters::COUNT_WITH;
+use crate::parameters::ParameterMap;
 use crate::routing::routed_rollout::RoutedRollout;
 use crate::routing::router::Routed;
 use crate::routing::routing_table::RoutedVersion;
@@ -380,7 +380,7 @@ mod tests {
     use crate::routing::router::{RouteRequest, route};
     use crate::routing::routing_table::RoutingTable;
     use crate::routing::rule_matching::Attributes;
-    use crate::test_states::{TestState, canary};
+    use crate::routing::test_states::{TestState, canary};
 
     const ANSWERED_BY: NodeId = NodeId::new(1_004);
     const LATENCY: Duration = Duration::from_millis(3);

@@ -17,17 +17,19 @@ use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferRes
 use tokio::sync::Semaphore;
 
 use super::accounting::Arrived;
-use super::decision_parameters::ParameterMap;
-use super::dispatch::NodeResponse;
 use super::pass_through::PassThroughTensors;
-use super::recent_fields::SentFields;
 use super::serve::{Inference, Prediction};
+use crate::context::{RequestContext, RoutingKey};
+use crate::explanations;
 use crate::lookups::{DEFAULTS_PARAMETER, Fetched, FetchedRow, FilledRequest, ROWS_PARAMETER};
+use crate::parameters::ParameterMap;
+use crate::request_schema::recent_fields::SentFields;
 use crate::routing::router::Routed;
 use crate::scheduling::admission::AdmissionPermit;
 use crate::traffic::LookupOutcome;
+use crate::versions::node_response::NodeResponse;
+use crate::versions::request_timer::RequestTimer;
 use crate::versions::request_timer::SHARED_RUN_PARAMETER;
-use crate::{RequestContext, RequestTimer, RoutingKey, explanations};
 
 /// Most runs of one version and one call that wait or run at the same time.
 const RUNS_AT_ONCE: usize = 4;

@@ -16,23 +16,24 @@ use starling_raft::consensus::Consensus;
 use tokio::sync::Semaphore;
 
 use super::accounting::Arrived;
-use super::catching_up::CatchingUp;
 use super::classification::Classification;
-use super::decision_parameters::{DecisionParameters, boolean_parameter};
-use super::dispatch::{NodeResponse, WAITERS_MAX};
+use super::decision_parameters::DecisionParameters;
+use super::dispatch::WAITERS_MAX;
 use super::error_texts::{ErrorText, ErrorTexts};
 use super::model_config::is_batched;
 use super::pass_through::PassThroughTensors;
 use super::ranking::Candidates;
 use super::recent_decisions::{DecisionRecord, DecisionRing, RecentDecisions, RecordFilter, RecordLimits};
-use super::recent_fields::SentFields;
+use crate::context::RequestContext;
 use crate::explanations::{self, Explaining};
 use crate::fence::renewal::LeaseDeps as LeaseParts;
 use crate::fence::{self, LeaseManager};
 use crate::inference_log::InferenceLogger;
 use crate::lookups::{FeatureStores, FetchedRow};
+use crate::machine;
 use crate::node_reports::NodeReports;
 use crate::node_reports::copies::CountCopies;
+use crate::parameters::boolean_parameter;
 use crate::peers::direct_forwarding::DirectPool;
 use crate::peers::forward::Forwarder;
 use crate::peers::overflow::Overflow;
@@ -44,8 +45,9 @@ use crate::placement::placement_follower::PlacementFollower;
 use crate::placement::readiness::{ReadinessBoard, follow_peers};
 use crate::placement::ready_controller;
 use crate::placement::usage::VersionUsage;
+use crate::request_schema::recent_fields::SentFields;
+use crate::routing::catching_up::CatchingUp;
 use crate::routing::decision_ids::DecisionIds;
-use crate::routing::request_context::RequestContext;
 use crate::routing::router::{Routed, find_model, find_version};
 use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::VersionId;
@@ -60,10 +62,11 @@ use crate::traffic::history::store::TrafficStore;
 use crate::traffic::request_metrics::RequestMetrics;
 use crate::traffic::route_traffic::routes_with_traffic;
 use crate::traffic::traffic_section::{QueueTimes, TrafficSection};
+use crate::versions::host::{LoadedVersion, VersionHost};
 use crate::versions::local_versions::LocalVersions;
+use crate::versions::node_response::NodeResponse;
 use crate::versions::request_timer::RequestTimer;
 use crate::versions::{crashes, health_monitor};
-use crate::{LoadedVersion, VersionHost, machine};
 
 /// A longer id of a failed request is cut in the log.
 const LOGGED_ID_BYTES_MAX: usize = 128;
@@ -73,10 +76,6 @@ const CRASHES_FILE: &str = "crashes";
 const SERIES_FILE: &str = "series";
 /// Peers learn within this time that this node is leaving.
 const LEAVING_IS_HEARD: Duration = Duration::from_millis(100);
-
-/// Requests with this parameter are counted and recorded only when [`Inference::count_held`] is called with
-/// its value.
-pub const COUNT_WITH: &str = "starling_count_with";
 
 #[derive(Debug, Clone)]
 pub struct InferenceConfig {
@@ -100,7 +99,7 @@ pub struct InferenceConfig {
     pub health_probe_interval: Duration,
     /// Most bytes for the contents of all requests inside this node.
     pub max_request_bytes_in_flight: u64,
-    pub model_memory: crate::MemoryBudget,
+    pub model_memory: crate::placement::memory_budget::MemoryBudget,
     pub shadow: ShadowLimits,
     /// Takes the spans of requests that other nodes forward; `None` if this node exports none.
     pub spans: Option<SpanQueue>,
@@ -615,7 +614,9 @@ impl InferenceInner {
             board: Arc::clone(&self.board),
             crashes: Arc::new(crashes::watch(&cluster.data_dir().join(CRASHES_FILE))),
             pressure: Arc::clone(&self.memory_pressure),
-            config: self.config.clone(),
+            model_memory: self.config.model_memory,
+            load_timeout: self.config.load_timeout,
+            max_run_time: self.config.max_run_time,
         };
         self.tasks.supervise("placement", move || follower.clone().run());
     }

@@ -4,8 +4,8 @@
 use serde_json::Value;
 use starling_domain::{KindName, Resource, ResourceKey, State};
 
-use crate::lookups::bindings::{self, BoundLookup, INPUTS_KIND, LOOKUP_KIND};
-use crate::request::ranking::{RANKING_KIND, RankRules};
+use super::bindings::{self, BoundLookup, INPUTS_KIND, LOOKUP_KIND};
+use super::ranking::{RANKING_KIND, RankRules};
 
 /// Kind of the document that holds the `passThrough` of the model with the same name.
 pub const PASS_THROUGH_KIND: &str = "PassThrough";

@@ -1,9 +1,13 @@
 //! Describes the fields that a caller may send to a model: the inputs of all its versions, its pass-through fields
 //! and the keys of its lookups. A schema is a function of the replicated state.
 
+pub mod bindings;
 pub mod declared;
 mod fitting;
+pub mod key_template;
 mod main_inputs;
+pub mod ranking;
+pub mod recent_fields;
 mod spellings;
 #[cfg(test)]
 mod tests;
@@ -15,8 +19,8 @@ use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
 use starling_domain::{Model, Ordinal, Phase, Signature, State, Version};
 use starling_tensors::names::NameIndex;
 
-use crate::lookups::bindings::BoundLookup;
-use crate::request::ranking::RankRules;
+use self::bindings::BoundLookup;
+use self::ranking::RankRules;
 pub use declared::{DeclaredFields, LookedUp};
 pub use main_inputs::MainInputs;
 

@@ -8,7 +8,7 @@ use starling_engine::message_tensors::push_input;
 use starling_proto::inference::ModelInferRequest;
 
 use super::*;
-use crate::request::recent_fields::{RecentFields, SentFields};
+use crate::request_schema::recent_fields::{RecentFields, SentFields};
 
 fn version(inputs: &[&str]) -> Version {
     let input = |name: &&str| TensorSpec {

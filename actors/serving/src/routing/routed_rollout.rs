@@ -113,9 +113,8 @@ mod tests {
     use super::super::routing_table::RoutingTable;
     use super::super::rule_matching::Attributes;
     use super::*;
-    use crate::request::decision_parameters::{DecisionParameters, ParameterMap, text_parameter};
     use crate::routing::decision_ids::DecisionIds;
-    use crate::test_states::{TestState, ab_test, canary};
+    use crate::routing::test_states::{TestState, ab_test, canary};
 
     fn cluster() -> TestState {
         TestState::with_ready_versions("digits", 2)
@@ -157,12 +156,7 @@ mod tests {
     }
 
     fn said(routed: &Routed) -> (Option<String>, Option<String>) {
-        let decided =
-            DecisionParameters { routed: routed.clone(), answered_by: NodeId::new(1), retried_on: None };
-        let mut parameters = ParameterMap::new();
-        decided.write(&mut parameters);
-        let text = |name: &str| text_parameter(&parameters, name).map(str::to_owned);
-        (text("starling_rollout"), text("starling_arm"))
+        (routed.rollout().map(|rollout| rollout.name.to_string()), routed.arm_name().map(str::to_owned))
     }
 
     #[test]

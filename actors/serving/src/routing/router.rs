@@ -216,7 +216,7 @@ mod tests {
     use super::*;
     use crate::routing::decision_ids::DecisionIds;
     use crate::routing::routing_table::{DrawPurpose, salt};
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     fn two_versions(v2_ppm: u32) -> TestState {
         let mut cluster = TestState::default();

@@ -100,7 +100,7 @@ mod tests {
     use starling_domain::LogIndex;
 
     use super::*;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     fn applied(cluster: &TestState) -> AppliedState {
         AppliedState { index: LogIndex::new(cluster.index), state: Arc::new(cluster.state.clone()) }

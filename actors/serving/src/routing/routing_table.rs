@@ -9,11 +9,11 @@ use starling_domain::routes::fence::{Fence, WhenCutOff};
 use starling_domain::{LogIndex, Model, ModelName, Ordinal, Phase, Route, State, Version, VersionRef};
 use starling_engine::VersionKey;
 
+use super::idle_time::idle_time;
 use super::lease::Lease;
 use super::routed_rollout::RoutedRollout;
 use super::routed_rules::{KnownConditions, RoutedRule, RoutedShadow};
-use crate::placement::placement_plan::idle_time;
-use crate::request::recent_fields::RecentFields;
+use crate::request_schema::recent_fields::RecentFields;
 use crate::request_schema::{DeclaredFields, RequestSchema, declared};
 
 /// Identifies a version across the cluster. Model ids and ordinals are never reused, so an id always means

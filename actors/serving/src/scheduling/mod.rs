@@ -11,4 +11,3 @@ pub(super) mod run_cost;
 pub(super) mod run_slot;
 pub(super) mod wait_estimator;
 pub(super) mod watch_signal;
-pub(super) mod worker;

@@ -17,6 +17,18 @@ const GROWTH_MAX: usize = 16;
 /// Weight of the earlier runs beside a new one.
 const KEPT: f64 = 0.75;
 
+/// The runs that a measured time applies to.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum TimingScope {
+    /// Runs of this many rows.
+    Rows(usize),
+    /// Runs of this many rows take at least this time. The run may have been ended early, because no caller
+    /// waited for it any more.
+    AtLeast(usize),
+    /// No other runs: the generated input of a probe does not show how long requests take.
+    Nothing,
+}
+
 /// The time of a run, as a fixed cost and a cost for each row.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RunCost {

@@ -222,9 +222,9 @@ mod tests {
     use crate::routing::router::{RouteRequest, Routed, route};
     use crate::routing::routing_table::RoutingTable;
     use crate::routing::rule_matching::Attributes;
+    use crate::routing::test_states::TestState;
     use crate::shadowing::comparison::OutputMismatch;
-    use crate::test_states::TestState;
-    use crate::testing::{fp32_bytes, raw_request};
+    use crate::versions::testing::{fp32_bytes, raw_request};
 
     fn routed() -> Routed {
         let mut cluster = TestState::default();

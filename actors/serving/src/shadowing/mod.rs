@@ -40,7 +40,7 @@ use super::routing::routing_table::VersionId;
 use super::routing::rule_matching::Attributes;
 use super::traffic::CellKey;
 use super::versions::local_versions::LocalVersions;
-use crate::routing::request_context::RequestContext;
+use crate::context::RequestContext;
 use crate::traffic::shadow_cells::{DropReason, ShadowCell, ShadowRecorder};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

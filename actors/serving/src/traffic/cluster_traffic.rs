@@ -302,7 +302,7 @@ mod tests {
 
     use super::*;
     use crate::routing::routing_table::VersionId;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
     use crate::traffic::drops::LastDrop;
     use crate::traffic::windows::WINDOWS;
     use crate::traffic::{RequestOutcome, TrafficRecorder};

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use starling_domain::decision::Decision;
 use starling_domain::{Epoch, LogTime, Ordinal};
 
-use super::sharded::Sharded;
+use crate::sharded::Sharded;
 
 /// Most cells that a thread keeps until they are taken. Requests in further ones are left out, whichever their arm.
 const CELLS_MAX: usize = 1 << 17;

@@ -8,7 +8,7 @@ use starling_domain::{NodeId, State};
 use starling_proto::peer::node_report::Exposures as WireExposures;
 
 use super::exposures::{Exposures, RouteEpoch};
-use super::sharded::Sharded;
+use crate::sharded::Sharded;
 
 /// Most units that a thread records until they are collected, about every second. Further ones are left out,
 /// whichever their arm.
@@ -93,7 +93,7 @@ mod tests {
     use starling_domain::routes::rules::Rule;
 
     use super::*;
-    use crate::test_states::{TestState, ab_test};
+    use crate::routing::test_states::{TestState, ab_test};
 
     const FIRST: NodeId = NodeId::new(1);
     const SECOND: NodeId = NodeId::new(2);

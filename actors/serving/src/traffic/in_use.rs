@@ -69,7 +69,7 @@ mod tests {
 
     use super::*;
     use crate::fault::Fault;
-    use crate::test_states::{TestState, ab_test, bandit, canary, shadowed};
+    use crate::routing::test_states::{TestState, ab_test, bandit, canary, shadowed};
     use crate::traffic::stage_traffic::stage_starts;
     use crate::traffic::{CellKey, EPOCHS_KEPT_MAX, Ledger, RequestOutcome, TrafficRecorder};
 

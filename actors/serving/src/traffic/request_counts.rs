@@ -176,12 +176,12 @@ mod tests {
     use starling_domain::{NodeId, PartsPerMillion};
 
     use super::*;
-    use crate::request::decision_parameters::ParameterMap;
+    use crate::parameters::ParameterMap;
     use crate::routing::decision_ids::DecisionIds;
     use crate::routing::router::{RouteRequest, route};
     use crate::routing::routing_table::RoutingTable;
     use crate::routing::rule_matching::Attributes;
-    use crate::test_states::{TestState, ab_test};
+    use crate::routing::test_states::{TestState, ab_test};
 
     const ANSWERED: RequestOutcome = RequestOutcome::Answered(Duration::from_millis(1));
 

@@ -11,9 +11,9 @@ use imbl::HashMap;
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry};
 use starling_domain::routes::fence::WhenCutOff;
 use starling_engine::InferError;
-use starling_engine::error::RunFault;
 use tonic::Code;
 
+use crate::fault::grpc_code;
 use crate::register_metrics::RegisterMetrics;
 use crate::routing::routing_table::{RoutedVersion, RoutingTable, VersionId};
 use crate::traffic::RequestOutcome;
@@ -72,23 +72,6 @@ pub fn code_of(error: &InferError) -> &'static str {
         Code::Cancelled => "CANCELLED",
         Code::Unimplemented => "UNIMPLEMENTED",
         _ => "INTERNAL",
-    }
-}
-
-pub(crate) fn grpc_code(error: &InferError) -> Code {
-    match error {
-        InferError::InvalidArgument(_)
-        | InferError::RefusedByModel(_)
-        | InferError::Quoted(RunFault::WrongInput | RunFault::Refused | RunFault::Declined(_), _) => {
-            Code::InvalidArgument
-        }
-        InferError::NotFound(_) => Code::NotFound,
-        InferError::Overloaded { .. } => Code::ResourceExhausted,
-        InferError::DeadlineExceeded(_) => Code::DeadlineExceeded,
-        InferError::Unavailable(_) | InferError::CutOff { .. } => Code::Unavailable,
-        InferError::Cancelled => Code::Cancelled,
-        InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => Code::Internal,
-        InferError::Unimplemented(_) => Code::Unimplemented,
     }
 }
 
@@ -232,7 +215,7 @@ mod tests {
     use prometheus::TextEncoder;
 
     use super::*;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     fn shown(registry: &Registry) -> String {
         TextEncoder::new().encode_to_string(&registry.gather()).unwrap()

@@ -107,7 +107,7 @@ mod tests {
 
     use super::*;
     use crate::fault::Fault;
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
     use crate::traffic::{RequestOutcome, TrafficRecorder};
 
     #[test]

@@ -57,7 +57,7 @@ mod tests {
     use starling_domain::models::VersionSettings;
 
     use super::*;
-    use crate::testing::{eventually, host, load};
+    use crate::versions::testing::{eventually, host, load};
 
     /// Environment variable that is set in the process that runs the test alone.
     const ALONE: &str = "STARLING_TEST_ALONE";

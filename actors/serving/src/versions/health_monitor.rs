@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 
 use super::local_versions::LocalVersions;
 use super::version_health::{HealthRules, HealthSignals};
-use crate::LoadedVersion;
 use crate::routing::routing_table::VersionId;
+use crate::versions::host::LoadedVersion;
 
 /// Time between two checks of the watched versions.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);

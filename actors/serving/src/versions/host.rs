@@ -23,13 +23,13 @@ use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelStat
 use starling_raft::cluster_node::Vital;
 
 use super::extra_instances::InstanceUse;
+use super::restore::OverflowRequest;
 use super::served_version::{ServeError, ServedVersion};
 use super::supervisor::{
     InferenceSupervisor, LoadRequest, SupervisorArguments, SupervisorMessage, VersionTable,
 };
 use super::version_actor::VersionMessage;
 use super::version_liveness::VersionLiveness;
-use crate::request::restore::OverflowRequest;
 use crate::scheduling::queue::QueueDefaults;
 use crate::timed_response::TimedResponse;
 use crate::traceparent::Traceparent;

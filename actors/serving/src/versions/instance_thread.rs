@@ -16,9 +16,9 @@ use starling_engine::session::ModelSession;
 use super::instance::{InstanceExit, InstanceLife, InstanceMessage};
 use super::served_version::ServedVersion;
 use super::warm_up::warm_up_another;
+use super::worker::{BatchWorker, StopReason};
 use crate::scheduling::queue::Parked;
 use crate::scheduling::run_slot::RunSlot;
-use crate::scheduling::worker::{BatchWorker, StopReason};
 
 /// Starts the threads of all instances of a host, on a thread of its own. A new thread inherits the priority
 /// of the one that starts it, and the copies for shadows come from a thread with the lowest. An actor would

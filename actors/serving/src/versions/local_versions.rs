@@ -8,8 +8,8 @@ use imbl::HashMap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::LoadedVersion;
 use crate::routing::routing_table::VersionId;
+use crate::versions::host::LoadedVersion;
 
 /// The list is read on every request, and changed when a version comes or goes.
 #[derive(Default)]

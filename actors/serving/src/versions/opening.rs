@@ -17,9 +17,10 @@ use starling_engine::tensor::check::CheckedRequest;
 use starling_engine::{batching::declared_batching, onnx::category_rows};
 
 use super::crashes::CrashSuspect;
+use super::lanes::Lanes;
 use super::served_version::{INSTANCES_MAX, Unbatched, VersionPlan};
 use super::warm_up::{warm_up, warm_up_another};
-use crate::scheduling::local::{Lanes, Mode, ModeInput, choose};
+use crate::scheduling::local::{Mode, ModeInput, choose};
 use crate::scheduling::run_cost::RunCost;
 
 /// A version whose first sessions are open.

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
+use super::lanes::Lanes;
 use super::request_timer::SHARED_RUN_PARAMETER;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
@@ -35,16 +36,16 @@ use super::example_input::ExampleInput;
 use super::extra_instances::ExtraInstances;
 use super::in_flight_ages::AgeBucket;
 use super::instance_thread::ThreadStarter;
+use super::restore::OverflowRequest;
 use super::version_liveness::VersionLiveness;
 use crate::queue_policy::QueuePolicy;
-use crate::request::restore::OverflowRequest;
-use crate::scheduling::local::{Lanes, UsualSize};
+use crate::scheduling::local::UsualSize;
 use crate::scheduling::queue::{
     Arrival, ArrivalKind, BatchLimits, COPY_CLASS, QueueDefaults, QueueRules, QueuedRequest, RequestQueue,
 };
+use crate::scheduling::run_cost::TimingScope;
 use crate::scheduling::run_cost::{MAX_BATCH_MAX, RunCost};
 use crate::scheduling::wait_estimator::Parallelism;
-use crate::scheduling::worker::TimingScope;
 use crate::timed_response::TimedResponse;
 use crate::traceparent::Traceparent;
 use crate::traffic::metrics::VersionMetrics;

@@ -16,10 +16,11 @@ use super::golden_requests;
 use super::host::LoadedVersion;
 use super::instance::{InstanceActor, InstanceArguments, InstanceExit, InstanceLife, InstanceMessage};
 use super::instance_failures::DeviceFailures;
+use super::lanes::Lanes;
 use super::opening::{Opened, kind_of, open_for_lane, open_on_any};
 use super::served_version::{ServedVersion, VersionPlan};
 use super::supervisor::SupervisorMessage;
-use crate::scheduling::local::{LOOK_EVERY, Lanes, Mode};
+use crate::scheduling::local::{LOOK_EVERY, Mode};
 use crate::traffic::metrics::InferenceMetrics;
 
 /// Delay of the first restart. Each further restart waits twice as long as the one before, until an instance

@@ -1,5 +1,5 @@
 use super::*;
-use crate::test_states::TestState;
+use crate::routing::test_states::TestState;
 
 /// A leader's view of three nodes and a fenced route.
 struct Leader {

@@ -23,8 +23,8 @@ use super::client::DirectClient;
 use super::{CloseReason, REQUEST_BYTES_MAX, serve};
 use crate::peers::forward::Forwarded;
 use crate::routing::routing_table::{RoutedVersion, VersionId};
-use crate::test_states::routed_version;
-use crate::testing::{PATIENCE, eventually};
+use crate::routing::test_states::routed_version;
+use crate::versions::testing::{PATIENCE, eventually};
 
 const ASKED: u64 = 8;
 

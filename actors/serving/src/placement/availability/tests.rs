@@ -4,7 +4,7 @@ use starling_domain::{Command, MemberCommand};
 
 use super::*;
 use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
-use crate::test_states::{TestState, canary};
+use crate::routing::test_states::{TestState, canary};
 
 const OLD: Ordinal = Ordinal::new(1);
 const LIVE: Ordinal = Ordinal::new(2);

@@ -9,7 +9,7 @@ use starling_domain::{Command, ModelCommand, Version};
 use super::*;
 use crate::placement::footprint::{binding_footprint, peak_bytes};
 use crate::placement::rank::{Rank, rank, turns};
-use crate::test_states::TestState;
+use crate::routing::test_states::TestState;
 
 #[test]
 fn the_default_leaves_room_for_the_node_itself() {

@@ -9,11 +9,11 @@ use starling_timing::Backoff;
 use tokio::time::Instant;
 
 use super::{LOOK_AGAIN, Ticket};
-use crate::LoadedVersion;
 use crate::placement::placement_plan::{LoadOrder, LocalPhase};
 use crate::placement::rank::Turn;
 use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
 use crate::routing::routing_table::VersionId;
+use crate::versions::host::LoadedVersion;
 
 const RETRY_WAIT_MIN: Duration = Duration::from_secs(1);
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);

@@ -80,7 +80,7 @@ impl Work {
 impl PlacementFollower {
     /// Decides about a load, and begins the unloads that make room for it.
     pub(super) fn admit(&self, work: &mut Work, input: &PlacementInput<'_>, order: &LoadOrder) -> Admission {
-        let (budget, needed) = (self.config.model_memory, work.footprint_of(order).while_loading());
+        let (budget, needed) = (self.model_memory, work.footprint_of(order).while_loading());
         if !has_budget(input) {
             return Admission::Start;
         }
@@ -135,7 +135,7 @@ impl PlacementFollower {
                 _ => {}
             }
         }
-        let (budget, own) = (self.config.model_memory.bytes, size(own, work.measured_bytes(name, id)));
+        let (budget, own) = (self.model_memory.bytes, size(own, work.measured_bytes(name, id)));
         let fixed = claim(budget, residents, waiting, (turn, own)).err()?;
         let [needed, fixed, all] = [own.while_loading(), fixed, budget].map(|bytes| bytes.div_ceil(1 << 20));
         let reason = format!(
@@ -152,7 +152,7 @@ impl PlacementFollower {
     pub(super) fn refuse_oversized_pushes(&self, work: &mut Work, input: &PlacementInput<'_>) {
         for (name, id) in std::mem::take(&mut work.just_loaded) {
             let turn = work.entry(&name, id).map(|entry| entry.turn).filter(|turn| turn.rank == Rank::Pushed);
-            let turn = turn.filter(|_| self.config.model_memory.is_strict && has_budget(input));
+            let turn = turn.filter(|_| self.model_memory.is_strict && has_budget(input));
             if let Some(failure) = turn.and_then(|turn| self.lack_of_room(work, input, &name, id, turn)) {
                 self.unload_for_room(work, input, &name, id, Done::Load(Err(failure)));
             }
@@ -161,7 +161,7 @@ impl PlacementFollower {
 
     /// Unloads the versions that may give way if others have turned out larger than expected, or have grown.
     pub(super) fn return_to_budget(&self, work: &mut Work, input: &PlacementInput<'_>) {
-        let budget = self.config.model_memory.bytes;
+        let budget = self.model_memory.bytes;
         if work.memory.total() > budget
             && has_budget(input)
             && let Room::After(unloads) = make_room(budget, 0, &self.held(work, input))

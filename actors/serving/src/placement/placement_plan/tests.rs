@@ -8,7 +8,7 @@ use super::*;
 use crate::placement::model_changes::ModelChanges;
 use crate::placement::nodes::candidates;
 use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
-use crate::test_states::{TestState, canary};
+use crate::routing::test_states::{TestState, canary};
 
 const LOADED: LocalPhase = LocalPhase::Loaded { is_recent: false };
 

@@ -10,9 +10,9 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use super::super::router::{RouteRequest, Routed, route};
 use super::super::routing_table::RoutingTable;
 use super::*;
-use crate::ParameterMap;
+use crate::parameters::ParameterMap;
 use crate::routing::decision_ids::DecisionIds;
-use crate::test_states::{TestState, shadowed};
+use crate::routing::test_states::{TestState, shadowed};
 
 fn ppm(number: u32) -> PartsPerMillion {
     PartsPerMillion::new(number).unwrap()

@@ -12,7 +12,7 @@ const LONG: Duration = Duration::from_millis(80);
 
 /// The run that was last seen on one core.
 #[derive(Debug, Default)]
-pub(super) struct LongRuns {
+pub(crate) struct LongRuns {
     seen: Option<Observation>,
 }
 
@@ -24,7 +24,7 @@ struct Observation {
 }
 
 impl LongRuns {
-    pub(super) fn evaluate(&mut self, running_since: Option<Instant>, now: Instant) -> bool {
+    pub(crate) fn evaluate(&mut self, running_since: Option<Instant>, now: Instant) -> bool {
         let Some(run) = running_since else {
             self.seen = None;
             return false;

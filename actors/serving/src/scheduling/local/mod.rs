@@ -3,17 +3,14 @@
 //!
 //! They complement the dedicated instances of a version and never replace them. The ordinary queue takes
 //! every request that a core cannot run, because its session is being replaced, a run had to be ended, or the
-//! request came on another thread.
+//! request came on another thread. The sessions of the cores are in `versions/lanes.rs`.
 
 pub mod core;
-mod lane;
-mod lanes;
 mod long_runs;
 mod mode;
 pub mod reply_queues;
 mod usual_size;
 
-pub(crate) use lanes::Lanes;
-pub(crate) use long_runs::LOOK_EVERY;
+pub(crate) use long_runs::{LOOK_EVERY, LongRuns};
 pub(crate) use mode::{Mode, ModeInput, choose};
 pub(crate) use usual_size::UsualSize;

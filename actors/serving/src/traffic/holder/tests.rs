@@ -4,7 +4,7 @@ use starling_domain::Ordinal;
 use super::*;
 use crate::fault::Fault;
 use crate::routing::routing_table::VersionId;
-use crate::test_states::TestState;
+use crate::routing::test_states::TestState;
 use crate::traffic::ledgers::Ledgers;
 use crate::traffic::windows::WINDOWS;
 use crate::traffic::{CellKey, RequestOutcome, TrafficRecorder};

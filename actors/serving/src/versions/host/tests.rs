@@ -17,8 +17,8 @@ mod shapes;
 mod threads;
 
 use super::*;
-use crate::testing::{eventually, fp32_values, int64_bytes, raw_request};
 use crate::timed_response::TimedResponse;
+use crate::versions::testing::{eventually, fp32_values, int64_bytes, raw_request};
 
 /// Creates a request to `slow_loop`, which takes about 4 µs per trip.
 fn slow(trips: i64) -> ModelInferRequest {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use starling_proto::peer::{FieldCounts, RecentFieldsRequest, RecentFieldsResponse};
 use starling_raft::test_speedup::speedup;
-use starling_serving::request::recent_fields::RECENT_FIELDS_WINDOW;
+use starling_serving::request_schema::recent_fields::RECENT_FIELDS_WINDOW;
 use tonic::Status;
 
 use super::other_nodes::{OtherNode, query_all};

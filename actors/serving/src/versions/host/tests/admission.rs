@@ -6,7 +6,7 @@ use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use super::*;
-use crate::testing::{host, load};
+use crate::versions::testing::{host, load};
 
 const HALF_A_SECOND: i64 = 120_000;
 

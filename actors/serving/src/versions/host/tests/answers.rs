@@ -6,7 +6,7 @@ use starling_engine::InferError;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::{InferTensorContents, ModelInferRequest, ModelInferResponse};
 
-use crate::testing::{
+use crate::versions::testing::{
     fp32_bytes, fp32_values, host, host_for_a_core, int64_bytes, int64_values, load, on_a_core, raw_request,
 };
 

@@ -5,10 +5,10 @@ use starling_domain::models::InstanceMode;
 
 use super::*;
 use crate::scheduling::local::core::ReadRequest;
-use crate::testing::{
+use crate::timed_response::TimedResponse;
+use crate::versions::testing::{
     eventually, fp32_bytes, host, host_for_a_core, inspect, key, load, model_file, on_a_core,
 };
-use crate::timed_response::TimedResponse;
 
 const WAIT_FOR_OTHERS: u64 = 200_000;
 

@@ -4,7 +4,7 @@ use futures::future::join_all;
 use starling_domain::models::InstanceMode;
 
 use super::*;
-use crate::testing::{PATIENCE, fp32_bytes, host, host_for_a_core, load};
+use crate::versions::testing::{PATIENCE, fp32_bytes, host, host_for_a_core, load};
 
 fn one_at_a_time() -> VersionSettings {
     VersionSettings { instances: 1, batching_disabled: true, ..VersionSettings::default() }

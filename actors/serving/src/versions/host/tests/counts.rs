@@ -1,7 +1,7 @@
 //! Tests that statistics and metrics report what happened, and add up.
 
 use super::*;
-use crate::testing::{fp32_bytes, key, load, runtime};
+use crate::versions::testing::{fp32_bytes, key, load, runtime};
 
 #[tokio::test]
 async fn statistics_add_up() {

@@ -1,7 +1,7 @@
 //! Tests that loading, unloading and shutting down lose no accepted request.
 
 use super::*;
-use crate::testing::{host, inspect, key, load, model_file};
+use crate::versions::testing::{host, inspect, key, load, model_file};
 
 const A_FIFTH_OF_A_SECOND: i64 = 50_000;
 

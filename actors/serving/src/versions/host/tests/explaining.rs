@@ -4,7 +4,7 @@ use starling_domain::models::InstanceMode;
 use starling_engine::explanations::{Attribution, Explainer, FactorOptions, Scale};
 
 use super::*;
-use crate::testing::{PATIENCE, host, host_for_a_core, load};
+use crate::versions::testing::{PATIENCE, host, host_for_a_core, load};
 
 /// Explains requests to `slow_loop` against one that makes 20 trips.
 async fn explainer(version: &LoadedVersion) -> Arc<Explainer> {

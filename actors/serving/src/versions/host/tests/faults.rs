@@ -5,8 +5,8 @@ use futures::future::join_all;
 use starling_domain::models::InstanceMode;
 
 use super::*;
-use crate::scheduling::worker::PANICKING_ID;
-use crate::testing::{PATIENCE, fp32_bytes, host, inspect, key, load, model_file, runtime};
+use crate::versions::testing::{PATIENCE, fp32_bytes, host, inspect, key, load, model_file, runtime};
+use crate::versions::worker::PANICKING_ID;
 
 const A_FIFTH_OF_A_SECOND: i64 = 50_000;
 

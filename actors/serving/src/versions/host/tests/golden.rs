@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::json;
 
 use super::*;
-use crate::testing::{host, inspect, key, model_file};
+use crate::versions::testing::{host, inspect, key, model_file};
 
 const DIFFERENCE: &str = "golden sample 'ones.json' is not reproduced: output 'y' differs in 1 of 8 elements, most at [0, 2]: expected 3.5, got 3, an error of 5e-1; allowed are rtol 1e-5 and atol 0e0";
 

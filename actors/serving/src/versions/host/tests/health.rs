@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::routing::routing_table::VersionId;
-use crate::scheduling::worker::PANICKING_ID;
-use crate::testing::{PATIENCE, host, load};
 use crate::versions::health_monitor;
 use crate::versions::local_versions::LocalVersions;
+use crate::versions::testing::{PATIENCE, host, load};
+use crate::versions::worker::PANICKING_ID;
 
 fn short_runs() -> VersionSettings {
     VersionSettings { max_run_time_millis: 200, batching_disabled: true, ..VersionSettings::default() }

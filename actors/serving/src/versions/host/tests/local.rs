@@ -6,12 +6,12 @@ use starling_domain::models::InstanceMode;
 use starling_engine::error::Overload;
 
 use super::*;
-use crate::scheduling::worker::PANICKING_ID;
-use crate::testing::{
+use crate::timed_response::TimedResponse;
+use crate::versions::testing::{
     PATIENCE, fp32_bytes, host, host_for_a_core, host_for_cores, inspect, int64_values, key, load,
     model_file, on_a_core, on_core,
 };
-use crate::timed_response::TimedResponse;
+use crate::versions::worker::PANICKING_ID;
 
 fn local() -> VersionSettings {
     VersionSettings { mode: InstanceMode::Local, max_batch: 8, ..VersionSettings::default() }

@@ -3,7 +3,7 @@
 use starling_domain::models::{InstanceMode, Oversize};
 
 use super::*;
-use crate::testing::{PATIENCE, fp32_bytes, host, int64_values, key, load};
+use crate::versions::testing::{PATIENCE, fp32_bytes, host, int64_values, key, load};
 
 fn four_rows_a_run() -> VersionSettings {
     VersionSettings { max_batch: 4, ..VersionSettings::default() }

@@ -5,7 +5,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::faults::restarts;
 use super::shapes::with_input;
 use super::*;
-use crate::testing::{PATIENCE, int64_values, key, python_model, runtime_with_python};
+use crate::versions::testing::{PATIENCE, int64_values, key, python_model, runtime_with_python};
 
 /// Answers with the number of its process. The first process that sees a negative number dies, and each that
 /// sees 0. A run with 7 lasts until `MARK` exists, which is a path.

@@ -9,8 +9,8 @@ use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
 use super::spawn_infer;
-use crate::LoadedVersion;
-use crate::testing::{fp32_bytes, fp32_values, host, int64_values, load, raw_request};
+use crate::versions::host::LoadedVersion;
+use crate::versions::testing::{fp32_bytes, fp32_values, host, int64_values, load, raw_request};
 
 async fn answer(model: &str, request: ModelInferRequest) -> ModelInferResponse {
     let host = host().await;
@@ -194,9 +194,9 @@ async fn what_only_the_run_knows_and_what_needs_no_input_is_answered() {
 #[tokio::test]
 async fn a_model_of_several_files_computes_with_the_data_of_all() {
     let host = host().await;
-    let folder = crate::testing::model_file("external/model").parent().unwrap().to_owned();
-    let signature = std::sync::Arc::new(crate::testing::inspect(&folder).unwrap());
-    let key = crate::testing::key("external");
+    let folder = crate::versions::testing::model_file("external/model").parent().unwrap().to_owned();
+    let signature = std::sync::Arc::new(crate::versions::testing::inspect(&folder).unwrap());
+    let key = crate::versions::testing::key("external");
     let version = host.load(key, folder, signature, VersionSettings::default()).await.unwrap();
     let answer =
         version.infer(raw_request("x", "FP32", &[1, 2], fp32_bytes(&[1.0, 10.0])), None).await.unwrap();

@@ -8,7 +8,7 @@ use starling_domain::models::InstanceMode;
 
 use super::faults::restarts;
 use super::*;
-use crate::testing::{fp32_bytes, host, inspect, key, load, model_file, runtime};
+use crate::versions::testing::{fp32_bytes, host, inspect, key, load, model_file, runtime};
 
 async fn load_as(host: &VersionHost, name: &str, settings: VersionSettings) -> Arc<LoadedVersion> {
     let file = model_file("matmul");

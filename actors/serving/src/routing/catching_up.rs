@@ -7,7 +7,7 @@ use std::time::Duration;
 use starling_raft::consensus::Consensus;
 use tokio::sync::watch;
 
-use crate::routing::routing_feed::RoutingFeed;
+use super::routing_feed::RoutingFeed;
 
 /// Limits the delay if a leader dies while it is asked.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,12 +7,12 @@ use std::time::Duration;
 use starling_engine::InferError;
 use starling_engine::session::ModelSession;
 
-use super::core;
 use super::lane::Lane;
+use super::served_version::ServedVersion;
+use crate::scheduling::local::core;
 use crate::scheduling::queue::{Arrival, QueueRules};
 use crate::scheduling::watch_signal::WatchSignal;
 use crate::timed_response::TimedResponse;
-use crate::versions::served_version::ServedVersion;
 
 /// After this many broken sessions a version no longer runs on the cores.
 const BROKEN_SESSIONS_MAX: u32 = 6;

@@ -94,7 +94,7 @@ mod tests {
     use starling_proto::inference::InferTensorContents;
 
     use super::*;
-    use crate::testing::raw_request;
+    use crate::versions::testing::raw_request;
 
     fn signature() -> Signature {
         let spec = |name: &str, optional| TensorSpec {

@@ -14,14 +14,15 @@ use starling_engine::InferError;
 use starling_engine::runtime::panic_text;
 use starling_engine::session::ModelSession;
 
-use super::core;
 use super::lanes::SlowRuns;
-use super::long_runs::LongRuns;
+use super::served_version::ServedVersion;
+use super::worker::{BatchOutcome, BatchWorker};
+use crate::scheduling::local::LongRuns;
+use crate::scheduling::local::core;
 use crate::scheduling::queue::{Arrival, QueueRules, QueuedRequest, RequestQueue};
+use crate::scheduling::run_cost::TimingScope;
 use crate::scheduling::run_slot::RunSlot;
-use crate::scheduling::worker::{BatchOutcome, BatchWorker, TimingScope};
 use crate::timed_response::TimedResponse;
-use crate::versions::served_version::ServedVersion;
 
 pub(crate) struct Lane {
     pub(super) queue: RequestQueue,

@@ -11,9 +11,9 @@ use starling_engine::InferError;
 use starling_engine::batching::oversize::{SplitRequest, join, part_rows};
 use starling_engine::tensor::check::CheckedRequest;
 
+use super::served_version::ServedVersion;
 use crate::scheduling::queue::{Arrival, ArrivalKind};
 use crate::timed_response::TimedResponse;
-use crate::versions::served_version::ServedVersion;
 
 /// Number of parts of one request that wait or run at once, per instance. The next part is ready when one
 /// ends, yet a single request does not fill the queue.

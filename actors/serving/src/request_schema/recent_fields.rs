@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::peer::{FieldCounts, RecentFieldsResponse};
 
-use crate::request_schema::RequestSchema;
-use crate::traffic::sharded::Sharded;
+use super::RequestSchema;
+use crate::sharded::Sharded;
 
 /// Longest time for which counts are kept.
 pub const RECENT_FIELDS_WINDOW: Duration = Duration::from_secs(60);

@@ -9,8 +9,8 @@ use starling_domain::State;
 use starling_tensors::stored_values::text_of;
 use starling_timing::duration;
 
+use super::declared::spec;
 use super::key_template::KeyTemplate;
-use crate::request_schema::declared::spec;
 
 pub const LOOKUP_KIND: &str = "Lookup";
 /// Kind of the document that holds the `inputs` of the model with the same name.

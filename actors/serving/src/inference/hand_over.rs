@@ -7,11 +7,11 @@ use starling_domain::placement::IDLE_SINCE;
 use starling_domain::{ModelName, NodeId, State};
 use starling_raft::health::ClusterHealth;
 
-use super::assignment::Assignments;
-use super::nodes::candidates;
-use super::placement_plan::wanted_versions;
-use super::readiness_view::ReadinessView;
-use crate::Inference;
+use crate::placement::assignment::Assignments;
+use crate::placement::nodes::candidates;
+use crate::placement::placement_plan::wanted_versions;
+use crate::placement::readiness_view::ReadinessView;
+use crate::request::serve::Inference;
 use crate::routing::routing_table::VersionId;
 
 impl Inference {
@@ -102,7 +102,7 @@ mod tests {
 
     use super::*;
     use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
-    use crate::test_states::TestState;
+    use crate::routing::test_states::TestState;
 
     #[test]
     fn a_stopping_node_waits_only_while_another_node_can_take_its_version() {

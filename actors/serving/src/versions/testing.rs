@@ -1,6 +1,6 @@
 //! Helpers for the tests of this crate: those of the engine, and hosts that run the small models.
 
-#[path = "../../../libs/engine/src/testing.rs"]
+#[path = "../../../../libs/engine/src/testing.rs"]
 #[allow(dead_code)]
 mod models;
 
@@ -10,7 +10,7 @@ use starling_domain::models::VersionSettings;
 
 pub(crate) use self::models::*;
 use crate::scheduling::queue::QueueDefaults;
-use crate::{LoadedVersion, VersionHost};
+use crate::versions::host::{LoadedVersion, VersionHost};
 
 /// A host with a separate registry.
 pub(crate) async fn host() -> VersionHost {
@@ -42,7 +42,7 @@ pub(crate) async fn on_core<T: Send + 'static>(
 ) -> T {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
-        super::scheduling::local::core::enter(index);
+        crate::scheduling::local::core::enter(index);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let _ = sender.send(runtime.block_on(future));
     });

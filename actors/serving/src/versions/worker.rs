@@ -16,12 +16,13 @@ use starling_engine::tensor::check::CheckedRequest;
 use starling_engine::tensor::respond::respond;
 use starling_proto::inference::ModelInferResponse;
 
-use super::local::reply_queues::RunReplies;
-use super::queue::{ArrivalKind, QueuedRequest, TakeResult};
-use super::run_slot::RunSlot;
+use super::served_version::ServedVersion;
+use crate::scheduling::local::reply_queues::RunReplies;
+use crate::scheduling::queue::{ArrivalKind, QueuedRequest, TakeResult};
+use crate::scheduling::run_cost::TimingScope;
+use crate::scheduling::run_slot::RunSlot;
 use crate::timed_response::TimedResponse;
 use crate::traffic::run_statistics::Phases;
-use crate::versions::served_version::ServedVersion;
 
 /// Time without a request after which an instance gives up its thread.
 const IDLE_MAX: Duration = Duration::from_secs(1);
@@ -53,18 +54,6 @@ pub(crate) enum BatchOutcome {
     /// The slot was closed during the run, or is closed by the end of the instance. The closer has the
     /// requests.
     Closed,
-}
-
-/// The runs that a measured time applies to.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum TimingScope {
-    /// Runs of this many rows.
-    Rows(usize),
-    /// Runs of this many rows take at least this time. The run may have been ended early, because no caller
-    /// waited for it any more.
-    AtLeast(usize),
-    /// No other runs: the generated input of a probe does not show how long requests take.
-    Nothing,
 }
 
 /// Requests that ran together, and the outcome.

@@ -21,7 +21,7 @@ use starling_domain::{
 };
 use uuid::Uuid;
 
-use super::routing::routing_table::{RoutedVersion, RoutingTable};
+use crate::routing::routing_table::{RoutedVersion, RoutingTable};
 
 /// A state and the index of its last entry. The default is a cluster that was just founded (entry 1).
 #[derive(Debug, Clone)]

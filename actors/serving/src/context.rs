@@ -1,6 +1,6 @@
 //! Facts about a request besides its tensors.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use http::HeaderMap;
 use starling_domain::Principal;
@@ -54,5 +54,13 @@ impl RequestContext<'_> {
     pub(crate) fn trace(&self) -> Option<Traceparent> {
         let of_caller = || Traceparent::read(self.metadata?.get("traceparent")?.to_str().ok()?);
         self.traced.map(OpenSpan::traceparent).or_else(of_caller)
+    }
+}
+
+/// The time until the deadline, but no more than `longest`.
+pub(crate) fn bounded_by(deadline: Option<Instant>, longest: Duration) -> Duration {
+    match deadline {
+        Some(deadline) => longest.min(deadline.saturating_duration_since(Instant::now())),
+        None => longest,
     }
 }

@@ -1,0 +1,3 @@
+//! Starts and stops inference.
+
+mod hand_over;
