@@ -256,6 +256,7 @@ lint: lint-sources ## Run every lint of `make test`: rustfmt, clippy, cargo-deny
 lint-sources: build-programs deny
 	cargo fmt --all --check
 	python3 tools/unify_features.py --check
+	python3 tools/count_string_errors.py
 	tools/lint-python.sh
 
 .PHONY: deny

@@ -1,6 +1,7 @@
 """`InferRows` gives each row what `InferAll` gives it alone: in a canary, with lookups, and through a second node."""
 
 import collections
+import itertools
 import json
 import os
 import random
@@ -9,6 +10,7 @@ import struct
 import sys
 import tempfile
 import unittest
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -22,6 +24,10 @@ from node import Node, eventually, listed
 
 ROWS = 300
 SERVICE = "starling.messages.v1.Messages"
+INTERNAL = dict.fromkeys(
+    ("starling_shared_run", "starling_repeated", "starling_defaults", "starling_default_rows"), "1"
+)
+INTERNAL |= {"starling_from_feast": '["age"]', "starling_resolved_cells": '{"age": {"1": null}}'}
 
 
 def add_input(request, name, datatype, values):
@@ -29,8 +35,10 @@ def add_input(request, name, datatype, values):
     request.raw_input_contents.append(struct.pack(f"<{len(values)}{'f' if datatype == 'FP32' else 'q'}", *values))
 
 
-def request_of(request, rows):
+def request_of(request, rows, parameters=None):
     request.model_name = "m"
+    for name, text in (parameters or {}).items():
+        request.parameters[name].string_param = text
     add_input(request, "age", "FP32", [row["age"] for row in rows])
     add_input(request, "id", "INT64", [row["id"] for row in rows])
 
@@ -45,14 +53,48 @@ def outcome(answer, place=0, decision=None, defaults=None):
     return (score, text("starling_version"), response.model_version, defaults), decision or text("starling_decision")
 
 
-def call(node, name, fill):
+def call(node, name, fill, service_name=SERVICE):
     with grpc.insecure_channel(node.grpc) as channel:
-        service = descriptor_pool.DescriptorPool(ProtoReflectionDescriptorDatabase(channel)).FindServiceByName(SERVICE)
-        method = service.FindMethodByName(name)
+        pool = descriptor_pool.DescriptorPool(ProtoReflectionDescriptorDatabase(channel))
+        method = pool.FindServiceByName(service_name).FindMethodByName(name)
         request, response = map(message_factory.GetMessageClass, (method.input_type, method.output_type))
         fill(message := request())
-        stub = channel.unary_stream(f"/{SERVICE}/{name}", request.SerializeToString, response.FromString)
+        stub = channel.unary_stream(f"/{service_name}/{name}", request.SerializeToString, response.FromString)
         return list(stub(message, timeout=120))
+
+
+class InternalParameters(unittest.TestCase):
+    def test_they_change_neither_the_statistics_nor_the_log(self):
+        nodes = [Node()]
+        self.addCleanup(nodes[0].stop)
+        nodes.append(Node("--join", nodes[0].peer))
+        self.addCleanup(nodes[1].stop)
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        (folder / "v1.onnx").write_bytes(sum_of("age"))
+        versions = {"v1": {"artifact": folder / "v1.onnx", "batching": {"maxBatch": 16}}}
+        spec = {"versions": versions, "capture": {}, "keep": ["id"], "placement": {"replicas": 1}}
+        nodes[0].apply("Model", "m", spec)
+        rows = [{"age": number, "id": number} for number in range(7)]
+
+        def counted():
+            answers = [json.loads(node.ask("GET", "/v2/models/m/stats")[2]) for node in nodes]
+            return sum(it["inference_stats"]["success"]["count"] for one in answers for it in one["model_stats"])
+
+        # One of the nodes forwards.
+        for node, parameters in itertools.product(nodes, ({}, INTERNAL)):
+            before, own = counted(), parameters | {"channel": "web"}
+            inputs = [
+                {"name": "age", "datatype": "FP32", "shape": [7], "data": list(range(7)), "parameters": parameters}
+            ]
+            self.assertEqual(node.infer("m", {"inputs": inputs, "parameters": own})[0], 200)
+            call(node, "ModelInfer", partial(request_of, rows=rows, parameters=own), "inference.GRPCInferenceService")
+            self.assertEqual(counted() - before, 2)
+            call(node, "InferRows", lambda it, own=own: (request_of(it.request, rows, own), it.keys.extend([""] * 7)))
+            self.assertEqual(counted() - before, 2 + 7)
+        sql = "SELECT inputs.age AS age, parameters FROM m"
+        logged = eventually("all rows are logged", lambda: len(it := nodes[0].query(sql)) == 4 * 3 * 7 and it, 120)
+        self.assertEqual(collections.Counter(row["age"] for row in logged), dict.fromkeys(range(7), 4 * 3))
+        self.assertEqual({json.dumps(row["parameters"]) for row in logged}, {'{"channel": "web"}'})
 
 
 class LatencyGate(unittest.TestCase):
@@ -108,18 +150,22 @@ class InferRows(unittest.TestCase):
         self.first.apply("Rollout", "r", {"model": "m", "to": "v2", "strategy": {"canary": {"steps": steps}}})
         self.second.run("rollout", "status", "r")
 
-    def ask(self, node, rows):
+    def ask(self, node, rows, change=lambda request: None):
         """The outcomes of the rows by both calls, and the number of responses of `InferRows`."""
 
         def one_by_one(message):
             for row in rows:
                 request_of(request := message.requests.add(), [row])
                 request.parameters["routing_key"].string_param = row["key"]
+                change(request)
+
+        def all_at_once(message):
+            request_of(message.request, rows)
+            message.keys.extend(row["key"] for row in rows)
+            change(message.request)
 
         alone = [outcome(answer) for part in call(node, "InferAll", one_by_one) for answer in part.answers]
-        parts = call(
-            node, "InferRows", lambda it: (request_of(it.request, rows), it.keys.extend(r["key"] for r in rows))
-        )
+        parts = call(node, "InferRows", all_at_once)
         together = {}
         for part in parts:
             for place, row in enumerate(part.rows):
@@ -152,6 +198,30 @@ class InferRows(unittest.TestCase):
             self.assertEqual(
                 [found[it] for it in ("score", "version", "age", "id")], [score, version, row["age"], row["id"]]
             )
+
+    def test_with_any_feature_the_rows_are_answered_counted_and_logged_as_they_are_alone(self):
+        rows = [{"id": number % 42, "age": number, "key": f"k{number}"} for number in range(60)]
+        eventually("it knows where both versions are", lambda: self.knows(self.first) and self.knows(self.second))
+        self.first.apply("Ranking", "m", {"items": "id", "top": 1})
+        features = {
+            "ranking": lambda request: None,
+            "listed outputs": lambda request: [request.outputs.add(name=name) for name in ("score", "id")],
+            "explanation": lambda request: setattr(request.parameters["factors"], "int64_param", 2),
+            "own parameter": lambda request: setattr(request.parameters["channel"], "string_param", "web"),
+        }
+        pairs = []
+        for (name, change), node in zip(features.items(), itertools.cycle((self.first, self.second))):
+            alone, together, _ = self.ask(node, rows, change)
+            self.assertEqual([written for written, _ in together], [written for written, _ in alone], name)
+            pairs += [(one, other) for (_, one), (_, other) in zip(alone, together, strict=True) if one]
+        self.assertGreater(len(pairs), 50 * len(features))
+        metrics = "".join(node.ask("GET", "/metrics", port="metrics")[2].decode() for node in (self.first, self.second))
+        counted = sum(map(int, re.findall(r'(?m)^starling_inference_requests_total.*code="OK".* (\d+)$', metrics)))
+        self.assertEqual(counted, 2 * len(pairs))
+        sql = "SELECT decision, version, arm, propensity, parameters, inputs, outputs, kept FROM m WHERE outcome = 'OK'"
+        found = eventually("all rows are logged", lambda: len(it := self.first.query(sql)) == counted and it, 120)
+        logged = {row.pop("decision"): row for row in found}
+        self.assertEqual([logged[one] for one, _ in pairs], [logged[other] for _, other in pairs])
 
     def knows(self, node):
         return all(

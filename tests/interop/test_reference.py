@@ -8,8 +8,8 @@ import unittest
 from node import BINARY, ROOT
 
 REFERENCE = ROOT / "docs/reference"
-# Files that use Prometheus and also have strings that look like metrics: names of request and response parameters.
-NOT_METRICS = {"starling_count_with", "starling_quiet"}
+# The names of a Python package, a table, two columns and an option of protobuf.
+NO_PARAMETERS = {"starling_runner", "starling_runs", "starling_parameters", "starling_replayed_row", "starling_default"}
 
 
 def words_in_code(*pages):
@@ -29,7 +29,7 @@ def metrics_in_source():
     # Triton's counters are written as text, from a table of their suffixes.
     triton = (ROOT / "node/server/src/servers/metrics/triton_names.rs").read_text().split("\nmod tests {")[0]
     names.update(f"nv_inference_{suffix}" for suffix in re.findall(r'\("([a-z_]+)", "[A-Z]', triton))
-    return names - NOT_METRICS
+    return names
 
 
 def fields_in(schema):
@@ -43,6 +43,16 @@ def fields_in(schema):
 
 
 class Reference(unittest.TestCase):
+    def test_the_table_of_reserved_parameters_has_every_constant(self):
+        table = (ROOT / "actors/serving/src/parameters.rs").read_text()
+        sources = (path for folder in ("actors", "libs", "node") for path in (ROOT / folder).rglob("*.rs"))
+        constants = re.findall(
+            r'const (\w+): &str = "((?:starling|mlflow)_\w+)"', "".join(path.read_text() for path in sources)
+        )
+        self.assertIn(("NULL_PARAMETER", "starling_null"), constants)
+        lacking = {name for constant, name in constants if f'"{name}"' not in table and constant not in table}
+        self.assertEqual({name for name in lacking if not name.endswith("_total")}, NO_PARAMETERS)
+
     def test_the_metrics_page_lists_exactly_the_metrics_that_the_source_defines(self):
         listed = {word for word in words_in_code("metrics.md") if re.fullmatch(r"(starling|nv)_\w*[a-z]", word)}
         self.assertEqual(listed, metrics_in_source())

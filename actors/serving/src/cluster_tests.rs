@@ -272,18 +272,7 @@ fn request(model: &str) -> ModelInferRequest {
 }
 
 fn context() -> RequestContext<'static> {
-    RequestContext {
-        principal: Principal::local(),
-        deadline: Some(Instant::now() + PATIENCE),
-        routing_key: None,
-        min_epoch: None,
-        quiet: false,
-        arrived: Instant::now(),
-        metadata: None,
-        traced: None,
-        request_id: "",
-        has_joined_columns: false,
-    }
+    RequestContext { deadline: Some(Instant::now() + PATIENCE), ..RequestContext::new(Principal::local()) }
 }
 
 fn said(response: &ModelInferResponse, name: &str) -> ParameterChoice {

@@ -1,5 +1,6 @@
-//! Facts about a request besides its tensors.
+//! The facts about a request besides its tensors: from its entry to the stages, and from there to a version.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::HeaderMap;
@@ -25,7 +26,7 @@ impl RoutingKey {
     }
 }
 
-/// Facts about a request besides its tensors.
+/// The facts that the entry has found. No later code reads them from the request's parameters.
 #[derive(Debug, Clone)]
 pub struct RequestContext<'a> {
     pub principal: Principal,
@@ -45,15 +46,101 @@ pub struct RequestContext<'a> {
     pub traced: Option<&'a OpenSpan>,
     /// The id that the caller gets in the header `x-request-id`; empty if the request has no such caller.
     pub request_id: &'a str,
-    /// Whether the caller sent all fields by name, and the node joined them into the request's matrix.
+    /// The request is counted and logged with this group, and its caller retries it. `None` to count it at once.
+    pub group: Option<Arc<str>>,
+    /// A request of a group gets its defaults while a store fails, and does not wait.
+    pub defaults_in_outage: bool,
+    /// `None` if `starling_rank` is neither true nor false, which only a model with a ranking refuses.
+    pub is_ranked: Option<bool>,
+    /// The value of [`crate::parameters::MAPPED`].
+    pub mapped: Option<Arc<str>>,
+    /// The node tries a version with this request, which brings every input and is not ranked.
+    pub is_own: bool,
+    pub as_sent: AsSent,
+}
+
+/// The facts that the reader of a request knew, and that its tensors do not show.
+#[derive(Debug, Clone, Default)]
+pub struct AsSent {
+    /// The caller sent all fields by name, and the node joined them into the request's matrix.
     pub has_joined_columns: bool,
 }
 
 impl RequestContext<'_> {
-    /// The request's own span if it is traced here, or else the caller's.
-    pub(crate) fn trace(&self) -> Option<Traceparent> {
-        let of_caller = || Traceparent::read(self.metadata?.get("traceparent")?.to_str().ok()?);
-        self.traced.map(OpenSpan::traceparent).or_else(of_caller)
+    /// The context of a request without headers and parameters that arrives now.
+    pub fn new(principal: Principal) -> Self {
+        Self {
+            principal,
+            deadline: None,
+            routing_key: None,
+            min_epoch: None,
+            quiet: false,
+            arrived: Instant::now(),
+            metadata: None,
+            traced: None,
+            request_id: "",
+            group: None,
+            defaults_in_outage: false,
+            is_ranked: Some(true),
+            mapped: None,
+            is_own: false,
+            as_sent: AsSent::default(),
+        }
+    }
+
+    pub(crate) fn for_run<'a>(&'a self, arrived: Instant, facts: &'a RunFacts) -> RunContext<'a> {
+        let of_caller = self.metadata.map_or(Trace::None, Trace::InHeaders);
+        let trace = self.traced.map_or(of_caller, Trace::Span);
+        RunContext { request_id: self.request_id, arrived, deadline: self.deadline, trace, facts }
+    }
+}
+
+/// Accompanies a request to its version, on any node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RunContext<'a> {
+    /// As in [`RequestContext`].
+    pub request_id: &'a str,
+    /// The version's latency counts from here. That is after the lookups, so a slow store makes no version look slow.
+    pub arrived: Instant,
+    pub deadline: Option<Instant>,
+    pub trace: Trace<'a>,
+    pub facts: &'a RunFacts,
+}
+
+/// The part of a [`RunContext`] that peers, retries and shadows get unchanged. `peers/wire.rs` has its wire form.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RunFacts {
+    /// The rows are messages of a stream, and each counts as a request. A failure counts for none of them, because they
+    /// then run again one by one.
+    pub is_shared: bool,
+}
+
+/// The place where the trace of a request is known. Only a remote version needs it read.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Trace<'a> {
+    None,
+    Span(&'a OpenSpan),
+    InHeaders(&'a HeaderMap),
+    OfPeer(&'a str),
+}
+
+impl<'a> RunContext<'a> {
+    /// The context of a run that begins now, without a caller.
+    pub(crate) fn new(facts: &'a RunFacts, deadline: Option<Instant>) -> Self {
+        Self { request_id: "", arrived: Instant::now(), deadline, trace: Trace::None, facts }
+    }
+
+    pub(crate) fn span(&self) -> Option<&'a OpenSpan> {
+        if let Trace::Span(span) = self.trace { Some(span) } else { None }
+    }
+
+    pub(crate) fn traceparent(&self) -> Option<Traceparent> {
+        match self.trace {
+            Trace::None => None,
+            Trace::Span(span) => Some(span.traceparent()),
+            Trace::InHeaders(headers) => Traceparent::read(headers.get("traceparent")?.to_str().ok()?),
+            Trace::OfPeer(text) => Traceparent::read(text),
+        }
     }
 }
 

@@ -17,18 +17,16 @@ use tokio::sync::{Semaphore, oneshot};
 
 pub use self::message_copy::{Column, MessageCopy};
 use super::deferred_counts::DeferredCounts;
-use super::parameters::COUNT_WITH;
 use super::routing::decision_ids::DecisionSerial;
 use super::routing::router::Routed;
 use super::routing::routing_table::RoutedVersion;
 use super::traffic::request_metrics::code_of;
 use crate::context::{RequestContext, RoutingKey};
-use crate::parameters::text_parameter;
+use crate::lookups::DefaultNames;
+use crate::request_schema::ranking::ServedList;
+use crate::run_notes::RunNotes;
 use crate::versions::node_response::NodeResponse;
 
-/// Request parameter in which a stream says from which fields it has made inputs, as a JSON list of
-/// `[[field, ...], input]`. What the log hides of a field, it then hides of the input.
-pub const MAPPED_PARAMETER: &str = "starling_mapped";
 const SALT: &[u8] = b"capture";
 /// Approximate size of a request and an answer without their tensors.
 const ENVELOPE_BYTES: u64 = 1_024;
@@ -91,6 +89,12 @@ pub struct Captured {
     pub request: MessageCopy,
     /// The answer, if there is one.
     pub response: Option<MessageCopy>,
+    pub notes: Option<Arc<RunNotes>>,
+    /// `None` if the request was not ranked.
+    pub list: Option<Arc<ServedList>>,
+    pub defaults: DefaultNames,
+    /// The value of [`crate::parameters::MAPPED`]. What the log hides of a field, it hides of the input made from it.
+    pub mapped: Option<Arc<str>>,
     pub decision: Decision,
     /// The version that answered, or should have.
     pub version: Arc<RoutedVersion>,
@@ -168,7 +172,7 @@ pub struct InferenceLogger {
     /// By the id of the model.
     rules: ArcSwap<HashMap<u64, Arc<CaptureRules>>>,
     sink: OnceLock<Arc<dyn CaptureSink>>,
-    /// By the value of [`COUNT_WITH`].
+    /// By their group.
     held: DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
     group_turns: Arc<Semaphore>,
 }
@@ -203,12 +207,22 @@ impl InferenceLogger {
         request: &ModelInferRequest,
         context: &'a RequestContext<'_>,
         routed: &'a Routed,
+        arrived: Instant,
+        defaults: DefaultNames,
     ) -> Option<Box<PendingLogEntry<'a>>> {
         let rules = self.rules_for(&routed.decision)?;
         let sink = &**self.sink.get()?;
-        let group = text_parameter(&request.parameters, COUNT_WITH).map(str::to_owned);
-        let (held, request) = (&self.held, Some(MessageCopy::of_request(request)));
-        Some(Box::new(PendingLogEntry { sink, held, group, rules, request, context, routed }))
+        let request = Some(MessageCopy::of_request(request));
+        Some(Box::new(PendingLogEntry {
+            sink,
+            held: &self.held,
+            rules,
+            request,
+            defaults,
+            context,
+            routed,
+            arrived,
+        }))
     }
 
     /// Rules for recording this decision; `None` if it is not recorded. The result is the same on every node.
@@ -255,13 +269,13 @@ impl InferenceLogger {
 pub(super) struct PendingLogEntry<'a> {
     sink: &'a dyn CaptureSink,
     held: &'a DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
-    /// The group with which the request is recorded; `None` to record it at once.
-    group: Option<String>,
     rules: Arc<CaptureRules>,
     /// `None` once the request has ended.
     request: Option<MessageCopy>,
     context: &'a RequestContext<'a>,
     routed: &'a Routed,
+    arrived: Instant,
+    defaults: DefaultNames,
 }
 
 impl PendingLogEntry<'_> {
@@ -307,7 +321,7 @@ impl PendingLogEntry<'_> {
 
     fn record(&self, captured: Box<Captured>) {
         let noted = CaptureEntry::Prediction(captured);
-        let now = match &self.group {
+        let now = match &self.context.group {
             Some(group) => {
                 let bytes = noted.bytes();
                 self.held.hold(group, noted, bytes, Instant::now())
@@ -333,6 +347,10 @@ impl PendingLogEntry<'_> {
             rules: Arc::clone(&self.rules),
             request: self.request.take()?,
             response: answered.map(|it| MessageCopy::of_response(&it.response)),
+            notes: answered.and_then(|answered| answered.notes.clone()),
+            list: answered.and_then(|answered| answered.list.clone()),
+            defaults: std::mem::take(&mut self.defaults),
+            mapped: context.mapped.clone(),
             decision: routed.decision,
             version: Arc::clone(version),
             rollout: rollout.map(|rollout| (rollout.name.to_string(), routed.arm_name().map(str::to_owned))),
@@ -350,7 +368,7 @@ impl PendingLogEntry<'_> {
 
 impl Drop for PendingLogEntry<'_> {
     fn drop(&mut self) {
-        let latency = self.context.arrived.elapsed();
+        let latency = self.arrived.elapsed();
         if let Some(captured) = self.captured(latency, Err(&InferError::Cancelled)) {
             self.record(captured);
         }
@@ -360,8 +378,6 @@ impl Drop for PendingLogEntry<'_> {
 #[cfg(test)]
 mod tests {
     use parking_lot::Mutex;
-    use starling_proto::inference::InferParameter;
-    use starling_proto::inference::infer_parameter::ParameterChoice;
 
     use super::*;
     use crate::routing::decision_ids::DecisionIds;
@@ -402,18 +418,6 @@ mod tests {
         let asked =
             RouteRequest { model: "digits", version: "", key: None, attributes: Attributes::default() };
         let routed = route(&table, asked, || ids.next()).unwrap();
-        let context = RequestContext {
-            principal: Principal::named("ada"),
-            deadline: None,
-            routing_key: None,
-            min_epoch: None,
-            quiet: false,
-            arrived: Instant::now(),
-            metadata: None,
-            traced: None,
-            request_id: "",
-            has_joined_columns: false,
-        };
         let (capturing, sink) = (InferenceLogger::default(), Arc::new(Sink::default()));
         let rules = CaptureRules {
             sample: PartsPerMillion::WHOLE,
@@ -425,12 +429,12 @@ mod tests {
         capturing.set_rules([(routed.decision.model_id, Arc::new(rules))].into());
         capturing.set_sink(Arc::clone(&sink) as _);
         let ask = |id: &str, group: Option<&str>| {
-            let mut request = ModelInferRequest { id: id.to_owned(), ..ModelInferRequest::default() };
-            if let Some(group) = group {
-                let parameter_choice = Some(ParameterChoice::StringParam(group.to_owned()));
-                request.parameters.insert(COUNT_WITH.to_owned(), InferParameter { parameter_choice });
-            }
-            drop(capturing.begin(&request, &context, &routed));
+            let request = ModelInferRequest { id: id.to_owned(), ..ModelInferRequest::default() };
+            let context = RequestContext {
+                group: group.map(Arc::from),
+                ..RequestContext::new(Principal::named("ada"))
+            };
+            drop(capturing.begin(&request, &context, &routed, context.arrived, Vec::new()));
         };
         // The first transaction fails, and the second repeats its message.
         ask("in vain", Some("first"));

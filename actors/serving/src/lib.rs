@@ -1,10 +1,7 @@
 //! One prediction, from its routing to its answer: requests of the Open Inference Protocol are answered on this
 //! node or on one that has the version.
 //!
-//! ```text
-//! serve → router → host → queue → batcher → session        (this node)
-//!               ↘ forward                                   (another node)
-//! ```
+//! The stages of a request are in [`request`].
 
 #[cfg(test)]
 mod cluster_tests;
@@ -27,6 +24,7 @@ pub mod register_metrics;
 pub mod request;
 pub mod request_schema;
 pub mod routing;
+pub mod run_notes;
 pub mod scheduling;
 pub mod shadowing;
 mod sharded;
@@ -38,7 +36,7 @@ pub mod traffic;
 pub mod versions;
 
 pub use context::{RequestContext, RoutingKey};
-pub use parameters::{COUNT_WITH, ParameterMap};
+pub use parameters::ParameterMap;
 pub use placement::memory_budget::MemoryBudget;
 pub use placement::node_ready::MissingVersion;
 pub use request::decision_parameters::DecisionParameters;

@@ -1,41 +1,95 @@
-//! Reads the parameters of requests.
+//! Lists the parameters that have a meaning for Starling. Any other parameter of a request is its caller's own data.
 
 use std::collections::HashMap;
 
-use starling_proto::inference::InferParameter;
-use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_engine::tensor::feast_times::FEAST_PARAMETER;
+use starling_proto::inference::{InferParameter, ModelInferRequest};
 
 pub type ParameterMap = HashMap<String, InferParameter>;
 
-/// Requests with this parameter are counted and recorded only when `Inference::count_held` is called with its value.
+/// Requests with this parameter are counted and logged only when their group is.
 pub const COUNT_WITH: &str = "starling_count_with";
+/// With true, a request that is counted later gets its defaults while a store fails, and does not wait.
+pub const DEFAULT_ON_OUTAGE: &str = "starling_default_on_outage";
+/// Says from which fields a stream has made inputs, as a JSON list of `[[field, ...], input]`.
+pub const MAPPED: &str = "starling_mapped";
+pub const QUIET: &str = "starling_quiet";
+/// A request with false gets all rows in its own order.
+pub const RANK: &str = "starling_rank";
+/// For each row of a ranked response, its position in the request.
+pub const RANKED_ROWS: &str = "starling_ranked_rows";
+/// The inputs that got their default in some row, separated by commas.
+pub const DEFAULTS: &str = "starling_defaults";
+/// In a request with several rows, the rows in which some input got its default, such as `0,3-7`.
+pub(crate) const DEFAULT_ROWS: &str = "starling_default_rows";
+// Only nodes of earlier releases still use these.
+pub(crate) const SHARED_RUN: &str = "starling_shared_run";
+pub(crate) const REPEATED: &str = "starling_repeated";
+pub(crate) const RESOLVED_CELLS: &str = "starling_resolved_cells";
 
-pub fn text_parameter<'a>(parameters: &'a ParameterMap, name: &str) -> Option<&'a str> {
-    parameters.get(name)?.as_text()
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// A caller sets it on a request, and it is logged. A Python model may declare such a name.
+    Logged,
+    /// A caller sets it on a request. It only says how to answer, so it is not logged.
+    Control,
+    /// Describes the values of a tensor.
+    OfTensor,
+    OfResponse,
+    /// Only a node may set it, so it is removed from a caller's request. Refusing it would break the clients that copy
+    /// the parameters of a response into their next request.
+    Internal,
 }
 
-/// True for a boolean parameter that is true, or for the string `true`.
-pub fn boolean_parameter(parameters: &ParameterMap, name: &str) -> bool {
-    match parameters.get(name).and_then(|parameter| parameter.parameter_choice.as_ref()) {
-        Some(ParameterChoice::BoolParam(value)) => *value,
-        Some(ParameterChoice::StringParam(text)) => text == "true",
-        _ => false,
+#[rustfmt::skip]
+const RESERVED: [(Kind, &[&str]); 5] = [
+    (Kind::Logged, &["priority", "timeout", "factors", "starling_scores", "starling_written_", RANK, MAPPED]),
+    (Kind::Control, &[
+        "routing_key", "binary_data_output", "triton_enable_empty_final_response", QUIET, COUNT_WITH, DEFAULT_ON_OUTAGE,
+    ]),
+    (Kind::OfTensor, &[
+        "starling_missing", "starling_packed", "starling_null", "starling_fraction", "starling_unread", "starling_cells",
+        "starling_mlflow_strings", "starling_extra", "starling_kept",
+    ]),
+    (Kind::OfResponse, &[
+        "starling_decision", "starling_version", "starling_epoch", "starling_node", "starling_propensity",
+        "starling_sticky", "starling_rollout", "starling_arm", "starling_retried", "starling_cut_off", "starling_factors",
+        "starling_factors_missing", "starling_status_code", "mlflow_form", "mlflow_binary", DEFAULTS, DEFAULT_ROWS,
+        RANKED_ROWS,
+    ]),
+    (Kind::Internal, &[SHARED_RUN, REPEATED, RESOLVED_CELLS, FEAST_PARAMETER, DEFAULTS, DEFAULT_ROWS]),
+];
+
+fn is(kind: Kind, name: &str) -> bool {
+    RESERVED.iter().any(|(own, names)| *own == kind && names.contains(&name))
+}
+
+/// Whether the inference log and the recent decisions keep this parameter of a request.
+pub fn is_logged(name: &str) -> bool {
+    !is(Kind::Control, name)
+}
+
+pub(crate) fn remove_internal(request: &mut ModelInferRequest) {
+    let of_inputs = request.inputs.iter_mut().map(|input| &mut input.parameters);
+    for parameters in of_inputs.chain([&mut request.parameters]).filter(|parameters| !parameters.is_empty()) {
+        parameters.retain(|name, _| !is(Kind::Internal, name));
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]
-    fn a_request_asks_for_quiet_by_boolean_or_text() {
-        let with = |choice| {
-            let parameter = InferParameter { parameter_choice: Some(choice) };
-            ParameterMap::from([("starling_quiet".to_owned(), parameter)])
-        };
-        assert!(boolean_parameter(&with(ParameterChoice::BoolParam(true)), "starling_quiet"));
-        assert!(boolean_parameter(&with(ParameterChoice::StringParam("true".into())), "starling_quiet"));
-        assert!(!boolean_parameter(&with(ParameterChoice::StringParam("no".into())), "starling_quiet"));
-        assert!(!boolean_parameter(&ParameterMap::new(), "starling_quiet"));
+    fn the_reference_lists_the_parameters_that_callers_can_use() {
+        let reference = include_str!("../../../docs/reference/api.md");
+        let is_own = |name: &&str| name.starts_with("starling_") || name.starts_with("mlflow_");
+        let first_cells = reference.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
+        let listed = first_cells.flat_map(|cell| cell.split('`')).map(|name| name.trim_end_matches("NAME"));
+        let public =
+            RESERVED.iter().filter(|(kind, _)| *kind != Kind::Internal).flat_map(|(_, names)| *names);
+        assert_eq!(BTreeSet::from_iter(listed.filter(is_own)), public.copied().filter(is_own).collect());
     }
 }

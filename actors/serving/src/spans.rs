@@ -204,6 +204,7 @@ mod tests {
         let arrived = Instant::now();
         let millis = Duration::from_millis;
         let answer = TimedResponse {
+            notes: None,
             response: ModelInferResponse::default(),
             queue: millis(5),
             compute_input: millis(1),

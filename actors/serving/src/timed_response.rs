@@ -1,13 +1,17 @@
 //! The outcome of a run for one request, on its way from the instance to the caller.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_proto::inference::ModelInferResponse;
+
+use crate::run_notes::RunNotes;
 
 #[derive(Debug)]
 pub struct TimedResponse {
     /// `model_name`, `id`, `outputs` and contents are set; parameters are not.
     pub response: ModelInferResponse,
+    pub(crate) notes: Option<Arc<RunNotes>>,
     /// Time in the queue.
     pub queue: Duration,
     /// Time for checking, decoding and concatenating.

@@ -9,7 +9,7 @@ use starling_api::client::connection::{admin, inference};
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataRequest};
-use starling_serving::request::ranking::RANK_PARAMETER;
+use starling_serving::parameters::RANK;
 use starling_tensors::missing::MISSING_PARAMETER;
 use starling_tensors::nested_json;
 
@@ -48,7 +48,7 @@ pub async fn run(server: &str, args: GoldenArgs) -> Result<(), CliError> {
     let request = file.request(&args.model, &args.version, &metadata.inputs)?;
     // A version is checked without its model's `rank`.
     let mut unranked = request.clone();
-    unranked.parameters.insert(RANK_PARAMETER.to_owned(), ParameterChoice::BoolParam(false).into());
+    unranked.parameters.insert(RANK.to_owned(), ParameterChoice::BoolParam(false).into());
     let response = client.model_infer(unranked).await?.into_inner();
     let sample = sample(&request, &response, args.rtol, args.atol).map_err(CliError::No)?;
     output::print_line(&format!("{sample:#}"))

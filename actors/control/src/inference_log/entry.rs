@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use starling_domain::models::DataType;
-use starling_engine::batching::request_rows::{REPEATED_PARAMETER, repeat_single_rows, rows_beside_single};
+use starling_engine::batching::request_rows::{repeat_single_rows, rows_beside_single};
 use starling_engine::error::bounded;
 use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
 use starling_engine::named_columns::to_listed_form;
@@ -21,13 +21,14 @@ use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferRes
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
 use starling_reason::Reason;
-use starling_serving::COUNT_WITH;
 use starling_serving::inference_log::{
-    CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MAPPED_PARAMETER, MessageCopy,
+    CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MessageCopy,
 };
-use starling_serving::request::ranking::{RANKED_ROWS_PARAMETER, ranked_rows};
+use starling_serving::parameters::{self, MAPPED};
 use starling_serving::request_schema::RequestSchema;
+use starling_serving::request_schema::ranking::ServedList;
 use starling_serving::routing::routing_table::RoutedVersion;
+use starling_serving::run_notes::RunNotes;
 use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, integer, text};
 use starling_tensors::missing::MISSING_PARAMETER;
@@ -37,9 +38,6 @@ use super::names::{self, NameSet};
 use super::resolved_rules::{LoggedForm, LoggedForms, ResolvedRules, RulesCache};
 
 const HASH_BYTES: usize = 16;
-/// Parameters that only say how to answer, and contain nothing about the case.
-const OF_THE_PROTOCOL: [&str; 5] =
-    ["routing_key", "binary_data_output", "triton_enable_empty_final_response", "starling_quiet", COUNT_WITH];
 
 /// Makes hashes that only this cluster can make.
 #[derive(Clone)]
@@ -103,35 +101,38 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
     let (mut request, response) =
         (captured.request.take_inputs(), captured.response.take().map(MessageCopy::into_response));
     let schema = &captured.version.schema;
-    if response.as_ref().is_some_and(|response| response.parameters.contains_key(REPEATED_PARAMETER))
+    let no_notes = RunNotes::default();
+    let notes = captured.notes.as_deref().unwrap_or(&no_notes);
+    if notes.has_repeated_rows
         && let Some(rows) = rows_beside_single(&request, |input| schema.input_type(&input.name).is_some())
     {
         // The version has repeated as much.
         let _ = repeat_single_rows(&mut request, rows, |input| schema.input_type(&input.name).is_some());
     }
     let redactor = Redactor { rules: cache.get(&captured.rules, &captured.version), hasher };
-    let Prediction { rows, inputs, outputs, kept, .. } =
-        redactor.without_mapped(&captured, redactor.values(&captured.version, &request, response.as_ref()));
-    let ranked = response.and_then(|response| ranked(&captured.version, &request, &response, hasher));
+    let values =
+        redactor.values(&captured.version, &request, response.as_ref(), notes, captured.list.is_some());
+    let Prediction { rows, inputs, outputs, kept, .. } = redactor.without_mapped(&captured, values);
+    let ranked = captured.list.as_ref().and_then(|list| ranked(&captured.version, &request, list, hasher));
     let (ranks, item_keys) = ranked.filter(|(ranks, _)| ranks.len() == rows as usize).unwrap_or_default();
     Prediction { inputs, outputs, kept, ranks, item_keys, ..without_values(&captured, rows, &redactor) }
 }
 
-/// The rank of each row, and the hashed ids of the returned items. `None` if the request was not ranked.
+/// The rank of each row, and the hashed ids of the returned items.
 fn ranked(
     version: &RoutedVersion,
     request: &ModelInferRequest,
-    response: &ModelInferResponse,
+    list: &ServedList,
     hasher: &Hasher,
 ) -> Option<(Vec<u32>, Vec<String>)> {
-    let (rules, returned) = (version.schema.ranking.as_ref()?, ranked_rows(response)?);
-    let order = rules.order(&version.version.signature.outputs, response).ok()?;
-    let (mut ranks, mut item_keys) = (vec![0; order.len()], vec![String::new(); order.len()]);
-    order.into_iter().zip(1..).for_each(|(row, rank)| ranks[row] = rank);
+    let rules = version.schema.ranking.as_ref()?;
+    let mut ranks = vec![0; list.order.len()];
+    let mut item_keys = vec![String::new(); list.order.len()];
+    list.order.iter().zip(1..).for_each(|(row, rank)| ranks[*row] = rank);
     let (_, items) = inputs(request).into_iter().find(|(name, _)| *name == rules.items)?;
     let (data_type, raw) = (items.data_type()?, items.raw?);
     let items = Elements::of(data_type, &raw);
-    for row in returned {
+    for &row in list.returned() {
         *item_keys.get_mut(row)? = hasher.hash(&text(data_type, items.get(row)?));
     }
     Some((ranks, item_keys))
@@ -140,12 +141,13 @@ fn ranked(
 /// Everything about a request except its inputs, outputs and pass-through fields.
 pub(super) fn without_values(captured: &Captured, rows: u32, redactor: &Redactor<'_>) -> Prediction {
     let Captured { request, rules, decision, version, rollout, .. } = captured;
-    let parameters = request.parameters.iter().filter(|(name, _)| {
-        !OF_THE_PROTOCOL.contains(&name.as_str())
+    let sent = request.parameters.iter().map(|(name, value)| (name.as_str(), value)).filter(|(name, _)| {
+        parameters::is_logged(name)
             // It is logged where it may be the reason for a missing input.
-            && (*name != MAPPED_PARAMETER || rules.hides_values())
+            && (*name != MAPPED || rules.hides_values())
             && !written_parameters::is_redundant(&request.parameters, name)
     });
+    let parameters = sent.chain(captured.defaults.iter().map(|(name, value)| (*name, value)));
     let (rollout, arm) = rollout.clone().unwrap_or_default();
     Prediction {
         model: version.key.model.to_string(),
@@ -186,6 +188,8 @@ impl Redactor<'_> {
         version: &RoutedVersion,
         request: &ModelInferRequest,
         response: Option<&ModelInferResponse>,
+        notes: &RunNotes,
+        is_ranked: bool,
     ) -> Prediction {
         let (schema, signature) = (&*version.schema, &version.version.signature);
         let respelled = schema.respelled(request, &version.version);
@@ -195,15 +199,13 @@ impl Redactor<'_> {
         let (mut gaps, mut all) =
             InputGaps::of(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
         if let Some(response) = response {
-            input_gaps::decode(&mut all, &listed, response);
-            gaps.resolve_cells(&mut all, response);
+            input_gaps::decode(&mut all, &listed, response, &notes.feast_times);
+            gaps.resolve_cells(&mut all, &notes.resolved_cells);
         }
         let (mut tensors, of_others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, _)| is_own(name));
         let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
         let first = tensors.first().and_then(axis);
         let answered = response.map(|response| self.declared_outputs(response)).unwrap_or_default();
-        let is_ranked =
-            response.is_some_and(|response| response.parameters.contains_key(RANKED_ROWS_PARAMETER));
         let is_batch = (self.rules.has_rows || is_ranked)
             && tensors.iter().all(|one| axis(one) == first)
             && answered.iter().all(|(_, tensor)| tensor.shape.first().copied() == first);
@@ -240,10 +242,8 @@ impl Redactor<'_> {
 
     /// Leaves out the `values` that a stream has made from fields that are dropped or hashed.
     pub(super) fn without_mapped(&self, captured: &Captured, mut values: Prediction) -> Prediction {
-        let mapped =
-            captured.request.parameters.get(MAPPED_PARAMETER).filter(|_| captured.rules.hides_values());
-        let maps =
-            mapped.and_then(|it| serde_json::from_str::<Vec<(Vec<String>, String)>>(it.as_text()?).ok());
+        let mapped = captured.mapped.as_ref().filter(|_| captured.rules.hides_values());
+        let maps = mapped.and_then(|text| serde_json::from_str::<Vec<(Vec<String>, String)>>(text).ok());
         let Some(mut maps) = maps else { return values };
         maps.retain(|(fields, input)| {
             names::reveals(input, fields, (&self.rules.dropped, &self.rules.hashed))

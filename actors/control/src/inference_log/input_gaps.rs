@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use starling_domain::models::DataType;
 use starling_engine::message_tensors::{self, MessageTensor};
 use starling_engine::tensor::input_rules::missing_positions;
-use starling_engine::tensor::{feast_times, gaps, resolved_cells, respond};
+use starling_engine::tensor::resolved_cells::ResolvedCells;
+use starling_engine::tensor::{feast_times, gaps, respond};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_proto::record::Tensor;
 use starling_tensors::bytes_elements;
@@ -72,9 +73,8 @@ impl<'a> InputGaps<'a> {
     pub(super) fn resolve_cells(
         &mut self,
         tensors: &mut [(&'a str, MessageTensor<'a>)],
-        response: &ModelInferResponse,
+        resolved: &ResolvedCells,
     ) {
-        let resolved = resolved_cells::of_response(response);
         for (name, tensor) in tensors {
             let Some((replaced, raw)) = resolved.get(*name).zip(tensor.raw.as_mut()) else { continue };
             let (gaps, mut cells) = (self.positions.entry(name).or_default(), Vec::with_capacity(raw.len()));
@@ -117,9 +117,9 @@ pub(super) fn decode(
     tensors: &mut [(&str, MessageTensor<'_>)],
     request: &ModelInferRequest,
     response: &ModelInferResponse,
+    times: &[String],
 ) {
     let binary = respond::listed_inputs(response, respond::MLFLOW_BINARY_PARAMETER);
-    let times = respond::listed_inputs(response, feast_times::FEAST_PARAMETER);
     for ((_, tensor), input) in tensors.iter_mut().zip(&request.inputs) {
         let Some(raw) = &mut tensor.raw else { continue };
         if times.contains(&input.name) {

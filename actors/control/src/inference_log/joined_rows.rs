@@ -5,13 +5,11 @@ use std::sync::Arc;
 
 use starling_domain::FeatureLevel;
 use starling_domain::models::DataType;
-use starling_engine::tensor::feast_times::FEAST_PARAMETER;
-use starling_engine::tensor::resolved_cells::RESOLVED_PARAMETER;
 use starling_engine::tensor::respond::MLFLOW_BINARY_PARAMETER;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, JoinedPredictions, Prediction, Tensor};
-use starling_serving::inference_log::{CaptureEntry, Captured, Column, MAPPED_PARAMETER, MessageCopy};
-use starling_serving::request::ranking::RANKED_ROWS_PARAMETER;
+use starling_serving::inference_log::{CaptureEntry, Captured, Column, MessageCopy};
+use starling_serving::run_notes::RunNotes;
 use starling_tensors::bytes_elements;
 
 use super::entry::{Hasher, Redactor, entry, without_values};
@@ -21,9 +19,6 @@ use super::resolved_rules::{ResolvedRules, RulesCache};
 pub(super) const JOINED_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// Keeps an entry far below the largest record of the journal.
 const JOINED_BYTES_MAX: u64 = 4 << 20;
-/// The parameters of a response that change how its request is logged.
-const LOGGED_ALONE: [&str; 4] =
-    [MLFLOW_BINARY_PARAMETER, FEAST_PARAMETER, RESOLVED_PARAMETER, RANKED_ROWS_PARAMETER];
 
 /// Returns the entries with the number of predictions in each. Those of one model stay in their order.
 pub(super) fn entries(
@@ -69,7 +64,7 @@ impl Run {
         let is_same = |one: &[Column], other: &[Column]| std::ptr::eq(one, other) || one == other;
         Arc::ptr_eq(&first.version, &next.version)
             && Arc::ptr_eq(&first.rules, &next.rules)
-            && first.request.parameters.get(MAPPED_PARAMETER) == next.request.parameters.get(MAPPED_PARAMETER)
+            && first.mapped == next.mapped
             && self.bytes + bytes <= JOINED_BYTES_MAX
             && own.into_iter().zip(other).all(|(own, other)| is_same(own, other))
             && (self.requests.len() > 1
@@ -84,7 +79,8 @@ impl Run {
         let redactor = Redactor { rules: cache.get(rules, version), hasher };
         let request = MessageCopy::join(self.requests.iter().map(|one| &one.request)).take_inputs();
         let response = MessageCopy::join(self.requests.iter().filter_map(|one| one.response.as_ref()));
-        let values = redactor.values(version, &request, Some(&response.into_response()));
+        let values =
+            redactor.values(version, &request, Some(&response.into_response()), &RunNotes::default(), false);
         let Prediction { inputs, outputs, kept, .. } = redactor.without_mapped(&self.requests[0], values);
         let requests = self.requests.iter().map(|one| without_values(one, 1, &redactor)).collect();
         let joined = JoinedPredictions { requests, inputs, outputs, kept };
@@ -95,7 +91,9 @@ impl Run {
 /// The inputs and the outputs of an answered request of one row, unless it is ranked or its values have to be decoded.
 fn columns(one: &Captured) -> Option<[&[Column]; 2]> {
     let response = one.response.as_ref()?;
-    let is_plain = !response.parameters.keys().any(|name| LOGGED_ALONE.contains(&name.as_str()));
+    let is_plain = one.notes.is_none()
+        && one.list.is_none()
+        && !response.parameters.contains_key(MLFLOW_BINARY_PARAMETER);
     Some([one.request.columns()?, response.columns()?]).filter(|_| is_plain)
 }
 
@@ -167,13 +165,14 @@ mod tests {
     use starling_proto::inference::model_infer_response::InferOutputTensor;
     use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
     use starling_serving::inference_log::{CaptureRules, KeyCapture};
+    use starling_serving::request_schema::ranking::ServedList;
 
     use super::*;
     use crate::inference_log::journal;
     use crate::{frames, test_states};
 
     /// The journal's entries for three requests of one row to a classifier.
-    fn logged(change: impl Fn(&mut ModelInferResponse)) -> Vec<Entry> {
+    fn logged(change: impl Fn(&mut ModelInferResponse), list: Option<&ServedList>) -> Vec<Entry> {
         let (sample, key) = (PartsPerMillion::WHOLE, KeyCapture::Nothing);
         let rules = Arc::new(CaptureRules { sample, is_required: false, drop: vec![], hash: vec![], key });
         let version = test_states::routed_version("churn");
@@ -213,6 +212,10 @@ mod tests {
                 rules: Arc::clone(&rules),
                 request: MessageCopy::of_request(&request),
                 response: Some(MessageCopy::of_response(&response)),
+                notes: None,
+                list: list.cloned().map(Arc::new),
+                defaults: Vec::new(),
+                mapped: None,
                 decision,
                 version: Arc::clone(&version),
                 rollout: None,
@@ -235,12 +238,9 @@ mod tests {
 
     #[test]
     fn the_requests_of_a_classifier_are_joined_unless_they_are_ranked() {
-        assert_eq!(logged(|_| ()).len(), 1);
-        assert_eq!(logged(keep_lists).len(), 1);
-        let rank = |response: &mut ModelInferResponse| {
-            response.parameters.insert(RANKED_ROWS_PARAMETER.to_owned(), InferParameter::text("0"));
-        };
-        assert_eq!(logged(rank).len(), 3);
+        assert_eq!(logged(|_| (), None).len(), 1);
+        assert_eq!(logged(keep_lists, None).len(), 1);
+        assert_eq!(logged(|_| (), Some(&ServedList { order: vec![0], top: 1 })).len(), 3);
     }
 
     fn texts(shape: &[u64], texts: &[&str], missing: &[u64]) -> Tensor {

@@ -98,7 +98,7 @@ impl Explaining {
         request: &ModelInferRequest,
         version: VersionId,
     ) -> Result<Option<Box<PendingExplanation>>, InferError> {
-        if !is_wanted(request) {
+        if !request.parameters.contains_key(WANTED) {
             return Ok(None);
         }
         match wanted(&request.parameters) {
@@ -113,14 +113,15 @@ impl Explaining {
     pub(crate) async fn explain(
         &self,
         pending: PendingExplanation,
-        (id, version): (VersionId, Option<Arc<LoadedVersion>>),
+        id: VersionId,
+        version: Option<Arc<LoadedVersion>>,
         decision: &Decision,
         deadline: Option<Instant>,
         response: &mut ModelInferResponse,
     ) {
         let remaining = bounded_by(deadline, EXPLAINED_WITHIN.div_f64(SHARE_OF_TIME));
         let until = Instant::now() + remaining.mul_f64(SHARE_OF_TIME);
-        let factors = self.factors(pending, (id, version), seed_of(decision), until).await;
+        let factors = self.factors(pending, id, version, seed_of(decision), until).await;
         let factors =
             factors.and_then(|factors| serde_json::to_string(&factors).map_err(|error| error.to_string()));
         match factors {
@@ -132,7 +133,8 @@ impl Explaining {
     async fn factors(
         &self,
         PendingExplanation { request, wanted }: PendingExplanation,
-        (id, version): (VersionId, Option<Arc<LoadedVersion>>),
+        id: VersionId,
+        version: Option<Arc<LoadedVersion>>,
         seed: u64,
         until: Instant,
     ) -> Result<AnswerFactors, String> {
@@ -155,10 +157,6 @@ impl Explaining {
         let factors = explained.map_err(|error| error.to_string())?;
         Ok(to_wire(&version.signature, &explainer, &basis.digest, factors, basis.top.min(wanted)))
     }
-}
-
-pub(crate) fn is_wanted(request: &ModelInferRequest) -> bool {
-    request.parameters.contains_key(WANTED)
 }
 
 /// Says why an answer of a peer has no factors, if the peer does not say it.
@@ -249,7 +247,7 @@ mod tests {
                 arm: None,
                 drawn: None,
             };
-            explaining.explain(pending, (version, None), &decision, None, &mut response).await;
+            explaining.explain(pending, version, None, &decision, None, &mut response).await;
             let told = response.parameters[MISSING].parameter_choice.clone().unwrap();
             assert_eq!(told, ParameterChoice::StringParam(expected.to_owned()));
         }

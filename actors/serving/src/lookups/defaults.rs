@@ -4,14 +4,22 @@ use std::collections::BTreeSet;
 
 use starling_proto::inference::InferParameter;
 
-use crate::parameters::ParameterMap;
+use crate::parameters::{DEFAULT_ROWS, DEFAULTS};
+use crate::traffic::LookupOutcome;
 
-/// The inputs that got their default in some row, separated by commas.
-pub const DEFAULTS_PARAMETER: &str = "starling_defaults";
-/// In a request with several rows, the indexes of the rows in which some input got its default, such as `0,3-7`.
-pub(crate) const ROWS_PARAMETER: &str = "starling_default_rows";
 /// The parameters also become headers. A longer list is cut, and ends with `...`.
 const LIST_BYTES_MAX: usize = 2_048;
+
+/// The parameters that name the used defaults. Empty if none was used.
+pub type DefaultNames = Vec<(&'static str, InferParameter)>;
+
+/// The outcome of a request's lookups, for its counts and the logs.
+#[derive(Debug, Default)]
+pub(crate) struct LookupRecord {
+    pub(crate) outcome: LookupOutcome,
+    /// Of all versions.
+    pub(crate) defaults: DefaultNames,
+}
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct UsedDefaults {
@@ -33,10 +41,10 @@ impl UsedDefaults {
         }
     }
 
-    /// The value of [`DEFAULTS_PARAMETER`] that a request with only this row would have.
-    pub(super) fn of_row(&self, row: usize) -> String {
+    /// The defaults that a request with only this row would have used.
+    pub(super) fn of_row(&self, row: usize) -> Self {
         let inputs = self.inputs.iter().filter(|(_, rows)| rows.binary_search(&row).is_ok());
-        list(inputs.map(|(input, _)| input.clone()))
+        Self { inputs: inputs.map(|(input, _)| (input.clone(), vec![0])).collect(), rows: BTreeSet::new() }
     }
 
     /// The same defaults for a response that has only these rows, in this order.
@@ -47,24 +55,19 @@ impl UsedDefaults {
         }
     }
 
-    /// Replaces the parameters, so that a caller cannot put its own into the inference log.
-    pub(super) fn write(&self, parameters: &mut ParameterMap) {
+    pub(super) fn input_names(&self) -> String {
+        list(self.inputs.iter().map(|(input, _)| input.clone()))
+    }
+
+    pub(super) fn names(&self) -> DefaultNames {
         let rows: Vec<usize> = self.rows.iter().copied().collect();
         let ranges = rows.chunk_by(|row, next| row + 1 == *next).map(|run| match run {
             [first, .., last] => format!("{first}-{last}"),
             _ => run[0].to_string(),
         });
-        let lists = [
-            (DEFAULTS_PARAMETER, list(self.inputs.iter().map(|(input, _)| input.clone()))),
-            (ROWS_PARAMETER, list(ranges)),
-        ];
-        for (name, list) in lists {
-            if list.is_empty() {
-                parameters.remove(name);
-            } else {
-                parameters.insert(name.to_owned(), InferParameter::text(list));
-            }
-        }
+        let lists = [(DEFAULTS, self.input_names()), (DEFAULT_ROWS, list(ranges))];
+        let lists = lists.into_iter().filter(|(_, list)| !list.is_empty());
+        lists.map(|(name, list)| (name, InferParameter::text(list))).collect()
     }
 }
 

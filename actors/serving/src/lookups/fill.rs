@@ -2,6 +2,7 @@
 //! version, shadows, a retry and the inference log share one round trip.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
@@ -15,15 +16,13 @@ use starling_engine::tensor::gaps::parameters as gap_parameters;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_tensors::stored_values::InputBuilder;
 
-use super::defaults::UsedDefaults;
+use super::defaults::{LookupRecord, UsedDefaults};
 use super::fetch::{ADDED_BYTES_MAX, Fetching, Task, Wanted, too_large};
 use super::gaps::{Gap, no_value, push};
 use super::ids::Form;
 use super::tally::Tally;
-use super::{DEFAULT_ON_OUTAGE_PARAMETER, FeatureStores, StoredRow, ValueCounts, ids, overrides};
+use super::{FeatureStores, StoredRow, ValueCounts, ids, overrides};
 use crate::context::RequestContext;
-use crate::parameters::COUNT_WITH;
-use crate::parameters::boolean_parameter;
 use crate::request_schema::RequestSchema;
 use crate::request_schema::bindings::{BoundInput, BoundLookup};
 use crate::routing::router::Routed;
@@ -40,38 +39,33 @@ pub(crate) struct LackingShadow {
 }
 
 /// A request that has its looked-up inputs.
-pub(crate) struct FilledRequest<'a> {
-    /// The request's context, with its arrival moved to the end of the lookups. A slow store therefore makes no
-    /// version look slow.
-    pub(crate) context: RequestContext<'a>,
+pub(crate) struct FilledRequest {
+    pub(crate) took: Duration,
     /// Set if the chosen version is a rollout's candidate, and lacks an input although the stable version has all of
     /// its own. The request then counts as the candidate's error.
     pub(crate) candidate_error: Option<InferError>,
-    /// The candidate lacks its input because a store fails. That is no error of its own, and the stable version answers.
-    pub(crate) has_outage: bool,
+    /// Set if the candidate lacks its input because a store fails. That is no error of its own, so the request goes to
+    /// the stable version, and counts like one that named it.
+    pub(crate) stand_in: Option<Routed>,
     pub(crate) lacking_shadows: Vec<LackingShadow>,
     /// False if the caller has sent every input itself.
     pub(crate) has_values: bool,
     /// Whether each row has got what it would get alone. A gap in one row can change the type of its whole column, or
     /// leave the column out.
-    pub(crate) is_by_row: bool,
-    defaults: UsedDefaults,
-    own_defaults: UsedDefaults,
+    pub(super) is_by_row: bool,
+    pub(super) defaults: UsedDefaults,
+    pub(super) own_defaults: UsedDefaults,
 }
 
-impl FilledRequest<'_> {
-    /// The inputs that got their default in one row: those of the chosen version, and those of all versions.
-    pub(crate) fn defaults_of_row(&self, row: usize) -> (String, String) {
-        (self.own_defaults.of_row(row), self.defaults.of_row(row))
-    }
-
-    pub(crate) fn outcome(&self) -> LookupOutcome {
-        match &self.candidate_error {
-            Some(_) if self.has_outage => LookupOutcome::Complete,
+impl FilledRequest {
+    pub(crate) fn record(&self) -> LookupRecord {
+        let outcome = match &self.candidate_error {
+            Some(_) if self.stand_in.is_some() => LookupOutcome::Complete,
             Some(_) => LookupOutcome::Lacking,
             None if self.own_defaults.is_empty() => LookupOutcome::Complete,
             None => LookupOutcome::Defaulted,
-        }
+        };
+        LookupRecord { outcome, defaults: self.defaults.names() }
     }
 
     /// Names the defaults of the chosen version. After a retry on another version, names those of all versions.
@@ -83,10 +77,8 @@ impl FilledRequest<'_> {
         ranked: Option<&[usize]>,
     ) {
         let defaults = if is_retried { &self.defaults } else { &self.own_defaults };
-        match ranked {
-            Some(rows) => defaults.in_rows(rows).write(&mut response.parameters),
-            None => defaults.write(&mut response.parameters),
-        }
+        let names = ranked.map_or_else(|| defaults.names(), |rows| defaults.in_rows(rows).names());
+        response.parameters.extend(names.into_iter().map(|(name, list)| (name.to_owned(), list)));
     }
 }
 
@@ -135,15 +127,16 @@ impl FetchedRow<'_> {
 
 impl FeatureStores {
     /// Fetches and adds the looked-up inputs of a request.
-    pub(crate) async fn fill<'a>(
+    pub(crate) async fn fill(
         &self,
         request: &mut ModelInferRequest,
-        (routed, context): (&Routed, &RequestContext<'a>),
+        routed: &Routed,
+        context: &RequestContext<'_>,
         permit: &mut AdmissionPermit,
         known: Option<FetchedRow<'_>>,
-    ) -> Result<Box<FilledRequest<'a>>, InferError> {
-        let fetched = self.fetch(request, (routed, context), permit, known).await?;
-        let (filled, tally) = fetched.add(request, context);
+    ) -> Result<Box<FilledRequest>, InferError> {
+        let fetched = self.fetch(request, routed, context, permit, known).await?;
+        let (filled, tally) = fetched.add(request);
         if known.is_none_or(|known| !known.is_counted) {
             tally.count();
         }
@@ -155,18 +148,19 @@ impl FeatureStores {
     pub(crate) async fn fetch<'a>(
         &self,
         request: &ModelInferRequest,
-        (routed, context): (&'a Routed, &RequestContext<'_>),
+        routed: &'a Routed,
+        context: &RequestContext<'_>,
         permit: &mut AdmissionPermit,
         known: Option<FetchedRow<'_>>,
     ) -> Result<Fetched<'a>, InferError> {
-        let (began, is_of_stream) = (Instant::now(), request.parameters.contains_key(COUNT_WITH));
+        let began = Instant::now();
+        let is_of_stream = context.group.is_some();
         let mut filling = Filling {
             routed,
             defaults: UsedDefaults::default(),
             own_defaults: UsedDefaults::default(),
             added_bytes: 0,
-            waits_for_stores: is_of_stream
-                && !boolean_parameter(&request.parameters, DEFAULT_ON_OUTAGE_PARAMETER),
+            waits_for_stores: is_of_stream && !context.defaults_in_outage,
             candidate_error: None,
             has_outage: false,
             lacking_shadows: Vec::new(),
@@ -197,18 +191,18 @@ impl FeatureStores {
 impl Fetched<'_> {
     /// Adds the inputs to the request for which they were fetched. Fails if the chosen version lacks an input without
     /// a default, unless that is a candidate's error.
-    pub(crate) fn add<'c>(
+    pub(super) fn add(
         &self,
         request: &mut ModelInferRequest,
-        context: &RequestContext<'c>,
-    ) -> (Result<Box<FilledRequest<'c>>, InferError>, Tally<'_>) {
-        let (began, mut filling, mut tally) = (Instant::now(), self.filling.clone(), Tally::default());
-        request.parameters.remove(DEFAULT_ON_OUTAGE_PARAMETER);
+    ) -> (Result<Box<FilledRequest>, InferError>, Tally<'_>) {
+        let began = Instant::now();
+        let mut filling = self.filling.clone();
+        let mut tally = Tally::default();
         let added = self.tasks.iter().zip(&self.rows).try_for_each(|(task, rows)| {
             let mut counts = ValueCounts::default();
             let mut wanted = task.wanted.iter();
             let added =
-                wanted.try_for_each(|it| filling.add(request, task, it, rows, (&mut counts, &mut tally)));
+                wanted.try_for_each(|it| filling.add(request, task, it, rows, &mut counts, &mut tally));
             tally.add_values(task, counts);
             added
         });
@@ -219,12 +213,12 @@ impl Fetched<'_> {
                 Some(InferError::InvalidArgument(why)) => Some(InferError::RefusedByModel(why)),
                 other => other,
             };
-            filling.defaults.write(&mut request.parameters);
-            let arrived = context.arrived + self.took + began.elapsed();
+            let in_outage = filling.routed.rollout().filter(|_| filling.has_outage);
             Ok(Box::new(FilledRequest {
-                context: RequestContext { arrived, ..context.clone() },
+                took: self.took + began.elapsed(),
                 candidate_error,
-                has_outage: filling.has_outage,
+                stand_in: in_outage
+                    .map(|rollout| filling.routed.clone().sent_to(Arc::clone(&rollout.stable))),
                 lacking_shadows: filling.lacking_shadows,
                 has_values: !self.tasks.is_empty(),
                 is_by_row: filling.is_by_row,
@@ -300,7 +294,8 @@ impl<'a> Filling<'a> {
         task: &'t Task<'_>,
         wanted: &Wanted<'_>,
         rows: &[StoredRow],
-        (counts, tally): (&mut ValueCounts, &mut Tally<'t>),
+        counts: &mut ValueCounts,
+        tally: &mut Tally<'t>,
     ) -> Result<(), InferError> {
         let lookup = task.lookup;
         let BoundInput { name, default, defaults_to_gap, max_age, .. } = wanted.binding;

@@ -10,6 +10,7 @@ mod fill;
 mod gaps;
 mod ids;
 mod overrides;
+mod rows;
 mod tally;
 #[cfg(test)]
 mod tests;
@@ -21,12 +22,10 @@ use std::time::{Instant, SystemTime};
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 
-pub use defaults::DEFAULTS_PARAMETER;
-pub(crate) use defaults::ROWS_PARAMETER;
-pub(crate) use fill::{Fetched, FetchedRow, FilledRequest, LackingShadow};
-
-/// A stream sets this parameter to true if its requests get their defaults while a store fails, instead of waiting.
-pub const DEFAULT_ON_OUTAGE_PARAMETER: &str = "starling_default_on_outage";
+pub use defaults::DefaultNames;
+pub(crate) use defaults::LookupRecord;
+pub(crate) use fill::{FetchedRow, FilledRequest, LackingShadow};
+pub(crate) use rows::AlikeRows;
 
 /// The values of the key fields in one row, in the order of the lookup's key fields, and then its request data.
 pub type EntityId = Vec<String>;

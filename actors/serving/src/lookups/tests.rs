@@ -1,11 +1,10 @@
 //! Tests of key patterns, conversions and the list of defaults. `tests/interop/test_lookups.py` tests whole requests.
 
 use starling_domain::models::DataType::{self, Bool, Bytes, Fp16, Fp32, Int64, Uint8};
+use starling_proto::inference::InferParameter;
 use starling_tensors::stored_values::InputBuilder;
 
 use super::defaults::UsedDefaults;
-use crate::parameters::ParameterMap;
-use crate::parameters::text_parameter;
 use crate::request_schema::key_template::KeyTemplate;
 
 fn tensor(data_type: DataType, shape: &[i64], rows: &[&str]) -> Option<(Vec<i64>, Vec<u8>)> {
@@ -65,15 +64,13 @@ fn a_value_that_would_change_does_not_fit() {
 
 #[test]
 fn the_lists_of_defaults_are_short() {
-    let (mut defaults, mut parameters) = (UsedDefaults::default(), ParameterMap::new());
+    let mut defaults = UsedDefaults::default();
     defaults.add("age", &[0, 3, 4], 9);
     defaults.add("tenure", &[], 9);
     defaults.add("income", &[4, 5], 9);
-    defaults.write(&mut parameters);
-    assert_eq!(text_parameter(&parameters, "starling_defaults"), Some("age,income"));
-    assert_eq!(text_parameter(&parameters, "starling_default_rows"), Some("0,3-5"));
+    let expected = [("starling_defaults", "age,income"), ("starling_default_rows", "0,3-5")];
+    assert_eq!(defaults.names(), expected.map(|(name, list)| (name, InferParameter::text(list))));
     defaults.add("zip", &Vec::from_iter((0..10_000).step_by(2)), 10_000);
-    defaults.write(&mut parameters);
-    let rows = text_parameter(&parameters, "starling_default_rows").unwrap();
+    let rows = defaults.names()[1].1.as_text().unwrap().to_owned();
     assert!(rows.len() < 2_100 && rows.ends_with(",..."), "{rows}");
 }

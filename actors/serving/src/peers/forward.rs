@@ -9,17 +9,20 @@ use prometheus::IntCounterVec;
 use starling_domain::{NodeId, Principal};
 use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_proto::peer::ForwardRequest;
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
+use starling_proto::peer::{ForwardRequest, ForwardResponse};
 use starling_raft::peers::Peers;
 use tonic::Request;
 
 use super::direct_forwarding::DirectPool;
 use super::forward_status::from_status;
+use super::wire;
+use crate::context::{RunContext, Trace};
 use crate::placement::readiness::ReadinessBoard;
 use crate::placement::readiness_view::{Replica, less_loaded_of_two};
 use crate::routing::routing_table::RoutedVersion;
-use crate::spans::{OpenSpan, SpanWork};
+use crate::spans::SpanWork;
+use crate::versions::node_response::NodeResponse;
 
 /// Most peers that are asked for one request, including the first.
 const ATTEMPTS_MAX: usize = 2;
@@ -34,7 +37,7 @@ const WATCH_PEER_AFTER: Duration = Duration::from_millis(500);
 
 /// A routed request with the data that a peer needs.
 #[derive(Debug, Clone, Copy)]
-pub struct Forwarded<'a> {
+pub(crate) struct Forwarded<'a> {
     /// The request as the client sent it.
     pub request: &'a ModelInferRequest,
     /// The version that answers.
@@ -43,12 +46,7 @@ pub struct Forwarded<'a> {
     pub epoch: u64,
     pub decision: &'a str,
     pub principal: &'a Principal,
-    /// Time after which the answer is useless.
-    pub deadline: Option<Instant>,
-    /// The span to which the work of the peer belongs; `None` if the request is not traced.
-    pub traced: Option<&'a OpenSpan>,
-    /// As in [`crate::context::RequestContext`].
-    pub request_id: &'a str,
+    pub run: RunContext<'a>,
 }
 
 /// Sends requests to peers. Cheap to clone.
@@ -86,19 +84,18 @@ impl Forwarder {
         if preferred.is_empty() { others.cloned().collect() } else { preferred }
     }
 
-    /// Returns the answer and the node that gave it. Dropping the future also cancels the request at the
-    /// peer.
-    pub async fn forward(
+    /// Dropping the future also cancels the request at the peer.
+    pub(crate) async fn forward(
         &self,
         forwarded: Forwarded<'_>,
         mut candidates: Vec<Replica>,
-    ) -> Result<(ModelInferResponse, NodeId), InferError> {
+    ) -> Result<NodeResponse, InferError> {
         let mut refusal = no_replica(forwarded.version);
         for _ in 0..ATTEMPTS_MAX {
             let Some(chosen) = less_loaded_of_two(&candidates, rand::random()).cloned() else { break };
             candidates.retain(|holder| holder.node_id != chosen.node_id);
             match self.request(forwarded, &chosen).await {
-                Ok(response) => return Ok((response, chosen.node_id)),
+                Ok(answer) => return Ok(answer),
                 Err(InferError::Unavailable(reason)) => {
                     refusal = InferError::Unavailable(format!("node {}: {reason}", chosen.node_id));
                 }
@@ -112,11 +109,13 @@ impl Forwarder {
         &self,
         forwarded: Forwarded<'_>,
         peer: &Replica,
-    ) -> Result<ModelInferResponse, InferError> {
+    ) -> Result<NodeResponse, InferError> {
         let _outstanding = peer.load.begin();
-        let waiting = forwarded.traced.map(|span| span.begin(SpanWork::Forward { to: peer.node_id }));
-        let forwarded = Forwarded { traced: waiting.as_deref(), ..forwarded };
-        let answer = self.attempt(forwarded, peer).await;
+        let waiting = forwarded.run.span().map(|span| span.begin(SpanWork::Forward { to: peer.node_id }));
+        let run = RunContext { trace: waiting.as_deref().map_or(Trace::None, Trace::Span), ..forwarded.run };
+        let marked = wire::for_older_nodes(forwarded.request, run.facts);
+        let request = marked.as_deref().unwrap_or(forwarded.request);
+        let answer = self.attempt(Forwarded { request, run, ..forwarded }, peer).await;
         if let Some(span) = &waiting {
             span.set_outcome(&answer);
         }
@@ -129,7 +128,7 @@ impl Forwarder {
             Err(_) => "refused",
         };
         self.outcomes.with_label_values(&[outcome]).inc();
-        answer
+        answer.map(|answer| wire::read_answer(answer, peer.node_id))
     }
 
     pub(crate) fn timeout(&self, version: &RoutedVersion) -> Duration {
@@ -146,7 +145,8 @@ impl Forwarder {
         let Some(chosen) = less_loaded_of_two(candidates, rand::random()) else {
             return Err(no_replica(forwarded.version));
         };
-        let remaining = forwarded.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let remaining =
+            forwarded.run.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let request = ForwardRequest {
             request: Some(forwarded.request.clone()),
             shadow: true,
@@ -154,18 +154,15 @@ impl Forwarder {
         };
         tokio::select! {
             biased;
-            answer = self.call(chosen.node_id, request) => answer,
+            answer = self.call(chosen.node_id, request) => Ok(wire::read_answer(answer?, chosen.node_id).response),
             () = chosen.load.lost.cancelled() => Err(lost()),
         }
     }
 
-    async fn attempt(
-        &self,
-        forwarded: Forwarded<'_>,
-        peer: &Replica,
-    ) -> Result<ModelInferResponse, InferError> {
+    async fn attempt(&self, forwarded: Forwarded<'_>, peer: &Replica) -> Result<ForwardResponse, InferError> {
         let model = forwarded.version.key.model.as_str();
-        let remaining = forwarded.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let remaining =
+            forwarded.run.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         if remaining.is_some_and(|remaining| remaining.is_zero()) {
             return Err(too_late(model));
         }
@@ -202,14 +199,14 @@ impl Forwarder {
         node_id: NodeId,
         forwarded: Forwarded<'_>,
         remaining: Option<Duration>,
-    ) -> Result<ModelInferResponse, InferError> {
+    ) -> Result<ForwardResponse, InferError> {
         // The tensor bytes are shared, not copied.
         let request =
             ForwardRequest { request: Some(forwarded.request.clone()), ..envelope(forwarded, remaining) };
         self.call(node_id, request).await
     }
 
-    async fn call(&self, node_id: NodeId, request: ForwardRequest) -> Result<ModelInferResponse, InferError> {
+    async fn call(&self, node_id: NodeId, request: ForwardRequest) -> Result<ForwardResponse, InferError> {
         let channel =
             self.peers.channel(node_id).map_err(|error| InferError::Unavailable(error.to_string()))?;
         let mut client = PeerInferenceClient::new(channel)
@@ -247,9 +244,10 @@ pub(crate) fn envelope(forwarded: Forwarded<'_>, remaining: Option<Duration>) ->
         decision: forwarded.decision.to_owned(),
         timeout_us: remaining.map_or(0, micros),
         principal: forwarded.principal.as_str().to_owned(),
-        traceparent: forwarded.traced.map(|span| span.traceparent().to_string()).unwrap_or_default(),
-        request_id: forwarded.request_id.to_owned(),
-        tracestate: forwarded.traced.map(|span| span.trace_state().to_owned()).unwrap_or_default(),
+        traceparent: forwarded.run.span().map(|span| span.traceparent().to_string()).unwrap_or_default(),
+        request_id: forwarded.run.request_id.to_owned(),
+        context: Some(wire::write_facts(forwarded.run.facts)),
+        tracestate: forwarded.run.span().map(|span| span.trace_state().to_owned()).unwrap_or_default(),
     }
 }
 

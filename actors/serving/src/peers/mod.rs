@@ -5,3 +5,4 @@ pub mod forward;
 pub mod forward_status;
 pub(super) mod overflow;
 pub mod peer_service;
+mod wire;

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use starling_domain::Ordinal;
 use starling_engine::InferError;
 use starling_engine::error::Overload;
-use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_proto::inference::ModelInferRequest;
 use starling_proto::peer::peer_inference_server::{PeerInference, PeerInferenceServer};
 use starling_proto::peer::{
-    CopyCountsRequest, CountsPart, CountsPosition, FetchCountsRequest, ForwardRequest, NodeReport,
-    NodeReportResponse, NodeReportsRequest, NodeReportsResponse, PiecesRequest, PiecesResponse, Readiness,
-    RenewLeaseRequest, RenewLeaseResponse, WatchReadinessRequest,
+    CopyCountsRequest, CountsPart, CountsPosition, FetchCountsRequest, ForwardRequest, ForwardResponse,
+    NodeReport, NodeReportResponse, NodeReportsRequest, NodeReportsResponse, PiecesRequest, PiecesResponse,
+    Readiness, RenewLeaseRequest, RenewLeaseResponse, WatchReadinessRequest,
 };
 use starling_raft::peers::PeerIdentity;
 use tokio::sync::mpsc;
@@ -26,6 +26,8 @@ use tonic::{Request, Response, Status};
 use super::direct_forwarding;
 use super::forward::FORWARD_BYTES_MAX;
 use super::forward_status::to_status;
+use super::wire;
+use crate::context::{RunContext, RunFacts, Trace};
 use crate::explanations::Explaining;
 use crate::fence::LeaseManager;
 use crate::machine;
@@ -64,7 +66,7 @@ pub(crate) struct Backend {
     pub(crate) reports: Arc<NodeReports>,
     pub(crate) leases: Arc<LeaseManager>,
     pub(crate) explaining: Arc<Explaining>,
-    /// See [`crate::InferenceConfig::spans`].
+    /// Takes the spans of forwarded requests; `None` if this node exports none.
     pub(crate) spans: Option<SpanQueue>,
 }
 
@@ -101,7 +103,7 @@ impl PeerInferenceService {
 }
 
 impl Backend {
-    async fn run(&self, forwarded: ForwardRequest) -> Result<ModelInferResponse, InferError> {
+    async fn run(&self, forwarded: ForwardRequest) -> Result<ForwardResponse, InferError> {
         let span = self.begin_span(&forwarded);
         let answer = self.answer(forwarded, span.as_deref()).await;
         if let Some(span) = &span {
@@ -120,15 +122,15 @@ impl Backend {
         &self,
         forwarded: ForwardRequest,
         span: Option<&OpenSpan>,
-    ) -> Result<ModelInferResponse, InferError> {
-        let deadline = match forwarded.timeout_us {
-            0 => None,
-            micros => Some(Instant::now() + Duration::from_micros(micros)),
-        };
+    ) -> Result<ForwardResponse, InferError> {
+        let deadline =
+            (forwarded.timeout_us > 0).then(|| Instant::now() + Duration::from_micros(forwarded.timeout_us));
         let id = VersionId { model_id: forwarded.model_id, ordinal: Ordinal::new(forwarded.ordinal) };
-        let Some(request) = forwarded.request else {
+        let Some(mut request) = forwarded.request else {
             return Err(InferError::InvalidArgument("a forwarded request without the request".to_owned()));
         };
+        let is_of_older_node = forwarded.context.is_none();
+        let facts = wire::read_facts(forwarded.context, &mut request);
         let _admitted = self.admission.enter(&request)?;
         // A peer never forwards a request again. If the version is not loaded here, the sender has to find
         // another node.
@@ -140,23 +142,35 @@ impl Backend {
         };
         self.note_usage(&version, id);
         if forwarded.shadow {
-            return self.run_copy(&version, request, deadline).await;
+            return self.run_copy(&version, request, &facts, deadline).await;
         }
         tracing::debug!(decision = %forwarded.decision, principal = %forwarded.principal, "running for a peer");
         let to_explain = self.explaining.begin(&request, id)?;
+        let trace = Trace::OfPeer(&forwarded.traceparent);
+        let run =
+            RunContext { request_id: &forwarded.request_id, trace, ..RunContext::new(&facts, deadline) };
         // The error keeps its quotation apart, because the sender decides who may read that.
-        let trace = version.is_remote().then(|| Traceparent::read(&forwarded.traceparent)).flatten();
-        let (mut answer, account) =
-            version.infer_timed(request, &forwarded.request_id, Instant::now(), deadline, trace).await?;
+        let (mut answer, account) = version.infer_timed(request, &run).await?;
         drop(account);
         if let Some(span) = span {
             span.add_run(&answer);
         }
         if let (Some(to_explain), Ok(decision)) = (to_explain, forwarded.decision.parse()) {
-            let (version, response) = ((id, Some(version)), &mut answer.response);
-            Box::pin(self.explaining.explain(*to_explain, version, &decision, deadline, response)).await;
+            let explained = self.explaining.explain(
+                *to_explain,
+                id,
+                Some(version),
+                &decision,
+                deadline,
+                &mut answer.response,
+            );
+            Box::pin(explained).await;
         }
-        Ok(answer.response)
+        let mut answer = wire::write_answer(answer.response, answer.notes.as_deref());
+        if is_of_older_node {
+            wire::move_notes_to_parameters(&mut answer);
+        }
+        Ok(answer)
     }
 
     /// A copy yields to requests here as it does on the node that made it.
@@ -164,8 +178,9 @@ impl Backend {
         &self,
         version: &LoadedVersion,
         request: ModelInferRequest,
+        facts: &RunFacts,
         deadline: Option<Instant>,
-    ) -> Result<ModelInferResponse, InferError> {
+    ) -> Result<ForwardResponse, InferError> {
         if self.local.requests_wait() {
             return Err(InferError::Overloaded {
                 reason: Overload::QueueFull,
@@ -173,7 +188,8 @@ impl Backend {
                 retry_after: Duration::ZERO,
             });
         }
-        version.infer_copy(request, deadline.unwrap_or_else(|| Instant::now() + COPY_TIME_MAX)).await
+        let run = RunContext::new(facts, deadline.or_else(|| Some(Instant::now() + COPY_TIME_MAX)));
+        Ok(wire::write_answer(version.infer_copy(request, &run).await?, None))
     }
 
     /// The node that runs a request notes it too, so that the version stays loaded if the sender goes away.
@@ -215,10 +231,7 @@ impl Backend {
 
 #[tonic::async_trait]
 impl PeerInference for PeerInferenceService {
-    async fn forward(
-        &self,
-        request: Request<ForwardRequest>,
-    ) -> Result<Response<ModelInferResponse>, Status> {
+    async fn forward(&self, request: Request<ForwardRequest>) -> Result<Response<ForwardResponse>, Status> {
         let answer = self.backend()?.run(request.into_inner()).await;
         answer.map(Response::new).map_err(|error| to_status(&error))
     }

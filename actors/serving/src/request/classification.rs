@@ -104,9 +104,10 @@ impl Scores {
     fn from_raw(datatype: &str, raw: &[u8]) -> Option<Self> {
         let data_type = DataType::from_name(datatype).filter(|data_type| *data_type != DataType::Bool)?;
         let elements = raw.chunks_exact(data_type.element_bytes()?);
-        Some(match data_type.is_float() {
-            true => Self::Real(elements.filter_map(|element| float(data_type, element)).collect()),
-            false => Self::Whole(elements.filter_map(|element| integer(data_type, element)).collect()),
+        Some(if data_type.is_float() {
+            Self::Real(elements.filter_map(|element| float(data_type, element)).collect())
+        } else {
+            Self::Whole(elements.filter_map(|element| integer(data_type, element)).collect())
         })
     }
 

@@ -44,6 +44,15 @@ impl DecisionParameters {
         });
     }
 
+    /// Adds the parameters that the rows of a shared run have in common.
+    pub(super) fn write_shared(&self, parameters: &mut ParameterMap) {
+        let Routed { version, decision, .. } = &self.routed;
+        parameters
+            .insert("starling_version".to_owned(), InferParameter::text(version.version.label.as_str()));
+        parameters
+            .insert("starling_epoch".to_owned(), InferParameter::text(decision.epoch.get().to_string()));
+    }
+
     /// Lists the parameters by name, for callers with their own encoding.
     pub fn list(&self) -> Vec<(&'static str, ParameterChoice)> {
         let mut list = Vec::with_capacity(10);

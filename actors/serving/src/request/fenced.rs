@@ -29,7 +29,7 @@ impl InferenceInner {
         let give_up_at = tokio::time::Instant::now() + bounded_by(context.deadline, LEASE_WAIT_MAX);
         loop {
             let cut_off_since = lease.borrow_and_update().cut_off_since();
-            let (routed, has_lease) = self.route(request, context, Instant::now())?;
+            let (routed, has_lease) = self.draw(request, context, Instant::now())?;
             if has_lease {
                 return Ok(routed);
             }

@@ -1,16 +1,27 @@
-//! Serves a request: admits it, routes it, answers it and records the decision.
+//! Serves a request in five stages. [`serve`] calls them for one request, and [`rows`] for the rows of a stream.
+//!
+//! ```text
+//! route → prepare → run → record → respond
+//! ```
+//!
+//! A feature is one file and one field of `Prepared`.
+#![warn(clippy::match_bool)]
 
-pub mod accounting;
 pub mod classification;
 pub mod decision_parameters;
-pub(super) mod dispatch;
 pub mod error_texts;
 mod fenced;
 pub mod model_config;
 pub(super) mod model_queries;
+mod on_peers;
 pub mod pass_through;
-pub mod ranking;
+mod prepare;
+mod ranking;
 pub mod recent_data;
 pub mod recent_decisions;
+pub mod record;
+mod respond;
+pub(super) mod route;
 pub mod rows;
+mod run;
 pub mod serve;

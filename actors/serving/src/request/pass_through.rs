@@ -87,9 +87,10 @@ impl PassThroughTensors {
             let mut output = InferOutputTensor { name, datatype, shape, ..InferOutputTensor::default() };
             output.parameters.insert(KEPT_PARAMETER.to_owned(), InferParameter::TRUE);
             output.parameters.extend(missing.map(|missing| (MISSING_PARAMETER.to_owned(), missing)));
-            match response.raw_output_contents.is_empty() {
-                true => output.contents = Some(typed(data_type, &raw)),
-                false => response.raw_output_contents.push(raw),
+            if response.raw_output_contents.is_empty() {
+                output.contents = Some(typed(data_type, &raw));
+            } else {
+                response.raw_output_contents.push(raw);
             }
             response.outputs.push(output);
         }

@@ -5,40 +5,34 @@ use serde_json::{Map, Value};
 use starling_domain::models::TensorSpec;
 use starling_engine::batching::request_rows::{keep_rows, repeat_single_rows};
 use starling_engine::{InferError, message_tensors};
-use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 
+use crate::context::RequestContext;
 use crate::explanations::FACTORS;
-use crate::parameters::COUNT_WITH;
+use crate::parameters::{RANK, RANKED_ROWS};
 use crate::request_schema::RequestSchema;
-use crate::request_schema::ranking::RankRules;
-
-/// A request with `false` gets all rows in its own order.
-pub const RANK_PARAMETER: &str = "starling_rank";
-/// Parameter of a ranked response: the position of each of its rows in the request, from 0.
-pub const RANKED_ROWS_PARAMETER: &str = "starling_ranked_rows";
+use crate::request_schema::ranking::{RankRules, ServedList};
 
 /// A request that is ranked.
-pub(crate) struct Candidates<'a> {
-    rules: &'a RankRules,
+pub(crate) struct Candidates {
     rows: usize,
 }
 
-impl<'a> Candidates<'a> {
-    /// Gives each candidate the single values of the request. `None` if it is not ranked, as the messages of streams are not.
+impl Candidates {
+    /// Gives each candidate the single values of the request. `None` if it is not ranked.
     pub(crate) fn of(
-        schema: &'a RequestSchema,
+        schema: &RequestSchema,
+        context: &RequestContext<'_>,
         outputs: &[TensorSpec],
         request: &mut ModelInferRequest,
     ) -> Result<Option<Self>, InferError> {
-        let Some(rules) = &schema.ranking else { return Ok(None) };
+        let Some(rules) = schema.ranking.as_ref().filter(|_| !context.is_own) else { return Ok(None) };
         let refuse = |problem: String| Err(InferError::InvalidArgument(problem));
-        match request.parameters.get(RANK_PARAMETER).and_then(|it| it.parameter_choice.as_ref()) {
-            _ if request.parameters.contains_key(COUNT_WITH) => return Ok(None),
-            Some(ParameterChoice::BoolParam(false)) => return Ok(None),
-            None | Some(ParameterChoice::BoolParam(true)) => {}
-            Some(_) => return refuse(format!("the parameter {RANK_PARAMETER} must be true or false")),
+        match context.is_ranked {
+            Some(true) => {}
+            Some(false) => return Ok(None),
+            None => return refuse(format!("the parameter {RANK} must be true or false")),
         }
         let items = request.inputs.iter().position(|input| input.name == rules.items);
         let rows = match items
@@ -75,50 +69,37 @@ impl<'a> Candidates<'a> {
         {
             request.outputs.push(InferRequestedOutputTensor { name: name.clone(), ..Default::default() });
         }
-        Ok(Some(Self { rules, rows: rows as usize }))
+        Ok(Some(Self { rows: rows as usize }))
     }
 
-    /// Notes in the response which rows the caller gets.
     pub(crate) fn choose(
         &self,
+        rules: &RankRules,
         outputs: &[TensorSpec],
-        response: &mut ModelInferResponse,
-    ) -> Result<(), InferError> {
+        response: &ModelInferResponse,
+    ) -> Result<ServedList, InferError> {
         let unranked = |why: String| {
             InferError::Internal(format!("model '{}' cannot rank the items: {why}", response.model_name))
         };
-        let order = self.rules.order(outputs, response).map_err(unranked)?;
+        let order = rules.order(outputs, response).map_err(unranked)?;
         if order.len() != self.rows {
             return Err(unranked(format!("it has {} scores for {} items", order.len(), self.rows)));
         }
-        let best = Vec::from_iter(order.iter().take(self.rules.top as usize).map(usize::to_string));
-        response.parameters.insert(RANKED_ROWS_PARAMETER.to_owned(), InferParameter::text(best.join(",")));
-        Ok(())
-    }
-
-    /// Leaves the chosen rows, in the outputs and in their explanations. Returns them.
-    pub(crate) fn cut(&self, response: &mut ModelInferResponse) -> Option<Vec<usize>> {
-        let best = ranked_rows(response)?;
-        keep_rows(response, self.rows, &best);
-        if let Some(factors) = response.parameters.get_mut(FACTORS)
-            && let Ok(mut all) =
-                serde_json::from_str::<Map<String, Value>>(factors.as_text().unwrap_or_default())
-            && let Some(Value::Array(rows)) = all.get_mut("rows")
-        {
-            *rows = best.iter().filter_map(|row| rows.get(*row).cloned()).collect();
-            *factors = InferParameter::text(Value::Object(all).to_string());
-        }
-        Some(best)
+        Ok(ServedList { order, top: rules.top as usize })
     }
 }
 
-/// `None` if the response is not ranked.
-pub fn ranked_rows(response: &ModelInferResponse) -> Option<Vec<usize>> {
-    response
-        .parameters
-        .get(RANKED_ROWS_PARAMETER)?
-        .as_text()?
-        .split(',')
-        .map(|row| row.parse().ok())
-        .collect()
+/// Leaves the returned rows, in the outputs and in their explanations, and names them.
+pub(super) fn cut(list: &ServedList, response: &mut ModelInferResponse) {
+    let best = list.returned();
+    keep_rows(response, list.order.len(), best);
+    if let Some(factors) = response.parameters.get_mut(FACTORS)
+        && let Ok(mut all) = serde_json::from_str::<Map<String, Value>>(factors.as_text().unwrap_or_default())
+        && let Some(Value::Array(rows)) = all.get_mut("rows")
+    {
+        *rows = best.iter().filter_map(|row| rows.get(*row).cloned()).collect();
+        *factors = InferParameter::text(Value::Object(all).to_string());
+    }
+    let positions = Vec::from_iter(best.iter().map(usize::to_string)).join(",");
+    response.parameters.insert(RANKED_ROWS.to_owned(), InferParameter::text(positions));
 }

@@ -20,8 +20,8 @@ use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use crate::context::{RequestContext, RoutingKey};
-use crate::parameters::COUNT_WITH;
-use crate::parameters::ParameterMap;
+use crate::lookups::DefaultNames;
+use crate::parameters::{self, ParameterMap};
 use crate::routing::routed_rollout::RoutedRollout;
 use crate::routing::router::Routed;
 use crate::routing::routing_table::RoutedVersion;
@@ -31,19 +31,6 @@ use crate::traffic::request_metrics::code_of;
 const THREADS_MAX: usize = 16;
 /// Longest request id that is kept, in bytes. Longer ones are cut.
 const REQUEST_ID_BYTES_MAX: usize = 256;
-/// Parameters that control the server and say nothing about the case to predict.
-const WORDS_OF_THE_PROTOCOL: [&str; 10] = [
-    COUNT_WITH,
-    "routing_key",
-    "starling_quiet",
-    "priority",
-    "timeout",
-    "binary_data_output",
-    "triton_enable_empty_final_response",
-    "sequence_id",
-    "sequence_start",
-    "sequence_end",
-];
 const OUTCOME_ANSWERED: &str = "OK";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -135,6 +122,8 @@ impl RecentDecisions {
         request: &ModelInferRequest,
         context: &'a RequestContext<'_>,
         routed: &'a Routed,
+        arrived: Instant,
+        defaults: &DefaultNames,
     ) -> Option<PendingRecord<'a>> {
         if self.limits.records == 0 {
             return None;
@@ -144,12 +133,12 @@ impl RecentDecisions {
             Some(RoutingKey::Parameter(_)) => KeyOrigin::Parameter,
             None => KeyOrigin::Absent,
         };
-        let (parameters, left_out) = within_bounds(&request.parameters, &self.limits);
+        let (parameters, left_out) = within_bounds(&request.parameters, defaults, &self.limits);
         Some(PendingRecord {
             sink: &*self.sink,
             principal: &context.principal,
             routed,
-            arrived: context.arrived,
+            arrived,
             request_id: cut(&request.id).to_owned(),
             key,
             parameters,
@@ -161,10 +150,15 @@ impl RecentDecisions {
     }
 }
 
-fn within_bounds(parameters: &ParameterMap, limits: &RecordLimits) -> (Vec<(String, ParameterChoice)>, u32) {
-    let is_own =
-        |name: &str| !WORDS_OF_THE_PROTOCOL.contains(&name) && written_parameters::subject(name) == name;
-    let own = parameters.iter().filter(|(name, _)| is_own(name));
+fn within_bounds(
+    parameters: &ParameterMap,
+    defaults: &DefaultNames,
+    limits: &RecordLimits,
+) -> (Vec<(String, ParameterChoice)>, u32) {
+    let own = parameters.iter().map(|(name, value)| (name.as_str(), value));
+    let own =
+        own.filter(|(name, _)| parameters::is_logged(name) && written_parameters::subject(name) == *name);
+    let own = own.chain(defaults.iter().map(|(name, value)| (*name, value)));
     let mut own =
         Vec::from_iter(own.filter_map(|(name, value)| Some((name, value.parameter_choice.as_ref()?))));
     // The selection must not depend on the order of a hash map.
@@ -177,7 +171,7 @@ fn within_bounds(parameters: &ParameterMap, limits: &RecordLimits) -> (Vec<(Stri
             continue;
         }
         bytes += size;
-        kept.push((name.clone(), choice.clone()));
+        kept.push((name.to_owned(), choice.clone()));
     }
     (kept, left_out)
 }
@@ -409,18 +403,7 @@ mod tests {
             ids: DecisionIds::new(NodeId::new(1_000), 1),
             recent: RecentDecisions::new(limits, Arc::clone(&ring) as Arc<dyn DecisionSink>),
             ring,
-            context: RequestContext {
-                principal: Principal::named("ada"),
-                deadline: None,
-                routing_key: None,
-                min_epoch: None,
-                quiet: false,
-                arrived: Instant::now(),
-                metadata: None,
-                traced: None,
-                request_id: "",
-                has_joined_columns: false,
-            },
+            context: RequestContext::new(Principal::named("ada")),
         }
     }
 
@@ -449,7 +432,7 @@ mod tests {
 
         fn run(&self, request: &ModelInferRequest, answer: Result<(), InferError>) -> Decision {
             let routed = self.routed(&request.model_name);
-            let pending = self.recent.begin(request, &self.context, &routed);
+            let pending = self.recent.begin(request, &self.context, &routed, Instant::now(), &Vec::new());
             if let Some(pending) = pending {
                 PendingRecord::finish(Some(pending), LATENCY, answer.as_ref().map(|()| (ANSWERED_BY, None)));
             }
@@ -493,6 +476,8 @@ mod tests {
                 ("amount", &ParameterChoice::DoubleParam(12.5)),
                 ("channel", &text("web")),
                 ("is_new", &ParameterChoice::BoolParam(true)),
+                ("priority", &ParameterChoice::Uint64Param(1)),
+                ("timeout", &ParameterChoice::Uint64Param(5_000)),
                 ("visits", &ParameterChoice::Uint64Param(7)),
             ]
         );
@@ -528,7 +513,13 @@ mod tests {
         let input = input(RecordLimits::default());
         input.run(&request("digits", &[]), Err(InferError::Internal("no".to_owned())));
         let routed = input.routed("digits");
-        drop(input.recent.begin(&request("digits", &[]), &input.context, &routed));
+        drop(input.recent.begin(
+            &request("digits", &[]),
+            &input.context,
+            &routed,
+            Instant::now(),
+            &Vec::new(),
+        ));
         let outcomes: Vec<&str> = input.newest(9).iter().map(|record| record.outcome).collect();
         assert!(outcomes.contains(&"INTERNAL") && outcomes.contains(&"CANCELLED"), "{outcomes:?}");
         assert!(input.newest(9).iter().all(|record| record.answered_by.is_none()));
@@ -636,7 +627,8 @@ mod tests {
         for (what, request) in [("bare", bare), ("with two parameters", varied)] {
             let begun = Instant::now();
             for _ in 0..RECORDS {
-                let pending = input.recent.begin(&request, &input.context, &routed);
+                let pending =
+                    input.recent.begin(&request, &input.context, &routed, Instant::now(), &Vec::new());
                 PendingRecord::finish(pending, LATENCY, Ok((ANSWERED_BY, None)));
             }
             println!("a record, {what}: {:?}", begun.elapsed() / RECORDS);

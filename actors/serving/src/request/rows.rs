@@ -11,25 +11,18 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use starling_engine::InferError;
-use starling_engine::batching::request_rows::{RequestRows, ResponseRows, alike_rows, join};
-use starling_engine::tensor::resolved_cells::RESOLVED_PARAMETER;
-use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_engine::batching::request_rows::{RequestRows, ResponseRows};
+use starling_proto::inference::{InferParameter, ModelInferResponse};
 use tokio::sync::Semaphore;
 
-use super::accounting::Arrived;
-use super::pass_through::PassThroughTensors;
-use super::serve::{Inference, Prediction};
+use super::prepare::{Prepared, RequestFacts};
+use super::serve::{Inference, InferenceInner, Prediction};
 use crate::context::{RequestContext, RoutingKey};
-use crate::explanations;
-use crate::lookups::{DEFAULTS_PARAMETER, Fetched, FetchedRow, FilledRequest, ROWS_PARAMETER};
-use crate::parameters::ParameterMap;
-use crate::request_schema::recent_fields::SentFields;
+use crate::lookups::{AlikeRows, FetchedRow};
+use crate::parameters::{self, ParameterMap};
 use crate::routing::router::Routed;
-use crate::scheduling::admission::AdmissionPermit;
-use crate::traffic::LookupOutcome;
 use crate::versions::node_response::NodeResponse;
 use crate::versions::request_timer::RequestTimer;
-use crate::versions::request_timer::SHARED_RUN_PARAMETER;
 
 /// Most runs of one version and one call that wait or run at the same time.
 const RUNS_AT_ONCE: usize = 4;
@@ -56,17 +49,12 @@ pub struct AnsweredRows {
     pub defaults: Vec<String>,
 }
 
-/// Gives a request the routing key of one row.
+/// Gives a request the routing key of one row. An empty key removes the parameter.
 pub fn set_routing_key(parameters: &mut ParameterMap, key: &str) {
-    set_text(parameters, "routing_key", key);
-}
-
-/// An empty text removes the parameter.
-fn set_text(parameters: &mut ParameterMap, name: &str, text: &str) {
-    match parameters.get_mut(name) {
-        _ if text.is_empty() => drop(parameters.remove(name)),
-        Some(known) => *known = InferParameter::text(text),
-        None => drop(parameters.insert(name.to_owned(), InferParameter::text(text))),
+    match parameters.get_mut("routing_key") {
+        _ if key.is_empty() => drop(parameters.remove("routing_key")),
+        Some(known) => *known = InferParameter::text(key),
+        None => drop(parameters.insert("routing_key".to_owned(), InferParameter::text(key))),
     }
 }
 
@@ -84,29 +72,12 @@ struct Call<'a> {
     emit: &'a (dyn Fn(RowsOutcome) + Sync),
 }
 
-/// Rows of one version that have all their inputs, in the same form.
-struct Ready {
-    /// Among the rows of that version.
-    places: Vec<usize>,
-    request: RequestRows,
-    /// For each row, the inputs that got their default: those of the version, and those of all versions. Empty
-    /// without lookups.
-    defaults: Vec<(String, String)>,
-}
-
-impl Ready {
-    /// `None` if the request cannot be divided into these rows, or its pass-through fields are refused.
-    fn new(
-        mut request: ModelInferRequest,
-        routed: &Routed,
-        places: Vec<usize>,
-        defaults: Vec<(String, String)>,
-    ) -> Option<Self> {
-        request.parameters.retain(|name, _| name != DEFAULTS_PARAMETER && name != ROWS_PARAMETER);
-        PassThroughTensors::of(&routed.model.schema, &routed.version.version.signature.outputs, &mut request)
-            .ok()?;
-        Some(Self { request: RequestRows::new(request, places.len())?, places, defaults })
-    }
+/// The rows of one run.
+struct Batch<'a> {
+    rows: Vec<&'a Row<'a>>,
+    alike: &'a AlikeRows,
+    /// Among the alike rows.
+    range: Range<usize>,
 }
 
 fn key_of<'a>(context: &'a RequestContext<'_>) -> &'a str {
@@ -122,11 +93,13 @@ impl Inference {
         emit: &(dyn Fn(RowsOutcome) + Sync),
     ) {
         let call = Call { inference: self, request, alone: Semaphore::new(ALONE_AT_ONCE), emit };
-        let (mut groups, mut unrouted) = (BTreeMap::<_, Vec<Row<'_>>>::new(), Vec::new());
+        let mut groups = BTreeMap::<_, Vec<Row<'_>>>::new();
+        let mut unrouted = Vec::new();
         let mut frame = request.frame().clone();
+        parameters::remove_internal(&mut frame);
         for (index, context) in contexts.iter().enumerate() {
             set_routing_key(&mut frame.parameters, key_of(context));
-            match self.inner.route(&frame, context, context.arrived) {
+            match self.inner.draw(&frame, context, context.arrived) {
                 Ok((routed, true)) if context.min_epoch.is_none() => {
                     let key = (routed.version.id, routed.decision.epoch, routed.rollout().is_some());
                     groups.entry(key).or_default().push(Row { index, context, routed });
@@ -165,7 +138,8 @@ impl<'a> Call<'a> {
         if !rows[0].routed.rollout().is_some_and(|rollout| rollout.compares_latency) {
             return;
         }
-        let (began, mut timed) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut timed = 0;
         while timed < rows.len().min(TIMED_ROWS_MAX) && (timed == 0 || began.elapsed() < TIMED_FOR_MAX) {
             let Row { index, context, routed } = &rows[timed];
             self.answer_alone(*index, context, Some(routed), None).await;
@@ -176,43 +150,50 @@ impl<'a> Call<'a> {
     }
 
     async fn answer_group(&self, rows: &[Row<'a>]) {
-        let (inner, Row { routed, context, .. }, frame) =
-            (&*self.inference.inner, &rows[0], self.request.frame());
-        let (schema, run_rows) =
-            (&routed.model.schema, inner.board.view().max_batch(routed.version.id).unwrap_or(1) as usize);
-        let is_plain =
-            frame.outputs.is_empty() && !explanations::is_wanted(frame) && routed.model.shadows.is_empty();
+        let inner = &*self.inference.inner;
+        let Row { routed, context, .. } = &rows[0];
+        let has_lookups = routed.model.schema.has_lookups();
+        let run_rows = inner.board.view().max_batch(routed.version.id).unwrap_or(1).max(1) as usize;
         let mut request = self.request.take(&Vec::from_iter(rows.iter().map(|row| row.index)));
-        schema.correct_names(&mut request);
-        let sent = SentFields::of(schema, &request);
-        let (mut admitted, mut fetched) =
-            (inner.admission.enter(&request).ok().filter(|_| rows.len() > 1), None);
-        if let Some(permit) = admitted.as_mut().filter(|_| schema.has_lookups()) {
-            fetched = inner.feature_stores.fetch(&request, (routed, context), permit, None).await.ok();
-        }
-        let all_ready = match (admitted.as_mut().filter(|_| run_rows > 1 && is_plain), &fetched) {
-            (Some(permit), Some(fetched)) => self.fill_rows(request, rows, fetched, permit).await,
-            (Some(_), None) if !schema.has_lookups() => {
-                Vec::from_iter(Ready::new(request, routed, (0..rows.len()).collect(), Vec::new()))
+        parameters::remove_internal(&mut request);
+        let prepared = inner.prepare_shared(&mut request, context, routed).filter(|_| run_rows > 1);
+        let mut permit = inner.admission.enter(&request).ok().filter(|_| rows.len() > 1);
+        // Rows that run alone still share the round trip to the stores.
+        let fetched = match &mut permit {
+            Some(permit) if has_lookups => {
+                inner.feature_stores.fetch(&request, routed, context, permit, None).await.ok()
             }
-            _ => Vec::new(),
+            _ => None,
         };
         // For each row that has no outcome yet, whether its lookup is counted.
         let mut left = vec![Some(false); rows.len()];
-        let runs = all_ready.iter().flat_map(|ready| {
-            let ends = (0..ready.places.len()).step_by(run_rows.max(1));
-            ends.map(move |first| (ready, first..ready.places.len().min(first + run_rows)))
-        });
-        let runs = runs.map(|(ready, range)| {
-            let (places, sent) = (&ready.places[range.clone()], &sent);
-            async move { (places, self.run(ready, range, rows, sent).await) }
-        });
-        let mut runs = stream::iter(Vec::from_iter(runs)).buffer_unordered(RUNS_AT_ONCE);
-        while let Some((places, outcomes)) = runs.next().await {
-            places.iter().for_each(|place| left[*place] = outcomes.is_none().then_some(true));
-            outcomes.into_iter().flatten().for_each(self.emit);
+        if let (Some(prepared), Some(mut permit)) = (prepared, permit) {
+            let all_alike = match &fetched {
+                Some(fetched) => {
+                    inner
+                        .feature_stores
+                        .fill_rows(request, rows.len(), fetched, routed, context, &mut permit)
+                        .await
+                }
+                None if has_lookups => Vec::new(),
+                None => Vec::from_iter(AlikeRows::all(request, rows.len())),
+            };
+            let mut runs = Vec::new();
+            for alike in &all_alike {
+                for (number, places) in alike.places.chunks(run_rows).enumerate() {
+                    let range = number * run_rows..number * run_rows + places.len();
+                    let batch =
+                        Batch { rows: places.iter().map(|place| &rows[*place]).collect(), alike, range };
+                    let outcomes = batch.answer(inner, prepared.for_shared_run());
+                    runs.push(async move { (places, outcomes.await) });
+                }
+            }
+            let mut runs = stream::iter(runs).buffer_unordered(RUNS_AT_ONCE);
+            while let Some((places, outcomes)) = runs.next().await {
+                places.iter().for_each(|place| left[*place] = outcomes.is_none().then_some(true));
+                outcomes.into_iter().flatten().for_each(self.emit);
+            }
         }
-        drop(admitted);
         let alone = rows.iter().zip(left).enumerate().filter_map(|(place, (row, is_counted))| {
             let is_counted = is_counted?;
             let fetched = fetched.as_ref().map(|fetched| FetchedRow { fetched, row: place, is_counted });
@@ -220,138 +201,100 @@ impl<'a> Call<'a> {
         });
         join_all(Vec::from_iter(alone)).await;
     }
+}
 
-    /// Adds the looked-up inputs. Leaves out the rows that cannot get them.
-    async fn fill_rows(
-        &self,
-        mut request: ModelInferRequest,
-        rows: &[Row<'_>],
-        fetched: &Fetched<'_>,
-        permit: &mut AdmissionPermit,
-    ) -> Vec<Ready> {
-        let Row { routed, context, .. } = &rows[0];
-        let (filled, tally) = fetched.add(&mut request, context);
-        if let Some(filled) = filled.ok().filter(|filled| filled.is_by_row) {
-            let defaults = (0..rows.len()).map(|row| filled.defaults_of_row(row)).collect();
-            let ready = Ready::new(request, routed, (0..rows.len()).collect(), defaults);
-            return Vec::from_iter(ready.inspect(|_| tally.count()));
-        }
-        // Each row is filled by itself, and those that end up alike are joined again.
-        let (mut requests, mut by_row) = (Vec::new(), Vec::new());
-        for (row, Row { index, .. }) in rows.iter().enumerate() {
-            let mut request = self.request.take(&[*index]);
-            routed.model.schema.correct_names(&mut request);
-            let known = Some(FetchedRow { fetched, row, is_counted: false });
-            let own =
-                self.inference.inner.feature_stores.fetch(&request, (routed, context), permit, known).await;
-            by_row.push(own.ok());
-            requests.push(request);
-        }
-        let fill = |(own, request)| {
-            let (filled, tally) = Fetched::add(Option::as_ref(own)?, request, context);
-            Some((filled.ok().filter(|filled| filled.candidate_error.is_none())?, tally))
-        };
-        let mut filled: Vec<Option<(Box<FilledRequest<'_>>, _)>> =
-            by_row.iter().zip(&mut requests).map(fill).collect();
-        let alike = alike_rows(&requests, (0..rows.len()).filter(|row| filled[*row].is_some()));
-        let ready = alike.into_iter().filter_map(|places| {
-            let request = join(&Vec::from_iter(places.iter().map(|place| &requests[*place])));
-            let own = places.iter().filter_map(|place| filled[*place].take());
-            let (defaults, tallies): (_, Vec<_>) =
-                own.map(|(it, tally)| (it.defaults_of_row(0), tally)).unzip();
-            Ready::new(request, routed, places, defaults)
-                .inspect(|_| tallies.into_iter().for_each(|it| it.count()))
-        });
-        ready.collect()
-    }
-
-    /// Runs this range of the ready rows. `None` if each of them must be answered alone.
-    async fn run(
-        &self,
-        ready: &Ready,
-        range: Range<usize>,
-        rows: &[Row<'_>],
-        sent: &SentFields,
-    ) -> Option<Vec<RowsOutcome>> {
-        let (first, rows) =
-            (range.start, Vec::from_iter(ready.places[range.clone()].iter().map(|at| &rows[*at])));
-        let (inner, Row { routed, context, .. }) = (&*self.inference.inner, *rows.get(1)?);
-        let (arrived, version) = (Instant::now(), &routed.version);
-        let mut request = Box::new(ready.request.take(&Vec::from_iter(range)));
-        request.parameters.insert(SHARED_RUN_PARAMETER.to_owned(), InferParameter::TRUE);
-        let of_run = RequestContext { arrived, ..(*context).clone() };
-        let answer = inner.answer(request, version, &routed.decision, &of_run, Duration::ZERO).await.ok()?;
-        let (latency, by) = (arrived.elapsed(), answer.by);
-        let Some(by_row) = ResponseRows::new(answer.response.clone(), rows.len()) else {
+impl Batch<'_> {
+    /// `None` if each row must be answered alone. None of them has been counted then.
+    async fn answer(self, inner: &InferenceInner, prepared: Prepared) -> Option<Vec<RowsOutcome>> {
+        let Row { routed, context, .. } = *self.rows.get(1)?;
+        let run = context.for_run(Instant::now(), &prepared.facts);
+        let facts = RequestFacts { context, routed, prepared: &prepared, run: &run };
+        let request = Box::new(self.alike.request.take(&Vec::from_iter(self.range.clone())));
+        let mut answer = inner.run_shared(request, facts).await.ok()?;
+        let latency = run.arrived.elapsed();
+        let Some(by_row) = ResponseRows::new(answer.response.clone(), self.rows.len()) else {
             answer.account.into_iter().for_each(RequestTimer::discard);
             return None;
         };
-        let mut frame = ready.request.frame().clone();
-        let contexts =
-            Vec::from_iter(rows.iter().map(|row| RequestContext { arrived, ..row.context.clone() }));
-        let (mut defaults, mut logged_rows) =
-            (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
-        let mut audited = Vec::new();
-        for (place, (Row { routed, .. }, context)) in rows.iter().zip(&contexts).enumerate() {
-            let (own, of_all) = ready.defaults.get(first + place).cloned().unwrap_or_default();
-            let lookups = if own.is_empty() { LookupOutcome::Complete } else { LookupOutcome::Defaulted };
-            defaults.push(own);
-            if !ready.defaults.is_empty() {
-                set_text(&mut frame.parameters, DEFAULTS_PARAMETER, &of_all);
-            }
-            // Only the inference log needs the values of a row.
-            let rules = inner.capturing.rules_for(&routed.decision);
-            let logged = rules.as_ref().map(|_| {
-                let parameters = frame.parameters.clone();
-                let request = ModelInferRequest { parameters, ..ready.request.take(&[first + place]) };
-                let answer =
-                    NodeResponse { response: by_row.row(place), by, account: None, retried_on: None };
-                (request, Box::new(answer))
-            });
-            let arrived = Arrived { context, routed, counted: routed, lookups, sent };
-            let account =
-                inner.begin_account(logged.as_ref().map_or(&frame, |(request, _)| request), arrived);
-            let (own, shared) = (logged.map(|(_, answer)| answer), &answer);
-            let finished =
-                async move { (place, account.finish(latency, Ok(own.as_deref().unwrap_or(shared))).await) };
-            // Only these wait for the disk, and they share its syncs.
-            match rules.is_some_and(|rules| rules.is_required) {
-                true => audited.push(finished),
-                false => logged_rows.push(finished.await),
-            }
-        }
-        logged_rows.extend(join_all(audited).await);
-        let (mut outcomes, mut answered) = (Vec::new(), Vec::with_capacity(rows.len()));
-        for (place, logged) in logged_rows {
-            match logged {
+        let mut outcomes = Vec::new();
+        let mut answered = Vec::with_capacity(self.rows.len());
+        for (place, recorded) in self.record(inner, facts, latency, &answer, &by_row).await {
+            match recorded {
                 Ok(()) => answered.push(place),
-                Err(error) => outcomes.push(RowsOutcome::Alone(rows[place].index, Err(error))),
+                Err(error) => outcomes.push(RowsOutcome::Alone(self.rows[place].index, Err(error))),
             }
         }
         answered.sort_unstable();
-        let mut response = answer.response;
         if !outcomes.is_empty() {
-            response = by_row.take(&answered);
-            defaults = answered.iter().map(|place| std::mem::take(&mut defaults[*place])).collect();
+            answer.response = by_row.take(&answered);
         }
-        let rows = answered.iter().map(|place| &rows[*place]);
-        response.parameters.remove(RESOLVED_PARAMETER);
-        response.model_version.clone_from(&version.ordinal_text);
+        match inner.respond(Ok(answer), latency, context, routed.clone(), prepared).await {
+            Ok(_) if answered.is_empty() => {}
+            Ok(prediction) => outcomes.push(RowsOutcome::Together(self.answered_rows(prediction, &answered))),
+            Err(error) => {
+                let failed = |place: &usize| RowsOutcome::Alone(self.rows[*place].index, Err(error.clone()));
+                outcomes.extend(answered.iter().map(failed));
+            }
+        }
+        Some(outcomes)
+    }
+
+    /// Records each row as a request of its own. Returns its place in the batch with the outcome.
+    async fn record(
+        &self,
+        inner: &InferenceInner,
+        facts: RequestFacts<'_>,
+        latency: Duration,
+        answer: &NodeResponse,
+        by_row: &ResponseRows,
+    ) -> Vec<(usize, Result<(), InferError>)> {
+        let mut recorded = Vec::with_capacity(self.rows.len());
+        let mut audited = Vec::new();
+        for (place, (Row { routed, context, .. }, among_alike)) in
+            self.rows.iter().zip(self.range.clone()).enumerate()
+        {
+            // Only the inference log needs the values of a row.
+            let rules = inner.capturing.rules_for(&routed.decision);
+            let own_request = rules.as_ref().map(|_| self.alike.request.take(&[among_alike]));
+            let own_answer = rules
+                .as_ref()
+                .map(|_| Box::new(NodeResponse::new(by_row.row(place), answer.notes.clone(), answer.by)));
+            let request = own_request.as_ref().unwrap_or_else(|| self.alike.request.frame());
+            let open = inner.open_record(
+                request,
+                RequestFacts { context, routed, ..facts },
+                self.alike.record(among_alike),
+            );
+            let outcome = async move {
+                (place, open.record(latency, Ok(own_answer.as_deref().unwrap_or(answer))).await)
+            };
+            // Only these wait for the disk, and they share its syncs.
+            if rules.is_some_and(|rules| rules.is_required) {
+                audited.push(outcome);
+            } else {
+                recorded.push(outcome.await);
+            }
+        }
+        recorded.extend(join_all(audited).await);
+        recorded
+    }
+
+    fn answered_rows(
+        &self,
+        Prediction { mut response, decided, .. }: Prediction,
+        places: &[usize],
+    ) -> AnsweredRows {
+        let rows = places.iter().map(|place| self.rows[*place]);
         let mut decisions = Vec::new();
-        if !context.quiet && !version.version.settings.quiet {
-            let (label, epoch) = (version.version.label.to_string(), routed.decision.epoch.get().to_string());
-            let shared = [("starling_version", label), ("starling_epoch", epoch)];
-            response
-                .parameters
-                .extend(shared.map(|(name, text)| (name.to_owned(), InferParameter::text(text))));
-            decisions = rows.clone().map(|row| row.routed.decision.to_text()).collect();
+        if let Some(decided) = decided {
+            decided.write_shared(&mut response.parameters);
+            decisions.extend(rows.clone().map(|row| row.routed.decision.to_text()));
         }
+        let mut defaults =
+            Vec::from_iter(places.iter().map(|place| self.alike.default_names(self.range.start + place)));
         if defaults.iter().all(String::is_empty) {
             defaults.clear();
         }
-        let together =
-            AnsweredRows { rows: rows.map(|row| row.index).collect(), response, decisions, defaults };
-        outcomes.extend((!answered.is_empty()).then_some(RowsOutcome::Together(together)));
-        Some(outcomes)
+        AnsweredRows { rows: rows.map(|row| row.index).collect(), response, decisions, defaults }
     }
 }

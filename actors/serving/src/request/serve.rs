@@ -1,81 +1,46 @@
-//! Serves predictions: routes each request, runs or forwards it, and reports the decision.
+//! Takes one request through the stages, and holds the parts of the node that they use.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use starling_domain::{NodeId, Ordinal, Principal};
-use starling_engine::batching::request_rows::REPEATED_PARAMETER;
-use starling_engine::tensor::resolved_cells::RESOLVED_PARAMETER;
-use starling_engine::{EngineContext, InferError};
-use starling_proto::admin::Route;
+use starling_domain::NodeId;
+use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
-use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
 use tokio::sync::Semaphore;
 
-use super::accounting::Arrived;
-use super::classification::Classification;
 use super::decision_parameters::DecisionParameters;
-use super::dispatch::WAITERS_MAX;
-use super::error_texts::{ErrorText, ErrorTexts};
-use super::model_config::is_batched;
-use super::pass_through::PassThroughTensors;
-use super::ranking::Candidates;
-use super::recent_decisions::{DecisionRecord, DecisionRing, RecentDecisions, RecordFilter, RecordLimits};
+use super::error_texts::ErrorTexts;
+use super::prepare::RequestFacts;
+use super::recent_decisions::{DecisionRing, RecentDecisions, RecordLimits};
 use crate::context::RequestContext;
-use crate::explanations::{self, Explaining};
-use crate::fence::renewal::LeaseDeps as LeaseParts;
-use crate::fence::{self, LeaseManager};
+use crate::explanations::Explaining;
+use crate::fence::LeaseManager;
 use crate::inference_log::InferenceLogger;
 use crate::lookups::{FeatureStores, FetchedRow};
-use crate::machine;
 use crate::node_reports::NodeReports;
-use crate::node_reports::copies::CountCopies;
-use crate::parameters::boolean_parameter;
-use crate::peers::direct_forwarding::DirectPool;
 use crate::peers::forward::Forwarder;
 use crate::peers::overflow::Overflow;
-use crate::peers::peer_service::Backend;
 pub use crate::peers::peer_service::PeerInferenceService;
 use crate::placement::memory_pressure::MemoryPressure;
-use crate::placement::node_ready::{NodeReady, ReadinessInput};
-use crate::placement::placement_follower::PlacementFollower;
-use crate::placement::readiness::{ReadinessBoard, follow_peers};
-use crate::placement::ready_controller;
+use crate::placement::node_ready::NodeReady;
+use crate::placement::readiness::ReadinessBoard;
 use crate::placement::usage::VersionUsage;
-use crate::request_schema::recent_fields::SentFields;
+use crate::request_schema::ranking::ServedList;
 use crate::routing::catching_up::CatchingUp;
 use crate::routing::decision_ids::DecisionIds;
-use crate::routing::router::{Routed, find_model, find_version};
+use crate::routing::router::Routed;
 use crate::routing::routing_feed::RoutingFeed;
-use crate::routing::routing_table::VersionId;
 use crate::scheduling::admission::Admission;
 use crate::scheduling::load_gate::QueueTime;
-use crate::scheduling::queue::QueueDefaults;
-use crate::shadowing::examples::ShadowExample;
-use crate::shadowing::{Copies, ShadowDeps, ShadowLimits, Shadowing};
+use crate::shadowing::{Copies, ShadowLimits, Shadowing};
 use crate::spans::SpanQueue;
 use crate::task_supervisor::TaskSupervisor;
-use crate::traffic::history::store::TrafficStore;
 use crate::traffic::request_metrics::RequestMetrics;
-use crate::traffic::route_traffic::routes_with_traffic;
-use crate::traffic::traffic_section::{QueueTimes, TrafficSection};
-use crate::versions::host::{LoadedVersion, VersionHost};
+use crate::versions::host::VersionHost;
 use crate::versions::local_versions::LocalVersions;
-use crate::versions::node_response::NodeResponse;
 use crate::versions::request_timer::RequestTimer;
-use crate::versions::{crashes, health_monitor};
-
-/// A longer id of a failed request is cut in the log.
-const LOGGED_ID_BYTES_MAX: usize = 128;
-/// File in the data directory that lists the versions that have crashed the process.
-const CRASHES_FILE: &str = "crashes";
-/// File in the data directory with what this node counted and saw, for plots.
-const SERIES_FILE: &str = "series";
-/// Peers learn within this time that this node is leaving.
-const LEAVING_IS_HEARD: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Clone)]
 pub struct InferenceConfig {
@@ -106,11 +71,14 @@ pub struct InferenceConfig {
 }
 
 /// An answer that is not encoded yet.
+#[derive(Default)]
 pub struct Prediction {
     /// Does not contain the parameters in `decided`.
     pub response: ModelInferResponse,
     /// Parameters about the decision; `None` if the request asked for none.
     pub decided: Option<DecisionParameters>,
+    /// `None` if the request is not ranked.
+    pub list: Option<Arc<ServedList>>,
     /// To be closed when it is clear that the caller can be answered; `None` if a peer has counted the
     /// request.
     pub account: Option<RequestTimer>,
@@ -159,125 +127,14 @@ pub(crate) struct InferenceInner {
     pub(crate) explaining: Arc<Explaining>,
     pub(crate) feature_stores: Arc<FeatureStores>,
     pub(crate) error_texts: ErrorTexts,
-    memory_pressure: Arc<MemoryPressure>,
+    pub(crate) memory_pressure: Arc<MemoryPressure>,
     pub(crate) waiters: Semaphore,
     pub(crate) catching_up: Arc<CatchingUp>,
-    pub(super) node_ready: Mutex<NodeReady>,
+    pub(crate) node_ready: Mutex<NodeReady>,
     pub(crate) tasks: TaskSupervisor,
 }
 
 impl Inference {
-    /// Starts all tasks: they follow the log, load the versions placed on this node, exchange readiness,
-    /// report traffic and, on the leader, mark versions ready. The tasks run on the caller's runtime.
-    pub async fn start(
-        runtime: EngineContext,
-        cluster: &ClusterNode,
-        peer_service: &PeerInferenceService,
-        config: InferenceConfig,
-        registry: &prometheus::Registry,
-    ) -> Result<Self, InferError> {
-        let internal = |error: prometheus::Error| InferError::Internal(format!("metrics: {error}"));
-        let metrics = Arc::new(RequestMetrics::register(registry).map_err(internal)?);
-        let queues = QueueDefaults { max_requests: config.max_queue, max_time: config.max_queue_time };
-        let vital = Some(cluster.vital("the supervisor of all loaded versions"));
-        let host = VersionHost::start_with(runtime, registry, queues, config.data_plane_cores, vital).await?;
-        let consensus = cluster.consensus.clone();
-        let peers = cluster.peers.clone();
-        let this_node = consensus.node_id();
-        let routing = Arc::new(RoutingFeed::new(&consensus.applied()));
-        let board = Arc::new(ReadinessBoard::new(this_node));
-        let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let records = Arc::new(DecisionRing::new(config.decision_records.records, threads));
-        let local: Arc<LocalVersions> = Arc::default();
-        let forwarder = Forwarder {
-            this_node,
-            peers: peers.clone(),
-            direct_pool: Arc::new(DirectPool::new(peers.clone(), config.data_plane_cores)),
-            board: Arc::clone(&board),
-            max_run_time: config.max_run_time,
-            outcomes: metrics.forwarded.clone(),
-            ways: metrics.forwards_by_transport.clone(),
-        };
-        let history = TrafficStore::open(cluster.data_dir().join(SERIES_FILE));
-        let (copies, holder) = CountCopies::open(cluster.data_dir(), &consensus);
-        let traffic = TrafficSection::new(consensus.clone(), queue_times(&local), history, holder);
-        let reports = Arc::new(NodeReports::new(cluster, traffic, copies, config.traffic_report_interval));
-        let memory_pressure = Arc::new(MemoryPressure::default());
-        reports.add_section(machine::section(cluster.data_dir().to_path_buf(), Arc::clone(&memory_pressure)));
-        reports.add_section(machine::load::section(this_node, Arc::clone(&local), Arc::clone(&board)));
-        let of_node = Arc::clone(&board);
-        reports.add_section(move |report| {
-            report.fallbacks =
-                of_node.view().node(this_node).map(|own| own.fallbacks_to_wire()).unwrap_or_default();
-        });
-        let capturing = Arc::new(InferenceLogger::default());
-        let site = ShadowDeps {
-            capturing: Arc::clone(&capturing),
-            recorder: Arc::clone(&reports.traffic.shadows),
-            local: Arc::clone(&local),
-            routing: Arc::clone(&routing),
-            forwarder: forwarder.clone(),
-            cores: config.data_plane_cores,
-        };
-        let shadowing = Shadowing::start(config.shadow, site, registry)?;
-        let leases = Arc::new(LeaseManager::new(LeaseParts {
-            consensus: consensus.clone(),
-            peers,
-            board: Arc::clone(&board),
-            routing: Arc::clone(&routing),
-        }));
-        let inner = InferenceInner {
-            this_node,
-            consensus: consensus.clone(),
-            admission: Arc::new(Admission::new(
-                metrics.in_flight.clone(),
-                config.max_request_bytes_in_flight,
-                host.refused_for_memory().clone(),
-            )),
-            host,
-            decisions: DecisionIds::new(this_node, consensus.boot()),
-            recent_decisions: RecentDecisions::new(config.decision_records, Arc::clone(&records) as _),
-            records,
-            local,
-            forwarder,
-            overflow: Overflow::default(),
-            reports,
-            leases,
-            shadowing,
-            capturing,
-            explaining: Arc::default(),
-            feature_stores: Arc::default(),
-            error_texts: ErrorTexts::default(),
-            routing,
-            board,
-            usage: Arc::default(),
-            memory_pressure,
-            metrics,
-            config,
-            waiters: Semaphore::new(WAITERS_MAX),
-            catching_up: Arc::default(),
-            node_ready: Mutex::default(),
-            tasks: TaskSupervisor::default(),
-        };
-        let attached = peer_service.attach(Backend {
-            identity: cluster.peers.identity(),
-            admission: Arc::clone(&inner.admission),
-            local: Arc::clone(&inner.local),
-            board: Arc::clone(&inner.board),
-            usage: Arc::clone(&inner.usage),
-            routing: Arc::clone(&inner.routing),
-            reports: Arc::clone(&inner.reports),
-            leases: Arc::clone(&inner.leases),
-            explaining: Arc::clone(&inner.explaining),
-            spans: inner.config.spans.clone(),
-        });
-        if !attached {
-            return Err(InferError::Internal("the peer service already belongs to another inference".into()));
-        }
-        inner.start_tasks(cluster);
-        Ok(Self { inner: Arc::new(inner) })
-    }
-
     /// Returns a prediction from this node or a peer, with the account of its time still open. Dropping the
     /// future removes the request from the queue, here or at the peer. The request is boxed, because
     /// otherwise each future on its way would reserve space for it.
@@ -294,354 +151,20 @@ impl Inference {
         &self,
         mut request: Box<ModelInferRequest>,
         context: &RequestContext<'_>,
-        routed: Option<&Routed>,
+        drawn: Option<&Routed>,
         fetched: Option<&FetchedRow<'_>>,
     ) -> Result<Prediction, InferError> {
         let inner = &*self.inner;
-        let classification = Classification::of(&request)?;
-        let found = inner.admit_and_route(&request, context, routed).await.and_then(|(admitted, routed)| {
-            classification.check(&routed.version.version.signature.outputs)?;
-            Ok((admitted, routed))
-        });
         let refused = |error: &InferError| inner.metrics.refused(error);
-        let (mut admitted, routed) = found.inspect_err(refused)?;
-        let schema = &routed.model.schema;
-        schema.correct_names(&mut request);
-        let sent =
-            if context.has_joined_columns { SentFields::All } else { SentFields::of(schema, &request) };
-        // The node's own trial requests bring every input. A lookup that fails here counts against no version.
-        let mut filled = None;
-        if schema.has_lookups() && context.principal != Principal::node(inner.this_node) {
-            // Boxed, because every request holds space for the largest of its futures.
-            let filling = Box::pin(inner.feature_stores.fill(
-                &mut request,
-                (&routed, context),
-                &mut admitted,
-                fetched.copied(),
-            ));
-            filled = Some(filling.await.inspect_err(refused)?);
-        }
-        let context = filled.as_ref().map_or(context, |filled| &filled.context);
-        let outputs = &routed.version.version.signature.outputs;
-        let candidates =
-            match schema.ranking.is_none() || context.principal == Principal::node(inner.this_node) {
-                true => None,
-                false => Candidates::of(schema, outputs, &mut request).inspect_err(refused)?,
-            };
-        let kept = PassThroughTensors::of(schema, outputs, &mut request).inspect_err(refused)?;
-        let to_explain = inner.explaining.begin(&request, routed.version.id).inspect_err(refused)?;
-        if let Some(span) = context.traced {
-            span.set_routed(&routed);
-        }
-        // In an outage the request counts for the stable version, like one that named it.
-        let in_outage = routed.rollout().filter(|_| filled.as_ref().is_some_and(|filled| filled.has_outage));
-        let stand_in = in_outage.map(|rollout| Box::new(routed.clone().sent_to(Arc::clone(&rollout.stable))));
-        let counted = stand_in.as_deref().unwrap_or(&routed);
-        let lookups = filled.as_ref().map(|filled| filled.outcome()).unwrap_or_default();
-        let arrived = Arrived { context, routed: &routed, counted, lookups, sent: &sent };
-        let mut books = inner.begin_account(&request, arrived);
-        let quiet = context.quiet
-            || routed.version.version.settings.quiet
-            || boolean_parameter(&request.parameters, "starling_quiet");
-        // A shadow stays loaded while its model gets requests, even if it samples only a few of them.
-        routed.model.shadows.iter().for_each(|shadow| inner.usage.record(&shadow.version));
-        let lacking_shadows = filled.as_ref().map_or(&[][..], |filled| &filled.lacking_shadows);
-        let shadowed = inner.shadowing.begin(&request, &routed, context, lacking_shadows);
-        let lacks_input = filled.as_ref().and_then(|filled| filled.candidate_error.as_ref());
-        let lacks_input = lacks_input.filter(|_| stand_in.is_none());
-        let id: Box<str> = request.id[..request.id.floor_char_boundary(LOGGED_ID_BYTES_MAX)].into();
-        let mut answer =
-            inner.answer_or_retry(request, counted, context, &mut books.count, lacks_input).await;
-        if let (Ok(answer), Some(stand_in)) = (&mut answer, &stand_in) {
-            inner.metrics.retried_on_stable(&routed.version);
-            answer.retried_on = Some(Arc::clone(&stand_in.version));
-        }
-        if let Some(candidates) = &candidates {
-            answer = answer.and_then(|mut answer| {
-                let outputs =
-                    &answer.retried_on.as_ref().unwrap_or(&routed.version).version.signature.outputs;
-                candidates.choose(outputs, &mut answer.response).map(|()| answer)
-            });
-        }
-        let latency = context.arrived.elapsed();
-        let answer = books.finish(latency, answer.as_ref()).await.and(answer);
-        // The model's message may quote looked-up values, which the caller may not read.
-        let has_own_values_only = !filled.as_ref().is_some_and(|filled| filled.has_values);
-        let for_caller = |error: InferError| {
-            if has_own_values_only { error.into_quoting() } else { error.into_described() }
-        };
-        let log = |error: &InferError| inner.error_texts.log(&routed, context.request_id, &id, error);
-        let NodeResponse { mut response, by, account, retried_on } =
-            answer.map_err(for_caller).inspect_err(log)?;
-        response.parameters.retain(|name, _| name != RESOLVED_PARAMETER && name != REPEATED_PARAMETER);
-        let version = retried_on.as_ref().unwrap_or(&routed.version);
-        let copies = shadowed.map(|of| of.answered(&response, version, routed.decision, latency));
-        classification.apply(is_batched(&version.version), &mut response)?;
-        // The shadows and the inference log have taken the outputs by now.
-        kept.add_to(&version.version.signature.outputs, &mut response);
-        if let Some(mut to_explain) = to_explain {
-            match by == inner.this_node {
-                true => {
-                    schema.fit(&mut to_explain.request, &version.version)?;
-                    let version = (version.id, inner.local.get(version.id));
-                    let (decision, deadline) = (&routed.decision, context.deadline);
-                    let explained =
-                        inner.explaining.explain(*to_explain, version, decision, deadline, &mut response);
-                    // Boxed, because every request holds space for the largest of its futures.
-                    Box::pin(explained).await;
-                }
-                false => explanations::note_if_missing(&mut response),
-            }
-        }
-        let best = candidates.and_then(|candidates| candidates.cut(&mut response));
-        if let Some(filled) = &filled {
-            filled.name_defaults(&mut response, retried_on.is_some(), best.as_deref());
-        }
-        response.model_version.clone_from(&version.ordinal_text);
-        let decided = (!quiet).then_some(DecisionParameters { routed, answered_by: by, retried_on });
-        Ok(Prediction { response, decided, account, copies })
-    }
-
-    /// Counts and records the requests that were held for this group (see [`COUNT_WITH`]), and returns their
-    /// number once they are in the inference log. Fails if some of them were dropped.
-    pub async fn count_held(&self, group: &str) -> Result<usize, InferError> {
-        let counts = &self.inner.reports.traffic.requests;
-        // Checked first, because a group that is logged and then fails would be logged twice.
-        counts.check_held(group)?;
-        self.inner.capturing.record_held(group).await?;
-        // A node that is leaving may have handed over its inference log without these predictions.
-        if self.inner.admission.is_closed() {
-            return Err(InferError::Unavailable("this node is leaving the cluster".to_owned()));
-        }
-        Ok(counts.count_held(group, &self.inner.metrics)?)
-    }
-
-    /// True once this node has caught up and can answer for every version that a route names and any node
-    /// has, itself or through a peer. A node that has caught up once and then loses its quorum stays ready.
-    pub fn ready(&self) -> bool {
-        let inner = &*self.inner;
-        if inner.admission.is_closed() || !inner.catching_up.is_over() {
-            return false;
-        }
-        let members: BTreeSet<NodeId> =
-            inner.consensus.applied().state.members.iter().map(|member| member.node_id).collect();
-        let mut node_ready = inner.node_ready.lock();
-        let own = inner.board.planned();
-        let outlook = ReadinessInput {
-            own: own.as_deref(),
-            table: &inner.routing.table(),
-            view: &inner.board.view(),
-            members: &members,
-            has_quorum: inner.consensus.status().has_quorum,
-            now: Instant::now(),
-            load_timeout: inner.config.load_timeout,
-        };
-        node_ready.judge(&outlook)
-    }
-
-    /// Takes the versions out of service that ONNX Runtime runs on a GPU, so that their requests go to other nodes.
-    pub fn give_up_gpu_versions(&self, reason: &str) {
-        let local = self.inner.local.all();
-        local
-            .iter()
-            .filter(|(_, version)| version.uses_gpu_context())
-            .for_each(|(_, version)| version.fail(reason));
-        self.inner.local.health_changed();
-    }
-
-    /// Names a version that this starting node must load before it is ready.
-    pub fn awaited_load(&self) -> Option<String> {
-        self.inner.node_ready.lock().awaited_load()
-    }
-
-    /// Whether this node knows everything that was committed when it started.
-    pub fn has_caught_up(&self) -> bool {
-        self.inner.catching_up.is_over()
-    }
-
-    /// Routes with the traffic of the whole cluster, as the leader knows it. Fails with `Unavailable` if no
-    /// leader answers in time.
-    pub async fn routes_with_traffic(
-        &self,
-        model: &str,
-        timeout: Duration,
-    ) -> Result<Vec<Route>, InferError> {
-        if !model.is_empty() {
-            find_model(&self.inner.routing.table(), model)?;
-        }
-        let reports = self.inner.reports.fetch_from_leader(timeout).await?;
-        Ok(routes_with_traffic(&self.inner.routing.table(), model, &reports))
-    }
-
-    /// Nodes that have each version ready.
-    pub fn board(&self) -> &Arc<ReadinessBoard> {
-        &self.inner.board
-    }
-
-    /// The report of this node and, while it leads, those of all others.
-    pub fn reports(&self) -> &Arc<NodeReports> {
-        &self.inner.reports
-    }
-
-    /// Interval between reports to the leader.
-    pub fn traffic_report_interval(&self) -> Duration {
-        self.inner.config.traffic_report_interval
-    }
-
-    /// The newest decisions of this node, newest first.
-    pub fn decision_records(&self, filter: &RecordFilter) -> Vec<DecisionRecord> {
-        self.inner.records.newest(filter)
-    }
-
-    /// Requests of this node for which a shadow disagreed, newest first, `limit` at most. `version` is the
-    /// label or ordinal of the shadow; if empty, all shadows count. Only requests decided at epoch `since` of
-    /// the route or later are included. Fails with `NotFound`.
-    pub fn shadow_examples(
-        &self,
-        model: &str,
-        version: &str,
-        since: u64,
-        limit: usize,
-    ) -> Result<Vec<ShadowExample>, InferError> {
-        let table = self.inner.routing.table();
-        let model = find_model(&table, model)?;
-        let wanted = match version {
-            "" => None,
-            named => Some(find_version(model, named)?.id),
-        };
-        let model_id = model.model.id;
-        let is_wanted = |example: &ShadowExample| {
-            let shadow = example.shadow.id;
-            let is_of_shadow = shadow.model_id == model_id && wanted.is_none_or(|wanted| wanted == shadow);
-            is_of_shadow && example.decision.epoch.get() >= since
-        };
-        Ok(self.inner.shadowing.examples().newest(is_wanted, limit))
-    }
-
-    /// The newest error texts of this node for each version of a model.
-    pub fn error_texts(&self, model_id: u64) -> Vec<(Ordinal, ErrorText)> {
-        self.inner.error_texts.of_model(model_id)
-    }
-
-    /// Access for the component that records predictions.
-    pub fn capturing(&self) -> &InferenceLogger {
-        &self.inner.capturing
-    }
-
-    /// Access for the component that keeps backgrounds.
-    pub fn explaining(&self) -> &Explaining {
-        &self.inner.explaining
-    }
-
-    /// Access for the component that connects to feature stores.
-    pub fn feature_stores(&self) -> &Arc<FeatureStores> {
-        &self.inner.feature_stores
-    }
-
-    /// Admission control, which every request passes.
-    pub fn admission(&self) -> &Arc<Admission> {
-        &self.inner.admission
-    }
-
-    /// Number of requests that are queued, running or forwarded from here.
-    pub fn in_flight(&self) -> usize {
-        self.inner.admission.inside()
-    }
-
-    /// Refuses new requests, answers the accepted ones, and frees the sessions.
-    pub async fn shutdown(&self, timeout: Duration) {
-        let inner = &*self.inner;
-        let deadline = Instant::now() + timeout;
-        inner.tasks.stop();
-        inner.shadowing.stop();
-        // Peers send no more requests once they know that this node is leaving.
-        inner.board.leave();
-        tokio::time::sleep(LEAVING_IS_HEARD.min(timeout / 2)).await;
-        inner.admission.close();
-        if !inner.admission.wait_until_empty(deadline.saturating_duration_since(Instant::now())).await {
-            tracing::warn!(in_flight = self.in_flight(), ?timeout, "requests are cut off by the shutdown");
-        }
-        // It gets some time even if requests have used it all.
-        inner.reports.report_last(timeout / 2).await;
-        inner.reports.save_history().await;
-        inner.host.shutdown(deadline.saturating_duration_since(Instant::now())).await;
-    }
-}
-
-impl InferenceInner {
-    fn start_tasks(&self, cluster: &ClusterNode) {
-        let (consensus, routing, metrics) =
-            (self.consensus.clone(), Arc::clone(&self.routing), Arc::clone(&self.metrics));
-        self.tasks.supervise("routing", move || {
-            follow_log(consensus.clone(), Arc::clone(&routing), Arc::clone(&metrics))
-        });
-        let (catching_up, consensus, routing) =
-            (Arc::clone(&self.catching_up), self.consensus.clone(), Arc::clone(&self.routing));
-        self.tasks.supervise("catching up", move || {
-            Arc::clone(&catching_up).run(consensus.clone(), Arc::clone(&routing))
-        });
-        let (board, peers) = (Arc::clone(&self.board), cluster.peers.clone());
-        self.tasks.supervise("readiness", move || follow_peers(Arc::clone(&board), peers.clone()));
-        let (board, peers, consensus) =
-            (Arc::clone(&self.board), cluster.peers.clone(), self.consensus.clone());
-        self.tasks.supervise("ready controller", move || {
-            ready_controller::run(consensus.clone(), peers.clone(), Arc::clone(&board))
-        });
-        let leases = Arc::clone(&self.leases);
-        self.tasks.supervise("leases", move || Arc::clone(&leases).run());
-        let (book, consensus) = (Arc::clone(&self.leases.book), self.consensus.clone());
-        self.tasks.supervise("fences", move || fence::controller::run(consensus.clone(), Arc::clone(&book)));
-        let (local, interval) = (Arc::clone(&self.local), self.config.health_probe_interval);
-        self.tasks.supervise("health", move || health_monitor::run(Arc::clone(&local), interval));
-        let notified = Arc::clone(&self.reports.notified);
-        self.tasks.supervise("webhook mark", move || Arc::clone(&notified).persist());
-        let reports = Arc::clone(&self.reports);
-        self.tasks.supervise("reports to the leader", move || Arc::clone(&reports).run());
-        let reports = Arc::clone(&self.reports);
-        self.tasks.supervise("copies of the counts", move || Arc::clone(&reports).keep_copies());
-        let reports = Arc::clone(&self.reports);
-        self.tasks.supervise("series on disk", move || Arc::clone(&reports).persist_history());
-        let follower = PlacementFollower {
-            this_node: self.this_node,
-            consensus: self.consensus.clone(),
-            peers: cluster.peers.clone(),
-            catching_up: Arc::clone(&self.catching_up),
-            usage: Arc::clone(&self.usage),
-            explaining: Arc::clone(&self.explaining),
-            artifacts: cluster.artifacts.clone(),
-            host: self.host.clone(),
-            local: Arc::clone(&self.local),
-            board: Arc::clone(&self.board),
-            crashes: Arc::new(crashes::watch(&cluster.data_dir().join(CRASHES_FILE))),
-            pressure: Arc::clone(&self.memory_pressure),
-            model_memory: self.config.model_memory,
-            load_timeout: self.config.load_timeout,
-            max_run_time: self.config.max_run_time,
-        };
-        self.tasks.supervise("placement", move || follower.clone().run());
-    }
-}
-
-fn queue_times(local: &Arc<LocalVersions>) -> QueueTimes {
-    let local = Arc::clone(local);
-    let of_version = |(id, version): (VersionId, Arc<LoadedVersion>)| {
-        let (queued, micros) = version.queued();
-        (id, queued, micros)
-    };
-    Box::new(move || local.all().into_iter().map(of_version).collect())
-}
-
-/// Keeps the routing table up to date with the log, for ever.
-async fn follow_log(consensus: Consensus, routing: Arc<RoutingFeed>, metrics: Arc<RequestMetrics>) {
-    let mut applied = consensus.watch_applied();
-    loop {
-        let newest = applied.borrow_and_update().clone();
-        if routing.apply(&newest) {
-            metrics.retain(&routing.table());
-        }
-        metrics.routed_index.set(i64::try_from(newest.index.get()).unwrap_or(i64::MAX));
-        if applied.changed().await.is_err() {
-            return;
-        }
+        let (mut permit, routed) = inner.route(&mut request, context, drawn).await.inspect_err(refused)?;
+        let prepared =
+            inner.prepare(&mut request, context, &routed, &mut permit, fetched).await.inspect_err(refused)?;
+        let run = context.for_run(context.arrived + prepared.lookup_time(), &prepared.facts);
+        let facts = RequestFacts { context, routed: &routed, prepared: &prepared, run: &run };
+        let mut open = inner.open_record(&request, facts, prepared.lookup_record());
+        let answer = inner.run(request, facts, &mut open.count).await;
+        let latency = run.arrived.elapsed();
+        let answer = open.record(latency, answer.as_ref()).await.and(answer);
+        inner.respond(answer, latency, context, routed, prepared).await
     }
 }

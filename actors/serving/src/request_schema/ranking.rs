@@ -18,6 +18,21 @@ pub struct RankRules {
     pub by: Option<String>,
 }
 
+/// The outcome of ranking one request. The response and the inference log both read it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServedList {
+    /// The positions of all rows of the request, the best first.
+    pub order: Vec<usize>,
+    /// Most rows that the caller gets.
+    pub top: usize,
+}
+
+impl ServedList {
+    pub fn returned(&self) -> &[usize] {
+        &self.order[..self.top.min(self.order.len())]
+    }
+}
+
 impl RankRules {
     /// Finds the score among the outputs of a version.
     pub fn score_in(&self, outputs: &[TensorSpec]) -> Result<OutputChoice, String> {

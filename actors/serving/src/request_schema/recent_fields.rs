@@ -18,8 +18,9 @@ const SLOT: Duration = Duration::from_secs(1);
 const SLOTS_MAX: usize = 128;
 
 /// The fields of one request. The first two cases need no allocation.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum SentFields {
+    #[default]
     All,
     /// All fields, as the columns of the model's only matrix.
     AllAsMatrix,

@@ -24,6 +24,7 @@ use super::comparison::{OutputMismatch, OutputVerdict, compare};
 use super::examples::{Disagreement, ShadowExamples};
 use super::pending::PendingCopy;
 use super::queue::{Inbox, QueuedCopy, ShadowQueues};
+use crate::context::RunContext;
 use crate::fault::Fault;
 use crate::inference_log::{CaptureEntry, CapturedShadow, InferenceLogger};
 use crate::peers::forward::{Forwarded, Forwarder};
@@ -165,9 +166,10 @@ impl Copier {
             let loaded = view.wait_for(|view| !view.is_available_on_demand(&copy.shadow.version));
             let _ = tokio::time::timeout_at(start_by.into(), loaded).await;
         }
+        let run = RunContext::new(&copy.original.facts, Some(start_by));
         let answer = match self.local.get(copy.shadow()) {
-            Some(version) => version.infer_copy(request, start_by).await,
-            None => match self.ask_a_peer(copy, &request, start_by).await {
+            Some(version) => version.infer_copy(request, &run).await,
+            None => match self.ask_a_peer(copy, &request, run).await {
                 Ok(answer) => answer,
                 Err(reason) => return CopyOutcome::Dropped(reason),
             },
@@ -185,7 +187,7 @@ impl Copier {
         &self,
         copy: &PendingCopy,
         request: &ModelInferRequest,
-        start_by: Instant,
+        run: RunContext<'_>,
     ) -> Result<Result<ModelInferResponse, InferError>, DropReason> {
         let version = &copy.shadow.version;
         let is_serving = |node_id: NodeId| !self.routing.is_draining(node_id);
@@ -206,9 +208,7 @@ impl Copier {
             epoch: copy.original.decision.epoch.get(),
             decision: &decision,
             principal: &copy.original.principal,
-            deadline: Some(start_by),
-            traced: None,
-            request_id: "",
+            run,
         };
         let answer = self.forwarder.send_copy(forwarded, &candidates);
         let patience = self.deadline + self.forwarder.timeout(version);

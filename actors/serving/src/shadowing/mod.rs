@@ -26,7 +26,8 @@ use copier::Copier;
 use examples::ShadowExamples;
 use metrics::ShadowCollector;
 pub use pending::Copies;
-use pending::{CopySink, PendingCopies};
+use pending::CopySink;
+pub(crate) use pending::PendingCopies;
 use queue::Inbox;
 use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
@@ -40,7 +41,7 @@ use super::routing::routing_table::VersionId;
 use super::routing::rule_matching::Attributes;
 use super::traffic::CellKey;
 use super::versions::local_versions::LocalVersions;
-use crate::context::RequestContext;
+use crate::context::{RequestContext, RunFacts};
 use crate::traffic::shadow_cells::{DropReason, ShadowCell, ShadowRecorder};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,6 +130,7 @@ impl Shadowing {
         request: &ModelInferRequest,
         routed: &Routed,
         context: &RequestContext<'_>,
+        facts: &RunFacts,
         lacking: &[LackingShadow],
     ) -> Option<Box<PendingCopies>> {
         if routed.model.shadows.is_empty() {
@@ -162,6 +164,7 @@ impl Shadowing {
             shadows,
             request: request.clone(),
             principal: context.principal.clone(),
+            facts: facts.clone(),
         }))
     }
 

@@ -9,6 +9,7 @@ use starling_domain::decision::Decision;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
 use super::queue::{Inbox, QueuedCopy};
+use crate::context::RunFacts;
 use crate::routing::routed_rules::RoutedShadow;
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 use crate::scheduling::admission::content_bytes;
@@ -21,6 +22,7 @@ pub(super) struct ShadowedRequest {
     pub(super) answer: ModelInferResponse,
     pub(super) decision: Decision,
     pub(super) principal: Principal,
+    pub(super) facts: RunFacts,
     /// The version that answered.
     pub(super) version: Arc<RoutedVersion>,
     /// Time from arrival to answer.
@@ -57,6 +59,7 @@ pub(crate) struct PendingCopies {
     pub(super) shadows: Vec<Arc<RoutedShadow>>,
     pub(super) request: ModelInferRequest,
     pub(super) principal: Principal,
+    pub(super) facts: RunFacts,
 }
 
 impl PendingCopies {
@@ -69,7 +72,7 @@ impl PendingCopies {
         decision: Decision,
         latency: Duration,
     ) -> Copies {
-        let Self { sink, mut shadows, request, principal } = *self;
+        let Self { sink, mut shadows, request, principal, facts } = *self;
         shadows.retain(|shadow| shadow.version.id != version.id);
         let answer_bytes: usize = answer.raw_output_contents.iter().map(bytes::Bytes::len).sum();
         let original = Arc::new(ShadowedRequest {
@@ -79,6 +82,7 @@ impl PendingCopies {
             answer: answer.clone(),
             decision,
             principal,
+            facts,
             version: Arc::clone(version),
             latency,
             answered_at: Instant::now(),

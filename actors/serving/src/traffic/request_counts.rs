@@ -88,7 +88,7 @@ pub(crate) struct CountGuard<'a> {
     started: Instant,
     deadline: Option<Instant>,
     /// The group with which the request is counted; `None` to count it at once.
-    group: Option<String>,
+    group: Option<&'a str>,
     lookups: LookupOutcome,
     /// With the name of its gRPC code.
     ending: Option<(RequestOutcome, &'static str)>,
@@ -122,8 +122,8 @@ impl<'a> CountGuard<'a> {
     }
 
     /// Leaves the counting to [`RequestCounts::count_held`].
-    pub(crate) fn hold_with(mut self, group: Option<&str>) -> Self {
-        self.group = group.map(str::to_owned);
+    pub(crate) fn hold_with(mut self, group: Option<&'a str>) -> Self {
+        self.group = group;
         self
     }
 

@@ -8,6 +8,7 @@ use starling_engine::golden::{GoldenError, read_all};
 use starling_engine::tensor::input_rules::InputRules;
 
 use super::served_version::ServedVersion;
+use crate::context::{RunContext, RunFacts};
 
 /// Sends the samples of a version through its queue. `correction` is that of its session.
 pub(crate) async fn reproduce(
@@ -28,7 +29,9 @@ pub(crate) async fn reproduce(
     })?;
     for sample in samples {
         let deadline = Instant::now() + version.plan.max_run_time();
-        let answer = version.infer(sample.request.clone(), "", Instant::now(), Some(deadline), None).await;
+        let answer = version
+            .infer(sample.request.clone(), &RunContext::new(&RunFacts::default(), Some(deadline)))
+            .await;
         let answer =
             answer.map(|answer| answer.response).map_err(|refused| refused.error.into_quoting().to_string());
         if let Err(error) = sample.verify(answer) {

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::request_timer::SHARED_RUN_PARAMETER;
 use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
 use starling_domain::models::VersionSettings;
@@ -30,9 +29,9 @@ use super::supervisor::{
 };
 use super::version_actor::VersionMessage;
 use super::version_liveness::VersionLiveness;
+use crate::context::{RunContext, RunFacts};
 use crate::scheduling::queue::QueueDefaults;
 use crate::timed_response::TimedResponse;
-use crate::traceparent::Traceparent;
 use crate::traffic::metrics::InferenceMetrics;
 use crate::traffic::run_statistics::FailureCounts;
 use crate::versions::request_timer::RequestTimer;
@@ -77,7 +76,7 @@ impl LoadedVersion {
         request: ModelInferRequest,
         deadline: Option<Instant>,
     ) -> Result<TimedResponse, InferError> {
-        let answer = self.infer_timed(request, "", Instant::now(), deadline, None).await;
+        let answer = self.infer_timed(request, &RunContext::new(&RunFacts::default(), deadline)).await;
         let (answer, account) = answer.map_err(|refused| refused.error.into_quoting())?;
         drop(account);
         Ok(answer)
@@ -88,21 +87,18 @@ impl LoadedVersion {
         self.version.liveness.drop_borrowed()
     }
 
-    /// Does the same as [`LoadedVersion::infer`] for a request that came at `arrived`. The request is counted
-    /// when the account is dropped, and all the time until then belongs to it.
+    /// Does the same as [`LoadedVersion::infer`]. The request is counted when the account is dropped, and all the time
+    /// until then belongs to it.
     pub(crate) fn infer_timed(
         &self,
         request: ModelInferRequest,
-        request_id: &str,
-        arrived: Instant,
-        deadline: Option<Instant>,
-        trace: Option<Traceparent>,
+        run: &RunContext<'_>,
     ) -> impl Future<Output = Result<(TimedResponse, RequestTimer), ServeError>> + Send {
-        let is_shared = request.parameters.contains_key(SHARED_RUN_PARAMETER);
-        let answer = self.version.infer(request, request_id, arrived, deadline, trace);
+        let answer = self.version.infer(request, run);
         async move {
             let answer = answer.await?;
-            let account = RequestTimer::open(Arc::clone(&self.version), arrived, &answer, is_shared);
+            let account =
+                RequestTimer::open(Arc::clone(&self.version), run.arrived, &answer, run.facts.is_shared);
             Ok((answer, account))
         }
     }
@@ -123,9 +119,9 @@ impl LoadedVersion {
     pub(crate) async fn infer_copy(
         &self,
         request: ModelInferRequest,
-        deadline: Instant,
+        run: &RunContext<'_>,
     ) -> Result<ModelInferResponse, InferError> {
-        Ok(self.version.infer_copy(request, deadline).await?.response)
+        Ok(self.version.infer_copy(request, run).await?.response)
     }
 
     /// Whether requests wait here, besides those that run and run next.

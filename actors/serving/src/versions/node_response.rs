@@ -6,13 +6,24 @@ use starling_domain::NodeId;
 use starling_proto::inference::ModelInferResponse;
 
 use super::request_timer::RequestTimer;
+use crate::request_schema::ranking::ServedList;
 use crate::routing::routing_table::RoutedVersion;
+use crate::run_notes::RunNotes;
 
 pub(crate) struct NodeResponse {
     pub(crate) response: ModelInferResponse,
+    pub(crate) notes: Option<Arc<RunNotes>>,
+    /// `None` if the request is not ranked.
+    pub(crate) list: Option<Arc<ServedList>>,
     pub(crate) by: NodeId,
     /// The account of the run if it was on this node.
     pub(crate) account: Option<RequestTimer>,
     /// The version that answered in place of the chosen one.
     pub(crate) retried_on: Option<Arc<RoutedVersion>>,
+}
+
+impl NodeResponse {
+    pub(crate) fn new(response: ModelInferResponse, notes: Option<Arc<RunNotes>>, by: NodeId) -> Self {
+        Self { response, notes, list: None, by, account: None, retried_on: None }
+    }
 }

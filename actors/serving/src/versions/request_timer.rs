@@ -10,10 +10,6 @@ use crate::timed_response::TimedResponse;
 use crate::traffic::run_statistics::Phases;
 use crate::versions::served_version::ServedVersion;
 
-/// Marks a request whose rows are messages of a stream. Each row counts as a request. A failure counts for none of
-/// them, because they then run again one by one.
-pub(crate) const SHARED_RUN_PARAMETER: &str = "starling_shared_run";
-
 /// Counts an answered request when it is closed or dropped. The time of the request ends then, or when the
 /// encoder took over.
 pub struct RequestTimer {

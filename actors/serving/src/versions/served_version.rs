@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use super::lanes::Lanes;
-use super::request_timer::SHARED_RUN_PARAMETER;
+use crate::context::RunContext;
+use crate::run_notes::RunNotes;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, VersionSettings};
-use starling_engine::batching::request_rows::REPEATED_PARAMETER;
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::{self, Device};
 use starling_engine::gpu::gpu_options::GpuOptions;
@@ -28,7 +28,6 @@ use starling_engine::tensor::resolved_cells;
 use starling_engine::tensor::respond::{keep_lists, note_binary_inputs, note_mlflow_form};
 use starling_engine::version_key::VersionKey;
 use starling_engine::{EngineContext, ExceptionLog, InferError, LoadError};
-use starling_proto::inference::InferParameter;
 use starling_proto::inference::ModelInferRequest;
 
 use super::crashes::CrashSuspect;
@@ -47,7 +46,6 @@ use crate::scheduling::run_cost::TimingScope;
 use crate::scheduling::run_cost::{MAX_BATCH_MAX, RunCost};
 use crate::scheduling::wait_estimator::Parallelism;
 use crate::timed_response::TimedResponse;
-use crate::traceparent::Traceparent;
 use crate::traffic::metrics::VersionMetrics;
 use crate::traffic::run_statistics::RunStatistics;
 
@@ -355,46 +353,33 @@ impl ServedVersion {
         self.queue.record_run(took, measured);
     }
 
-    /// Answers a request that came at `arrived`. An error is counted here, an answer by its account. The
-    /// request is checked before the future is created, so that the future need not carry it unchecked.
-    /// `request_id` is the id in the header `x-request-id`, or empty.
+    /// Answers a request. An error is counted here, an answer by its account. The request is checked before the future
+    /// is created, so that the future need not carry it unchecked.
     pub(crate) fn infer(
         &self,
         request: ModelInferRequest,
-        request_id: &str,
-        arrived: Instant,
-        deadline: Option<Instant>,
-        trace: Option<Traceparent>,
+        run: &RunContext<'_>,
     ) -> impl Future<Output = Result<TimedResponse, ServeError>> + Send {
-        let mut in_flight = InFlight::enter(self, arrived);
-        let times = feast_times::marked(&self.plan.input_rules.times, &request);
-        let resolved = resolved_cells::of_request(&self.plan.input_rules, &self.effective, &request);
-        let is_repeated = self.plan.input_rules.rows_to_repeat(&self.effective, &request).is_some();
-        let is_shared = request.parameters.contains_key(SHARED_RUN_PARAMETER);
-        let checked = self
-            .check(request, arrived, deadline)
-            .map(|arrival| Arrival { trace: trace.map(Box::new), ..arrival });
+        let mut in_flight = InFlight::enter(self, run.arrived);
+        let notes = self.notes_on(&request).unless_empty();
+        let checked = self.check(request, run);
         async move {
             let mut outcome = match &checked {
                 Ok(arrival) => self.run_or_give_back(arrival).await,
                 Err(refused) => Err(refused.clone().into()),
             };
             in_flight.has_ended();
-            if is_shared && outcome.is_err() {
+            if run.facts.is_shared && outcome.is_err() {
                 return outcome;
             }
             if let Ok(arrival) = &checked {
                 self.count_unknown_categories(&arrival.request);
             }
             if let (Err(failed), Ok(arrival)) = (&outcome, &checked) {
-                self.log_exception(&failed.error, &arrival.request, request_id);
+                self.log_exception(&failed.error, &arrival.request, run.request_id);
             }
             if let Ok(answer) = &mut outcome {
-                feast_times::note(times, &mut answer.response);
-                resolved_cells::note(&resolved, &mut answer.response);
-                if is_repeated {
-                    answer.response.parameters.insert(REPEATED_PARAMETER.to_owned(), InferParameter::TRUE);
-                }
+                answer.notes = notes;
             }
             match (&outcome, &checked) {
                 (Ok(_), Ok(arrival)) if !self.is_oversize(&arrival.request, self.max_batch) => {
@@ -402,7 +387,7 @@ impl ServedVersion {
                 }
                 (Ok(_), _) => self.liveness.ages.succeed(Instant::now()),
                 (Err(ServeError { error, .. }), _) => {
-                    self.statistics.failure(arrived.elapsed(), error);
+                    self.statistics.failure(run.arrived.elapsed(), error);
                     self.metrics.refused(error);
                     self.liveness.mark_suspect();
                 }
@@ -411,21 +396,25 @@ impl ServedVersion {
         }
     }
 
-    fn check(
-        &self,
-        request: ModelInferRequest,
-        arrived: Instant,
-        deadline: Option<Instant>,
-    ) -> Result<Arrival, InferError> {
+    fn notes_on(&self, request: &ModelInferRequest) -> RunNotes {
+        let rules = &self.plan.input_rules;
+        RunNotes {
+            has_repeated_rows: rules.rows_to_repeat(&self.effective, request).is_some(),
+            resolved_cells: resolved_cells::of_request(rules, &self.effective, request),
+            feast_times: feast_times::marked(&rules.times, request),
+        }
+    }
+
+    fn check(&self, request: ModelInferRequest, run: &RunContext<'_>) -> Result<Arrival, InferError> {
         let of_model = &self.plan.input_rules.parameters;
         let terms = QueuePolicy::read(self.model(), &self.plan.settings, &request.parameters, of_model)?;
         let request = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
         Ok(Arrival {
             request,
-            check: arrived.elapsed(),
+            check: run.arrived.elapsed(),
             terms,
-            deadline,
-            trace: None,
+            deadline: run.deadline,
+            trace: self.plan.remote.as_ref().and_then(|_| run.traceparent()).map(Box::new),
             kind: ArrivalKind::Asked,
         })
     }
@@ -455,13 +444,12 @@ impl ServedVersion {
     pub(crate) async fn infer_copy(
         &self,
         request: ModelInferRequest,
-        deadline: Instant,
+        run: &RunContext<'_>,
     ) -> Result<TimedResponse, InferError> {
-        let began = Instant::now();
         let terms = QueuePolicy { class: COPY_CLASS, timeout: None };
         let checked = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
-        let (check, kind) = (began.elapsed(), ArrivalKind::Copy);
-        let arrival = Arrival { request: checked, check, terms, deadline: Some(deadline), trace: None, kind };
+        let (check, kind) = (run.arrived.elapsed(), ArrivalKind::Copy);
+        let arrival = Arrival { request: checked, check, terms, deadline: run.deadline, trace: None, kind };
         self.run(&arrival).await.inspect_err(|error| self.log_exception(error, &arrival.request, ""))
     }
 

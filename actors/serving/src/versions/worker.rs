@@ -245,6 +245,7 @@ impl BatchWorker<'_> {
                 metrics.queue_seconds.observe(phases.queue.as_secs_f64());
             }
             let answer = TimedResponse {
+                notes: None,
                 response,
                 queue: phases.queue,
                 compute_input: phases.compute_input,

@@ -82,8 +82,6 @@ impl Column {
     }
 }
 
-/// Parameter of a response, which its caller does not get: the version has repeated the request's single rows.
-pub const REPEATED_PARAMETER: &str = "starling_repeated";
 /// Most bytes that repeating may add to a request.
 const REPEATED_BYTES_MAX: usize = 64 << 20;
 

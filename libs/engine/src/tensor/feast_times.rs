@@ -2,11 +2,10 @@
 //! which of its inputs are times, so a lookup marks its values and the version converts them.
 
 use bytes::Bytes;
-use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_proto::inference::ModelInferRequest;
 use starling_tensors::bytes_elements;
 
-/// Parameter of a BYTES input whose values came from Feast. As a parameter of an answer, it has the JSON list of
-/// those that are times, by which the inference log converts them as the model got them.
+/// Parameter of a BYTES input whose values came from Feast. Only a lookup can set it.
 pub const FEAST_PARAMETER: &str = "starling_from_feast";
 
 /// Writes each whole number in well-formed BYTES contents as a time in UTC. Other elements stay.
@@ -23,19 +22,12 @@ pub fn as_times(raw: &[u8]) -> Bytes {
 }
 
 /// Those of `times`, the inputs that take a date or a time, whose values came from Feast.
-pub fn marked<'a>(times: &'a [String], request: &ModelInferRequest) -> Vec<&'a str> {
-    let is_marked = |name: &&str| {
+pub fn marked(times: &[String], request: &ModelInferRequest) -> Vec<String> {
+    let is_marked = |name: &&String| {
         request
             .inputs
             .iter()
-            .any(|input| input.name == *name && input.parameters.contains_key(FEAST_PARAMETER))
+            .any(|input| input.name == **name && input.parameters.contains_key(FEAST_PARAMETER))
     };
-    times.iter().map(String::as_str).filter(is_marked).collect()
-}
-
-pub fn note(marked: Vec<&str>, response: &mut ModelInferResponse) {
-    if !marked.is_empty() {
-        let names = InferParameter::text(serde_json::Value::from(marked).to_string());
-        response.parameters.insert(FEAST_PARAMETER.to_owned(), names);
-    }
+    times.iter().filter(is_marked).cloned().collect()
 }

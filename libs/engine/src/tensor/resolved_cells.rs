@@ -4,15 +4,12 @@
 use std::collections::BTreeMap;
 
 use starling_domain::Signature;
-use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_proto::inference::ModelInferRequest;
 use starling_tensors::bytes_elements;
 use starling_tensors::missing::MISSING_TEXT;
 
 use super::input_rules::InputRules;
 use crate::message_tensors;
-
-/// Parameter of a response, which its caller does not get.
-pub const RESOLVED_PARAMETER: &str = "starling_resolved_cells";
 
 /// By the name of an input, each cell that was replaced, with its category or `None` for a gap.
 pub type ResolvedCells = BTreeMap<String, BTreeMap<String, Option<String>>>;
@@ -38,16 +35,4 @@ pub fn of_request(rules: &InputRules, signature: &Signature, request: &ModelInfe
         }
     }
     resolved
-}
-
-pub fn note(resolved: &ResolvedCells, response: &mut ModelInferResponse) {
-    if !resolved.is_empty() {
-        let text = serde_json::to_string(resolved).unwrap_or_default();
-        response.parameters.insert(RESOLVED_PARAMETER.to_owned(), InferParameter::text(text));
-    }
-}
-
-pub fn of_response(response: &ModelInferResponse) -> ResolvedCells {
-    let text = response.parameters.get(RESOLVED_PARAMETER).and_then(InferParameter::as_text);
-    text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }

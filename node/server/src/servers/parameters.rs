@@ -3,11 +3,13 @@
 //! cannot support are refused, not ignored.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use starling_api::unsupported::Unsupported;
 use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
+use starling_serving::parameters::{COUNT_WITH, DEFAULT_ON_OUTAGE, MAPPED, QUIET, RANK};
 use starling_serving::request::classification;
 
 /// Triton's C++ client sends this parameter with every request, not only in streams.
@@ -17,11 +19,15 @@ const SHARED_MEMORY_PREFIX: &str = "shared_memory_";
 /// Parameters of sequences. Clients that use no sequences may send them with empty values.
 const SEQUENCE: [&str; 3] = ["sequence_id", "sequence_start", "sequence_end"];
 
-/// The parameters that are read here.
+/// The parameters that are read here, as [`starling_serving::RequestContext`] has them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Parameters {
     pub(super) routing_key: Option<String>,
     pub(super) quiet: bool,
+    pub(super) group: Option<Arc<str>>,
+    pub(super) defaults_in_outage: bool,
+    pub(super) is_ranked: Option<bool>,
+    pub(super) mapped: Option<Arc<str>>,
 }
 
 /// Checks and reads the parameters of a request, its inputs and its outputs.
@@ -35,11 +41,18 @@ pub(super) fn read(request: &ModelInferRequest) -> Result<Parameters, InferError
             classification::classes(&output.name, parameter)?;
         }
     }
-    let mut found = Parameters::default();
+    let mut found = Parameters { is_ranked: Some(true), ..Parameters::default() };
     for (key, parameter) in &request.parameters {
         match key.as_str() {
             "routing_key" => found.routing_key = Some(text(key, parameter)?),
-            "starling_quiet" => found.quiet = flag(key, parameter)?,
+            QUIET => found.quiet = flag(key, parameter)?,
+            COUNT_WITH => found.group = parameter.as_text().map(Arc::from),
+            MAPPED => found.mapped = parameter.as_text().map(Arc::from),
+            RANK if parameter.parameter_choice.is_some() => found.is_ranked = flag(key, parameter).ok(),
+            DEFAULT_ON_OUTAGE => {
+                found.defaults_in_outage =
+                    *parameter == InferParameter::TRUE || parameter.as_text() == Some("true");
+            }
             ENABLE_EMPTY_FINAL_RESPONSE => {}
             key if SEQUENCE.contains(&key) => refuse_sequence(key, parameter)?,
             _ if key.starts_with(RESERVED_PREFIX) => {

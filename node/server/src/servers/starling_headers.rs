@@ -8,6 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use starling_engine::InferError;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_serving::context::AsSent;
 use starling_serving::{ParameterMap, RequestContext, RoutingKey};
 
 use super::auth_context::AuthContext;
@@ -54,7 +55,12 @@ pub(super) fn request_context<'a>(
         metadata: Some(headers),
         traced: None,
         request_id: "",
-        has_joined_columns: false,
+        group: parameters.group,
+        defaults_in_outage: parameters.defaults_in_outage,
+        is_ranked: parameters.is_ranked,
+        mapped: parameters.mapped,
+        is_own: false,
+        as_sent: AsSent::default(),
         quiet: parameters.quiet || text(headers, &QUIET)?.is_some_and(|quiet| quiet == "true"),
     })
 }

@@ -19,8 +19,7 @@ use starling_proto::inference::{
     InferParameter, ModelInferRequest, ModelMetadataRequest, ModelMetadataResponse,
 };
 use starling_rows::stream::OutputRanks;
-use starling_serving::COUNT_WITH;
-use starling_serving::lookups::DEFAULT_ON_OUTAGE_PARAMETER;
+use starling_serving::parameters::{COUNT_WITH, DEFAULT_ON_OUTAGE};
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 
 use super::node_calls::{MessageResult, when_admitted};
@@ -193,9 +192,9 @@ impl ClusterScorer {
         // The stream decides how long an answer may take, not the message.
         request.parameters.remove("timeout");
         match self.on_outage {
-            OnOutage::Wait => request.parameters.remove(DEFAULT_ON_OUTAGE_PARAMETER),
+            OnOutage::Wait => request.parameters.remove(DEFAULT_ON_OUTAGE),
             OnOutage::Default => {
-                request.parameters.insert(DEFAULT_ON_OUTAGE_PARAMETER.to_owned(), InferParameter::TRUE)
+                request.parameters.insert(DEFAULT_ON_OUTAGE.to_owned(), InferParameter::TRUE)
             }
         };
         if let Some(key) = key {

@@ -15,8 +15,8 @@ use starling_proto::inference::{
 };
 use starling_proto::messages::messages_client::MessagesClient;
 use starling_proto::messages::{InferAllRequest, InferRowsRequest, InferRowsResponse};
-use starling_serving::lookups::DEFAULTS_PARAMETER;
-use starling_serving::request::accounting::is_retried;
+use starling_serving::parameters::{DEFAULTS, RANK};
+use starling_serving::request::record::is_retried;
 use starling_timing::Backoff;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
@@ -167,7 +167,9 @@ async fn infer(
     connection: &Channel,
     mut requests: Vec<ModelInferRequest>,
 ) -> Result<Vec<Attempt>, CallError> {
-    if let Some(large) = requests.pop_if(|last| last.encoded_len() + FIELD_BYTES > CALL_BYTES_MAX) {
+    if let Some(mut large) = requests.pop_if(|last| last.encoded_len() + FIELD_BYTES > CALL_BYTES_MAX) {
+        // Only the service for messages knows that a message is not ranked.
+        large.parameters.insert(RANK.to_owned(), ParameterChoice::BoolParam(false).into());
         let client = GrpcInferenceServiceClient::new(connection.clone());
         return Ok(vec![
             match client.max_decoding_message_size(MESSAGE_BYTES_MAX).model_infer(large).await {
@@ -268,7 +270,7 @@ impl RowAnswers {
                 Some(None) => Err("the node's answer does not have its row".to_owned()),
             };
             let with_parameters = |mut response: ModelInferResponse| {
-                for (name, texts) in [("starling_decision", &decisions), (DEFAULTS_PARAMETER, &defaults)] {
+                for (name, texts) in [("starling_decision", &decisions), (DEFAULTS, &defaults)] {
                     let text = texts.get(place).filter(|text| !text.is_empty());
                     response
                         .parameters

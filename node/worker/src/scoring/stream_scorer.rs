@@ -21,7 +21,7 @@ use starling_rows::mapping::MapOptions;
 use starling_rows::messages;
 use starling_rows::model::RowModel;
 use starling_rows::stream::{BeforeCommit, Incoming, MessageScorer, Outgoing, OutputRanks};
-use starling_serving::inference_log::MAPPED_PARAMETER;
+use starling_serving::parameters::MAPPED;
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::missing::MISSING_PARAMETER;
 use tokio::runtime::Handle;
@@ -152,7 +152,7 @@ impl StreamScorer {
         let maps = &self.options.maps;
         if matches!(self.model, ModelLocation::Cluster(_)) && !maps.is_empty() {
             let mapped = InferParameter::text(serde_json::json!(maps).to_string());
-            self.parameters.insert(MAPPED_PARAMETER.to_owned(), mapped);
+            self.parameters.insert(MAPPED.to_owned(), mapped);
         }
         let mut retries = Retries::new();
         loop {

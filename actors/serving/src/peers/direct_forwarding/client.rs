@@ -9,8 +9,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use starling_domain::NodeId;
 use starling_engine::InferError;
-use starling_proto::inference::ModelInferResponse;
-use starling_proto::peer::{ForwardHello, ForwardRefusal, ForwardRequest};
+use starling_proto::peer::{ForwardHello, ForwardRefusal, ForwardRequest, ForwardResponse};
 use starling_raft::cluster_node::FORWARDING_MARK;
 use starling_raft::peers::PeerIdentity;
 use tokio::io::AsyncWriteExt;
@@ -205,14 +204,14 @@ pub(crate) struct PendingCall {
 impl PendingCall {
     /// Returns the answer without copying its contents. Fails with [`InferError::Unavailable`] if the peer or
     /// the connection is gone.
-    pub(crate) async fn answer(mut self) -> Result<ModelInferResponse, InferError> {
+    pub(crate) async fn answer(mut self) -> Result<ForwardResponse, InferError> {
         let reply = (&mut self.reply).await;
         self.is_settled = true;
         let unreadable =
             |error: String| InferError::Unavailable(format!("its answer cannot be read: {error}"));
         match reply {
             Ok(DirectFrame { kind: FrameKind::Answer, body, .. }) => {
-                ModelInferResponse::decode(body).map_err(|error| unreadable(error.to_string()))
+                ForwardResponse::decode(body).map_err(|error| unreadable(error.to_string()))
             }
             Ok(DirectFrame { body, .. }) => match refusal(body) {
                 Ok(refusal) => Err(from_refusal(refusal)),

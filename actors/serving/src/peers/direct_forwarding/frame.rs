@@ -20,7 +20,7 @@ pub(super) enum FrameKind {
     Request = 3,
     /// Cancels a request. No body.
     Cancel = 4,
-    /// A `ModelInferResponse`.
+    /// A `ForwardResponse`.
     Answer = 5,
     /// A `ForwardRefusal` of a request or of the connection.
     Refusal = 6,

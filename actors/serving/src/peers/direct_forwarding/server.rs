@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use prost::Message;
 use starling_engine::InferError;
-use starling_proto::inference::ModelInferResponse;
-use starling_proto::peer::{ForwardHello, ForwardRequest};
+use starling_proto::peer::{ForwardHello, ForwardRequest, ForwardResponse};
 use starling_raft::cluster_node::FORWARDING_MARK;
 use starling_raft::peers::PeerIdentity;
 use tokio::net::TcpStream;
@@ -36,7 +35,7 @@ pub(crate) async fn serve<A>(
     answer: impl Fn(ForwardRequest) -> A,
     end: CancellationToken,
 ) where
-    A: Future<Output = Result<ModelInferResponse, InferError>> + Send + 'static,
+    A: Future<Output = Result<ForwardResponse, InferError>> + Send + 'static,
 {
     let Err(over) = try_serve(stream, own, answer, end).await;
     match over {
@@ -54,7 +53,7 @@ async fn try_serve<A>(
     end: CancellationToken,
 ) -> Result<std::convert::Infallible, CloseReason>
 where
-    A: Future<Output = Result<ModelInferResponse, InferError>> + Send + 'static,
+    A: Future<Output = Result<ForwardResponse, InferError>> + Send + 'static,
 {
     set_options(&stream)?;
     let (read, write) = stream.into_split();
@@ -132,7 +131,7 @@ struct Running {
 impl Running {
     fn begin<A>(&mut self, id: u64, reply: Reply, answer: A, read: ReadRequest)
     where
-        A: Future<Output = Result<ModelInferResponse, InferError>> + Send + 'static,
+        A: Future<Output = Result<ForwardResponse, InferError>> + Send + 'static,
     {
         let task = self.tasks.spawn(async move {
             let _read = read;
@@ -165,11 +164,11 @@ struct Reply {
 }
 
 impl Reply {
-    fn send(mut self, answer: Result<ModelInferResponse, InferError>) {
+    fn send(mut self, answer: Result<ForwardResponse, InferError>) {
         self.send_once(answer);
     }
 
-    fn send_once(&mut self, answer: Result<ModelInferResponse, InferError>) {
+    fn send_once(&mut self, answer: Result<ForwardResponse, InferError>) {
         self.is_sent = true;
         let answer = answer.and_then(|response| match response.encoded_len() {
             bytes if bytes <= FORWARD_BYTES_MAX => Ok(framed(FrameKind::Answer, self.id, &response)),

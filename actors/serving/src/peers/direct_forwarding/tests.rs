@@ -10,8 +10,9 @@ use futures::future::BoxFuture;
 use starling_domain::{ClusterId, NodeId, Ordinal, Principal};
 use starling_engine::InferError;
 use starling_engine::error::Overload;
-use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_proto::inference::ModelInferRequest;
 use starling_proto::peer::ForwardRequest;
+use starling_proto::peer::ForwardResponse;
 use starling_raft::peers::PeerIdentity;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -21,6 +22,7 @@ use uuid::Uuid;
 
 use super::client::DirectClient;
 use super::{CloseReason, REQUEST_BYTES_MAX, serve};
+use crate::context::{RunContext, RunFacts};
 use crate::peers::forward::Forwarded;
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 use crate::routing::test_states::routed_version;
@@ -38,7 +40,7 @@ async fn node<A>(
     end: &CancellationToken,
 ) -> String
 where
-    A: Future<Output = Result<ModelInferResponse, InferError>> + Send + 'static,
+    A: Future<Output = Result<ForwardResponse, InferError>> + Send + 'static,
 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -87,9 +89,7 @@ impl Sender {
             epoch: 5,
             decision: "d",
             principal: &self.principal,
-            deadline: None,
-            traced: None,
-            request_id: "",
+            run: RunContext::new(&RunFacts { is_shared: false }, None),
         }
     }
 
@@ -97,21 +97,21 @@ impl Sender {
         asking.request(self.forwarded(), Some(Duration::from_micros(1_500)))
     }
 
-    async fn answer(&self, asking: &Arc<DirectClient>) -> Result<ModelInferResponse, InferError> {
+    async fn answer(&self, asking: &Arc<DirectClient>) -> Result<ForwardResponse, InferError> {
         let pending = self.ask(asking).expect("it takes requests");
         tokio::time::timeout(PATIENCE, pending.answer()).await.expect("an answer in time")
     }
 }
 
-async fn echo(request: ForwardRequest) -> Result<ModelInferResponse, InferError> {
+async fn echo(request: ForwardRequest) -> Result<ForwardResponse, InferError> {
     let id = VersionId { model_id: request.model_id, ordinal: Ordinal::new(request.ordinal) };
     assert_eq!(id, routed_version("m").id);
     assert_eq!((request.epoch, request.decision.as_str(), request.timeout_us), (5, "d", 1_500));
     let request = request.request.unwrap();
-    Ok(ModelInferResponse {
+    Ok(ForwardResponse {
         model_name: request.model_name,
         raw_output_contents: request.raw_input_contents,
-        ..ModelInferResponse::default()
+        ..ForwardResponse::default()
     })
 }
 
@@ -129,7 +129,7 @@ async fn many_requests_share_a_connection_and_each_gets_its_own_answer() {
 
 #[tokio::test]
 async fn a_request_that_is_too_large_and_one_too_many_are_not_taken() {
-    let never = |_| std::future::pending::<Result<ModelInferResponse, InferError>>();
+    let never = |_| std::future::pending::<Result<ForwardResponse, InferError>>();
     let address = node(never, &CancellationToken::new()).await;
     let (asking, _over) = open(&address).await;
     assert!(Sender::new(vec![0; REQUEST_BYTES_MAX].leak()).ask(&asking).is_none());
@@ -205,7 +205,7 @@ impl Drop for Inside {
 fn echo_when_let(
     inside: &Arc<AtomicUsize>,
     may_answer: &Arc<Semaphore>,
-) -> impl Fn(ForwardRequest) -> BoxFuture<'static, Result<ModelInferResponse, InferError>> + Clone + use<> {
+) -> impl Fn(ForwardRequest) -> BoxFuture<'static, Result<ForwardResponse, InferError>> + Clone + use<> {
     let (inside, may_answer) = (Arc::clone(inside), Arc::clone(may_answer));
     move |request| {
         let (here, may_answer) = (Inside::enter(&inside), Arc::clone(&may_answer));
@@ -244,7 +244,7 @@ async fn a_peer_that_dies_ends_the_wait_at_once() {
             let here = Inside::enter(&count);
             async move {
                 let _here = here;
-                std::future::pending::<Result<ModelInferResponse, InferError>>().await
+                std::future::pending::<Result<ForwardResponse, InferError>>().await
             }
         };
         serve(stream, identity(1, ASKED), never, CancellationToken::new()).await;

@@ -16,10 +16,9 @@ use starling_domain::models::TensorSpec;
 use starling_domain::rollouts::spec::Strategy;
 use starling_domain::{Command, Model, Ordinal, Principal, RolloutCommand, State, Version};
 use starling_engine::tensor::KEEP_LIST_PARAMETER;
-use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::{CheckStreamSchemasRequest, CheckStreamSchemasResponse};
-use starling_serving::{COUNT_WITH, RequestContext};
+use starling_serving::RequestContext;
 use starling_tensors::{bytes_elements, element_count};
 use tonic::{Code, Status};
 use uuid::Uuid;
@@ -221,11 +220,9 @@ async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInf
     if signature.outputs.iter().all(|output| matches!(output.shape[..], [] | [1] | [-1 | 1, 1])) {
         return None;
     }
-    let parameter_choice = Some(ParameterChoice::StringParam(Uuid::now_v7().to_string()));
     let mut request = ModelInferRequest {
         model_name: model.name.to_string(),
         model_version: version.ordinal.to_string(),
-        parameters: [(COUNT_WITH.to_owned(), InferParameter { parameter_choice })].into(),
         ..ModelInferRequest::default()
     };
     for input in signature.inputs.iter().filter(|input| !input.optional) {
@@ -239,18 +236,14 @@ async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInf
             .map_or_else(|| bytes_elements::single("a"), |bytes| vec![0; bytes]);
         request.push_raw(&input.name, input.data_type.name(), shape, element.repeat(elements));
     }
-    let (running, arrived) = (node.running().ok()?, Instant::now());
+    let running = node.running().ok()?;
     let context = RequestContext {
-        principal: Principal::node(running.consensus.node_id()),
-        deadline: Some(arrived + TRIAL_TIMEOUT),
-        routing_key: None,
-        min_epoch: None,
+        deadline: Some(Instant::now() + TRIAL_TIMEOUT),
         quiet: true,
-        arrived,
-        metadata: None,
-        traced: None,
-        request_id: "",
-        has_joined_columns: false,
+        // Nobody has this group counted.
+        group: Some(Uuid::now_v7().to_string().into()),
+        is_own: true,
+        ..RequestContext::new(Principal::node(running.consensus.node_id()))
     };
     let predicted = Box::pin(running.inference.predict(Box::new(request), &context));
     Some(tokio::time::timeout(TRIAL_TIMEOUT, predicted).await.ok()?.ok()?.into_response())

@@ -79,7 +79,8 @@ async fn predict(
         ..context
     };
     let as_metadata = starling_headers::metadata_is_wanted(headers);
-    let Prediction { response, decided, mut account, copies } = inference.predict(request, &context).await?;
+    let Prediction { response, decided, mut account, copies, .. } =
+        inference.predict(request, &context).await?;
     let mut answer = Response::new(ResponseBody::Nothing);
     answer.headers_mut().insert(header::CONTENT_TYPE, CONTENT_TYPE);
     if let Some(decided) = decided.as_ref().filter(|_| as_metadata) {

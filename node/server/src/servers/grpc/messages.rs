@@ -49,7 +49,7 @@ impl MessagesService {
                 requests.len()
             )));
         }
-        let caller = Arc::new(StreamCaller::new(&self.node, metadata, &extensions)?);
+        let caller = Arc::new(StreamCaller::new(&self.node, metadata, &extensions)?.of_messages());
         let answer = move |request| {
             let read = ReadRequest::begin();
             let caller = Arc::clone(&caller);
@@ -73,7 +73,7 @@ impl MessagesService {
                 "each input needs raw contents with one row for each key, and a call may have at most {CALL_REQUESTS_MAX} keys"
             ))
         })?;
-        let caller = StreamCaller::new(&self.node, metadata, &extensions)?;
+        let caller = StreamCaller::new(&self.node, metadata, &extensions)?.of_messages();
         // There is room for all responses, so that the task ends whether or not the client reads.
         let (sender, mut ready) = mpsc::channel(keys.len() + 1);
         let running = AbortOnDropHandle::new(tokio::spawn(async move {

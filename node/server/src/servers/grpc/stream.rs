@@ -53,6 +53,8 @@ pub(super) struct StreamCaller {
     /// The span of the stream; `None` if it is not traced.
     traced: Option<Arc<OpenSpan>>,
     request_id: Option<RequestId>,
+    /// The requests are messages of a topic, which are never ranked.
+    is_of_messages: bool,
 }
 
 /// Answers the requests of a stream, until it ends or the node stops.
@@ -125,7 +127,18 @@ impl StreamCaller {
             peer: extensions.get::<Peer>().cloned(),
             traced: extensions.get::<Arc<OpenSpan>>().cloned(),
             request_id: extensions.get::<RequestId>().cloned(),
+            is_of_messages: false,
         })
+    }
+
+    pub(super) fn of_messages(self) -> Self {
+        Self { is_of_messages: true, ..self }
+    }
+
+    fn context_of(&self, request: &ModelInferRequest) -> Result<RequestContext<'_>, InferError> {
+        let context = starling_headers::request_context(&self.headers, request, &self.auth)?;
+        let is_ranked = if self.is_of_messages { Some(false) } else { context.is_ranked };
+        Ok(RequestContext { request_id: self.request_id(), is_ranked, ..context })
     }
 
     pub(super) async fn answer(&self, request: ModelInferRequest) -> StreamResponse {
@@ -153,8 +166,7 @@ impl StreamCaller {
         request: ModelInferRequest,
         traced: Option<&OpenSpan>,
     ) -> Result<StreamResponse, InferError> {
-        let context = starling_headers::request_context(&self.headers, &request, &self.auth)?;
-        let context = RequestContext { traced, request_id: self.request_id(), ..context };
+        let context = RequestContext { traced, ..self.context_of(&request)? };
         self.unread(self.inference.predict(Box::new(request), &context).await?)
     }
 
@@ -172,19 +184,14 @@ impl StreamCaller {
                 break;
             }
             set_routing_key(&mut frame.parameters, key);
-            let context = starling_headers::request_context(&self.headers, &frame, &self.auth);
-            let context = context.map_err(|error| infer_status(&error))?;
-            contexts.push(RequestContext { request_id: self.request_id(), ..context });
+            contexts.push(self.context_of(&frame).map_err(|error| infer_status(&error))?);
         }
         let emit = |outcome| {
             let (rows, answer, decisions, defaults) = match outcome {
                 RowsOutcome::Alone(row, answer) => (vec![row], answer, Vec::new(), Vec::new()),
-                RowsOutcome::Together(AnsweredRows { rows, response, decisions, defaults }) => (
-                    rows,
-                    Ok(Prediction { response, decided: None, account: None, copies: None }),
-                    decisions,
-                    defaults,
-                ),
+                RowsOutcome::Together(AnsweredRows { rows, response, decisions, defaults }) => {
+                    (rows, Ok(Prediction { response, ..Prediction::default() }), decisions, defaults)
+                }
             };
             let answer = answer.and_then(|answer| self.unread(answer));
             let answer = answer.unwrap_or_else(|error| self.failed(String::new(), &error));

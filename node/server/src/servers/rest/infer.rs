@@ -166,16 +166,18 @@ pub(super) async fn run_inference(
     request: Box<ModelInferRequest>,
     caller: &Caller<'_>,
     headers: &HeaderMap,
-    form: impl ResponseFormat,
+    mut form: impl ResponseFormat,
 ) -> Result<Response<Bytes>, RestError> {
     let inference = &node.running()?.inference;
     let context = starling_headers::request_context(headers, &request, &caller.auth)?;
-    let has_joined_columns = form.has_joined_columns();
     let (traced, request_id) = (caller.traced.map(Arc::as_ref), caller.request_id.as_str());
-    let context = RequestContext { traced, request_id, has_joined_columns, ..context };
-    let Prediction { response: answer, decided, mut account, copies } =
+    let context = RequestContext { traced, request_id, as_sent: form.as_sent(), ..context };
+    let Prediction { response: answer, decided, list, mut account, copies } =
         inference.predict(request, &context).await.map_err(RestError::of_prediction)?;
     RequestTimer::stop_clock(&mut account);
+    if let Some(list) = list {
+        form.keep_rows(list.returned());
+    }
     let decided = decided.map(|decided| decided.list()).unwrap_or_default();
     // An explanation is too long for a header.
     let notes =

@@ -3,12 +3,15 @@
 use starling_api::rest::decode::OutputForm;
 use starling_api::rest::encode::{DecisionFields, Encoded, encode};
 use starling_proto::inference::ModelInferResponse;
+use starling_serving::context::AsSent;
 
 pub(super) trait ResponseFormat: Send + 'static {
-    /// Whether the caller named the columns that the request has as one matrix.
-    fn has_joined_columns(&self) -> bool {
-        false
+    fn as_sent(&self) -> AsSent {
+        AsSent::default()
     }
+
+    /// The answer has only these rows of the request, in this order.
+    fn keep_rows(&mut self, _rows: &[usize]) {}
 
     /// Number of raw bytes in the outputs that are written as JSON.
     fn json_contents(&self, answer: &ModelInferResponse) -> usize;

@@ -4,6 +4,7 @@ use futures::future::join_all;
 use starling_domain::models::InstanceMode;
 
 use super::*;
+use crate::context::{RunContext, RunFacts};
 use crate::versions::testing::{PATIENCE, fp32_bytes, host, host_for_a_core, load};
 
 fn one_at_a_time() -> VersionSettings {
@@ -11,7 +12,7 @@ fn one_at_a_time() -> VersionSettings {
 }
 
 async fn copy(version: &LoadedVersion, request: ModelInferRequest) -> Result<ModelInferResponse, InferError> {
-    version.infer_copy(request, Instant::now() + PATIENCE).await
+    version.infer_copy(request, &RunContext::new(&RunFacts::default(), Some(Instant::now() + PATIENCE))).await
 }
 
 #[tokio::test]
@@ -57,7 +58,12 @@ async fn a_copy_whose_time_is_over_leaves_the_queue() {
     let version = load(&host, "slow_loop", one_at_a_time()).await;
     let running = spawn_infer(&version, slow(i64::MAX));
     until_waiting(&version, 1, 0).await;
-    let late = version.infer_copy(slow(1), Instant::now() + Duration::from_millis(5)).await;
+    let late = version
+        .infer_copy(
+            slow(1),
+            &RunContext::new(&RunFacts::default(), Some(Instant::now() + Duration::from_millis(5))),
+        )
+        .await;
     assert!(matches!(late, Err(InferError::DeadlineExceeded(_))), "{late:?}");
     assert_eq!(version.version.queue.len(), 0);
     running.abort();

@@ -6,6 +6,7 @@ use starling_domain::models::InstanceMode;
 use starling_engine::error::Overload;
 
 use super::*;
+use crate::context::{RunContext, RunFacts};
 use crate::timed_response::TimedResponse;
 use crate::versions::testing::{
     PATIENCE, fp32_bytes, host, host_for_a_core, host_for_cores, inspect, int64_values, key, load,
@@ -329,12 +330,12 @@ async fn the_parts_of_the_statistics_cover_the_time_from_arrival_to_the_encoder(
             let mut whole_nanos = 0;
             for _ in 0..REQUESTS {
                 let counted_before = nanos_of_parts(&of_core);
-                let arrived = Instant::now();
-                let (answer, account) =
-                    of_core.infer_timed(row(&[1.0; 64]), "", arrived, None, None).await.unwrap();
+                let facts = RunFacts::default();
+                let run = RunContext::new(&facts, None);
+                let (answer, account) = of_core.infer_timed(row(&[1.0; 64]), &run).await.unwrap();
                 std::hint::black_box(answer);
                 drop(account);
-                let took = arrived.elapsed();
+                let took = run.arrived.elapsed();
                 let counted = nanos_of_parts(&of_core) - counted_before;
                 shares.push(counted as f64 / took.as_nanos() as f64);
                 whole_nanos += took.as_nanos() as u64;

@@ -9,9 +9,10 @@ use starling_engine::tensor::respond::{MLFLOW_FORM_PARAMETER, marked_contents};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
+use starling_serving::context::AsSent;
 use starling_serving::explanations::{FACTORS, MISSING};
+use starling_serving::parameters::RANKED_ROWS;
 use starling_serving::request::pass_through::KEPT_PARAMETER;
-use starling_serving::request::ranking::{RANKED_ROWS_PARAMETER, ranked_rows};
 use starling_tensors::json_writer::{JsonWriter, Style, push_quoted, write_list};
 
 use crate::servers::rest::response_format::ResponseFormat;
@@ -46,8 +47,17 @@ enum Layout {
 }
 
 impl ResponseFormat for RowsAnswer {
-    fn has_joined_columns(&self) -> bool {
-        self.has_joined_columns
+    fn as_sent(&self) -> AsSent {
+        AsSent { has_joined_columns: self.has_joined_columns }
+    }
+
+    fn keep_rows(&mut self, rows: &[usize]) {
+        for PassThroughJson { values, .. } in
+            self.kept.iter_mut().filter(|kept| kept.values.len() == self.rows)
+        {
+            *values = rows.iter().filter_map(|row| values.get(*row).cloned()).collect();
+        }
+        self.rows = rows.len();
     }
 
     fn json_contents(&self, answer: &ModelInferResponse) -> usize {
@@ -56,20 +66,6 @@ impl ResponseFormat for RowsAnswer {
     }
 
     fn encode(&self, answer: &ModelInferResponse, _: DecisionFields<'_>) -> Result<Encoded, String> {
-        let Some(best) = ranked_rows(answer) else { return self.encode_rows(answer) };
-        let of_best = |PassThroughJson { name, values }: &PassThroughJson| {
-            let values = match values.len() == self.rows {
-                true => best.iter().filter_map(|row| values.get(*row).cloned()).collect(),
-                false => values.clone(),
-            };
-            PassThroughJson { name: name.clone(), values }
-        };
-        Self { rows: best.len(), kept: self.kept.iter().map(of_best).collect(), ..*self }.encode_rows(answer)
-    }
-}
-
-impl RowsAnswer {
-    fn encode_rows(&self, answer: &ModelInferResponse) -> Result<Encoded, String> {
         let outputs = answer.outputs.iter().zip(&answer.raw_output_contents);
         let marked: Vec<_> =
             outputs.enumerate().filter_map(|(at, (it, raw))| Some((at, marked_contents(it, raw)?))).collect();
@@ -97,7 +93,9 @@ impl RowsAnswer {
         }
         Ok(Encoded { body: json.into_bytes(), json_bytes: None })
     }
+}
 
+impl RowsAnswer {
     /// The outputs and then the pass-through fields. Those are taken from the request's text where possible,
     /// because a tensor does not keep how a number was written.
     /// `marked` has the contents of the outputs with missing strings.
@@ -291,9 +289,7 @@ impl<'a> Notes<'a> {
         {
             match choice {
                 ParameterChoice::StringParam(factors) if name == FACTORS => notes.factors = by_row(factors),
-                ParameterChoice::StringParam(text) if name != RANKED_ROWS_PARAMETER => {
-                    notes.texts.push((name, text))
-                }
+                ParameterChoice::StringParam(text) if name != RANKED_ROWS => notes.texts.push((name, text)),
                 _ => {}
             }
         }

@@ -1,0 +1,106 @@
+//! Adds the looked-up inputs to the rows of a stream, so that each gets what it would get alone.
+
+use starling_engine::batching::request_rows::{RequestRows, alike_rows, join};
+use starling_proto::inference::ModelInferRequest;
+
+use super::FeatureStores;
+use super::defaults::{LookupRecord, UsedDefaults};
+use super::fill::{Fetched, FetchedRow, FilledRequest};
+use super::tally::Tally;
+use crate::context::RequestContext;
+use crate::routing::router::Routed;
+use crate::scheduling::admission::AdmissionPermit;
+use crate::traffic::LookupOutcome;
+
+/// Rows of one version that have all their inputs, in the same form.
+pub(crate) struct AlikeRows {
+    /// Among the rows of that version.
+    pub(crate) places: Vec<usize>,
+    pub(crate) request: RequestRows,
+    /// For each row. Empty without lookups.
+    defaults: Vec<RowDefaults>,
+}
+
+struct RowDefaults {
+    /// Of the inputs that the version takes.
+    own: UsedDefaults,
+    of_all: UsedDefaults,
+}
+
+impl RowDefaults {
+    fn of(filled: &FilledRequest, row: usize) -> Self {
+        Self { own: filled.own_defaults.of_row(row), of_all: filled.defaults.of_row(row) }
+    }
+}
+
+impl AlikeRows {
+    /// All rows of a request that needs no lookups. `None` if it cannot be divided into so many.
+    pub(crate) fn all(request: ModelInferRequest, rows: usize) -> Option<Self> {
+        Some(Self {
+            request: RequestRows::new(request, rows)?,
+            places: (0..rows).collect(),
+            defaults: Vec::new(),
+        })
+    }
+
+    pub(crate) fn record(&self, row: usize) -> LookupRecord {
+        let Some(RowDefaults { own, of_all }) = self.defaults.get(row) else {
+            return LookupRecord::default();
+        };
+        let outcome = if own.is_empty() { LookupOutcome::Complete } else { LookupOutcome::Defaulted };
+        LookupRecord { outcome, defaults: of_all.names() }
+    }
+
+    /// The inputs of the version that got their default in this row.
+    pub(crate) fn default_names(&self, row: usize) -> String {
+        self.defaults.get(row).map(|defaults| defaults.own.input_names()).unwrap_or_default()
+    }
+}
+
+impl FeatureStores {
+    /// Leaves out the rows that cannot get their inputs, and counts the defaults of the others.
+    pub(crate) async fn fill_rows(
+        &self,
+        request: ModelInferRequest,
+        rows: usize,
+        fetched: &Fetched<'_>,
+        routed: &Routed,
+        context: &RequestContext<'_>,
+        permit: &mut AdmissionPermit,
+    ) -> Vec<AlikeRows> {
+        let mut whole = request.clone();
+        let (filled, tally) = fetched.add(&mut whole);
+        if let Some(filled) = filled.ok().filter(|filled| filled.is_by_row) {
+            let Some(all) = AlikeRows::all(whole, rows) else { return Vec::new() };
+            tally.count();
+            return vec![AlikeRows {
+                defaults: (0..rows).map(|row| RowDefaults::of(&filled, row)).collect(),
+                ..all
+            }];
+        }
+        // Each row is filled by itself, and those that end up alike are joined again.
+        let Some(unfilled) = RequestRows::new(request, rows) else { return Vec::new() };
+        let mut requests = Vec::from_iter((0..rows).map(|row| unfilled.take(&[row])));
+        let mut by_row = Vec::with_capacity(rows);
+        for (row, request) in requests.iter().enumerate() {
+            let known = Some(FetchedRow { fetched, row, is_counted: false });
+            by_row.push(self.fetch(request, routed, context, permit, known).await.ok());
+        }
+        let fill = |(own, request)| {
+            let (filled, tally) = Fetched::add(Option::as_ref(own)?, request);
+            let filled = filled.ok().filter(|filled| filled.candidate_error.is_none())?;
+            Some((RowDefaults::of(&filled, 0), tally))
+        };
+        let mut filled = Vec::from_iter(by_row.iter().zip(&mut requests).map(fill));
+        let alike = alike_rows(&requests, (0..rows).filter(|row| filled[*row].is_some()));
+        let joined = alike.into_iter().filter_map(|places| {
+            let request = join(&Vec::from_iter(places.iter().map(|place| &requests[*place])));
+            let request = RequestRows::new(request, places.len())?;
+            let (defaults, tallies): (_, Vec<_>) =
+                places.iter().filter_map(|place| filled[*place].take()).unzip();
+            tallies.into_iter().for_each(Tally::count);
+            Some(AlikeRows { places, request, defaults })
+        });
+        joined.collect()
+    }
+}

@@ -1,0 +1,142 @@
+//! Runs a request on a peer, if this node lacks its version or is too busy. Also defines how long a request waits for
+//! a node that has the version.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use starling_domain::NodeId;
+use starling_engine::InferError;
+use starling_proto::inference::ModelInferRequest;
+
+use super::run::Attempt;
+use super::serve::InferenceInner;
+use crate::context::bounded_by;
+use crate::peers::forward::{Forwarded, no_replica};
+use crate::routing::routing_table::RoutedVersion;
+use crate::versions::host::LoadedVersion;
+use crate::versions::node_response::NodeResponse;
+use crate::versions::served_version::ServeError;
+
+impl<'a> Attempt<'a> {
+    fn forwarded(&self, request: &'a ModelInferRequest, decision: &'a str) -> Forwarded<'a> {
+        let Self { version, principal, run, .. } = *self;
+        Forwarded { request, version, epoch: self.decision.epoch.get(), decision, principal, run: *run }
+    }
+}
+
+impl InferenceInner {
+    /// Forwards a request for which this node is too busy to one less busy peer. If that peer has no room
+    /// either, this node's refusal stands: a peer does not forward requests, and no second peer is asked.
+    pub(super) async fn answer_where_there_is_room(
+        &self,
+        ServeError { error, overflow }: ServeError,
+        loaded: &LoadedVersion,
+        attempt: &Attempt<'_>,
+    ) -> Result<NodeResponse, InferError> {
+        let Some(overflow) = overflow else { return Err(error) };
+        let version = attempt.version;
+        let is_serving = |node_id: NodeId| !self.routing.is_draining(node_id);
+        let mut holders = self.forwarder.candidates(version, is_serving);
+        holders.retain(|holder| is_serving(holder.node_id));
+        let inside = self.admission.inside();
+        let chosen = self.overflow.choose(holders, version.id, inside, Instant::now(), rand::random());
+        let Some(peer) = chosen else { return Err(error) };
+        let request = loaded.restore(&overflow);
+        match self.forwarder.request(attempt.forwarded(&request, &attempt.decision.to_string()), &peer).await
+        {
+            Err(InferError::Overloaded { retry_after, .. }) => {
+                self.overflow.mark_full(peer.node_id, version.id, retry_after, Instant::now());
+                Err(error)
+            }
+            Err(InferError::Unavailable(_)) => Err(error),
+            its_own => its_own,
+        }
+    }
+
+    /// The version with the most traffic, if the route no longer names `version`, and both take the same requests.
+    fn successor_of(&self, version: &RoutedVersion) -> Option<Arc<RoutedVersion>> {
+        let table = self.routing.table();
+        let model =
+            table.model(version.key.model.as_str()).filter(|it| it.model.id == version.id.model_id)?;
+        let is_routed = model.versions_in_route().any(|routed| routed.id == version.id);
+        model
+            .representative()
+            .filter(|it| !is_routed && it.version.signature == version.version.signature)
+            .cloned()
+    }
+
+    /// Asks peers. If none can answer, runs the request here if that has become possible; otherwise waits for
+    /// the next change of the versions that nodes have. `refused_here` is the error of this node's own
+    /// version, if it had the request.
+    pub(super) async fn answer_elsewhere(
+        &self,
+        request: Box<ModelInferRequest>,
+        attempt: &Attempt<'_>,
+        refused_here: Option<InferError>,
+    ) -> Result<NodeResponse, InferError> {
+        let Attempt { version, run, patience, .. } = *attempt;
+        let decision = attempt.decision.to_string();
+        let is_serving = |node_id: NodeId| !self.routing.is_draining(node_id);
+        let mut view = self.board.watch_view();
+        let mut waiter = None;
+        let mut waiting_since = None;
+        let mut waits_in_place = false;
+        let mut has_failed_in_place = false;
+        loop {
+            view.mark_unchanged();
+            if has_failed_in_place && let Some(successor) = self.successor_of(version) {
+                drop(waiter);
+                let answer =
+                    Box::pin(self.answer(request, &Attempt { version: &successor, ..*attempt })).await?;
+                return Ok(NodeResponse { retried_on: Some(successor), ..answer });
+            }
+            let mut candidates = self.forwarder.candidates(version, is_serving);
+            let here = self.local.get(version.id);
+            if here.is_some() {
+                // Another draining node is no better than this one.
+                candidates.retain(|holder| is_serving(holder.node_id));
+            }
+            let refusal =
+                match self.forwarder.forward(attempt.forwarded(&request, &decision), candidates).await {
+                    Err(refusal @ InferError::Unavailable(_)) => refusal,
+                    answer => return answer,
+                };
+            if let Some(here) = here {
+                // This version would refuse again, and count the refusal twice.
+                if let Some(refused) = refused_here.filter(|_| !here.is_healthy()) {
+                    return Err(refused);
+                }
+                let (answer, account) = here.infer_timed(*request, run).await?;
+                return Ok(self.own_answer(answer, account, run));
+            }
+            if waiter.is_none() {
+                let place = self.waiters.try_acquire().map_err(|_| no_replica(version))?;
+                waiter = Some((place, self.usage.wait_for(version)));
+            }
+            let is_on_demand = self.board.view().is_available_on_demand(version);
+            // If a version has not loaded in the place of the live one, the earlier split is about to return.
+            if waits_in_place && !is_on_demand {
+                waiting_since = None;
+                has_failed_in_place = true;
+            }
+            waits_in_place = is_on_demand && !version.loads_on_demand && request.model_version.is_empty();
+            let longest = if is_on_demand { self.config.load_timeout } else { patience };
+            let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
+            let left = bounded_by(run.deadline, longest.saturating_sub(waited));
+            if !matches!(tokio::time::timeout(left, view.changed()).await, Ok(Ok(()))) {
+                return Err(if is_on_demand { not_loaded_in_time(version, run.deadline) } else { refusal });
+            }
+        }
+    }
+}
+
+fn not_loaded_in_time(version: &RoutedVersion, deadline: Option<Instant>) -> InferError {
+    let (model, label) = (&version.key.model, &version.version.label);
+    let text = format!(
+        "version '{label}' of model '{model}' was idle and is still being loaded; try again, or allow the request more time"
+    );
+    match deadline {
+        Some(deadline) if deadline <= Instant::now() => InferError::DeadlineExceeded(text),
+        _ => InferError::Unavailable(text),
+    }
+}

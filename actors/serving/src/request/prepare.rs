@@ -1,0 +1,180 @@
+//! The second stage: the part of each feature that comes before the model. A refusal here counts against no version.
+
+use std::time::Duration;
+
+use starling_engine::InferError;
+use starling_proto::inference::ModelInferRequest;
+
+use super::classification::Classification;
+use super::pass_through::PassThroughTensors;
+use super::ranking::Candidates;
+use super::serve::InferenceInner;
+use crate::context::{RequestContext, RunContext, RunFacts};
+use crate::explanations::PendingExplanation;
+use crate::lookups::{FetchedRow, FilledRequest, LookupRecord};
+use crate::request_schema::recent_fields::SentFields;
+use crate::routing::router::Routed;
+use crate::scheduling::admission::AdmissionPermit;
+use crate::shadowing::PendingCopies;
+
+/// A longer id of a failed request is cut in the node's log.
+const LOGGED_ID_BYTES_MAX: usize = 128;
+
+/// Holds what each feature leaves for its part after the model. `respond` and [`Self::may_share_a_run`] name every
+/// field, so a new feature does not compile until both handle it.
+#[derive(Default)]
+pub(super) struct Prepared {
+    pub logged_id: Box<str>,
+    pub sent: SentFields,
+    pub facts: RunFacts,
+    pub has_listed_outputs: bool,
+    pub classification: Classification,
+    pub lookups: Option<Box<FilledRequest>>,
+    pub candidates: Option<Candidates>,
+    pub pass_through: PassThroughTensors,
+    pub explanation: Option<Box<PendingExplanation>>,
+    pub copies: Option<Box<PendingCopies>>,
+}
+
+/// Everything about a prepared request besides its tensors.
+#[derive(Clone, Copy)]
+pub(super) struct RequestFacts<'a> {
+    pub context: &'a RequestContext<'a>,
+    pub routed: &'a Routed,
+    pub prepared: &'a Prepared,
+    pub run: &'a RunContext<'a>,
+}
+
+impl<'a> RequestFacts<'a> {
+    /// The version that runs the request and for which it counts. In an outage, that is not the one that it has drawn.
+    pub fn counted(&self) -> &'a Routed {
+        self.prepared.stand_in().unwrap_or(self.routed)
+    }
+}
+
+impl InferenceInner {
+    /// `fetched` has the stored values of a row that has been looked up already.
+    pub(super) async fn prepare(
+        &self,
+        request: &mut ModelInferRequest,
+        context: &RequestContext<'_>,
+        routed: &Routed,
+        permit: &mut AdmissionPermit,
+        fetched: Option<&FetchedRow<'_>>,
+    ) -> Result<Prepared, InferError> {
+        let mut prepared = Prepared::before_lookups(request, context, routed)?;
+        if routed.model.schema.has_lookups() && !context.is_own {
+            // Boxed, because every request holds space for the largest of its futures.
+            let filled =
+                Box::pin(self.feature_stores.fill(request, routed, context, permit, fetched.copied()));
+            prepared.lookups = Some(filled.await?);
+        }
+        self.add_features(&mut prepared, request, context, routed)?;
+        if let Some(span) = context.traced {
+            span.set_routed(routed);
+        }
+        // A shadow stays loaded while its model gets requests, even if it samples only a few of them.
+        routed.model.shadows.iter().for_each(|shadow| self.usage.record(&shadow.version));
+        let lacking = prepared.lookups.as_ref().map_or(&[][..], |lookups| &lookups.lacking_shadows);
+        prepared.copies = self.shadowing.begin(request, routed, context, &prepared.facts, lacking);
+        Ok(prepared)
+    }
+
+    /// Prepares the rows of one version, apart from their lookups. `None` if each of them must be served alone.
+    pub(super) fn prepare_shared(
+        &self,
+        request: &mut ModelInferRequest,
+        context: &RequestContext<'_>,
+        routed: &Routed,
+    ) -> Option<Prepared> {
+        let mut prepared = Prepared::before_lookups(request, context, routed).ok()?;
+        self.add_features(&mut prepared, request, context, routed).ok()?;
+        prepared.may_share_a_run(routed).then_some(prepared)
+    }
+
+    /// Adds the features that only read and change the request. Nothing is counted here.
+    fn add_features(
+        &self,
+        prepared: &mut Prepared,
+        request: &mut ModelInferRequest,
+        context: &RequestContext<'_>,
+        routed: &Routed,
+    ) -> Result<(), InferError> {
+        let schema = &routed.model.schema;
+        let outputs = &routed.version.version.signature.outputs;
+        prepared.candidates = Candidates::of(schema, context, outputs, request)?;
+        prepared.pass_through = PassThroughTensors::of(schema, outputs, request)?;
+        prepared.explanation = self.explaining.begin(request, routed.version.id)?;
+        Ok(())
+    }
+}
+
+impl Prepared {
+    /// Corrects the names of the inputs, and notes what the caller has sent.
+    fn before_lookups(
+        request: &mut ModelInferRequest,
+        context: &RequestContext<'_>,
+        routed: &Routed,
+    ) -> Result<Self, InferError> {
+        let schema = &routed.model.schema;
+        schema.correct_names(request);
+        let classification = Classification::of(request)?;
+        classification.check(&routed.version.version.signature.outputs)?;
+        Ok(Self {
+            logged_id: request.id[..request.id.floor_char_boundary(LOGGED_ID_BYTES_MAX)].into(),
+            sent: if context.as_sent.has_joined_columns {
+                SentFields::All
+            } else {
+                SentFields::of(schema, request)
+            },
+            has_listed_outputs: !request.outputs.is_empty(),
+            classification,
+            ..Self::default()
+        })
+    }
+
+    fn may_share_a_run(&self, routed: &Routed) -> bool {
+        let Self {
+            logged_id: _,
+            sent: _,
+            facts: _,
+            has_listed_outputs,
+            // Only a listed output has classes.
+            classification: _,
+            // Rows have their own way to the same inputs.
+            lookups: _,
+            candidates,
+            // A stream has these fields itself.
+            pass_through: _,
+            explanation,
+            // Each row draws its own shadows.
+            copies: _,
+        } = self;
+        !has_listed_outputs
+            && candidates.is_none()
+            && explanation.is_none()
+            && routed.model.shadows.is_empty()
+    }
+
+    /// The same for one run of rows that may share it.
+    pub fn for_shared_run(&self) -> Self {
+        Self { sent: self.sent.clone(), facts: RunFacts { is_shared: true }, ..Self::default() }
+    }
+
+    pub fn lookup_time(&self) -> Duration {
+        self.lookups.as_ref().map_or(Duration::ZERO, |lookups| lookups.took)
+    }
+
+    pub fn lookup_record(&self) -> LookupRecord {
+        self.lookups.as_ref().map(|lookups| lookups.record()).unwrap_or_default()
+    }
+
+    pub fn stand_in(&self) -> Option<&Routed> {
+        self.lookups.as_ref()?.stand_in.as_ref()
+    }
+
+    /// The error of a candidate that cannot run, because a store lacks an input that only it takes.
+    pub fn lacking_input(&self) -> Option<&InferError> {
+        self.lookups.as_ref().filter(|lookups| lookups.stand_in.is_none())?.candidate_error.as_ref()
+    }
+}

@@ -1,0 +1,84 @@
+//! The fourth stage: adds a request or a row to the counts, the recent decisions, the recent fields and the inference log.
+
+use std::time::Duration;
+
+use starling_engine::InferError;
+use starling_proto::inference::ModelInferRequest;
+use tonic::Code;
+
+use super::prepare::RequestFacts;
+use super::recent_decisions::PendingRecord;
+use super::serve::InferenceInner;
+use crate::fault::grpc_code;
+use crate::inference_log::PendingLogEntry;
+use crate::lookups::LookupRecord;
+use crate::traffic::request_counts::CountGuard;
+use crate::versions::node_response::NodeResponse;
+
+/// Whether a stream sends a message again after an error with this code. Otherwise it becomes a dead letter.
+pub fn is_retried(code: Code) -> bool {
+    use Code::{FailedPrecondition, Internal, InvalidArgument, OutOfRange, Unimplemented, Unknown};
+    !matches!(code, InvalidArgument | FailedPrecondition | OutOfRange | Internal | Unknown | Unimplemented)
+}
+
+/// A routed request that has not ended yet. If it is dropped, the request counts as cancelled.
+pub(super) struct OpenRecord<'a> {
+    pub count: CountGuard<'a>,
+    decision: Option<PendingRecord<'a>>,
+    log_entry: Option<Box<PendingLogEntry<'a>>>,
+    facts: RequestFacts<'a>,
+    is_directed: bool,
+}
+
+impl InferenceInner {
+    /// Comes before the run, which takes the request. That needs its contents only if it is in the sample of the
+    /// inference log.
+    pub(super) fn open_record<'a>(
+        &'a self,
+        request: &ModelInferRequest,
+        facts: RequestFacts<'a>,
+        lookups: LookupRecord,
+    ) -> OpenRecord<'a> {
+        let RequestFacts { context, routed, run, .. } = facts;
+        let counts = &self.reports.traffic.requests;
+        let count = CountGuard::new(&self.metrics, counts, facts.counted(), run.arrived, run.deadline);
+        OpenRecord {
+            count: count.after_lookups(lookups.outcome).hold_with(context.group.as_deref()),
+            decision: self.recent_decisions.begin(request, context, routed, run.arrived, &lookups.defaults),
+            log_entry: self.capturing.begin(request, context, routed, run.arrived, lookups.defaults),
+            facts,
+            is_directed: !request.model_version.is_empty() || routed.decision.rule.is_some(),
+        }
+    }
+}
+
+impl OpenRecord<'_> {
+    /// An error means that the caller must not get the answer, because it could not be logged.
+    pub(super) async fn record(
+        self,
+        latency: Duration,
+        answer: Result<&NodeResponse, &InferError>,
+    ) -> Result<(), InferError> {
+        let Self { mut count, decision, log_entry, facts, is_directed } = self;
+        // The next attempt takes the place of this one.
+        let comes_again = |error: &InferError| facts.context.group.is_some() && is_retried(grpc_code(error));
+        if answer.is_err_and(comes_again) {
+            count.discard();
+            decision.into_iter().for_each(PendingRecord::discard);
+            log_entry.into_iter().for_each(|entry| entry.discard());
+            return Ok(());
+        }
+        count.end(latency, answer.err());
+        let logged = PendingLogEntry::end(log_entry, latency, answer).await;
+        if logged.as_ref().is_err_and(comes_again) {
+            count.discard();
+        }
+        let answer = logged.as_ref().and(answer);
+        PendingRecord::finish(decision, latency, answer.map(|it| (it.by, it.retried_on.as_ref())));
+        if answer.is_ok() {
+            let model = &facts.routed.model;
+            model.recent_fields.count(&model.schema, &facts.prepared.sent, is_directed, facts.run.arrived);
+        }
+        logged
+    }
+}

@@ -1,0 +1,82 @@
+//! The last stage: the part of each feature that comes after the model.
+
+use std::time::Duration;
+
+use starling_engine::InferError;
+
+use super::decision_parameters::DecisionParameters;
+use super::model_config::is_batched;
+use super::prepare::Prepared;
+use super::ranking;
+use super::serve::{InferenceInner, Prediction};
+use crate::context::RequestContext;
+use crate::explanations;
+use crate::routing::router::Routed;
+use crate::versions::node_response::NodeResponse;
+
+impl InferenceInner {
+    pub(super) async fn respond(
+        &self,
+        answer: Result<NodeResponse, InferError>,
+        latency: Duration,
+        context: &RequestContext<'_>,
+        routed: Routed,
+        prepared: Prepared,
+    ) -> Result<Prediction, InferError> {
+        let Prepared {
+            logged_id,
+            sent: _,
+            facts: _,
+            has_listed_outputs: _,
+            classification,
+            lookups,
+            // The answer has their order.
+            candidates: _,
+            pass_through,
+            explanation,
+            copies,
+        } = prepared;
+        // The model's message may quote looked-up values, which the caller may not read.
+        let may_quote = !lookups.as_ref().is_some_and(|lookups| lookups.has_values);
+        let NodeResponse { mut response, notes: _, list, by, account, retried_on } = answer
+            .map_err(|error| if may_quote { error.into_quoting() } else { error.into_described() })
+            .inspect_err(|error| self.error_texts.log(&routed, context.request_id, &logged_id, error))?;
+        let version = retried_on.as_ref().unwrap_or(&routed.version);
+        // Like the inference log, the shadows get all rows as the model gave them.
+        let copies = copies.map(|copies| copies.answered(&response, version, routed.decision, latency));
+        classification.apply(is_batched(&version.version), &mut response)?;
+        pass_through.add_to(&version.version.signature.outputs, &mut response);
+        match explanation {
+            Some(mut pending) if by == self.this_node => {
+                routed.model.schema.fit(&mut pending.request, &version.version)?;
+                let loaded = self.local.get(version.id);
+                let explained = self.explaining.explain(
+                    *pending,
+                    version.id,
+                    loaded,
+                    &routed.decision,
+                    context.deadline,
+                    &mut response,
+                );
+                // Boxed, because every request holds space for the largest of its futures.
+                Box::pin(explained).await;
+            }
+            Some(_) => explanations::note_if_missing(&mut response),
+            None => {}
+        }
+        if let Some(list) = &list {
+            ranking::cut(list, &mut response);
+        }
+        if let Some(lookups) = &lookups {
+            lookups.name_defaults(
+                &mut response,
+                retried_on.is_some(),
+                list.as_ref().map(|list| list.returned()),
+            );
+        }
+        response.model_version.clone_from(&version.ordinal_text);
+        let is_quiet = context.quiet || routed.version.version.settings.quiet;
+        let decided = (!is_quiet).then_some(DecisionParameters { routed, answered_by: by, retried_on });
+        Ok(Prediction { response, decided, list, account, copies })
+    }
+}

@@ -1,0 +1,121 @@
+//! The first stage: admits a request, and chooses its version. A refusal here counts against no version.
+
+use std::time::{Duration, Instant};
+
+use starling_engine::InferError;
+use starling_proto::inference::ModelInferRequest;
+
+use super::serve::InferenceInner;
+use crate::context::{RequestContext, RoutingKey, bounded_by};
+use crate::parameters;
+use crate::routing::router::{RouteRequest, Routed, route};
+use crate::routing::routing_table::RoutingTable;
+use crate::routing::rule_matching::Attributes;
+use crate::scheduling::admission::AdmissionPermit;
+
+/// Longest wait of a node that has just started until it has caught up with the cluster. Only then does it
+/// report a model as unknown.
+const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Most requests that may wait for that, or for a version that no node has loaded. Further ones are refused.
+pub(crate) const WAITERS_MAX: usize = 1_024;
+
+impl InferenceInner {
+    /// `drawn` is the version of a row that has been routed already.
+    pub(super) async fn route(
+        &self,
+        request: &mut ModelInferRequest,
+        context: &RequestContext<'_>,
+        drawn: Option<&Routed>,
+    ) -> Result<(AdmissionPermit, Routed), InferError> {
+        parameters::remove_internal(request);
+        let admitted = self.admission.enter(request)?;
+        if let Some(routed) = drawn {
+            return Ok((admitted, routed.clone()));
+        }
+        if let Some(epoch) = context.min_epoch {
+            Box::pin(self.wait_for_epoch(epoch, context.deadline)).await?;
+        }
+        let (routed, may_rely) = match self.draw(request, context, context.arrived) {
+            Err(_) => {
+                Box::pin(self.wait_until_caught_up(context.deadline)).await?;
+                // The table is checked again even without a wait: the node may have caught up since the first
+                // look.
+                self.draw(request, context, context.arrived)?
+            }
+            Ok(routed) => routed,
+        };
+        if may_rely {
+            return Ok((admitted, routed));
+        }
+        let routed = Box::pin(self.route_without_lease(request, context)).await?;
+        Ok((admitted, routed))
+    }
+
+    /// Routes by the current table. Also returns whether the result is reliable for a request that arrived at
+    /// `at`. It always is, unless the model has a fence.
+    pub(super) fn draw(
+        &self,
+        request: &ModelInferRequest,
+        context: &RequestContext<'_>,
+        at: Instant,
+    ) -> Result<(Routed, bool), InferError> {
+        let asked = RouteRequest {
+            model: &request.model_name,
+            version: &request.model_version,
+            key: context.routing_key.as_ref().map(RoutingKey::as_str),
+            attributes: Attributes { parameters: Some(&request.parameters), metadata: context.metadata },
+        };
+        let table = self.routing.table();
+        let mut routed = route(&table, asked, || self.decisions.next())?;
+        if table.ids_include_draw {
+            routed.record_draw(|| self.consensus.log_time_at(at));
+        }
+        // A request that names a version gets it, whatever the weights are.
+        let may_rely = routed.model.fence.is_none() || !asked.version.is_empty() || table.lease.covers(at);
+        Ok((routed, may_rely))
+    }
+
+    pub(super) async fn wait_for_epoch(
+        &self,
+        epoch: u64,
+        deadline: Option<Instant>,
+    ) -> Result<(), InferError> {
+        let timeout = bounded_by(deadline, self.config.min_epoch_wait_max);
+        self.routing.wait_for(epoch, timeout).await.map_err(|behind| {
+            InferError::Unavailable(format!(
+                "this node routes by log index {}, the request asks for {epoch} at least; it waited {timeout:?}: try again or ask another node",
+                behind.applied_index
+            ))
+        })
+    }
+
+    pub(crate) async fn wait_until_caught_up(&self, deadline: Option<Instant>) -> Result<(), InferError> {
+        if self.catching_up.is_over() {
+            return Ok(());
+        }
+        let Ok(_waiter) = self.waiters.try_acquire() else { return Err(still_behind()) };
+        if self.catching_up.wait(bounded_by(deadline, CATCH_UP_WAIT_MAX)).await {
+            Ok(())
+        } else {
+            Err(still_behind())
+        }
+    }
+
+    /// Looks up a named item in the current table. While the node has not caught up, an item that it does not
+    /// know may still exist, so the error says that the node is behind.
+    pub(crate) fn look_up<T>(
+        &self,
+        find: impl FnOnce(&RoutingTable) -> Result<T, InferError>,
+    ) -> Result<T, InferError> {
+        // This is read first, so that the table is at least as new.
+        let is_level = self.catching_up.is_over();
+        match find(&self.routing.table()) {
+            Err(InferError::NotFound(_)) if !is_level => Err(still_behind()),
+            found => found,
+        }
+    }
+}
+
+fn still_behind() -> InferError {
+    InferError::Unavailable("this node has not caught up with the cluster yet; ask another node".to_owned())
+}

@@ -1,0 +1,154 @@
+//! The third stage: has the version answer, on this node if it is loaded here and has room. The stable version may
+//! answer in its place.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use starling_domain::Principal;
+use starling_domain::decision::Decision;
+use starling_engine::InferError;
+use starling_proto::inference::ModelInferRequest;
+
+use super::prepare::RequestFacts;
+use super::serve::InferenceInner;
+use crate::context::RunContext;
+use crate::fault::Fault;
+use crate::routing::router::Routed;
+use crate::routing::routing_table::RoutedVersion;
+use crate::timed_response::TimedResponse;
+use crate::traffic::request_counts::CountGuard;
+use crate::versions::node_response::NodeResponse;
+use crate::versions::request_timer::RequestTimer;
+use crate::versions::served_version::ServeError;
+
+/// Longest wait for a ready version that no live node can serve, because its node has just died or this one
+/// has just started. A version that is loaded on demand is waited for as long as loading may take.
+const HOLDER_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// One try to get an answer from a version.
+#[derive(Clone, Copy)]
+pub(super) struct Attempt<'a> {
+    pub version: &'a RoutedVersion,
+    pub decision: &'a Decision,
+    pub principal: &'a Principal,
+    pub run: &'a RunContext<'a>,
+    /// Longest wait for a node that has the version.
+    pub patience: Duration,
+}
+
+impl<'a> Attempt<'a> {
+    fn new(facts: RequestFacts<'a>, patience: Duration) -> Self {
+        let Routed { version, decision, .. } = facts.counted();
+        Self { version, decision, principal: &facts.context.principal, run: facts.run, patience }
+    }
+}
+
+impl InferenceInner {
+    /// If a version other than the stable one fails through no fault of the caller, the stable one answers instead,
+    /// provided that the rollout allows it and there is time. The failure is counted all the same.
+    pub(super) async fn run(
+        &self,
+        request: Box<ModelInferRequest>,
+        facts: RequestFacts<'_>,
+        count: &mut CountGuard<'_>,
+    ) -> Result<NodeResponse, InferError> {
+        let routed = facts.counted();
+        // The tensors are shared, not copied.
+        let spare = routed.retried_on().map(|stable| (stable, request.clone()));
+        // If another version can answer, there is no wait for a node that has this one.
+        let attempt = Attempt::new(facts, if spare.is_some() { Duration::ZERO } else { HOLDER_WAIT_MAX });
+        let error = match facts.prepared.lacking_input() {
+            Some(error) => error.clone(),
+            None => match self.answer(request, &attempt).await {
+                Ok(answer) => return self.complete(answer, facts),
+                Err(error) => error,
+            },
+        };
+        count.end(facts.run.arrived.elapsed(), Some(&error));
+        self.error_texts.record(routed, facts.run.request_id, &error);
+        let Some((stable, request)) = spare.filter(|_| is_worth_a_retry(&error, facts.run.deadline)) else {
+            return Err(error);
+        };
+        self.metrics.retried_on_stable(&routed.version);
+        tracing::debug!(%error, decision = %routed.decision, "retried on the stable version");
+        let attempt = Attempt { version: stable, patience: HOLDER_WAIT_MAX, ..attempt };
+        let answer = Box::pin(self.answer(request, &attempt)).await?;
+        self.complete(NodeResponse { retried_on: Some(Arc::clone(stable)), ..answer }, facts)
+    }
+
+    /// Runs the rows of a stream. If that fails, each of them gets the waits and the retry of [`Self::run`].
+    pub(super) async fn run_shared(
+        &self,
+        request: Box<ModelInferRequest>,
+        facts: RequestFacts<'_>,
+    ) -> Result<NodeResponse, InferError> {
+        let answer = self.answer(request, &Attempt::new(facts, Duration::ZERO)).await?;
+        self.complete(answer, facts)
+    }
+
+    /// Names a stand-in, and orders the candidates. This comes before `record`, so a failure to rank counts as an error.
+    fn complete(
+        &self,
+        mut answer: NodeResponse,
+        facts: RequestFacts<'_>,
+    ) -> Result<NodeResponse, InferError> {
+        let RequestFacts { routed, prepared, .. } = facts;
+        if let Some(stand_in) = prepared.stand_in() {
+            self.metrics.retried_on_stable(&routed.version);
+            answer.retried_on = Some(Arc::clone(&stand_in.version));
+        }
+        if let (Some(candidates), Some(rules)) = (&prepared.candidates, &routed.model.schema.ranking) {
+            let outputs = &answer.retried_on.as_ref().unwrap_or(&routed.version).version.signature.outputs;
+            answer.list = Some(Arc::new(candidates.choose(rules, outputs, &answer.response)?));
+        }
+        Ok(answer)
+    }
+
+    /// A draining node asks its peers first.
+    pub(super) async fn answer(
+        &self,
+        mut request: Box<ModelInferRequest>,
+        attempt: &Attempt<'_>,
+    ) -> Result<NodeResponse, InferError> {
+        let version = attempt.version;
+        // A peer gets only these inputs too, so it needs to know nothing about the other fields.
+        version.schema.fit(&mut request, &version.version)?;
+        self.usage.record(version);
+        if !self.routing.is_draining(self.this_node)
+            && let Some(loaded) = self.local.get(version.id)
+            && loaded.is_healthy()
+        {
+            return match loaded.infer_timed(*request, attempt.run).await {
+                Ok((answer, account)) => Ok(self.own_answer(answer, account, attempt.run)),
+                // The version was given up or unloaded while the request waited.
+                Err(ServeError { error: error @ InferError::Unavailable(_), overflow: Some(overflow) }) => {
+                    let request = Box::new(loaded.restore(&overflow));
+                    Box::pin(self.answer_elsewhere(request, attempt, Some(error))).await
+                }
+                Err(refused) => Box::pin(self.answer_where_there_is_room(refused, &loaded, attempt)).await,
+            };
+        }
+        // Boxed, because every request holds space for the largest of its futures.
+        Box::pin(self.answer_elsewhere(request, attempt, None)).await
+    }
+
+    pub(super) fn own_answer(
+        &self,
+        answer: TimedResponse,
+        account: RequestTimer,
+        run: &RunContext<'_>,
+    ) -> NodeResponse {
+        if let Some(span) = run.span() {
+            span.add_run(&answer);
+        }
+        NodeResponse {
+            account: Some(account),
+            ..NodeResponse::new(answer.response, answer.notes, self.this_node)
+        }
+    }
+}
+
+/// Whether the failure is not the caller's fault and there is time left.
+fn is_worth_a_retry(error: &InferError, deadline: Option<Instant>) -> bool {
+    Fault::of(error).allows_fallback() && deadline.is_none_or(|deadline| deadline > Instant::now())
+}
