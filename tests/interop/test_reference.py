@@ -44,7 +44,7 @@ def fields_in(schema):
 
 class Reference(unittest.TestCase):
     def test_the_table_of_reserved_parameters_has_every_constant(self):
-        table = (ROOT / "actors/serving/src/parameters.rs").read_text()
+        table = (ROOT / "libs/engine/src/parameters.rs").read_text()
         sources = (path for folder in ("actors", "libs", "node") for path in (ROOT / folder).rglob("*.rs"))
         constants = re.findall(
             r'const (\w+): &str = "((?:starling|mlflow)_\w+)"', "".join(path.read_text() for path in sources)

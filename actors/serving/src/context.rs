@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use http::HeaderMap;
 use starling_domain::Principal;
+pub(crate) use starling_proto::peer::RunFacts;
 
 use crate::spans::OpenSpan;
 use crate::traceparent::Traceparent;
@@ -52,7 +53,7 @@ pub struct RequestContext<'a> {
     pub defaults_in_outage: bool,
     /// `None` if `starling_rank` is neither true nor false, which only a model with a ranking refuses.
     pub is_ranked: Option<bool>,
-    /// The value of [`crate::parameters::MAPPED`].
+    /// The value of [`starling_engine::parameters::MAPPED`].
     pub mapped: Option<Arc<str>>,
     /// The node tries a version with this request, which brings every input and is not ranked.
     pub is_own: bool,
@@ -105,14 +106,6 @@ pub(crate) struct RunContext<'a> {
     pub deadline: Option<Instant>,
     pub trace: Trace<'a>,
     pub facts: &'a RunFacts,
-}
-
-/// The part of a [`RunContext`] that peers, retries and shadows get unchanged. `peers/wire.rs` has its wire form.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct RunFacts {
-    /// The rows are messages of a stream, and each counts as a request. A failure counts for none of them, because they
-    /// then run again one by one.
-    pub is_shared: bool,
 }
 
 /// The place where the trace of a request is known. Only a remote version needs it read.

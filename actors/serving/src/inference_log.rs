@@ -12,6 +12,7 @@ use starling_domain::decision::Decision;
 use starling_domain::{NodeId, PartsPerMillion, Principal};
 use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_proto::peer::RunNotes;
 use starling_reason::Reason;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -24,7 +25,6 @@ use super::traffic::request_metrics::code_of;
 use crate::context::{RequestContext, RoutingKey};
 use crate::lookups::DefaultNames;
 use crate::request_schema::ranking::ServedList;
-use crate::run_notes::RunNotes;
 use crate::versions::node_response::NodeResponse;
 
 const SALT: &[u8] = b"capture";
@@ -93,7 +93,7 @@ pub struct Captured {
     /// `None` if the request was not ranked.
     pub list: Option<Arc<ServedList>>,
     pub defaults: DefaultNames,
-    /// The value of [`crate::parameters::MAPPED`]. What the log hides of a field, it hides of the input made from it.
+    /// The value of [`starling_engine::parameters::MAPPED`]. What the log hides of a field, it hides of the input made from it.
     pub mapped: Option<Arc<str>>,
     pub decision: Decision,
     /// The version that answered, or should have.

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_proto::inference::ModelInferResponse;
-
-use crate::run_notes::RunNotes;
+use starling_proto::peer::RunNotes;
 
 #[derive(Debug)]
 pub struct TimedResponse {

@@ -23,6 +23,7 @@ pub mod named_columns;
 pub mod native;
 pub mod onnx;
 pub mod output_map;
+pub mod parameters;
 pub mod preload;
 pub mod probe_request;
 pub mod process_groups;

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::{Value, json};
 use starling_api::client::connection::{admin, inference};
+use starling_engine::parameters::RANK;
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataRequest};
-use starling_serving::parameters::RANK;
 use starling_tensors::missing::MISSING_PARAMETER;
 use starling_tensors::nested_json;
 

@@ -13,22 +13,22 @@ use starling_engine::batching::request_rows::{repeat_single_rows, rows_beside_si
 use starling_engine::error::bounded;
 use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
 use starling_engine::named_columns::to_listed_form;
+use starling_engine::parameters::{self, MAPPED};
 use starling_engine::tensor::input_rules::missing_positions;
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_proto::peer::RunNotes;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, Prediction, Shadow, Tensor as WireTensor};
 use starling_reason::Reason;
 use starling_serving::inference_log::{
     CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MessageCopy,
 };
-use starling_serving::parameters::{self, MAPPED};
 use starling_serving::request_schema::RequestSchema;
 use starling_serving::request_schema::ranking::ServedList;
 use starling_serving::routing::routing_table::RoutedVersion;
-use starling_serving::run_notes::RunNotes;
 use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, integer, text};
 use starling_tensors::missing::MISSING_PARAMETER;
@@ -200,7 +200,7 @@ impl Redactor<'_> {
             InputGaps::of(&listed, |name| own_type(name).or_else(|| schema.field(name)?.data_type));
         if let Some(response) = response {
             input_gaps::decode(&mut all, &listed, response, &notes.feast_times);
-            gaps.resolve_cells(&mut all, &notes.resolved_cells);
+            gaps.resolve_cells(&mut all, notes);
         }
         let (mut tensors, of_others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, _)| is_own(name));
         let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();

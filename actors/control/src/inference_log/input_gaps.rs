@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use starling_domain::models::DataType;
 use starling_engine::message_tensors::{self, MessageTensor};
 use starling_engine::tensor::input_rules::missing_positions;
-use starling_engine::tensor::resolved_cells::ResolvedCells;
-use starling_engine::tensor::{feast_times, gaps, respond};
+use starling_engine::tensor::{feast_times, gaps, resolved_cells, respond};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_proto::peer::RunNotes;
 use starling_proto::record::Tensor;
 use starling_tensors::bytes_elements;
 use starling_tensors::missing::{
@@ -70,11 +70,8 @@ impl<'a> InputGaps<'a> {
     }
 
     /// Gives the cells of a file the categories that the model got for them.
-    pub(super) fn resolve_cells(
-        &mut self,
-        tensors: &mut [(&'a str, MessageTensor<'a>)],
-        resolved: &ResolvedCells,
-    ) {
+    pub(super) fn resolve_cells(&mut self, tensors: &mut [(&'a str, MessageTensor<'a>)], notes: &RunNotes) {
+        let resolved = resolved_cells::read(&notes.resolved_cells);
         for (name, tensor) in tensors {
             let Some((replaced, raw)) = resolved.get(*name).zip(tensor.raw.as_mut()) else { continue };
             let (gaps, mut cells) = (self.positions.entry(name).or_default(), Vec::with_capacity(raw.len()));

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use starling_domain::FeatureLevel;
 use starling_domain::models::DataType;
 use starling_engine::tensor::respond::MLFLOW_BINARY_PARAMETER;
+use starling_proto::peer::RunNotes;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, JoinedPredictions, Prediction, Tensor};
 use starling_serving::inference_log::{CaptureEntry, Captured, Column, MessageCopy};
-use starling_serving::run_notes::RunNotes;
 use starling_tensors::bytes_elements;
 
 use super::entry::{Hasher, Redactor, entry, without_values};

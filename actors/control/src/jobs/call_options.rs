@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 
 use serde_json::Value;
-use starling_engine::tensor::input_rules::{is_for_server, parameter_of};
+use starling_engine::parameters::is_for_server;
+use starling_engine::tensor::input_rules::parameter_of;
 use starling_engine::tensor::scores::{SCORES, SCORES_PARAMETER};
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::InferParameter;

@@ -15,6 +15,7 @@ use arc_swap::ArcSwap;
 use starling_domain::decision::Decision;
 use starling_engine::InferError;
 use starling_engine::explanations::{Explainer, ExplainerError, FactorOptions};
+use starling_engine::parameters::ParameterMap;
 use starling_proto::admin::AnswerFactors;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
@@ -22,7 +23,6 @@ use tokio::sync::OnceCell;
 pub use wire::to_wire;
 
 use crate::context::bounded_by;
-use crate::parameters::ParameterMap;
 use crate::routing::routing_table::VersionId;
 use crate::versions::host::LoadedVersion;
 

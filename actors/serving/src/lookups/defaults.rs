@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use starling_engine::parameters::{DEFAULT_ROWS, DEFAULTS};
 use starling_proto::inference::InferParameter;
 
-use crate::parameters::{DEFAULT_ROWS, DEFAULTS};
 use crate::traffic::LookupOutcome;
 
 /// The parameters also become headers. A longer list is cut, and ends with `...`.

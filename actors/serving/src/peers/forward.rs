@@ -246,7 +246,7 @@ pub(crate) fn envelope(forwarded: Forwarded<'_>, remaining: Option<Duration>) ->
         principal: forwarded.principal.as_str().to_owned(),
         traceparent: forwarded.run.span().map(|span| span.traceparent().to_string()).unwrap_or_default(),
         request_id: forwarded.run.request_id.to_owned(),
-        context: Some(wire::write_facts(forwarded.run.facts)),
+        facts: Some(*forwarded.run.facts),
         tracestate: forwarded.run.span().map(|span| span.trace_state().to_owned()).unwrap_or_default(),
     }
 }

@@ -129,8 +129,8 @@ impl Backend {
         let Some(mut request) = forwarded.request else {
             return Err(InferError::InvalidArgument("a forwarded request without the request".to_owned()));
         };
-        let is_of_older_node = forwarded.context.is_none();
-        let facts = wire::read_facts(forwarded.context, &mut request);
+        let is_of_older_node = forwarded.facts.is_none();
+        let facts = wire::read_facts(forwarded.facts, &mut request);
         let _admitted = self.admission.enter(&request)?;
         // A peer never forwards a request again. If the version is not loaded here, the sender has to find
         // another node.
@@ -166,7 +166,7 @@ impl Backend {
             );
             Box::pin(explained).await;
         }
-        let mut answer = wire::write_answer(answer.response, answer.notes.as_deref());
+        let mut answer = wire::write_answer(answer.response, answer.notes.map(Arc::unwrap_or_clone));
         if is_of_older_node {
             wire::move_notes_to_parameters(&mut answer);
         }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use starling_domain::NodeId;
+use starling_engine::parameters::ParameterMap;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
-use crate::parameters::ParameterMap;
 use crate::routing::router::Routed;
 use crate::routing::routing_table::RoutedVersion;
 

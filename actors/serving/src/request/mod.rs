@@ -7,7 +7,6 @@
 //! A feature is one file and one field of `Prepared`.
 #![warn(clippy::match_bool)]
 
-pub mod classification;
 pub mod decision_parameters;
 pub mod error_texts;
 mod fenced;

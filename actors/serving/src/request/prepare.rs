@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use starling_engine::InferError;
+use starling_engine::tensor::classification::Classification;
 use starling_proto::inference::ModelInferRequest;
 
-use super::classification::Classification;
 use super::pass_through::PassThroughTensors;
 use super::ranking::Candidates;
 use super::serve::InferenceInner;

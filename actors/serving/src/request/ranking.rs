@@ -4,13 +4,13 @@
 use serde_json::{Map, Value};
 use starling_domain::models::TensorSpec;
 use starling_engine::batching::request_rows::{keep_rows, repeat_single_rows};
+use starling_engine::parameters::{RANK, RANKED_ROWS};
 use starling_engine::{InferError, message_tensors};
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 
 use crate::context::RequestContext;
 use crate::explanations::FACTORS;
-use crate::parameters::{RANK, RANKED_ROWS};
 use crate::request_schema::RequestSchema;
 use crate::request_schema::ranking::{RankRules, ServedList};
 

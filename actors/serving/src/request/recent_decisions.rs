@@ -15,13 +15,13 @@ use parking_lot::Mutex;
 use starling_domain::decision::Decision;
 use starling_domain::{NodeId, Principal};
 use starling_engine::InferError;
+use starling_engine::parameters::{self, ParameterMap};
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use crate::context::{RequestContext, RoutingKey};
 use crate::lookups::DefaultNames;
-use crate::parameters::{self, ParameterMap};
 use crate::routing::routed_rollout::RoutedRollout;
 use crate::routing::router::Routed;
 use crate::routing::routing_table::RoutedVersion;

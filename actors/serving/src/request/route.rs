@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use starling_engine::InferError;
+use starling_engine::parameters;
 use starling_proto::inference::ModelInferRequest;
 
 use super::serve::InferenceInner;
 use crate::context::{RequestContext, RoutingKey, bounded_by};
-use crate::parameters;
 use crate::routing::router::{RouteRequest, Routed, route};
 use crate::routing::routing_table::RoutingTable;
 use crate::routing::rule_matching::Attributes;

@@ -12,6 +12,7 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 use starling_engine::InferError;
 use starling_engine::batching::request_rows::{RequestRows, ResponseRows};
+use starling_engine::parameters::{self, ParameterMap};
 use starling_proto::inference::{InferParameter, ModelInferResponse};
 use tokio::sync::Semaphore;
 
@@ -19,7 +20,6 @@ use super::prepare::{Prepared, RequestFacts};
 use super::serve::{Inference, InferenceInner, Prediction};
 use crate::context::{RequestContext, RoutingKey};
 use crate::lookups::{AlikeRows, FetchedRow};
-use crate::parameters::{self, ParameterMap};
 use crate::routing::router::Routed;
 use crate::versions::node_response::NodeResponse;
 use crate::versions::request_timer::RequestTimer;

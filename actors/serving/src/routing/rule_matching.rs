@@ -4,8 +4,7 @@
 use http::{HeaderMap, HeaderName};
 use regex::{Regex, RegexBuilder};
 use starling_domain::routes::rules::{Attribute, Condition, Test};
-
-use crate::parameters::ParameterMap;
+use starling_engine::parameters::ParameterMap;
 
 /// A longer value matches no condition, because a pattern search through megabytes would block a core.
 pub const VALUE_BYTES_MAX: usize = 4_096;

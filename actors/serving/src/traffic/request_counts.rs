@@ -176,12 +176,12 @@ mod tests {
     use starling_domain::{NodeId, PartsPerMillion};
 
     use super::*;
-    use crate::parameters::ParameterMap;
     use crate::routing::decision_ids::DecisionIds;
     use crate::routing::router::{RouteRequest, route};
     use crate::routing::routing_table::RoutingTable;
     use crate::routing::rule_matching::Attributes;
     use crate::routing::test_states::{TestState, ab_test};
+    use starling_engine::parameters::ParameterMap;
 
     const ANSWERED: RequestOutcome = RequestOutcome::Answered(Duration::from_millis(1));
 

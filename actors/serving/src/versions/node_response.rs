@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use starling_domain::NodeId;
 use starling_proto::inference::ModelInferResponse;
+use starling_proto::peer::RunNotes;
 
 use super::request_timer::RequestTimer;
 use crate::request_schema::ranking::ServedList;
 use crate::routing::routing_table::RoutedVersion;
-use crate::run_notes::RunNotes;
 
 pub(crate) struct NodeResponse {
     pub(crate) response: ModelInferResponse,

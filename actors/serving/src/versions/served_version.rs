@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use super::lanes::Lanes;
 use crate::context::RunContext;
-use crate::run_notes::RunNotes;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use starling_domain::Signature;
@@ -29,6 +28,7 @@ use starling_engine::tensor::respond::{keep_lists, note_binary_inputs, note_mlfl
 use starling_engine::version_key::VersionKey;
 use starling_engine::{EngineContext, ExceptionLog, InferError, LoadError};
 use starling_proto::inference::ModelInferRequest;
+use starling_proto::peer::RunNotes;
 
 use super::crashes::CrashSuspect;
 use super::example_input::ExampleInput;
@@ -361,7 +361,7 @@ impl ServedVersion {
         run: &RunContext<'_>,
     ) -> impl Future<Output = Result<TimedResponse, ServeError>> + Send {
         let mut in_flight = InFlight::enter(self, run.arrived);
-        let notes = self.notes_on(&request).unless_empty();
+        let notes = self.notes_on(&request);
         let checked = self.check(request, run);
         async move {
             let mut outcome = match &checked {
@@ -396,13 +396,15 @@ impl ServedVersion {
         }
     }
 
-    fn notes_on(&self, request: &ModelInferRequest) -> RunNotes {
+    /// Most requests have no notes, and need no allocation.
+    fn notes_on(&self, request: &ModelInferRequest) -> Option<Arc<RunNotes>> {
         let rules = &self.plan.input_rules;
-        RunNotes {
+        let notes = RunNotes {
             has_repeated_rows: rules.rows_to_repeat(&self.effective, request).is_some(),
             resolved_cells: resolved_cells::of_request(rules, &self.effective, request),
             feast_times: feast_times::marked(&rules.times, request),
-        }
+        };
+        (notes != RunNotes::default()).then(|| Arc::new(notes))
     }
 
     fn check(&self, request: ModelInferRequest, run: &RunContext<'_>) -> Result<Arrival, InferError> {

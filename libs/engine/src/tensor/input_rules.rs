@@ -24,6 +24,7 @@ use super::check::{CheckedInput, CheckedRequest, InputData, check};
 use super::feast_times::{self, FEAST_PARAMETER};
 use super::{packed_inputs, scores, written_parameters};
 use crate::batching::request_rows::{repeat_single_rows, rows_beside_single};
+use crate::parameters::is_for_server;
 use crate::{InferError, message_tensors, named_columns};
 
 /// The default accepts only what the signature says.
@@ -310,21 +311,6 @@ impl InputRules {
         };
         taken.into_iter().filter_map(value).collect()
     }
-}
-
-/// Whether a request parameter belongs to Starling or to the protocol, unless the model declares it by name.
-pub fn is_for_server(name: &str) -> bool {
-    const NAMES: [&str; 8] = [
-        "routing_key",
-        "priority",
-        "timeout",
-        "binary_data_output",
-        "content_type",
-        "sequence_id",
-        "sequence_start",
-        "sequence_end",
-    ];
-    name.starts_with("starling_") || name.starts_with("triton_") || NAMES.contains(&name)
 }
 
 /// A parameter is a single value, so a list or an object becomes JSON text.

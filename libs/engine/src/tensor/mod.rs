@@ -5,6 +5,7 @@
 //! request → check → (queue) → columns_in → session → columns_out → responses
 //! ```
 
+pub mod classification;
 pub mod data_type;
 
 pub mod check;

@@ -14,11 +14,17 @@ use crate::message_tensors;
 /// By the name of an input, each cell that was replaced, with its category or `None` for a gap.
 pub type ResolvedCells = BTreeMap<String, BTreeMap<String, Option<String>>>;
 
-pub fn of_request(rules: &InputRules, signature: &Signature, request: &ModelInferRequest) -> ResolvedCells {
-    let mut resolved = ResolvedCells::new();
+/// Reads the text that [`of_request`] gives.
+pub fn read(text: &str) -> ResolvedCells {
+    if text.is_empty() { ResolvedCells::new() } else { serde_json::from_str(text).unwrap_or_default() }
+}
+
+/// As JSON; empty if no cell is replaced.
+pub fn of_request(rules: &InputRules, signature: &Signature, request: &ModelInferRequest) -> String {
     if rules.categories.is_empty() {
-        return resolved;
+        return String::new();
     }
+    let mut resolved = ResolvedCells::new();
     for (place, known, cells) in rules.inputs_with_cells(signature, request) {
         let name = &signature.inputs[*place].name;
         let sent = request.inputs.iter().position(|input| input.name == *name);
@@ -34,5 +40,5 @@ pub fn of_request(rules: &InputRules, signature: &Signature, request: &ModelInfe
             }
         }
     }
-    resolved
+    if resolved.is_empty() { String::new() } else { serde_json::to_string(&resolved).unwrap_or_default() }
 }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use starling_api::unsupported::Unsupported;
 use starling_engine::InferError;
+use starling_engine::parameters::{COUNT_WITH, DEFAULT_ON_OUTAGE, MAPPED, QUIET, RANK};
+use starling_engine::tensor::classification;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
-use starling_serving::parameters::{COUNT_WITH, DEFAULT_ON_OUTAGE, MAPPED, QUIET, RANK};
-use starling_serving::request::classification;
 
 /// Triton's C++ client sends this parameter with every request, not only in streams.
 const ENABLE_EMPTY_FINAL_RESPONSE: &str = "triton_enable_empty_final_response";

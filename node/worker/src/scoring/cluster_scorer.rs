@@ -9,6 +9,7 @@ use sha2::{Digest, Sha256};
 use starling_api::client::ClientError;
 use starling_api::client::connection::{self, Channel};
 use starling_control::jobs::OnOutage;
+use starling_engine::parameters::{COUNT_WITH, DEFAULT_ON_OUTAGE};
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::feedback::CountRequest;
@@ -19,7 +20,6 @@ use starling_proto::inference::{
     InferParameter, ModelInferRequest, ModelMetadataRequest, ModelMetadataResponse,
 };
 use starling_rows::stream::OutputRanks;
-use starling_serving::parameters::{COUNT_WITH, DEFAULT_ON_OUTAGE};
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 
 use super::node_calls::{MessageResult, when_admitted};

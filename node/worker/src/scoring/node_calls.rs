@@ -8,6 +8,7 @@ use prost::Message;
 use starling_api::client::connection::{Channel, MESSAGE_BYTES_MAX};
 use starling_api::protocol::{CALL_BYTES_MAX, CALL_REQUESTS_MAX, STREAM_STATUS_CODE};
 use starling_engine::batching::request_rows::{RequestRows, ResponseRows};
+use starling_engine::parameters::{DEFAULTS, RANK};
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{
@@ -15,7 +16,6 @@ use starling_proto::inference::{
 };
 use starling_proto::messages::messages_client::MessagesClient;
 use starling_proto::messages::{InferAllRequest, InferRowsRequest, InferRowsResponse};
-use starling_serving::parameters::{DEFAULTS, RANK};
 use starling_serving::request::record::is_retried;
 use starling_timing::Backoff;
 use tokio::time::{Instant, sleep};

@@ -4,13 +4,13 @@ use http::{HeaderMap, HeaderName};
 use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};
 use starling_domain::routes::shadows::{Agreement, Comparison, Shadow};
 use starling_domain::{NodeId, PartsPerMillion, VersionRef};
+use starling_engine::parameters::ParameterMap;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use super::super::router::{RouteRequest, Routed, route};
 use super::super::routing_table::RoutingTable;
 use super::*;
-use crate::parameters::ParameterMap;
 use crate::routing::decision_ids::DecisionIds;
 use crate::routing::test_states::{TestState, shadowed};
 

@@ -5,13 +5,13 @@ use serde_json::{Map, Value};
 use starling_api::json_rows::{AnswerForm, Dialect, PassThroughJson};
 use starling_api::rest::encode::{DecisionFields, Encoded};
 use starling_domain::models::DataType;
+use starling_engine::parameters::RANKED_ROWS;
 use starling_engine::tensor::respond::{MLFLOW_FORM_PARAMETER, marked_contents};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_serving::context::AsSent;
 use starling_serving::explanations::{FACTORS, MISSING};
-use starling_serving::parameters::RANKED_ROWS;
 use starling_serving::request::pass_through::KEPT_PARAMETER;
 use starling_tensors::json_writer::{JsonWriter, Style, push_quoted, write_list};
 

@@ -5,18 +5,19 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 use starling_domain::models::{DataType, TensorSpec};
-use starling_engine::InferError;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferRequest, ModelInferResponse};
 use starling_tensors::bytes_elements;
 use starling_tensors::elements::{float, integer};
+
+use crate::InferError;
 
 /// Name of the parameter with the number of classes, on a requested output.
 pub const CLASSIFICATION: &str = "classification";
 
 /// The outputs of a request that are reduced to their best classes, each with the number of classes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Classification {
+pub struct Classification {
     wanted: Vec<(String, usize)>,
 }
 
@@ -32,7 +33,7 @@ pub fn classes(output: &str, parameter: &InferParameter) -> Result<usize, InferE
 
 impl Classification {
     /// Reads the parameters of a request.
-    pub(crate) fn of(request: &ModelInferRequest) -> Result<Self, InferError> {
+    pub fn of(request: &ModelInferRequest) -> Result<Self, InferError> {
         let mut wanted = Vec::new();
         for output in &request.outputs {
             if let Some(parameter) = output.parameters.get(CLASSIFICATION) {
@@ -43,7 +44,7 @@ impl Classification {
     }
 
     /// Refuses outputs of text, which have no scores. Unknown outputs are refused elsewhere.
-    pub(crate) fn check(&self, outputs: &[TensorSpec]) -> Result<(), InferError> {
+    pub fn check(&self, outputs: &[TensorSpec]) -> Result<(), InferError> {
         let is_text = |name: &String| {
             outputs.iter().any(|output| output.name == *name && output.data_type == DataType::Bytes)
         };
@@ -55,7 +56,7 @@ impl Classification {
 
     /// Replaces the requested outputs. With `batched`, axis 0 is a batch and each of its rows has its own
     /// classes.
-    pub(crate) fn apply(&self, batched: bool, response: &mut ModelInferResponse) -> Result<(), InferError> {
+    pub fn apply(&self, batched: bool, response: &mut ModelInferResponse) -> Result<(), InferError> {
         for (index, output) in response.outputs.iter_mut().enumerate() {
             // If an output is named several times, the first entry counts.
             let Some((name, classes)) = self.wanted.iter().find(|(name, _)| *name == output.name) else {

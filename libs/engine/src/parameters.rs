@@ -1,9 +1,11 @@
-//! Lists the parameters that have a meaning for Starling. Any other parameter of a request is its caller's own data.
+//! Lists the parameters that belong to Starling or to the protocol. Any other parameter of a request is its caller's own
+//! data. That includes `factors`, which has a meaning only for a model that declares explanations.
 
 use std::collections::HashMap;
 
-use starling_engine::tensor::feast_times::FEAST_PARAMETER;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
+
+use crate::tensor::feast_times::FEAST_PARAMETER;
 
 pub type ParameterMap = HashMap<String, InferParameter>;
 
@@ -21,11 +23,11 @@ pub const RANKED_ROWS: &str = "starling_ranked_rows";
 /// The inputs that got their default in some row, separated by commas.
 pub const DEFAULTS: &str = "starling_defaults";
 /// In a request with several rows, the rows in which some input got its default, such as `0,3-7`.
-pub(crate) const DEFAULT_ROWS: &str = "starling_default_rows";
+pub const DEFAULT_ROWS: &str = "starling_default_rows";
 // Only nodes of earlier releases still use these.
-pub(crate) const SHARED_RUN: &str = "starling_shared_run";
-pub(crate) const REPEATED: &str = "starling_repeated";
-pub(crate) const RESOLVED_CELLS: &str = "starling_resolved_cells";
+pub const SHARED_RUN: &str = "starling_shared_run";
+pub const REPEATED: &str = "starling_repeated";
+pub const RESOLVED_CELLS: &str = "starling_resolved_cells";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -43,7 +45,10 @@ enum Kind {
 
 #[rustfmt::skip]
 const RESERVED: [(Kind, &[&str]); 5] = [
-    (Kind::Logged, &["priority", "timeout", "factors", "starling_scores", "starling_written_", RANK, MAPPED]),
+    (Kind::Logged, &[
+        "priority", "timeout", "content_type", "sequence_id", "sequence_start", "sequence_end", "starling_scores",
+        "starling_written_", RANK, MAPPED,
+    ]),
     (Kind::Control, &[
         "routing_key", "binary_data_output", "triton_enable_empty_final_response", QUIET, COUNT_WITH, DEFAULT_ON_OUTAGE,
     ]),
@@ -69,7 +74,15 @@ pub fn is_logged(name: &str) -> bool {
     !is(Kind::Control, name)
 }
 
-pub(crate) fn remove_internal(request: &mut ModelInferRequest) {
+/// Whether a model gets this parameter of a request only if it declares it by name.
+pub fn is_for_server(name: &str) -> bool {
+    name.starts_with("starling_")
+        || name.starts_with("triton_")
+        || is(Kind::Logged, name)
+        || is(Kind::Control, name)
+}
+
+pub fn remove_internal(request: &mut ModelInferRequest) {
     let of_inputs = request.inputs.iter_mut().map(|input| &mut input.parameters);
     for parameters in of_inputs.chain([&mut request.parameters]).filter(|parameters| !parameters.is_empty()) {
         parameters.retain(|name, _| !is(Kind::Internal, name));
