@@ -21,6 +21,7 @@ OUTSIDE_LIMIT_SECONDS = 3600
 SAMPLED = {
     "test_native": [],
     "test_native_kinds": [],
+    "test_classes": ["follows_its_class"],
     "test_contacts": ["thousands_are_declared", "tried_by_a_command"],
     "test_handover": ["a_shared_place", "a_long_handover"],
     "test_manual": ["operate_tuning", "release_ab_tests", "release_bandits"],

@@ -3,9 +3,10 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use starling_domain::models::OutputClasses;
 use starling_domain::rollouts::CLICKS_SINCE;
 use starling_domain::{FeatureLevel, Signature, State};
-use starling_serving::request_schema::ranking::{RANKING_KIND, RankRules};
+use starling_serving::request_schema::ranking::{RANKING_KIND, RankRules, Unranked};
 use starling_serving::request_schema::{RequestSchema, declared};
 
 use crate::pass_through::PassThrough;
@@ -23,8 +24,8 @@ pub struct Ranking {
     pub items: String,
     /// How many items a response has at most, from 1 to 1000.
     pub top: u32,
-    /// The output with the score, or one column of it such as `probabilities[2]`. Higher is better. Default: the only
-    /// output with one float for each row.
+    /// The output with the score, or one element of it such as `probabilities[click]`. Higher is better. Default: the only
+    /// output with one float for each row, or else the probability of the class 1 beside the class 0.
     pub by: Option<String>,
 }
 
@@ -33,15 +34,28 @@ impl Ranking {
         serde_json::from_value(declared::spec(state, RANKING_KIND, model)?).ok()
     }
 
-    /// Fails if a version with this signature could not be ranked.
-    pub fn check_version(&self, signature: &Signature) -> Result<(), String> {
+    fn rules(&self) -> RankRules {
         let Self { items, top, by } = self.clone();
-        RankRules { items, top, by }.score_in(&signature.outputs).map(drop)
+        RankRules { items, top, by }
+    }
+
+    /// Fails if a new version could not be ranked. Returns a warning if only its predicted class is left to rank by.
+    pub fn check_version(
+        &self,
+        signature: &Signature,
+        classes: &[OutputClasses],
+    ) -> Result<Option<String>, Unranked> {
+        let outputs = &signature.outputs;
+        let served = &outputs[self.rules().served_score_in(outputs, classes)?.output].name;
+        let doubt = self.rules().score_in(outputs, classes).err();
+        Ok(doubt.map(|why| format!("the items are ranked by the predicted class '{served}', because {why}")))
     }
 
     /// Checks the versions that may get requests. Others are left alone, so that an old one need not be deleted.
     pub fn check_model(&self, state: &State, name: &str) -> Result<(), String> {
         let Some(model) = state.models.get(name) else { return Ok(()) };
+        // Applying a manifest again must not fail.
+        let is_stored = Self::of_model(state, name).is_some_and(|stored| stored.by == self.by);
         let main = RequestSchema::of(state, model, None).ordinal;
         let route = state.routes.get(name);
         let has_traffic = |ordinal| {
@@ -51,8 +65,15 @@ impl Ranking {
                 })
         };
         model.versions.values().filter(|version| has_traffic(version.ordinal)).try_for_each(|version| {
-            self.check_version(&version.signature)
-                .map_err(|why| format!("version '{}' cannot be ranked: {why}", version.label))
+            let (outputs, classes) =
+                (&version.signature.outputs, version.classes.as_deref().unwrap_or_default());
+            let rules = self.rules();
+            let score = if is_stored {
+                rules.served_score_in(outputs, classes)
+            } else {
+                rules.score_in(outputs, classes)
+            };
+            score.map(drop).map_err(|why| format!("version '{}' cannot be ranked: {why}", version.label))
         })
     }
 }

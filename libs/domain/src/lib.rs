@@ -92,6 +92,7 @@ impl Command {
             Self::Model(ModelCommand::SetOrigin { .. }) => models::ORIGINS_SINCE,
             Self::Model(ModelCommand::SetSize { .. }) => placement::CAPACITIES_SINCE,
             Self::Model(ModelCommand::SetMemory { .. }) => placement::MEMORY_RANKS_SINCE,
+            Self::Model(ModelCommand::SetClasses { .. }) => models::CLASSES_SINCE,
             Self::Model(ModelCommand::SetPlacement { idle_millis: Some(_), .. }) => placement::IDLE_SINCE,
             Self::Cluster(_) | Self::Member(_) | Self::Model(_) | Self::Route(_) => FeatureLevel::new(1),
         }

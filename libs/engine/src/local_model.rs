@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use starling_domain::Signature;
+use starling_domain::models::OutputClasses;
 use starling_domain::models::{DataType, TensorSpec, VersionSettings};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
@@ -45,6 +46,7 @@ pub struct LocalModel {
     signature: Signature,
     /// The same signature in the form that the model takes, which all checked requests have.
     native: Signature,
+    classes: Vec<OutputClasses>,
     input_rules: InputRules,
     /// The first row of a Python model's sample, in the form of `signature`.
     sample: Option<CheckedRequest>,
@@ -119,7 +121,8 @@ impl LocalModel {
             threads: threads as u32,
             ..VersionSettings::default()
         };
-        let (Inspection { mut signature, .. }, inspected) = runtime.inspect_and_keep(path, &settings)?;
+        let (Inspection { mut signature, classes, .. }, inspected) =
+            runtime.inspect_and_keep(path, &settings)?;
         let runtime = &runtime.like(&inspected);
         let may_mix_rows = inspected.may_mix_rows().filter(|_| signature.batchable);
         let max_batch = max_batch.or_else(|| inspected.remote().map(|_| REMOTE_ROWS));
@@ -180,6 +183,7 @@ impl LocalModel {
             runtime: runtime.clone(),
             native: signature.native().into_owned(),
             signature,
+            classes,
             input_rules,
             sample,
             run_bytes,
@@ -195,6 +199,10 @@ impl LocalModel {
             stop: RunStop::new().map_err(|error| LoadError::Invalid(error.to_string()))?,
             sessions: SessionPool::new(idle, processes),
         })
+    }
+
+    pub fn classes(&self) -> &[OutputClasses] {
+        &self.classes
     }
 
     pub fn signature(&self) -> &Signature {

@@ -6,13 +6,16 @@ use std::path::Path;
 
 use serde::Deserialize;
 use serde_json::Value;
-use starling_domain::models::{DataType, TensorSpec};
+use starling_domain::models::{DataType, OutputClasses, Pick, TensorSpec};
 use starling_domain::{FeatureLevel, Signature};
 use starling_tensors::elements::{self, Elements};
 use starling_tensors::missing::{MISSING_TEXT, with_missing_texts};
 use starling_tensors::{Scalar, TensorBuilder, coercion};
 
+use crate::LoadError;
 use crate::bundle::OPTIONS_FILE;
+use crate::output_classes::{of_columns, of_output};
+use crate::output_ref::{Element, OutputRef};
 use crate::tensor::columns_out::OutputColumn;
 
 /// Its key in `starling.json`.
@@ -28,10 +31,11 @@ pub(crate) struct OutputMap(pub Vec<MappedOutput>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MappedOutput {
     pub name: String,
-    /// The model's own output.
+    /// The model's own output. Until the map is resolved, it is written with its element.
     pub from: String,
     /// The place in each row, from 0.
     pub element: Option<usize>,
+    pub is_by_name: bool,
     pub data_type: Option<DataType>,
 }
 
@@ -69,6 +73,58 @@ impl OutputMap {
             .map(Self)
     }
 
+    /// Whether some output may be picked by its class.
+    pub(crate) fn may_name_classes(&self) -> bool {
+        let element = |mapped: &MappedOutput| {
+            matches!(OutputRef::parse(&mapped.from, |_| false).element, Some(Element::Class(_)))
+        };
+        self.0.iter().any(element)
+    }
+
+    pub(crate) fn names_classes(&self) -> bool {
+        self.0.iter().any(|mapped| mapped.is_by_name)
+    }
+
+    /// Finds the position of each element. `own` has the classes of the model's own outputs.
+    pub(crate) fn resolve(
+        mut self,
+        is_output: impl Fn(&str) -> bool,
+        own: &[OutputClasses],
+    ) -> Result<Self, LoadError> {
+        for mapped in &mut self.0 {
+            let reference = OutputRef::parse(&mapped.from, &is_output);
+            let is_by_name = matches!(reference.element, Some(Element::Class(_)));
+            // The field of a service may have brackets in its name.
+            if is_by_name && !is_output(reference.output) {
+                continue;
+            }
+            let column = reference.column(of_columns(own, reference.output));
+            mapped.element = column.map_err(|error| format!("outputs.{}: {error}", mapped.name))?;
+            mapped.is_by_name = is_by_name;
+            mapped.from = reference.output.to_owned();
+        }
+        Ok(self)
+    }
+
+    /// The classes of the mapped outputs, if the model's own have these.
+    pub(crate) fn classes(&self, own: &[OutputClasses]) -> Vec<OutputClasses> {
+        let of = |mapped: &MappedOutput| {
+            let unknown = || {
+                mapped
+                    .element
+                    .map(|_| OutputClasses { source: mapped.from.clone(), ..OutputClasses::default() })
+            };
+            let source = of_output(own, &mapped.from).cloned().or_else(unknown)?;
+            let pick = mapped.element.map(|column| Pick {
+                column: column as u32,
+                class: source.classes.get(column).cloned(),
+                is_by_name: mapped.is_by_name,
+            });
+            Some(OutputClasses { output: mapped.name.clone(), pick, ..source })
+        };
+        self.0.iter().filter_map(of).collect()
+    }
+
     /// Returns the place of each source among the model's own outputs, and the mapped outputs.
     pub(crate) fn specs(&self, own: &[TensorSpec]) -> Result<(Vec<usize>, Vec<TensorSpec>), String> {
         let of = |mapped: &MappedOutput| {
@@ -93,7 +149,13 @@ pub(crate) fn for_engine<'a>(path: &Path, registered: &'a Signature) -> Cow<'a, 
 
 impl MappedOutput {
     pub(crate) fn unchanged(name: &str) -> Self {
-        Self { name: name.to_owned(), from: name.to_owned(), element: None, data_type: None }
+        Self {
+            name: name.to_owned(),
+            from: name.to_owned(),
+            element: None,
+            is_by_name: false,
+            data_type: None,
+        }
     }
 
     fn parse(name: String, written: Written) -> Result<Self, String> {
@@ -108,14 +170,7 @@ impl MappedOutput {
             })
         };
         let data_type = data_type.map(known).transpose()?;
-        let picked = from.strip_suffix(']').and_then(|rest| rest.rsplit_once('['));
-        let (from, element) =
-            match picked.and_then(|(from, number)| Some((from, number.parse::<i64>().ok()?))) {
-                Some((_, ..=0)) => return Err(format!("outputs.{name}: elements are counted from 1")),
-                Some((from, number)) => (from.to_owned(), Some(number as usize - 1)),
-                None => (from, None),
-            };
-        Ok(Self { name, from, element, data_type })
+        Ok(Self { name, from, element: None, is_by_name: false, data_type })
     }
 
     fn spec(&self, own: &TensorSpec) -> Result<TensorSpec, String> {
@@ -192,7 +247,13 @@ mod tests {
             .unwrap();
         let spec =
             TensorSpec { name: "p".into(), data_type: DataType::Fp64, shape: vec![-1, 2], optional: false };
-        let map = OutputMap::parse(&json!({ "new": written }))?;
+        let classes = OutputClasses {
+            output: "p".into(),
+            classes: vec!["no".into(), "yes".into()],
+            ..OutputClasses::default()
+        };
+        let map = OutputMap::parse(&json!({ "new": written }))?.resolve(|name| name == "p", &[classes]);
+        let map = map.map_err(|error| error.to_string())?;
         map.specs(&[spec])?;
         map.0[0].apply(&own)
     }
@@ -201,7 +262,9 @@ mod tests {
     fn an_element_is_picked_and_converted_only_if_no_value_changes() {
         let whole = column_of(DataType::Int64, vec![2], [1, 2].map(Scalar::Integer).into_iter());
         assert_eq!(mapped(json!({ "from": "p[2]", "type": "INT64" })).ok(), whole);
+        assert_eq!(mapped(json!({ "from": "p[yes]", "type": "INT64" })).ok(), whole);
         for (written, expected) in [
+            (json!("p[maybe]"), "outputs.new: 'p' has no class 'maybe'; its classes are no, yes"),
             (json!({ "from": "p[1]", "type": "INT64" }), "has a value that is no INT64"),
             (json!("p[0]"), "counted from 1"),
             (json!("p[3]"), "has no element 3"),

@@ -1,10 +1,11 @@
 //! An open model, whatever engine runs it. Workers, trials, golden samples and warming up know only this.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use starling_domain::Signature;
+use starling_domain::models::{CLASSES_SINCE, OutputClasses};
 use starling_trees::TreeError;
 
 use super::bundle::ModelKind;
@@ -16,6 +17,7 @@ use super::native::compiled::{self, Opened};
 use super::native::{self, TreeSession};
 use super::onnx::onnx_session::{OnnxSession, without_path};
 use super::onnx::output_kind::OutputKind;
+use super::output_classes::{self, OwnOutput};
 use super::output_map::{self, OUTPUT_MAP_SINCE, OutputMap};
 use super::python::PythonSession;
 use super::remote::{CallTerms, RemoteLink, RemoteSession};
@@ -48,6 +50,14 @@ pub struct ModelSession {
     gpu: Option<Box<GpuContext>>,
     /// Set if the version has the option `outputs`. A remote session applies that itself.
     mapped: Option<Arc<MappedOutputs>>,
+    /// The engine's own outputs in the first run.
+    first_run: Arc<OnceLock<Vec<SeenOutput>>>,
+}
+
+struct SeenOutput {
+    /// `None` unless it is a matrix.
+    width: Option<i64>,
+    classes: Option<Arc<str>>,
 }
 
 struct MappedOutputs {
@@ -82,11 +92,23 @@ impl ModelSession {
                 .to_owned()
                 .into());
         }
+        let too_early = |what: &str| {
+            Err(format!("some nodes run a release without {what}; upgrade all nodes first").into())
+        };
+        if runtime.lowest_level < CLASSES_SINCE && !output_classes::declared(path)?.is_empty() {
+            return too_early("the option classes");
+        }
         if matches!(ModelKind::of(path), Ok(ModelKind::Remote)) {
             native::check_requested_engine(path, ModelKind::Remote)?;
             let session = RemoteSession::open(runtime, path, map)?;
             let engine_note = Some(session.engine_name());
-            return Ok(Self { engine: Engine::Remote(session), engine_note, gpu: None, mapped: None });
+            return Ok(Self {
+                engine: Engine::Remote(session),
+                engine_note,
+                gpu: None,
+                mapped: None,
+                first_run: Arc::default(),
+            });
         }
         let Some(map) = map else { return Self::open_engine(runtime, path, options) };
         let of_engine = match runtime.registered() {
@@ -96,6 +118,12 @@ impl ModelSession {
             None => runtime.clone(),
         };
         let session = Self::open_engine(&of_engine, path, options)?;
+        let own = if map.may_name_classes() { session.classes(path)? } else { Vec::new() };
+        let map =
+            map.resolve(|name| session.declared().outputs.iter().any(|spec| spec.name == name), &own)?;
+        if runtime.lowest_level < CLASSES_SINCE && map.names_classes() {
+            return too_early("outputs that are picked by their class");
+        }
         let (places, outputs) = map.specs(&session.declared().outputs)?;
         let kinds = places.iter().map(|place| session.output_kinds()[*place]).collect();
         let declared = Signature { outputs, ..session.declared().clone() };
@@ -114,7 +142,13 @@ impl ModelSession {
         match plan.and_then(|plan| OnnxSession::with_engine(runtime, path, options, plan)) {
             Ok(session) => {
                 let gpu = Some(Box::new(GpuContext { runtime: runtime.clone(), device: options.device }));
-                Ok(Self { engine: Engine::Onnx(session), engine_note: None, gpu, mapped: None })
+                Ok(Self {
+                    engine: Engine::Onnx(session),
+                    engine_note: None,
+                    gpu,
+                    mapped: None,
+                    first_run: Arc::default(),
+                })
             }
             Err(reason) if gpu_options.needs_tensorrt() => Err(reason.into()),
             Err(reason) => {
@@ -141,7 +175,13 @@ impl ModelSession {
                     Engine::Python(Box::new(session.map_err(LoadError::Code)?))
                 }
             };
-            return Ok(Self { engine, engine_note: engine_note.clone(), gpu: None, mapped: None });
+            return Ok(Self {
+                engine,
+                engine_note: engine_note.clone(),
+                gpu: None,
+                mapped: None,
+                first_run: Arc::default(),
+            });
         }
         let kind = ModelKind::of(path).map_err(|error| without_path(&error.to_string(), path))?;
         if runtime.registered().is_none() {
@@ -151,7 +191,7 @@ impl ModelSession {
             let is_on_gpu = options.device.is_gpu() && matches!(engine, Engine::Onnx(_) | Engine::Text(_));
             let gpu =
                 is_on_gpu.then(|| Box::new(GpuContext { runtime: runtime.clone(), device: options.device }));
-            Self { engine, engine_note, gpu, mapped: None }
+            Self { engine, engine_note, gpu, mapped: None, first_run: Arc::default() }
         };
         let with_trees =
             |session: TreeSession| with(Engine::Trees(session.clone()), Some(session.engine_name()));
@@ -250,7 +290,37 @@ impl ModelSession {
             Engine::Python(_) => None,
         };
         let (engine_note, gpu, mapped) = (self.engine_note.clone(), self.gpu.clone(), self.mapped.clone());
-        another.map(|engine| Self { engine, engine_note, gpu, mapped })
+        another.map(|engine| Self {
+            engine,
+            engine_note,
+            gpu,
+            mapped,
+            first_run: Arc::clone(&self.first_run),
+        })
+    }
+
+    /// The classes and the width of each matrix and each picked element. An open width is known after a run. Fails if the
+    /// option `classes` does not fit the model at `path`. Blocking.
+    pub fn classes(&self, path: &Path) -> Result<Vec<OutputClasses>, LoadError> {
+        let described = match &self.engine {
+            Engine::Remote(session) => return Ok(session.classes().to_vec()),
+            Engine::Onnx(_) => Vec::new(),
+            Engine::Python(session) => session.description.classes.clone(),
+            Engine::Text(session) => session.classes(),
+            Engine::Trees(session) => session.classes(),
+        };
+        let outputs = self.own_signature().outputs.iter().zip(self.own_kinds()).enumerate();
+        let outputs = outputs.map(|(place, (spec, kind))| {
+            let seen = self.first_run.get().and_then(|all| all.get(place));
+            let classes = described.get(place).cloned().flatten().or_else(|| seen?.classes.clone());
+            OwnOutput { spec, kind: *kind, width: seen.and_then(|seen| seen.width), classes }
+        });
+        let mut own = output_classes::of_model(outputs, path);
+        output_classes::add_declared(&mut own, path)?;
+        Ok(match &self.mapped {
+            Some(mapped) => mapped.map.classes(&own),
+            None => own,
+        })
     }
 
     /// Whether a run uses only the thread that calls it.
@@ -290,9 +360,10 @@ impl ModelSession {
     }
 
     pub fn declared(&self) -> &Signature {
-        if let Some(mapped) = &self.mapped {
-            return &mapped.declared;
-        }
+        self.mapped.as_ref().map_or_else(|| self.own_signature(), |mapped| &mapped.declared)
+    }
+
+    fn own_signature(&self) -> &Signature {
         match &self.engine {
             Engine::Remote(session) => session.declared(),
             Engine::Onnx(session) => session.declared(),
@@ -425,9 +496,10 @@ impl ModelSession {
 
     /// Kinds of the outputs, in the model's order.
     pub(crate) fn output_kinds(&self) -> &[OutputKind] {
-        if let Some(mapped) = &self.mapped {
-            return &mapped.kinds;
-        }
+        self.mapped.as_ref().map_or_else(|| self.own_kinds(), |mapped| &mapped.kinds)
+    }
+
+    fn own_kinds(&self) -> &[OutputKind] {
         match &self.engine {
             Engine::Remote(session) => session.output_kinds(),
             Engine::Onnx(session) => session.output_kinds(),
@@ -538,6 +610,11 @@ impl ModelSession {
             Engine::Trees(session) => session.run(stop),
         };
         let ran = ran.inspect_err(|error| self.gpu.iter().for_each(|gpu| gpu.check_after(error)))?;
+        let seen = |column: &OutputColumn| SeenOutput {
+            width: if let [_, width] = column.shape[..] { Some(width) } else { None },
+            classes: column.classes.clone(),
+        };
+        self.first_run.get_or_init(|| ran.columns.iter().map(seen).collect());
         let Some(mapped) = &self.mapped else { return Ok(ran) };
         let columns =
             mapped.map.0.iter().zip(&mapped.places).map(|(output, place)| output.apply(&ran.columns[*place]));

@@ -5,7 +5,7 @@ use std::path::Path;
 use ort::session::{OverridableInitializer, Session};
 use ort::value::{Outlet, ValueType};
 use starling_domain::Signature;
-use starling_domain::models::{DeviceKind, TensorSpec, VersionSettings};
+use starling_domain::models::{DeviceKind, OutputClasses, TensorSpec, VersionSettings};
 
 use super::batching::row_influence::RowInfluence;
 use super::bundle::{self, ModelKind};
@@ -39,6 +39,8 @@ pub struct Inspection {
     pub native_bytes: Option<u64>,
     /// The packages that were installed for the model, with one `name==version` on each line.
     pub packages: Option<String>,
+    /// Also has the width of each matrix that names no classes.
+    pub classes: Vec<OutputClasses>,
 }
 
 fn check_remote(link: &RemoteLink, path: &Path, settings: &VersionSettings) -> Result<(), String> {
@@ -80,6 +82,7 @@ pub(crate) fn read(
                 process_bytes: None,
                 native_bytes: session.native_bytes(),
                 packages: None,
+                classes: classes_of(runtime, &session, path)?,
             },
             session,
         ));
@@ -153,9 +156,21 @@ pub(crate) fn read(
             process_bytes,
             native_bytes,
             packages,
+            classes: classes_of(runtime, &session, path)?,
         },
         session,
     ))
+}
+
+/// A version that is registered already may have a key `classes` from before that was an option.
+fn classes_of(
+    runtime: &EngineContext,
+    session: &ModelSession,
+    path: &Path,
+) -> Result<Vec<OutputClasses>, LoadError> {
+    session
+        .classes(path)
+        .or_else(|error| if runtime.registered().is_some() { Ok(Vec::new()) } else { Err(error) })
 }
 
 fn check_gpu_options(

@@ -108,6 +108,8 @@ pub struct ScoreCollector {
     outputs: MeasuredOutputs,
     output_names: Vec<String>,
     class_names: ClassNames,
+    /// The classes of the score, if they are known beforehand. Those of a picked element end with its own.
+    score_classes: Vec<String>,
     /// Different labels, at most [`LABELS_MAX`].
     labels: Vec<String>,
     /// Different predicted classes, at most as many, and the number of rows whose class is right.
@@ -133,7 +135,11 @@ impl RowReceiver for ScoreCollector {
         };
         let (scores, numbers) = (values(self.outputs.score), values(self.outputs.number));
         let names = self.outputs.score.and_then(|(score, _)| self.class_names.get()?.get(score).cloned());
-        self.scores.classes = names.unwrap_or_default();
+        self.scores.classes = if self.score_classes.is_empty() {
+            names.unwrap_or_default()
+        } else {
+            self.score_classes.clone()
+        };
         let class_names = Arc::clone(&self.class_names);
         let is_class = |label: &String| {
             class_names.get().is_some_and(|all| all.iter().flatten().any(|class| class == label))
@@ -173,6 +179,11 @@ impl ScoreCollector {
     pub fn of(model: Arc<dyn RowModel>, outputs: MeasuredOutputs) -> (Arc<dyn RowModel>, Self) {
         let quality = Self::new(model.outputs().iter().map(|output| output.name.clone()).collect(), outputs);
         (one_column_per_output(model, Arc::clone(&quality.class_names)), quality)
+    }
+
+    /// Names the columns of the score. A single score is that of the last class.
+    pub fn set_score_classes(&mut self, classes: &[String]) {
+        self.score_classes = classes.iter().map(|class| plain(class)).collect();
     }
 
     fn new(output_names: Vec<String>, outputs: MeasuredOutputs) -> Self {
@@ -217,7 +228,9 @@ impl ScoreCollector {
         match (measure, self.predicted.first()) {
             (QualityMetric::Rmse, _) => self.numbers.rmse(),
             (QualityMetric::Mae, _) => self.numbers.mae(),
-            (QualityMetric::Auc, _) if self.by_predicted.are_contradictory() => {
+            (QualityMetric::Auc, _)
+                if self.score_classes.is_empty() && self.by_predicted.are_contradictory() =>
+            {
                 let name = self.outputs.score.and_then(|(score, _)| self.output_names.get(score));
                 Err(contradiction(name.map_or("", String::as_str), "--score"))
             }

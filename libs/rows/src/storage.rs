@@ -364,6 +364,19 @@ impl Folder {
         }
     }
 
+    /// The last bytes of a file, or all if it has fewer.
+    pub(crate) async fn tail(&self, name: &str, bytes: u64) -> Result<Bytes, RowsError> {
+        let read = async {
+            let size = self.store.head(&path_of(name)).await?.size;
+            if size == 0 {
+                Ok(Bytes::new())
+            } else {
+                self.store.get_range(&path_of(name), size.saturating_sub(bytes)..size).await
+            }
+        };
+        read.await.map_err(|error| self.wrong(name, &error))
+    }
+
     /// `None` if the file does not exist.
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Bytes>, RowsError> {
         let read = async { self.store.get(&path_of(name)).await?.bytes().await };

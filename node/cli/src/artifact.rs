@@ -11,6 +11,7 @@ use starling_api::version_settings::{LiveOptions, ModelOptions, VersionSpec};
 use starling_control::sources;
 use starling_engine::SAMPLE_TABLES;
 use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
+use starling_engine::output_classes::CLASSES_OPTION;
 use starling_engine::output_map::OUTPUT_MAP_OPTION;
 use starling_engine::remote::{REMOTE_FILE, RemoteFile};
 use starling_proto::admin::Origin;
@@ -36,6 +37,7 @@ pub struct LocalArtifact {
     pub names_columns: bool,
     /// The same for the option `outputs`.
     pub maps_outputs: bool,
+    pub names_classes: bool,
     _options_file: Option<Arc<NamedTempFile>>,
     _folder: Option<Arc<TempDir>>,
 }
@@ -158,6 +160,7 @@ impl LocalArtifact {
         let inherited = inherited
             .map_err(|error| CliError::Local(format!("the live version's {OPTIONS_FILE}: {error}")))?;
         let merged = options.added_to(inherited.unwrap_or(known));
+        let names_classes = merged.contains_key(CLASSES_OPTION);
         let maps_outputs = merged.contains_key(OUTPUT_MAP_OPTION);
         let (names_columns, text) = (merged.contains_key("columns"), Value::Object(merged).to_string());
         let file = NamedTempFile::new()
@@ -168,6 +171,7 @@ impl LocalArtifact {
             unused: self.unused,
             names_columns,
             maps_outputs,
+            names_classes,
             _options_file: Some(Arc::new(file)),
             ..Self::of(Source::Bundle(contents))?
         })
@@ -194,6 +198,7 @@ impl LocalArtifact {
             origin: None,
             names_columns: false,
             maps_outputs: false,
+            names_classes: false,
             _options_file: None,
             _folder: None,
         }

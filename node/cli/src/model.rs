@@ -12,6 +12,7 @@ use starling_api::model_sources;
 use starling_api::version_settings::VersionSpec;
 use starling_control::sources::ModelSource;
 use starling_domain::FeatureLevel;
+use starling_domain::models::CLASSES_SINCE;
 use starling_domain::models::NAMED_COLUMNS_SINCE;
 use starling_engine::output_map::OUTPUT_MAP_SINCE;
 use starling_proto::admin::admin_client::AdminClient;
@@ -298,6 +299,9 @@ pub async fn upload(
     }
     if artifact.maps_outputs {
         require_level(client, OUTPUT_MAP_SINCE, "outputs (--map-output)", "this option").await?;
+    }
+    if artifact.names_classes {
+        require_level(client, CLASSES_SINCE, "classes (--classes)", "this option").await?;
     }
     artifact.remarks().iter().for_each(|line| output::remark(line));
     let answer = send(model, label, settings, artifact, |parts| client.push_version(parts)).await?;

@@ -1,11 +1,11 @@
 //! Shows what a model's `quality` takes the outputs of each version to mean.
 
 use starling_control::quality::Quality;
-use starling_control::quality::meaning::{Meaning, Output};
+use starling_control::quality::meaning::Meaning;
 use starling_control::resources::Kind;
 use starling_control::resources::document::spec;
-use starling_domain::models::DataType;
-use starling_engine::named_classes::NamedClasses;
+use starling_domain::models::{DataType, TensorSpec};
+use starling_engine::output_classes;
 use starling_proto::admin::{GetResourceRequest, Version};
 
 use super::resource::resources;
@@ -20,18 +20,18 @@ pub async fn lines(server: &str, model: &str, versions: &[Version]) -> Vec<Strin
 }
 
 fn meaning(quality: &Quality, version: &Version) -> String {
-    if version.loaded_on.is_empty() && quality.classes.is_empty() {
+    let classes = output_classes::from_either(&version.classes, version.named_classes.as_ref());
+    if version.loaded_on.is_empty() && classes.is_empty() && quality.classes.is_empty() {
         return "not known until the version is loaded".to_owned();
     }
-    let is_float = |datatype: &str| DataType::from_name(datatype).is_some_and(DataType::is_float);
-    let outputs = version.outputs.iter().map(|output| Output {
-        name: &output.name,
-        is_float: is_float(&output.datatype),
-        shape: &output.shape,
+    let outputs = version.outputs.iter().filter_map(|output| {
+        let data_type = DataType::from_name(&output.datatype)?;
+        Some(TensorSpec {
+            name: output.name.clone(),
+            data_type,
+            shape: output.shape.clone(),
+            optional: false,
+        })
     });
-    let named = version
-        .named_classes
-        .clone()
-        .map(|named| NamedClasses { output: named.output, classes: named.classes });
-    Meaning::of(quality, &Vec::from_iter(outputs), named.as_ref()).describe()
+    Meaning::of(quality, &Vec::from_iter(outputs), &classes).describe()
 }

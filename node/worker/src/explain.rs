@@ -49,7 +49,8 @@ fn execute(task: ExplainTask) -> Result<(), Box<dyn Error>> {
     let signature = model.signature();
     let background =
         Background::of_request(signature, model.input_rules(), read(&task.folder.join(BACKGROUND))?)?;
-    let explainer = Explainer::open(model.runtime(), &task.model, signature, background, &task.options)?;
+    let explainer =
+        Explainer::open(model.runtime(), &task.model, signature, model.classes(), background, &task.options)?;
     let rows = fit_gaps(read(&task.folder.join(REQUEST))?, signature, model.input_rules());
     let factors = model.explain_request(&explainer, rows, task.seed)?;
     let factors = to_wire(signature, &explainer, "", factors, task.top);

@@ -22,6 +22,7 @@ use starling_reason::Reason;
 use starling_rows::mapping::MapOptions;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, quarantine_all, score};
+use starling_rows::sink::FloatWidths;
 use starling_rows::sink::{self, RunKey, SinkTarget, StagedSink};
 use starling_rows::source::{CsvForm, Plan, Planner, RecordBatch, Selection, Source};
 use starling_rows::stream::{Stream, StreamStatus};
@@ -378,7 +379,9 @@ async fn score_piece(
     };
     (scorer.watch, scorer.log) = (watch, log.clone().map(|log| log as _));
     let reported = Instant::now();
-    let mut writer = PieceWriter { batch, piece, sink: None, rows: 0, quarantine: &quarantine, reported };
+    let kept = scorer.mapping.kept.len();
+    let mut writer =
+        PieceWriter { batch, piece, kept, sink: None, rows: 0, quarantine: &quarantine, reported };
     score(source, scorer, threads, &mut writer).await?;
     let PieceWriter { sink, rows, .. } = writer;
     plan.require_unchanged(part).await?;
@@ -388,8 +391,9 @@ async fn score_piece(
     if let Some(bad) = quarantine.finish()? {
         sink::stage_bad_rows(&batch.target, &batch.run, piece, bad).await?;
     }
-    if let Some(sink) = sink {
+    if let Some((sink, widths)) = sink {
         sink.finish().await?;
+        widths.notice().inspect(|notice| crate::log(notice));
     }
     if let Some(notice) = batch.model.get().and_then(|scorer| scorer.model().left_out_notice()) {
         crate::log(&notice);
@@ -402,7 +406,9 @@ async fn score_piece(
 struct PieceWriter<'a> {
     batch: &'a BatchJob,
     piece: &'a str,
-    sink: Option<StagedSink>,
+    /// Number of columns that come from the input.
+    kept: usize,
+    sink: Option<(StagedSink, FloatWidths)>,
     rows: u64,
     quarantine: &'a Quarantine,
     reported: Instant,
@@ -410,15 +416,17 @@ struct PieceWriter<'a> {
 
 impl RowReceiver for PieceWriter<'_> {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
-        let sink = match &mut self.sink {
-            Some(sink) => sink,
+        let (sink, widths) = match &mut self.sink {
+            Some(open) => open,
             none => {
-                let opened = StagedSink::open(&self.batch.target, &self.batch.run, self.piece, rows.schema());
-                none.insert(opened.await?)
+                let widths = FloatWidths::of(&self.batch.target, rows.schema(), self.kept).await?;
+                let opened =
+                    StagedSink::open(&self.batch.target, &self.batch.run, self.piece, widths.schema());
+                none.insert((opened.await?, widths))
             }
         };
         self.rows += rows.num_rows() as u64;
-        sink.write(rows).await?;
+        sink.write(widths.apply(rows)?).await?;
         if self.reported.elapsed() >= PROGRESS_EVERY {
             self.reported = Instant::now();
             emit(&WorkerEvent::Progress { rows: self.rows, bad_rows: self.quarantine.count() });

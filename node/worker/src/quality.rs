@@ -7,7 +7,7 @@ use std::sync::Arc;
 use starling_control::inference_log::Hasher;
 use starling_control::inference_log::quality::{ComparisonRequest, QualityWork, why_not_replayed};
 use starling_domain::Signature;
-use starling_engine::explanations::{is_label, is_probability, score_rank};
+use starling_engine::score::{is_label, is_probability, score_rank};
 use starling_engine::{EngineOptions, preload};
 use starling_rows::inference_log::query::Recording;
 use starling_rows::inference_log::replay::ReplayedModel;

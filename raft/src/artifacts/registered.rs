@@ -84,6 +84,7 @@ mod tests {
             origin: None,
             process_bytes: 0,
             shared_bytes: None,
+            classes: None,
             standing: None,
             packages: None,
         };

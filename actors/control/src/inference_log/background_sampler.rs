@@ -7,7 +7,7 @@ use std::time::Instant;
 use serde_json::json;
 use starling_domain::resources::{DetailUpdate, StatusUpdate};
 use starling_domain::{LogIndex, Model, Ordinal, Phase, Resource, State, Version};
-use starling_engine::explanations::find_output;
+use starling_engine::score::find_output;
 use starling_timing::Backoff;
 
 use super::backgrounds::{declared, has_changed};
@@ -144,7 +144,9 @@ fn unknown_member(factors: &Factors, model: &Model) -> Option<String> {
 fn unknown_output(factors: &Factors, model: &Model) -> Option<String> {
     let wanted = factors.output.as_deref()?;
     let ready = model.versions.values().filter(|version| version.phase == Phase::Ready);
-    let problems = ready.map(|version| find_output(&version.signature.outputs, wanted).err());
+    let problems = ready.map(|version| {
+        find_output(&version.signature.outputs, version.classes.as_deref().unwrap_or_default(), wanted).err()
+    });
     Some(problems.collect::<Option<Vec<_>>>()?.pop()?.to_string())
 }
 

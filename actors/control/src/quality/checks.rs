@@ -1,6 +1,7 @@
 //! Checks a model's `quality` against its inference logging, its inputs and its outputs.
 
 use starling_domain::{Model, State};
+use starling_engine::output_ref::OutputRef;
 use starling_serving::request_schema::RequestSchema;
 
 use super::{LabelSource, Quality, document_of};
@@ -36,6 +37,11 @@ impl Quality {
     pub(super) fn outputs(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let outputs = [("score", &self.score), ("prediction", &self.prediction)];
         outputs.into_iter().filter_map(|(field, name)| Some((field, name.as_deref()?)))
+    }
+
+    /// The setting `score` without the name of its group.
+    pub fn score_name(&self) -> Option<&str> {
+        self.score.as_deref().map(|score| score.strip_prefix("outputs.").unwrap_or(score))
     }
 
     /// Checks that the inference log has everything that is needed, for long enough.
@@ -144,8 +150,7 @@ fn wrong(field: &str, problem: impl Into<String>) -> FieldError {
 
 /// Splits `outputs.probabilities[2]` into `outputs` and `probabilities`. The first part may be empty.
 fn split(path: &str) -> (&str, &str) {
-    let whole =
-        path.strip_suffix(']').and_then(|element| element.rsplit_once('[')).map_or(path, |(name, _)| name);
+    let whole = OutputRef::parse(path, |_| false).output;
     let grouped = whole.split_once('.');
     grouped
         .filter(|(group, _)| ["inputs", "outputs", "kept", "parameters"].contains(group))
@@ -153,7 +158,9 @@ fn split(path: &str) -> (&str, &str) {
 }
 
 fn is_among(known: &[&str], path: &str) -> bool {
-    let wanted = [path.to_owned(), split(path).1.to_owned()];
+    // A class may have brackets of its own.
+    let before_element = path.split('[').next().unwrap_or(path);
+    let wanted = [path, split(path).1, split(before_element).1].map(str::to_owned);
     known.iter().any(|name| names::is_match(&wanted, name))
 }
 

@@ -6,7 +6,7 @@ use starling_domain::{Model, State, Version};
 use starling_statistics::quality::{Metric, Task};
 use starling_statistics::verdict::COMPARED_SHARE_MIN;
 
-use super::meaning::{Meaning, Output};
+use super::meaning::Meaning;
 use super::{Quality, QualityTask, document_of};
 use crate::inference_log::quality::why_not_replayed;
 use crate::inference_log::{Capture, names};
@@ -73,8 +73,8 @@ impl Quality {
     }
 
     fn check_metric(&self, metric: Metric, version: &Version) -> Result<(), String> {
-        let (outputs, name, label) = (Output::all_of(&version.signature), metric.name(), &version.label);
-        let meaning = Meaning::of(self, &outputs, None);
+        let (outputs, name, label) = (&version.signature.outputs, metric.name(), &version.label);
+        let meaning = Meaning::of(self, outputs, version.classes.as_deref().unwrap_or_default());
         let (task, kind) = match self.task {
             Some(QualityTask::Regression) => (Task::Regression, "predicts numbers"),
             // Otherwise only the labels show the task.

@@ -1,75 +1,59 @@
 //! Decides what the outputs of a version mean: its score, its classes and its positive class. The settings come first,
 //! then the version's signature and its own names for its classes. Pure.
 
-use starling_domain::Signature;
-use starling_engine::explanations::{is_label, is_probability, score_rank};
-use starling_engine::named_classes::NamedClasses;
+use starling_domain::models::{OutputClasses, TensorSpec};
+use starling_engine::output_ref::{Element, OutputRef, listed};
+use starling_engine::score::{Purpose, ScoreError, choose_score, is_label, is_probability};
 
 use super::{Quality, QualityTask};
 use crate::explanations::ClassLabel;
-
-/// Most classes that a description lists.
-const LISTED_MAX: usize = 10;
-
-/// An output of a version.
-#[derive(Debug, Clone, Copy)]
-pub struct Output<'a> {
-    pub name: &'a str,
-    pub is_float: bool,
-    pub shape: &'a [i64],
-}
-
-impl<'a> Output<'a> {
-    pub fn all_of(signature: &'a Signature) -> Vec<Self> {
-        let outputs = signature.outputs.iter();
-        outputs
-            .map(|one| Self { name: &one.name, is_float: one.data_type.is_float(), shape: &one.shape })
-            .collect()
-    }
-}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Meaning {
     /// The output with the score. There are none or several if that is not known.
     pub(super) scores: Vec<String>,
-    /// The class of each column of the score; empty if only logged predictions and labels can show them.
-    pub classes: Vec<String>,
+    /// The class of each column of the score or its source; empty if only logged predictions and labels can show them.
+    classes: Vec<String>,
     positive: Option<String>,
     pub(super) is_classifier: bool,
 }
 
 impl Meaning {
-    pub fn of(quality: &Quality, outputs: &[Output<'_>], named: Option<&NamedClasses>) -> Self {
+    pub fn of(quality: &Quality, outputs: &[TensorSpec], known: &[OutputClasses]) -> Self {
         let is_regression = quality.task == Some(QualityTask::Regression);
-        let numbers =
-            outputs.iter().filter(|output| is_regression || output.is_float && !is_label(output.name));
-        let rank = |output: &Output<'_>| {
-            let is_named = named.is_some_and(|named| named.output == output.name);
-            (!is_named, score_rank(output.name, matches!(output.shape, [_, (2..)])))
+        let positive = quality.positive.as_ref().map(ClassLabel::text);
+        let purpose = if is_regression {
+            Purpose::Regression
+        } else {
+            Purpose::Classification { positive: positive.as_deref() }
         };
-        let best = numbers.clone().map(rank).min();
-        let scores: Vec<String> = match &quality.score {
-            Some(score) => vec![score.strip_prefix("outputs.").unwrap_or(score).to_owned()],
-            None => {
-                numbers.filter(|output| Some(rank(output)) == best).map(|it| it.name.to_owned()).collect()
+        // A setting may also name an output of whole numbers, or one in another spelling.
+        let scores = match (quality.score_name(), choose_score(outputs, known, None, purpose)) {
+            (Some(score), _) => vec![score.to_owned()],
+            (None, Ok(score)) => vec![outputs[score.output].name.clone()],
+            (None, Err(ScoreError::Unclear(candidates))) => candidates,
+            (None, Err(_)) => Vec::new(),
+        };
+        let written = if let [only] = &scores[..] { only.as_str() } else { "" };
+        let OutputRef { output, element } =
+            OutputRef::parse(written, |name| outputs.iter().any(|it| it.name == name));
+        let known = known.iter().find(|it| it.output.eq_ignore_ascii_case(output));
+        let known = known.filter(|_| quality.classes.is_empty() && !is_regression);
+        let classes = known
+            .map_or_else(|| quality.classes.iter().map(ClassLabel::text).collect(), |it| it.classes.clone());
+        let has_columns = element.is_none()
+            && outputs.iter().any(|it| it.name == output && matches!(it.shape[..], [_, (2..)]));
+        let own = match (element, known.and_then(|it| it.pick.as_ref())) {
+            (Some(Element::Class(class)), _) => Some(class.to_owned()),
+            (Some(Element::Position(position)), _) => {
+                usize::try_from(position - 1).ok().and_then(|at| classes.get(at)).cloned()
             }
+            (None, Some(pick)) => pick.class.clone(),
+            (None, None) => classes.get(1).filter(|_| classes.len() == 2).cloned(),
         };
-        // A score such as `probabilities[2]` names a column, counted from 1.
-        let (output, column) = match &scores[..] {
-            [only] => only.strip_suffix(']').and_then(|rest| rest.rsplit_once('[')).unwrap_or((only, "")),
-            _ => ("", ""),
-        };
-        let classes: Vec<String> = match named.filter(|named| named.output.eq_ignore_ascii_case(output)) {
-            Some(named) if quality.classes.is_empty() && !is_regression => named.classes.clone(),
-            _ => quality.classes.iter().map(ClassLabel::text).collect(),
-        };
-        let has_columns = column.is_empty()
-            && outputs.iter().any(|one| one.name == output && matches!(one.shape, [_, (2..)]));
-        let column = column.parse().ok().or_else(|| (classes.len() == 2).then_some(2_usize));
-        let own = column.and_then(|column| classes.get(column.checked_sub(1)?)).cloned();
-        let positive = quality.positive.as_ref().map(ClassLabel::text).or(own);
-        let has_classes =
-            has_columns || outputs.iter().any(|output| is_label(output.name) || is_probability(output.name));
+        let positive = positive.or(own);
+        let has_classes = has_columns
+            || outputs.iter().any(|output| is_label(&output.name) || is_probability(&output.name));
         let is_classifier = !is_regression
             && (quality.task.is_some() || has_classes || !classes.is_empty() || positive.is_some());
         Self { scores, classes, positive, is_classifier }
@@ -102,23 +86,20 @@ impl Meaning {
     }
 }
 
-fn listed(names: &[String]) -> String {
-    let shown: Vec<String> =
-        names.iter().take(LISTED_MAX).map(|name| name.escape_debug().to_string()).collect();
-    let more = names.len() - shown.len();
-    if more == 0 { shown.join(", ") } else { format!("{} and {more} more", shown.join(", ")) }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use starling_domain::models::{DataType, Pick};
 
     use super::*;
 
     #[test]
     fn settings_come_before_the_models_own_names() {
         let classes = vec!["No".to_owned(), "Yes".to_owned()];
-        let named = NamedClasses { output: "probabilities".to_owned(), classes };
+        let matrix =
+            OutputClasses { output: "probabilities".to_owned(), classes, ..OutputClasses::default() };
+        let pick = Some(Pick { column: 0, class: Some("No".to_owned()), is_by_name: false });
+        let known = [OutputClasses { output: "stays".to_owned(), pick, ..matrix.clone() }, matrix];
         for (mut settings, outputs, expected) in [
             (
                 json!({}),
@@ -140,6 +121,12 @@ mod tests {
                 "label probability probabilities",
                 "score probabilities; classes No, Yes; positive class Yes",
             ),
+            (json!({}), "margin stays", "score stays; classes No, Yes; positive class No"),
+            (
+                json!({ "score": "probabilities[No]" }),
+                "probabilities",
+                "score probabilities[No]; classes No, Yes; positive class No",
+            ),
             (json!({}), "price", "score price"),
             (json!({}), "low high", "the score is not known; set `score` to one of low, high"),
             (
@@ -149,9 +136,14 @@ mod tests {
             ),
         ] {
             settings["labels"] = json!("feedback");
-            let outputs =
-                Vec::from_iter(outputs.split(' ').map(|name| Output { name, is_float: true, shape: &[-1] }));
-            let meaning = Meaning::of(&serde_json::from_value(settings).unwrap(), &outputs, Some(&named));
+            let spec = |name: &str| TensorSpec {
+                name: name.into(),
+                data_type: DataType::Fp64,
+                shape: vec![-1],
+                optional: false,
+            };
+            let outputs = Vec::from_iter(outputs.split(' ').map(spec));
+            let meaning = Meaning::of(&serde_json::from_value(settings).unwrap(), &outputs, &known);
             assert_eq!(meaning.describe(), expected);
         }
     }

@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use starling_domain::State;
+use starling_domain::models::{OutputClasses, TensorSpec};
+use starling_engine::output_ref::{Element, OutputRef, by_class};
+use starling_engine::score::{Purpose, choose_score};
 use starling_proto::admin::{QualityRequest, QualityResponse};
-use starling_statistics::quality::{Period, RankingQuery};
+use starling_statistics::quality::{Period, QualityQuery, RankingQuery, ScoreClasses};
 use tokio::sync::Semaphore;
 
 use super::Quality;
@@ -48,10 +52,57 @@ pub struct Measurement {
     pub databases: BTreeMap<String, PathBuf>,
     /// Set if the request has two versions.
     pub comparison: Option<ComparisonRequest>,
-    /// By the label of the version.
-    pub meanings: BTreeMap<String, Meaning>,
+    pub versions: Vec<KnownVersion>,
     /// Set for a ranker, with the ordinal of each version by its label.
     pub ranking: Option<(Ranking, BTreeMap<String, u64>)>,
+}
+
+pub struct KnownVersion {
+    pub label: String,
+    pub outputs: Vec<TensorSpec>,
+    pub classes: Arc<[OutputClasses]>,
+}
+
+impl KnownVersion {
+    fn score_classes(&self) -> Vec<ScoreClasses> {
+        let named = self.classes.iter().filter(|it| !it.classes.is_empty() || it.picked_class().is_some());
+        let for_query = |it: &OutputClasses| ScoreClasses {
+            output: it.output.clone(),
+            width: it.width as usize,
+            classes: it.classes.clone(),
+            picked: it.picked_class().map(str::to_owned),
+            is_declared: it.is_declared,
+        };
+        named.map(for_query).collect()
+    }
+}
+
+/// Tells the query about the versions. A score that is named by its class becomes an output and a class, because
+/// versions may have that in different columns.
+fn add_versions(query: &mut QualityQuery, quality: &Quality, versions: &[KnownVersion]) {
+    let meanings = versions.iter().map(|version| Meaning::of(quality, &version.outputs, &version.classes));
+    query.version_scores = meanings.filter_map(|meaning| meaning.score().map(str::to_owned)).collect();
+    query.version_classes =
+        versions.iter().map(|version| (version.label.clone(), version.score_classes())).collect();
+    let Some(score) = query.score.clone() else { return };
+    let is_output =
+        |name: &str| versions.iter().flat_map(|version| &version.outputs).any(|it| it.name == name);
+    let written = score.strip_prefix("outputs.").unwrap_or(&score);
+    if let OutputRef { output, element: Some(Element::Class(class)) } = OutputRef::parse(written, is_output) {
+        query.score = Some(output.to_owned());
+        query.score_class = Some(class.to_owned());
+    }
+}
+
+/// The element by which a `rank` without `by` orders the items of the newest version that needs one.
+fn default_element(versions: &[KnownVersion]) -> Option<String> {
+    versions.iter().rev().find_map(|version| {
+        let score = choose_score(&version.outputs, &version.classes, None, Purpose::Ranking).ok()?;
+        let (output, column) = (&version.outputs[score.output].name, score.column?);
+        Some(
+            score.class.map_or_else(|| format!("{output}[{}]", column + 1), |class| by_class(output, &class)),
+        )
+    })
 }
 
 impl Quality {
@@ -68,7 +119,7 @@ impl Quality {
         log: &InferenceLog,
         measurement: Measurement,
     ) -> Result<QualityResponse, QualityError> {
-        let Measurement { request, confidence, places, databases, comparison, meanings, ranking } =
+        let Measurement { request, confidence, places, databases, comparison, versions: known, ranking } =
             measurement;
         let every = Every::from_wire(request.every_ms, request.calendar)?;
         let QualityRequest {
@@ -90,18 +141,16 @@ impl Quality {
         if from_unix_us > 0 {
             query.from_us = from_unix_us.min(query.until_us);
         }
-        query.version_scores = meanings.values().filter_map(Meaning::score).map(str::to_owned).collect();
-        query.version_classes =
-            meanings.into_iter().map(|(version, meaning)| (version, meaning.classes)).collect();
         let (range, zone) =
             (Period { from_us: query.from_us, until_us: query.until_us }, periods::time_zone(&time_zone)?);
         query.periods =
             every.map(|every| every.divide(range, &zone, PERIODS_MAX)).transpose()?.unwrap_or_default();
         query.has_segments_by_period = with_segment_periods;
         if let Some((Ranking { top, by, .. }, ordinals)) = ranking {
-            query.score = by.or(query.score);
+            query.score = by.or(query.score).or_else(|| default_element(&known));
             query.ranking = Some(RankingQuery { k: self.k.map_or(top, |k| k.min(top)) as usize, ordinals });
         }
+        add_versions(&mut query, self, &known);
         match &versions[..] {
             [] | [_] => query.versions = versions,
             [baseline, candidate] if baseline != candidate && every.is_none() => {}

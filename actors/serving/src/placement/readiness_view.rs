@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use starling_domain::changes::differences;
+use starling_domain::models::OutputClasses;
 use starling_domain::{ArtifactDigest, NodeId, Phase, State};
-use starling_engine::named_classes::NamedClasses;
 use tokio_util::sync::CancellationToken;
 
 use crate::routing::routing_table::{RoutedVersion, VersionId};
@@ -48,7 +48,7 @@ pub struct NodeReadiness {
     /// Loaded Python models with doubts that did not keep them from loading.
     pub warnings: OrdMap<VersionId, Vec<String>>,
     /// Loaded classifiers that name their classes.
-    pub named_classes: OrdMap<VersionId, NamedClasses>,
+    pub classes: OrdMap<VersionId, Arc<[OutputClasses]>>,
     /// Loaded remote versions, each with the name of its service.
     pub remotes: OrdMap<VersionId, String>,
     /// Versions that could not be loaded or do not work. A version stays among them until a load succeeds.
@@ -127,7 +127,7 @@ impl NodeReadiness {
         let mut changed = BTreeSet::new();
         changed.extend(differences(&older.loaded, &self.loaded).map(|(id, _)| *id));
         changed.extend(differences(&older.batching_notices, &self.batching_notices).map(|(id, _)| *id));
-        changed.extend(differences(&older.named_classes, &self.named_classes).map(|(id, _)| *id));
+        changed.extend(differences(&older.classes, &self.classes).map(|(id, _)| *id));
         changed.extend(differences(&older.engines, &self.engines).map(|(id, _)| *id));
         changed.extend(differences(&older.packages, &self.packages).map(|(id, _)| *id));
         changed.extend(differences(&older.warnings, &self.warnings).map(|(id, _)| *id));
@@ -154,7 +154,7 @@ impl NodeReadiness {
         self.engines.remove(&id);
         self.packages.remove(&id);
         self.warnings.remove(&id);
-        self.named_classes.remove(&id);
+        self.classes.remove(&id);
         self.remotes.remove(&id);
         self.failed.remove(&id);
         self.loading.remove(&id);
@@ -315,8 +315,8 @@ impl ReadinessView {
     }
 
     /// The classes of a version, as reported by any node that has it loaded.
-    pub fn named_classes(&self, version: VersionId) -> Option<&NamedClasses> {
-        self.by_node.values().find_map(|known| known.readiness.named_classes.get(&version))
+    pub fn classes(&self, version: VersionId) -> Option<&Arc<[OutputClasses]>> {
+        self.by_node.values().find_map(|known| known.readiness.classes.get(&version))
     }
 
     /// Says which engine runs a tree model, as reported by any node that has it loaded.

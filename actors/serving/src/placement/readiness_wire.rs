@@ -1,8 +1,9 @@
 //! Converts the report of a node to the messages of its readiness stream, and back.
 
+use std::sync::Arc;
+
 use starling_domain::Ordinal;
-use starling_engine::named_classes::NamedClasses;
-use starling_proto::admin::OutputClasses;
+use starling_engine::output_classes;
 use starling_proto::peer::Readiness;
 use starling_proto::peer::readiness::{FailedVersion, LoadedVersion, VersionId as WireId};
 
@@ -30,16 +31,15 @@ impl NodeReadiness {
             if let Some(&max_batch) = self.loaded.get(&id) {
                 let batching_notice = self.batching_notices.get(&id).cloned().unwrap_or_default();
                 let engine = self.engines.get(&id).cloned().unwrap_or_default();
-                let named = self.named_classes.get(&id).cloned();
-                let named_classes =
-                    named.map(|NamedClasses { output, classes }| OutputClasses { output, classes });
+                let classes = self.classes.get(&id).map_or(&[][..], |classes| classes);
                 message.loaded.push(LoadedVersion {
                     model_id,
                     ordinal,
                     max_batch,
                     batching_notice,
                     engine,
-                    named_classes,
+                    named_classes: output_classes::to_named_matrix(classes),
+                    classes: output_classes::to_wire(classes),
                     packages: self.packages.get(&id).cloned().unwrap_or_default(),
                     remote: self.remotes.get(&id).cloned().unwrap_or_default(),
                     warnings: self.warnings.get(&id).cloned().unwrap_or_default(),
@@ -81,9 +81,8 @@ impl NodeReadiness {
         for version in &message.loaded {
             let id = id(version.model_id, version.ordinal);
             self.loaded.insert(id, version.max_batch);
-            if let Some(OutputClasses { output, classes }) = version.named_classes.clone() {
-                self.named_classes.insert(id, NamedClasses { output, classes });
-            }
+            let classes = output_classes::from_either(&version.classes, version.named_classes.as_ref());
+            self.classes.extend((!classes.is_empty()).then(|| (id, Arc::from(classes))));
             self.engines.extend((!version.engine.is_empty()).then(|| (id, version.engine.clone())));
             self.remotes.extend((!version.remote.is_empty()).then(|| (id, version.remote.clone())));
             self.packages.extend((!version.packages.is_empty()).then(|| (id, version.packages.clone())));
@@ -107,6 +106,7 @@ impl NodeReadiness {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use starling_domain::models::{OutputClasses, Pick};
 
     use super::*;
 
@@ -120,9 +120,10 @@ mod tests {
         report.loading.extend((state == 1).then_some(id));
         report.loaded.extend((2..5).contains(&state).then_some((id, state)));
         report.batching_notices.extend((state == 4).then(|| (id, "not batched".to_owned())));
-        let named =
-            || NamedClasses { output: "probabilities".to_owned(), classes: vec!["no".into(), "yes".into()] };
-        report.named_classes.extend((state == 3).then(|| (id, named())));
+        let pick = Some(Pick { column: 1, class: Some("yes".into()), is_by_name: true });
+        let picked =
+            OutputClasses { classes: vec!["no".into(), "yes".into()], pick, ..OutputClasses::default() };
+        report.classes.extend((state == 3).then(|| (id, Arc::from([picked]))));
         report.engines.extend((state == 3).then(|| (id, "trees".to_owned())));
         report.packages.extend((state == 4).then(|| (id, "Python 3.12.4".to_owned())));
         report.warnings.extend((state == 4).then(|| (id, vec!["another version".to_owned()])));

@@ -1,13 +1,14 @@
 //! On the leader, records in the log whether a version is ready. It is ready when every healthy node on which it
 //! is placed has loaded it, and failed when the runtime has refused it on all of them. If some nodes have
 //! loaded it and the others refuse it or take too long, it is ready as well; those others forward requests, and
-//! go on trying.
+//! go on trying. Before that, it stores the classes that the nodes report.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_domain::{Command, ModelCommand, ModelName, NodeId, Phase, Principal, RequestId, State};
+use starling_domain::models::{CLASSES_SINCE, OutputClasses};
+use starling_domain::{Command, Model, ModelCommand, ModelName, NodeId, Phase, Principal, RequestId, State};
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
 use tokio::time::Instant;
@@ -49,7 +50,12 @@ pub async fn run(consensus: Consensus, peers: Peers, board: Arc<ReadinessBoard>)
         let known = Arc::clone(&view.borrow_and_update());
         for command in pending.proposals(&state, &available, &known, Instant::now()) {
             let request_id = RequestId::new(Uuid::now_v7());
-            tracing::info!(?command, "proposing what the nodes report");
+            match &command {
+                ModelCommand::SetClasses { model, ordinal, .. } => {
+                    tracing::info!(%model, %ordinal, "storing the classes")
+                }
+                _ => tracing::info!(?command, "proposing what the nodes report"),
+            }
             let proposed =
                 consensus.propose(&principal, request_id, Command::Model(command), PROPOSE_TIMEOUT).await;
             if let Err(error) = proposed {
@@ -72,6 +78,7 @@ pub async fn run(consensus: Consensus, peers: Peers, board: Arc<ReadinessBoard>)
 struct Pending {
     changes: ModelChanges,
     candidates: Vec<NodeId>,
+    stores_classes: bool,
     by_model: HashMap<ModelName, BTreeMap<VersionId, Progress>>,
     assignments: Assignments,
     cache: AssignmentCache,
@@ -98,6 +105,11 @@ impl Pending {
         view: &ReadinessView,
         now: Instant,
     ) -> Vec<ModelCommand> {
+        if !self.stores_classes && state.cluster.feature_level >= CLASSES_SINCE {
+            // Versions of earlier releases get theirs now.
+            self.stores_classes = true;
+            self.changes = ModelChanges::default();
+        }
         let mut changed = self.changes.take(state, view);
         changed.extend(self.timers.take_due(now));
         let candidates = candidates(state, available);
@@ -122,7 +134,8 @@ impl Pending {
         wanted
             .retain(|ordinal| model.versions.get(ordinal).is_some_and(|one| one.phase == Phase::Registered));
         wanted.sort_unstable();
-        let (mut proposals, mut due) = (Vec::new(), Vec::new());
+        let mut proposals = if self.stores_classes { unstored_classes(model, view) } else { Vec::new() };
+        let mut due = Vec::new();
         for ordinal in wanted {
             let id = VersionId { model_id: model.id, ordinal };
             let placed = self.assignments.nodes(model, ordinal, &self.candidates);
@@ -143,6 +156,17 @@ impl Pending {
         self.timers.set(name, due.into_iter().min());
         proposals
     }
+}
+
+fn unstored_classes(model: &Model, view: &ReadinessView) -> Vec<ModelCommand> {
+    let unknown = model.versions.values().filter(|version| version.classes.is_none());
+    let commands = unknown.filter_map(|version| {
+        let ordinal = version.ordinal;
+        let classes =
+            view.classes(VersionId { model_id: model.id, ordinal }).filter(|it| OutputClasses::fit(it))?;
+        Some(ModelCommand::SetClasses { model: model.name.clone(), ordinal, classes: classes.to_vec() })
+    });
+    commands.collect()
 }
 
 fn refusal(view: &ReadinessView, node: NodeId, id: VersionId) -> Option<&LoadFailure> {

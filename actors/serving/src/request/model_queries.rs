@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_domain::models::OutputClasses;
 use starling_domain::routes::fence::WhenCutOff;
-use starling_domain::{NodeId, Ordinal, Phase};
+use starling_domain::{Model, NodeId, Ordinal, Phase, Version};
 use starling_engine::InferError;
-use starling_engine::named_classes::NamedClasses;
 use starling_engine::text::is_prompt_name;
 use starling_proto::admin::ModelSampleResponse;
 use starling_proto::inference::{
@@ -283,11 +283,10 @@ impl Inference {
         self.inner.board.view().warnings(version.id).into_iter().cloned().collect()
     }
 
-    /// The classes of a loaded version, if it names them.
-    pub fn named_classes(&self, model: &str, ordinal: u64) -> Option<NamedClasses> {
-        let table = self.inner.routing.table();
-        let version = table.model(model)?.version(Ordinal::new(ordinal))?;
-        self.inner.board.view().named_classes(version.id).cloned()
+    /// The stored classes of a version, or else those that a node with the version reports.
+    pub fn classes(&self, model: &Model, version: &Version) -> Arc<[OutputClasses]> {
+        let id = VersionId { model_id: model.id, ordinal: version.ordinal };
+        version.classes.clone().or_else(|| self.inner.board.view().classes(id).cloned()).unwrap_or_default()
     }
 
     /// Says which engine runs a loaded tree model, and why.

@@ -102,7 +102,7 @@ impl InferenceInner {
     ) -> Result<(), InferError> {
         let schema = &routed.model.schema;
         let outputs = &routed.version.version.signature.outputs;
-        prepared.candidates = Candidates::of(schema, context, outputs, request)?;
+        prepared.candidates = Candidates::of(schema, context, &routed.version, request)?;
         prepared.pass_through = PassThroughTensors::of(schema, outputs, request)?;
         prepared.explanation = self.explaining.begin(request, routed.version.id)?;
         Ok(())

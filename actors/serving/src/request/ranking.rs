@@ -2,17 +2,20 @@
 //! so engines, peers, shadows and the inference log see all rows. Pure.
 
 use serde_json::{Map, Value};
-use starling_domain::models::TensorSpec;
 use starling_engine::batching::request_rows::{keep_rows, repeat_single_rows};
 use starling_engine::parameters::{RANK, RANKED_ROWS};
+use starling_engine::score::Score;
 use starling_engine::{InferError, message_tensors};
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_tensors::elements::{self, Elements};
+use starling_tensors::ranks::best_first;
 
 use crate::context::RequestContext;
 use crate::explanations::FACTORS;
 use crate::request_schema::RequestSchema;
-use crate::request_schema::ranking::{RankRules, ServedList};
+use crate::request_schema::ranking::ServedList;
+use crate::routing::routing_table::RoutedVersion;
 
 /// A request that is ranked.
 pub(crate) struct Candidates {
@@ -24,7 +27,7 @@ impl Candidates {
     pub(crate) fn of(
         schema: &RequestSchema,
         context: &RequestContext<'_>,
-        outputs: &[TensorSpec],
+        version: &RoutedVersion,
         request: &mut ModelInferRequest,
     ) -> Result<Option<Self>, InferError> {
         let Some(rules) = schema.ranking.as_ref().filter(|_| !context.is_own) else { return Ok(None) };
@@ -63,7 +66,12 @@ impl Candidates {
         if rows > 1 {
             repeat_single_rows(request, rows as usize, has_rows)?;
         }
-        let score = rules.score_in(outputs).ok().map(|score| &outputs[score.output].name);
+        let score = version
+            .rank_score
+            .iter()
+            .flatten()
+            .next()
+            .map(|score| &version.version.signature.outputs[score.output].name);
         if let Some(name) = score
             .filter(|name| !request.outputs.is_empty() && request.outputs.iter().all(|it| it.name != **name))
         {
@@ -74,19 +82,33 @@ impl Candidates {
 
     pub(crate) fn choose(
         &self,
-        rules: &RankRules,
-        outputs: &[TensorSpec],
+        version: &RoutedVersion,
         response: &ModelInferResponse,
-    ) -> Result<ServedList, InferError> {
+    ) -> Result<Option<ServedList>, InferError> {
+        let Some((rules, score)) = version.schema.ranking.as_ref().zip(version.rank_score.as_ref()) else {
+            return Ok(None);
+        };
         let unranked = |why: String| {
             InferError::Internal(format!("model '{}' cannot rank the items: {why}", response.model_name))
         };
-        let order = rules.order(outputs, response).map_err(unranked)?;
-        if order.len() != self.rows {
-            return Err(unranked(format!("it has {} scores for {} items", order.len(), self.rows)));
+        let Score { output, column, .. } = score.as_ref().map_err(|error| unranked(error.to_string()))?;
+        let name = &version.version.signature.outputs[*output].name;
+        let scores = scores_in(response, name, column.unwrap_or(0))
+            .ok_or_else(|| unranked(format!("the response lacks the scores in '{name}'")))?;
+        if scores.len() != self.rows {
+            return Err(unranked(format!("it has {} scores for {} items", scores.len(), self.rows)));
         }
-        Ok(ServedList { order, top: rules.top as usize })
+        Ok(Some(ServedList { order: best_first(&scores), top: rules.top as usize }))
     }
+}
+
+fn scores_in(response: &ModelInferResponse, output: &str, column: usize) -> Option<Vec<f64>> {
+    let tensor = message_tensors::outputs(response).remove(output)?;
+    let width = tensor.shape.get(1).map_or(1, |width| *width as usize);
+    let data_type = tensor.data_type()?;
+    let raw = tensor.raw.filter(|_| column < width)?;
+    let all = Elements::of(data_type, &raw);
+    all.iter().skip(column).step_by(width).map(|score| elements::number(data_type, score)).collect()
 }
 
 /// Leaves the returned rows, in the outputs and in their explanations, and names them.

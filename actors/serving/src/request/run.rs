@@ -97,9 +97,9 @@ impl InferenceInner {
             self.metrics.retried_on_stable(&routed.version);
             answer.retried_on = Some(Arc::clone(&stand_in.version));
         }
-        if let (Some(candidates), Some(rules)) = (&prepared.candidates, &routed.model.schema.ranking) {
-            let outputs = &answer.retried_on.as_ref().unwrap_or(&routed.version).version.signature.outputs;
-            answer.list = Some(Arc::new(candidates.choose(rules, outputs, &answer.response)?));
+        if let Some(candidates) = &prepared.candidates {
+            let version = answer.retried_on.as_ref().unwrap_or(&routed.version);
+            answer.list = candidates.choose(version, &answer.response)?.map(Arc::new);
         }
         Ok(answer)
     }

@@ -1,12 +1,9 @@
 //! The rules by which a model ranks the items of a request. Pure.
 
 use serde::Deserialize;
-use starling_domain::models::TensorSpec;
-use starling_engine::explanations::{OutputChoice, find_output};
-use starling_engine::message_tensors;
-use starling_proto::inference::ModelInferResponse;
-use starling_tensors::elements::{self, Elements};
-use starling_tensors::ranks::best_first;
+use starling_domain::models::{OutputClasses, TensorSpec};
+use starling_engine::output_ref::listed;
+use starling_engine::score::{Purpose, Score, ScoreError, choose_score, only_single_float};
 
 /// Kind of the document that holds the `rank` of the model with the same name.
 pub const RANKING_KIND: &str = "Ranking";
@@ -33,44 +30,36 @@ impl ServedList {
     }
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unranked {
+    #[error("rank.by: {0}")]
+    By(ScoreError),
+    #[error("no single output is clearly the score; name it in `rank.by`, such as {0}")]
+    Unclear(String),
+}
+
 impl RankRules {
     /// Finds the score among the outputs of a version.
-    pub fn score_in(&self, outputs: &[TensorSpec]) -> Result<OutputChoice, String> {
-        let is_score =
-            |spec: &TensorSpec| spec.data_type.is_float() && matches!(spec.shape[..], [_] | [_, 1]);
-        let Some(by) = &self.by else {
-            return match Vec::from_iter((0..outputs.len()).filter(|output| is_score(&outputs[*output])))[..] {
-                [output] => Ok(OutputChoice { output, column: None }),
-                _ => Err(
-                    "no single output is clearly the score; name it in `rank.by`, such as probabilities[2]"
-                        .to_owned(),
-                ),
-            };
-        };
-        let choice = find_output(outputs, by).map_err(|error| format!("rank.by: {error}"))?;
-        match (choice.column, &outputs[choice.output].shape[..]) {
-            (None, [_] | [_, 1]) => Ok(choice),
-            (Some(column), [_, width]) if *width < 0 || column < *width as usize => Ok(choice),
-            (_, shape) => Err(format!(
-                "rank.by: '{by}' must be one number for each row, and the output has the shape {shape:?}"
-            )),
-        }
+    pub fn score_in(&self, outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score, Unranked> {
+        choose_score(outputs, classes, self.by.as_deref(), Purpose::Ranking).map_err(|error| match error {
+            ScoreError::Unclear(candidates) if candidates.is_empty() => {
+                Unranked::Unclear("probabilities[2]".to_owned())
+            }
+            ScoreError::Unclear(candidates) => Unranked::Unclear(format!("one of {}", listed(&candidates))),
+            other => Unranked::By(other),
+        })
     }
 
-    /// The positions of all rows of a response, the best first.
-    pub fn order(&self, outputs: &[TensorSpec], response: &ModelInferResponse) -> Result<Vec<usize>, String> {
-        let OutputChoice { output, column } = self.score_in(outputs)?;
-        let (name, column) = (outputs[output].name.as_str(), column.unwrap_or(0));
-        let scores = message_tensors::outputs(response).remove(name).and_then(|tensor| {
-            let width = tensor.shape.get(1).map_or(1, |width| *width as usize);
-            let (data_type, raw) = (tensor.data_type()?, tensor.raw.filter(|_| column < width)?);
-            let all = Elements::of(data_type, &raw);
-            all.iter()
-                .skip(column)
-                .step_by(width)
-                .map(|score| elements::number(data_type, score))
-                .collect::<Option<Vec<_>>>()
-        });
-        Ok(best_first(&scores.ok_or_else(|| format!("the response lacks the scores in '{name}'"))?))
+    /// A `rank` that an earlier release has accepted keeps its score as a last resort, so that no request fails after an
+    /// upgrade.
+    pub fn served_score_in(
+        &self,
+        outputs: &[TensorSpec],
+        classes: &[OutputClasses],
+    ) -> Result<Score, Unranked> {
+        self.score_in(outputs, classes).or_else(|error| match error {
+            Unranked::Unclear(_) => only_single_float(outputs).map_err(|_| error),
+            Unranked::By(_) => Err(error),
+        })
     }
 }

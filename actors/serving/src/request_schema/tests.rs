@@ -29,6 +29,7 @@ fn version(inputs: &[&str]) -> Version {
         origin: None,
         process_bytes: 0,
         shared_bytes: None,
+        classes: None,
         standing: None,
         packages: None,
     }

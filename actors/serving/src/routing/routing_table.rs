@@ -8,11 +8,13 @@ use starling_domain::rollouts::{BY_DECISION_SINCE, Rollout};
 use starling_domain::routes::fence::{Fence, WhenCutOff};
 use starling_domain::{LogIndex, Model, ModelName, Ordinal, Phase, Route, State, Version, VersionRef};
 use starling_engine::VersionKey;
+use starling_engine::score::Score;
 
 use super::idle_time::idle_time;
 use super::lease::Lease;
 use super::routed_rollout::RoutedRollout;
 use super::routed_rules::{KnownConditions, RoutedRule, RoutedShadow};
+use crate::request_schema::ranking::Unranked;
 use crate::request_schema::recent_fields::RecentFields;
 use crate::request_schema::{DeclaredFields, RequestSchema, declared};
 
@@ -74,6 +76,8 @@ pub struct RoutedVersion {
     pub schema: Arc<RequestSchema>,
     /// The schema for requests that name this version. Made when it is first asked for.
     pub(crate) pinned_schema: OnceLock<Arc<RequestSchema>>,
+    /// `None` if the model has no `rank`.
+    pub(crate) rank_score: Option<Result<Score, Unranked>>,
 }
 
 /// Behaviour for requests to a fenced model while this node has no lease.
@@ -141,6 +145,12 @@ impl RoutedModel {
                 loads_on_demand: has_idle_time && version.phase == Phase::Ready,
                 schema: Arc::clone(&schema),
                 pinned_schema: OnceLock::new(),
+                rank_score: schema.ranking.as_ref().map(|rules| {
+                    rules.served_score_in(
+                        &version.signature.outputs,
+                        version.classes.as_deref().unwrap_or_default(),
+                    )
+                }),
             });
             by_label.insert(version.label.as_str().to_owned(), Arc::clone(&routed));
             by_ordinal.insert(version.ordinal, routed);

@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 
 use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
-use starling_domain::models::VersionSettings;
+use starling_domain::models::{OutputClasses, VersionSettings};
 use starling_domain::{Signature, Version};
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::Device;
-use starling_engine::named_classes::NamedClasses;
 use starling_engine::process_groups::ProcessGroups;
 use starling_engine::version_key::VersionKey;
 use starling_engine::{EngineContext, InferError};
@@ -211,8 +210,8 @@ impl LoadedVersion {
         self.version.plan.unbatched.as_ref().map(|unbatched| unbatched.notice.as_str())
     }
 
-    pub(crate) fn named_classes(&self) -> Option<&NamedClasses> {
-        self.version.plan.named_classes.as_ref()
+    pub(crate) fn classes(&self) -> &[OutputClasses] {
+        &self.version.plan.classes
     }
 
     /// For a tree model: the engine that runs it, and why.

@@ -8,7 +8,6 @@ use std::time::Duration;
 use starling_domain::models::InstanceMode;
 use starling_engine::bundle::{ModelFiles, ModelKind};
 use starling_engine::devices::Device;
-use starling_engine::named_classes::NamedClasses;
 use starling_engine::remote::RemoteLink;
 use starling_engine::runtime::panic_text;
 use starling_engine::session::ModelSession;
@@ -65,13 +64,13 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
             // The first run on a GPU chooses its kernels, which would take all the time for measuring.
             warm_up_another(&mut session, 1, plan.max_run_time());
         }
-        let (times, output) = warm_up(&mut session, plan.batching(), plan.max_run_time());
+        let times = warm_up(&mut session, plan.batching(), plan.max_run_time());
         match session.loss() {
             Some(reason) => Err(reason),
-            None => Ok((session, times, output)),
+            None => Ok((session, times)),
         }
     }));
-    let (session, times, output) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
+    let (session, times) = opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))?;
     plan.runtime = plan.runtime.like(&session);
     if session.is_compiled() {
         plan.kind = ModelKind::Trees;
@@ -79,7 +78,8 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let device = if session.is_compiled() { Device::Cpu } else { device };
     plan.input_rules = session.input_rules_with_categories(&plan.file);
     plan.mlflow_form = session.mlflow_form().map(str::to_owned);
-    plan.named_classes = NamedClasses::of(session.declared(), output.as_ref(), &plan.file);
+    // The push has checked the option `classes`.
+    plan.classes = session.classes(&plan.file).unwrap_or_default();
     plan.engine_note = session.engine_note().map(str::to_owned);
     plan.packages = session.packages().map(str::to_owned);
     plan.warnings = session.warnings().to_vec();

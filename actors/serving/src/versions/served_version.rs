@@ -12,11 +12,11 @@ use crate::context::RunContext;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use starling_domain::Signature;
+use starling_domain::models::OutputClasses;
 use starling_domain::models::{DeviceKind, VersionSettings};
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::{self, Device};
 use starling_engine::gpu::gpu_options::GpuOptions;
-use starling_engine::named_classes::NamedClasses;
 use starling_engine::remote::RemoteLink;
 use starling_engine::session::ModelSession;
 use starling_engine::session_options::SessionOptions;
@@ -83,8 +83,7 @@ pub(crate) struct VersionPlan {
     pub warnings: Vec<String>,
     /// The packages that the first session of a Python model has loaded.
     pub packages: Option<String>,
-    /// Set by the actor of the version, for a classifier that names its classes.
-    pub named_classes: Option<NamedClasses>,
+    pub classes: Vec<OutputClasses>,
     /// Set by the actor of the version, for an MLflow model.
     pub mlflow_form: Option<String>,
     /// Set by the actor of the version, like `unbatched`.

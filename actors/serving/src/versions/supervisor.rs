@@ -207,7 +207,7 @@ impl SupervisorState {
             engine_note: None,
             packages: None,
             warnings: Vec::new(),
-            named_classes: None,
+            classes: Vec::new(),
             mlflow_form: None,
             input_rules: InputRules::default(),
             process_bytes: 0,

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 use starling_engine::run_stop::RunStop;
-use starling_engine::session::{ModelSession, RunOutput};
+use starling_engine::session::ModelSession;
 use starling_engine::time_limit::with_time_limit;
 
 use crate::scheduling::batch_size::{NATIVE_ROWS_MAX, ROWS_MAX, RunTimes, SHORT_RUN};
@@ -17,27 +17,23 @@ const RUNS_PER_SIZE: usize = 3;
 const PASSES: usize = 4;
 
 /// Runs the session a few times, so that the first request finds it warm. Returns how long runs take (without
-/// `batching`, only for one row), and the first output. If a model refuses made-up rows, it stays cold. Blocking, for
+/// `batching`, only for one row). If a model refuses made-up rows, it stays cold. Blocking, for
 /// `max_run_time` at most.
-pub(crate) fn warm_up(
-    session: &mut ModelSession,
-    batching: bool,
-    max_run_time: Duration,
-) -> (RunTimes, Option<RunOutput>) {
-    let mut first_output = None;
+pub(crate) fn warm_up(session: &mut ModelSession, batching: bool, max_run_time: Duration) -> RunTimes {
+    let mut is_warm = false;
     let rows_max = if session.native_bytes().is_some() { NATIVE_ROWS_MAX } else { ROWS_MAX };
     let measured = with_time_limit(max_run_time, |stop| {
         let clock = Clock::of(session);
         let give_up_at = clock.now() + MEASURING_TIME_MAX;
         let mut pass = || {
             RunTimes::measure(if batching { rows_max } else { 1 }, |rows| {
-                best_run(session, rows, stop, clock, give_up_at, &mut first_output)
+                best_run(session, rows, stop, clock, give_up_at, &mut is_warm)
             })
         };
         let first = pass();
         (1..PASSES).fold(first, |best, _| best.at_best(pass()))
     });
-    (measured.unwrap_or_else(RunTimes::unknown), first_output)
+    measured.unwrap_or_else(RunTimes::unknown)
 }
 
 /// Warms a session that is like one already measured, with one row and with `rows`. Blocking, for
@@ -58,7 +54,7 @@ fn best_run(
     stop: &RunStop,
     clock: Clock,
     give_up_at: Duration,
-    first_output: &mut Option<RunOutput>,
+    is_warm: &mut bool,
 ) -> Option<Duration> {
     let mut best = None;
     for _ in 0..RUNS_PER_SIZE {
@@ -68,8 +64,8 @@ fn best_run(
         if began >= give_up_at {
             break;
         }
-        let is_cold = first_output.is_none();
-        first_output.get_or_insert(session.run(stop).ok()?);
+        session.run(stop).ok()?;
+        let is_cold = !std::mem::replace(is_warm, true);
         let took = clock.now().saturating_sub(began);
         best = Some(best.map_or(took, |best: Duration| best.min(took)));
         // The next pass repeats a long run, so that the time is enough for all sizes. The very first run is cold.

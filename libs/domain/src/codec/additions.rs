@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::numbers::{Extended, PartReader};
 use super::{CodecError, Decode, Encode, freeze, stored_without};
+use crate::models::OutputClasses;
 use crate::models::{NamedMatrix, Origin, Standing};
 use crate::rollouts::commands::StepHeader;
 use crate::rollouts::learning::PRIMARY;
@@ -21,7 +22,7 @@ use crate::{
 /// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Level 18 also
 /// keeps out nodes that fetch history by the list in a snapshot, or forget finished rollouts too early.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(18);
-pub(super) const STATE_NEWEST: u16 = 22;
+pub(super) const STATE_NEWEST: u16 = 23;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict
 /// is wrong.
@@ -225,6 +226,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let declared: Vec<_> =
         state.routes.iter().filter_map(|(model, route)| Some((model, route.declared.as_ref()?))).collect();
     let packages: Vec<_> = state.models.iter().flat_map(|model| packages(model)).collect();
+    let classes: Vec<_> = state.models.iter().flat_map(|model| classes(model)).collect();
     let handovers = &state.members.handovers;
     let (stamps, losses) = (Vec::from_iter(handovers.stamps()), Vec::from_iter(handovers.losses()));
     let logging = Vec::from_iter(handovers.logging_since());
@@ -254,6 +256,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (20, !declared.is_empty(), freeze(&declared)),
         (21, !packages.is_empty(), freeze(&packages)),
         (22, !stamps.is_empty() || !losses.is_empty(), freeze(&(&stamps, &losses, &logging))),
+        (23, !classes.is_empty(), freeze(&classes)),
     ]
 }
 
@@ -383,7 +386,21 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
             state.members.handovers.note_logging(model, since);
         }
     }
+    if found.version >= 23 {
+        for (model, ordinal, classes) in
+            found.next_of_state::<Vec<(ModelName, Ordinal, Vec<OutputClasses>)>>()?
+        {
+            state.models.set_classes(&model, ordinal, &classes);
+        }
+    }
     Ok(())
+}
+
+fn classes(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &[OutputClasses])> {
+    model
+        .versions
+        .values()
+        .filter_map(|version| Some((&model.name, version.ordinal, version.classes.as_deref()?)))
 }
 
 fn packages(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)> {

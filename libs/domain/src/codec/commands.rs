@@ -54,6 +54,7 @@ numbered! {
         0x0308 SetOrigin { model, ordinal, origin },
         0x0309 SetSize { model, ordinal, process_bytes },
         0x030a SetMemory { model, ordinal, process_bytes, shared_bytes },
+        0x030b SetClasses { model, ordinal, classes },
     }
     others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0301, 5), (0x0306, 1), (0x0306, 2)]
     store {

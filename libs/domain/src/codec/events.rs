@@ -58,6 +58,7 @@ numbered! {
         0x830b SizeSet { model, ordinal, process_bytes },
         0x830c MemorySet { model, ordinal, shared_bytes },
         0x830d PackagesSet { model, ordinal, packages },
+        0x830e ClassesSet { model, ordinal, classes },
     }
     others [(0x8301, 1), (0x8301, 2), (0x8301, 3), (0x8301, 4)]
     store {

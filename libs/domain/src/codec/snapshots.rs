@@ -114,6 +114,7 @@ fn from_version_v1(frozen: VersionV1) -> Version {
         origin: None,
         process_bytes: 0,
         shared_bytes: None,
+        classes: None,
         standing: None,
         packages: None,
     }

@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::super::{ArtifactDigest, ModelName, Ordinal, VersionLabel, VersionRef};
+use super::OutputClasses;
 use super::origin::Origin;
 use super::settings::VersionSettings;
 use super::signature::Signature;
@@ -75,6 +76,12 @@ pub enum ModelCommand {
         ordinal: Ordinal,
         process_bytes: u64,
         shared_bytes: u64,
+    },
+    /// Records the classes of a version's outputs.
+    SetClasses {
+        model: ModelName,
+        ordinal: Ordinal,
+        classes: Vec<OutputClasses>,
     },
 }
 
@@ -153,6 +160,11 @@ pub enum ModelEvent {
         ordinal: Ordinal,
         shared_bytes: u64,
     },
+    ClassesSet {
+        model: ModelName,
+        ordinal: Ordinal,
+        classes: Vec<OutputClasses>,
+    },
 }
 
 impl ModelEvent {
@@ -172,6 +184,7 @@ impl ModelEvent {
             Self::SizeSet { .. } => "SizeSet",
             Self::PackagesSet { .. } => "PackagesSet",
             Self::MemorySet { .. } => "MemorySet",
+            Self::ClassesSet { .. } => "ClassesSet",
         }
     }
 }

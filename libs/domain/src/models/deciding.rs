@@ -6,6 +6,7 @@ use super::super::{
     ArtifactDigest, Event, ModelName, Ordinal, PartsPerMillion, Rejection, RouteEvent, State, VersionLabel,
     VersionRef,
 };
+use super::classes::{CLASSES_BYTES_MAX, OutputClasses};
 use super::commands::{ModelCommand, ModelEvent};
 use super::origin::require_small_origin;
 use super::settings::{VersionSettings, require_sound_settings};
@@ -75,7 +76,33 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
         ModelCommand::SetMemory { model, ordinal, process_bytes, shared_bytes } => {
             decide_sizes(state, model, *ordinal, *process_bytes, Some(*shared_bytes))
         }
+        ModelCommand::SetClasses { model, ordinal, classes } => {
+            decide_classes(state, model, *ordinal, classes)
+        }
     }
+}
+
+/// The first classes stay, unless later ones know more widths. Only its push sees those of a remote version.
+fn decide_classes(
+    state: &State,
+    model: &ModelName,
+    ordinal: Ordinal,
+    classes: &[OutputClasses],
+) -> Result<Vec<Event>, Rejection> {
+    let version = find(state, model, &VersionRef::Ordinal(ordinal))?;
+    if !OutputClasses::fit(classes) {
+        let what = "the classes of a version in bytes".to_owned();
+        return Err(Rejection::LimitReached { what, limit: CLASSES_BYTES_MAX as u64 });
+    }
+    let widths = |all: &[OutputClasses]| all.iter().filter(|one| one.width > 0).count();
+    if version.classes.as_ref().is_some_and(|known| widths(known) >= widths(classes)) {
+        return Ok(vec![]);
+    }
+    Ok(vec![Event::Model(ModelEvent::ClassesSet {
+        model: model.clone(),
+        ordinal,
+        classes: classes.to_vec(),
+    })])
 }
 
 /// Each push measures a slightly different size, and repeating one must change nothing.

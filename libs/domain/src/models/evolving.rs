@@ -32,6 +32,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 origin: None,
                 process_bytes: 0,
                 shared_bytes: None,
+                classes: None,
                 standing: None,
                 packages: None,
             };
@@ -80,6 +81,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         }
         ModelEvent::PackagesSet { model, ordinal, packages } => {
             state.models.set_packages(model, *ordinal, packages)
+        }
+        ModelEvent::ClassesSet { model, ordinal, classes } => {
+            state.models.set_classes(model, *ordinal, classes)
         }
         ModelEvent::MemorySet { model, ordinal, shared_bytes } => {
             state.models.set_shared_size(model, *ordinal, *shared_bytes)

@@ -1,5 +1,6 @@
 //! Models and their versions: immutable artifacts with a typed signature.
 
+mod classes;
 mod commands;
 mod deciding;
 mod evolving;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::Serialize;
 
+pub use classes::{CLASSES_SINCE, OutputClasses, Pick};
 pub use commands::{ModelCommand, ModelEvent};
 pub(super) use deciding::decide;
 pub(super) use evolving::evolve;
@@ -77,6 +79,8 @@ pub struct Version {
     /// The packages that its push has installed, with one `name==version` on each line. `None` if the push installed
     /// nothing, or came below [`PACKAGES_SINCE`].
     pub packages: Option<Arc<str>>,
+    /// `None` if it has none, or no node has reported them since [`CLASSES_SINCE`].
+    pub classes: Option<Arc<[OutputClasses]>>,
 }
 
 /// Feature level from which a version stores its packages.
@@ -204,6 +208,10 @@ impl Models {
 
     pub(crate) fn set_packages(&mut self, name: &ModelName, ordinal: Ordinal, packages: &str) {
         self.update_version(name, ordinal, |version| version.packages = Some(packages.into()));
+    }
+
+    pub(crate) fn set_classes(&mut self, name: &ModelName, ordinal: Ordinal, classes: &[OutputClasses]) {
+        self.update_version(name, ordinal, |version| version.classes = Some(classes.into()));
     }
 
     pub(crate) fn set_shared_size(&mut self, name: &ModelName, ordinal: Ordinal, shared_bytes: u64) {

@@ -528,6 +528,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(new_inputs::commands())
         .chain(sizes::commands())
         .chain(packages::commands())
+        .chain(crate::classes::commands())
         .chain(handovers::commands())
         .chain(standings::commands())
         .chain(crate::rollouts::quality::commands())
@@ -546,6 +547,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(new_inputs::events())
         .chain(sizes::events())
         .chain(packages::events())
+        .chain(crate::classes::events())
         .chain(handovers::events())
         .chain(standings::events())
         .chain(crate::rollouts::quality::events())
@@ -580,6 +582,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v20", standings::state_with_declared_route()),
         ("state-0601-v21", packages::full_state()),
         ("state-0601-v22", handovers::full_state()),
+        ("state-0601-v23", crate::classes::full_state()),
     ]
 }
 

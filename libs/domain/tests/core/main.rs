@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod buckets;
+mod classes;
 mod cluster;
 mod decisions;
 mod envelopes;

@@ -55,7 +55,8 @@ impl Contents {
                 let mut members = members_of_graph(&files)?;
                 let has_options = native::requested_engine(path).is_some()
                     || naming::option(path) != Ok(None)
-                    || OutputMap::of(path, None) != Ok(None);
+                    || OutputMap::of(path, None) != Ok(None)
+                    || !crate::output_classes::declared(path).is_ok_and(|classes| classes.is_empty());
                 let options = has_options.then(|| path.join(super::OPTIONS_FILE));
                 members.extend(options.map(|file| (super::OPTIONS_FILE.to_owned(), file)));
                 (files.model, members, files.golden)

@@ -35,18 +35,19 @@ pub use mixtures::ModelRunner;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_domain::Signature;
+use starling_domain::models::OutputClasses;
 pub use table::Background;
 use table::InputRows;
-pub(crate) use target::classes_in_graph;
-pub use target::{
-    OutputChoice, OutputError, default_output, find_output, is_label, is_probability, score_rank,
-};
+use target::default_output;
 use trees::PreparedTrees;
 
 use crate::batching::oversize::SplitRequest;
 use crate::bundle::ModelKind;
 use crate::named_columns::checked;
+use crate::output_classes::{of_columns, of_output};
+use crate::output_ref::is_same_class;
 use crate::remote::RemoteLink;
+use crate::score::{Score, find_output};
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::{EngineContext, InferError, message_tensors};
 
@@ -108,7 +109,7 @@ pub struct Explainer {
     background: InputRows,
     columns: Columns,
     trees: Option<PreparedTrees>,
-    choice: OutputChoice,
+    choice: Score,
     class: Option<String>,
     direction: FactorSign,
     /// Classes of the explained output, if the model's file names them. For trees, the first call does.
@@ -196,6 +197,7 @@ impl Explainer {
         runtime: &EngineContext,
         path: &Path,
         signature: &Signature,
+        classes: &[OutputClasses],
         background: Background,
         options: &FactorOptions,
     ) -> Result<Self, ExplainerError> {
@@ -208,11 +210,13 @@ impl Explainer {
             link.and_then(|link| link.check_repeatable()).map_err(|why| ExplainerError::Model(why.into()))?;
         }
         let choice = match &options.output {
-            Some(output) => find_output(&signature.outputs, output)
+            Some(output) => find_output(&signature.outputs, classes, output)
                 .map_err(|error| ExplainerError::Output(error.to_string()))?,
             None => {
                 let output = default_output(&signature.outputs).ok_or(ExplainerError::NoNumbers)?;
-                OutputChoice { output, column: None }
+                let class =
+                    of_output(classes, &signature.outputs[output].name).and_then(OutputClasses::picked_class);
+                Score { output, column: None, class: class.map(str::to_owned) }
             }
         };
         if choice.column.is_some() && options.class.is_some() {
@@ -220,23 +224,29 @@ impl Explainer {
                 "both a column and a class are named; leave one out".to_owned(),
             ));
         }
+        let name = &signature.outputs[choice.output].name;
+        if let Some((picked, wanted)) = choice.class.as_ref().zip(options.class.as_ref())
+            && !is_same_class(picked, wanted)
+        {
+            return Err(ExplainerError::Output(format!(
+                "output '{name}' is the score of '{picked}', and not of '{wanted}'"
+            )));
+        }
+        let classes = Some(of_columns(classes, name).to_vec()).filter(|classes| !classes.is_empty());
+        let class = options.class.clone().filter(|_| choice.class.is_none());
         let Background(background) = background;
         let columns = Columns::of(signature, &background, &options.groups)?;
         let trees = PreparedTrees::find(runtime, path, signature, &background, choice.output);
         if trees.is_none() {
             mixtures::pairs(&columns, &background)?;
         }
-        let classes = match kind {
-            ModelKind::Onnx => classes_in_graph(path, &signature.outputs[choice.output]),
-            _ => None,
-        };
         Ok(Self {
             signature: signature.clone(),
             background,
             columns,
             trees,
             choice,
-            class: options.class.clone(),
+            class,
             direction: options.direction,
             classes: classes.map(OnceLock::from).unwrap_or_default(),
             batch_size: (kind == ModelKind::Python && runtime.plan_file().is_none())
@@ -347,10 +357,13 @@ impl Explainer {
     /// Chooses among the `values` of one row. `classes` are those of the response, if there is one.
     fn target(&self, values: &[f64], classes: &[String]) -> Result<ExplainedOutput, InferError> {
         let output = self.signature.outputs[self.choice.output].name.clone();
-        let mut lists = [classes].into_iter().chain(self.classes.get().map(Vec::as_slice));
+        let mut lists = self.classes.get().map(Vec::as_slice).into_iter().chain([classes]);
         let classes = lists.find(|classes| classes.len() == values.len()).unwrap_or_default();
         match target::choose_column(values, classes, self.choice.column, self.class.as_deref()) {
-            Ok(element) => Ok(ExplainedOutput { output, element, class: classes.get(element).cloned() }),
+            Ok(element) => {
+                let class = classes.get(element).or(self.choice.class.as_ref()).cloned();
+                Ok(ExplainedOutput { output, element, class })
+            }
             Err(problem) => Err(InferError::InvalidArgument(format!("output '{output}' {problem}"))),
         }
     }

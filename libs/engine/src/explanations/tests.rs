@@ -44,7 +44,8 @@ fn open(name: &str, background: Vec<TableInput>, options: &FactorOptions) -> (Lo
     let path = model_file(name);
     let model = LocalModel::open(&runtime(), &path, Device::Cpu, 1).unwrap();
     let background = Background::new(model.signature(), background).unwrap();
-    let explainer = Explainer::open(&runtime(), &path, model.signature(), background, options).unwrap();
+    let explainer =
+        Explainer::open(&runtime(), &path, model.signature(), model.classes(), background, options).unwrap();
     (model, explainer)
 }
 

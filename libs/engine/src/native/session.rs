@@ -100,6 +100,14 @@ impl TreeSession {
         &self.model.output_kinds
     }
 
+    /// For each output, the JSON list of the classes that its columns stand for.
+    pub(crate) fn classes(&self) -> Vec<Option<Arc<str>>> {
+        match &self.model.scoring {
+            Scoring::Trees(trees) => trees.outputs.iter().map(|output| output.classes.clone()).collect(),
+            Scoring::Plan(plan) => plan.classes.clone(),
+        }
+    }
+
     pub(crate) fn input_rules(&self) -> &InputRules {
         &self.model.input_rules
     }

@@ -6,12 +6,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use starling_domain::Signature;
+use starling_domain::models::OutputClasses;
 use starling_domain::models::{DataType, TensorSpec};
 
 use super::sample::Sample;
 use super::{CallTerms, REMOTES_SINCE, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata};
 use crate::input_lengths::uneven_columns;
 use crate::onnx::output_kind::OutputKind;
+use crate::output_classes::{self, OwnOutput};
 use crate::output_map::{MappedOutput, OutputMap};
 use crate::run_error::RunError;
 use crate::run_stop::RunStop;
@@ -40,6 +42,7 @@ struct RemoteVersion {
     /// The service's own outputs, as far as the declared ones show them.
     expected: Vec<TensorSpec>,
     kinds: Vec<OutputKind>,
+    classes: Vec<OutputClasses>,
     /// It is only an example once the version is registered.
     sample: Option<Sample>,
     warnings: Vec<String>,
@@ -58,23 +61,36 @@ impl RemoteSession {
                 .to_owned()
                 .into());
         }
-        let (declared, sample, notice) = match runtime.registered() {
+        let (declared, sample, notice, map, own) = match runtime.registered() {
             Some(registered) => {
                 let sample =
                     Sample::read(path).ok().flatten().and_then(|it| it.for_inputs(&registered.inputs).ok());
-                (registered.clone(), sample, None)
+                // Of the service's own outputs, only those with declared classes are known.
+                let matrix = |name| TensorSpec {
+                    name,
+                    data_type: DataType::Fp64,
+                    shape: vec![-1, -1],
+                    optional: false,
+                };
+                let named = Vec::from_iter(
+                    output_classes::declared(path).unwrap_or_default().into_keys().map(matrix),
+                );
+                let (map, own) = resolved(map, &named, path)?;
+                (registered.clone(), sample, None, map, own)
             }
             None => {
                 let (own, sample) = described(&link, Sample::read(path)?)?;
                 let RemoteMetadata { inputs, mut outputs, notice } = own;
+                let (map, own) = resolved(map, &outputs, path)?;
                 if let Some(map) = &map {
                     outputs = map.specs(&outputs)?.1;
                 }
                 let batchable = inputs.iter().chain(&outputs).all(|spec| spec.shape.first() == Some(&-1));
-                (Signature { inputs, outputs, batchable, matrix: None }, sample, notice)
+                (Signature { inputs, outputs, batchable, matrix: None }, sample, notice, map, own)
             }
         };
         let has_map = map.is_some();
+        let classes = map.as_ref().map(|map| map.classes(&own)).unwrap_or(own);
         let unchanged = || declared.outputs.iter().map(|spec| MappedOutput::unchanged(&spec.name)).collect();
         let mut map: Vec<MappedOutput> = map.map_or_else(unchanged, |map| map.0);
         let mut expected = Vec::new();
@@ -86,9 +102,22 @@ impl RemoteSession {
         }
         let kinds = vec![OutputKind::Tensor; map.len()];
         let warnings = Vec::from_iter(notice);
-        let version =
-            Arc::new(RemoteVersion { link, declared, map, has_map, expected, kinds, sample, warnings });
+        let version = Arc::new(RemoteVersion {
+            link,
+            declared,
+            map,
+            has_map,
+            expected,
+            kinds,
+            classes,
+            sample,
+            warnings,
+        });
         Ok(Self { version, requests: Vec::new(), terms: CallTerms::default() })
+    }
+
+    pub(crate) fn classes(&self) -> &[OutputClasses] {
+        &self.version.classes
     }
 
     pub(crate) fn warnings(&self) -> &[String] {
@@ -170,6 +199,20 @@ impl RemoteSession {
             map.iter().zip(&declared.outputs).map(column).collect::<Result<_, String>>().map_err(wrong)?;
         Ok(RunOutput { columns, extras: Vec::new(), began, ended: Instant::now() })
     }
+}
+
+/// Resolves the map for a service with these outputs. Also returns their classes.
+fn resolved(
+    map: Option<OutputMap>,
+    outputs: &[TensorSpec],
+    path: &Path,
+) -> Result<(Option<OutputMap>, Vec<OutputClasses>), LoadError> {
+    let own =
+        outputs.iter().map(|spec| OwnOutput { spec, kind: OutputKind::Tensor, width: None, classes: None });
+    let mut own = output_classes::of_model(own, path);
+    output_classes::add_declared(&mut own, path)?;
+    let map = map.map(|map| map.resolve(|name| outputs.iter().any(|spec| spec.name == name), &own));
+    Ok((map.transpose()?, own))
 }
 
 /// The service's own inputs and outputs: those that its server declares, or else those of the sample and its answer.

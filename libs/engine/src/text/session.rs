@@ -128,6 +128,11 @@ impl TextSession {
         self.graph.runs_on_one_thread()
     }
 
+    /// For each output, the JSON list of the classes that its columns stand for.
+    pub(crate) fn classes(&self) -> Vec<Option<Arc<str>>> {
+        self.model.head.columns(&[]).into_iter().map(|column| column.classes).collect()
+    }
+
     pub(crate) fn declared(&self) -> &Signature {
         &self.model.declared
     }

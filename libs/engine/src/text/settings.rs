@@ -25,6 +25,9 @@ pub(super) struct TextSettings {
     /// See [`crate::output_map`].
     #[serde(rename = "output_map")]
     _output_map: Option<serde::de::IgnoredAny>,
+    /// See [`crate::output_classes`].
+    #[serde(rename = "classes")]
+    _classes: Option<serde::de::IgnoredAny>,
 }
 
 impl TextSettings {

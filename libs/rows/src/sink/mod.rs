@@ -6,6 +6,7 @@ mod csv_text;
 pub(crate) mod delta;
 mod encoder;
 mod file;
+mod float_widths;
 mod folder;
 mod overwrite_check;
 mod parquet_file;
@@ -23,6 +24,7 @@ use datafusion::arrow::datatypes::SchemaRef;
 
 use self::delta::DeltaSink;
 use self::file::FileSink;
+pub use self::float_widths::FloatWidths;
 use self::folder::FolderSink;
 pub use self::staged::{
     RunKey, StagedSink, commit, files_read, require_free, save_files_read, stage_bad_rows, stage_input,

@@ -21,7 +21,7 @@ pub use classification::ClassSample;
 pub use coverage::{Coverage, ScoreSums};
 pub use estimate::{Estimate, Measured};
 pub use metric::{Ideal, Metric, Task};
-pub use query::{LabelTable, Pick, QualityQuery, RankingQuery};
+pub use query::{LabelTable, Pick, QualityQuery, RankingQuery, ScoreClasses};
 pub use regression::NumberSample;
 pub use report::{
     CalibrationBin, ClassCoverage, ClassQuality, ComparedVersion, ConfusionMatrix, CurvePoint, Group,

@@ -29,6 +29,8 @@ pub struct QualityQuery {
     /// The output with the score or the predicted number, or one column of it, counted from 1:
     /// `probabilities[2]`. By default it is found by its name and type.
     pub score: Option<String>,
+    /// The class whose column of `score` counts, wherever a version has it.
+    pub score_class: Option<String>,
     /// Without `score`: the outputs in which the known versions have their scores.
     pub version_scores: BTreeSet<String>,
     /// The output with the predicted class. By default it is found by its name and type.
@@ -44,8 +46,8 @@ pub struct QualityQuery {
     /// The classes that the columns of the score stand for. By default they follow from the model's predicted
     /// classes, or are 0, 1, 2 and so on.
     pub classes: Vec<String>,
-    /// Like `classes`, for each version that is known to name its classes.
-    pub version_classes: BTreeMap<String, Vec<String>>,
+    /// Without `classes`: those that the outputs of each version are known to have.
+    pub version_classes: BTreeMap<String, Vec<ScoreClasses>>,
     /// The field whose value makes predictions dependent, such as a customer. By default it is the join key.
     pub unit: Option<String>,
     /// Also report each value of these fields, or each bin of those with many numbers.
@@ -58,6 +60,20 @@ pub struct QualityQuery {
     pub versions: Vec<String>,
     /// Set if the returned lists of a ranker are measured, and not its single rows.
     pub ranking: Option<RankingQuery>,
+}
+
+/// An output that is a matrix with named classes, or one element of such a matrix.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ScoreClasses {
+    pub output: String,
+    /// The number of columns of the matrix, and their classes. The list of a picked element may be empty.
+    pub width: usize,
+    pub classes: Vec<String>,
+    /// The class of the element.
+    pub picked: Option<String>,
+    /// The model itself predicts the positions of these classes.
+    pub is_declared: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,54 @@
 //! Decides which facts about the live version's file hold for a retrained one. Settings are always inherited, but
-//! names of columns, example rows and categories describe the old training data. Pure.
+//! names of columns, example rows, categories and classes describe the old training data. Pure.
 
+use serde_json::{Map, Value};
 use starling_domain::Signature;
 
-pub const COLUMNS: &str = "columns";
-pub const CATEGORIES: &str = "categories";
+use super::LiveOptions;
+use super::option_keys::{Inheritance, OptionKey, inheritance_of};
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the {name} of {live} belong to its training data, and their order may have changed; give those of the new model to `starling release` with --{name}, or pass --default-settings if its file has its own"
+)]
+pub struct NotStated {
+    name: &'static str,
+    live: String,
+}
+
+/// Whether some option depends on the file.
+pub fn has_facts(options: &LiveOptions) -> bool {
+    options.values().keys().any(|name| inheritance_of(name) != Inheritance::Setting)
+}
+
+/// The options that another file than that of the version `live` may get. `stated` has those of its flags and its own
+/// folder. Its inspection must still confirm the columns, by [`keep_names`], and the positions in the output map.
+pub fn inherit(
+    options: LiveOptions,
+    stated: &Map<String, Value>,
+    live: &str,
+) -> Result<Option<LiveOptions>, NotStated> {
+    let mut left_out = Vec::new();
+    for key in OptionKey::ALL.iter().copied().filter(|key| options.has(*key)) {
+        let is_stated = stated.contains_key(key.name());
+        let is_inherited = match key.inheritance() {
+            Inheritance::Setting => true,
+            Inheritance::Never => false,
+            Inheritance::StatedAgain if is_stated => false,
+            Inheritance::StatedAgain => return Err(NotStated { name: key.name(), live: live.to_owned() }),
+            // A map from flags is meant to replace that of the source.
+            Inheritance::IfItHolds if key == OptionKey::OutputMap => !options.yields_to(stated, key),
+            Inheritance::IfItHolds => !is_stated,
+        };
+        left_out.extend((!is_inherited).then(|| key.name()));
+    }
+    Ok(options.only(|name| !left_out.contains(&name)))
+}
+
+/// Names the keys of the live version's options that no release inherits, because they are unknown.
+pub fn unknown_keys(of_live: &Map<String, Value>) -> Vec<&str> {
+    of_live.keys().map(String::as_str).filter(|name| OptionKey::of(name).is_none()).collect()
+}
 
 /// The names that a model gives its features; empty if it takes a matrix without names.
 pub fn feature_names(signature: &Signature) -> Vec<String> {
@@ -29,16 +73,33 @@ pub fn keep_names(own: &[String], given: &[String], has_columns: bool) -> bool {
     }
 }
 
-/// `live` is the label of the version whose categories are not inherited.
-pub fn categories_are_needed(live: &str) -> String {
-    format!(
-        "the categories of {live} belong to its training data, and their codes may have changed; give those of the new model to `starling release` with --categories, or pass --default-settings if its file has its own"
-    )
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn facts_about_the_training_data_must_be_stated_again() {
+        let live = json!({ "engine": "python", "columns": ["a"], "classes": { "p": [1, 2] }, "output_map": { "y": "p[1]" } });
+        let inherited = |stated: Value| {
+            let options = inherit(LiveOptions::of_json(&live), stated.as_object().unwrap(), "v1")?;
+            Ok::<_, NotStated>(Vec::from_iter(options.unwrap().values().keys().cloned()).join(" "))
+        };
+        assert!(
+            inherited(json!({}))
+                .unwrap_err()
+                .to_string()
+                .starts_with("the classes of v1 belong to its training data")
+        );
+        let mut left = inherited(json!({ "classes": 1, "columns": 1 }))
+            .unwrap()
+            .split(' ')
+            .map(str::to_owned)
+            .collect::<Vec<_>>();
+        left.sort();
+        assert_eq!(left, ["engine", "output_map"]);
+    }
 
     #[test]
     fn facts_that_would_rename_a_feature_do_not_hold() {

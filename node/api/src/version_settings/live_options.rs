@@ -6,9 +6,11 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
-use starling_engine::bundle::{OPTIONS_FILE, STEPS_OPTION};
+use starling_engine::bundle::OPTIONS_FILE;
 use starling_engine::output_map::OUTPUT_MAP_OPTION;
 use starling_engine::remote::REMOTE_FILE;
+
+use super::option_keys::{Inheritance, OptionKey, inheritance_of};
 
 const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
@@ -21,8 +23,8 @@ pub struct LiveOptions {
 }
 
 impl LiveOptions {
-    /// Reads the options from the tar of a version; `None` if it has none. The steps are left out, because only the
-    /// user knows the order of new files. The options of a remote version are about its service. Blocking.
+    /// Reads the options from the tar of a version; `None` if it has none. Those that are never inherited are left
+    /// out. The options of a remote version are about its service. Blocking.
     pub fn read(bundle: &Path, is_from_source: bool) -> io::Result<Option<Self>> {
         let (mut archive, mut options) = (tar::Archive::new(File::open(bundle)?), None);
         for member in archive.entries_with_seek()? {
@@ -33,7 +35,8 @@ impl LiveOptions {
             }
             if path == Path::new(OPTIONS_FILE) {
                 let text = io::read_to_string(member.take(OPTIONS_BYTES_MAX))?;
-                options = Self { text, is_from_source }.without(STEPS_OPTION);
+                options =
+                    Self { text, is_from_source }.only(|name| inheritance_of(name) != Inheritance::Never);
             }
         }
         Ok(options)
@@ -43,13 +46,35 @@ impl LiveOptions {
         parse(&self.text).unwrap_or_default()
     }
 
+    pub fn has(&self, key: OptionKey) -> bool {
+        self.values().contains_key(key.name())
+    }
+
+    /// Whether the value that a model's own file has for this key would replace the inherited one.
+    pub fn yields_to(&self, own: &Map<String, Value>, key: OptionKey) -> bool {
+        self.is_from_source && own.contains_key(key.name())
+    }
+
     /// `None` if no option is left.
-    pub fn without(self, key: &str) -> Option<Self> {
+    pub fn only(self, is_kept: impl Fn(&str) -> bool) -> Option<Self> {
         let mut values = self.values();
-        if values.remove(key).is_none() {
+        if values.keys().all(|name| is_kept(name)) {
             return Some(self);
         }
+        values.retain(|name, _| is_kept(name));
         (!values.is_empty()).then(|| Self { text: Value::Object(values).to_string(), ..self })
+    }
+
+    pub fn without(self, key: OptionKey) -> Option<Self> {
+        self.only(|name| name != key.name())
+    }
+
+    pub fn with(self, key: OptionKey, value: Value) -> Self {
+        let mut values = self.values();
+        if values.insert(key.name().to_owned(), value.clone()) == Some(value) {
+            return self;
+        }
+        Self { text: Value::Object(values).to_string(), ..self }
     }
 
     /// Returns the options of a model whose own file has `own`.
@@ -93,6 +118,13 @@ fn merge(defaults: &Map<String, Value>, overrides: &Map<String, Value>) -> Map<S
         merged.insert(key.clone(), value);
     }
     merged
+}
+
+#[cfg(test)]
+impl LiveOptions {
+    pub(super) fn of_json(values: &Value) -> Self {
+        Self { text: values.to_string(), is_from_source: false }
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,9 @@ pub mod facts;
 mod limits;
 mod live_options;
 pub mod model_files;
+pub mod option_keys;
 mod options;
+pub mod picked_classes;
 #[cfg(test)]
 mod tests;
 

@@ -8,11 +8,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use starling_control::manifest::values::{Size, Word, Words};
-use starling_engine::bundle::STEPS_OPTION;
-use starling_engine::gpu::gpu_options::GPU_OPTIONS_KEY;
 use starling_engine::gpu::tensorrt::ShapeRange;
-use starling_engine::output_map::OUTPUT_MAP_OPTION;
 
+use super::option_keys::OptionKey;
 use super::{size, word};
 
 /// Name of the prompt for requests that name none.
@@ -50,8 +48,8 @@ pub struct ModelOptions {
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = column)]
     #[serde(skip)]
     pub(super) columns: Option<Vec<String>>,
-    /// An output of the version, and the model's own from which it comes, such as score='probabilities[2]' or
-    /// fraud=label:BOOL. Repeat it for each output that the version is to have
+    /// An output of the version, and the model's own from which it comes, such as score='probabilities[fraud]',
+    /// score='probabilities[2]' or fraud=label:BOOL. Repeat it for each output that the version is to have
     #[arg(long = "map-output", value_name = "NAME=OUTPUT[:TYPE]", value_parser = mapped_output)]
     #[serde(skip)]
     pub(super) outputs: Vec<(String, OutputSource)>,
@@ -63,6 +61,14 @@ pub struct ModelOptions {
     /// For an XGBoost or LightGBM model whose file lacks them: the categories of features, in the order of their codes
     #[arg(skip)]
     categories: Option<BTreeMap<String, Vec<Category>>>,
+    /// For a model that only numbers its classes, or names none: the class of each column of an output, such as
+    /// probabilities=fraud,ok. May be repeated
+    #[arg(long = "classes", value_name = "OUTPUT=CLASSES", value_parser = classes)]
+    #[serde(skip)]
+    class_flags: Vec<(String, Vec<Category>)>,
+    /// For a model that only numbers its classes, or names none: the class of each column of its outputs
+    #[arg(skip)]
+    classes: Option<BTreeMap<String, Vec<Category>>>,
     /// The GPUs of each node that the model may use, by their numbers, such as 0,1; default: all
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',')]
     gpus: Option<Vec<u32>>,
@@ -101,7 +107,7 @@ enum Category {
 pub(super) enum OutputSource {
     Unconverted(String),
     Converted {
-        /// An output of the model, or one element of it, counted from 1.
+        /// An output of the model, or one element of it: its class, or its position from 1.
         from: String,
         /// Such as FP64, INT64, BOOL or BYTES.
         #[serde(rename = "type")]
@@ -142,8 +148,9 @@ fn shapes(text: &str) -> Result<(String, String), String> {
 fn mapped_output(text: &str) -> Result<(String, OutputSource), String> {
     let (name, source) =
         text.split_once('=').ok_or("must be NAME=OUTPUT, such as score='probabilities[2]'")?;
-    // TensorFlow's outputs are called like `dense:0`.
-    let source = match source.rsplit_once(':').filter(|(_, last)| last.starts_with(char::is_uppercase)) {
+    // TensorFlow's outputs are called like `dense:0`, and a class may have a colon too.
+    let is_type = |last: &str| last.starts_with(char::is_uppercase) && !last.ends_with(']');
+    let source = match source.rsplit_once(':').filter(|(_, last)| is_type(last)) {
         Some((from, data_type)) => {
             OutputSource::Converted { from: from.to_owned(), data_type: data_type.to_owned() }
         }
@@ -159,12 +166,18 @@ fn column(text: &str) -> Result<String, String> {
     }
 }
 
+fn categories(text: &str) -> Result<(String, Vec<Category>), &'static str> {
+    named_list(text, "must be NAME=VALUES, such as plan=free,paid")
+}
+
+fn classes(text: &str) -> Result<(String, Vec<Category>), &'static str> {
+    named_list(text, "must be OUTPUT=CLASSES, such as probabilities=fraud,ok")
+}
+
 /// Values are integers if all are written as such. A JSON list can have commas in its values, or digits as strings.
-fn categories(text: &str) -> Result<(String, Vec<Category>), String> {
-    let (name, list) = text
-        .split_once('=')
-        .filter(|(name, list)| !name.is_empty() && !list.is_empty())
-        .ok_or("must be NAME=VALUES, such as plan=free,paid")?;
+fn named_list(text: &str, form: &'static str) -> Result<(String, Vec<Category>), &'static str> {
+    let (name, list) =
+        text.split_once('=').filter(|(name, list)| !name.is_empty() && !list.is_empty()).ok_or(form)?;
     let values: Vec<Category> = if list.starts_with('[') {
         serde_json::from_str(list).map_err(|_| "is not a JSON list of strings or whole numbers")?
     } else {
@@ -191,6 +204,10 @@ impl ModelOptions {
         self.steps.is_some()
     }
 
+    pub fn maps_outputs(&self) -> bool {
+        !self.outputs.is_empty()
+    }
+
     pub fn has_text_options(&self) -> bool {
         let has_prompts = !self.prompt.is_empty() || self.prompts.as_ref().is_some_and(|all| !all.is_empty());
         has_prompts || self.task.is_some() || self.pooling.is_some() || self.max_tokens.is_some()
@@ -202,15 +219,15 @@ impl ModelOptions {
             self.outputs.iter().map(|(name, source)| (name.clone(), serde_json::json!(source))),
         );
         let values = [
-            (OUTPUT_MAP_OPTION, (!outputs.is_empty()).then_some(Value::Object(outputs))),
-            ("task", self.task.map(|word| Value::from(word.0.0))),
-            ("pooling", self.pooling.map(|word| Value::from(word.0.0))),
-            ("engine", self.engine.map(|word| Value::from(word.0.0))),
-            ("columns", self.columns.clone().map(Value::from)),
-            (STEPS_OPTION, self.steps.clone().map(Value::from)),
-            ("max_tokens", self.max_tokens.map(Value::from)),
+            (OptionKey::OutputMap, (!outputs.is_empty()).then_some(Value::Object(outputs))),
+            (OptionKey::Task, self.task.map(|word| Value::from(word.0.0))),
+            (OptionKey::Pooling, self.pooling.map(|word| Value::from(word.0.0))),
+            (OptionKey::Engine, self.engine.map(|word| Value::from(word.0.0))),
+            (OptionKey::Columns, self.columns.clone().map(Value::from)),
+            (OptionKey::Steps, self.steps.clone().map(Value::from)),
+            (OptionKey::MaxTokens, self.max_tokens.map(Value::from)),
         ];
-        file.extend(values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
+        file.extend(values.into_iter().filter_map(|(key, value)| Some((key.name().to_owned(), value?))));
         let shapes = self.shape_flags.iter().cloned().chain(self.shapes.clone().into_iter().flatten());
         let shapes: Map<_, _> = shapes.map(|(input, range)| (input, Value::from(range))).collect();
         let of_gpus = [
@@ -220,30 +237,37 @@ impl ModelOptions {
             ("fp16", self.fp16.then_some(Value::Bool(true))),
         ];
         for (key, value) in of_gpus.into_iter().filter_map(|(key, value)| Some((key, value?))) {
-            object_at(&mut file, GPU_OPTIONS_KEY)[key] = value;
+            object_at(&mut file, OptionKey::GpuOptions)[key] = value;
         }
         let from_flags = self.prompt.iter().map(|(name, prompt)| (name, prompt));
         for (name, prompt) in from_flags.chain(self.prompts.iter().flatten()) {
-            object_at(&mut file, "prompts")[name] = Value::from(prompt.as_str());
+            object_at(&mut file, OptionKey::Prompts)[name] = Value::from(prompt.as_str());
             if name == DEFAULT_PROMPT {
-                file.insert("default_prompt_name".to_owned(), Value::from(DEFAULT_PROMPT));
+                file.insert(OptionKey::DefaultPromptName.name().to_owned(), Value::from(DEFAULT_PROMPT));
             }
         }
-        let from_flags = self.category_flags.iter().map(|(name, values)| (name, values));
-        for (name, values) in from_flags.chain(self.categories.iter().flatten()) {
-            let value = |category: &Category| match category {
-                Category::Text(text) => Value::from(text.as_str()),
-                Category::Integer(number) => Value::from(*number),
-            };
-            object_at(&mut file, "categories")[name] = Value::Array(values.iter().map(value).collect());
+        let value = |category: &Category| match category {
+            Category::Text(text) => Value::from(text.as_str()),
+            Category::Integer(number) => Value::from(*number),
+        };
+        let lists = [
+            (OptionKey::Categories, &self.category_flags, &self.categories),
+            (OptionKey::Classes, &self.class_flags, &self.classes),
+        ];
+        for (key, flags, of_manifest) in lists {
+            for (name, values) in
+                flags.iter().map(|(name, values)| (name, values)).chain(of_manifest.iter().flatten())
+            {
+                object_at(&mut file, key)[name] = Value::Array(values.iter().map(value).collect());
+            }
         }
         file
     }
 }
 
 /// Anything but an object under this key is replaced by an empty one.
-fn object_at<'a>(file: &'a mut Map<String, Value>, key: &str) -> &'a mut Value {
-    let value = file.entry(key).or_insert(Value::Null);
+fn object_at(file: &mut Map<String, Value>, key: OptionKey) -> &mut Value {
+    let value = file.entry(key.name()).or_insert(Value::Null);
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }
@@ -272,6 +296,13 @@ mod tests {
             })
         );
         assert!(prompt("=a").is_err() && prompt("query: ").is_err());
+    }
+
+    #[test]
+    fn a_colon_in_a_class_begins_no_type() {
+        let source = |text| serde_json::json!(mapped_output(text).unwrap().1);
+        assert_eq!(source("y=p[a:B]"), json!("p[a:B]"));
+        assert_eq!(source("y=p[class=a:B]:FP32"), json!({ "from": "p[class=a:B]", "type": "FP32" }));
     }
 
     #[test]

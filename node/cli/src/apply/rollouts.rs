@@ -29,7 +29,7 @@ pub async fn dry_run(server: &str, manifests: &[RolloutManifest], again: bool) -
             name: name.clone(),
             spec: Some(spec(manifest)),
             again,
-            signature: String::new(),
+            ..DryRunRolloutRequest::default()
         };
         let answer = client.dry_run_rollout(request).await?.into_inner();
         if answer.changes_nothing {
@@ -152,7 +152,8 @@ async fn begins(
     again: bool,
 ) -> Result<bool, CliError> {
     let name = manifest.name.to_string();
-    let request = DryRunRolloutRequest { name, spec: Some(spec(manifest)), again, signature: String::new() };
+    let request =
+        DryRunRolloutRequest { name, spec: Some(spec(manifest)), again, ..DryRunRolloutRequest::default() };
     Ok(!client.dry_run_rollout(request).await?.into_inner().changes_nothing)
 }
 

@@ -1,7 +1,8 @@
 //! Limits for the quality of answers, such as `--min auc=0.8`.
 
-use starling_domain::models::TensorSpec;
-use starling_engine::explanations::{OutputChoice, find_output, is_label, score_rank};
+use starling_domain::models::{OutputClasses, TensorSpec};
+use starling_engine::output_classes::of_output;
+use starling_engine::score::{Purpose, Score, ScoreError, choose_score, is_label};
 use starling_rows::quality::{MeasuredOutputs, Measurement, QualityMetric, ScoreCollector};
 
 use super::report::Check;
@@ -72,30 +73,44 @@ impl Limit {
 /// Chooses the outputs to measure. `score` is the value of `--score`, which then decides alone.
 pub(super) fn measured_outputs(
     outputs: &[TensorSpec],
+    classes: &[OutputClasses],
     score: Option<&str>,
-) -> Result<MeasuredOutputs, String> {
-    if let Some(score) = score {
-        let OutputChoice { output, column } =
-            find_output(outputs, score).map_err(|why| format!("--score: {why}"))?;
+) -> Result<MeasuredOutputs, ScoreError> {
+    let chosen = choose_score(outputs, classes, score, Purpose::Classification { positive: None });
+    if score.is_some() {
+        let Score { output, column, .. } = chosen?;
         return Ok(MeasuredOutputs {
             class: None,
             score: Some((output, column)),
             number: Some((output, column)),
         });
     }
+    let score = match chosen {
+        // Of outputs that are equally likely, the first counts.
+        Err(ScoreError::Unclear(names)) => {
+            outputs.iter().position(|output| Some(&output.name) == names.first())
+        }
+        other => Some(other?.output),
+    };
     let has_one_value = |output: &TensorSpec| matches!(output.shape[..], [] | [_] | [_, 1]);
     let first =
         |is_it: fn(&TensorSpec) -> bool| outputs.iter().position(|one| has_one_value(one) && is_it(one));
-    let is_score =
-        |one: &TensorSpec| one.data_type.is_float() && one.shape.len() <= 2 && !is_label(&one.name);
-    let scores = outputs.iter().enumerate().filter(|(_, one)| is_score(one));
-    let score = scores.min_by_key(|(_, one)| score_rank(&one.name, !has_one_value(one)));
     Ok(MeasuredOutputs {
         class: first(|output| is_label(&output.name))
             .or_else(|| first(|output| !output.data_type.is_float())),
-        score: score.map(|(output, _)| (output, None)),
+        score: score.filter(|output| outputs[*output].shape.len() <= 2).map(|output| (output, None)),
         number: outputs.iter().position(|output| output.data_type.is_float()).map(|output| (output, None)),
     })
+}
+
+/// The classes of the columns of an output. For a picked element, they are the rest and its own.
+pub(super) fn score_classes(classes: &[OutputClasses], output: &TensorSpec) -> Vec<String> {
+    let Some(known) = of_output(classes, &output.name) else { return Vec::new() };
+    match known.picked_class() {
+        Some(class) => vec![format!("not {class}"), class.to_owned()],
+        None if known.pick.is_none() && output.shape.len() == 2 => known.classes.clone(),
+        None => Vec::new(),
+    }
 }
 
 #[cfg(test)]

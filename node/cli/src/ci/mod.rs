@@ -189,8 +189,10 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
             return Ok(());
         }
     };
-    let measured = limits::measured_outputs(&candidate.signature().outputs, args.score.as_deref());
-    let measured = measured.map_err(CliError::Local)?;
+    let (outputs, classes) = (&candidate.signature().outputs, candidate.model().classes());
+    let measured = limits::measured_outputs(outputs, classes, args.score.as_deref());
+    let measured = measured.map_err(|why| CliError::Local(format!("--score: {why}")))?;
+    let score_classes = measured.score.map(|(output, _)| limits::score_classes(classes, &outputs[output]));
     let finite = Arc::new(FiniteOutputs::default());
     let inspected = finite.watch(Arc::clone(&candidate).for_replay());
     let (server, name) = args.against.as_deref().map_or((server, ""), |against| place(server, against));
@@ -235,6 +237,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     }
     if let Some(Rows { file, options }) = &labelled {
         let (model, mut quality) = ScoreCollector::of(inspected.clone(), measured);
+        quality.set_score_classes(&score_classes.unwrap_or_default());
         let refused = score_file(model, file, options, &mut quality).await;
         let refused = refused.map_err(about_labels)?;
         let wanted = args.min.iter().chain(&args.max);

@@ -8,6 +8,7 @@ use starling_api::example_request::{Example, SnippetTarget, Snippets, offered_fi
 use starling_api::{rollback, route_text, version_settings};
 use starling_control::inference_log::Capture;
 use starling_control::resources::Kind;
+use starling_engine::output_classes;
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{
     GetResourceRequest, ListErrorsRequest, ListRequest, Model, Node, Origin, RequestError, SeriesResponse,
@@ -272,6 +273,11 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
         let run = if run.is_empty() { String::new() } else { format!(", run {run}") };
         facts.push(format!("from       {source}{run}"));
     }
+    facts.extend(
+        output_classes::from_wire(&version.classes)
+            .iter()
+            .map(|one| format!("classes    {}", output_classes::describe(one))),
+    );
     facts.extend(version.packages.iter().map(|packages| format!("packages   {packages}")));
     if !version.locked_packages.is_empty() {
         facts.push(format!("locked     {}", version.locked_packages.join(", ")));

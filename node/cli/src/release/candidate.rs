@@ -5,11 +5,14 @@ use std::path::{Path, PathBuf};
 
 use starling_api::client::connection::admin;
 use starling_api::model_sources;
-use starling_api::version_settings::facts::{CATEGORIES, COLUMNS, categories_are_needed, keep_names};
+use starling_api::version_settings::facts::{self, keep_names};
 use starling_api::version_settings::model_files::ModelFiles;
+use starling_api::version_settings::option_keys::{Inheritance, OptionKey, inheritance_of};
+use starling_api::version_settings::picked_classes;
 use starling_api::version_settings::{self, LiveOptions};
 use starling_control::sources::identity::is_unmodified;
 use starling_engine::bundle::{ModelKind, is_bundle};
+use starling_engine::output_classes;
 use starling_proto::admin::{InspectVersionResponse, Version, VersionSettings};
 use tempfile::TempDir;
 use tonic::{Code, Status};
@@ -40,13 +43,13 @@ struct Heritage {
 }
 
 impl Heritage {
-    fn has(&self, option: &str) -> bool {
-        self.options.as_ref().is_some_and(|options| options.values().contains_key(option))
+    fn has(&self, key: OptionKey) -> bool {
+        self.options.as_ref().is_some_and(|options| options.has(key))
     }
 
     /// The node cannot tell inherited facts from flags.
     fn named_in(&self, error: CliError) -> CliError {
-        let (what, flag) = match (self.has(COLUMNS), &self.sample) {
+        let (what, flag) = match (self.has(OptionKey::Columns), &self.sample) {
             (true, _) => ("columns", "--columns"),
             (false, Some(_)) => ("example rows", "--sample"),
             (false, None) => return error,
@@ -63,8 +66,12 @@ impl Heritage {
         }
     }
 
-    fn without(self, option: &str) -> Self {
-        Self { options: self.options.and_then(|options| options.without(option)), ..self }
+    fn without(self, key: OptionKey) -> Self {
+        Self { options: self.options.and_then(|options| options.without(key)), ..self }
+    }
+
+    fn without_names(self) -> Self {
+        Self { sample: None, ..self.without(OptionKey::Columns) }
     }
 }
 
@@ -95,6 +102,15 @@ impl Candidate {
             (live_files, lacks_sample) = (Some(files), offered.sample != heritage.sample);
         }
         let artifact = maker.artifact(&heritage)?;
+        let mut unknown =
+            live_files.iter().flat_map(|files| facts::unknown_keys(&files.options)).collect::<Vec<_>>();
+        if !unknown.is_empty() && !args.default_settings {
+            let own = maker.files_of(&artifact)?.options;
+            unknown.retain(|name| !own.contains_key(*name));
+            unknown.iter().for_each(|name| {
+                output::remark(&format!("warning: the unknown option {name} is not inherited"))
+            });
+        }
         let inspected = maker.inspect(&artifact).await.map_err(|error| heritage.named_in(error))?;
         let inspected = match inspected {
             Some(inspected) => inspected,
@@ -161,34 +177,75 @@ impl Maker<'_> {
         live: &Version,
         live_files: &ModelFiles,
     ) -> Result<Heritage, CliError> {
-        if offered.sample.is_none() && !offered.has(COLUMNS) && !offered.has(CATEGORIES) {
+        if offered.sample.is_none() && !offered.options.as_ref().is_some_and(facts::has_facts) {
             return Ok(offered);
         }
-        let mut heritage = offered.clone().without(CATEGORIES);
-        let bare = Heritage { sample: None, ..heritage.clone().without(COLUMNS) };
-        let artifact = self.artifact(&bare)?;
-        let files = self.files_of(&artifact)?;
+        let is_setting = |name: &str| inheritance_of(name) == Inheritance::Setting;
+        let settings =
+            Heritage { sample: None, options: offered.options.clone().and_then(|it| it.only(is_setting)) };
+        let files = self.files_of(&self.artifact(&settings)?)?;
         if files.has_model_of(live_files) {
             return Ok(offered);
         }
-        if offered.has(CATEGORIES) && !files.options.contains_key(CATEGORIES) {
-            return Err(Status::failed_precondition(categories_are_needed(&live.label)).into());
+        let options =
+            offered.options.map(|options| facts::inherit(options, &files.options, &live.label)).transpose();
+        let options = options.map_err(|error| Status::failed_precondition(error.to_string()))?.flatten();
+        let mut heritage = Heritage { options, ..offered };
+        if self.args.version.all_options().maps_outputs() {
+            heritage = heritage.without(OptionKey::OutputMap);
         }
-        if files.options.contains_key(COLUMNS) {
-            heritage = heritage.without(COLUMNS);
+        if let Some(options) = heritage.options.clone().filter(picked_classes::has_positions) {
+            heritage.options = Some(self.with_moved_positions(options, &heritage, &live.label).await?);
         }
-        if heritage.sample.is_none() && !heritage.has(COLUMNS) {
+        if heritage.sample.is_none() && !heritage.has(OptionKey::Columns) {
             return Ok(heritage);
         }
+        let bare = heritage.clone().without_names();
+        let artifact = self.artifact(&bare)?;
         let own = self.names(&artifact, "").await?.feature_names;
         let holds = own.is_empty()
             || keep_names(
                 &own,
                 &self.names(&self.artifact(&heritage)?, "").await?.feature_names,
-                heritage.has(COLUMNS),
+                heritage.has(OptionKey::Columns),
             )
             || own == self.names(&artifact, &live.label).await?.compared_feature_names;
         Ok(if holds { heritage } else { bare })
+    }
+
+    async fn with_moved_positions(
+        &self,
+        options: LiveOptions,
+        heritage: &Heritage,
+        live: &str,
+    ) -> Result<LiveOptions, CliError> {
+        let inspect = async |heritage: &Heritage| {
+            let (artifact, mut client) = (self.artifact(heritage)?, admin(self.server).await?);
+            model::send(&self.args.model, live, self.settings, &artifact, |parts| {
+                client.inspect_classes(parts)
+            })
+            .await
+        };
+        let inspected = match inspect(heritage).await {
+            Err(CliError::Refused(status)) if status.code() == Code::Unimplemented => {
+                output::remark(
+                    "warning: the node runs an older release, so the positions in the outputs are inherited unchecked",
+                );
+                return Ok(options);
+            }
+            // The example rows or the columns may not fit the new file.
+            Err(CliError::Refused(status)) if status.code() == Code::InvalidArgument => {
+                inspect(&heritage.clone().without_names()).await
+            }
+            other => other,
+        };
+        let inspected = inspected.map_err(|error| self.copy.name_source(error))?;
+        let [old, new] =
+            [&inspected.of_live_version, &inspected.own].map(|all| output_classes::from_wire(all));
+        let followed = picked_classes::follow(options, live, &old, &new);
+        let followed = followed.map_err(|lost| Status::failed_precondition(lost.to_string()))?;
+        followed.remarks.iter().for_each(|remark| output::remark(remark));
+        Ok(followed.options)
     }
 
     /// A model that cannot be read in this form has no names.
@@ -230,7 +287,7 @@ impl Maker<'_> {
     fn artifact(&self, heritage: &Heritage) -> Result<LocalArtifact, CliError> {
         let (version, copy, flags) = (&self.args.version, self.copy, self.args.version.all_options());
         let declared = match Declared::by(&flags) {
-            Declared::Nothing if heritage.has("task") => Declared::Text,
+            Declared::Nothing if heritage.has(OptionKey::Task) => Declared::Text,
             declared => declared,
         };
         let sample = version.sample.as_deref().or(heritage.sample.as_deref());

@@ -340,8 +340,13 @@ async fn check(
     candidate: &Candidate,
 ) -> Result<String, CliError> {
     let signature = candidate.inspected.signature.clone();
-    let request =
-        DryRunRolloutRequest { name: name.to_owned(), spec: Some(plan.to_wire()), again: true, signature };
+    let request = DryRunRolloutRequest {
+        name: name.to_owned(),
+        spec: Some(plan.to_wire()),
+        again: true,
+        signature,
+        classes: candidate.inspected.classes.clone(),
+    };
     let checked = rollouts(server).await?.dry_run_rollout(request).await.map_err(|status| {
         if !candidate.lacks_sample || status.code() != Code::InvalidArgument {
             return status;

@@ -58,7 +58,7 @@ async fn start_known(server: &str, name: String, dry_run: bool) -> Result<(), Cl
     let spec = client.get_rollout(request).await?.into_inner().spec;
     if dry_run {
         let request =
-            DryRunRolloutRequest { name: name.clone(), spec, again: true, signature: String::new() };
+            DryRunRolloutRequest { name: name.clone(), spec, again: true, ..DryRunRolloutRequest::default() };
         let answer = client.dry_run_rollout(request).await?.into_inner();
         return output::print_line(&dry_run_lines(&name, &answer).join("\n"));
     }

@@ -8,6 +8,7 @@ use starling_control::lookups::LookedUpColumns;
 use starling_rows::RowsError;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, score};
+use starling_rows::sink::FloatWidths;
 use starling_rows::sink::{self, Sink, SinkTarget};
 use starling_rows::source::{CsvForm, RecordBatch, Selection, Source};
 use starling_worker::scoring::local_scorer::LocalScorer;
@@ -101,7 +102,7 @@ pub(super) async fn run_to_the_end(
     );
     let begun = Instant::now();
     let fed = scorer.mapping.describe(scorer.model.inputs());
-    let mut answers = Answers { target, sink: None, progress, rows: 0 };
+    let mut answers = Answers { target, kept: scorer.mapping.kept.len(), sink: None, progress, rows: 0 };
     let outcome = score(source, scorer, threads(), &mut answers).await;
     let Answers { sink, progress, rows, .. } = answers;
     progress.finish();
@@ -125,7 +126,7 @@ pub(super) async fn run_to_the_end(
             "none of {count} rows could be scored, and nothing was written. The first: {first}"
         )));
     }
-    if let Some(sink) = sink {
+    if let Some((sink, _)) = sink {
         sink.finish().await?;
     }
     summary::print(rows, begun.elapsed(), &fed, &quarantine)?;
@@ -195,19 +196,25 @@ fn beside(answers: &Path) -> PathBuf {
 /// Opens the output with the first answers, because they determine its columns.
 struct Answers {
     target: SinkTarget,
-    sink: Option<Sink>,
+    /// Number of columns that come from the input.
+    kept: usize,
+    sink: Option<(Sink, FloatWidths)>,
     progress: RunProgress,
     rows: u64,
 }
 
 impl RowReceiver for Answers {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
-        let sink = match &mut self.sink {
-            Some(sink) => sink,
-            none => none.insert(Sink::open(&self.target, rows.schema()).await?),
+        let (sink, widths) = match &mut self.sink {
+            Some(open) => open,
+            none => {
+                let widths = FloatWidths::of(&self.target, rows.schema(), self.kept).await?;
+                widths.notice().inspect(|notice| output::remark(notice));
+                none.insert((Sink::open(&self.target, widths.schema()).await?, widths))
+            }
         };
         self.rows += rows.num_rows() as u64;
-        sink.write(rows).await?;
+        sink.write(widths.apply(rows)?).await?;
         self.progress.scored(self.rows);
         Ok(())
     }

@@ -78,6 +78,7 @@ const METHODS: &[(&str, Role, &[&str])] = &[
         &[
             "PushVersion",
             "InspectVersion",
+            "InspectClasses",
             "PullVersion",
             "DeleteModel",
             "DeleteVersion",
@@ -131,8 +132,14 @@ const METHODS: &[(&str, Role, &[&str])] = &[
 ];
 
 /// Methods whose clients may send any number of messages.
-const TAKE_STREAMS: [&str; 5] =
-    ["InspectVersion", "ModelStreamInfer", "PushVersion", "RecordStream", "ServerReflectionInfo"];
+const TAKE_STREAMS: [&str; 6] = [
+    "InspectClasses",
+    "InspectVersion",
+    "ModelStreamInfer",
+    "PushVersion",
+    "RecordStream",
+    "ServerReflectionInfo",
+];
 
 /// The gRPC method for predictions.
 const GRPC_INFER: &str = "ModelInfer";

@@ -209,7 +209,14 @@ impl LocalScorer {
     ) -> Result<Explainer, ScoringError> {
         let signature = self.model.signature();
         let background = Background::of_request(signature, self.model.input_rules(), background)?;
-        Ok(Explainer::open(self.model.runtime(), &self.path, signature, background, options)?)
+        Ok(Explainer::open(
+            self.model.runtime(),
+            &self.path,
+            signature,
+            self.model.classes(),
+            background,
+            options,
+        )?)
     }
 
     /// Names at most `top` factors of each row.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use starling_domain::Epoch;
 use starling_engine::VersionKey;
+use starling_engine::output_classes;
 use starling_timing::Backoff;
 use tokio::time::Instant;
 
@@ -192,7 +193,8 @@ impl Entry {
                     report
                         .batching_notices
                         .extend(version.batching_notice().map(|text| (id, text.to_owned())));
-                    report.named_classes.extend(version.named_classes().map(|classes| (id, classes.clone())));
+                    let classes = output_classes::to_keep(version.classes());
+                    report.classes.extend((!classes.is_empty()).then(|| (id, Arc::from(classes))));
                     report.packages.extend(version.packages().map(|text| (id, text.to_owned())));
                     report.remotes.extend(version.remote_service().map(|name| (id, name.to_owned())));
                     report.engines.extend(version.engine_note().map(|text| (id, text.to_owned())));

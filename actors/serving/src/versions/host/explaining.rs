@@ -44,7 +44,7 @@ impl LoadedVersion {
             let plan = &version.plan;
             let signature = version.effective.listed();
             let background = Background::of_request(&signature, &plan.input_rules, background)?;
-            Explainer::open(&plan.runtime, &plan.file, &signature, background, &options)
+            Explainer::open(&plan.runtime, &plan.file, &signature, &plan.classes, background, &options)
         };
         in_background(open).await.unwrap_or_else(|panic| Err(ExplainerError::Model(panic.to_string())))
     }

@@ -24,6 +24,7 @@ mod lists;
 mod near_misses;
 mod outputs;
 mod overlap;
+mod own_classes;
 mod reading;
 mod replay;
 mod unit;
@@ -104,7 +105,9 @@ impl QualityMeasurement<'_> {
         };
 
         let is_number = |field: &LogField| log.types_of(field).iter().any(|data_type| data_type.is_numeric());
-        let classes = query.classes.iter().chain(query.version_classes.values().flatten());
+        let of_versions =
+            query.version_classes.values().flatten().flat_map(|it| it.classes.iter().chain(&it.picked));
+        let classes = query.classes.iter().chain(of_versions);
         let rules = JoinRules {
             are_logged_as_numbers: key.iter().map(is_number).collect(),
             is_per_request: ["decision", "request_id"].iter().any(|id| key == [LogField::column(id)]),

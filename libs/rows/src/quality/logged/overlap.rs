@@ -7,6 +7,7 @@ use datafusion::arrow::array::{Array, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::DataType;
 use parking_lot::Mutex;
+use starling_statistics::quality::QualityQuery;
 use starling_tensors::ranks::best_first;
 
 use super::codes::{Codes, Dictionary};
@@ -16,6 +17,7 @@ use super::{ModelLoader, Pair, QualityMeasurement, integers};
 use crate::RowsError;
 use crate::inference_log::replay::ChosenRow;
 use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
+use crate::quality::plain;
 
 /// Only so many of the newest candidates are scored again.
 const CANDIDATES_MAX: usize = 20_000;
@@ -61,6 +63,7 @@ async fn overlaps(
     let column =
         ChosenOutputs::among(&measurement.log.fields_of("outputs"), measurement.query, measurement.names)?
             .column;
+    let column = column.or_else(|| column_of_class(measurement.query, &pair.versions[1]));
     let score_of =
         |scores: &[f64]| if let [only] = scores { Some(*only) } else { scores.get(column?).copied() };
     add_shadow(measurement, pair, &mut requests, score_of).await?;
@@ -79,6 +82,14 @@ async fn overlaps(
         Some(shared as f64 / k.min(candidates.len()) as f64)
     };
     Ok(requests.values().filter_map(share).collect())
+}
+
+/// The column in which a version has the class that the query names.
+fn column_of_class(query: &QualityQuery, version: &str) -> Option<usize> {
+    let class = plain(query.score_class.as_ref()?);
+    let matrix =
+        query.version_classes.get(version)?.iter().find(|it| Some(&it.output) == query.score.as_ref())?;
+    matrix.classes.iter().position(|known| plain(known) == class)
 }
 
 /// The candidates of the newest requests that this version has ranked, in the order of their rows.

@@ -11,6 +11,7 @@ use super::codes::{Dictionary, NONE, VALUES_MAX};
 use super::join::{FIRST_COLUMN, LabelledRow};
 use super::labels::Value;
 use super::outputs::Predictions;
+use super::own_classes::OwnClasses;
 use crate::quality::plain;
 use crate::quality::score_range::{ScoreRange, largest};
 use crate::quality::single_score::contradiction;
@@ -134,9 +135,18 @@ impl<'a> QueryReader<'a> {
             return Err(format!("score: there are {width} values in each row, and no column {}", column + 1));
         }
         let has_classes = predictions.classes.iter().any(|class| *class != NONE);
+        let own = OwnClasses::of(
+            query,
+            version,
+            predictions,
+            &self.classes,
+            self.labels.as_deref().unwrap_or_default(),
+        );
         let is_classifier = has_classes
             || (self.names.is_probability)(name)
             || query.positive.is_some()
+            || query.score_class.is_some()
+            || own.as_ref().is_some_and(|own| own.picked.is_some())
             || query.threshold.is_some()
             || !query.classes.is_empty()
             || (width > 1 && self.column.is_none())
@@ -159,7 +169,13 @@ impl<'a> QueryReader<'a> {
             ));
         };
         // An unknown score must not decide the positive class either.
-        if query.score.is_none() && width == 1 && has_classes && predictions.score_contradicts_classes() {
+        let is_picked = own.as_ref().is_some_and(|own| own.picked.is_some());
+        if query.score.is_none()
+            && width == 1
+            && !is_picked
+            && has_classes
+            && predictions.score_contradicts_classes()
+        {
             let (mut reading, reason) =
                 (self.reading(version, &predictions.without_scores())?, contradiction(name, "`score`"));
             if let Some(classifier) = &mut reading.classifier {
@@ -168,21 +184,52 @@ impl<'a> QueryReader<'a> {
             }
             return Ok(reading);
         }
-        let mut model =
-            ModelClasses::of(predictions, &self.classes, self.listed_classes(version, predictions))?;
+        let mut model = match &own {
+            Some(own) => own.model(),
+            None => ModelClasses::of(
+                predictions,
+                &self.classes,
+                query.classes.iter().map(|class| plain(class)).collect(),
+            )?,
+        };
         let labels = respelled(labels, &model.known);
-        let column = self.column.filter(|_| width > 1);
+        let is_one_of_many = own.as_ref().is_some_and(OwnClasses::is_one_of_many);
+        let has_many = is_one_of_many
+            || model.columns.len() > 2
+            || model.known.len() > 2
+            || (width == 0 && sorted(&labels).len() > 2 && !are_indexes(&model.known, 2));
+        if has_many && !is_picked {
+            model.complete(&labels);
+        }
+        let spelled = |class: &String| respelled(&[plain(class)], &model.known).remove(0);
+        let mut column = self.column.filter(|_| width > 1);
+        if let Some(class) = &query.score_class {
+            let missing = || format!("score: no column of '{name}' is known to be that of '{class}'");
+            column = Some(model.column_of(&spelled(class)).filter(|_| width > 1).ok_or_else(missing)?);
+        }
         let mut range = ScoreRange::new(name.clone());
         for (scores, _) in predictions.finite() {
             range.add(column.map_or(scores, |column| &scores[column..=column]));
         }
-        let has_many = model.columns.len() > 2
-            || model.known.len() > 2
-            || (width == 0 && sorted(&labels).len() > 2 && !are_indexes(&model.known, 2));
-        if has_many {
-            model.complete(&labels);
+        if is_one_of_many {
+            let is_other = |class: &String| model.has(class) && model.column_of(class).is_none();
+            if let Some(positive) = query.positive.as_ref().map(spelled).filter(is_other) {
+                return Err(format!("positive: '{name}' is the score of another class than '{positive}'"));
+            }
+            column = Some(1);
         }
-        let version = Version { predictions, has_classes, has_many, model, labels, range, column };
+        let predicted = own.as_ref().map_or(&self.classes, |own| &own.predicted);
+        let version = Version {
+            predictions,
+            predicted,
+            has_classes,
+            has_many,
+            is_picked,
+            model,
+            labels,
+            range,
+            column,
+        };
         let mut reading = match has_many && column.is_none() && query.positive.is_none() {
             true => self.multiclass(&version)?,
             false => self.binary(&version)?,
@@ -194,22 +241,6 @@ impl<'a> QueryReader<'a> {
                 .push(format!("The score {reason}, so log loss, Brier score and calibration are unknown."));
         }
         Ok(reading)
-    }
-
-    /// The classes of the settings, or else the version's own names. These do not count if it predicts other classes,
-    /// as a model does that renames them in its last step.
-    fn listed_classes(&self, version: &str, predictions: &Predictions) -> Vec<String> {
-        let in_plain =
-            |classes: &[String]| -> Vec<String> { classes.iter().map(|class| plain(class)).collect() };
-        if !self.query.classes.is_empty() {
-            return in_plain(&self.query.classes);
-        }
-        let own =
-            self.query.version_classes.get(version).map(|classes| in_plain(classes)).unwrap_or_default();
-        let is_foreign: Vec<bool> = self.classes.iter().map(|class| !own.contains(class)).collect();
-        let predicts_others =
-            predictions.classes.iter().any(|class| is_foreign.get(usize::from(*class)) == Some(&true));
-        if own.len() == predictions.width && !predicts_others { own } else { Vec::new() }
     }
 
     fn multiclass(&self, version: &Version<'_>) -> Result<VersionReader, String> {
@@ -238,7 +269,7 @@ impl<'a> QueryReader<'a> {
         let of = |names: &[String]| names.iter().map(|name| index_in(&classes, name)).collect();
         let classifier = Classifier {
             of_label: of(labels),
-            of_output: of(&self.classes),
+            of_output: of(version.predicted),
             of_column: of(&columns.unwrap_or_default()),
             predicted: Ok(if version.has_classes { Predicted::ClassOutput } else { Predicted::Largest }),
             no_scores,
@@ -320,7 +351,7 @@ impl<'a> QueryReader<'a> {
             ));
         }
         let width = predictions.width;
-        let has_scores = width > 0 && (width > 2 || !has_many);
+        let has_scores = width > 0 && (width > 2 || !has_many || version.is_picked);
         let score = column.filter(|_| has_scores).map(|column| match width {
             2 if version.column.is_none() && !range.are_probabilities() => Score::Difference(column),
             1 if column == 0 => Score::Complement(f64::from(range.are_probabilities())),
@@ -343,7 +374,7 @@ impl<'a> QueryReader<'a> {
         };
         let classifier = Classifier {
             of_label: labels.iter().map(of_label).collect(),
-            of_output: self.classes.iter().map(|class| u16::from(*class == own)).collect(),
+            of_output: version.predicted.iter().map(|class| u16::from(*class == own)).collect(),
             of_column: (0..width.max(2)).map(|index| u16::from(Some(index) == column)).collect(),
             predicted,
             no_scores: score.is_none().then(|| version.unnamed_scores()),
@@ -439,6 +470,10 @@ impl<'a> QueryReader<'a> {
 /// The facts about one classifier from which its reading follows.
 struct Version<'a> {
     predictions: &'a Predictions,
+    /// The name of each predicted class, by its number.
+    predicted: &'a [String],
+    /// Its score is one element of a matrix, whose class is known.
+    is_picked: bool,
     /// It has an output with the predicted class.
     has_classes: bool,
     /// It has more than two classes.

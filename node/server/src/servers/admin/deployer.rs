@@ -12,9 +12,9 @@ use futures::future::{BoxFuture, FutureExt};
 use sha2::{Digest, Sha256};
 use starling_api::model_sources;
 use starling_api::rollout_wire::spec_to_wire;
-use starling_api::version_settings::facts::{
-    CATEGORIES, COLUMNS, categories_are_needed, feature_names, keep_names,
-};
+use starling_api::version_settings::facts::{self, feature_names, keep_names};
+use starling_api::version_settings::option_keys::OptionKey;
+use starling_api::version_settings::picked_classes;
 use starling_api::version_settings::{LiveOptions, from_stored};
 use starling_control::automations::{Deploy, NewVersion, PushOutcome, StepError};
 use starling_control::manifest::rollout::VersionChoice;
@@ -23,7 +23,7 @@ use starling_control::tokens::Role;
 use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::models::FINGERPRINTS_SINCE;
 use starling_domain::rollouts::RolloutSpec;
-use starling_domain::{Ordinal, Phase, Principal, RolloutName, Version};
+use starling_domain::{Model, Ordinal, Phase, Principal, RolloutName, Version};
 use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
 use starling_proto::admin::push_version_request::{Header, Part};
 use starling_proto::admin::rollouts_server::Rollouts;
@@ -78,22 +78,24 @@ impl Deploy for Deployer {
             let timeout = node.settings.admin_timeout.max(node.settings.load_timeout);
             let running = node.running().map_err(|starting| step_error(starting.into()))?;
             let state = running.consensus.applied().state;
-            let live =
-                state.models.get(version.model.as_str()).and_then(|model| state.favoured_version(model));
+            let model = state.models.get(version.model.as_str());
+            let live = model.and_then(|model| state.favoured_version(model));
             let code = if version.code { Ok(()) } else { Err(CodeForbidden::OfAutomation) };
             let caller = AdminService::new(node.clone()).caller(&request_by(by, ())).map_err(step_error)?;
             let (caller, mut options) = (Caller { timeout, code, ..caller }, None);
-            if let Some(live) = &live
+            if let Some((model, live)) = model.zip(live.as_ref())
                 && let Some(all) = options_of(live, &running.artifacts, timeout).await?
             {
-                options = Box::pin(confirmed(&node, &caller, live, all, &version)).await?;
+                options = Box::pin(confirmed(&node, &caller, model, live, all, &version)).await?;
             }
             let (files, scratch) = (version.files.to_owned(), version.scratch.to_owned());
             let package = tokio::task::spawn_blocking(move || pack(&files, &scratch, options.as_ref())).await;
             let package = package.map_err(StepError::permanent)??;
 
-            let (state, settings) =
-                (running.consensus.applied().state, live.map(|live| live.settings).unwrap_or_default());
+            let (state, settings) = (
+                running.consensus.applied().state,
+                live.as_ref().map(|live| live.settings).unwrap_or_default(),
+            );
             // The push replaces or retries a version that could not be loaded.
             let versions: Vec<&Arc<Version>> = match state.models.get(version.model.as_str()) {
                 Some(model) => {
@@ -208,12 +210,12 @@ async fn options_of(
 async fn confirmed(
     node: &Node,
     caller: &Caller,
+    model: &Model,
     live: &Version,
     options: LiveOptions,
     version: &NewVersion<'_>,
 ) -> Result<Option<LiveOptions>, StepError> {
-    let values = options.values();
-    if !values.contains_key(CATEGORIES) && !values.contains_key(COLUMNS) {
+    if !facts::has_facts(&options) {
         return Ok(Some(options));
     }
     let scratch = tempfile::tempdir_in(version.scratch).map_err(StepError::permanent)?;
@@ -229,10 +231,21 @@ async fn confirmed(
     if inspect::files_of(node, caller, live).await.map_err(step_error)?.has_model_of(&files) {
         return Ok(Some(options));
     }
-    if values.contains_key(CATEGORIES) && !files.options.contains_key(CATEGORIES) {
-        return Err(StepError::permanent(categories_are_needed(live.label.as_str())));
+    let label = live.label.as_str();
+    let Some(mut options) = facts::inherit(options, &files.options, label).map_err(StepError::permanent)?
+    else {
+        return Ok(None);
+    };
+    if picked_classes::has_positions(&options) {
+        let old = inspect::picks_of(node, caller, model, live).await.map_err(step_error)?;
+        let settings = options.clone().without(OptionKey::Columns);
+        let new = inspect::own_classes(node, caller, bare.clone(), live.settings, settings)
+            .await
+            .map_err(step_error)?;
+        let followed = picked_classes::follow(options, label, &old, &new).map_err(StepError::permanent)?;
+        followed.remarks.iter().for_each(|remark| tracing::warn!(model = %model.name, "{remark}"));
+        options = followed.options;
     }
-    let options = options.without(CATEGORIES);
     let has_its_columns = async {
         let own = inspect::own_names(node, caller, bare, live.settings).await?;
         if keep_names(&own, &feature_names(&live.signature), true) {
@@ -241,10 +254,8 @@ async fn confirmed(
         let file = inspect::local_file(node, caller, live).await?;
         Ok::<_, Status>(inspect::own_names(node, caller, file, live.settings).await? == own)
     };
-    match !values.contains_key(COLUMNS) || has_its_columns.await.map_err(step_error)? {
-        true => Ok(options),
-        false => Ok(options.and_then(|options| options.without(COLUMNS))),
-    }
+    let holds = !options.has(OptionKey::Columns) || has_its_columns.await.map_err(step_error)?;
+    Ok(if holds { Some(options) } else { options.without(OptionKey::Columns) })
 }
 
 /// Unpacks the fetched files if need be, adds the options, and hashes the result. Blocking.

@@ -50,8 +50,8 @@ pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
 /// The model whose versions the event names.
 pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str> {
     use ModelEvent::{
-        IdleTimeSet, MemorySet, ModelDeleted, OriginSet, PackagesSet, PlacementSet, SizeSet, VersionDeleted,
-        VersionFailed, VersionReady, VersionRegistered, VersionRetired, VersionRetried,
+        ClassesSet, IdleTimeSet, MemorySet, ModelDeleted, OriginSet, PackagesSet, PlacementSet, SizeSet,
+        VersionDeleted, VersionFailed, VersionReady, VersionRegistered, VersionRetired, VersionRetried,
     };
     let model = match event {
         Event::Model(
@@ -65,6 +65,7 @@ pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str
             | PlacementSet { model, .. }
             | IdleTimeSet { model, .. }
             | OriginSet { model, .. }
+            | ClassesSet { model, .. }
             | MemorySet { model, .. }
             | PackagesSet { model, .. }
             | SizeSet { model, .. },
@@ -173,6 +174,9 @@ fn of_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> String {
         ModelEvent::OriginSet { model, ordinal, origin } => {
             let run = origin.run.as_ref().map(|run| format!(", run {run}")).unwrap_or_default();
             format!("{model}: {} came from {}{run}", label(*ordinal), origin.address())
+        }
+        ModelEvent::ClassesSet { model, ordinal, .. } => {
+            format!("{model}: the classes of {} are stored", label(*ordinal))
         }
         ModelEvent::PackagesSet { model, ordinal, packages } => {
             format!("{model}: {} has a list of its packages ({})", label(*ordinal), packages.lines().count())

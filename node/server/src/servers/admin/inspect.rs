@@ -8,12 +8,16 @@ use std::{fs, io};
 use futures::Stream;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
-use starling_api::version_settings::facts::{COLUMNS, feature_names};
+use starling_api::version_settings::LiveOptions;
+use starling_api::version_settings::facts::feature_names;
 use starling_api::version_settings::model_files::{ModelFiles, is_sample};
-use starling_domain::models::{TrafficLoss, VersionSettings};
-use starling_domain::{ArtifactDigest, Version, VersionRef};
+use starling_api::version_settings::option_keys::OptionKey;
+use starling_domain::models::{OutputClasses, TrafficLoss, VersionSettings};
+use starling_domain::{ArtifactDigest, Model, Version, VersionRef};
+use starling_engine::Inspection;
 use starling_engine::bundle::{GOLDEN_FOLDER, OPTIONS_FILE};
-use starling_proto::admin::{InspectVersionResponse, PushVersionRequest};
+use starling_engine::output_classes;
+use starling_proto::admin::{InspectClassesResponse, InspectVersionResponse, PushVersionRequest};
 use tonic::{Code, Status};
 
 use super::{Caller, lists, push};
@@ -31,7 +35,7 @@ pub(super) async fn inspect(
 ) -> Result<InspectVersionResponse, Status> {
     let (announced, mut upload) = push::take_in(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
-    let signature = push::inspect(
+    let Inspection { signature, classes, .. } = push::inspect(
         &node,
         &caller,
         Some(announced.model.as_str()),
@@ -39,13 +43,13 @@ pub(super) async fn inspect(
         announced.settings,
         |_| Ok(()),
     )
-    .await?
-    .signature;
+    .await?;
     let files = read_files(file).await?;
     let state = lists::state(node.running()?, false, caller.timeout).await?.state;
     let mut response = InspectVersionResponse {
         signature: serde_json::to_string(&signature).map_err(|error| Status::internal(error.to_string()))?,
         feature_names: feature_names(&signature),
+        classes: output_classes::to_wire(&output_classes::to_keep(&classes)),
         next_label: state.models.next_label(&announced.model).to_string(),
         ..InspectVersionResponse::default()
     };
@@ -77,6 +81,55 @@ pub(super) async fn inspect(
     Ok(response)
 }
 
+pub(super) async fn inspect_classes(
+    node: Arc<Node>,
+    caller: Caller,
+    parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
+) -> Result<InspectClassesResponse, Status> {
+    let (announced, mut upload) = push::take_in(&node, &caller, parts).await?;
+    let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
+    let own = own_classes(&node, &caller, file, announced.settings, None).await?;
+    let state = lists::state(node.running()?, false, caller.timeout).await?.state;
+    let mut response =
+        InspectClassesResponse { own: output_classes::to_wire(&own), of_live_version: Vec::new() };
+    if let Some((model, label)) = state.models.get(announced.model.as_str()).zip(announced.label)
+        && let Some(live) = model.version(&VersionRef::Label(label))
+    {
+        response.of_live_version = output_classes::to_wire(&picks_of(&node, &caller, model, live).await?);
+    }
+    Ok(response)
+}
+
+/// The classes of a model's own outputs, if it gets these options besides its own.
+pub(super) async fn own_classes(
+    node: &Node,
+    caller: &Caller,
+    file: PathBuf,
+    settings: VersionSettings,
+    options: Option<LiveOptions>,
+) -> Result<Vec<OutputClasses>, Status> {
+    let prepare = move |folder: &Path| {
+        options.map(|options| options.write_to(folder)).transpose()?;
+        remove_option(folder, OptionKey::OutputMap)
+    };
+    Ok(push::inspect(node, caller, None, file, settings, prepare).await?.classes)
+}
+
+/// The classes of a version that picks elements. Its file is read only if no node knows them.
+pub(super) async fn picks_of(
+    node: &Node,
+    caller: &Caller,
+    model: &Model,
+    version: &Version,
+) -> Result<Vec<OutputClasses>, Status> {
+    let known = node.running()?.inference.classes(model, version);
+    if known.iter().any(|it| it.pick.is_some()) {
+        return Ok(known.to_vec());
+    }
+    let file = local_file(node, caller, version).await?;
+    Ok(push::inspect(node, caller, None, file, version.settings, |_| Ok(())).await?.classes)
+}
+
 /// The names of the features in a model's own file. A model that cannot be read without its example rows has none.
 pub(super) async fn own_names(
     node: &Node,
@@ -91,22 +144,29 @@ pub(super) async fn own_names(
     }
 }
 
-/// Golden samples go too, because they have the given names.
 fn remove_facts(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
-        let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
-        if name == OPTIONS_FILE {
-            let mut options: Map<String, Value> =
-                serde_json::from_str(fs::read_to_string(&path)?.trim_start_matches('\u{feff}'))?;
-            options.remove(COLUMNS);
-            fs::write(path, Value::Object(options).to_string())?;
-        } else if name == GOLDEN_FOLDER {
-            fs::remove_dir_all(path)?;
-        } else if name.to_str().is_some_and(is_sample) {
-            fs::remove_file(path)?;
+        let entry = entry?;
+        if entry.file_name().to_str().is_some_and(is_sample) {
+            fs::remove_file(entry.path())?;
         }
     }
-    Ok(())
+    remove_option(folder, OptionKey::Columns)
+}
+
+/// Golden samples go too, because they have the names that the option gives.
+fn remove_option(folder: &Path, key: OptionKey) -> io::Result<()> {
+    let (golden, path) = (folder.join(GOLDEN_FOLDER), folder.join(OPTIONS_FILE));
+    if golden.exists() {
+        fs::remove_dir_all(golden)?;
+    }
+    if !path.exists() {
+        return Ok(());
+    }
+    let mut options: Map<String, Value> =
+        serde_json::from_str(fs::read_to_string(&path)?.trim_start_matches('\u{feff}'))?;
+    options.remove(key.name());
+    fs::write(path, Value::Object(options).to_string())
 }
 
 pub(super) async fn local_file(node: &Node, caller: &Caller, version: &Version) -> Result<PathBuf, Status> {

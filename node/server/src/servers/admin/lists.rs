@@ -9,11 +9,12 @@ use starling_api::{route_out, version_settings};
 use starling_domain::models::TensorSpec;
 use starling_domain::routes::declared::DECLARED_ROUTES_SINCE;
 use starling_domain::{Member, Model, Ordinal, Phase, Rejection, Route, State, Version};
+use starling_engine::output_classes;
 use starling_engine::text::is_prompt_name;
 use starling_proto::admin::{
     DeclaredRoute, Gpu, ListModelsResponse, ListNodesResponse, ListRequest, ListRoutesResponse,
     ListVersionsResponse, Model as ModelWire, Node as NodeWire, NodeLoad, Origin as OriginWire,
-    OutputClasses, Route as RouteWire, Tensor, Version as VersionWire, VersionAbsence, WeightedVersion,
+    Route as RouteWire, Tensor, Version as VersionWire, VersionAbsence, WeightedVersion,
 };
 use starling_proto::peer::{NodeReport, node_report};
 use starling_raft::consensus::{AppliedState, RaftStatus};
@@ -276,6 +277,7 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         Phase::Failed(reason) => ("failed", reason.clone()),
         Phase::Retired => ("retired", "another version has taken its place".to_owned()),
     };
+    let classes = running.inference.classes(model, version);
     VersionWire {
         model: model.name.to_string(),
         ordinal: version.ordinal.get(),
@@ -303,10 +305,8 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         loaded_on: loaded_on.into_iter().map(|node_id| node_id.get()).collect(),
         missing_on: Vec::new(),
         idle: running.inference.is_idle(model.name.as_str(), version.ordinal.get()),
-        named_classes: running
-            .inference
-            .named_classes(model.name.as_str(), version.ordinal.get())
-            .map(|named| OutputClasses { output: named.output, classes: named.classes }),
+        named_classes: output_classes::to_named_matrix(&classes),
+        classes: output_classes::to_wire(&classes),
         engine: running.inference.engine(model.name.as_str(), version.ordinal.get()).unwrap_or_default(),
         packages: running.inference.packages(model.name.as_str(), version.ordinal.get()),
         locked_packages: version.packages.iter().flat_map(|list| list.lines()).map(str::to_owned).collect(),

@@ -4,6 +4,7 @@
 mod automations;
 mod backup;
 mod cluster;
+mod consumers;
 mod decisions;
 mod deployer;
 mod drift;
@@ -157,6 +158,7 @@ grpc_calls! {
         with caller:
         fn push_version(Streaming<PushVersionRequest>) -> PushVersionResponse;
         fn inspect_version(Streaming<PushVersionRequest>) -> InspectVersionResponse;
+        fn inspect_classes(Streaming<PushVersionRequest>) -> InspectClassesResponse;
         fn pull_version(PullVersionRequest) -> ResponseStream<PullVersionResponse>;
         fn delete_model(DeleteModelRequest) -> WriteResponse;
         fn delete_version(DeleteVersionRequest) -> WriteResponse;
@@ -214,6 +216,15 @@ impl AdminService {
     ) -> Result<InspectVersionResponse> {
         caller.timeout = caller.timeout.max(self.node.settings.load_timeout);
         self.on_control(caller.timeout, inspect::inspect(self.node.clone(), caller, request)).await
+    }
+
+    async fn inspect_classes(
+        &self,
+        mut caller: Caller,
+        request: Streaming<PushVersionRequest>,
+    ) -> Result<InspectClassesResponse> {
+        caller.timeout = caller.timeout.max(self.node.settings.load_timeout);
+        self.on_control(caller.timeout, inspect::inspect_classes(self.node.clone(), caller, request)).await
     }
 
     async fn pull_version(

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use futures::{Stream, TryStreamExt};
 use starling_api::version_settings;
 use starling_control::ranking::Ranking;
+use starling_domain::models::{CLASSES_SINCE, OutputClasses};
 use starling_domain::models::{
     FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, PACKAGES_SINCE, TENSORS_MAX, VersionSettings,
     WIDE_MODELS_SINCE,
@@ -21,6 +22,7 @@ use starling_domain::{
     Signature, State, VersionLabel, VersionRef,
 };
 use starling_engine::bundle::{self, ModelKind};
+use starling_engine::output_classes;
 use starling_engine::{EngineContext, Inspection};
 use starling_proto::admin::push_version_request::{Header, Part};
 use starling_proto::admin::{PushVersionRequest, PushVersionResponse};
@@ -79,16 +81,22 @@ pub(super) async fn push(
     let (announced, mut upload) = take_in(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
     let settings = announced.settings;
-    let Inspection { signature, notice, process_bytes, native_bytes, packages } =
+    let Inspection { signature, notice, process_bytes, native_bytes, packages, classes } =
         inspect(&node, &caller, Some(announced.model.as_str()), file, settings, |_| Ok(())).await?;
-    if let Some(ranking) = Ranking::of_model(&running.consensus.applied().state, announced.model.as_str()) {
-        let unranked = |why| {
+    let state = running.consensus.applied().state;
+    // Below that level, the nodes rank without knowing the classes.
+    let classes = if state.cluster.feature_level >= CLASSES_SINCE {
+        output_classes::to_keep(&classes)
+    } else {
+        Vec::new()
+    };
+    let ranking = Ranking::of_model(&state, announced.model.as_str());
+    let by_label =
+        ranking.map_or(Ok(None), |ranking| ranking.check_version(&signature, &classes)).map_err(|why| {
             Status::invalid_argument(format!(
                 "the model has `rank`, and this version cannot be ranked: {why}"
             ))
-        };
-        ranking.check_version(&signature).map_err(unranked)?;
-    }
+        })?;
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
         let label = announced.label.as_ref().map(ToString::to_string);
@@ -109,9 +117,10 @@ pub(super) async fn push(
         None => None,
     };
     let unmeasured = keep_size(running, &caller, &pushed, process_bytes, native_bytes).await;
+    keep_classes(running, &caller, &pushed, classes).await;
     let notice = Some(notice).filter(|notice| !notice.is_empty());
     let shortage = lack_of_memory(running, &pushed.model, |ordinal| ordinal.get() == pushed.ordinal);
-    let notices = [replaced, notice, forgotten, unmeasured, shortage];
+    let notices = [replaced, notice, by_label, forgotten, unmeasured, shortage];
     Ok(PushVersionResponse { notice: notices.into_iter().flatten().collect::<Vec<_>>().join("; "), ..pushed })
 }
 
@@ -131,6 +140,24 @@ async fn keep_origin(
     let proposed = running.consensus.propose(principal, request_id, Command::Model(command), caller.timeout);
     let refused = proposed.await.err()?;
     Some(format!("where it came from is not kept: {refused}"))
+}
+
+/// If this fails, the leader stores the classes that the nodes report.
+async fn keep_classes(
+    running: &RunningNode,
+    caller: &Caller,
+    pushed: &PushVersionResponse,
+    classes: Vec<OutputClasses>,
+) {
+    let Some(model) = pushed.model.parse().ok().filter(|_| !classes.is_empty()) else { return };
+    let command =
+        Command::Model(ModelCommand::SetClasses { model, ordinal: Ordinal::new(pushed.ordinal), classes });
+    let request_id = RequestId::new(Uuid::now_v7());
+    if let Err(error) =
+        running.consensus.propose(&caller.principal, request_id, command, caller.timeout).await
+    {
+        tracing::debug!(%error, "the classes of a version are not stored at its push");
+    }
 }
 
 /// Records the measured memory of a version for placement. Returns a notice if that fails.
@@ -267,7 +294,7 @@ pub(super) async fn inspect(
     model: Option<&str>,
     file: PathBuf,
     settings: VersionSettings,
-    prepare: fn(&Path) -> io::Result<()>,
+    prepare: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
 ) -> Result<Inspection, Status> {
     let running = node.running()?;
     let artifacts = running.artifacts.clone();
@@ -316,7 +343,7 @@ fn inspect_unpacked(
     file: &Path,
     settings: &VersionSettings,
     check: impl Fn(&ModelKind) -> Result<(), Status>,
-    prepare: fn(&Path) -> io::Result<()>,
+    prepare: impl FnOnce(&Path) -> io::Result<()>,
 ) -> Result<Inspection, Status> {
     let refused =
         |reason: &dyn Display| Status::invalid_argument(format!("not a model that can be served: {reason}"));

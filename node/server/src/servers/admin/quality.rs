@@ -11,7 +11,7 @@ use starling_control::alerts::AlertCondition;
 use starling_control::inference_log::node_log::InferenceLogError;
 use starling_control::inference_log::quality::{ComparisonRequest, VersionToCompare};
 use starling_control::quality::Quality;
-use starling_control::quality::meaning::{Meaning, Output};
+use starling_control::quality::measure::KnownVersion;
 use starling_control::quality::measure::{Measurement, QualityError};
 use starling_control::quality::monitor::{QualityMonitor, for_alerts};
 use starling_control::quality::response::Confidence;
@@ -228,14 +228,15 @@ async fn measure_with(
     let places = node.settings.job_places.clone();
     let databases = node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect();
     let inference = &node.running()?.inference;
-    let meaning = |version: &Version| {
-        let named = inference.named_classes(model.name.as_str(), version.ordinal.get());
-        (version.label.to_string(), Meaning::of(quality, &Output::all_of(&version.signature), named.as_ref()))
+    let known = |version: &Version| KnownVersion {
+        label: version.label.to_string(),
+        outputs: version.signature.outputs.clone(),
+        classes: inference.classes(model, version),
     };
-    let meanings = model.versions.values().map(|version| meaning(version)).collect();
+    let versions = model.versions.values().map(|version| known(version)).collect();
     let ordinals = model.versions.values().map(|version| (version.label.to_string(), version.ordinal.get()));
     let ranking = quality.ranking(state, model.name.as_str()).map(|ranking| (ranking, ordinals.collect()));
-    let measurement = Measurement { request, confidence, places, databases, comparison, meanings, ranking };
+    let measurement = Measurement { request, confidence, places, databases, comparison, versions, ranking };
     quality.measure(&node.running()?.record, measurement).await.map_err(status)
 }
 

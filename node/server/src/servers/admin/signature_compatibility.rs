@@ -18,6 +18,7 @@ use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, Route
 use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
+use super::consumers;
 use super::new_inputs::CallerChanges;
 use super::recent_fields::{self, WINDOW_TEXT};
 use crate::servers::node::RunningNode;
@@ -54,7 +55,10 @@ pub(super) async fn check(
                 }
             }
             let change = live.map(|live| notice(live, &to)).unwrap_or_default();
-            Ok(joined(change, embedding_mix::warning(to)))
+            // This refuses nothing, so that no rollback is blocked.
+            let of_consumers =
+                live.and_then(|live| consumers::find(running, &state, known, live, &to).into_notice());
+            Ok(joined(joined(change, of_consumers), embedding_mix::warning(to)))
         }
         RouteCommand::Configure { model, shadows: Some(shadows), .. } => {
             let known = state.models.get(model.as_str()).zip(state.routes.get(model.as_str()));
@@ -286,6 +290,7 @@ mod tests {
             origin: None,
             process_bytes: 0,
             shared_bytes: None,
+            classes: None,
             standing: None,
             packages: None,
         }

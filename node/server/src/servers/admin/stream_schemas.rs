@@ -98,7 +98,10 @@ pub(super) async fn check(node: &Node, command: &Command, timeout: Duration) -> 
 }
 
 /// The stable version, followed by those that would begin to get messages. `None` if there are none.
-fn versions_to_check<'a>(state: &'a State, command: &Command) -> Option<(&'a Model, Vec<&'a Version>)> {
+pub(super) fn versions_to_check<'a>(
+    state: &'a State,
+    command: &Command,
+) -> Option<(&'a Model, Vec<&'a Version>)> {
     let (model, stable, named, known) = match command {
         Command::Rollout(RolloutCommand::Start { name, spec, again }) => {
             let model = state.models.get(spec.model.as_str())?;

@@ -87,8 +87,8 @@ pub(super) async fn submit(node: &Node, caller: &Caller, write: AdminWrite) -> R
 /// Returns the only model that a command changes; empty if it concerns no single model.
 fn model_of<'a>(command: &'a Command, state: &'a State) -> Result<&'a str, Status> {
     use ModelCommand::{
-        DeleteModel, DeleteVersion, MarkFailed, MarkReady, Recall, RegisterVersion, SetMemory, SetOrigin,
-        SetPlacement, SetSize,
+        DeleteModel, DeleteVersion, MarkFailed, MarkReady, Recall, RegisterVersion, SetClasses, SetMemory,
+        SetOrigin, SetPlacement, SetSize,
     };
     Ok(match command {
         Command::Model(
@@ -100,6 +100,7 @@ fn model_of<'a>(command: &'a Command, state: &'a State) -> Result<&'a str, Statu
             | DeleteModel { model }
             | SetPlacement { model, .. }
             | SetOrigin { model, .. }
+            | SetClasses { model, .. }
             | SetMemory { model, .. }
             | SetSize { model, .. },
         )

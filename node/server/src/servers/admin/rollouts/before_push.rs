@@ -2,19 +2,20 @@
 
 use starling_api::signature_diff::differences;
 use starling_control::inference_log::drift_reference::DriftReference;
-use starling_domain::models::VersionSettings;
+use starling_domain::models::{CLASSES_SINCE, OutputClasses, VersionSettings};
 use starling_domain::rollouts::{NUMBER_TYPES_SINCE, difference_at};
 use starling_domain::{
     Command, Model, ModelCommand, ModelName, Phase, RolloutCommand, Signature, State, Version, VersionLabel,
     VersionRef,
 };
+use starling_engine::output_classes;
 use starling_proto::admin::DryRunRolloutRequest;
 use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
 use super::super::new_inputs::{self, CallerChanges};
-use super::super::signature_compatibility::{joined, with_rollout_warning};
-use super::{Caller, commands, invalid, lists};
+use super::super::signature_compatibility::joined;
+use super::{Caller, commands, invalid, lists, with_findings};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 
@@ -30,7 +31,13 @@ pub(super) async fn check(
     let label: VersionLabel =
         starling_api::rollout_text::candidate_of(&sent).unwrap_or_default().parse().map_err(invalid)?;
     let signature = serde_json::from_str(&request.signature).map_err(invalid)?;
-    make_ready(&mut state, &sent.model.parse().map_err(invalid)?, &label, signature)?;
+    make_ready(
+        &mut state,
+        &sent.model.parse().map_err(invalid)?,
+        &label,
+        signature,
+        output_classes::from_wire(&request.classes),
+    )?;
     let mut drift = None;
     if let Some(model) = state.models.get(&sent.model)
         && let Some(live) = model.version(&sent.from.parse().map_err(invalid)?)
@@ -51,7 +58,7 @@ pub(super) async fn check(
     checked.map_err(|status| {
         Status::new(status.code(), status.message().replace("spec.newInputs", "--new-inputs"))
     })?;
-    let notice = with_rollout_warning(String::new(), &state, &start);
+    let notice = with_findings(String::new(), running, &state, &start)?;
     state.after(&start).map_err(|rejection| propose_status(&rejection.into()))?;
     Ok(joined(notice, drift))
 }
@@ -62,6 +69,7 @@ fn make_ready(
     model: &ModelName,
     label: &VersionLabel,
     signature: Signature,
+    classes: Vec<OutputClasses>,
 ) -> Result<(), Status> {
     let version = VersionRef::Label(label.clone());
     let find = |state: &State| state.models.get(model.as_str())?.version(&version).cloned();
@@ -96,8 +104,11 @@ fn make_ready(
             },
         )?;
     }
-    let ordinal = find(state).map(|known| known.ordinal);
-    ordinal.map_or(Ok(()), |ordinal| apply(state, ModelCommand::MarkReady { model: model.clone(), ordinal }))
+    let Some(ordinal) = find(state).map(|known| known.ordinal) else { return Ok(()) };
+    if state.cluster.feature_level >= CLASSES_SINCE {
+        apply(state, ModelCommand::SetClasses { model: model.clone(), ordinal, classes })?;
+    }
+    apply(state, ModelCommand::MarkReady { model: model.clone(), ordinal })
 }
 
 /// The start makes these checks too, but its advice is for manifests.

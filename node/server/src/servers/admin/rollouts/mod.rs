@@ -16,18 +16,20 @@ use std::sync::Arc;
 
 use starling_domain::rollouts::commands::Steering;
 use starling_domain::rollouts::{RolloutCommand, STEERING_SINCE};
-use starling_domain::{Command, LogIndex, Rejection};
+use starling_domain::{Command, LogIndex, Rejection, State};
 use starling_proto::admin::rollouts_server::Rollouts;
 use starling_proto::admin::*;
 use tonic::{Result, Status};
 
 use self::log_times::Window;
-use super::signature_compatibility::with_rollout_warning;
+use super::consumers;
+use super::signature_compatibility::{joined, with_rollout_warning};
 use super::writes::{self, AdminWrite};
 use super::{AdminService, Caller, ResponseStream, invalid, lists, stream_schemas};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
+use crate::servers::node::RunningNode;
 
 pub use from_leader::PeerRolloutService;
 
@@ -204,7 +206,7 @@ impl AdminService {
             let readable = running.consensus.require_feature_level(&command, caller.timeout / 2).await;
             readable.map_err(|error| propose_status(&error))?;
             let notice = stream_schemas::check(&node, &command, caller.timeout).await?;
-            let notice = with_rollout_warning(notice, &running.consensus.applied().state, &command);
+            let notice = with_findings(notice, running, &running.consensus.applied().state, &command)?;
             Ok(DryRunRolloutResponse {
                 notice,
                 ..from_leader::dry_run(running, request, caller.timeout).await?
@@ -217,12 +219,21 @@ impl AdminService {
 /// Proposes a command that gives traffic to further versions, unless that would break a stream of the model.
 async fn propose_new_versions(node: &Arc<Node>, caller: &Caller, write: AdminWrite) -> Result<WriteResponse> {
     let notice = stream_schemas::check(node, &write.command, caller.timeout).await?;
-    let notice = with_rollout_warning(notice, &node.running()?.consensus.applied().state, &write.command);
+    let running = node.running()?;
+    let notice = with_findings(notice, running, &running.consensus.applied().state, &write.command)?;
     let accepted = writes::propose(node, caller, write).await?;
     if !notice.is_empty() {
         tracing::warn!(notice, "a rollout has a warning");
     }
     Ok(WriteResponse { notice, ..writes::answer(&accepted) })
+}
+
+/// Adds the warnings about new versions. Fails if a consumer of their outputs would certainly read another class.
+fn with_findings(notice: String, running: &RunningNode, state: &State, command: &Command) -> Result<String> {
+    Ok(joined(
+        with_rollout_warning(notice, state, command),
+        consumers::check_rollout(running, state, command)?,
+    ))
 }
 
 pub(super) fn unknown(name: &str) -> Status {

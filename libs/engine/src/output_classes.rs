@@ -1,0 +1,237 @@
+//! Finds the classes that the columns of a model's outputs stand for: in its engine, its ONNX graph, or the option
+//! `classes`.
+
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use serde::Deserialize;
+use serde_json::Value;
+use starling_domain::models::{OutputClasses, Pick, TensorSpec};
+use starling_proto::admin::{ClassesOfOutput, classes_of_output};
+
+use crate::LoadError;
+use crate::bundle::{ModelKind, OPTIONS_FILE};
+use crate::onnx::onnx_messages::{AttributeProto, GraphProto, graph_of};
+use crate::onnx::output_kind::OutputKind;
+use crate::output_ref::{are_numbered, is_same_class, listed};
+use crate::score::is_probability;
+use crate::tensor::respond::class_names;
+
+/// Its key in `starling.json`.
+pub const CLASSES_OPTION: &str = "classes";
+/// The names are part of each node's report and of the state, so a version keeps no more.
+const BYTES_MAX: usize = 16 << 10;
+
+/// One of a model's own outputs, as its engine describes it or a run has shown it.
+pub(crate) struct OwnOutput<'a> {
+    pub spec: &'a TensorSpec,
+    pub kind: OutputKind,
+    /// The number of columns in a run.
+    pub width: Option<i64>,
+    /// The JSON list that responses have.
+    pub classes: Option<Arc<str>>,
+}
+
+/// Has an entry for each matrix, and each other output that has classes. Blocking.
+pub(crate) fn of_model<'a>(outputs: impl Iterator<Item = OwnOutput<'a>>, path: &Path) -> Vec<OutputClasses> {
+    let graph = LazyCell::new(|| {
+        matches!(ModelKind::of(path), Ok(ModelKind::Onnx)).then(|| graph_of(path)).flatten()
+    });
+    let classes_of = |OwnOutput { spec, kind, width, classes }: OwnOutput<'_>| {
+        let is_zip_map = matches!(kind, OutputKind::NumberedClasses | OutputKind::NamedClasses);
+        let is_in_responses = classes.is_some() || is_zip_map;
+        let classes = match classes {
+            Some(classes) => Some(class_names(&classes)),
+            None if is_zip_map => graph.as_ref().and_then(|graph| of_zip_map(graph, &spec.name)),
+            None if is_probability(&spec.name) => graph.as_ref().and_then(of_classifier),
+            None => None,
+        };
+        let declared =
+            if let [_, width] = spec.shape[..] { Some(width).filter(|width| *width > 0) } else { None };
+        let width = declared.or(width).and_then(|width| u32::try_from(width).ok());
+        let fits = |classes: &Vec<String>| {
+            classes.len() > 1 && width.is_none_or(|width| width as usize == classes.len())
+        };
+        let classes = classes.filter(fits).unwrap_or_default();
+        (spec.shape.len() == 2 || width.is_some() || !classes.is_empty()).then(|| OutputClasses {
+            output: spec.name.clone(),
+            source: spec.name.clone(),
+            width: width.unwrap_or(classes.len() as u32),
+            classes,
+            is_declared: false,
+            is_in_responses,
+            pick: None,
+        })
+    };
+    outputs.filter_map(classes_of).collect()
+}
+
+fn class_lists<'a>(attributes: impl Iterator<Item = &'a AttributeProto>) -> Option<&'a AttributeProto> {
+    let mut lists = attributes.filter(|one| one.name.starts_with("classlabels_"));
+    lists.next().filter(|_| lists.next().is_none())
+}
+
+fn names_in(list: &AttributeProto) -> Vec<String> {
+    let texts = list.strings.iter().map(|class| String::from_utf8_lossy(class).into_owned());
+    list.ints.iter().map(i64::to_string).chain(texts).collect()
+}
+
+/// The classes of a graph's only classifier. A `ZipMap` would have a list too.
+fn of_classifier(graph: &GraphProto) -> Option<Vec<String>> {
+    let has_zip_map = graph.node.iter().any(|node| node.op_type == "ZipMap");
+    class_lists(graph.node.iter().flat_map(|node| &node.attribute)).filter(|_| !has_zip_map).map(names_in)
+}
+
+/// They are sorted, as the columns of its matrix are.
+fn of_zip_map(graph: &GraphProto, output: &str) -> Option<Vec<String>> {
+    let zip_maps = Vec::from_iter(graph.node.iter().filter(|node| node.op_type == "ZipMap"));
+    let own =
+        zip_maps.iter().find(|node| zip_maps.len() == 1 || node.output.iter().any(|name| name == output))?;
+    let mut list = class_lists(own.attribute.iter())?.clone();
+    list.ints.sort_unstable();
+    list.strings.sort_unstable();
+    Some(names_in(&list))
+}
+
+/// The option `classes`, by the name of the model's own output. Blocking.
+pub(crate) fn declared(path: &Path) -> Result<BTreeMap<String, Vec<String>>, LoadError> {
+    let text = std::fs::read_to_string(path.join(OPTIONS_FILE)).unwrap_or_default();
+    let options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
+    let Some(option) = options.get(CLASSES_OPTION) else { return Ok(BTreeMap::new()) };
+    let lists = BTreeMap::<String, Vec<Value>>::deserialize(option).map_err(|_| {
+        "classes must give outputs each a list of classes, such as probabilities=fraud,ok".to_owned()
+    })?;
+    Ok(lists
+        .into_iter()
+        .map(|(output, list)| (output, class_names(&Value::from(list).to_string())))
+        .collect())
+}
+
+/// Gives the model's `own` outputs the names in the option `classes`. Blocking.
+pub(crate) fn add_declared(own: &mut [OutputClasses], path: &Path) -> Result<(), LoadError> {
+    for (output, classes) in declared(path)? {
+        let refuse = |problem: String| Err(LoadError::Invalid(format!("classes.{output}: {problem}")));
+        let matrices = listed(&Vec::from_iter(own.iter().map(|it| it.output.clone())));
+        let Some(matrix) = own.iter_mut().find(|it| it.output == output) else {
+            let known = if matrices.is_empty() { "none" } else { &matrices };
+            return refuse(format!(
+                "the model has no such output with a column for each class; it has {known}"
+            ));
+        };
+        if classes.len() < 2 || matrix.width > 0 && matrix.width as usize != classes.len() {
+            let columns = if matrix.width > 1 { matrix.width.to_string() } else { "two or more".to_owned() };
+            return refuse(format!("there are {} classes for {columns} columns", classes.len()));
+        }
+        if let Some(twice) =
+            (1..classes.len()).find(|at| classes[..*at].iter().any(|it| is_same_class(it, &classes[*at])))
+        {
+            return refuse(format!("'{}' is there twice", classes[twice]));
+        }
+        if are_numbered(&matrix.classes) {
+            matrix.width = classes.len() as u32;
+            matrix.is_declared = true;
+            matrix.classes = classes;
+        } else if !matrix.classes.iter().zip(&classes).all(|(own, given)| is_same_class(own, given)) {
+            return refuse(format!(
+                "the model itself names them {}; leave the option out",
+                listed(&matrix.classes)
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The entries that a version reports and stores: those with names or a pick. Beyond the limit, an entry keeps only its
+/// width and its picked class.
+pub fn to_keep(all: &[OutputClasses]) -> Vec<OutputClasses> {
+    let mut kept =
+        Vec::from_iter(all.iter().filter(|it| it.pick.is_some() || !it.classes.is_empty()).cloned());
+    let mut by_need = Vec::from_iter(&mut kept);
+    by_need.sort_by_key(|it| (it.pick.is_some(), !is_probability(&it.output)));
+    let mut bytes_left = BYTES_MAX;
+    for one in by_need {
+        match bytes_left.checked_sub(one.classes.iter().map(|class| class.len() + 1).sum()) {
+            Some(left) => bytes_left = left,
+            None => one.classes = Vec::new(),
+        }
+    }
+    kept
+}
+
+pub fn of_output<'a>(all: &'a [OutputClasses], output: &str) -> Option<&'a OutputClasses> {
+    all.iter().find(|it| it.output == output)
+}
+
+/// The classes of the columns that the output itself has. Empty for a picked element.
+pub fn of_columns<'a>(all: &'a [OutputClasses], output: &str) -> &'a [String] {
+    of_output(all, output).filter(|it| it.pick.is_none()).map_or(&[], |it| &it.classes)
+}
+
+/// The matrix with named classes that most likely has the probabilities. A text classifier names its logits too.
+pub fn named_matrix(all: &[OutputClasses]) -> Option<&OutputClasses> {
+    let named = all.iter().filter(|it| it.pick.is_none() && !it.classes.is_empty());
+    named.min_by_key(|it| !is_probability(&it.output))
+}
+
+/// Such as `probabilities: fraud, ok` or `risk: fraud, which is probabilities[1]`.
+pub fn describe(OutputClasses { output, source, width, classes, pick, .. }: &OutputClasses) -> String {
+    match pick {
+        Some(Pick { column, class: Some(class), .. }) => {
+            format!("{output}: {}, which is {source}[{}]", class.escape_debug(), column + 1)
+        }
+        Some(Pick { column, .. }) => format!("{output}: {source}[{}], whose class has no name", column + 1),
+        None if classes.is_empty() => format!("{output}: {width} classes"),
+        None => format!("{output}: {}", listed(classes)),
+    }
+}
+
+pub fn to_wire(all: &[OutputClasses]) -> Vec<ClassesOfOutput> {
+    let one = |OutputClasses { output, source, width, classes, is_declared, is_in_responses, pick }| {
+        let pick = pick.map(|Pick { column, class, is_by_name }| classes_of_output::Pick {
+            column,
+            class,
+            is_by_name,
+        });
+        ClassesOfOutput { output, source, width, classes, is_declared, is_in_responses, pick }
+    };
+    all.iter().cloned().map(one).collect()
+}
+
+pub fn from_wire(all: &[ClassesOfOutput]) -> Vec<OutputClasses> {
+    let one = |ClassesOfOutput { output, source, width, classes, is_declared, is_in_responses, pick }| {
+        let pick = pick.map(|classes_of_output::Pick { column, class, is_by_name }| Pick {
+            column,
+            class,
+            is_by_name,
+        });
+        OutputClasses { output, source, width, classes, is_declared, is_in_responses, pick }
+    };
+    all.iter().cloned().map(one).collect()
+}
+
+/// The released field `named_classes`.
+pub fn to_named_matrix(all: &[OutputClasses]) -> Option<starling_proto::admin::OutputClasses> {
+    let OutputClasses { output, classes, .. } = named_matrix(all)?.clone();
+    Some(starling_proto::admin::OutputClasses { output, classes })
+}
+
+/// Reads both fields of a message. A node of an earlier release sends only `named`.
+pub fn from_either(
+    all: &[ClassesOfOutput],
+    named: Option<&starling_proto::admin::OutputClasses>,
+) -> Vec<OutputClasses> {
+    let Some(starling_proto::admin::OutputClasses { output, classes }) =
+        named.filter(|_| all.is_empty()).cloned()
+    else {
+        return from_wire(all);
+    };
+    vec![OutputClasses {
+        source: output.clone(),
+        output,
+        width: classes.len() as u32,
+        classes,
+        ..OutputClasses::default()
+    }]
+}

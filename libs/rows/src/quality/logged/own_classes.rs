@@ -1,0 +1,68 @@
+//! Reads the classes that a version is known to have for its score, and checks them against its predictions.
+
+use starling_statistics::quality::QualityQuery;
+
+use super::classes::{ModelClasses, respelled, sorted};
+use super::outputs::Predictions;
+use crate::quality::plain;
+
+pub(super) struct OwnClasses {
+    classes: Vec<String>,
+    width: usize,
+    /// Set if the score is one element.
+    pub picked: Option<String>,
+    /// The name of each predicted class in the spelling of `classes`, by its number.
+    pub predicted: Vec<String>,
+}
+
+impl OwnClasses {
+    /// `None` if the query lists the classes, or the version predicts others, as a model does that renames them in its last
+    /// step. `predicted` has the name of each predicted class by its number.
+    pub(super) fn of(
+        query: &QualityQuery,
+        version: &str,
+        predictions: &Predictions,
+        predicted: &[String],
+        labels: &[String],
+    ) -> Option<Self> {
+        let known = query.version_classes.get(version).filter(|_| query.classes.is_empty())?;
+        let known = known.iter().find(|it| it.output.eq_ignore_ascii_case(&predictions.score_name))?;
+        let classes = Vec::from_iter(known.classes.iter().map(|class| plain(class)));
+        let picked = known.picked.as_deref().map(plain);
+        let mut predicted = predicted.to_vec();
+        if known.is_declared && respelled(labels, &classes).iter().any(|label| classes.contains(label)) {
+            for class in &mut predicted {
+                *class = class.parse().ok().and_then(|at: usize| classes.get(at)).unwrap_or(class).clone();
+            }
+        }
+        let is_foreign =
+            Vec::from_iter(predicted.iter().map(|class| !classes.is_empty() && !classes.contains(class)));
+        let predicts_others =
+            predictions.classes.iter().any(|class| is_foreign.get(usize::from(*class)) == Some(&true));
+        let width = if picked.is_some() { 1 } else { classes.len() };
+        (width == predictions.width && !predicts_others).then_some(Self {
+            classes,
+            width: known.width,
+            picked,
+            predicted,
+        })
+    }
+
+    /// Whether the score is that of one among more than two classes.
+    pub(super) fn is_one_of_many(&self) -> bool {
+        self.picked.is_some() && (self.width > 2 || self.classes.is_empty())
+    }
+
+    /// A single score counts as the second of two columns.
+    pub(super) fn model(&self) -> ModelClasses {
+        let columns = match &self.picked {
+            Some(picked) => {
+                let other =
+                    self.classes.iter().find(|class| *class != picked).filter(|_| !self.is_one_of_many());
+                vec![other.cloned(), Some(picked.clone())]
+            }
+            None => self.classes.iter().cloned().map(Some).collect(),
+        };
+        ModelClasses { known: sorted(self.classes.iter().chain(&self.picked)), columns }
+    }
+}

@@ -1,0 +1,64 @@
+//! The keys of `starling.json`, and how a release inherits each. Options are written only through this list, so a new
+//! one cannot lack its rule.
+
+use starling_engine::bundle::STEPS_OPTION;
+use starling_engine::gpu::gpu_options::GPU_OPTIONS_KEY;
+use starling_engine::output_classes::CLASSES_OPTION;
+use starling_engine::output_map::OUTPUT_MAP_OPTION;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Inheritance {
+    /// It says how to serve any file.
+    Setting,
+    /// Only the user knows it for new files. Unknown keys count as these.
+    Never,
+    /// It describes the training data, so a release of another file stops until it is given anew.
+    StatedAgain,
+    /// It describes the old file, and the new one can confirm it.
+    IfItHolds,
+}
+
+macro_rules! option_keys {
+    ($($key:ident = $name:expr, $inheritance:ident;)+) => {
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum OptionKey { $($key),+ }
+
+        impl OptionKey {
+            pub const ALL: &[Self] = &[$(Self::$key),+];
+
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$key => $name),+ }
+            }
+
+            pub fn inheritance(self) -> Inheritance {
+                match self { $(Self::$key => Inheritance::$inheritance),+ }
+            }
+        }
+    };
+}
+
+option_keys! {
+    Task = "task", Setting;
+    Pooling = "pooling", Setting;
+    Prompts = "prompts", Setting;
+    DefaultPromptName = "default_prompt_name", Setting;
+    MaxTokens = "max_tokens", Setting;
+    Normalize = "normalize", Setting;
+    Engine = "engine", Setting;
+    GpuOptions = GPU_OPTIONS_KEY, Setting;
+    Steps = STEPS_OPTION, Never;
+    Categories = "categories", StatedAgain;
+    Classes = CLASSES_OPTION, StatedAgain;
+    Columns = "columns", IfItHolds;
+    OutputMap = OUTPUT_MAP_OPTION, IfItHolds;
+}
+
+impl OptionKey {
+    pub fn of(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|key| key.name() == name)
+    }
+}
+
+pub fn inheritance_of(name: &str) -> Inheritance {
+    OptionKey::of(name).map_or(Inheritance::Never, OptionKey::inheritance)
+}

@@ -1,0 +1,194 @@
+//! Moves each position in an inherited output map to where the new file has its class. Pure.
+
+use serde_json::Value;
+use starling_domain::models::OutputClasses;
+use starling_engine::output_classes::of_output;
+use starling_engine::output_ref::{
+    Element, OutputRef, are_numbered, by_class, is_same_class, listed, position_of, value_of,
+};
+
+use super::LiveOptions;
+use super::option_keys::OptionKey;
+
+/// The map for the new file.
+pub struct Followed {
+    pub options: LiveOptions,
+    /// Names each position that has moved, or has stayed without its class being known.
+    pub remarks: Vec<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{problem}. Say which element is meant, with `starling release {flags}`")]
+pub struct LostClass {
+    problem: String,
+    flags: String,
+}
+
+enum Place {
+    /// The position of the class, from 0.
+    Found(usize),
+    /// Nothing shows that the position is wrong.
+    Unconfirmed,
+    Lost,
+}
+
+/// Whether the map has any position.
+pub fn has_positions(options: &LiveOptions) -> bool {
+    let values = options.values();
+    let map = values.get(OptionKey::OutputMap.name()).and_then(Value::as_object);
+    map.into_iter().flatten().any(|(_, entry)| position_in(entry).is_some())
+}
+
+/// `old` has the classes of the version `live`, and `new` those of the new file's own outputs.
+pub fn follow(
+    options: LiveOptions,
+    live: &str,
+    old: &[OutputClasses],
+    new: &[OutputClasses],
+) -> Result<Followed, LostClass> {
+    let mut map = options.values().remove(OptionKey::OutputMap.name()).unwrap_or_default();
+    let mut remarks = Vec::new();
+    let mut problem = None;
+    for (name, entry) in map.as_object_mut().into_iter().flatten() {
+        let Some((source, position)) = position_in(entry) else { continue };
+        // The push says which outputs the new file has.
+        let Some(new) = of_output(new, &source) else { continue };
+        let unknown = OutputClasses::default();
+        let old = of_output(old, name).unwrap_or(&unknown);
+        let class = old.picked_class();
+        let written = match place(old, new) {
+            Place::Found(column) if column as i64 + 1 == position => continue,
+            Place::Found(column) => {
+                let (class, moved) = (class.unwrap_or_default(), column + 1);
+                remarks.push(format!("output {name}: the class '{class}' has moved from {source}[{position}] to {source}[{moved}]"));
+                format!("{source}[{moved}]")
+            }
+            Place::Unconfirmed => {
+                remarks.push(format!("output {name} stays {source}[{position}]; the classes have no names that could confirm it"));
+                continue;
+            }
+            Place::Lost => {
+                problem.get_or_insert_with(|| {
+                    format!("output {name} is {source}[{position}] in {live}, which has {}, and the new model has {}", described(old), described(new))
+                });
+                match class.filter(|class| position_of(&new.classes, class).is_some()) {
+                    Some(class) => by_class(&source, class),
+                    None if are_numbered(&new.classes) => format!("{source}[POSITION]"),
+                    None => format!("{source}[class=CLASS]"),
+                }
+            }
+        };
+        *(if entry.is_object() { &mut entry["from"] } else { entry }) = Value::from(written);
+    }
+    match problem {
+        Some(problem) => Err(LostClass { problem, flags: as_flags(&map) }),
+        None => Ok(Followed { options: options.with(OptionKey::OutputMap, map), remarks }),
+    }
+}
+
+fn place(old: &OutputClasses, new: &OutputClasses) -> Place {
+    let Some(pick) = &old.pick else { return Place::Unconfirmed };
+    // Numbers from 0 count as no names, because a label encoder gives them anew when a class is added.
+    let is_named = |class: &str| {
+        if old.classes.is_empty() {
+            value_of(class) != Some(pick.column.into())
+        } else {
+            !are_numbered(&old.classes)
+        }
+    };
+    if let Some(class) = pick.class.as_deref().filter(|class| is_named(class) && !are_numbered(&new.classes))
+    {
+        return position_of(&new.classes, class).map_or(Place::Lost, Place::Found);
+    }
+    let is_other_number = |(old, new): (&String, &String)| {
+        value_of(old).is_some() && value_of(new).is_some() && !is_same_class(old, new)
+    };
+    let has_other_width = old.width > 0 && new.width > 0 && old.width != new.width;
+    if has_other_width
+        || pick.class.as_ref().zip(new.classes.get(pick.column as usize)).is_some_and(is_other_number)
+    {
+        Place::Lost
+    } else {
+        Place::Unconfirmed
+    }
+}
+
+fn source_of(entry: &Value) -> &str {
+    entry.get("from").unwrap_or(entry).as_str().unwrap_or_default()
+}
+
+fn position_in(entry: &Value) -> Option<(String, i64)> {
+    match OutputRef::parse(source_of(entry), |_| false) {
+        OutputRef { output, element: Some(Element::Position(position)) } => {
+            Some((output.to_owned(), position))
+        }
+        _ => None,
+    }
+}
+
+fn described(matrix: &OutputClasses) -> String {
+    if matrix.classes.is_empty() {
+        format!("{} columns", matrix.width)
+    } else {
+        format!("the classes {}", listed(&matrix.classes))
+    }
+}
+
+/// The flags replace the whole map.
+fn as_flags(map: &Value) -> String {
+    let flag = |(name, entry): (&String, &Value)| {
+        let data_type =
+            entry.get("type").and_then(Value::as_str).map(|name| format!(":{name}")).unwrap_or_default();
+        format!("--map-output '{}'", format!("{name}={}{data_type}", source_of(entry)).replace('\'', r"'\''"))
+    };
+    Vec::from_iter(map.as_object().into_iter().flatten().map(flag)).join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use starling_domain::models::Pick;
+
+    use super::*;
+
+    /// A list of commas has columns without names.
+    fn matrix(output: &str, list: &str) -> OutputClasses {
+        let classes = list.split(',').filter(|class| !class.is_empty()).map(str::to_owned).collect();
+        OutputClasses {
+            output: output.into(),
+            width: list.split(',').count() as u32,
+            classes,
+            ..OutputClasses::default()
+        }
+    }
+
+    #[test]
+    fn a_position_follows_its_class_or_the_release_stops() {
+        let map = json!({ "output_map": { "y": { "from": "p[2]", "type": "FP32" }, "z": "p[ok]" } });
+        for (old, new, expected) in [
+            ("a,b", "a,b,c", "p[2]"),
+            ("a,b", "b,c", "p[1] output y: the class 'b' has moved from p[2] to p[1]"),
+            ("1,2", "0.5,1.0,2.0", "p[3] output y: the class '2' has moved"),
+            ("0,1", "False,True", "p[2] output y stays p[2]"),
+            ("a,b", ",", "p[2] output y stays p[2]"),
+            (
+                "a,b",
+                "a,c",
+                "the classes a, b, and the new model has the classes a, c. Say which element is meant, with `starling release --map-output 'y=p[class=CLASS]:FP32' --map-output 'z=p[ok]'`",
+            ),
+            ("0,1", "0,1,2", "'y=p[class=1]:FP32'"),
+            ("0,1", "1,2", "'y=p[class=1]:FP32'"),
+            (",", ",,", "which has 2 columns, and the new model has 3 columns"),
+        ] {
+            let mut live = matrix("y", old);
+            live.pick = Some(Pick { column: 1, class: live.classes.get(1).cloned(), is_by_name: false });
+            let found = match follow(LiveOptions::of_json(&map), "v1", &[live], &[matrix("p", new)]) {
+                Ok(Followed { options, remarks }) => {
+                    format!("{} {}", source_of(&options.values()["output_map"]["y"]), remarks.join(" "))
+                }
+                Err(lost) => lost.to_string(),
+            };
+            assert!(found.contains(expected), "{old} to {new}: {found}");
+        }
+    }
+}

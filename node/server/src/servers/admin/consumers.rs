@@ -1,0 +1,310 @@
+//! Finds what other classes or columns in a new version's outputs would do to those who read them: callers, ranking,
+//! quality, explanations, jobs and streams.
+
+use starling_control::explanations::{ClassLabel, Factors};
+use starling_control::jobs::Job;
+use starling_control::quality::Quality;
+use starling_control::ranking::Ranking;
+use starling_control::resources::document::spec_of;
+use starling_control::resources::{Kind, all_of};
+use starling_domain::models::{CLASSES_SINCE, OutputClasses, TensorSpec};
+use starling_domain::{Command, Model, State, Version};
+use starling_engine::output_classes::{named_matrix, of_columns, of_output};
+use starling_engine::output_ref::{
+    Element, OutputRef, are_numbered, by_class, is_same_class, listed, position_of,
+};
+use starling_serving::request_schema::declared;
+use tonic::Status;
+
+use super::stream_schemas::versions_to_check;
+use crate::servers::node::RunningNode;
+
+#[derive(Debug, Default)]
+struct Consumers {
+    /// Each setting that names an output, with its value.
+    settings: Vec<(&'static str, String)>,
+    quality_classes: Vec<String>,
+    /// The jobs and streams that follow the route, such as `job 'nightly'`.
+    jobs: Vec<String>,
+}
+
+#[derive(Clone, Copy)]
+struct Outputs<'a> {
+    label: &'a str,
+    specs: &'a [TensorSpec],
+    classes: &'a [OutputClasses],
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// Positions whose class the new version has elsewhere.
+    wrong: Vec<String>,
+    warnings: Vec<String>,
+}
+
+/// Returns the warnings for a command that gives traffic to further versions.
+pub(super) fn check_rollout(
+    running: &RunningNode,
+    state: &State,
+    command: &Command,
+) -> Result<Option<String>, Status> {
+    let Some((model, versions)) = versions_to_check(state, command) else { return Ok(None) };
+    let findings = find(running, state, model, versions[0], &versions[1..]);
+    // Below that level, a class cannot be named.
+    if !findings.wrong.is_empty() && state.cluster.feature_level >= CLASSES_SINCE {
+        return Err(Status::invalid_argument(findings.wrong.join("; ")));
+    }
+    Ok(findings.into_notice())
+}
+
+pub(super) fn find(
+    running: &RunningNode,
+    state: &State,
+    model: &Model,
+    old: &Version,
+    others: &[&Version],
+) -> Findings {
+    let consumers = Consumers::of(state, model.name.as_str());
+    let old_classes = running.inference.classes(model, old);
+    let mut findings = Findings::default();
+    for new in others.iter().filter(|new| new.ordinal != old.ordinal) {
+        let classes = running.inference.classes(model, new);
+        findings.compare(Outputs::of(old, &old_classes), Outputs::of(new, &classes), &consumers);
+    }
+    findings
+}
+
+impl Consumers {
+    fn of(state: &State, model: &str) -> Self {
+        let quality = Quality::of_model(state, model);
+        let factors = declared::spec(state, Factors::NAME, model)
+            .and_then(|it| serde_json::from_value::<Factors>(it).ok());
+        let settings = [
+            ("rank.by", Ranking::of_model(state, model).and_then(|ranking| ranking.by)),
+            ("quality.score", quality.as_ref().and_then(Quality::score_name).map(str::to_owned)),
+            ("explanations.output", factors.and_then(|factors| factors.output)),
+        ];
+        let jobs = all_of::<Job>(state).filter(|resource| !resource.is_terminating).filter_map(|resource| {
+            let job = spec_of::<Job>(resource).filter(|job| job.model == model && job.version.is_none())?;
+            Some(format!("{} '{}'", if job.is_stream() { "stream" } else { "job" }, resource.key.name))
+        });
+        Self {
+            settings: settings.into_iter().filter_map(|(name, value)| Some((name, value?))).collect(),
+            quality_classes: quality
+                .iter()
+                .flat_map(|quality| &quality.classes)
+                .map(ClassLabel::text)
+                .collect(),
+            jobs: jobs.collect(),
+        }
+    }
+}
+
+impl<'a> Outputs<'a> {
+    fn of(version: &'a Version, classes: &'a [OutputClasses]) -> Self {
+        Self { label: version.label.as_str(), specs: &version.signature.outputs, classes }
+    }
+
+    /// The columns of a table or a message, as `starling_rows` names them. A list is given with its classes.
+    fn columns(&self) -> Vec<String> {
+        let of_spec =
+            |spec: &TensorSpec| match of_output(self.classes, &spec.name).filter(|it| it.pick.is_none()) {
+                Some(it) if it.is_in_responses && it.is_declared => {
+                    (0..it.width).map(|at| format!("{}_{at}", spec.name)).collect()
+                }
+                Some(it) if it.is_in_responses => {
+                    it.classes.iter().map(|class| format!("{}_{class}", spec.name)).collect()
+                }
+                Some(it) => vec![format!("{} [{}]", spec.name, it.classes.join(", "))],
+                None => vec![spec.name.clone()],
+            };
+        self.specs.iter().flat_map(of_spec).collect()
+    }
+}
+
+impl Findings {
+    pub(super) fn into_notice(self) -> Option<String> {
+        Some([self.wrong, self.warnings].concat().join("; ")).filter(|notice| !notice.is_empty())
+    }
+
+    fn compare(&mut self, old: Outputs<'_>, new: Outputs<'_>, consumers: &Consumers) {
+        for before in old.classes {
+            if let Some(after) = of_output(new.classes, &before.output) {
+                self.compare_output(before, after, old.label, new.label);
+            }
+        }
+        for (setting, written) in &consumers.settings {
+            let reference = OutputRef::parse(written, |name| new.specs.iter().any(|spec| spec.name == name));
+            let (before, after) =
+                (of_columns(old.classes, reference.output), of_columns(new.classes, reference.output));
+            match (reference.element, reference.column(after)) {
+                (Some(Element::Position(_)), Ok(Some(column))) => {
+                    if let Some(class) = before.get(column).filter(|_| has_moved(before, after, column)) {
+                        let (name, label) = (by_class(reference.output, class), new.label);
+                        self.wrong.push(format!(
+                            "{setting} is {written}, and {label} has the class '{class}' in another column; set it to {name}"
+                        ));
+                    }
+                }
+                (Some(Element::Class(_)), Err(error)) => {
+                    self.warnings.push(format!("{setting} does not fit {}: {error}", new.label))
+                }
+                _ => {}
+            }
+        }
+        let listed_classes = &consumers.quality_classes;
+        if let Some(matrix) = named_matrix(new.classes)
+            && (0..listed_classes.len()).any(|column| has_moved(listed_classes, &matrix.classes, column))
+            && matrix.classes != of_columns(old.classes, &matrix.output)
+        {
+            let (label, own) = (new.label, listed(&matrix.classes));
+            self.wrong.push(format!(
+                "{label} has the classes {own}, and quality.classes has another order; leave that setting out"
+            ));
+        }
+        self.compare_columns(old, new, &consumers.jobs);
+    }
+
+    fn compare_output(&mut self, before: &OutputClasses, after: &OutputClasses, old: &str, new: &str) {
+        let output = &before.output;
+        let is_same = |one: &String, other: &String| is_same_class(one, other);
+        match (&before.pick, &after.pick) {
+            (Some(_), Some(pick)) => match before.picked_class().zip(after.picked_class()) {
+                Some((meant, found)) if !is_same_class(meant, found) => {
+                    let change =
+                        format!("output '{output}' is the class '{meant}' in {old}, and '{found}' in {new}");
+                    let is_elsewhere =
+                        position_of(&after.classes, meant).is_some() && !are_numbered(&before.classes);
+                    if is_elsewhere && !pick.is_by_name {
+                        self.wrong.push(format!(
+                            "{change}; pick it by its class, as in {}",
+                            by_class(&after.source, meant)
+                        ));
+                    } else {
+                        self.warnings.push(change);
+                    }
+                }
+                _ if before.width != after.width
+                    && before.width.min(after.width) > 0
+                    && !pick.is_by_name
+                    && are_numbered(&after.classes) =>
+                {
+                    let (from, to) = (before.width, after.width);
+                    self.warnings.push(format!("output '{output}' is picked by its position among {from} columns in {old}, and {to} in {new}"));
+                }
+                _ => {}
+            },
+            (None, None) if !before.classes.is_empty() && !after.classes.is_empty() => {
+                let (from, to) = (&before.classes, &after.classes);
+                if from.len() != to.len() || !from.iter().zip(to).all(|(one, other)| is_same(one, other)) {
+                    let (from, to) = (listed(from), listed(to));
+                    self.warnings.push(format!(
+                        "output '{output}' has the classes {from} in {old}, and {to} in {new}"
+                    ));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn compare_columns(&mut self, old: Outputs<'_>, new: Outputs<'_>, jobs: &[String]) {
+        let (before, after) = (old.columns(), new.columns());
+        let only_in = |these: &[String], others: &[String]| {
+            Vec::from_iter(these.iter().filter(|it| !others.contains(it)).cloned())
+        };
+        let changes = [("gets", only_in(&after, &before)), ("loses", only_in(&before, &after))];
+        let changes = changes
+            .iter()
+            .filter(|(_, names)| !names.is_empty())
+            .map(|(verb, names)| format!("{verb} {}", listed(names)));
+        let changes = Vec::from_iter(changes).join(" and ");
+        if !changes.is_empty() && !jobs.is_empty() {
+            self.warnings.push(format!(
+                "{} changes the columns of {}: the output {changes}",
+                new.label,
+                jobs.join(", ")
+            ));
+        }
+    }
+}
+
+/// Whether `after` has the class of this column in another one. Mere numbers say nothing.
+fn has_moved(before: &[String], after: &[String], column: usize) -> bool {
+    let found = position_of(after, &before[column]).filter(|_| !are_numbered(before) && !are_numbered(after));
+    found.is_some_and(|found| found != column)
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_domain::models::{DataType, Pick};
+
+    use super::*;
+
+    /// Compares two versions with the matrix `p`, or with the first element of it.
+    fn compared(lists: [&str; 2], is_by_name: Option<bool>, consumers: &Consumers) -> Findings {
+        let specs = [TensorSpec {
+            name: "p".into(),
+            data_type: DataType::Fp32,
+            shape: vec![-1, -1],
+            optional: false,
+        }];
+        let [old, new] = lists.map(|list| {
+            let classes = Vec::from_iter(list.split(',').map(str::to_owned));
+            let pick =
+                is_by_name.map(|is_by_name| Pick { column: 0, class: Some(classes[0].clone()), is_by_name });
+            let (output, source, width) = ("p".to_owned(), "own".to_owned(), classes.len() as u32);
+            [OutputClasses {
+                output,
+                source,
+                width,
+                classes,
+                is_declared: false,
+                is_in_responses: true,
+                pick,
+            }]
+        });
+        let mut findings = Findings::default();
+        let old = Outputs { label: "v1", specs: &specs, classes: &old };
+        findings.compare(old, Outputs { label: "v2", classes: &new, ..old }, consumers);
+        findings
+    }
+
+    #[test]
+    fn only_a_position_whose_class_is_elsewhere_is_wrong() {
+        let by = |written: &str| Consumers {
+            settings: vec![("rank.by", written.to_owned())],
+            ..Consumers::default()
+        };
+        let listing = Consumers { quality_classes: vec!["b".into(), "c".into()], ..Consumers::default() };
+        for (lists, is_by_name, consumers, wrong, warnings) in [
+            (["b,c", "a,b,c"], Some(false), Consumers::default(), "pick it by its class, as in own[b]", 0),
+            (["b,c", "a,b,c"], Some(true), Consumers::default(), "", 1),
+            (["b,c", "a,c"], Some(false), Consumers::default(), "", 1),
+            (["b,c", "b,c,d"], Some(false), Consumers::default(), "", 0),
+            (["0,1", "0,1,2"], Some(false), Consumers::default(), "", 1),
+            (["b,c", "a,b"], None, by("p[1]"), "set it to p[b]", 1),
+            (["b,c", "a,b"], None, by("p[b]"), "", 1),
+            (["b,c", "a,b"], None, by("p[c]"), "", 2),
+            (["b,c", "a,b"], None, listing, "leave that setting out", 1),
+            (["0,1", "0.0,1.0"], None, by("p[2]"), "", 0),
+        ] {
+            let found = compared(lists, is_by_name, &consumers);
+            assert!(
+                found.wrong.concat().ends_with(wrong) && found.wrong.is_empty() == wrong.is_empty(),
+                "{found:?}"
+            );
+            assert_eq!(found.warnings.len(), warnings, "{found:?}");
+        }
+    }
+
+    #[test]
+    fn jobs_and_streams_are_named_with_the_columns_that_appear_and_vanish() {
+        let consumers =
+            Consumers { jobs: vec!["job 'nightly'".into(), "stream 'live'".into()], ..Consumers::default() };
+        assert_eq!(
+            compared(["b,c", "a,b"], None, &consumers).warnings[1],
+            "v2 changes the columns of job 'nightly', stream 'live': the output gets p_a and loses p_c"
+        );
+        assert_eq!(compared(["b,c", "b,d"], Some(true), &consumers).warnings, [""; 0]);
+    }
+}
