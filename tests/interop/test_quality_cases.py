@@ -243,7 +243,9 @@ class Joins(Case):
         rows = [(key, time + delay * MILLISECOND, 1.5) for keys, delay in kinds.values() for key in keys]
         labels = table(pd.DataFrame(rows, columns=["id", "at", "truth"]), "counted.parquet")
         found = measure("counted", labels | {"time": "at"}, after="1ms")
-        self.assertEqual(found["labels"], {kind: len(keys) for kind, (keys, _) in kinds.items()} | {"read": 56})
+        self.assertEqual(
+            found["labels"], {kind: len(keys) for kind, (keys, _) in kinds.items()} | {"read": 56, "not_served": 0}
+        )
         self.assertIn("8 labels follow their predictions by more than `after`", found["notes"])
         self.assertIn(
             "\nlabels: 56 read, 30 matched, 7 with an unknown key, 5 too early, 8 too late, 2 outside the time range, "

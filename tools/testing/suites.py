@@ -27,6 +27,7 @@ SAMPLED = {
     "test_manual": ["operate_tuning", "release_ab_tests", "release_bandits"],
     "test_memory_budget": ["200_idle_models"],
     "test_page": ["every_page_can_be_read"],
+    "test_served_lists": ["before_and_after"],
     "test_streams": ["whoever_dies"],
 }
 LIST_TESTS = """

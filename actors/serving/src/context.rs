@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use http::HeaderMap;
 use starling_domain::Principal;
 pub(crate) use starling_proto::peer::RunFacts;
@@ -65,6 +66,9 @@ pub struct RequestContext<'a> {
 pub struct AsSent {
     /// The caller sent all fields by name, and the node joined them into the request's matrix.
     pub has_joined_columns: bool,
+    /// The texts of a ranking's ids, before any conversion for the model. They are raw BYTES elements, with
+    /// [`starling_tensors::missing::MISSING_TEXT`] for a null.
+    pub item_ids: Option<Bytes>,
 }
 
 impl RequestContext<'_> {

@@ -41,6 +41,7 @@ use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::VersionId;
 use crate::scheduling::admission::Admission;
 use crate::scheduling::queue::QueueDefaults;
+use crate::served_lists::ServedLists;
 use crate::shadowing::examples::ShadowExample;
 use crate::shadowing::{ShadowDeps, Shadowing};
 use crate::task_supervisor::TaskSupervisor;
@@ -131,6 +132,7 @@ impl Inference {
             decisions: DecisionIds::new(this_node, consensus.boot()),
             recent_decisions: RecentDecisions::new(config.decision_records, Arc::clone(&records) as _),
             records,
+            served_lists: ServedLists::register(registry).map_err(internal)?,
             local,
             forwarder,
             overflow: Overflow::default(),

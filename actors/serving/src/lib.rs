@@ -24,6 +24,7 @@ pub mod request;
 pub mod request_schema;
 pub mod routing;
 pub mod scheduling;
+pub mod served_lists;
 pub mod shadowing;
 mod sharded;
 pub mod spans;

@@ -1,7 +1,7 @@
 //! The tensors of a request or an answer as raw contents, whether they were sent raw or typed.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde_json::Value;
@@ -9,6 +9,8 @@ use starling_domain::models::DataType;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferTensorContents, ModelInferRequest, ModelInferResponse};
+use starling_tensors::elements::Elements;
+use starling_tensors::missing::MISSING_PARAMETER;
 use starling_tensors::{Scalar, bytes_elements, cast, element_count, elements};
 
 use crate::tensor::check::typed_field;
@@ -83,6 +85,33 @@ pub fn cast_input(request: &mut ModelInferRequest, index: usize, to: DataType) {
     else {
         return;
     };
+    replace_input(request, index, to, raw);
+}
+
+/// Converts the numbers of an input to FP32 or FP64, however large they are, with NaN at the `missing` positions. For any
+/// other type, it stays as it is.
+pub fn round_to_floats(
+    request: &mut ModelInferRequest,
+    index: usize,
+    to: DataType,
+    missing: &BTreeSet<usize>,
+) {
+    let sent = input(request, index);
+    let Some((from, raw)) = sent.data_type().zip(sent.raw) else { return };
+    let all = Elements::of(from, &raw);
+    let numbers = all.iter().enumerate().map(|(position, element)| {
+        elements::number(from, element).filter(|_| !missing.contains(&position)).unwrap_or(f64::NAN)
+    });
+    let floats = match to {
+        DataType::Fp32 => numbers.flat_map(|number| (number as f32).to_le_bytes()).collect(),
+        DataType::Fp64 => numbers.flat_map(f64::to_le_bytes).collect(),
+        _ => return,
+    };
+    request.inputs[index].parameters.remove(MISSING_PARAMETER);
+    replace_input(request, index, to, floats);
+}
+
+fn replace_input(request: &mut ModelInferRequest, index: usize, to: DataType, raw: Vec<u8>) {
     match request.raw_input_contents.get_mut(index) {
         Some(contents) => *contents = raw.into(),
         None => request.inputs[index].contents = Some(typed(to, &raw.into())),

@@ -254,9 +254,23 @@ impl RowScorer {
                 && column.is_some_and(|it| depth(it.data_type()) == input.shape.len())
         };
         let are_whole = Vec::from_iter(self.model.inputs().iter().zip(&self.mapping.feeds).map(is_whole));
-        let inputs = Vec::from_iter(self.model.inputs().iter().zip(&are_whole).map(|(input, is_whole)| {
-            ColumnSpec { shape: [&[1][..usize::from(*is_whole)], &input.shape].concat(), ..input.clone() }
-        }));
+        // A ranker's input with a fixed number of candidates is logged with a row for each.
+        let is_by_item = |input: &ColumnSpec, feed: &InputColumns| {
+            let column = feed.columns().first().and_then(|name| rows.column_by_name(name));
+            let [first, inner @ ..] = &input.shape[..] else { return false };
+            let lists = if inner == [1] { 0 } else { inner.len() };
+            count > 1 && *first == count as i64 && column.is_some_and(|it| depth(it.data_type()) == lists)
+        };
+        let as_logged = |((input, feed), is_whole): ((&ColumnSpec, &InputColumns), &bool)| {
+            let shape = match is_by_item(input, feed) {
+                true => [&[-1], &input.shape[1..]].concat(),
+                false => [&[1][..usize::from(*is_whole)], &input.shape].concat(),
+            };
+            ColumnSpec { shape, ..input.clone() }
+        };
+        let inputs = Vec::from_iter(
+            self.model.inputs().iter().zip(&self.mapping.feeds).zip(&are_whole).map(as_logged),
+        );
         let converted = match to_tensors::convert(rows, &inputs, &self.mapping.feeds, &mut 0)? {
             Ok(converted) => converted,
             Err(wrong) => {

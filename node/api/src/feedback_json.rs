@@ -2,9 +2,12 @@
 
 use serde::Deserialize;
 use serde_json::Value;
+use serde_json::value::RawValue;
 use starling_proto::feedback::feedback_item::Said;
 use starling_proto::feedback::{FeedbackItem, LabelTarget};
+use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::python_json;
+use starling_tensors::ranks::ItemId;
 
 use crate::RequestError;
 
@@ -15,7 +18,7 @@ struct Item {
     request_id: Option<RequestId>,
     model: Option<String>,
     row: Option<u32>,
-    item: Option<RequestId>,
+    item: Option<Box<RawValue>>,
     label_only: Option<bool>,
     value: Option<Value>,
     label: Option<String>,
@@ -28,7 +31,7 @@ struct Item {
 
 /// A request id is a string, but tables and their exports often hold it as a number.
 #[derive(Debug, Deserialize)]
-#[serde(untagged, expecting = "'request_id' or 'item' must be a string or a whole number")]
+#[serde(untagged, expecting = "'request_id' must be a string or a whole number")]
 enum RequestId {
     Text(String),
     Number(i64),
@@ -67,10 +70,6 @@ pub fn item_of_text(text: &str) -> Result<FeedbackItem, RequestError> {
     ItemDefaults::default().item_of_text(text)
 }
 
-pub fn item_of_value(value: Value) -> Result<FeedbackItem, RequestError> {
-    ItemDefaults::default().item_of_value(value)
-}
-
 /// Addresses an item. Only feedback for a whole decision, or a click on one of its items, can be a reward.
 pub fn addressed(item: FeedbackItem, target: LabelTarget, is_label_only: bool) -> FeedbackItem {
     let target = LabelTarget { label_only: is_label_only && !target.item.is_empty(), ..target };
@@ -93,9 +92,11 @@ fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> 
         model: item.model.or_else(|| defaults.model.clone()).unwrap_or_default(),
         request_id: item.request_id.map(RequestId::into_text).unwrap_or_default(),
         row: item.row,
-        item: match item.item.map(RequestId::into_text) {
-            Some(id) if id.is_empty() => return Err("'item' is empty".to_owned()),
-            id => id.unwrap_or_default(),
+        item: match item.item.map(|written| item_id(&written)) {
+            None => String::new(),
+            Some(None) => return Err("'item' must be a string or a number".to_owned()),
+            Some(Some(id)) if id.is_empty() => return Err("'item' is empty".to_owned()),
+            Some(Some(id)) => id,
         },
         label_only: false,
     };
@@ -133,6 +134,12 @@ fn item_of(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, String> 
     Ok(addressed(feedback, target, item.label_only.unwrap_or(defaults.label_only)))
 }
 
+/// Reads an id by the same rule as a request.
+fn item_id(written: &RawValue) -> Option<String> {
+    let value = Json::parse(written.get().as_bytes()).ok().filter(|it| it.kind() != JsonKind::List)?;
+    String::from_utf8(ItemId::of_json(value).text()?.to_vec()).ok()
+}
+
 fn in_words(error: &serde_json::Error) -> String {
     match error.classify() {
         serde_json::error::Category::Data => python_json::without_value(error),
@@ -161,6 +168,15 @@ mod tests {
         assert_eq!(item.metric, "");
         let of_basket = item_of_text("{\"decision\": \"A\", \"value\": 12, \"metric\": \"basket\"}");
         assert_eq!(of_basket.unwrap().metric, "basket");
+    }
+
+    #[test]
+    fn an_item_keeps_its_digits() {
+        let long = "123456789012345678901234567890";
+        for (written, id) in [("17.0", "17"), ("\"17.0\"", "17.0"), (long, long)] {
+            let item = item_of_text(&format!(r#"{{"decision": "A", "item": {written}, "flag": true}}"#));
+            assert_eq!(item.unwrap().label_for.unwrap().item, id);
+        }
     }
 
     #[test]
@@ -194,6 +210,7 @@ mod tests {
             wrong("{\"decision\": \"A\", \"flag\": true, \"observed_at\": \"now\"}")
                 .contains("must be a time")
         );
-        assert!(item_of_value(serde_json::json!([1])).is_err());
+        assert!(item_of_text("[1]").is_err());
+        assert_eq!(wrong(r#"{"decision": "A", "item": NaN}"#), "'item' must be a string or a number");
     }
 }

@@ -261,10 +261,12 @@ async fn join(
     let gaps = cluster.events().watch_gaps();
     inference.reports().add_section(move |report| report.missing_history = gaps.borrow().open().to_string());
     let (deciding, answering, drawing) = (inference.clone(), inference.clone(), inference.clone());
+    let listing = inference.clone();
     let counts = NodeCounts {
         decided: Arc::new(move || deciding.decisions_made()),
         answered: Arc::new(move || answering.answered()),
         take_draws: Arc::new(move || drawing.take_draws()),
+        has_served: Arc::new(move |decision, item| listing.has_served(decision, item)),
     };
     let registry = &node.metrics.registry;
     let deployer = Arc::new(Deployer::new(node));

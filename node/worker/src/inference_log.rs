@@ -20,7 +20,8 @@ use starling_rows::inference_log::outcomes::RetainedLog;
 use starling_rows::inference_log::query::{ExtraTables, QuerySummary, Recording, answer};
 use starling_rows::inference_log::table::{Expired, InferenceLogTable, Writers};
 use starling_rows::inference_log::{
-    InferenceLogRows, LoggedRequest, RecordedLabel, RecordedReward, RecordedValue, RowCondition, ShadowOutput,
+    InferenceLogRows, LoggedRequest, RankedRow, RecordedLabel, RecordedReward, RecordedValue, RowCondition,
+    ShadowOutput,
 };
 use starling_rows::model::Element;
 use starling_rows::sink::{self, RunKey};
@@ -237,7 +238,13 @@ fn given(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-fn recorded(prediction: Prediction) -> LoggedRequest {
+fn recorded(mut prediction: Prediction) -> LoggedRequest {
+    let ranked = |(row, (rank, item_key))| RankedRow {
+        rank,
+        item: prediction.items.remove(&row),
+        item_key: given(item_key),
+    };
+    let ranks = (0..).zip(prediction.ranks.into_iter().zip(prediction.item_keys)).map(ranked).collect();
     let mut parameters: Vec<RecordedValue> = prediction
         .parameters
         .into_iter()
@@ -262,7 +269,7 @@ fn recorded(prediction: Prediction) -> LoggedRequest {
         error: given(prediction.error),
         rows: prediction.rows as usize,
         joined: 0,
-        ranks: prediction.ranks.into_iter().zip(prediction.item_keys.into_iter().map(given)).collect(),
+        ranks,
         parameters,
         inputs: prediction.inputs.into_iter().filter_map(value).collect(),
         outputs: prediction.outputs.into_iter().filter_map(value).collect(),

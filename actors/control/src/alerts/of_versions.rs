@@ -1,6 +1,6 @@
 //! Findings about the way in which nodes run a version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use starling_domain::{ModelName, Ordinal, State, VersionLabel};
 use starling_proto::admin::Finding;
@@ -38,7 +38,12 @@ pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Finding> {
         );
         Finding { severity: Severity::Info.name().to_owned(), ..finding("instancesShort", model, why) }
     });
-    of_fallbacks.chain(of_instances).collect()
+    let unlogged = reports.iter().flat_map(|report| &report.unlogged_fields);
+    let unlogged = BTreeSet::from_iter(
+        unlogged.filter_map(|it| Some((&state.models.get(it.model.as_str())?.name, &it.why))),
+    );
+    let of_log = unlogged.into_iter().map(|(model, why)| finding("fieldUnlogged", model, why.clone()));
+    of_fallbacks.chain(of_instances).chain(of_log).collect()
 }
 
 fn named(state: &State, model_id: u64, ordinal: u64) -> Option<(&ModelName, &VersionLabel)> {

@@ -161,6 +161,7 @@ impl World {
             decided: Arc::new(|| 1_000_000),
             answered: Arc::new(Traffic::default),
             take_draws: Arc::new(Default::default),
+            has_served: Arc::new(|_, _| None),
         };
         let desk =
             FeedbackHandle::start_with(node, 1, seat.clone(), seat, &service, counts, config, &registry)

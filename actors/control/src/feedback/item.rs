@@ -21,6 +21,8 @@ pub struct Feedback {
     pub retract: bool,
     /// When the outcome became known, according to the sender; microseconds since 1970.
     pub observed_unix_micros: Option<u64>,
+    /// For a click, the [fingerprint](starling_serving::served_lists::fingerprint) of its item.
+    pub item: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -51,7 +53,7 @@ pub enum Disposition {
     Late,
     /// The rollout does not accept this value or metric.
     OutOfRange,
-    /// The feedback was kept, but there was no such decision.
+    /// The feedback was kept, but there was no such decision, or it has not returned the item.
     Unknown,
     /// The feedback is wrong for any rollout.
     Invalid,
@@ -95,7 +97,18 @@ pub struct Receipt {
     pub counted: bool,
 }
 
+const NOT_SERVED: &str =
+    "the request has not returned this item; check that its id is spelled as in the request";
+
 impl Receipt {
+    pub fn not_served() -> Self {
+        Self::because(Disposition::Unknown, NOT_SERVED)
+    }
+
+    pub fn is_not_served(&self) -> bool {
+        self.reason == NOT_SERVED
+    }
+
     pub fn plain(verdict: Disposition) -> Self {
         Self::because(verdict, String::new())
     }

@@ -3,6 +3,7 @@
 use starling_domain::decision::Decision;
 use starling_domain::{FeatureLevel, NodeId};
 use starling_proto::feedback::{FeedbackItem, LabelTarget};
+use starling_serving::served_lists::fingerprint;
 
 use super::item::{Disposition, Feedback, Receipt, RewardInput};
 use super::wire::{from_wire, reward_from_wire};
@@ -73,6 +74,7 @@ impl ParsedFeedback {
                 if is_click && label.item.is_some() && decision.node != BATCH_NODE =>
             {
                 let (said, observed_unix_micros) = (label.said.clone(), label.observed_unix_micros);
+                let item = label.item.as_ref().map(|id| fingerprint(id.as_bytes()));
                 Self::Click(
                     label,
                     Feedback {
@@ -82,6 +84,7 @@ impl ParsedFeedback {
                         unit: None,
                         retract: false,
                         observed_unix_micros,
+                        item,
                     },
                 )
             }

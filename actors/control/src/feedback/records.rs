@@ -19,6 +19,7 @@ pub(super) struct JournalEntry {
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
+#[expect(clippy::large_enum_variant, reason = "nearly all entries are of the large kind")]
 pub(super) enum Content {
     /// Feedback that was taken.
     #[prost(message, tag = "1")]
@@ -118,6 +119,8 @@ pub(super) struct StoredFeedback {
     /// Log time of the draw, in milliseconds.
     #[prost(uint64, tag = "20")]
     pub(super) drawn_at: u64,
+    #[prost(fixed32, optional, tag = "21")]
+    pub(super) item: Option<u32>,
 }
 
 /// The cell that a reward was credited to or taken back from.
@@ -259,7 +262,7 @@ pub(super) struct StoredLife {
 
 impl StoredFeedback {
     pub(super) fn new(feedback: &Feedback, verdict: Disposition, taken_unix_micros: u64) -> Self {
-        let Feedback { decision, metric, said, unit, retract, observed_unix_micros } = feedback;
+        let Feedback { decision, metric, said, unit, retract, observed_unix_micros, item } = feedback;
         let place = Disposition::ALL.iter().position(|other| *other == verdict);
         Self {
             node: decision.node.get(),
@@ -291,12 +294,21 @@ impl StoredFeedback {
             metric: metric.as_ref().map(ToString::to_string),
             drawn_version: decision.drawn.map_or(0, |drawn| drawn.version.get()),
             drawn_at: decision.drawn.map_or(0, |drawn| drawn.at_millis),
+            item: *item,
         }
     }
 
     /// Leaves out what the sender has said. Once feedback is judged, only its decision and its credit are needed.
     pub(super) fn without_values(self) -> Self {
-        Self { number: None, flag: None, label: None, unit: None, observed_unix_micros: None, ..self }
+        Self {
+            number: None,
+            flag: None,
+            label: None,
+            unit: None,
+            observed_unix_micros: None,
+            item: None,
+            ..self
+        }
     }
 
     pub(super) fn key(&self) -> RewardKey {
@@ -331,6 +343,7 @@ impl StoredFeedback {
             unit: self.unit,
             retract: self.retract,
             observed_unix_micros: self.observed_unix_micros,
+            item: self.item,
         }
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use starling_domain::decision::DecisionNumber;
+use starling_domain::decision::{Decision, DecisionNumber};
 use starling_domain::rollouts::credits::CountedUntil;
 use starling_domain::rollouts::learning::DECISIONS;
 use starling_domain::{LogIndex, LogTime, NodeId, Ordinal};
@@ -69,6 +69,8 @@ pub struct JournalContext<'a> {
     pub unix_micros: u64,
     /// Number of decisions that this node has made since its start.
     pub decided: u64,
+    /// Whether this node has returned an item; `None` if it does not know the list.
+    pub has_served: &'a (dyn Fn(&Decision, u32) -> Option<bool> + Send + Sync),
 }
 
 /// An answer, and the delta that has to be committed before the reward counts.
@@ -386,7 +388,9 @@ impl<D: FileStore> RewardJournal<D> {
         let (age, counted, reward_state) = self.what_is_known(feedback, &key, moment)?;
         let kept = |verdict| StoredFeedback::new(feedback, verdict, moment.unix_micros).without_values();
         let without_delta = |answer| Ok(PendingReceipt { answer, delta: None });
-        let verdict = judge(feedback, age, counted, reward_state, moment.ledger);
+        let was_served = feedback.item.and_then(|item| (moment.has_served)(&feedback.decision, item));
+        let verdict =
+            judge(feedback, age, counted, reward_state, moment.ledger).if_item_was_served(was_served);
         let (kept, answer) = match verdict.at(moment.log_time).if_request_is_lost(self.has_lost_request(&key))
         {
             FeedbackVerdict::Refuse(answer) => return without_delta(answer),

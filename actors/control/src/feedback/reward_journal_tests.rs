@@ -28,7 +28,14 @@ const DECIDED: u64 = 1_000_000;
 
 fn moment(ledger: &OneRollout) -> JournalContext<'_> {
     let log_time = LogTime::from_micros(1_000_000);
-    JournalContext { ledger, log_time, applied: LogIndex::new(100), unix_micros: 1, decided: DECIDED }
+    JournalContext {
+        ledger,
+        log_time,
+        applied: LogIndex::new(100),
+        unix_micros: 1,
+        decided: DECIDED,
+        has_served: &|_, _| None,
+    }
 }
 
 /// The sums that the log has after applying the deltas.

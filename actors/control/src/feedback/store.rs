@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use starling_domain::decision::DecisionNumber;
+use starling_domain::decision::{Decision, DecisionNumber};
 use starling_domain::rollouts::Credits;
 use starling_domain::{LogIndex, LogTime, NodeId};
 use starling_raft::artifacts::check_space;
@@ -62,7 +62,11 @@ pub struct NodeCounts {
     pub answered: Arc<dyn Fn() -> Traffic + Send + Sync>,
     /// Requests of A/B tests with `missing`, since the last call.
     pub take_draws: Arc<dyn Fn() -> BTreeMap<DrawCell, u64> + Send + Sync>,
+    pub has_served: HasServed,
 }
+
+/// Tells whether this node has returned the item with this fingerprint; `None` if it does not know the list.
+pub type HasServed = Arc<dyn Fn(&Decision, u32) -> Option<bool> + Send + Sync>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Sizes {
@@ -455,6 +459,7 @@ impl<D: FileStore> Writer<D> {
             applied: view.applied,
             unix_micros: unix_micros(),
             decided: (self.counts.decided)(),
+            has_served: &*self.counts.has_served,
         };
         self.home.take(items, moment).map(Ok)
     }

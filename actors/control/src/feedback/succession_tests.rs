@@ -77,7 +77,14 @@ impl Log {
 }
 
 fn moment(ledger: &OneRollout, log_time: LogTime) -> JournalContext<'_> {
-    JournalContext { ledger, log_time, applied: LogIndex::new(100), unix_micros: 1, decided: 1_000 }
+    JournalContext {
+        ledger,
+        log_time,
+        applied: LogIndex::new(100),
+        unix_micros: 1,
+        decided: 1_000,
+        has_served: &|_, _| None,
+    }
 }
 
 fn take(home: &mut RewardJournal<MemoryStore>, items: &[Feedback]) -> Vec<Disposition> {

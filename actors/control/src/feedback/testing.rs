@@ -37,6 +37,7 @@ pub(super) fn feedback(sequence: u64) -> Feedback {
         unit: None,
         retract: false,
         observed_unix_micros: None,
+        item: None,
     }
 }
 

@@ -38,6 +38,17 @@ impl FeedbackVerdict {
         }
     }
 
+    /// A click on another item leaves the reward to a later one. If the list is not known, the click counts, which favours
+    /// no arm.
+    pub fn if_item_was_served(self, was_served: Option<bool>) -> Self {
+        match (&self, was_served) {
+            (Self::Credit(..) | Self::Uncredited(_) | Self::Duplicate, Some(false)) => {
+                Self::Aside(Receipt::not_served())
+            }
+            _ => self,
+        }
+    }
+
     /// A reward without its request would make the arm look better than it is.
     pub fn if_request_is_lost(self, is_lost: bool) -> Self {
         match &self {

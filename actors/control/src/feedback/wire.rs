@@ -21,6 +21,7 @@ pub fn from_wire(item: wire::FeedbackItem) -> Result<Feedback, Receipt> {
         unit: if item.unit.is_empty() { None } else { Some(word("unit", item.unit)?) },
         retract: item.retract,
         observed_unix_micros: Some(item.observed_unix_us).filter(|micros| *micros > 0),
+        item: item.item_fingerprint,
     })
 }
 
@@ -52,6 +53,7 @@ pub fn to_wire(feedback: Feedback) -> wire::FeedbackItem {
         retract: feedback.retract,
         observed_unix_us: feedback.observed_unix_micros.unwrap_or_default(),
         label_for: None,
+        item_fingerprint: feedback.item,
     }
 }
 
@@ -105,7 +107,8 @@ mod tests {
         let saids = [RewardInput::Number(-2.5), RewardInput::Flag(true), RewardInput::Label("cat".into())];
         for said in saids {
             let (unit, metric) = (Some("u".into()), Some("basket".parse().unwrap()));
-            let sent = Feedback { said, unit, metric, observed_unix_micros: Some(7), ..feedback(3) };
+            let sent =
+                Feedback { said, unit, metric, observed_unix_micros: Some(7), item: Some(0), ..feedback(3) };
             assert_eq!(from_wire(to_wire(sent.clone())), Ok(sent));
         }
         let retraction = Feedback { said: RewardInput::Nothing, retract: true, ..feedback(3) };

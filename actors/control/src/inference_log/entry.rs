@@ -27,13 +27,13 @@ use starling_serving::inference_log::{
     CaptureEntry, CaptureRules, Captured, CapturedShadow, KeyCapture, MessageCopy,
 };
 use starling_serving::request_schema::RequestSchema;
-use starling_serving::request_schema::ranking::ServedList;
 use starling_serving::routing::routing_table::RoutedVersion;
 use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, integer, text};
 use starling_tensors::missing::MISSING_PARAMETER;
 
 use super::input_gaps::{self, InputGaps};
+use super::list_rows;
 use super::names::{self, NameSet};
 use super::resolved_rules::{LoggedForm, LoggedForms, ResolvedRules, RulesCache};
 
@@ -110,32 +110,15 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
         let _ = repeat_single_rows(&mut request, rows, |input| schema.input_type(&input.name).is_some());
     }
     let redactor = Redactor { rules: cache.get(&captured.rules, &captured.version), hasher };
-    let values =
-        redactor.values(&captured.version, &request, response.as_ref(), notes, captured.list.is_some());
+    let candidates = captured.list.as_ref().map(|list| list.order.len() as u32);
+    let values = redactor.values(&captured.version, &request, response.as_ref(), notes, candidates);
     let Prediction { rows, inputs, outputs, kept, .. } = redactor.without_mapped(&captured, values);
-    let ranked = captured.list.as_ref().and_then(|list| ranked(&captured.version, &request, list, hasher));
-    let (ranks, item_keys) = ranked.filter(|(ranks, _)| ranks.len() == rows as usize).unwrap_or_default();
-    Prediction { inputs, outputs, kept, ranks, item_keys, ..without_values(&captured, rows, &redactor) }
-}
-
-/// The rank of each row, and the hashed ids of the returned items.
-fn ranked(
-    version: &RoutedVersion,
-    request: &ModelInferRequest,
-    list: &ServedList,
-    hasher: &Hasher,
-) -> Option<(Vec<u32>, Vec<String>)> {
-    let rules = version.schema.ranking.as_ref()?;
-    let mut ranks = vec![0; list.order.len()];
-    let mut item_keys = vec![String::new(); list.order.len()];
-    list.order.iter().zip(1..).for_each(|(row, rank)| ranks[*row] = rank);
-    let (_, items) = inputs(request).into_iter().find(|(name, _)| *name == rules.items)?;
-    let (data_type, raw) = (items.data_type()?, items.raw?);
-    let items = Elements::of(data_type, &raw);
-    for &row in list.returned() {
-        *item_keys.get_mut(row)? = hasher.hash(&text(data_type, items.get(row)?));
+    let mut logged = Prediction { inputs, outputs, kept, ..without_values(&captured, rows, &redactor) };
+    if let Some((list, rules)) = captured.list.as_ref().zip(schema.ranking.as_ref()) {
+        list_rows::add_items(&mut logged, list, &rules.items, &redactor);
+        list_rows::spread(&mut logged, list, &captured.version);
     }
-    Some((ranks, item_keys))
+    logged
 }
 
 /// Everything about a request except its inputs, outputs and pass-through fields.
@@ -183,13 +166,14 @@ pub(super) struct Redactor<'a> {
 
 impl Redactor<'_> {
     /// Fills only the inputs, outputs and pass-through fields of a prediction, and their number of rows.
+    /// `candidates` is that number if the request was ranked.
     pub(super) fn values(
         &self,
         version: &RoutedVersion,
         request: &ModelInferRequest,
         response: Option<&ModelInferResponse>,
         notes: &RunNotes,
-        is_ranked: bool,
+        candidates: Option<u32>,
     ) -> Prediction {
         let (schema, signature) = (&*version.schema, &version.version.signature);
         let respelled = schema.respelled(request, &version.version);
@@ -206,14 +190,14 @@ impl Redactor<'_> {
         let axis = |(_, tensor): &(&str, MessageTensor<'_>)| tensor.shape.first().copied();
         let first = tensors.first().and_then(axis);
         let answered = response.map(|response| self.declared_outputs(response)).unwrap_or_default();
-        let is_batch = (self.rules.has_rows || is_ranked)
+        let is_batch = self.rules.has_rows
             && tensors.iter().all(|one| axis(one) == first)
             && answered.iter().all(|(_, tensor)| tensor.shape.first().copied() == first);
         // A refused request may claim any number of rows, so the number is limited by the bytes that are there.
         let bytes = tensors.iter().filter_map(|(_, tensor)| tensor.raw.as_ref()).map(Bytes::len).max();
         let is_there = |rows: &u32| *rows as usize <= bytes.unwrap_or_default().max(gaps.list_rows());
         let rows = first.filter(|_| is_batch).and_then(|rows| u32::try_from(rows).ok());
-        let rows = rows.filter(is_there).unwrap_or(1);
+        let rows = candidates.or_else(|| rows.filter(is_there)).unwrap_or(1);
         tensors.retain(|(name, tensor)| {
             !self.rules.hidden_matrices.iter().any(|matrix| matrix.is(name, tensor.shape))
         });
@@ -225,7 +209,9 @@ impl Redactor<'_> {
         }
         let mut logged_inputs = self.all(tensors, &self.rules.inputs, response.is_some());
         logged_inputs.extend(of_others.into_iter().filter_map(|(name, tensor)| {
-            self.other_input(schema, name, tensor, (rows, gaps.has_lists(name)))
+            // An input of a ranked request may have a single value for all its rows.
+            let is_single = candidates.is_some() && tensor.shape.iter().all(|length| *length == 1);
+            self.other_input(schema, name, tensor, (if is_single { 1 } else { rows }, gaps.has_lists(name)))
         }));
         gaps.mark(&mut logged_inputs);
         let mut logged_outputs = self.all(answered, &self.rules.outputs, false);

@@ -80,7 +80,7 @@ impl Run {
         let request = MessageCopy::join(self.requests.iter().map(|one| &one.request)).take_inputs();
         let response = MessageCopy::join(self.requests.iter().filter_map(|one| one.response.as_ref()));
         let values =
-            redactor.values(version, &request, Some(&response.into_response()), &RunNotes::default(), false);
+            redactor.values(version, &request, Some(&response.into_response()), &RunNotes::default(), None);
         let Prediction { inputs, outputs, kept, .. } = redactor.without_mapped(&self.requests[0], values);
         let requests = self.requests.iter().map(|one| without_values(one, 1, &redactor)).collect();
         let joined = JoinedPredictions { requests, inputs, outputs, kept };
@@ -240,7 +240,7 @@ mod tests {
     fn the_requests_of_a_classifier_are_joined_unless_they_are_ranked() {
         assert_eq!(logged(|_| (), None).len(), 1);
         assert_eq!(logged(keep_lists, None).len(), 1);
-        assert_eq!(logged(|_| (), Some(&ServedList { order: vec![0], top: 1 })).len(), 3);
+        assert_eq!(logged(|_| (), Some(&ServedList { order: vec![0], ..ServedList::default() })).len(), 3);
     }
 
     fn texts(shape: &[u64], texts: &[&str], missing: &[u64]) -> Tensor {

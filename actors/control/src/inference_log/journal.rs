@@ -16,11 +16,13 @@ use prometheus::{IntCounter, IntCounterVec, Registry};
 use prost::Message;
 use starling_domain::FeatureLevel;
 use starling_proto::record::Entry;
+use starling_proto::record::entry::Entry as OneOf;
 use starling_raft::artifacts::check_space;
 use tokio::sync::oneshot;
 
 use super::entry::{Hasher, entry};
 use super::joined_rows::{self, JOINED_SINCE};
+use super::omissions::Omissions;
 use super::resolved_rules::RulesCache;
 use crate::frames::{self, RECORD_BYTES_MAX};
 use starling_serving::inference_log::{CaptureEntry, CaptureSink};
@@ -57,6 +59,7 @@ pub(super) struct Journal {
     may_join: AtomicBool,
     dropped: IntCounterVec,
     recorded: IntCounter,
+    pub(super) omissions: Omissions,
     /// Numbers of missing predictions at the times when they were requested.
     marks: Mutex<VecDeque<(Instant, u64)>>,
     began: Instant,
@@ -126,6 +129,7 @@ impl Journal {
             may_join: AtomicBool::new(false),
             dropped,
             recorded,
+            omissions: Omissions::register(registry).map_err(io::Error::other)?,
             marks: Mutex::default(),
             began: Instant::now(),
         });
@@ -376,6 +380,11 @@ impl Writer {
                     entries_of(std::mem::take(&mut to_join))
                 }
             };
+            for (entry, _) in &entries {
+                if let Some(OneOf::Prediction(logged)) = &entry.entry {
+                    self.journal.omissions.count(logged);
+                }
+            }
             let too_large: u64 = entries.into_iter().map(|(entry, count)| encoded.push(&entry, count)).sum();
             if too_large == 0 {
                 encoded.told.extend(waiter);

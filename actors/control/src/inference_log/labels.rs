@@ -57,9 +57,11 @@ impl FeedbackEntries {
     /// Completes the entries with the answers to the items.
     pub fn finish(self, answers: &[Receipt]) -> Vec<Entry> {
         let complete = |(index, mut entry): (usize, OneOf)| {
-            let verdict = answers.get(index)?.verdict;
+            let answer @ &Receipt { verdict, .. } = answers.get(index)?;
             match &mut entry {
                 OneOf::Reward(reward) => reward.verdict = verdict.name().to_owned(),
+                // The quality report counts these.
+                _ if answer.is_not_served() => {}
                 _ if matches!(verdict, Disposition::Invalid | Disposition::Unknown) => return None,
                 _ => {}
             }

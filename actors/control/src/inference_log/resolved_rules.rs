@@ -78,7 +78,7 @@ impl ResolvedRules {
     }
 }
 
-fn depth(shape: &[i64], has_rows: bool) -> u32 {
+pub(super) fn depth(shape: &[i64], has_rows: bool) -> u32 {
     let axes = match shape {
         [first, inner @ ..] if has_rows || *first == 1 => inner,
         whole => whole,

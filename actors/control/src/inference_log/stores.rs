@@ -15,6 +15,7 @@ use super::worker_protocol::{ExpiredRows, REWARDS, SHADOWS, labels_table};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Store {
+    /// With the lists that they have returned.
     RecentDecisions,
     ShadowExamples,
     RequestErrors,
@@ -103,6 +104,7 @@ impl InferenceLogInner {
         let (table, conditions) = match store {
             Store::RecentDecisions => {
                 let removed = inference.remove_decision_records(model, Unwanted::Erased(&requests));
+                inference.remove_served_lists(model, Unwanted::Erased(&requests));
                 // A request that is not logged may be known to the other stores by its decision alone.
                 let whole = |decision| ErasedRow { decision, ..ErasedRow::default() };
                 erasure.rows.extend(removed.iter().map(ToString::to_string).map(whole));
@@ -148,9 +150,10 @@ impl InferenceLogInner {
         let (inference, mut tables) = (&self.inference, Vec::new());
         for store in Store::ALL {
             match store {
-                Store::RecentDecisions => {
-                    in_memory(&|model, old| inference.remove_decision_records(model, old).len())
-                }
+                Store::RecentDecisions => in_memory(&|model, old| {
+                    inference.remove_served_lists(model, old);
+                    inference.remove_decision_records(model, old).len()
+                }),
                 Store::ShadowExamples => {
                     in_memory(&|model, old| inference.remove_shadow_examples(model, old))
                 }

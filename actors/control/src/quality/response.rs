@@ -70,6 +70,7 @@ pub fn from_report(
             outside_range: counts.outside_range,
             duplicates: counts.duplicates,
             incomplete: counts.incomplete,
+            not_served: counts.not_served,
         }),
         unusable: report.unusable_rows,
         incomplete: report.is_incomplete,
@@ -92,6 +93,7 @@ pub fn label_account(response: &QualityResponse, number: impl Fn(u64) -> String)
         (labels.outside_range, "outside the time range"),
         (labels.duplicates, "duplicates"),
         (labels.incomplete, "without key or time"),
+        (labels.not_served, "for items that were not served"),
     ];
     let counts = always.into_iter().chain(rare.into_iter().filter(|(count, _)| *count > 0));
     let counts: Vec<String> = counts.map(|(count, what)| format!("{} {what}", number(count))).collect();

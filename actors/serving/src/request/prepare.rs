@@ -104,6 +104,7 @@ impl InferenceInner {
         let outputs = &routed.version.version.signature.outputs;
         prepared.candidates = Candidates::of(schema, context, &routed.version, request)?;
         prepared.pass_through = PassThroughTensors::of(schema, outputs, request)?;
+        prepared.candidates.iter().for_each(|candidates| candidates.convert_ids(schema, request));
         prepared.explanation = self.explaining.begin(request, routed.version.id)?;
         Ok(())
     }
@@ -118,6 +119,7 @@ impl Prepared {
     ) -> Result<Self, InferError> {
         let schema = &routed.model.schema;
         schema.correct_names(request);
+        Candidates::refuse_none(schema, context, request)?;
         let classification = Classification::of(request)?;
         classification.check(&routed.version.version.signature.outputs)?;
         Ok(Self {

@@ -1,28 +1,51 @@
 //! Orders the rows of a response by their scores, and returns the best. The node that received the request does this last,
 //! so engines, peers, shadows and the inference log see all rows. Pure.
 
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
 use serde_json::{Map, Value};
+use starling_domain::models::{DataType, Signature};
 use starling_engine::batching::request_rows::{keep_rows, repeat_single_rows};
 use starling_engine::parameters::{RANK, RANKED_ROWS};
 use starling_engine::score::Score;
+use starling_engine::tensor::input_rules::missing_positions;
 use starling_engine::{InferError, message_tensors};
 use starling_proto::inference::model_infer_request::{InferInputTensor, InferRequestedOutputTensor};
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_tensors::elements::{self, Elements};
-use starling_tensors::ranks::best_first;
+use starling_tensors::missing::{MISSING_PARAMETER, MISSING_TEXT};
+use starling_tensors::ranks::{ItemId, best_first};
 
 use crate::context::RequestContext;
 use crate::explanations::FACTORS;
 use crate::request_schema::RequestSchema;
-use crate::request_schema::ranking::ServedList;
+use crate::request_schema::ranking::{ItemAxis, RankRules, ServedList};
 use crate::routing::routing_table::RoutedVersion;
 
 /// A request that is ranked.
 pub(crate) struct Candidates {
     rows: usize,
+    /// The ids as the caller has sent them.
+    ids: (DataType, Bytes),
+    missing_ids: BTreeSet<usize>,
 }
 
 impl Candidates {
+    /// Comes before all other checks of lengths, whose errors would hide the cause.
+    pub(crate) fn refuse_none(
+        schema: &RequestSchema,
+        context: &RequestContext<'_>,
+        request: &ModelInferRequest,
+    ) -> Result<(), InferError> {
+        let is_empty = |rules: &&RankRules| {
+            context.is_ranked == Some(true)
+                && request.inputs.iter().any(|it| it.name == rules.items && it.shape.first() == Some(&0))
+        };
+        let rules = schema.ranking.as_ref().filter(is_empty);
+        rules.map_or(Ok(()), |rules| Err(InferError::InvalidArgument(rules.no_candidates())))
+    }
+
     /// Gives each candidate the single values of the request. `None` if it is not ranked.
     pub(crate) fn of(
         schema: &RequestSchema,
@@ -37,13 +60,16 @@ impl Candidates {
             Some(false) => return Ok(None),
             None => return refuse(format!("the parameter {RANK} must be true or false")),
         }
-        let items = request.inputs.iter().position(|input| input.name == rules.items);
-        let rows = match items
-            .map(|at| message_tensors::input(request, at))
-            .filter(|it| it.raw.is_some())
-            .map(|it| it.shape)
-        {
-            Some([rows] | [rows, 1]) if *rows > 0 => *rows,
+        let sent = request.inputs.iter().position(|input| input.name == rules.items).and_then(|at| {
+            let tensor = message_tensors::input(request, at);
+            Some((tensor.shape, (tensor.data_type()?, tensor.raw?), &request.inputs[at].parameters))
+        });
+        let (rows, ids, missing_ids) = match sent {
+            Some(([rows] | [rows, 1], ids, parameters)) if *rows > 0 => (
+                *rows,
+                ids,
+                parameters.get(MISSING_PARAMETER).and_then(missing_positions).unwrap_or_default(),
+            ),
             _ => {
                 let (model, items) = (&request.model_name, &rules.items);
                 return refuse(format!(
@@ -77,7 +103,32 @@ impl Candidates {
         {
             request.outputs.push(InferRequestedOutputTensor { name: name.clone(), ..Default::default() });
         }
-        Ok(Some(Self { rows: rows as usize }))
+        let ids = context.as_sent.item_ids.clone().map_or(ids, |texts| (DataType::Bytes, texts));
+        Ok(Some(Self { rows: rows as usize, ids, missing_ids }))
+    }
+
+    /// Lets a caller send whole ids to a model that takes them as floats. Comes after the copy for the response.
+    pub(crate) fn convert_ids(&self, schema: &RequestSchema, request: &mut ModelInferRequest) {
+        let Some(field) = schema.ranking.as_ref().and_then(|rules| schema.field(&rules.items)) else {
+            return;
+        };
+        let is_whole = |input: &InferInputTensor| {
+            input.name == field.name && DataType::from_name(&input.datatype).is_some_and(is_integer)
+        };
+        if let Some((index, to)) = request.inputs.iter().position(is_whole).zip(field.data_type) {
+            message_tensors::round_to_floats(request, index, to, &self.missing_ids);
+        }
+    }
+
+    fn ids_of(&self, rows: &[usize]) -> Vec<ItemId<'static>> {
+        let (data_type, raw) = &self.ids;
+        let all = Elements::of(*data_type, raw);
+        let id = |row: &usize| match all.get(*row).filter(|_| !self.missing_ids.contains(row)) {
+            Some(MISSING_TEXT) if *data_type == DataType::Bytes => ItemId::Missing,
+            Some(element) => ItemId::of_element(*data_type, element).into_owned(),
+            None => ItemId::Missing,
+        };
+        rows.iter().map(id).collect()
     }
 
     pub(crate) fn choose(
@@ -92,14 +143,21 @@ impl Candidates {
             InferError::Internal(format!("model '{}' cannot rank the items: {why}", response.model_name))
         };
         let Score { output, column, .. } = score.as_ref().map_err(|error| unranked(error.to_string()))?;
-        let name = &version.version.signature.outputs[*output].name;
+        let signature = &version.version.signature;
+        let name = &signature.outputs[*output].name;
         let scores = scores_in(response, name, column.unwrap_or(0))
             .ok_or_else(|| unranked(format!("the response lacks the scores in '{name}'")))?;
         if scores.len() != self.rows {
             return Err(unranked(format!("it has {} scores for {} items", scores.len(), self.rows)));
         }
-        Ok(Some(ServedList { order: best_first(&scores), top: rules.top as usize }))
+        let order = best_first(&scores);
+        let ids = self.ids_of(&order[..self.rows.min(rules.top as usize)]);
+        Ok(Some(ServedList { order, ids, item_axis: ItemAxis::of(signature, &signature.outputs[*output]) }))
     }
+}
+
+fn is_integer(data_type: DataType) -> bool {
+    !data_type.is_float() && !matches!(data_type, DataType::Bool | DataType::Bytes)
 }
 
 fn scores_in(response: &ModelInferResponse, output: &str, column: usize) -> Option<Vec<f64>> {
@@ -112,9 +170,13 @@ fn scores_in(response: &ModelInferResponse, output: &str, column: usize) -> Opti
 }
 
 /// Leaves the returned rows, in the outputs and in their explanations, and names them.
-pub(super) fn cut(list: &ServedList, response: &mut ModelInferResponse) {
+pub(super) fn cut(list: &ServedList, signature: &Signature, response: &mut ModelInferResponse) {
     let best = list.returned();
-    keep_rows(response, list.order.len(), best);
+    let is_of_items = |name: &str| {
+        let declared = signature.outputs.iter().find(|output| output.name == name);
+        declared.is_none_or(|output| list.item_axis.is_in(&output.shape))
+    };
+    keep_rows(response, list.order.len(), best, is_of_items);
     if let Some(factors) = response.parameters.get_mut(FACTORS)
         && let Ok(mut all) = serde_json::from_str::<Map<String, Value>>(factors.as_text().unwrap_or_default())
         && let Some(Value::Array(rows)) = all.get_mut("rows")

@@ -1,5 +1,7 @@
 //! Erases and expires the request data that a node holds in memory.
 
+use std::collections::HashSet;
+
 use starling_domain::decision::Decision;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
@@ -8,6 +10,7 @@ use super::recent_decisions::DecisionRecord;
 use super::serve::Inference;
 use crate::erasure::{ErasedRequests, Extent};
 use crate::routing::router::find_model;
+use crate::served_lists::{RememberedList, fingerprint};
 use crate::shadowing::examples::{Excerpt, ShadowExample};
 
 /// Selects the entries of a model that are erased.
@@ -32,6 +35,28 @@ impl Inference {
             }
         };
         self.inner.records.remove(|record| record.version.key.model.as_str() == model && is_unwanted(record))
+    }
+
+    /// Whether this node has returned the item with this fingerprint; `None` if it does not know the list.
+    pub fn has_served(&self, decision: &Decision, item: u32) -> Option<bool> {
+        self.inner.served_lists.has_served(decision, item)
+    }
+
+    /// A list goes with any of its items.
+    pub fn remove_served_lists(&self, model: &str, unwanted: Unwanted<'_>) {
+        let table = self.inner.routing.table();
+        let Ok(model) = find_model(&table, model) else { return };
+        let named: HashSet<u32> = match unwanted {
+            Unwanted::Erased(erased) => erased.ids().map(|id| fingerprint(id.as_bytes())).collect(),
+            Unwanted::Before(_) => HashSet::new(),
+        };
+        let is_unwanted = |list: &RememberedList| match unwanted {
+            Unwanted::Before(time) => list.unix_micros < time,
+            Unwanted::Erased(erased) => {
+                erased.extent(&list.decision, "").is_some() || list.items.iter().any(|it| named.contains(it))
+            }
+        };
+        self.inner.served_lists.remove(|list| list.decision.model_id == model.model.id && is_unwanted(list));
     }
 
     /// An example shows the values of several rows, so it goes with any of them. Returns the number of examples.

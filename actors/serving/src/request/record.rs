@@ -1,4 +1,5 @@
-//! The fourth stage: adds a request or a row to the counts, the recent decisions, the recent fields and the inference log.
+//! The fourth stage: adds a request or a row to the counts, the recent decisions, the recent fields, the served
+//! lists and the inference log.
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use super::serve::InferenceInner;
 use crate::fault::grpc_code;
 use crate::inference_log::PendingLogEntry;
 use crate::lookups::LookupRecord;
+use crate::served_lists::ServedLists;
 use crate::traffic::request_counts::CountGuard;
 use crate::versions::node_response::NodeResponse;
 
@@ -26,6 +28,7 @@ pub(super) struct OpenRecord<'a> {
     pub count: CountGuard<'a>,
     decision: Option<PendingRecord<'a>>,
     log_entry: Option<Box<PendingLogEntry<'a>>>,
+    lists: &'a ServedLists,
     facts: RequestFacts<'a>,
     is_directed: bool,
 }
@@ -46,6 +49,7 @@ impl InferenceInner {
             count: count.after_lookups(lookups.outcome).hold_with(context.group.as_deref()),
             decision: self.recent_decisions.begin(request, context, routed, run.arrived, &lookups.defaults),
             log_entry: self.capturing.begin(request, context, routed, run.arrived, lookups.defaults),
+            lists: &self.served_lists,
             facts,
             is_directed: !request.model_version.is_empty() || routed.decision.rule.is_some(),
         }
@@ -59,7 +63,7 @@ impl OpenRecord<'_> {
         latency: Duration,
         answer: Result<&NodeResponse, &InferError>,
     ) -> Result<(), InferError> {
-        let Self { mut count, decision, log_entry, facts, is_directed } = self;
+        let Self { mut count, decision, log_entry, lists, facts, is_directed } = self;
         // The next attempt takes the place of this one.
         let comes_again = |error: &InferError| facts.context.group.is_some() && is_retried(grpc_code(error));
         if answer.is_err_and(comes_again) {
@@ -75,7 +79,10 @@ impl OpenRecord<'_> {
         }
         let answer = logged.as_ref().and(answer);
         PendingRecord::finish(decision, latency, answer.map(|it| (it.by, it.retried_on.as_ref())));
-        if answer.is_ok() {
+        if let Ok(answer) = answer {
+            if let Some(list) = &answer.list {
+                lists.remember(facts.routed.decision, list, starling_timing::unix_micros());
+            }
             let model = &facts.routed.model;
             model.recent_fields.count(&model.schema, &facts.prepared.sent, is_directed, facts.run.arrived);
         }

@@ -65,7 +65,7 @@ impl InferenceInner {
             None => {}
         }
         if let Some(list) = &list {
-            ranking::cut(list, &mut response);
+            ranking::cut(list, &version.version.signature, &mut response);
         }
         if let Some(lookups) = &lookups {
             lookups.name_defaults(

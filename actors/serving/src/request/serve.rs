@@ -34,6 +34,7 @@ use crate::routing::router::Routed;
 use crate::routing::routing_feed::RoutingFeed;
 use crate::scheduling::admission::Admission;
 use crate::scheduling::load_gate::QueueTime;
+use crate::served_lists::ServedLists;
 use crate::shadowing::{Copies, ShadowLimits, Shadowing};
 use crate::spans::SpanQueue;
 use crate::task_supervisor::TaskSupervisor;
@@ -113,6 +114,7 @@ pub(crate) struct InferenceInner {
     pub(crate) decisions: DecisionIds,
     pub(crate) recent_decisions: RecentDecisions,
     pub(crate) records: Arc<DecisionRing>,
+    pub(crate) served_lists: ServedLists,
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) local: Arc<LocalVersions>,
     pub(crate) board: Arc<ReadinessBoard>,

@@ -1,9 +1,10 @@
 //! The rules by which a model ranks the items of a request. Pure.
 
 use serde::Deserialize;
-use starling_domain::models::{OutputClasses, TensorSpec};
+use starling_domain::models::{OutputClasses, Signature, TensorSpec};
 use starling_engine::output_ref::listed;
 use starling_engine::score::{Purpose, Score, ScoreError, choose_score, only_single_float};
+use starling_tensors::ranks::ItemId;
 
 /// Kind of the document that holds the `rank` of the model with the same name.
 pub const RANKING_KIND: &str = "Ranking";
@@ -15,18 +16,40 @@ pub struct RankRules {
     pub by: Option<String>,
 }
 
-/// The outcome of ranking one request. The response and the inference log both read it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The outcome of ranking one request. The response, the inference log and the check of clicks read it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServedList {
     /// The positions of all rows of the request, the best first.
     pub order: Vec<usize>,
-    /// Most rows that the caller gets.
-    pub top: usize,
+    /// The ids of the items that the caller gets, in the same order.
+    pub ids: Vec<ItemId<'static>>,
+    pub item_axis: ItemAxis,
 }
 
 impl ServedList {
     pub fn returned(&self) -> &[usize] {
-        &self.order[..self.top.min(self.order.len())]
+        &self.order[..self.ids.len()]
+    }
+}
+
+/// Tells the tensors with a row for each item from those of the whole request, by their declared shapes. Lengths in the
+/// request decide nothing, because a user's vector can be as long as the list.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ItemAxis {
+    /// The version takes batches.
+    #[default]
+    InAll,
+    /// The declared first axis of the score.
+    Declared(Option<i64>),
+}
+
+impl ItemAxis {
+    pub fn of(signature: &Signature, score: &TensorSpec) -> Self {
+        if signature.batchable { Self::InAll } else { Self::Declared(score.shape.first().copied()) }
+    }
+
+    pub fn is_in(self, declared: &[i64]) -> bool {
+        self == Self::InAll || self == Self::Declared(declared.first().copied())
     }
 }
 
@@ -39,6 +62,10 @@ pub enum Unranked {
 }
 
 impl RankRules {
+    pub fn no_candidates(&self) -> String {
+        format!("the request has no candidates, because '{}' is empty; send at least one", self.items)
+    }
+
     /// Finds the score among the outputs of a version.
     pub fn score_in(&self, outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score, Unranked> {
         choose_score(outputs, classes, self.by.as_deref(), Purpose::Ranking).map_err(|error| match error {

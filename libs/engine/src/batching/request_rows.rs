@@ -121,9 +121,14 @@ pub fn repeat_single_rows(
     Ok(())
 }
 
-/// Keeps these rows, in this order, of the outputs that have `all` rows.
-pub fn keep_rows(response: &mut ModelInferResponse, all: usize, rows: &[usize]) {
-    for (index, output) in response.outputs.iter_mut().enumerate() {
+/// Keeps these rows, in this order, of the wanted outputs that have `all` rows.
+pub fn keep_rows(
+    response: &mut ModelInferResponse,
+    all: usize,
+    rows: &[usize],
+    is_wanted: impl Fn(&str) -> bool,
+) {
+    for (index, output) in response.outputs.iter_mut().enumerate().filter(|(_, it)| is_wanted(&it.name)) {
         let InferOutputTensor { datatype, shape, parameters, contents, .. } = output;
         let of_typed = || message_tensors::encode(DataType::from_name(datatype)?, contents.as_ref()?);
         let Some(raw) = response.raw_output_contents.get(index).cloned().or_else(of_typed) else { continue };

@@ -4,6 +4,7 @@
 //! stored. `_labels/MODEL` has those that `_feedback` cannot describe.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
@@ -19,7 +20,8 @@ use crate::RowsError;
 /// Names of the stored tables, beside those of the models. The node's `worker_protocol` has the same names.
 const FEEDBACK_TABLE: &str = "_feedback";
 const LABELS_FOLDER: &str = "_labels";
-const NEWEST: &str = include_str!("labels.sql");
+const DEFINITIONS: &str = include_str!("labels.sql");
+const NEWEST: &str = "SELECT * FROM labels";
 /// More rows than any table has.
 const ALL_ROWS: usize = 1 << 48;
 
@@ -30,12 +32,29 @@ pub async fn of_model(
     recording: &Recording,
     predictions: Arc<dyn TableProvider>,
 ) -> Result<DataFrame, RowsError> {
-    newest(
-        context,
-        std::slice::from_ref(recording),
-        logged(&recording.model, context.read_table(predictions)?)?,
-    )
-    .await
+    select(context, recording, predictions, NEWEST).await
+}
+
+/// Counts the labels of items that the requests of this period have not returned.
+pub(super) async fn not_served(
+    context: &SessionContext,
+    recording: &Recording,
+    predictions: Arc<dyn TableProvider>,
+    period: &Range<i64>,
+) -> Result<u64, RowsError> {
+    let wanted =
+        format!("SELECT time FROM not_served WHERE time >= {} AND time < {}", period.start, period.end);
+    Ok(select(context, recording, predictions, &wanted).await?.count().await? as u64)
+}
+
+async fn select(
+    context: &SessionContext,
+    recording: &Recording,
+    predictions: Arc<dyn TableProvider>,
+    wanted: &str,
+) -> Result<DataFrame, RowsError> {
+    let predictions = logged(&recording.model, context.read_table(predictions)?)?;
+    planned(context, std::slice::from_ref(recording), predictions, wanted).await
 }
 
 /// The columns of a model's predictions by which labels find their rows.
@@ -63,7 +82,7 @@ pub(super) async fn table(
     let keys = vec![ident("decision").alias("logged_decision"), ident("row").alias("logged_row")];
     let logged = predictions.clone().select(keys)?;
     let is_logged = [ident("decision").eq(ident("logged_decision")), ident("row").eq(ident("logged_row"))];
-    let labels = newest(context, recordings, predictions).await?;
+    let labels = planned(context, recordings, predictions, NEWEST).await?;
     Ok(labels.join_on(logged, JoinType::LeftSemi, is_logged)?.into_view())
 }
 
@@ -81,10 +100,12 @@ pub(super) fn empty() -> Result<Arc<dyn TableProvider>, RowsError> {
     files_table(Vec::new(), Arc::new(Schema::new(fields.to_vec())))
 }
 
-async fn newest(
+/// `wanted` is a SELECT from the [`DEFINITIONS`].
+async fn planned(
     context: &SessionContext,
     recordings: &[Recording],
     predictions: DataFrame,
+    wanted: &str,
 ) -> Result<DataFrame, RowsError> {
     let (mut labels, mut feedback) = (Vec::new(), BTreeSet::new());
     for Recording { model, tables } in recordings {
@@ -103,7 +124,7 @@ async fn newest(
 
     // Each of these steps scans the predictions, so it is left out if it would find nothing.
     let names_an_item = || ident("item_key").is_not_null();
-    let mut sql = NEWEST.to_owned();
+    let mut sql = [DEFINITIONS, wanted].concat();
     for (placeholder, rows, condition) in [
         ("{has_request_ids}", &labels, ident("request_id").is_not_null()),
         ("{has_row_labels}", &labels, ident("row").is_not_null().or(names_an_item())),

@@ -1,4 +1,5 @@
--- The newest label of each prediction row. It reads the tables `sent_labels`, `sent_feedback` and `logged`.
+-- Defines `labels`, the newest label of each prediction row, and `not_served`. A SELECT from one of them completes the
+-- query. It reads the tables `sent_labels`, `sent_feedback` and `logged`.
 --
 -- `packed` holds a whole label in one string that sorts by age, because `max` of a string is six times as fast as a
 -- window function and can spill to disk. Its fields have fixed widths, and times are in microseconds:
@@ -49,7 +50,7 @@ WITH sent AS (
   WHERE {has_item_labels}
 ), only_rewarded AS (
   -- A reward says nothing about the rows of a ranking, nor about those of an experiment that labels its rows.
-  SELECT decision FROM logged WHERE {has_ranks} AND "rank" = 1
+  SELECT DISTINCT decision FROM logged WHERE {has_ranks} AND "rank" IS NOT NULL
   UNION ALL
   SELECT p.decision FROM of_rows AS l RIGHT SEMI JOIN logged AS p ON l.decision = p.decision WHERE p.arm IS NOT NULL
 ), only_rewards AS (
@@ -83,10 +84,22 @@ WITH sent AS (
          CASE WHEN substr(packed, 61, 1) = 'L' THEN substr(packed, 92) END AS label
   FROM newest
   WHERE substr(packed, 61, 1) <> 'R'
+), labels AS (
+  SELECT arrow_cast(time, 'Timestamp(Microsecond, Some("UTC"))') AS time,
+         arrow_cast(decision, 'Utf8') AS decision, "row", arrow_cast(model, 'Utf8') AS model,
+         -- A class such as '1' is a number too, but 'inf' and 'NaN' are only names.
+         coalesce(value, CASE WHEN abs(TRY_CAST(label AS DOUBLE)) <= 1e308 THEN TRY_CAST(label AS DOUBLE) END) AS value,
+         arrow_cast(label, 'Utf8') AS label
+  FROM unpacked
+), of_items AS (
+  SELECT decision, item_key, max(packed) AS packed FROM resolved
+  WHERE {has_item_labels} AND item_key IS NOT NULL
+  GROUP BY decision, item_key
+), not_served AS (
+  -- The labels of items that their logged request has not returned, each with the time of that request.
+  SELECT min(CAST(p.time AS BIGINT)) AS time
+  FROM of_items AS l JOIN logged AS p ON l.decision = p.decision
+  WHERE substr(l.packed, 61, 1) <> 'R' AND (p.item_key IS NOT NULL OR p."rank" = 1)
+  GROUP BY l.decision, l.item_key
+  HAVING count(CASE WHEN l.item_key = p.item_key THEN 1 END) = 0
 )
-SELECT arrow_cast(time, 'Timestamp(Microsecond, Some("UTC"))') AS time,
-       arrow_cast(decision, 'Utf8') AS decision, "row", arrow_cast(model, 'Utf8') AS model,
-       -- A class such as '1' is a number too, but 'inf' and 'NaN' are only names.
-       coalesce(value, CASE WHEN abs(TRY_CAST(label AS DOUBLE)) <= 1e308 THEN TRY_CAST(label AS DOUBLE) END) AS value,
-       arrow_cast(label, 'Utf8') AS label
-FROM unpacked

@@ -26,7 +26,7 @@ mod wildcards;
 
 pub use condition::RowCondition;
 pub use requests::{
-    InferenceLogRows, LoggedRequest, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput,
+    InferenceLogRows, LoggedRequest, RankedRow, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput,
 };
 pub use search::{FoundRequest, SearchResult, find, matches_in};
 
@@ -37,7 +37,9 @@ mod tests {
     use super::query::{ExtraTables, Recording, answer};
     use super::requests::tests::{one, singles, text};
     use super::table::{Expired, InferenceLogTable, Writers};
-    use super::{InferenceLogRows, LoggedRequest, RecordedValue, RowCondition, SearchResult, find};
+    use super::{
+        InferenceLogRows, LoggedRequest, RankedRow, RecordedValue, RowCondition, SearchResult, find,
+    };
     use crate::model::Element;
     use crate::sink::{RunKey, SinkFormat};
 

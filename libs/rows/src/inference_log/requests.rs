@@ -58,8 +58,16 @@ pub struct LoggedRequest {
     pub outputs: Vec<RecordedValue>,
     /// Pass-through fields and lookup keys.
     pub kept: Vec<RecordedValue>,
-    /// Empty unless the request was ranked. For each row its rank, and the hash of its id if it was returned.
-    pub ranks: Vec<(u32, Option<String>)>,
+    /// One for each row if the request was ranked, and otherwise none.
+    pub ranks: Vec<RankedRow>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RankedRow {
+    pub rank: u32,
+    /// The id of a returned item, and its hash.
+    pub item: Option<String>,
+    pub item_key: Option<String>,
 }
 
 /// A tensor, or a single value for all rows of a request.
@@ -271,8 +279,11 @@ fn predictions(recorded: &[LoggedRequest], table: &Schema) -> Result<RecordBatch
     // Only the tables of rankers have these columns.
     if recorded.iter().any(|one| !one.ranks.is_empty()) || table.index_of("rank").is_ok() {
         let rows = || recorded.iter().flat_map(|one| (0..one.rows).map(|row| one.ranks.get(row)));
-        columns.push(("rank", Arc::new(Int32Array::from_iter(rows().map(|row| Some(row?.0.cast_signed()))))));
-        columns.push(("item_key", Arc::new(StringArray::from_iter(rows().map(|row| row?.1.as_deref())))));
+        columns
+            .push(("rank", Arc::new(Int32Array::from_iter(rows().map(|row| Some(row?.rank.cast_signed()))))));
+        columns
+            .push(("item_key", Arc::new(StringArray::from_iter(rows().map(|row| row?.item_key.as_deref())))));
+        columns.push(("item", Arc::new(StringArray::from_iter(rows().map(|row| row?.item.as_deref())))));
     }
     add_named(&mut columns, "parameters", recorded, |one| &one.parameters, table)?;
     let (mut groups, mut rest) = (Vec::new(), recorded);

@@ -380,11 +380,19 @@ pub(crate) fn for_each_batch(
     failure.into_inner().map_or(Ok(()), Err)
 }
 
-/// The labels that were sent as feedback for a model, with the columns of the SQL table `labels`.
-pub(crate) async fn feedback_labels(recording: &Recording) -> Result<DataFrame, RowsError> {
+/// The labels that were sent as feedback for a model, with the columns of the SQL table `labels`. Also counts those of
+/// items that the requests of the period have not returned.
+pub(crate) async fn feedback_labels(
+    recording: &Recording,
+    period: &Range<i64>,
+) -> Result<(DataFrame, u64), RowsError> {
     let address = recording.tables.first().ok_or(RowsError::NothingRecorded)?;
     let context = query::context(InferenceLogTable::at(address)?.folder())?;
     let predictions = query::joined(&context, &recording.tables, &[]).await?;
     let (predictions, _) = predictions.ok_or(RowsError::NothingRecorded)?;
-    labels::of_model(&context, recording, predictions).await
+    let not_served = match predictions.schema().index_of("rank") {
+        Ok(_) => labels::not_served(&context, recording, Arc::clone(&predictions), period).await?,
+        Err(_) => 0,
+    };
+    Ok((labels::of_model(&context, recording, predictions).await?, not_served))
 }

@@ -20,18 +20,19 @@ pub struct DrawnList {
 }
 
 impl ListScores {
-    /// `gains` are those of the returned items, the first one first, and none is negative. A request without any gain
-    /// scores 0, because leaving it out would favour a version with fewer clicks.
+    /// `items` has the rank and the gain of each returned item, the best rank first. No gain is negative, and a rank
+    /// without an item has none. A request without any gain scores 0, because leaving it out would favour a version with
+    /// fewer clicks.
     #[must_use]
-    pub fn of(gains: &[f64], k: usize) -> Self {
-        let Some(first) = gains.iter().take(k).position(|gain| *gain > 0.0) else { return Self::default() };
-        let mut best = gains.to_vec();
+    pub fn of(items: &[(usize, f64)], k: usize) -> Self {
+        let counted = || items.iter().copied().take_while(|(rank, _)| *rank <= k);
+        let Some((first, _)) = counted().find(|(_, gain)| *gain > 0.0) else { return Self::default() };
+        let mut best = Vec::from_iter(items.iter().map(|(_, gain)| *gain));
         best.sort_unstable_by(|one, other| other.total_cmp(one));
         // Scaled, so that no sum overflows.
-        let discounted = |gains: &[f64]| -> f64 {
-            gains.iter().take(k).zip(2..).map(|(gain, place)| gain / best[0] / f64::from(place).log2()).sum()
-        };
-        Self([discounted(gains) / discounted(&best), 1.0 / (first + 1) as f64, 1.0])
+        let discounted = |(rank, gain): (usize, f64)| gain / best[0] / (rank as f64 + 1.0).log2();
+        let ideal: f64 = (1..=k).zip(best.iter().copied()).map(discounted).sum();
+        Self([counted().map(discounted).sum::<f64>() / ideal, 1.0 / first as f64, 1.0])
     }
 }
 
@@ -85,16 +86,24 @@ mod tests {
             let (cluster, readiness) = (random.random(), random.random::<f64>());
             for _ in 0..random.random_range(1..8) {
                 let place = if random.random_bool(skill) { 0 } else { random.random_range(0..10) };
-                let mut gains = [0.0; 10];
-                gains[place] = f64::from(random.random_bool(readiness / (place + 1) as f64));
+                let gain = f64::from(random.random_bool(readiness / (place + 1) as f64));
                 lists.push(DrawnList {
-                    scores: ListScores::of(&gains, 10),
+                    scores: ListScores::of(&[(place + 1, gain)], 10),
                     epoch: random.random_range(0..2),
                     cluster,
                 });
             }
         }
         lists
+    }
+
+    #[test]
+    fn an_erased_item_moves_no_other() {
+        let whole = [(1, 0.0), (2, 0.0), (3, 1.0), (4, 3.0)];
+        for k in 1..=4 {
+            assert_eq!(ListScores::of(&whole[2..], k), ListScores::of(&whole, k));
+        }
+        assert_eq!(ListScores::of(&whole[2..3], 4), ListScores([0.5, 1.0 / 3.0, 1.0]));
     }
 
     #[test]

@@ -63,6 +63,9 @@ pub struct LabelCounts {
     pub duplicates: u64,
     /// The label has no key, or no time.
     pub incomplete: u64,
+    /// The label is for an item that its request has not returned.
+    #[serde(default)]
+    pub not_served: u64,
 }
 
 /// The predictions of one version, in one period or all, and in one segment or all.

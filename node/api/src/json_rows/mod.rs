@@ -19,6 +19,7 @@ use std::borrow::Cow;
 use starling_engine::message_tensors::parameter_from_json;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
+use starling_serving::context::AsSent;
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::json_column;
 use starling_tensors::json_text::{Json, JsonKind};
@@ -69,8 +70,7 @@ pub struct RowsRequest {
     pub form: AnswerForm,
     pub rows: usize,
     pub kept: Vec<PassThroughJson>,
-    /// Whether the request has one matrix for fields that the body names.
-    pub has_joined_columns: bool,
+    pub as_sent: AsSent,
 }
 
 /// A pass-through field with the JSON text of each row's value, so that the answer repeats it exactly.
@@ -119,9 +119,9 @@ pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<Row
 /// Reads an object whose lists are columns, and whose other values belong to all rows.
 fn read_columns<'j>(body: Json<'j>, mut table: JsonTable<'_, 'j>) -> Result<RowsRequest, RequestError> {
     table.add_columns(body)?;
-    let mut request = ModelInferRequest::default();
+    let (mut request, as_sent) = (ModelInferRequest::default(), table.as_sent());
     let (rows, kept) = table.finish(&mut request)?;
-    Ok(RowsRequest { request, form: AnswerForm::Rows, rows, kept, has_joined_columns: false })
+    Ok(RowsRequest { request, form: AnswerForm::Rows, rows, kept, as_sent })
 }
 
 fn read_json<'j>(
@@ -169,9 +169,9 @@ fn read_json<'j>(
             return Err(format!("the body must be an object or a list, and is {}", other.in_words()).into());
         }
     };
-    let has_joined_columns = table.has_joined_columns;
+    let as_sent = table.as_sent();
     let (rows, kept) = table.finish(&mut request)?;
-    Ok(RowsRequest { request, form, rows, kept, has_joined_columns })
+    Ok(RowsRequest { request, form, rows, kept, as_sent })
 }
 
 /// Reads the rows under `rows_key`, and the options beside them.

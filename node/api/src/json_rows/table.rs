@@ -7,10 +7,13 @@ use starling_control::suggestions::did_you_mean_if_alike;
 use starling_domain::models::DataType;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
+use starling_serving::context::AsSent;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+use starling_tensors::bytes_elements;
 use starling_tensors::json_column::JsonColumn;
 use starling_tensors::json_text::{Json, JsonKind};
-use starling_tensors::missing::{UNREAD_PARAMETER, UNREAD_TYPE};
+use starling_tensors::missing::{MISSING_TEXT, UNREAD_PARAMETER, UNREAD_TYPE};
+use starling_tensors::ranks::ItemId;
 
 use super::sent_field::{SentField, located};
 use super::{Dialect, PassThroughJson, shortened};
@@ -31,7 +34,7 @@ pub(super) struct JsonTable<'s, 'j> {
     rows: usize,
     values_in_row: usize,
     /// Whether `add_as_matrix` took the rows.
-    pub(super) has_joined_columns: bool,
+    has_joined_columns: bool,
     /// Whether a name feeds the field that is spelled so, even if the main version has a claim on it.
     pub(super) prefers_exact_names: bool,
     /// Number of values that rows have left out.
@@ -56,7 +59,10 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     /// Adds a list of rows. Either all are objects with fields, or all are values for the only input.
     pub(super) fn add_rows(&mut self, rows: Json<'j>) -> Result<(), String> {
-        let Some(first) = rows.elements().next() else { return Err("the list has no rows".to_owned()) };
+        let Some(first) = rows.elements().next() else {
+            let cause = if self.schema.ranking.is_some() { ", so the request has no candidates" } else { "" };
+            return Err(format!("the list has no rows{cause}"));
+        };
         if !self.is_record(first) {
             let index = self.only_field(first)?;
             return rows
@@ -184,6 +190,12 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     /// Adds an object with a whole tensor for each field, or the tensor of the only input.
     pub(super) fn add_columns(&mut self, columns: Json<'j>) -> Result<(), String> {
+        let is_empty = |(name, value): (Cow<'_, str>, Json<'_>)| {
+            self.lists_items(&name, value) && value.elements().next().is_none()
+        };
+        if let Some(ranking) = self.schema.ranking.as_ref().filter(|_| columns.entries().any(is_empty)) {
+            return Err(ranking.no_candidates());
+        }
         if self.is_record(columns) {
             for (name, tensor) in columns.entries() {
                 self.add_tensor(self.index_of(&name, None)?, tensor)?;
@@ -224,6 +236,19 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let is_bytes =
             || value.entries().next().is_some_and(|(key, _)| key == "b64" && !self.schema.main_knows(&key));
         value.kind() == JsonKind::Object && !is_bytes()
+    }
+
+    /// The facts that the tensors will not show.
+    pub(super) fn as_sent(&self) -> AsSent {
+        let ids = self.sent().find(|field| field.described.is_some_and(|it| it.is_item_id));
+        let texts = |field: &SentField<'_, '_>| {
+            let mut raw = Vec::new();
+            for value in &field.values {
+                bytes_elements::push(&mut raw, ItemId::of_json(*value).text().unwrap_or(MISSING_TEXT));
+            }
+            raw.into()
+        };
+        AsSent { has_joined_columns: self.has_joined_columns, item_ids: ids.map(texts) }
     }
 
     /// Adds the tensors to a request. Returns the number of rows, and the pass-through fields.

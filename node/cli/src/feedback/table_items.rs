@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use starling_api::feedback_json::ItemDefaults;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::source::{CsvForm, JsonRows, Selection, Source};
+use starling_tensors::ranks::number_text;
 use tempfile::NamedTempFile;
 
 use super::CliError;
@@ -149,7 +150,7 @@ fn as_in_json(field: &'static str, value: Value) -> (&'static str, Value) {
         "row" => number.filter(|number| number.fract() == 0.0).map(|number| Value::from(number as i64)),
         "observed_at" => in_utc(&text).map(Value::from),
         // A column of whole numbers with gaps is often stored as floats.
-        _ if value.is_number() => Some(text.strip_suffix(".0").unwrap_or(&text).into()),
+        _ if value.is_number() => number_text(&text).map(Value::from),
         _ => None,
     };
     (field, converted.unwrap_or(value))

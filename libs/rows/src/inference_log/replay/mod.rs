@@ -54,8 +54,10 @@ pub struct ReplayedModel {
 impl ReplayedModel {
     /// Whether a version takes several rows in a request, and may answer one differently beside the others.
     fn needs_whole_requests(&self) -> bool {
-        let has_rows =
-            |input: &ColumnSpec| input.name != PARAMETERS_INPUT && input.shape.first() == Some(&-1);
+        // A ranker may take a fixed number of rows.
+        let has_rows = |input: &ColumnSpec| {
+            input.name != PARAMETERS_INPUT && input.shape.first().is_some_and(|rows| *rows != 1)
+        };
         self.versions
             .iter()
             .any(|version| !version.takes_many_rows() && version.inputs().iter().any(has_rows))

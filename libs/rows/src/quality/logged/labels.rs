@@ -180,10 +180,14 @@ impl LabelIndex {
         rules: JoinRules,
         budget: &Budget,
     ) -> Result<Self, RowsError> {
-        let sent = Box::pin(feedback_labels(recording)).await?;
+        let (sent, not_served) = Box::pin(feedback_labels(recording, &rules.times)).await?;
         let mut batches =
             sent.select_columns(&["decision", "row", "label", "value"])?.execute_stream().await?;
-        let mut labels = Self { has_rows: true, ..Self::new(rules) };
+        let counts = LabelCounts { read: not_served, not_served, ..LabelCounts::default() };
+        let mut labels = Self { has_rows: true, counts, ..Self::new(rules) };
+        labels.notes.extend((not_served > 0).then(|| {
+            format!("{not_served} labels are for items that their request has not returned. Check that feedback spells each id as the request did.")
+        }));
         while let Some(batch) = batches.next().await {
             let batch: RecordBatch = batch?;
             let (names, numbers) = (labels.intern_all(batch.column(2))?, labels.intern_all(batch.column(3))?);

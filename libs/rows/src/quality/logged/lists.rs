@@ -42,8 +42,9 @@ struct Request {
     draw: Option<Draw>,
     has_failed: bool,
     unit: u64,
-    /// The segment values of the top-ranked item.
+    /// The segment values of the best item that the log still has, and the rank of that item.
     segments: Vec<u16>,
+    best_rank: Option<i64>,
     /// The rank of each returned item, and its label.
     items: Vec<(i64, Option<u32>)>,
     has_own_label: bool,
@@ -56,7 +57,8 @@ struct Requests {
     by_id: FastMap<u64, Request>,
     versions: Dictionary,
     segments: Vec<Dictionary>,
-    pending: u64,
+    /// The ranked requests whose labels may still come.
+    pending: FastMap<u64, ()>,
 }
 
 pub(super) async fn report(
@@ -71,7 +73,7 @@ pub(super) async fn report(
     let mut requests = Vec::from_iter(requests.into_iter().map(|(_, request)| request));
     let mut report = QualityReport {
         task: Some(Task::Ranking),
-        pending_rows: read.pending,
+        pending_rows: read.pending.len() as u64,
         labels: Some(join.labels.counts()),
         notes: join.labels.notes.clone(),
         ..QualityReport::default()
@@ -79,9 +81,13 @@ pub(super) async fn report(
     for request in &mut requests {
         request.items.sort_unstable();
         let labels = || request.items.iter().map(|(_, label)| *label);
-        let gains: Option<Vec<f64>> =
-            labels().map(|label| gain(&join.labels.values[label? as usize])).collect();
+        let with_gain = |(rank, label): &(i64, Option<u32>)| {
+            Some((*rank as usize, gain(&join.labels.values[(*label)? as usize])?))
+        };
+        let gains: Option<Vec<_>> = request.items.iter().map(with_gain).collect();
         report.unusable_rows += u64::from(gains.is_none() && labels().all(|label| label.is_some()));
+        // Without `missing`, nothing is known of a request whose returned items have all been erased.
+        let gains = gains.filter(|gains| !gains.is_empty() || request.has_failed || join.missing.is_some());
         request.scores = gains.map(|gains| ListScores::of(&gains, ranking.k));
     }
     let unusable = report.unusable_rows;
@@ -113,7 +119,8 @@ fn gain(label: &Value) -> Option<f64> {
     }
 }
 
-/// Reads the returned items, and the drawn requests that have failed.
+/// Reads the ranked requests with their returned items, and the drawn requests that have failed. Any row stands for its
+/// request, because the others may have been erased.
 fn read(
     measurement: &QualityMeasurement<'_>,
     join: &Join<'_>,
@@ -153,15 +160,14 @@ fn add(
     let (ranks, is_ok) = (rank.first().map(integers).transpose()?, Codes::of(outcome)?.is_any_of(&["OK"]));
     let decisions = cast(decision, &DataType::Utf8)?;
     let decisions = decisions.as_string::<i32>();
-    let rank_of = |row: usize| {
-        ranks.as_ref().filter(|_| item_key.iter().any(|keys| keys.is_valid(row))).map(|it| it.value(row))
-    };
+    let any_rank = |row: usize| ranks.as_ref().filter(|it| it.is_valid(row)).map(|it| it.value(row));
+    let rank_of = |row: usize| any_rank(row).filter(|_| item_key.iter().any(|keys| keys.is_valid(row)));
+    let id_of = |row: usize| JoinKey::of_text(decisions.value(row).as_bytes(), false).fingerprint();
     let counts = |row: &usize| {
-        let is_drawn_failure = || {
-            !is_ok[*row] && places.value(*row) == 0 && (measurement.draw_of)(decisions.value(*row)).is_some()
-        };
+        let is_first = || *row == 0 || decisions.value(*row - 1) != decisions.value(*row);
+        let is_drawn_failure = || !is_ok[*row] && (measurement.draw_of)(decisions.value(*row)).is_some();
         (join.query.from_us..join.query.until_us).contains(&times.value(*row))
-            && (rank_of(*row).is_some() || is_drawn_failure())
+            && (rank_of(*row).is_some() || is_first() && (any_rank(*row).is_some() || is_drawn_failure()))
     };
     let (rows, pending): (Vec<u32>, Vec<u32>) = (0..batch.rows)
         .filter(counts)
@@ -176,21 +182,26 @@ fn add(
     };
     let segments: Vec<Vec<Codes>> = segments.iter().zip(&join.bins).map(codes).collect::<Result<_, _>>()?;
     let mut all = all.lock();
-    all.pending += pending.iter().filter(|row| rank_of(**row as usize) == Some(1)).count() as u64;
+    let known = all.by_id.len() + all.pending.len();
+    let pending = pending.into_iter().map(|row| row as usize).filter(|row| any_rank(*row).is_some());
+    all.pending.extend(pending.map(|row| (id_of(row), ())));
     let versions = all.versions.numbers(&[Codes::of(version)?], &rows);
     let segments = Vec::from_iter(
         all.segments.iter_mut().zip(&segments).map(|(values, codes)| values.numbers(codes, &rows)),
     );
-    let known = all.by_id.len();
     for (at, (row, found)) in rows.iter().map(|row| *row as usize).zip(found).enumerate() {
-        let id = JoinKey::of_text(decisions.value(row).as_bytes(), false).fingerprint();
-        let request = all.by_id.entry(id).or_default();
-        if rank_of(row).is_none_or(|rank| rank == 1) {
-            (request.time, request.version, request.epoch) =
-                (times.value(row), versions[at], epochs.value(row).cast_unsigned());
-            (request.draw, request.has_failed) = ((measurement.draw_of)(decisions.value(row)), !is_ok[row]);
-            (request.unit, request.segments) =
-                (units[row].unwrap_or(id), segments.iter().map(|values| values[at]).collect());
+        let id = id_of(row);
+        let request = all.by_id.entry(id).or_insert_with(|| Request {
+            time: times.value(row),
+            version: versions[at],
+            epoch: epochs.value(row).cast_unsigned(),
+            draw: (measurement.draw_of)(decisions.value(row)),
+            has_failed: !is_ok[row],
+            ..Request::default()
+        });
+        if request.best_rank.is_none_or(|best| rank_of(row).is_some_and(|rank| rank < best)) {
+            (request.best_rank, request.unit) = (rank_of(row), units[row].unwrap_or(id));
+            request.segments = segments.iter().map(|values| values[at]).collect();
         }
         let Some(rank) = rank_of(row) else { continue };
         request.has_own_label |= matches!(found, Some(LabelMatch::Label { .. }));
@@ -203,7 +214,7 @@ fn add(
             },
         ));
     }
-    join.budget.take((all.by_id.len() - known) * REQUEST_BYTES + rows.len() * ITEM_BYTES)
+    join.budget.take((all.by_id.len() + all.pending.len() - known) * REQUEST_BYTES + rows.len() * ITEM_BYTES)
 }
 
 /// Each version on the requests that it has answered.

@@ -139,7 +139,8 @@ fn newest(
         Ok(())
     })?;
     let (mut requests, _, from) = kept.into_inner();
-    requests.retain(|(time, _), _| *time >= from);
+    // A gap in the ranks means that items have been erased.
+    requests.retain(|(time, _), all| *time >= from && all.iter().all(|it| it.rank <= all.len() as i64));
     requests.values_mut().for_each(|candidates| candidates.sort_unstable_by_key(|candidate| candidate.row));
     Ok(requests)
 }

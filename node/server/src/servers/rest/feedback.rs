@@ -9,14 +9,13 @@ use axum::extract::{Query, State};
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use starling_api::RequestError;
-use starling_api::feedback_json::{item_of_text, item_of_value};
+use starling_api::feedback_json::item_of_text;
 use starling_control::feedback::item::{Disposition, ITEMS_MAX, Receipt};
 use starling_control::feedback::label::ParsedFeedback;
 use starling_proto::feedback::FeedbackItem;
-use starling_tensors::python_json;
+use starling_tensors::json_text::{Json, JsonKind};
 
 use super::error::RestError;
 use super::json_response;
@@ -106,13 +105,16 @@ fn check_count(items: usize) -> Result<(), RestError> {
 }
 
 fn of_document(body: &[u8]) -> Result<Sent, RestError> {
-    // Counting takes no memory.
-    check_count(python_json::from_slice::<Vec<IgnoredAny>>(body).map_or(1, |items| items.len()))?;
-    let document = python_json::from_slice(body)
+    // Each item is read from its own text, so that an id keeps all its digits.
+    let document = Json::parse(body)
         .map_err(|error| RestError::bad_request(format!("the body is not JSON: {error}")))?;
-    match document {
-        Value::Array(items) => Ok(Sent::Many(items.into_iter().map(item_of_value).map(parsed).collect())),
-        Value::Object(_) => Ok(Sent::One(Box::new(parsed(item_of_value(document))))),
+    let item = |item: Json<'_>| parsed(item_of_text(item.text()));
+    match document.kind() {
+        JsonKind::List => {
+            check_count(document.elements().count())?;
+            Ok(Sent::Many(document.elements().map(item).collect()))
+        }
+        JsonKind::Object => Ok(Sent::One(Box::new(item(document)))),
         _ => Err(RestError::bad_request(
             "the body must be an object such as {\"decision\": \"…\", \"value\": 1}, or an array of such",
         )),

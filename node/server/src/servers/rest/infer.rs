@@ -176,7 +176,7 @@ pub(super) async fn run_inference(
         inference.predict(request, &context).await.map_err(RestError::of_prediction)?;
     RequestTimer::stop_clock(&mut account);
     if let Some(list) = list {
-        form.keep_rows(list.returned());
+        form.keep_rows(&list);
     }
     let decided = decided.map(|decided| decided.list()).unwrap_or_default();
     // An explanation is too long for a header.

@@ -4,14 +4,15 @@ use starling_api::rest::decode::OutputForm;
 use starling_api::rest::encode::{DecisionFields, Encoded, encode};
 use starling_proto::inference::ModelInferResponse;
 use starling_serving::context::AsSent;
+use starling_serving::request_schema::ranking::ServedList;
 
 pub(super) trait ResponseFormat: Send + 'static {
     fn as_sent(&self) -> AsSent {
         AsSent::default()
     }
 
-    /// The answer has only these rows of the request, in this order.
-    fn keep_rows(&mut self, _rows: &[usize]) {}
+    /// The answer has only the returned rows of the request, in their order.
+    fn keep_rows(&mut self, _: &ServedList) {}
 
     /// Number of raw bytes in the outputs that are written as JSON.
     fn json_contents(&self, answer: &ModelInferResponse) -> usize;

@@ -13,6 +13,7 @@ use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_serving::context::AsSent;
 use starling_serving::explanations::{FACTORS, MISSING};
 use starling_serving::request::pass_through::KEPT_PARAMETER;
+use starling_serving::request_schema::ranking::ServedList;
 use starling_tensors::json_writer::{JsonWriter, Style, push_quoted, write_list};
 
 use crate::servers::rest::response_format::ResponseFormat;
@@ -28,7 +29,7 @@ pub(super) struct RowsAnswer {
     pub(super) dialect: Dialect,
     pub(super) rows: usize,
     pub(super) kept: Vec<PassThroughJson>,
-    pub(super) has_joined_columns: bool,
+    pub(super) as_sent: AsSent,
 }
 
 /// The arrangement of the predictions in an envelope.
@@ -48,13 +49,12 @@ enum Layout {
 
 impl ResponseFormat for RowsAnswer {
     fn as_sent(&self) -> AsSent {
-        AsSent { has_joined_columns: self.has_joined_columns }
+        self.as_sent.clone()
     }
 
-    fn keep_rows(&mut self, rows: &[usize]) {
-        for PassThroughJson { values, .. } in
-            self.kept.iter_mut().filter(|kept| kept.values.len() == self.rows)
-        {
+    fn keep_rows(&mut self, list: &ServedList) {
+        let (all, rows) = (list.order.len(), list.returned());
+        for PassThroughJson { values, .. } in self.kept.iter_mut().filter(|kept| kept.values.len() == all) {
             *values = rows.iter().filter_map(|row| values.get(*row).cloned()).collect();
         }
         self.rows = rows.len();

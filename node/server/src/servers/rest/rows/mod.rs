@@ -78,7 +78,7 @@ where
     let min_epoch = starling_headers::min_epoch(&head.headers)?;
     let dialect = if verb == Verb::Invocations { Dialect::Mlflow } else { Dialect::Predict };
     let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;
-    let RowsRequest { request, form, rows, mut kept, has_joined_columns } =
+    let RowsRequest { request, form, rows, mut kept, as_sent } =
         match Upload::of(&head.headers, &body).filter(|_| dialect == Dialect::Predict) {
             Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
             None => json_rows::read(&body, &schema, dialect)
@@ -94,7 +94,7 @@ where
     if verb == Verb::Explain {
         request.parameters.entry(WANTED.to_owned()).or_insert(InferParameter::TRUE);
     }
-    let answer = RowsAnswer { form, dialect, rows, kept, has_joined_columns };
+    let answer = RowsAnswer { form, dialect, rows, kept, as_sent };
     run_inference(node, request, caller, &head.headers, answer).await
 }
 

@@ -1,0 +1,91 @@
+//! Gives each candidate of a ranked request its row in the inference log. Ranks and ids come from the served list, so
+//! they never depend on the tensors. Pure.
+
+use std::collections::HashSet;
+
+use starling_domain::models::TensorSpec;
+use starling_proto::record::omission::Reason;
+use starling_proto::record::{Omission, Prediction, Tensor};
+use starling_serving::request_schema::ranking::ServedList;
+use starling_serving::routing::routing_table::RoutedVersion;
+use starling_tensors::element_count;
+use starling_tensors::ranks::ItemId;
+
+use super::entry::Redactor;
+use super::resolved_rules::depth;
+
+/// Most bytes that the copies of a request's own tensors may have together.
+pub(super) const REPEATED_BYTES_MAX: usize = 16 << 20;
+
+/// Adds the ranks, and the ids of the returned items. Only the best rank of an id gets its key, so that a click labels
+/// one row.
+pub(super) fn add_items(logged: &mut Prediction, list: &ServedList, field: &str, redactor: &Redactor<'_>) {
+    (logged.ranks, logged.item_keys) = (vec![0; list.order.len()], vec![String::new(); list.order.len()]);
+    list.order.iter().zip(1..).for_each(|(row, rank)| logged.ranks[*row] = rank);
+    let (is_dropped, is_hashed) = (redactor.rules.dropped.has(field), redactor.rules.hashed.has(field));
+    let mut seen = HashSet::new();
+    for (row, id) in list.order.iter().zip(&list.ids) {
+        let Some(text) = id.text() else { continue };
+        let key = redactor.hasher.hash(text);
+        let shown = if is_hashed { Some(key.clone()) } else { String::from_utf8(text.to_vec()).ok() };
+        logged.items.extend(shown.filter(|_| !is_dropped).map(|shown| (*row as u32, shown)));
+        if seen.insert(text) {
+            logged.item_keys[*row] = key;
+        }
+    }
+    logged.omissions.extend(list.ids.contains(&ItemId::Rounded).then(|| omission(field, Reason::RoundedId)));
+}
+
+/// Gives every tensor one row for each candidate. Those of the whole request are repeated.
+pub(super) fn spread(logged: &mut Prediction, list: &ServedList, version: &RoutedVersion) {
+    let (signature, rows) = (&version.version.signature, list.order.len() as u64);
+    fn among<'a>(specs: &'a [TensorSpec], name: &str) -> Option<&'a [i64]> {
+        specs.iter().find(|spec| spec.name == name).map(|spec| &spec.shape[..])
+    }
+    let of_input =
+        |name: &str| among(&signature.inputs, name).or_else(|| Some(version.schema.input_type(name)?.1));
+    let (mut room, omissions) = (REPEATED_BYTES_MAX, &mut logged.omissions);
+    let mut stays = |tensor: &mut Tensor, declared: Option<&[i64]>| {
+        let Some(declared) = declared.filter(|_| !tensor.shape.is_empty()) else { return true };
+        let is_of_items = list.item_axis.is_in(declared);
+        tensor.depth = depth(declared, is_of_items);
+        let outcome = match is_of_items {
+            true if tensor.shape[0] == rows => Ok(()),
+            true => Err(Reason::OtherLength),
+            false => repeat(tensor, declared, rows as usize, &mut room),
+        };
+        outcome.map_err(|reason| omissions.push(omission(&tensor.name, reason))).is_ok()
+    };
+    // The many columns of a table need no search.
+    let has_rows = |tensor: &Tensor| signature.batchable && tensor.shape.first() == Some(&rows);
+    logged.inputs.retain_mut(|it| has_rows(it) || stays(it, of_input(&it.name)));
+    logged.outputs.retain_mut(|it| has_rows(it) || stays(it, among(&signature.outputs, &it.name)));
+    // Such a vector is among the inputs, and its elements belong to no item.
+    logged
+        .kept
+        .retain(|it| it.shape.is_empty() || of_input(&it.name).is_none_or(|it| list.item_axis.is_in(it)));
+}
+
+fn repeat(tensor: &mut Tensor, declared: &[i64], rows: usize, room: &mut usize) -> Result<(), Reason> {
+    let own = usize::from(declared.first() == Some(&1) || tensor.lengths.len() == 1);
+    if tensor.lengths.len() > 1 || own == 1 && tensor.shape[0] != 1 {
+        return Err(Reason::OtherLength);
+    }
+    let bytes = tensor.raw.len() + size_of_val(&tensor.missing[..]);
+    *room = room.checked_sub(bytes.saturating_mul(rows)).ok_or(Reason::TooLarge)?;
+    let elements = match tensor.lengths[..] {
+        [length] => length.max(0).cast_unsigned(),
+        _ => {
+            element_count(&Vec::from_iter(tensor.shape.iter().map(|it| it.cast_signed()))).unwrap_or(0) as u64
+        }
+    };
+    let missing = (0..rows as u64).flat_map(|row| tensor.missing.iter().map(move |it| row * elements + it));
+    tensor.missing = missing.collect();
+    tensor.shape = [&[rows as u64], &tensor.shape[own..]].concat();
+    (tensor.raw, tensor.lengths) = (tensor.raw.repeat(rows).into(), tensor.lengths.repeat(rows));
+    Ok(())
+}
+
+fn omission(field: &str, reason: Reason) -> Omission {
+    Omission { field: field.to_owned(), reason: reason.into() }
+}
