@@ -22,3 +22,6 @@ pub mod verdict;
 
 pub use error::InferenceError;
 pub use quantity::{Alpha, Interval, Probability};
+
+/// With fewer independent units, such as users, the normal approximations do not hold, and nothing is concluded.
+pub const UNITS_MIN: usize = 20;

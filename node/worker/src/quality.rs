@@ -12,7 +12,7 @@ use starling_engine::{EngineOptions, preload};
 use starling_rows::inference_log::query::Recording;
 use starling_rows::inference_log::replay::ReplayedModel;
 use starling_rows::inference_log::scan::LogFiles;
-use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement};
+use starling_rows::quality::logged::{Draw, ModelLoader, OutputNames, Pair, QualityMeasurement};
 use starling_rows::{RowsError, database};
 
 use crate::scoring::local_scorer::{LocalScorer, ModelFile};
@@ -26,6 +26,8 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         None => None,
         Some(comparison) => Some(Pair {
             versions: [comparison.baseline.version.clone(), comparison.candidate.version.clone()],
+            ordinals: [comparison.baseline.ordinal, comparison.candidate.ordinal],
+            has_side_effects: [comparison.baseline.has_side_effects, comparison.candidate.has_side_effects],
             shadows: LogFiles::open(&shadows).await?,
             replay_rows_max: comparison.replay_rows_max,
             loader: Versions { comparison, hashed, dropped },
@@ -46,7 +48,8 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         names: OutputNames { is_label, is_probability, score_rank },
         draw_of: |id| {
             let decision = id.parse::<starling_domain::decision::Decision>().ok()?;
-            Some((decision.drawn?.version.get(), decision.arm?.cluster()))
+            let bucket = decision.arm.or(decision.enrolment)?.get();
+            Some(Draw { bucket, ordinal: decision.drawn.map(|drawn| drawn.version.get()) })
         },
     };
     let report = Box::pin(measurement.report(pair.as_ref())).await?;

@@ -1,8 +1,8 @@
 //! Finds out before a rollout starts whether its gates on quality can come to a verdict. Pure.
 
-use starling_domain::rollouts::RolloutSpec;
-use starling_domain::rollouts::spec::GateTest;
-use starling_domain::{Model, State, Version};
+use starling_domain::rollouts::spec::{Gate, GateTest};
+use starling_domain::rollouts::{RolloutSpec, Stage};
+use starling_domain::{Model, State, Version, VersionLabel};
 use starling_statistics::quality::{Metric, Task};
 use starling_statistics::verdict::COMPARED_SHARE_MIN;
 
@@ -33,8 +33,7 @@ impl Quality {
                 });
             }
             if is_ranker {
-                let first =
-                    stages.iter().find(|stage| spec.gates.contains(gate) || stage.gates.contains(gate));
+                let first = first_with(gate, spec, &stages);
                 if first.is_none_or(|stage| {
                     stage.weights.iter().filter(|(_, weight)| weight.get() > 0).count() < 2
                 }) {
@@ -51,7 +50,7 @@ impl Quality {
             if let Some(capture) = &capture {
                 [stable, candidate].into_iter().try_for_each(|version| check_logged(capture, version))?;
             }
-            let first = stages.iter().find(|stage| spec.gates.contains(gate) || stage.gates.contains(gate));
+            let first = first_with(gate, spec, &stages);
             let Some((stage, capture)) = first.filter(|stage| stage.shadow.is_none()).zip(capture.as_ref())
             else {
                 continue;
@@ -95,6 +94,47 @@ impl Quality {
         }
         Ok(())
     }
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NeverReplayed {
+    #[error(
+        "neither version may be replayed on the requests of the other; if a call changes nothing, an admin can declare `sideEffects: false` for one service"
+    )]
+    Both,
+    #[error(
+        "version {0} is measured only on the requests that it answers, and has none in the first stage with the gate; put the gate on an earlier step, or declare `sideEffects: false` for its service"
+    )]
+    WithoutTraffic(VersionLabel),
+}
+
+/// `with_effects` are those of the stable version and the candidate that must get nothing but requests.
+pub fn check_side_effects(spec: &RolloutSpec, with_effects: &[&Version]) -> Result<(), NeverReplayed> {
+    let stages = spec.stages();
+    let replays =
+        |gate: &&Gate| matches!(gate.test, GateTest::Quality { metric, .. } if !metric.is_of_rankings());
+    for gate in spec.gates().filter(replays) {
+        let version = match with_effects {
+            [] => break,
+            [version] => version,
+            _ => return Err(NeverReplayed::Both),
+        };
+        let has_traffic = |stage: &Stage| {
+            stage.shadow.is_some()
+                || stage
+                    .weights
+                    .iter()
+                    .any(|(ordinal, weight)| *ordinal == version.ordinal && weight.get() > 0)
+        };
+        if !first_with(gate, spec, &stages).is_none_or(has_traffic) {
+            return Err(NeverReplayed::WithoutTraffic(version.label.clone()));
+        }
+    }
+    Ok(())
+}
+
+fn first_with<'a>(gate: &Gate, spec: &RolloutSpec, stages: &'a [Stage]) -> Option<&'a Stage> {
+    stages.iter().find(|stage| spec.gates.contains(gate) || stage.gates.contains(gate))
 }
 
 fn check_logged(capture: &Capture, version: &Version) -> Result<(), String> {

@@ -53,8 +53,7 @@ pub struct Measurement {
     /// Set if the request has two versions.
     pub comparison: Option<ComparisonRequest>,
     pub versions: Vec<KnownVersion>,
-    /// Set for a ranker, with the ordinal of each version by its label.
-    pub ranking: Option<(Ranking, BTreeMap<String, u64>)>,
+    pub ranking: Option<Ranking>,
 }
 
 pub struct KnownVersion {
@@ -146,9 +145,9 @@ impl Quality {
         query.periods =
             every.map(|every| every.divide(range, &zone, PERIODS_MAX)).transpose()?.unwrap_or_default();
         query.has_segments_by_period = with_segment_periods;
-        if let Some((Ranking { top, by, .. }, ordinals)) = ranking {
+        if let Some(Ranking { top, by, .. }) = ranking {
             query.score = by.or(query.score).or_else(|| default_element(&known));
-            query.ranking = Some(RankingQuery { k: self.k.map_or(top, |k| k.min(top)) as usize, ordinals });
+            query.ranking = Some(RankingQuery { k: self.k.map_or(top, |k| k.min(top)) as usize });
         }
         add_versions(&mut query, self, &known);
         match &versions[..] {

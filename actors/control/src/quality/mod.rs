@@ -7,7 +7,7 @@
 //! ```
 
 mod checks;
-mod gate_checks;
+pub mod gate_checks;
 pub mod meaning;
 pub mod measure;
 pub mod monitor;

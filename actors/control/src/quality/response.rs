@@ -9,6 +9,7 @@ use starling_proto::admin::{
 use starling_statistics::Alpha;
 use starling_statistics::quality::{
     ConfusionMatrix, Group, Measured, Metric, MetricValues, PairedComparison, Period, QualityReport,
+    UnusableCause,
 };
 
 /// Stands for the value of a segment in rows that have none.
@@ -214,8 +215,31 @@ fn comparison(comparison: &PairedComparison, alpha: Alpha) -> QualityComparison 
             with_label: comparison.rows_with_label,
             candidate_failures: comparison.candidate_failures,
             left_out: comparison.left_out_rows,
+            live_failures: comparison.live_failures,
+            units: comparison.units,
+            one_class_left: comparison.lost_classes.is_one_left,
+            unusable_labels: comparison.unusable.count,
+            usable_labels: comparison.unusable.usable,
         }),
+        unusable_reason: comparison.unusable.cause.map(remedy).unwrap_or_default().to_owned(),
         metrics_with_failures: with_failures.unwrap_or_default(),
+    }
+}
+
+fn remedy(cause: UnusableCause) -> &'static str {
+    match cause {
+        UnusableCause::PartOfList => {
+            "other items of their lists have no label; if only clicks are reported, set `missing: 0`"
+        }
+        UnusableCause::NotServed => "their items were not served; spell each id as the request did",
+        UnusableCause::WrongType => {
+            "they do not fit the model's classes or numbers; check the labels and `classes`"
+        }
+        UnusableCause::Conflict => "the table has different labels for one key; set `labels.time`",
+        UnusableCause::TooLate => "they follow their predictions by more than `after`; raise it",
+        UnusableCause::NearMiss => {
+            "their keys are spelled differently than in the log; `starling quality` shows how"
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use super::tensors::ModelAddress;
 use crate::duration::Lasting;
 use crate::http::HeaderName;
 use crate::resources::connection::{Address, Tls};
+use crate::resources::document::spec_of;
 use crate::resources::{FieldError, Kind, Secret, Subject, all_of};
 use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
 
@@ -78,6 +79,12 @@ impl Format {
 }
 
 impl Remote {
+    pub fn any_has_side_effects(state: &State, model: &str) -> bool {
+        all_of::<Self>(state)
+            .filter_map(|it| spec_of::<Self>(it))
+            .any(|it| it.model == model && it.has_side_effects())
+    }
+
     pub(super) fn has_side_effects(&self) -> bool {
         self.side_effects.unwrap_or(true)
     }

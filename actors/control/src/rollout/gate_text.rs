@@ -79,7 +79,10 @@ impl GateResult {
             _ => finding.verdict(),
         };
         let reason = self.reason.map(|reason| format!("; {}", reason_text(reason))).unwrap_or_default();
-        format!("{name}: {}: {verdict}{reason}", finding.numbers())
+        let unmatched = self.quality.as_ref().map(|progress| progress.unmatched).filter(|labels| *labels > 0);
+        let unmatched =
+            unmatched.map(|labels| format!("; {labels} other labels match no prediction that counts"));
+        format!("{name}: {}: {verdict}{reason}{}", finding.numbers(), unmatched.unwrap_or_default())
     }
 
     fn measured(&self) -> (String, Quantity) {

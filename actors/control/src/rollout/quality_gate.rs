@@ -4,12 +4,12 @@ use starling_domain::rollouts::quality::{QualityOutcome, QualityVerdict, Verdict
 use starling_domain::rollouts::spec::{Gate, GateTest, Micro};
 use starling_domain::{LogTime, Rollout};
 use starling_proto::admin::{QualityComparison, QualityResponse};
-use starling_statistics::Interval;
 use starling_statistics::quality::Metric;
 use starling_statistics::verdict::{
     Difference, Evidence, Judgement, LabelAccount, OWN_LABELS_MIN, Obstacle, PairedAdvantage, Reason,
     Verdict, evidence,
 };
+use starling_statistics::{Interval, UNITS_MIN};
 
 use super::gates::{bar_of, gates_of, micro, number};
 use crate::contacts::message::shortened;
@@ -24,11 +24,13 @@ pub struct QualityProgress {
     pub obstacle: Option<String>,
     /// The first of the measurements in a row that have found an obstacle.
     pub obstacle_since: Option<LogTime>,
+    /// Labels that have arrived and do not count, while they outnumber those that do.
+    pub unmatched: u64,
 }
 
 impl QualityProgress {
     pub(super) fn blocked(labels: u64, obstacle: &str) -> Self {
-        Self { labels, obstacle: Some(shortened(obstacle, OBSTACLE_CHARACTERS_MAX)), obstacle_since: None }
+        Self { labels, obstacle: Some(shortened(obstacle, OBSTACLE_CHARACTERS_MAX)), ..Self::default() }
     }
 
     /// Continues the time of an obstacle that the measurement `before` has found too.
@@ -59,33 +61,52 @@ pub(super) fn conclude(
     let (GateTest::Quality { metric, margin }, Some(compared)) = (gate.test, &response.comparison) else {
         return Err(QualityProgress::default());
     };
-    let Some(counts) = compared.counts else {
+    let counts = compared.counts.filter(|counts| counts.units.is_some() || !metric.is_of_rankings());
+    let Some((counts, measured)) = counts.zip(Metric::named(metric.name())) else {
         return Err(QualityProgress::blocked(
             compared.rows,
             "the node that measures runs an older release; upgrade it",
         ));
     };
-    let (failures, labels) = (counts.candidate_failures, compared.rows + counts.candidate_failures);
+    let failures = counts.candidate_failures + counts.live_failures;
+    let labels = compared.rows + counts.candidate_failures;
     let account = LabelAccount {
         with_label: counts.with_label,
         own_labels: compared.labeled,
         compared: labels,
         left_out: counts.left_out,
         is_coverage_uneven: response.uneven_coverage,
+        unusable: counts.unusable_labels,
+        usable: counts.usable_labels,
+        units: counts.units,
+        has_one_class_left: counts.one_class_left,
     };
-    let (difference, unknown) = difference(compared, metric.name(), labels);
+    let (difference, unknown) = difference(compared, measured, labels);
     let unscored = (failures > 0).then_some(VerdictReason::UnscoredRows(failures));
     let (outcome, judgement, reason) = match evidence(
+        measured,
         account,
         difference,
         gate.min_samples,
         whole(margin),
         bar_of(gate).alpha,
     ) {
-        Evidence::TooFewLabels => return Err(QualityProgress { labels, ..QualityProgress::default() }),
+        Evidence::TooFewLabels => {
+            let unmatched = counts.unusable_labels + response.labels.map_or(0, |labels| labels.unknown_key);
+            let unmatched = if unmatched > labels { unmatched } else { 0 };
+            return Err(QualityProgress { labels, unmatched, ..QualityProgress::default() });
+        }
         Evidence::Obstacle(obstacle) => {
             let QualityComparison { baseline, candidate, labeled, .. } = compared;
             let why = match (obstacle, unknown) {
+                (Obstacle::UnusableLabels, _) => {
+                    format!("{} labels cannot be used: {}", counts.unusable_labels, compared.unusable_reason)
+                }
+                (Obstacle::FewUnits, _) => format!(
+                    "the requests of one version come from only {} users, and {UNITS_MIN} are needed; if the routing key is not the user, set `quality.unit`",
+                    counts.units()
+                ),
+                (Obstacle::UnknownDifference, unknown) => unknown.unwrap_or_default().to_owned(),
                 (Obstacle::FewOwnLabels, _) => format!(
                     "only {labeled} predictions have a label of their own, and {OWN_LABELS_MIN} are needed; `missing` stands in for the others"
                 ),
@@ -118,15 +139,19 @@ pub(super) fn conclude(
     Ok(QualityVerdict { gate: index, outcome, labels, advantage, lower, upper, reason })
 }
 
-/// The difference with the candidate's failures, and the reason if the stable version's metric is unknown.
-fn difference<'a>(compared: &'a QualityComparison, name: &str, labels: u64) -> (Difference, Option<&'a str>) {
+/// The difference with the candidate's failures, and the reason if it or the stable version's metric is unknown.
+fn difference(compared: &QualityComparison, metric: Metric, labels: u64) -> (Difference, Option<&str>) {
     let mut all = compared.metrics_with_failures.iter().chain(&compared.metrics);
-    let Some((found, metric)) = all.find(|known| known.name == name).zip(Metric::named(name)) else {
+    let Some(found) = all.find(|known| known.name == metric.name()) else {
         return (Difference::UndefinedForStable, None);
     };
+    let has_candidate = found.candidate.as_ref().is_some_and(|it| it.value.is_some());
     let numbers = found.difference.as_ref().and_then(|it| Some([it.value?, it.low?, it.high?]));
     match (numbers, &found.baseline) {
         (Some(numbers), _) => (Difference::Known(PairedAdvantage::of(metric, numbers, labels)), None),
+        (None, Some(stable)) if stable.value.is_some() && has_candidate => {
+            (Difference::Unknown, found.difference.as_ref().map(|it| it.unknown.as_str()))
+        }
         (None, Some(stable)) if stable.value.is_some() => (Difference::UndefinedForCandidate, None),
         (None, stable) => (Difference::UndefinedForStable, stable.as_ref().map(|it| it.unknown.as_str())),
     }
@@ -184,7 +209,7 @@ pub fn verdict_text(verdict: &QualityVerdict) -> String {
 pub(super) fn reason_text(reason: VerdictReason) -> String {
     match reason {
         VerdictReason::UndefinedMetric => {
-            "the metric is undefined for the candidate alone, as when it never predicts the positive class; `starling quality` has the reason"
+            "the candidate predicts only one class, or the metric is undefined for the candidate alone; `starling quality` has the reason"
                 .to_owned()
         }
         VerdictReason::UnevenCoverage => {
@@ -214,8 +239,11 @@ mod tests {
         let difference = Some(QualityMetric { value, low, high, ..QualityMetric::default() });
         let metrics =
             vec![QualityDifference { name: name.to_owned(), difference, ..QualityDifference::default() }];
-        let counts =
-            Some(ComparisonCounts { with_label: labeled, left_out: labeled - rows, candidate_failures: 0 });
+        let counts = Some(ComparisonCounts {
+            with_label: labeled,
+            left_out: labeled - rows,
+            ..ComparisonCounts::default()
+        });
         let comparison =
             Some(QualityComparison { rows, labeled, metrics, counts, ..QualityComparison::default() });
         QualityResponse { comparison, ..QualityResponse::default() }
@@ -263,6 +291,29 @@ mod tests {
             let obstacle = of(response).obstacle.unwrap();
             assert!(obstacle.contains(expected), "{obstacle}");
         }
+    }
+
+    #[test]
+    fn few_users_and_unusable_labels_are_obstacles_and_a_constant_answer_fails() {
+        let of = |metric: GateMetric, rows, change: fn(&mut ComparisonCounts)| {
+            let mut response = compared(metric.name(), 0.5, rows, rows);
+            let comparison = response.comparison.as_mut().unwrap();
+            comparison.unusable_reason = "set `missing: 0`".to_owned();
+            change(comparison.counts.as_mut().unwrap());
+            outcome(metric, &response).map_err(|progress| progress.obstacle.unwrap_or_default())
+        };
+        assert!(of(GateMetric::Ndcg, 1_000, |_| ()).unwrap_err().contains("older release"));
+        assert!(of(GateMetric::Ndcg, 1_000, |it| it.units = Some(19)).unwrap_err().contains("only 19 users"));
+        assert_eq!(of(GateMetric::Ndcg, 1_000, |it| it.units = Some(20)), Ok(QualityOutcome::Passed));
+        let unusable =
+            |counts: &mut ComparisonCounts| (counts.unusable_labels, counts.usable_labels) = (20, 19);
+        assert_eq!(
+            of(GateMetric::Auc, 19, unusable).unwrap_err(),
+            "20 labels cannot be used: set `missing: 0`"
+        );
+        assert_eq!(of(GateMetric::Auc, 1_000, unusable), Ok(QualityOutcome::Passed));
+        assert_eq!(of(GateMetric::Recall, 1_000, |it| it.one_class_left = true), Ok(QualityOutcome::Failed));
+        assert_eq!(of(GateMetric::Auc, 1_000, |it| it.one_class_left = true), Ok(QualityOutcome::Passed));
     }
 
     #[test]

@@ -37,9 +37,7 @@ mod tests {
     use super::query::{ExtraTables, Recording, answer};
     use super::requests::tests::{one, singles, text};
     use super::table::{Expired, InferenceLogTable, Writers};
-    use super::{
-        InferenceLogRows, LoggedRequest, RankedRow, RecordedValue, RowCondition, SearchResult, find,
-    };
+    use super::{InferenceLogRows, LoggedRequest, RecordedValue, RowCondition, SearchResult, find};
     use crate::model::Element;
     use crate::sink::{RunKey, SinkFormat};
 

@@ -25,7 +25,7 @@ impl AsymptoticSequence {
     /// 50).
     pub const UNITS_MIN: u64 = 50;
     /// The usual tuning.
-    pub const DEFAULT: Self = Self { tuned_for: 5000.0 };
+    pub const DEFAULT: Self = Self { tuned_for: 4000.0 };
 
     /// `tuned_for` is N*, the number of observations in both arms together at which the interval is tightest.
     /// The interval is valid for any value.
@@ -34,19 +34,69 @@ impl AsymptoticSequence {
     }
 
     pub fn evaluate(&self, effect: &Effect, alpha: Alpha) -> Result<SequentialResult, InferenceError> {
-        let n = positive("the number of observations", effect.count as f64)?;
-        let log_threshold = alpha.log_threshold();
-        let rho_squared = (2.0 * log_threshold + (1.0 + 2.0 * log_threshold).ln()) / self.tuned_for;
-        let spread = n * rho_squared + 1.0;
+        let Effect { estimate, variance, count } = *effect;
+        self.evaluate_look(&Look { estimate, variance, observations: count as f64, step: 0.0 }, alpha)
+    }
 
-        let log_evidence = rho_squared * n * effect.estimate * effect.estimate
-            / (2.0 * effect.variance * spread)
-            - 0.5 * spread.ln();
-        let half_width =
-            (effect.variance * 2.0 * spread / (n * rho_squared) * (0.5 * spread.ln() + log_threshold)).sqrt();
+    pub(crate) fn evaluate_look(
+        &self,
+        look: &Look,
+        alpha: Alpha,
+    ) -> Result<SequentialResult, InferenceError> {
+        let Look { estimate, variance, observations, step } = *look;
+        let ratio = self.ratio(positive("the number of observations", observations)?, alpha);
+        let squared_errors =
+            if estimate == 0.0 { 0.0 } else { estimate * estimate / look.variance_with_floor() };
+        let log_evidence = 0.5 * (squared_errors * ratio / (1.0 + ratio) - ratio.ln_1p());
+        let z = self.z(observations, alpha);
         Ok(SequentialResult {
             p_value: (-log_evidence).exp().min(1.0),
-            interval: Interval::around(effect.estimate, half_width)?,
+            interval: Interval::around(estimate, (z * variance.sqrt()).max(z * z * step))?,
         })
+    }
+
+    /// The factor by which the data must grow, so that a difference like this one is found in 80% of all tests. `None`
+    /// above [`GROWTH_MAX`].
+    pub(crate) fn growth_needed(&self, look: &Look, alpha: Alpha) -> Option<f64> {
+        const Z_OF_POWER: f64 = 0.84;
+        let is_enough = |factor: &f64| {
+            let error = (look.variance_with_floor() / factor).sqrt();
+            look.estimate.abs() > (self.z(look.observations * factor, alpha) + Z_OF_POWER) * error
+        };
+        std::iter::successors(Some(1.0), |factor| Some(factor * 1.02))
+            .take_while(|it| *it <= GROWTH_MAX)
+            .find(is_enough)
+    }
+
+    /// N ρ².
+    fn ratio(&self, observations: f64, alpha: Alpha) -> f64 {
+        let level = 2.0 * alpha.log_threshold();
+        observations * (level + level.ln_1p()) / self.tuned_for
+    }
+
+    /// The half-width in standard errors.
+    fn z(&self, observations: f64, alpha: Alpha) -> f64 {
+        let ratio = self.ratio(observations, alpha);
+        ((1.0 + 1.0 / ratio) * (ratio.ln_1p() + 2.0 * alpha.log_threshold())).sqrt()
+    }
+}
+
+const GROWTH_MAX: f64 = 1000.0;
+
+/// An estimate at one look.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Look {
+    pub estimate: f64,
+    pub variance: f64,
+    /// Need not be whole, and only tunes the width.
+    pub observations: f64,
+    /// The most that one more independent value can move the estimate; 0 once the variance can be trusted. The half-width
+    /// is at least z² times this, which is about Wilson's bound for no events.
+    pub step: f64,
+}
+
+impl Look {
+    fn variance_with_floor(&self) -> f64 {
+        self.variance.max(self.estimate.abs() * self.step)
     }
 }

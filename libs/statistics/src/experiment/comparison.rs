@@ -1,19 +1,18 @@
 //! Compares one metric of an arm with that of the control.
 //!
-//! While there are few events, the means of both arms are enclosed by the exact beta-binomial sequence. From
-//! [`OBSERVATIONS_MIN`](AsymptoticSequence::OBSERVATIONS_MIN) on, the asymptotic sequence is used, which is
-//! much tighter. Each method has its share of the level, so changing the method keeps the result valid.
-//!
-//! Only events of independent units count. If units send many rewards, counts are divided by their [design
-//! effect](Repetition).
+//! One asymptotic confidence sequence serves all sizes. Few events show too small a variance, so until there are enough,
+//! the interval of a bounded metric has a least width. Only events of independent units count for that: if units send
+//! many rewards, counts are divided by their [design effect](Repetition).
 
-use crate::confidence::{AsymptoticSequence, BernoulliSequence, RunningPValue};
+use crate::UNITS_MIN;
+use crate::confidence::{AsymptoticSequence, Look};
 use crate::error::{InferenceError, finite};
 use crate::quantity::{Alpha, Interval};
-use crate::sums::{ArmSums, Moments, Repetition, observations_needed, stratified_effect};
+use crate::sums::{ArmSums, Moments, Repetition, observations_needed, stratified_difference};
 
-/// Share of the level for the exact method. The asymptotic one has the rest.
-const SMALL_COUNT_SHARE: f64 = 0.2;
+/// The sequence is tuned in units. Further rewards of a unit count as new ones, so that the tuning moves on when the same
+/// units return.
+const REWARDS_PER_UNIT_MAX: f64 = 20.0;
 
 /// Whether larger or smaller values are better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,15 +95,6 @@ impl ValueKind {
     }
 }
 
-/// Method by which an interval was computed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Method {
-    /// Exact method, from the beta-binomial sequences of both arms.
-    SmallCounts,
-    /// Asymptotic confidence sequence of the stratified, clustered effect.
-    Asymptotic,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ArmComparison {
     /// Amount by which the arm is better, in the metric's unit. It is negative if the arm is worse, for
@@ -114,18 +104,20 @@ pub struct ArmComparison {
     pub interval: Interval,
     /// P-value of this look for the hypothesis of no difference.
     pub p_value: f64,
-    pub method: Method,
     /// Approximate number of units, in the arm that has fewer.
     pub units: u64,
+    pub rewards_per_unit: f64,
+    /// The factor by which both arms must grow, so that a true difference of this size is found in 80% of all tests.
+    /// `None` if it is above 1,000.
+    pub growth_needed: Option<f64>,
 }
 
 /// Compares an arm with the control at one look.
 ///
 /// # Errors
 /// [`InferenceError::TooFew`] if no stratum has data of both arms, or if an arm has too few observations of
-/// an unbounded metric; [`InferenceError::TooFewUnits`] if they come from fewer than 50 units;
-/// [`InferenceError::NoVariation`] if all values of an unbounded metric are equal;
-/// [`InferenceError::OutOfRange`] if a sum lies outside of the metric's bounds.
+/// an unbounded metric; [`InferenceError::TooFewUnits`] if an arm has fewer than 20 units, or 50 for such a metric;
+/// [`InferenceError::NoVariation`] if all values of an unbounded metric are equal.
 pub fn compare(
     metric: &ValueKind,
     control: &ArmSums,
@@ -141,17 +133,37 @@ pub fn compare(
     let large = units >= AsymptoticSequence::UNITS_MIN
         && metric.is_large(&control_total, needed, &repetition)
         && metric.is_large(&arm_total, needed, &repetition);
-    let by_small_counts = |bounds| by_small_counts(bounds, control, arm, alpha, &repetition);
-    let comparison = match (large, metric.bounds()) {
-        (true, bounds) => match (by_limit_theorem(control, arm, alpha, sequence, units), bounds) {
-            // Bounded values can be judged by their bounds even if all of them are equal.
-            (Err(_), Some(bounds)) => by_small_counts(bounds)?,
-            (comparison, _) => comparison?,
-        },
-        (false, Some(bounds)) => by_small_counts(bounds)?,
-        (false, None) => {
-            return Err(too_few(control_total.count().min(arm_total.count()), needed, units));
+    let smaller = control_total.count().min(arm_total.count());
+    let range = match metric.bounds() {
+        None if !large => return Err(too_few(smaller, needed, units)),
+        Some(_) if smaller == 0 => {
+            return Err(InferenceError::TooFew { what: "strata that both arms share", have: 0, need: 1 });
         }
+        Some(_) if units < UNITS_MIN as u64 => {
+            return Err(InferenceError::TooFewUnits { have: units, need: UNITS_MIN as u64 });
+        }
+        bounds => bounds.map(|(lower, upper)| upper - lower),
+    };
+    let effect = stratified_difference(control, arm)?;
+    let step = match range {
+        _ if large && effect.variance > 0.0 => 0.0,
+        Some(range) => repetition.design_effect * range / smaller as f64,
+        None => return Err(InferenceError::NoVariation { what: "the metric" }),
+    };
+    let observations = effect.count as f64 / repetition.per_unit.min(REWARDS_PER_UNIT_MAX);
+    let look = Look { estimate: effect.estimate, variance: effect.variance, observations, step };
+    let result = sequence.evaluate_look(&look, alpha)?;
+    let most = range.unwrap_or(f64::INFINITY);
+    let comparison = ArmComparison {
+        advantage: effect.estimate,
+        interval: Interval::new(
+            result.interval.lower().clamp(-most, most),
+            result.interval.upper().clamp(-most, most),
+        )?,
+        p_value: result.p_value,
+        units,
+        rewards_per_unit: repetition.per_unit,
+        growth_needed: sequence.growth_needed(&look, alpha),
     };
     if metric.direction() == Direction::HigherIsBetter {
         return Ok(comparison);
@@ -193,124 +205,4 @@ pub(super) fn shared_totals(control: &ArmSums, arm: &ArmSums) -> Result<(Moments
 pub(super) fn shared_samples(control: &ArmSums, arm: &ArmSums) -> Result<u64, InferenceError> {
     let (control, arm) = shared_totals(control, arm)?;
     Ok(control.count().min(arm.count()))
-}
-
-fn by_limit_theorem(
-    control: &ArmSums,
-    arm: &ArmSums,
-    alpha: Alpha,
-    sequence: &AsymptoticSequence,
-    units: u64,
-) -> Result<ArmComparison, InferenceError> {
-    let share = 1.0 - SMALL_COUNT_SHARE;
-    let effect = stratified_effect(control, arm)?;
-    let look = sequence.evaluate(&effect, alpha.share(share))?;
-    // The evidence depends on the share of the level only through the tuning, so the p-value is divided by
-    // the share.
-    let p_value = (look.p_value / share).min(1.0);
-    Ok(ArmComparison {
-        advantage: effect.estimate,
-        interval: look.interval,
-        p_value,
-        method: Method::Asymptotic,
-        units,
-    })
-}
-
-/// Sums and counts of both arms in one stratum, scaled to [0, 1] and reduced to independent values.
-struct Pair {
-    control: (f64, f64),
-    arm: (f64, f64),
-    weight: f64,
-    /// Share of the level: 1/2, 1/6, 1/12, … in the order of the strata, so that any number of strata uses at
-    /// most the whole level.
-    share: f64,
-}
-
-fn by_small_counts(
-    bounds: (f64, f64),
-    control: &ArmSums,
-    arm: &ArmSums,
-    alpha: Alpha,
-    repetition: &Repetition,
-) -> Result<ArmComparison, InferenceError> {
-    let (lower, upper) = bounds;
-    let room = upper - lower;
-    let of = |sums: &Moments| {
-        let count = sums.count() as f64;
-        let sum = (sums.sum() - lower * count) / room;
-        (sum / repetition.design_effect, count / repetition.design_effect)
-    };
-    let control_strata = control.strata()?;
-    let mut pairs = Vec::new();
-    for (stratum, sums) in arm.strata()? {
-        let Some(control) = control_strata.get(&stratum) else { continue };
-        let (n_a, n_b) = (control.count() as f64, sums.count() as f64);
-        let place = (pairs.len() + 1) as f64;
-        pairs.push(Pair {
-            control: of(control),
-            arm: of(&sums),
-            weight: n_a * n_b / (n_a + n_b),
-            share: 1.0 / (place * (place + 1.0)),
-        });
-    }
-    let total: f64 = pairs.iter().map(|pair| pair.weight).sum();
-    if pairs.is_empty() || total <= 0.0 {
-        return Err(InferenceError::TooFew { what: "strata that both arms share", have: 0, need: 1 });
-    }
-    let mean = |(sum, count): (f64, f64)| sum / count;
-    let advantage: f64 =
-        pairs.iter().map(|pair| pair.weight / total * (mean(pair.arm) - mean(pair.control))).sum();
-    let exact = alpha.share(SMALL_COUNT_SHARE);
-    let interval = enclose(&pairs, total, exact)?;
-    let p_value = smallest_level_without_zero(&pairs, total)? / SMALL_COUNT_SHARE;
-    Ok(ArmComparison {
-        advantage: advantage * room,
-        interval: Interval::new(interval.lower() * room, interval.upper() * room)?,
-        p_value: RunningPValue::default().after(p_value).get(),
-        method: Method::SmallCounts,
-        units: repetition.units.round() as u64,
-    })
-}
-
-/// Interval of the weighted difference. Each mean is enclosed at its share of the level.
-fn enclose(pairs: &[Pair], total: f64, alpha: Alpha) -> Result<Interval, InferenceError> {
-    let (mut lower, mut upper) = (0.0, 0.0);
-    for pair in pairs {
-        let alpha = alpha.share(pair.share / 2.0);
-        let sequence = BernoulliSequence::DEFAULT;
-        let control = sequence.effective_mean(pair.control.0, pair.control.1, alpha)?;
-        let arm = sequence.effective_mean(pair.arm.0, pair.arm.1, alpha)?;
-        lower += pair.weight / total * (arm.lower() - control.upper());
-        upper += pair.weight / total * (arm.upper() - control.lower());
-    }
-    Interval::new(lower, upper)
-}
-
-/// Smallest level at which the interval excludes 0, which is its p-value. It is rounded up to three digits.
-fn smallest_level_without_zero(pairs: &[Pair], total: f64) -> Result<f64, InferenceError> {
-    /// Smaller levels are not distinguished. It is ln of about 1e-13.
-    const LOG_LEVEL_MIN: f64 = -30.0;
-    const LOG_LEVEL_MAX: f64 = -1e-3;
-    const STEPS: f64 = 1024.0;
-    let excludes_zero = |log_level: f64| {
-        let alpha = Alpha::new(log_level.exp())?;
-        Ok::<bool, InferenceError>(!enclose(pairs, total, alpha)?.contains(0.0))
-    };
-    if !excludes_zero(LOG_LEVEL_MAX)? {
-        return Ok(1.0);
-    }
-    // The search uses whole numbers of steps, so it is short.
-    let step = (LOG_LEVEL_MAX - LOG_LEVEL_MIN) / STEPS;
-    let at = |steps: f64| LOG_LEVEL_MAX - step * steps;
-    let (mut excluded, mut open) = (0.0, STEPS);
-    while open - excluded > 1.0 {
-        let middle = f64::midpoint(excluded, open).floor();
-        if excludes_zero(at(middle))? {
-            excluded = middle;
-        } else {
-            open = middle;
-        }
-    }
-    Ok(at(excluded).exp())
 }

@@ -12,7 +12,7 @@ mod comparison;
 use std::fmt;
 
 use comparison::shared_samples;
-pub use comparison::{ArmComparison, Direction, Method, ValueKind, compare};
+pub use comparison::{ArmComparison, Direction, ValueKind, compare};
 
 use crate::confidence::{AsymptoticSequence, RunningPValue};
 use crate::correction::CorrectionMethod;

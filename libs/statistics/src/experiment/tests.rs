@@ -43,7 +43,7 @@ fn the_better_of_three_arms_wins() {
     assert_eq!(outcome.recommendation, Recommendation::Winner { arm: 2 });
     let winner = outcome.arms[1].comparison.clone().unwrap();
     assert!((winner.advantage - 0.05).abs() < 1e-12);
-    assert!(winner.interval.lower() > 0.03 && winner.method == Method::Asymptotic, "{winner:?}");
+    assert!(winner.interval.lower() > 0.03, "{winner:?}");
     assert_eq!(outcome.recommendation.to_string(), "arm 2 wins");
 }
 
@@ -86,20 +86,19 @@ fn units_gone_astray_silence_every_comparison() {
 }
 
 #[test]
-fn few_conversions_are_judged_exactly() {
+fn few_conversions_decide_only_if_they_are_clear() {
     // With few units in each arm, a difference of all against none is clear, and a small one is not.
-    let exposures: &[(&[u64], &[f64])] = &[(&[40, 40], &[1.0, 1.0])];
-    let clear = [rates(&[(1, 40, 40)]), rates(&[(1, 0, 40)])];
+    let exposures: &[(&[u64], &[f64])] = &[(&[60, 60], &[1.0, 1.0])];
+    let clear = [rates(&[(1, 60, 60)]), rates(&[(1, 0, 60)])];
     let outcome = look(&Design::new(CONVERSIONS), &clear, exposures);
     assert_eq!(outcome.recommendation, Recommendation::Harm { arms: vec![1] });
     let comparison = outcome.arms[0].comparison.clone().unwrap();
-    assert_eq!(comparison.method, Method::SmallCounts);
     assert!(comparison.p_value < 0.01 && comparison.interval.upper() < 0.0, "{comparison:?}");
 
-    let unclear = [rates(&[(1, 4, 40)]), rates(&[(1, 8, 40)])];
+    let unclear = [rates(&[(1, 6, 60)]), rates(&[(1, 12, 60)])];
     let outcome = look(&Design::new(CONVERSIONS), &unclear, exposures);
     assert_eq!(outcome.recommendation, Recommendation::NoDifferenceYet);
-    assert_eq!(outcome.arms[0].p_value.get(), 1.0);
+    assert!(outcome.arms[0].p_value.get() > 0.5);
 }
 
 /// Rewards of ten units with a hundred requests each. `always` of the units always send 1.
@@ -118,9 +117,7 @@ fn one_unit_that_always_converts_makes_no_winner() {
     let exposures: &[(&[u64], &[f64])] = &[(&[10, 10], &[1.0, 1.0])];
     let outcome = look(&Design::new(CONVERSIONS), &[ten_units(0), ten_units(1)], exposures);
     assert_eq!(outcome.recommendation, Recommendation::NoDifferenceYet);
-    let comparison = outcome.arms[0].comparison.clone().unwrap();
-    assert_eq!((comparison.units, comparison.p_value), (10, 1.0));
-    assert!((comparison.advantage - 0.1).abs() < 1e-12);
+    assert_eq!(outcome.arms[0].comparison, Err(InferenceError::TooFewUnits { have: 10, need: 20 }));
 
     let unbounded = Design::new(ValueKind::Unbounded { direction: Direction::HigherIsBetter });
     let outcome = look(&unbounded, &[ten_units(1), ten_units(9)], exposures);
@@ -227,8 +224,22 @@ fn what_one_arm_saw_alone_makes_no_comparison_large() {
     let control = rates(&[(1, 5000, 10_000), (2, 3, 30)]);
     let arm = rates(&[(2, 500, 1000)]);
     let outcome = look(&Design::new(CONVERSIONS), &[control, arm], &[]);
-    assert_eq!(outcome.arms[0].comparison.clone().unwrap().method, Method::SmallCounts);
+    assert_eq!(outcome.recommendation, Recommendation::NoDifferenceYet);
     assert_eq!(outcome.arms[0].better.samples, 30);
+}
+
+#[test]
+fn sums_without_clusters_count_each_reward_as_a_unit() {
+    let unclustered = |ones: u64| {
+        let mut sums = ArmSums::default();
+        (0..5_000).for_each(|at| sums.observe(Stratum(1), 0, Fixed::from_bool(at < ones)).unwrap());
+        sums
+    };
+    // This is the example of the manual.
+    let (control, arm) = (unclustered(4_500), unclustered(4_750));
+    let found =
+        compare(&CONVERSIONS, &control, &arm, Alpha::FIVE_PERCENT, &AsymptoticSequence::DEFAULT).unwrap();
+    assert!((found.interval.upper() - 0.05 - 0.016).abs() < 0.0005, "{found:?}");
 }
 
 #[test]

@@ -3,10 +3,12 @@
 use std::cell::OnceCell;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::ranking::Ranking;
 use super::sample::Linearized;
-use super::units::LABELS_MIN;
 use super::{CalibrationBin, ConfusionMatrix, Estimate, Measured, Metric, Units};
+use crate::UNITS_MIN;
 
 const CALIBRATION_BINS: usize = 10;
 /// A larger confusion matrix or table of classes is of no use to a reader.
@@ -28,6 +30,24 @@ pub struct ClassSample {
 
 /// The order of a binary sample's rows, which several metrics share.
 pub(super) type SharedRanking = OnceCell<Ranking>;
+
+/// The classes over which precision, recall and F1 are averaged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MeanOver {
+    /// Those whose denominator is not 0.
+    Defined,
+    /// Those with a label, so that two versions have the same. A class that is never predicted has a precision of 0.
+    Labelled,
+}
+
+/// The classes that a candidate never predicts, although the other version gets them right for enough units.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LostClasses {
+    pub names: Vec<String>,
+    /// There are such classes, and the candidate gives the same answer for all rows.
+    pub is_one_left: bool,
+}
 
 /// Numbers of rows for one class.
 #[derive(Debug, Clone, Copy, Default)]
@@ -125,8 +145,10 @@ impl ClassSample {
     /// How many times larger the variance of a share is than with independent rows; at least 1. A share of 0 or 1 does
     /// not show this, so then the rows of a unit count as equal (Kish 1965).
     pub(super) fn design_effect(&self, metric: Metric, units: &Units) -> f64 {
-        let Some(Ok(Linearized { terms, .. })) =
-            units.has_repeats().then(|| self.linearized(metric, &SharedRanking::new())).flatten()
+        let Some(Ok(Linearized { terms, .. })) = units
+            .has_repeats()
+            .then(|| self.linearized(metric, &SharedRanking::new(), MeanOver::Defined))
+            .flatten()
         else {
             return 1.0;
         };
@@ -158,19 +180,38 @@ impl ClassSample {
         &self,
         metric: Metric,
         shared: &SharedRanking,
+        over: MeanOver,
     ) -> Option<Result<Linearized, String>> {
         Some(match metric {
             Metric::Auc => self.mean_of_rankings(Ranking::auc, shared),
             Metric::AveragePrecision => self.mean_of_rankings(Ranking::average_precision, shared),
             Metric::Accuracy => self.accuracy(),
-            Metric::Precision => self.mean_over_classes((0.0, 1.0)),
-            Metric::Recall => self.mean_over_classes((1.0, 0.0)),
-            Metric::F1 => self.mean_over_classes((0.5, 0.5)),
+            Metric::Precision => self.mean_over_classes((0.0, 1.0), over),
+            Metric::Recall => self.mean_over_classes((1.0, 0.0), over),
+            Metric::F1 => self.mean_over_classes((0.5, 0.5), over),
             Metric::LogLoss => self.mean_loss(log_loss),
             Metric::Brier => self.mean_loss(squared_distance),
             Metric::Calibration if self.is_binary() => self.calibration(),
             _ => return None,
         })
+    }
+
+    /// `other` has the same rows.
+    pub(super) fn lost_classes(&self, other: &Self, units: &Units) -> LostClasses {
+        let (Ok(counts), Ok(theirs)) = (self.counts(), &other.predicted) else {
+            return LostClasses::default();
+        };
+        let is_lost = |class: &usize| {
+            let is_right =
+                |row: usize| usize::from(self.labels[row]) == *class && theirs[row] == other.labels[row];
+            counts[*class].predicted == 0
+                && counts[*class].labelled >= UNITS_MIN as u64
+                && units.require(self.labels.len(), "", is_right).is_ok()
+        };
+        let names =
+            Vec::from_iter((0..counts.len()).filter(is_lost).map(|class| self.classes[class].clone()));
+        let predicted = counts.iter().filter(|class| class.predicted > 0).count();
+        LostClasses { is_one_left: predicted == 1 && !names.is_empty(), names }
     }
 
     /// `None` without predicted classes or labels, and with too many classes.
@@ -247,22 +288,26 @@ impl ClassSample {
         Ok(Linearized::mean(self.pairs()?.map(|(label, predicted)| f64::from(label == predicted))))
     }
 
-    /// Precision, recall or F1 of the positive class, or their mean over all classes whose denominator is not 0.
+    /// Precision, recall or F1 of the positive class, or their mean over several classes.
     /// `weights` are those of the labelled and the predicted rows in the denominator.
-    fn mean_over_classes(&self, weights: (f64, f64)) -> Result<Linearized, String> {
+    fn mean_over_classes(&self, weights: (f64, f64), over: MeanOver) -> Result<Linearized, String> {
         let counts = self.counts()?;
         // For each class that counts: its value, and the inverse of its denominator unless the class is rare.
         let (mut ratios, mut classes, mut rare_variance) = (vec![(0.0, 0.0); counts.len()], 0.0, 0.0);
         for (class, rows) in counts.iter().enumerate().skip(usize::from(self.is_binary())) {
             let denominator = rows.denominator(weights);
-            if denominator > 0.0 {
+            let is_counted = match over {
+                MeanOver::Labelled if !self.is_binary() => rows.labelled > 0,
+                _ => denominator > 0.0,
+            };
+            classes += f64::from(is_counted);
+            if is_counted && denominator > 0.0 {
                 let of_rare = self.variance_if_rare(rows.rows(weights));
                 ratios[class] = (
                     rows.correct as f64 / denominator,
                     if of_rare.is_some() { 0.0 } else { 1.0 / denominator },
                 );
                 rare_variance += of_rare.unwrap_or_default();
-                classes += 1.0;
             }
         }
         let term = |(label, predicted): (usize, usize)| {
@@ -281,7 +326,7 @@ impl ClassSample {
 
     /// A few rows do not show the variance of their class's value, so it gets the largest that a share can have.
     fn variance_if_rare(&self, rows: u64) -> Option<f64> {
-        (!self.is_binary() && rows < LABELS_MIN as u64).then(|| 0.25 / rows as f64)
+        (!self.is_binary() && rows < UNITS_MIN as u64).then(|| 0.25 / rows as f64)
     }
 
     /// `scores` are those of this sample.

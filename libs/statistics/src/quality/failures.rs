@@ -1,6 +1,45 @@
 //! Gives the rows that a version could not score the worst prediction, so that failing on hard rows does not pay.
 
-use super::{ClassSample, LabelledSample};
+use super::{ClassSample, Estimate, LabelledSample};
+use crate::Alpha;
+
+/// The live requests that a rollout has drawn for one version.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DrawnRequests {
+    pub all: u64,
+    /// The version has not answered them, whoever did.
+    pub failed: u64,
+}
+
+impl DrawnRequests {
+    #[must_use]
+    pub fn failed_share(self) -> f64 {
+        self.failed as f64 / self.all.max(1) as f64
+    }
+
+    /// The share by which this version fails more often than the other, at the lower end of its 95% interval (Newcombe
+    /// 1998), and at least 0.
+    #[must_use]
+    pub fn excess_over(self, other: Self) -> f64 {
+        let shares = Estimate::share(self.failed, self.all).zip(Estimate::share(other.failed, other.all));
+        let Some((own, other)) = shares else { return 0.0 };
+        let below = own.value - own.interval(Alpha::FIVE_PERCENT).lower();
+        let above = other.interval(Alpha::FIVE_PERCENT).upper() - other.value;
+        (own.value - other.value - below.hypot(above)).max(0.0)
+    }
+}
+
+/// Marks further rows in the order of their hashes, until this share has failed. A replay may succeed where the live call
+/// did not, and a failed request may have no label. Returns the number of these rows.
+pub fn add_failures(failed: &mut [bool], share: f64, hash_of: impl Fn(usize) -> u64) -> u64 {
+    let mut others = Vec::from_iter((0..failed.len()).filter(|row| !failed[*row]));
+    let lacking = ((share * failed.len() as f64) as usize).saturating_sub(failed.len() - others.len());
+    if lacking > 0 {
+        others.sort_unstable_by_key(|row| hash_of(*row));
+        others.iter().take(lacking).for_each(|row| failed[*row] = true);
+    }
+    lacking as u64
+}
 
 impl LabelledSample {
     /// Replaces the predictions of the `failed` rows by a wrong class, the worst score for their label, or the largest

@@ -2,21 +2,49 @@
 
 use super::sample::Linearized;
 use super::units::bessel;
-use super::{Estimate, Measured, MetricValues, Task, Units};
-use crate::sums::{ArmSums, Fixed, Stratum, stratified_effect};
+use super::{Estimate, Measured, Metric, MetricValues, Task, Units};
+use crate::InferenceError;
+use crate::sums::{ArmSums, Effect, Fixed, Stratum, stratified_difference};
 
-/// The values of one request, in the order of the metrics of [`Task::Ranking`].
+/// The shares of labelled requests differ if they are so many standard errors apart.
+const COVERAGE_ERRORS_MIN: f64 = 3.0;
+const ALL_GAINS: &str = "every returned item has a gain, so it cannot tell rankers apart; use `ndcg`";
+
+/// The values of one request.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct ListScores(pub [f64; 3]);
+pub struct ListScores {
+    /// In the order of the metrics of [`Task::Ranking`].
+    pub values: [f64; 3],
+    /// The discounted gains, before they are divided by those of the best order.
+    dcg: f64,
+    has_item_without_gain: bool,
+}
 
-/// A request whose version a rollout has drawn.
+/// A request that counts for one version of a comparison.
 #[derive(Debug, Clone, Copy)]
 pub struct DrawnList {
-    pub scores: ListScores,
+    /// `None` if its labels are missing or cannot be used.
+    pub scores: Option<ListScores>,
+    /// The version has not answered it, so it has no gain, whoever did.
+    pub has_failed: bool,
     /// Requests of one epoch were drawn with the same weights.
     pub epoch: u64,
-    /// All requests of a routing key have the same one.
-    pub cluster: u8,
+    /// A hash of the request's unit.
+    pub unit: u64,
+}
+
+/// Two rankers, each on its own requests. All pairs have the baseline first.
+#[derive(Debug, Clone)]
+pub struct ListComparison {
+    pub metrics: [MetricValues; 2],
+    pub differences: MetricValues,
+    /// The numbers of measured requests, and of their units.
+    pub requests: [u64; 2],
+    pub units: [u64; 2],
+    /// The number by which the discounted gains of both are divided.
+    pub scale: f64,
+    /// The share of answered requests that have labels, if it differs between the versions.
+    pub uneven_coverage: Option<[f64; 2]>,
 }
 
 impl ListScores {
@@ -26,13 +54,17 @@ impl ListScores {
     #[must_use]
     pub fn of(items: &[(usize, f64)], k: usize) -> Self {
         let counted = || items.iter().copied().take_while(|(rank, _)| *rank <= k);
-        let Some((first, _)) = counted().find(|(_, gain)| *gain > 0.0) else { return Self::default() };
+        let has_item_without_gain = items.iter().any(|(_, gain)| *gain == 0.0);
+        let Some((first, _)) = counted().find(|(_, gain)| *gain > 0.0) else {
+            return Self { has_item_without_gain, ..Self::default() };
+        };
         let mut best = Vec::from_iter(items.iter().map(|(_, gain)| *gain));
         best.sort_unstable_by(|one, other| other.total_cmp(one));
         // Scaled, so that no sum overflows.
         let discounted = |(rank, gain): (usize, f64)| gain / best[0] / (rank as f64 + 1.0).log2();
         let ideal: f64 = (1..=k).zip(best.iter().copied()).map(discounted).sum();
-        Self([counted().map(discounted).sum::<f64>() / ideal, 1.0 / first as f64, 1.0])
+        let own: f64 = counted().map(discounted).sum();
+        Self { values: [own / ideal, 1.0 / first as f64, 1.0], dcg: own * best[0], has_item_without_gain }
     }
 }
 
@@ -41,28 +73,82 @@ impl ListScores {
 pub fn metrics(lists: &[ListScores], units: &Units) -> MetricValues {
     each_metric(|metric| {
         units.require(lists.len(), "labeled requests", |_| true)?;
-        let Linearized { value, terms, .. } = Linearized::mean(lists.iter().map(|scores| scores.0[metric]));
+        let values = || lists.iter().map(|scores| scores.values[metric]);
+        let Linearized { value, terms, .. } = Linearized::mean(values());
         let (rows, count) = (lists.len(), units.len(lists.len()));
         let error = (units.squares(rows, |row| terms[row]) * bessel(count)).sqrt();
-        Ok(Estimate::logit(value.clamp(0.0, 1.0), error, count))
+        if !error.is_finite() {
+            return Err("the numbers are too large".to_owned());
+        }
+        // On the scale of a comparison, NDCG has no upper limit.
+        Ok(match values().any(|value| value > 1.0 + 1e-9) {
+            true => Estimate::normal(value, error, 0.0, f64::MAX),
+            false => Estimate::logit(value.clamp(0.0, 1.0), error, count),
+        })
     })
 }
 
-/// The candidate's metrics minus the baseline's, each on its own requests, within the epochs in which both were drawn.
+/// Compares within the epochs in which both versions were drawn. A version must not choose its own denominator, so both
+/// get the one with which the baseline keeps its NDCG.
 #[must_use]
-pub fn differences(baseline: &[DrawnList], candidate: &[DrawnList]) -> MetricValues {
-    each_metric(|metric| {
-        let sums = |lists: &[DrawnList]| {
-            let mut sums = ArmSums::default();
-            for DrawnList { scores, epoch, cluster } in lists {
-                sums.observe(Stratum(*epoch), *cluster, Fixed::from_f64(scores.0[metric])?)?;
-            }
-            Ok(sums)
-        };
-        let effect = sums(baseline).and_then(|baseline| stratified_effect(&baseline, &sums(candidate)?));
-        let effect = effect.map_err(|error| error.to_string())?;
-        Ok(Estimate::normal(effect.estimate, effect.variance.sqrt(), -1.0, 1.0))
-    })
+pub fn compare(sides: [&[DrawnList]; 2]) -> ListComparison {
+    let mut measured = sides.map(|lists| {
+        let scores =
+            |list: &DrawnList| if list.has_failed { Some(ListScores::default()) } else { list.scores };
+        let mut measured = Vec::from_iter(lists.iter().filter_map(|list| Some((*list, scores(list)?))));
+        measured.sort_by_key(|(list, _)| list.unit);
+        measured
+    });
+    let total =
+        |value: fn(&ListScores) -> f64| measured[0].iter().map(|(_, scores)| value(scores)).sum::<f64>();
+    let (dcg, ndcg) = (total(|scores| scores.dcg), total(|scores| scores.values[0]));
+    let scale = if ndcg > 0.0 { dcg / ndcg } else { 1.0 };
+    measured.iter_mut().flatten().for_each(|(_, scores)| scores.values[0] = scores.dcg / scale);
+    let all = || measured.iter().flatten().map(|(_, scores)| scores);
+    let has_only_gains = all().any(|it| it.dcg > 0.0) && !all().any(|it| it.has_item_without_gain);
+    let differences = each_metric(|metric| {
+        if has_only_gains && Task::Ranking.metrics()[metric] != Metric::Ndcg {
+            return Err(ALL_GAINS.to_owned());
+        }
+        let values =
+            measured.each_ref().map(|side| side.iter().map(|(list, scores)| (list, scores.values[metric])));
+        let Effect { estimate, variance, .. } = difference(values).map_err(|error| error.to_string())?;
+        let most = if Task::Ranking.metrics()[metric] == Metric::Ndcg { f64::MAX } else { 1.0 };
+        Ok(Estimate::normal(estimate, variance.sqrt(), -most, most))
+    });
+    let units = measured.each_ref().map(|side| Units::of(side.iter().map(|(list, _)| list.unit)));
+    let of_side =
+        |side: usize| metrics(&Vec::from_iter(measured[side].iter().map(|(_, it)| *it)), &units[side]);
+    ListComparison {
+        metrics: [0, 1].map(of_side),
+        differences,
+        requests: measured.each_ref().map(|side| side.len() as u64),
+        units: [0, 1].map(|side| units[side].len(measured[side].len()) as u64),
+        scale,
+        uneven_coverage: uneven_coverage(sides),
+    }
+}
+
+/// Users may not rate a bad list, which would then vanish from its version's metrics.
+fn uneven_coverage(sides: [&[DrawnList]; 2]) -> Option<[f64; 2]> {
+    let labelled = sides.map(|lists| {
+        lists.iter().filter(|list| !list.has_failed).map(|list| (list, f64::from(list.scores.is_some())))
+    });
+    let effect = difference(labelled.clone()).ok()?;
+    (effect.estimate.abs() > COVERAGE_ERRORS_MIN * effect.variance.sqrt())
+        .then(|| labelled.map(|side| Linearized::mean(side.map(|(_, value)| value)).value))
+}
+
+fn difference<'a>(sides: [impl Iterator<Item = (&'a DrawnList, f64)>; 2]) -> Result<Effect, InferenceError> {
+    let [baseline, candidate] = sides.map(|values| {
+        let mut sums = ArmSums::default();
+        for (list, value) in values {
+            let cluster = (list.unit.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8;
+            sums.observe(Stratum(list.epoch), cluster, Fixed::from_f64(value)?)?;
+        }
+        Ok::<_, InferenceError>(sums)
+    });
+    stratified_difference(&baseline?, &candidate?)
 }
 
 fn each_metric(measure: impl Fn(usize) -> Measured) -> MetricValues {
@@ -76,21 +162,21 @@ mod tests {
 
     use super::*;
     use crate::Alpha;
-    use crate::quality::Metric;
 
     /// Users look at an item less often the lower it stands, and differ in how readily they click. With the chance `skill`,
     /// a ranker puts the one item that they want first.
     fn requests(random: &mut StdRng, skill: f64) -> Vec<DrawnList> {
         let mut lists = Vec::new();
         for _ in 0..300 {
-            let (cluster, readiness) = (random.random(), random.random::<f64>());
+            let (unit, readiness) = (random.random(), random.random::<f64>());
             for _ in 0..random.random_range(1..8) {
                 let place = if random.random_bool(skill) { 0 } else { random.random_range(0..10) };
                 let gain = f64::from(random.random_bool(readiness / (place + 1) as f64));
                 lists.push(DrawnList {
-                    scores: ListScores::of(&[(place + 1, gain)], 10),
+                    scores: Some(ListScores::of(&[(place + 1, gain)], 10)),
+                    has_failed: false,
                     epoch: random.random_range(0..2),
-                    cluster,
+                    unit,
                 });
             }
         }
@@ -101,16 +187,34 @@ mod tests {
     fn an_erased_item_moves_no_other() {
         let whole = [(1, 0.0), (2, 0.0), (3, 1.0), (4, 3.0)];
         for k in 1..=4 {
-            assert_eq!(ListScores::of(&whole[2..], k), ListScores::of(&whole, k));
+            assert_eq!(ListScores::of(&whole[2..], k).values, ListScores::of(&whole, k).values);
         }
-        assert_eq!(ListScores::of(&whole[2..3], 4), ListScores([0.5, 1.0 / 3.0, 1.0]));
+        assert_eq!(ListScores::of(&whole[2..3], 4).values, [0.5, 1.0 / 3.0, 1.0]);
+    }
+
+    #[test]
+    fn both_rankers_have_the_scale_of_the_baseline() {
+        let rated = |stars: f64| {
+            let scores = Some(ListScores::of(&[(1, stars), (2, stars)], 2));
+            Vec::from_iter((0..30).map(|unit| DrawnList { scores, has_failed: false, epoch: 0, unit }))
+        };
+        for (stars, expected) in [(1.0, 0.25), (4.0, 1.0), (5.0, 1.25)] {
+            let ListComparison { metrics, differences, .. } = compare([&rated(4.0), &rated(stars)]);
+            let ndcg = |values: &MetricValues| values[&Metric::Ndcg].clone().unwrap().value;
+            let found = [ndcg(&metrics[0]), ndcg(&metrics[1]), ndcg(&differences)];
+            assert!(
+                found.iter().zip([1.0, expected, expected - 1.0]).all(|(a, b)| (a - b).abs() < 1e-5),
+                "{found:?}"
+            );
+            assert_eq!(differences[&Metric::HitRate], Err(ALL_GAINS.to_owned()));
+        }
     }
 
     #[test]
     fn live_traffic_shows_the_better_ranker_and_rarely_a_difference_between_equal_ones() {
         let is_better = |seed, skill| {
             let mut random = StdRng::seed_from_u64(seed);
-            let found = differences(&requests(&mut random, 0.3), &requests(&mut random, skill));
+            let found = compare([&requests(&mut random, 0.3), &requests(&mut random, skill)]).differences;
             found[&Metric::Ndcg].as_ref().unwrap().interval(Alpha::FIVE_PERCENT).lower() > 0.0
         };
         assert!((0..200).filter(|seed| is_better(*seed, 0.3)).count() <= 10);

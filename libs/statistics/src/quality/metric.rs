@@ -144,6 +144,12 @@ impl Metric {
         self.facts().3
     }
 
+    /// Whether it is computed from the predicted classes, and not from scores.
+    #[must_use]
+    pub const fn is_of_classes(self) -> bool {
+        matches!(self, Self::Accuracy | Self::Precision | Self::Recall | Self::F1)
+    }
+
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|metric| metric.name() == name)

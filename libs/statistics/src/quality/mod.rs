@@ -17,16 +17,17 @@ mod report;
 mod sample;
 mod units;
 
-pub use classification::ClassSample;
+pub use classification::{ClassSample, LostClasses};
 pub use coverage::{Coverage, ScoreSums};
 pub use estimate::{Estimate, Measured};
+pub use failures::{DrawnRequests, add_failures};
 pub use metric::{Ideal, Metric, Task};
 pub use query::{LabelTable, Pick, QualityQuery, RankingQuery, ScoreClasses};
 pub use regression::NumberSample;
 pub use report::{
     CalibrationBin, ClassCoverage, ClassQuality, ComparedVersion, ConfusionMatrix, CurvePoint, Group,
     LabelCounts, MetricValues, MetricsWithFailures, PairedComparison, Period, QualityReport, RecentRows,
-    Segment,
+    Segment, UnusableCause, UnusableLabels,
 };
 pub use sample::LabelledSample;
 pub use units::Units;

@@ -81,8 +81,6 @@ pub struct ScoreClasses {
 pub struct RankingQuery {
     /// The number of items that count, from the top.
     pub k: usize,
-    /// By the label of the version. The id of a prediction names the drawn version by this number.
-    pub ordinals: BTreeMap<String, u64>,
 }
 
 impl QualityQuery {

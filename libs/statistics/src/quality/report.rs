@@ -188,6 +188,48 @@ pub struct PairedComparison {
     pub left_out_rows: u64,
     /// `None` if the candidate has no failures.
     pub with_failures: Option<MetricsWithFailures>,
+    /// Measured rows that count as failures there, because the candidate has failed more of its live requests.
+    pub live_failures: u64,
+    pub lost_classes: super::LostClasses,
+    /// For rankers, the number of units in the version that has fewer.
+    pub units: Option<u64>,
+    pub unusable: UnusableLabels,
+}
+
+/// The labels that have arrived and cannot be used.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct UnusableLabels {
+    pub count: u64,
+    /// The most frequent one.
+    pub cause: Option<UnusableCause>,
+    /// The number of predictions whose own label can be used.
+    pub usable: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum UnusableCause {
+    /// Other items of the same list have no label.
+    PartOfList,
+    NotServed,
+    WrongType,
+    Conflict,
+    TooLate,
+    /// The key would match if it were spelled a little differently.
+    NearMiss,
+}
+
+impl UnusableLabels {
+    #[must_use]
+    pub fn of(usable: u64, causes: &[(UnusableCause, u64)]) -> Self {
+        let most = causes.iter().filter(|(_, count)| *count > 0).max_by_key(|(_, count)| *count);
+        Self {
+            count: causes.iter().map(|(_, count)| count).sum(),
+            cause: most.map(|(cause, _)| *cause),
+            usable,
+        }
+    }
 }
 
 /// The metrics on the measured rows and the candidate's failures, for which it gets the worst prediction.

@@ -4,7 +4,7 @@
 //! variance follows from the sums of these terms for each unit, and that of a difference from the differences of two
 //! versions' terms.
 
-use super::classification::SharedRanking;
+use super::classification::{LostClasses, MeanOver, SharedRanking};
 use super::units::bessel;
 use super::{ClassQuality, ClassSample, Estimate, Measured, Metric, MetricValues, NumberSample, Task, Units};
 
@@ -49,6 +49,23 @@ impl LabelledSample {
         self.measure_all(self.task().metrics(), units, &SharedRanking::new())
     }
 
+    /// Like [`Self::metrics`], with the definitions that [`Self::differences`] uses for both versions.
+    #[must_use]
+    pub fn compared_metrics(&self, units: &Units) -> MetricValues {
+        let shared = SharedRanking::new();
+        let measure = |metric: &Metric| (*metric, self.measure(*metric, units, &shared, MeanOver::Labelled));
+        self.task().metrics().iter().map(measure).collect()
+    }
+
+    /// `baseline` has the same rows.
+    #[must_use]
+    pub fn lost_classes(&self, baseline: &Self, units: &Units) -> LostClasses {
+        match (self, baseline) {
+            (Self::Classes(own), Self::Classes(other)) => own.lost_classes(other, units),
+            _ => LostClasses::default(),
+        }
+    }
+
     /// Like [`Self::metrics`], with the metrics and curves of each class of a classifier.
     #[must_use]
     pub fn metrics_with_classes(&self, units: &Units) -> (MetricValues, Vec<ClassQuality>) {
@@ -67,7 +84,10 @@ impl LabelledSample {
         units: &Units,
         shared: &SharedRanking,
     ) -> MetricValues {
-        metrics.iter().map(|metric| (*metric, self.measure(*metric, units, shared))).collect()
+        metrics
+            .iter()
+            .map(|metric| (*metric, self.measure(*metric, units, shared, MeanOver::Defined)))
+            .collect()
     }
 
     /// For each metric, this sample's value minus that of `baseline`, which must have the same labels in the same
@@ -79,14 +99,14 @@ impl LabelledSample {
         self.task().metrics().iter().map(difference).collect()
     }
 
-    fn measure(&self, metric: Metric, units: &Units, shared: &SharedRanking) -> Measured {
+    fn measure(&self, metric: Metric, units: &Units, shared: &SharedRanking, over: MeanOver) -> Measured {
         self.require_labels(metric, units)?;
         if let Self::Classes(sample) = self
             && let Some(share) = sample.share(metric)
         {
             return Ok(share?.with_design_effect(sample.design_effect(metric, units)));
         }
-        let linearized = self.linearized(metric, shared)?;
+        let linearized = self.linearized(metric, shared, over)?;
         let (value, error) = (linearized.value, self.standard_error(metric, &linearized, units)?);
         Ok(match (metric, self) {
             (Metric::Auc | Metric::AveragePrecision, Self::Classes(sample)) => {
@@ -113,8 +133,10 @@ impl LabelledSample {
     ) -> Measured {
         self.require_labels(metric, units)?;
         baseline.require_labels(metric, units)?;
-        let (mut own, other) =
-            (self.linearized(metric, &shared[0])?, baseline.linearized(metric, &shared[1])?);
+        let (mut own, other) = (
+            self.linearized(metric, &shared[0], MeanOver::Labelled)?,
+            baseline.linearized(metric, &shared[1], MeanOver::Labelled)?,
+        );
         own.terms.iter_mut().zip(other.terms).for_each(|(term, other)| *term -= other);
         own.value -= other.value;
         own.rare_variance += other.rare_variance;
@@ -139,9 +161,14 @@ impl LabelledSample {
         }
     }
 
-    fn linearized(&self, metric: Metric, shared: &SharedRanking) -> Result<Linearized, String> {
+    fn linearized(
+        &self,
+        metric: Metric,
+        shared: &SharedRanking,
+        over: MeanOver,
+    ) -> Result<Linearized, String> {
         let found = match self {
-            Self::Classes(sample) => sample.linearized(metric, shared),
+            Self::Classes(sample) => sample.linearized(metric, shared, over),
             Self::Numbers(sample) => sample.linearized(metric).map(Ok),
         };
         found.unwrap_or_else(|| Err(format!("a {} model has no {}", self.task().name(), metric.name())))
@@ -196,11 +223,14 @@ mod tests {
         let sample = binary(&SCORES, &LABELS);
         for (metric, expected) in [(Metric::Auc, 0.75), (Metric::LogLoss, 0.578_200), (Metric::Brier, 0.2)] {
             assert!(
-                (sample.linearized(metric, &SharedRanking::new()).unwrap().value - expected).abs() < 1e-6,
+                (sample.linearized(metric, &SharedRanking::new(), MeanOver::Defined).unwrap().value
+                    - expected)
+                    .abs()
+                    < 1e-6,
                 "{metric:?}"
             );
         }
-        let auc = sample.linearized(Metric::Auc, &SharedRanking::new()).unwrap();
+        let auc = sample.linearized(Metric::Auc, &SharedRanking::new(), MeanOver::Defined).unwrap();
         assert!(
             (sample.standard_error(Metric::Auc, &auc, &Units::default()).unwrap() - 0.190_941).abs() < 1e-6
         );
@@ -238,10 +268,15 @@ mod tests {
             scores: Err("no scores".to_owned()),
             not_probabilities: None,
         });
-        let value = |metric| sample.measure(metric, &Units::default(), &SharedRanking::new()).unwrap();
+        let value = |metric| {
+            sample.measure(metric, &Units::default(), &SharedRanking::new(), MeanOver::Defined).unwrap()
+        };
         assert!((value(Metric::Precision).value - 0.98).abs() < 1e-12);
         assert!((value(Metric::Recall).value - 2.0 / 3.0).abs() < 1e-12);
         assert!(value(Metric::Recall).interval(Alpha::FIVE_PERCENT).upper() > 0.85);
+        // That is scikit-learn's value with `zero_division=0`.
+        let compared = sample.compared_metrics(&Units::default())[&Metric::Precision].clone().unwrap();
+        assert!((compared.value - 0.98 * 2.0 / 3.0).abs() < 1e-12);
     }
 
     #[test]
@@ -261,7 +296,7 @@ mod tests {
             (numbers(&[1.0; 20], 0.0), Metric::R2, "all 20 labels are equal"),
         ] {
             assert_eq!(
-                sample.measure(metric, &Units::default(), &SharedRanking::new()),
+                sample.measure(metric, &Units::default(), &SharedRanking::new(), MeanOver::Defined),
                 Err(reason.to_owned())
             );
         }

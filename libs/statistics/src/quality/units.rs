@@ -3,8 +3,7 @@
 
 use std::ops::Range;
 
-/// With fewer units in its denominator, the normal approximations do not hold and a metric is unknown.
-pub(super) const LABELS_MIN: usize = 20;
+use crate::UNITS_MIN;
 
 /// By default each row is a unit of its own.
 #[derive(Debug, Clone, Default)]
@@ -54,12 +53,12 @@ impl Units {
         what: &str,
         counts: impl Fn(usize) -> bool,
     ) -> Result<(), String> {
-        match self.ranges(rows).filter(|unit| unit.clone().any(&counts)).take(LABELS_MIN).count() {
-            LABELS_MIN => Ok(()),
+        match self.ranges(rows).filter(|unit| unit.clone().any(&counts)).take(UNITS_MIN).count() {
+            UNITS_MIN => Ok(()),
             units if self.has_repeats() => Err(format!(
-                "too few {what}: they belong to {units} different keys, and {LABELS_MIN} are needed"
+                "too few {what}: they belong to {units} different keys, and {UNITS_MIN} are needed"
             )),
-            rows => Err(format!("too few {what}: {rows} of the {LABELS_MIN} needed")),
+            rows => Err(format!("too few {what}: {rows} of the {UNITS_MIN} needed")),
         }
     }
 }

@@ -54,7 +54,7 @@ impl MeanEstimate {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Effect {
     pub estimate: f64,
-    /// Variance of the estimate, above 0.
+    /// Variance of the estimate. Only [`stratified_difference`] returns 0.
     pub variance: f64,
     /// Number of observations in both arms together.
     pub count: u64,
@@ -79,6 +79,15 @@ impl Effect {
 /// [`InferenceError::TooFew`] if there is no such stratum,
 /// [`InferenceError::NoVariation`] if all observations are equal.
 pub fn stratified_effect(control: &ArmSums, treatment: &ArmSums) -> Result<Effect, InferenceError> {
+    let Effect { estimate, variance, count } = stratified_difference(control, treatment)?;
+    Effect::new(estimate, variance, count)
+}
+
+/// Like [`stratified_effect`], but the variance may be 0. In sums without clusters, each observation is a unit.
+pub fn stratified_difference(control: &ArmSums, treatment: &ArmSums) -> Result<Effect, InferenceError> {
+    let is_clustered = control.is_clustered() || treatment.is_clustered();
+    let units =
+        |cells: &Cells<'_>| if is_clustered { cells.clusters.len() as u64 } else { cells.total.count() };
     let control_cells = cells_by_stratum(control)?;
     let treatment_cells = cells_by_stratum(treatment)?;
 
@@ -87,7 +96,7 @@ pub fn stratified_effect(control: &ArmSums, treatment: &ArmSums) -> Result<Effec
     let mut count = 0_u64;
     for (stratum, a) in &control_cells {
         let Some(b) = treatment_cells.get(stratum) else { continue };
-        if a.clusters.len() < 2 || b.clusters.len() < 2 {
+        if units(a) < 2 || units(b) < 2 {
             continue;
         }
         let weight = a.count() * b.count() / (a.count() + b.count());
@@ -103,16 +112,22 @@ pub fn stratified_effect(control: &ArmSums, treatment: &ArmSums) -> Result<Effec
         });
     }
 
-    let mut estimate = 0.0;
+    let (mut estimate, mut variance) = (0.0, 0.0);
     let mut influence = [0.0; CLUSTERS];
     for (weight, a, b) in strata {
         let share = weight / weight_total;
         estimate += share * (b.mean() - a.mean());
-        b.add_influence(share, &mut influence);
-        a.add_influence(-share, &mut influence);
+        for (cells, share) in [(b, share), (a, -share)] {
+            if is_clustered {
+                cells.add_influence(share, &mut influence);
+            } else {
+                variance += share * share * cells.total.variance().unwrap_or_default() / cells.count();
+            }
+        }
     }
-    let variance = influence.iter().map(|influence| influence * influence).sum();
-    Effect::new(estimate, variance, count)
+    variance += influence.iter().map(|influence| influence * influence).sum::<f64>();
+    finite("the variance of an effect", variance)?;
+    Ok(Effect { estimate, variance, count })
 }
 
 /// The cells of one arm in one stratum.

@@ -17,7 +17,7 @@ mod repetition;
 mod skewness;
 
 pub use arm::{ArmSums, CLUSTERS, Stratum};
-pub use effect::{Effect, MeanEstimate, stratified_effect};
+pub use effect::{Effect, MeanEstimate, stratified_difference, stratified_effect};
 pub use fixed::Fixed;
 pub use moments::Moments;
 pub use repetition::Repetition;

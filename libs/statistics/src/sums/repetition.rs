@@ -23,6 +23,8 @@ pub struct Repetition {
     pub units: f64,
     /// Number of rewards with the evidence of one independent reward, at least 1.
     pub design_effect: f64,
+    /// Average number of rewards from the unit of a reward, at least 1.
+    pub per_unit: f64,
 }
 
 impl Repetition {
@@ -52,7 +54,11 @@ impl Repetition {
             clusters.iter().map(|clusters| clusters.iter().map(|cluster| cluster.count).sum()).collect();
         let total: f64 = counts.iter().sum();
         if total == 0.0 || !arms.iter().any(|sums| sums.is_clustered()) {
-            return Ok(Self { units: counts.into_iter().fold(f64::INFINITY, f64::min), design_effect: 1.0 });
+            return Ok(Self {
+                units: counts.into_iter().fold(f64::INFINITY, f64::min),
+                design_effect: 1.0,
+                per_unit: 1.0,
+            });
         }
         let per_unit: Vec<f64> = clusters
             .iter()
@@ -65,6 +71,7 @@ impl Repetition {
         Ok(Self {
             units: units.fold(f64::INFINITY, f64::min),
             design_effect: ((squares + repeated / total) / (variance + 1.0)).max(1.0),
+            per_unit: repeated / total,
         })
     }
 }
@@ -142,6 +149,6 @@ mod tests {
         let mut sums = ArmSums::default();
         (0..40).for_each(|place| sums.observe(Stratum(1), 0, Fixed::from_bool(place < 9)).unwrap());
         let repetition = Repetition::of(&[&sums, &sums], COINS).unwrap();
-        assert_eq!(repetition, Repetition { units: 40.0, design_effect: 1.0 });
+        assert_eq!(repetition, Repetition { units: 40.0, design_effect: 1.0, per_unit: 1.0 });
     }
 }

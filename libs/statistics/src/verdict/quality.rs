@@ -1,6 +1,7 @@
 //! Judges once whether a candidate's metric of model quality is within a margin of the stable version's.
 
 use super::{Judgement, RequiredEvidence, Rigor, Verdict, non_inferior};
+use crate::UNITS_MIN;
 use crate::distribution::normal_upper_quantile;
 use crate::quality::Metric;
 use crate::quantity::{Alpha, Interval};
@@ -23,6 +24,13 @@ pub struct LabelAccount {
     pub compared: u64,
     pub left_out: u64,
     pub is_coverage_uneven: bool,
+    /// Labels that have arrived and cannot be used, and those that can.
+    pub unusable: u64,
+    pub usable: u64,
+    /// For rankers, the units of the version that has fewer.
+    pub units: Option<u64>,
+    /// The candidate predicts only one class, and the stable version gets others right too.
+    pub has_one_class_left: bool,
 }
 
 /// The difference of a metric on the compared rows.
@@ -31,14 +39,16 @@ pub enum Difference {
     Known(PairedAdvantage),
     UndefinedForCandidate,
     UndefinedForStable,
+    /// Both versions have the metric, and still no difference.
+    Unknown,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Evidence {
     TooFewLabels,
-    /// There are enough labels, and still no verdict.
+    /// Waiting for labels like those so far brings no verdict.
     Obstacle(Obstacle),
-    /// The candidate fails, because it makes the metric undefined.
+    /// The candidate fails, because it makes the metric undefined or meaningless.
     Undefined,
     /// It would pass, but the labels may be biased, so the result is inconclusive.
     Uneven(Judgement),
@@ -47,24 +57,33 @@ pub enum Evidence {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
+    UnusableLabels,
     FewOwnLabels,
+    FewUnits,
     FewCompared,
     UndefinedForStable,
+    UnknownDifference,
 }
 
 /// Decides what a complete measurement proves. The gate needs `labels_min` labels.
 #[must_use]
 pub fn evidence(
+    metric: Metric,
     account: LabelAccount,
     difference: Difference,
     labels_min: u64,
     margin: f64,
     alpha: Alpha,
 ) -> Evidence {
-    let LabelAccount { with_label, own_labels, compared, left_out, is_coverage_uneven } = account;
+    let LabelAccount { with_label, own_labels, compared, left_out, unusable, usable, units, .. } = account;
+    let waits = with_label < labels_min || own_labels < OWN_LABELS_MIN;
     match difference {
+        _ if waits && unusable >= OWN_LABELS_MIN && unusable > usable => {
+            Evidence::Obstacle(Obstacle::UnusableLabels)
+        }
         _ if with_label < labels_min => Evidence::TooFewLabels,
         _ if own_labels < OWN_LABELS_MIN => Evidence::Obstacle(Obstacle::FewOwnLabels),
+        _ if units.is_some_and(|units| units < UNITS_MIN as u64) => Evidence::Obstacle(Obstacle::FewUnits),
         _ if (compared as f64) < COMPARED_SHARE_MIN * (compared + left_out) as f64 => {
             Evidence::Obstacle(Obstacle::FewCompared)
         }
@@ -73,10 +92,13 @@ pub fn evidence(
             Evidence::Obstacle(Obstacle::FewCompared)
         }
         _ if compared < labels_min => Evidence::TooFewLabels,
+        // A constant answer has a perfect recall, and a high accuracy if its class is frequent.
+        _ if account.has_one_class_left && metric.is_of_classes() => Evidence::Undefined,
         Difference::UndefinedForCandidate => Evidence::Undefined,
+        Difference::Unknown => Evidence::Obstacle(Obstacle::UnknownDifference),
         Difference::UndefinedForStable => Evidence::Obstacle(Obstacle::UndefinedForStable),
         Difference::Known(advantage) => match quality(advantage, margin, alpha) {
-            judgement if is_coverage_uneven && judgement.verdict == Verdict::Pass => {
+            judgement if account.is_coverage_uneven && judgement.verdict == Verdict::Pass => {
                 Evidence::Uneven(judgement)
             }
             judgement => Evidence::Judged(judgement),

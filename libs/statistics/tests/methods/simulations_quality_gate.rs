@@ -115,9 +115,14 @@ fn judge(rows: &[Row], has_missing: bool, metric: Metric) -> Evidence {
         None => Difference::UndefinedForStable,
     };
     let (compared, is_coverage_uneven) = (rows.len() as u64, coverage.unevenness(1.0).is_some());
-    let account =
-        LabelAccount { with_label: compared, own_labels, compared, left_out: 0, is_coverage_uneven };
-    evidence(account, difference, 1_000, 0.02, ALPHA)
+    let account = LabelAccount {
+        with_label: compared,
+        own_labels,
+        compared,
+        is_coverage_uneven,
+        ..LabelAccount::default()
+    };
+    evidence(metric, account, difference, 1_000, 0.02, ALPHA)
 }
 
 #[test]

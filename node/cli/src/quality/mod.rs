@@ -260,11 +260,16 @@ fn comparison(comparison: &QualityComparison) -> Vec<String> {
         ),
     }];
     lines.extend(differences(comparison, &comparison.metrics));
-    if let Some(counts) = comparison.counts.filter(|counts| counts.candidate_failures > 0) {
-        let failures = HumanCount(counts.candidate_failures);
+    if let Some(counts) =
+        comparison.counts.filter(|counts| counts.candidate_failures + counts.live_failures > 0)
+    {
+        let failures = match counts.live_failures {
+            0 => format!("cannot score {} more rows", HumanCount(counts.candidate_failures)),
+            live => format!("counts as failed on {} rows", HumanCount(counts.candidate_failures + live)),
+        };
         lines.push(String::new());
         lines.push(format!(
-            "{candidate} cannot score {failures} more rows; with the worst prediction for each, as a quality gate counts them:"
+            "{candidate} {failures}; with the worst prediction for each, as a quality gate counts them:"
         ));
         lines.extend(differences(comparison, &comparison.metrics_with_failures));
     }

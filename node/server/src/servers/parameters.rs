@@ -132,7 +132,7 @@ mod tests {
         let refused = read(&request("triton_x", ParameterChoice::Int64Param(1)));
         assert!(matches!(refused, Err(InferError::InvalidArgument(text)) if text.contains("triton_x")));
         let allowed = request(ENABLE_EMPTY_FINAL_RESPONSE, ParameterChoice::BoolParam(false));
-        assert_eq!(read(&allowed).unwrap(), Parameters::default());
+        assert_eq!(read(&allowed).unwrap(), read(&ModelInferRequest::default()).unwrap());
     }
 
     #[test]

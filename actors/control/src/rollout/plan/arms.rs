@@ -6,7 +6,8 @@ use starling_domain::rollouts::{Measure, Weights};
 use starling_domain::{Ordinal, RolloutCommand};
 use starling_statistics::Alpha;
 use starling_statistics::bandits::UnmetCondition;
-use starling_statistics::experiment::Recommendation;
+use starling_statistics::experiment::{ArmComparison, Recommendation};
+use starling_statistics::verdict::Verdict;
 
 use super::super::gates::{GateResult, micro, number};
 use super::super::guardrails::GuardrailResult;
@@ -105,7 +106,8 @@ pub(super) fn decide_experiment(
     waits_for.extend(too_few_rewards(input, experiment));
     if waits_for.is_empty() {
         let among = look.few_units().map(|units| format!(" among about {units} units (routing keys)"));
-        waits_for.push(format!("a difference that is beyond chance{}", among.unwrap_or_default()));
+        let outlook = among.or_else(|| users_needed(look, input.measures));
+        waits_for.push(format!("a difference that is beyond chance{}", outlook.unwrap_or_default()));
     }
     let what = match recommended {
         Some(why) => format!("recommended: {why}"),
@@ -113,6 +115,21 @@ pub(super) fn decide_experiment(
         None => "a winner is recommended once there is one".to_owned(),
     };
     Decided { command: None, next: NextStep { what, waits_for, not_before }, needs_person }
+}
+
+/// For the undecided arm that is closest to a decision.
+fn users_needed(look: &experiment_analysis::ExperimentAnalysis, measures: &Measures) -> Option<String> {
+    let open = look.outcome.arms.iter().filter(|it| matches!(it.better.verdict, Verdict::Inconclusive(_)));
+    let growth = |comparison: &&ArmComparison| comparison.growth_needed.unwrap_or(f64::INFINITY);
+    let comparisons = open.filter_map(|result| result.comparison.as_ref().ok());
+    let closest = comparisons.min_by(|one, other| growth(one).total_cmp(&growth(other)))?;
+    let Some(growth) = closest.growth_needed else {
+        return Some(" (the observed one is too small to detect)".to_owned());
+    };
+    let rewards: u64 = look.arms.iter().map(|arm| measures.rewards_of(*arm).count()).sum();
+    let users = ((growth - 1.0) * rewards as f64 / closest.rewards_per_unit) as u64;
+    let rounded = users.next_multiple_of(10_u64.pow(users.checked_ilog10()?.saturating_sub(1)));
+    Some(format!(" (about {rounded} more users to detect the observed one)"))
 }
 
 fn winner_found(input: &PlanInput<'_>, winner: &str, why: &str) -> ManualAction {

@@ -41,7 +41,8 @@ fn the_better_arm_of_a_test_wins_and_the_event_says_by_how_much() {
     assert_eq!(waits(&world.step()), "0 of 200 rewards of arm 'a'; 0 of 200 rewards of arm 'b'");
     world.conversions(STABLE, 2_000, 1_000);
     world.conversions(CANDIDATE, 2_000, 1_020);
-    assert_eq!(waits(&world.step()), "a difference that is beyond chance");
+    let needed = "a difference that is beyond chance (about 7600 more users to detect the observed one)";
+    assert_eq!(waits(&world.step()), needed);
     world.conversions(STABLE, 3_000, 1_500);
     world.conversions(CANDIDATE, 3_000, 2_100);
     let plan = world.step();
@@ -69,7 +70,10 @@ fn arms_that_are_all_worse_leave_everything_to_the_control() {
     world.conversions(STABLE, 4_000, 3_600);
     world.conversions(CANDIDATE, 3_000, 1_500);
     world.conversions(THIRD, 3_000, 2_700);
-    assert_eq!(waits(&world.step()), "a difference that is beyond chance");
+    assert_eq!(
+        waits(&world.step()),
+        "a difference that is beyond chance (the observed one is too small to detect)"
+    );
     world.conversions(THIRD, 3_000, 1_200);
     world.step();
     assert_eq!((ending(&world), weight(&world, STABLE)), (Some(RolloutOutcome::Completed), 1_000_000));
@@ -77,7 +81,7 @@ fn arms_that_are_all_worse_leave_everything_to_the_control() {
 
 #[test]
 fn the_correction_over_arms_is_the_one_that_the_plan_names() {
-    // Compared with the control alone, a difference of 150 has a p-value of about 3 %.
+    // Compared with the control alone, a difference of 175 has a p-value of about 3 %.
     let rows = [
         (Correction::None, true, true),
         (Correction::BenjaminiHochberg, true, true),
@@ -85,12 +89,12 @@ fn the_correction_over_arms_is_the_one_that_the_plan_names() {
         (Correction::Bonferroni, false, false),
     ];
     for (correction, two_that_are_barely_worse, one_that_is_far_worse) in rows {
-        for (candidate, expected) in [(2_350, two_that_are_barely_worse), (1_500, one_that_is_far_worse)] {
+        for (candidate, expected) in [(2_325, two_that_are_barely_worse), (1_500, one_that_is_far_worse)] {
             let plan = Experiment { correction, ..experiment(&[400_000, 300_000, 300_000]) };
             let mut world = World::start(ab_test(plan));
             world.conversions(STABLE, 5_000, 2_500);
             world.conversions(CANDIDATE, 5_000, candidate);
-            world.conversions(THIRD, 5_000, 2_350);
+            world.conversions(THIRD, 5_000, 2_325);
             world.step();
             let ends = ending(&world) == Some(RolloutOutcome::Completed);
             assert_eq!(ends, expected, "{correction:?}, {candidate} successes of v2");
@@ -200,7 +204,7 @@ fn p_values_of_rewards_that_were_dropped_are_forgotten() {
     world.apply(RolloutCommand::DropLearning { name, from, to }).unwrap();
     // The difference would be just beyond chance for a single arm, but not for one of two.
     world.conversions(STABLE, 5_000, 2_500);
-    world.conversions(CANDIDATE, 5_000, 2_650);
+    world.conversions(CANDIDATE, 5_000, 2_675);
     world.conversions(THIRD, 5_000, 2_500);
     let plan = world.step();
     assert_eq!(plan.next.what, "a winner is recommended once there is one");

@@ -393,15 +393,15 @@ fn without_gates_the_candidate_still_has_to_answer_somebody() {
 #[test]
 fn a_mean_reward_that_drops_takes_a_canary_back_and_one_that_does_not_lets_it_go_on() {
     let max_drop = Micro(50_000);
-    for (successes, expected) in [(1_200, "roll back"), (1_800, "advance")] {
+    for (successes, expected) in [(3_000, "roll back"), (4_500, "advance")] {
         let mut world = World::start(canary(vec![gate(GateTest::RewardDifference { max_drop })]));
         world.pass(MINUTE);
         world.requests(CANDIDATE, 2_000, 0, MS);
         let waits = world.step();
         assert_eq!(kind(&waits), "wait");
         assert!(waits.next.waits_for[0].starts_with("reward: no result for v2 yet"));
-        world.conversions(STABLE, 2_000, 1_800);
-        world.conversions(CANDIDATE, 2_000, successes);
+        world.conversions(STABLE, 5_000, 4_500);
+        world.conversions(CANDIDATE, 5_000, successes);
         assert_eq!(kind(&world.look_twice()), expected, "{successes}");
     }
 }

@@ -5,7 +5,8 @@ use std::cmp::Reverse;
 
 use parking_lot::Mutex;
 use starling_statistics::quality::{
-    ComparedVersion, MetricsWithFailures, PairedComparison, QualityReport, Units,
+    ComparedVersion, DrawnRequests, MetricsWithFailures, PairedComparison, QualityReport, Units,
+    UnusableCause, add_failures,
 };
 
 use super::codes::{Codes, NONE};
@@ -15,10 +16,11 @@ use super::labels::LabelIndex;
 use super::outputs::{ChosenOutputs, Predictions};
 use super::reading::QueryReader;
 use super::replay::replay;
-use super::{NO_LABELS, QualityMeasurement, add_unusable, integers};
+use super::{NO_LABELS, QualityMeasurement, add_unusable, failures, integers};
 use crate::RowsError;
 use crate::inference_log::replay::{ChosenRow, ReplayedModel, Skipped};
 use crate::inference_log::scan::{LogField, LogFiles, RowGroup, for_each_batch};
+use crate::mapping::plan::listed;
 
 /// Loads the baseline (0) or the candidate (1), or says why it cannot be replayed.
 #[allow(async_fn_in_trait)]
@@ -29,6 +31,10 @@ pub trait ModelLoader {
 /// The two versions of a comparison, the baseline first.
 pub struct Pair<Loader> {
     pub versions: [String; 2],
+    /// The id of a prediction names the drawn version by this number.
+    pub ordinals: [u64; 2],
+    /// Such a version is never replayed, so the sample has only rows that it has answered.
+    pub has_side_effects: [bool; 2],
     pub shadows: LogFiles,
     pub loader: Loader,
     /// Most rows that are replayed, newest first.
@@ -63,9 +69,17 @@ pub(super) async fn add_to(
     pair: &Pair<impl ModelLoader>,
     (labels, outputs, groups): (&LabelIndex, &ChosenOutputs, &[RowGroup]),
     mut joined: JoinedRows,
+    unusable: &[(UnusableCause, u64)],
 ) -> Result<(), RowsError> {
     let (mut cases, mut found) = served(&mut joined, &pair.versions);
     add_shadows(measurement, pair, &mut cases, &mut found, &mut joined).await?;
+    for side in (0..2).filter(|side| pair.has_side_effects[*side]) {
+        let (all, version) = (cases.len(), &pair.versions[side]);
+        cases.retain(|case| case.predictions[side].is_some());
+        report.notes.extend((cases.len() < all).then(|| {
+            format!("Only the rows that {version} has answered are compared, because its service is never replayed. If a call changes nothing, an admin can declare `sideEffects: false`.")
+        }));
+    }
     cases.sort_unstable_by_key(|case| (!case.is_complete(), Reverse(case.origin.time), case.origin.id));
     let complete = cases.partition_point(Case::is_complete);
     let (mut problems, incomplete) = (Vec::new(), cases.len() - complete);
@@ -139,6 +153,7 @@ pub(super) async fn add_to(
         rows_with_label,
         ..PairedComparison::default()
     };
+    let mut wrong_type = 0;
     if cases.is_empty() {
         let metrics = report.task.iter().flat_map(|task| task.metrics());
         comparison.differences = metrics.map(|metric| (*metric, Err(NO_LABELS.to_owned()))).collect();
@@ -148,8 +163,12 @@ pub(super) async fn add_to(
         let (setting, values) =
             ((outputs.column, measurement.names), cases.iter().map(|case| case.row.label));
         let reader = QueryReader::new(measurement.query, setting, &labels.values, &joined.classes, values);
-        measure(report, &mut comparison, &reader, cases, &found).map_err(RowsError::Refused)?;
+        let drawn = failures::count(measurement, pair, groups)?;
+        wrong_type =
+            measure(report, &mut comparison, &reader, cases, &found, drawn).map_err(RowsError::Refused)?;
     }
+    let causes = [unusable, &[(UnusableCause::WrongType, wrong_type)]].concat();
+    comparison.unusable = labels.unusable(total.labelled.saturating_sub(wrong_type), &causes);
     comparison.left_out_rows = tried - comparison.measured_rows - comparison.candidate_failures;
     report.comparison = Some(comparison);
     Ok(())
@@ -223,13 +242,15 @@ async fn add_shadows(
     })
 }
 
+/// Returns the number of labels that do not fit the model.
 fn measure(
     report: &mut QualityReport,
     comparison: &mut PairedComparison,
     reader: &QueryReader<'_>,
     mut cases: Vec<Case>,
     found: &[Predictions; 2],
-) -> Result<(), String> {
+    drawn: [DrawnRequests; 2],
+) -> Result<u64, String> {
     let readings = [
         reader.reading(&comparison.baseline.version, &found[0])?,
         reader.reading(&comparison.candidate.version, &found[1])?,
@@ -248,6 +269,8 @@ fn measure(
     let is_scored = |case: &Case, side: usize| {
         !(side == 1 && case.is_refused) && readings[side].has_prediction(&found[side], &row(case, side))
     };
+    let fits = |case: &Case| readings.iter().all(|reading| reader.fits(reading, &case.row));
+    let wrong_type = cases.iter().filter(|case| !fits(case)).count() as u64;
     for (side, reading) in readings.iter().enumerate() {
         let before = cases.len();
         cases.retain(|case| reader.fits(reading, &case.row) && is_scored(case, 0));
@@ -262,17 +285,23 @@ fn measure(
         });
         (samples, Units::of(cases.iter().map(|case| case.row.unit)))
     };
-    let failed: Vec<bool> = cases.iter().map(|case| !is_scored(case, 1)).collect();
+    let mut failed: Vec<bool> = cases.iter().map(|case| !is_scored(case, 1)).collect();
+    let excess = drawn[1].excess_over(drawn[0]);
+    comparison.live_failures = add_failures(&mut failed, excess, |row| cases[row].origin.id);
+    report.notes.extend((excess > 0.0).then(|| {
+        let [stable, own] = drawn.map(|requests| 100.0 * requests.failed_share());
+        let (baseline, candidate) = (&sides[0].version, &sides[1].version);
+        format!("{candidate} has failed {own:.1}% of its live requests, and {baseline} {stable:.1}%. The excess counts against {candidate}.")
+    }));
     if failed.contains(&true) {
         let ([baseline, candidate], units) = samples_of(&cases);
         let candidate = candidate.with_worst(&failed, &baseline);
         comparison.with_failures = Some(MetricsWithFailures {
-            baseline: baseline.metrics(&units),
-            candidate: candidate.metrics(&units),
+            baseline: baseline.compared_metrics(&units),
+            candidate: candidate.compared_metrics(&units),
             differences: candidate.differences(&baseline, &units),
         });
-        let not_finite =
-            cases.iter().zip(&failed).filter(|(case, failed)| **failed && !case.is_refused).count();
+        let not_finite = cases.iter().filter(|case| !is_scored(case, 1) && !case.is_refused).count();
         add_unusable(report, &sides[1].version, not_finite);
         cases.retain(|case| is_scored(case, 1));
         comparison.candidate_failures = (failed.len() - cases.len()) as u64;
@@ -288,10 +317,16 @@ fn measure(
         version.served_rows = count(Source::Served);
         version.shadow_rows = count(Source::Shadow);
         version.replayed_rows = count(Source::Replay);
-        version.metrics = samples[side].metrics(&units);
+        version.metrics = samples[side].compared_metrics(&units);
     }
     comparison.measured_rows = cases.len() as u64;
     comparison.differences = samples[1].differences(&samples[0], &units);
+    comparison.lost_classes = samples[1].lost_classes(&samples[0], &units);
+    let (lost, candidate) = (&comparison.lost_classes.names, &comparison.candidate.version);
+    report.notes.extend((!lost.is_empty()).then(|| {
+        let (names, baseline) = (listed(lost.iter().map(String::as_str)), &comparison.baseline.version);
+        format!("{candidate} never predicts these classes, which {baseline} gets right: {names}.")
+    }));
     (report.task, report.positive) = (Some(readings[0].task()), readings[0].positive());
-    Ok(())
+    Ok(wrong_type)
 }

@@ -8,10 +8,11 @@ use starling_statistics::quality::{Coverage, QualityQuery, RecentRows};
 
 use super::bins::Bins;
 use super::codes::{Codes, Dictionary, NONE, VALUES_MAX};
-use super::keys::{FastMap, combined, fingerprints, for_each_key, with_row};
+use super::keys::{FastMap, combined, for_each_key, with_row};
 use super::label_entries::LabelMatch;
 use super::labels::LabelIndex;
 use super::outputs::{ChosenOutputs, OutputBatch, Predictions};
+use super::unit::Unit;
 use super::{Budget, HashFunction, Periods, integers};
 use crate::RowsError;
 use crate::inference_log::reruns::Superseded;
@@ -147,8 +148,8 @@ pub(super) struct Join<'a> {
     /// Predictions up to this time are old enough.
     pub complete_until: i64,
     pub key: &'a [LogField],
-    /// Rows without a value in this field have their key as their unit.
-    pub unit: Option<LogField>,
+    /// Rows without one have their key as their unit.
+    pub unit: &'a Unit,
     pub segments: Vec<LogField>,
     /// For each segment field; `None` if each of its values is a segment.
     pub bins: Vec<Option<Bins>>,
@@ -177,7 +178,7 @@ impl Join<'_> {
             LogField::column("version").with_dictionary(),
             only_if(self.keeps_origins || self.labels.rules.is_per_request, "row"),
             only_if(self.keeps_origins, "decision"),
-            self.unit.clone().unwrap_or_else(|| LogField::column("")),
+            self.unit.field(),
             LogField::column("rank"),
             LogField::column("item_key"),
             job,
@@ -234,7 +235,7 @@ impl Join<'_> {
             segments.iter().zip(&self.bins).map(codes).collect::<Result<_, _>>()?;
         let in_request = row.first().map(integers).transpose()?;
         let (keys, found) = self.look_up(key, in_request.as_ref(), times, &rows)?;
-        let units = fingerprints(unit, times.len(), false, |unit| unit.fingerprint())?;
+        let units = self.unit.of_rows(unit, times.len())?;
 
         let mut shared = joined.lock();
         let versions = shared.versions.numbers(&[versions], &rows);

@@ -8,7 +8,7 @@ use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
 use futures::StreamExt;
-use starling_statistics::quality::{LabelCounts, LabelTable, Pick};
+use starling_statistics::quality::{LabelCounts, LabelTable, Pick, UnusableCause, UnusableLabels};
 
 use super::codes::Codes;
 use super::key_fields::KeyField;
@@ -303,6 +303,13 @@ impl LabelIndex {
             format!("{rows} rows have '{word}' as their label, which counts as no label; if it is a class, list it in `classes`.")
         }));
         self
+    }
+
+    /// `causes` are those that only the measurement finds.
+    pub(super) fn unusable(&self, usable: u64, causes: &[(UnusableCause, u64)]) -> UnusableLabels {
+        let LabelCounts { not_served, too_late, .. } = self.counts();
+        let own = [(UnusableCause::NotServed, not_served), (UnusableCause::TooLate, too_late)];
+        UnusableLabels::of(usable, &[causes, &own].concat())
     }
 
     /// What became of the labels in the join.

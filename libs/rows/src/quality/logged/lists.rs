@@ -9,18 +9,18 @@ use datafusion::arrow::array::{Array, ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::DataType;
 use parking_lot::Mutex;
-use starling_statistics::quality::lists::{self, DrawnList, ListScores};
+use starling_statistics::quality::lists::{self, DrawnList, ListComparison, ListScores};
 use starling_statistics::quality::{
     ComparedVersion, Estimate, Group, Metric, MetricValues, PairedComparison, QualityReport, RankingQuery,
-    Segment, Task, Units,
+    Segment, Task, Units, UnusableCause,
 };
 
 use super::codes::{Codes, Dictionary, NONE};
 use super::join::Join;
-use super::keys::{FastMap, JoinKey, fingerprints};
+use super::keys::{FastMap, JoinKey};
 use super::label_entries::LabelMatch;
 use super::labels::Value;
-use super::{ModelLoader, Pair, QualityMeasurement, integers, overlap};
+use super::{ModelLoader, Pair, QualityMeasurement, integers, near_misses, overlap};
 use crate::RowsError;
 use crate::inference_log::scan::{LogBatch, LogField, RowGroup, for_each_batch};
 
@@ -31,15 +31,13 @@ const GROUPS_MAX: usize = 50_000;
 const NOT_DRAWN: &str =
     "no rollout has drawn between both versions in this time, and only such traffic compares rankers";
 
-/// The version that a rollout has drawn, by its ordinal, and the cluster of the request's unit.
-pub type Draw = (u64, u8);
-
 #[derive(Default)]
 struct Request {
     time: i64,
     version: u16,
     epoch: u64,
-    draw: Option<Draw>,
+    /// The ordinal of the version that a rollout has drawn.
+    drawn: Option<u64>,
     has_failed: bool,
     unit: u64,
     /// The segment values of the best item that the log still has, and the rank of that item.
@@ -48,6 +46,7 @@ struct Request {
     /// The rank of each returned item, and its label.
     items: Vec<(i64, Option<u32>)>,
     has_own_label: bool,
+    has_conflict: bool,
     /// `None` if an item has no label, or one that is no gain.
     scores: Option<ListScores>,
 }
@@ -102,10 +101,21 @@ pub(super) async fn report(
     report.notes.extend((partial > 0).then(|| {
         format!("{partial} requests are left out, because only some of their items have a label; if only clicks are reported, set `missing: 0`.")
     }));
+    let (near_misses, notes) = near_misses::find(join.labels, join.key, groups)?;
+    report.notes.extend(notes);
     match pair {
         None => report.groups = by_group(join, &read, &requests)?,
         Some(pair) => {
-            report.comparison = Some(compare(&pair.versions, ranking, &read, &requests, &mut report.notes));
+            let count = |is_it: fn(&&Request) -> bool| requests.iter().filter(is_it).count() as u64;
+            let causes = [
+                (UnusableCause::PartOfList, partial as u64),
+                (UnusableCause::WrongType, unusable),
+                (UnusableCause::Conflict, count(|it| it.has_conflict)),
+                (UnusableCause::NearMiss, near_misses),
+            ];
+            let unusable = join.labels.unusable(count(|it| it.has_own_label && it.scores.is_some()), &causes);
+            report.comparison =
+                Some(PairedComparison { unusable, ..compare(pair, &read, &requests, &mut report) });
             report.notes.push(Box::pin(overlap::note(measurement, pair, groups, ranking.k)).await);
         }
     }
@@ -131,9 +141,7 @@ fn read(
         .map(LogField::column)
         .into_iter()
         .chain(coded);
-    let fields = fields
-        .chain([join.unit.clone().unwrap_or_else(|| LogField::column(""))])
-        .chain(join.key.iter().cloned());
+    let fields = fields.chain([join.unit.field()]).chain(join.key.iter().cloned());
     let fields = Vec::from_iter(fields.chain(join.segments.iter().cloned().map(LogField::with_dictionary)));
     let segments = join.segments.iter().map(|_| Dictionary::default()).collect();
     let all = Mutex::new(Requests { segments, ..Requests::default() });
@@ -163,9 +171,10 @@ fn add(
     let any_rank = |row: usize| ranks.as_ref().filter(|it| it.is_valid(row)).map(|it| it.value(row));
     let rank_of = |row: usize| any_rank(row).filter(|_| item_key.iter().any(|keys| keys.is_valid(row)));
     let id_of = |row: usize| JoinKey::of_text(decisions.value(row).as_bytes(), false).fingerprint();
+    let drawn = |row: usize| (measurement.draw_of)(decisions.value(row))?.ordinal;
     let counts = |row: &usize| {
         let is_first = || *row == 0 || decisions.value(*row - 1) != decisions.value(*row);
-        let is_drawn_failure = || !is_ok[*row] && (measurement.draw_of)(decisions.value(*row)).is_some();
+        let is_drawn_failure = || !is_ok[*row] && drawn(*row).is_some();
         (join.query.from_us..join.query.until_us).contains(&times.value(*row))
             && (rank_of(*row).is_some() || is_first() && (any_rank(*row).is_some() || is_drawn_failure()))
     };
@@ -175,7 +184,7 @@ fn add(
         .partition(|row| times.value(*row as usize) <= join.complete_until);
     let (key, segments) = others.split_at(join.key.len());
     let (_, found) = join.look_up(key, Some(&places), times.values(), &rows)?;
-    let units = fingerprints(unit, batch.rows, false, |unit| unit.fingerprint())?;
+    let units = join.unit.of_rows(unit, batch.rows)?;
     let codes = |(types, bins): (&Vec<ArrayRef>, &Option<super::bins::Bins>)| match bins {
         Some(bins) => types.iter().map(|values| bins.codes(values)).collect(),
         None => Codes::of_all(types),
@@ -195,7 +204,7 @@ fn add(
             time: times.value(row),
             version: versions[at],
             epoch: epochs.value(row).cast_unsigned(),
-            draw: (measurement.draw_of)(decisions.value(row)),
+            drawn: drawn(row),
             has_failed: !is_ok[row],
             ..Request::default()
         });
@@ -205,6 +214,7 @@ fn add(
         }
         let Some(rank) = rank_of(row) else { continue };
         request.has_own_label |= matches!(found, Some(LabelMatch::Label { .. }));
+        request.has_conflict |= found == Some(LabelMatch::Conflict);
         request.items.push((
             rank,
             match found {
@@ -274,50 +284,45 @@ fn measured(requests: &[&Request]) -> (u64, MetricValues) {
     (scores.len() as u64, lists::metrics(&scores, &Units::of(units.into_iter())))
 }
 
-/// A drawn request counts for its version even if it has failed, or another has answered it.
-fn compare(
-    versions: &[String; 2],
-    ranking: &RankingQuery,
+/// A drawn request counts for its version even if that has not answered it.
+fn compare<Loader>(
+    Pair { versions, ordinals, .. }: &Pair<Loader>,
     read: &Requests,
     requests: &[Request],
-    notes: &mut Vec<String>,
+    report: &mut QualityReport,
 ) -> PairedComparison {
-    let drawn = versions.each_ref().map(|version| {
-        let is_drawn = |request: &&Request| {
-            request.draw.is_some_and(|(ordinal, _)| ranking.ordinals.get(version) == Some(&ordinal))
-        };
-        Vec::from_iter(requests.iter().filter(is_drawn))
-    });
+    let is_answered_by = |request: &Request, version: &str| {
+        !request.has_failed && read.versions.text(request.version) == Some(version)
+    };
+    let drawn =
+        ordinals.map(|ordinal| Vec::from_iter(requests.iter().filter(|it| it.drawn == Some(ordinal))));
     let epochs =
         drawn.each_ref().map(|requests| BTreeSet::from_iter(requests.iter().map(|request| request.epoch)));
     let is_shared = |request: &&Request| epochs.iter().all(|epochs| epochs.contains(&request.epoch));
     let mut own = drawn.map(|requests| Vec::from_iter(requests.into_iter().filter(is_shared)));
     let is_randomized = !own[0].is_empty();
     if !is_randomized {
-        let answered = |version: &String| {
-            Vec::from_iter(
-                requests
-                    .iter()
-                    .filter(|it| !it.has_failed && read.versions.text(it.version) == Some(version)),
-            )
-        };
-        own = versions.each_ref().map(answered);
+        own = versions
+            .each_ref()
+            .map(|version| Vec::from_iter(requests.iter().filter(|it| is_answered_by(it, version))));
     }
-    let [baseline, candidate] = [0, 1].map(|side| {
-        let (served_rows, metrics) = measured(&own[side]);
-        ComparedVersion {
-            version: versions[side].clone(),
-            served_rows,
-            metrics,
-            ..ComparedVersion::default()
-        }
+    let lists = [0, 1].map(|side| {
+        let list = |it: &&Request| DrawnList {
+            scores: it.scores,
+            has_failed: !is_answered_by(it, &versions[side]),
+            epoch: it.epoch,
+            unit: it.unit,
+        };
+        Vec::from_iter(own[side].iter().map(list))
     });
-    let lists = own.each_ref().map(|requests| {
-        let list =
-            |it: &&Request| Some(DrawnList { scores: it.scores?, epoch: it.epoch, cluster: it.draw?.1 });
-        Vec::from_iter(requests.iter().filter_map(list))
+    let ListComparison { metrics, mut differences, requests, units, scale, uneven_coverage } =
+        lists::compare([&lists[0], &lists[1]]);
+    let [baseline, candidate] = [0, 1].map(|side| ComparedVersion {
+        version: versions[side].clone(),
+        served_rows: requests[side],
+        metrics: metrics[side].clone(),
+        ..ComparedVersion::default()
     });
-    let mut differences = lists::differences(&lists[0], &lists[1]);
     for (metric, difference) in &mut differences {
         let unknown = [&baseline, &candidate].into_iter().find_map(|side| side.metrics[metric].clone().err());
         if let Some(reason) = if is_randomized { unknown } else { Some(NOT_DRAWN.to_owned()) } {
@@ -325,10 +330,25 @@ fn compare(
         }
     }
     let (of_baseline, of_candidate) = (baseline.served_rows, candidate.served_rows);
+    let ([stable, other], notes) = (versions, &mut report.notes);
     notes.push(format!(
-        "Each version is measured on its own requests: {of_baseline} of {}, and {of_candidate} of {}.",
-        versions[0], versions[1]
+        "Each version is measured on its own requests: {of_baseline} of {stable}, and {of_candidate} of {other}."
     ));
+    notes.extend(((scale - 1.0).abs() > 1e-9).then(|| {
+        format!("The discounted gains of both versions are divided by {scale:.3}, with which {stable} keeps its NDCG. That of {other} can exceed 1.")
+    }));
+    for (version, lists) in versions.iter().zip(&lists) {
+        let failed = lists.iter().filter(|list| list.has_failed).count();
+        notes.extend((failed > 0).then(|| {
+            format!("{failed} requests of {version} count without a gain, because it has not answered them.")
+        }));
+    }
+    if let Some([of_stable, of_other]) =
+        uneven_coverage.filter(|_| is_randomized).map(|it| it.map(|share| 100.0 * share))
+    {
+        report.is_coverage_uneven = true;
+        notes.push(format!("Label coverage differs, so the metrics may be biased: it is {of_stable:.1}% for {stable}, and {of_other:.1}% for {other}."));
+    }
     // A gate waits until each version has enough.
     let measured_rows = if is_randomized { of_baseline.min(of_candidate) } else { 0 };
     PairedComparison {
@@ -339,6 +359,7 @@ fn compare(
         measured_rows,
         rows_with_label: measured_rows,
         differences,
+        units: Some(units[0].min(units[1])),
         ..PairedComparison::default()
     }
 }

@@ -12,6 +12,7 @@ mod bins;
 mod classes;
 mod codes;
 mod comparison;
+mod failures;
 mod groups;
 mod join;
 mod join_notes;
@@ -36,7 +37,7 @@ use std::time::Duration;
 use datafusion::arrow::array::{ArrayRef, AsArray, Int64Array};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Int64Type};
-use starling_statistics::quality::{Period, QualityQuery, QualityReport, Task};
+use starling_statistics::quality::{Period, QualityQuery, QualityReport, Task, UnusableCause};
 use tokio::task::block_in_place;
 
 use self::bins::Bins;
@@ -44,7 +45,6 @@ use self::codes::NONE;
 pub use self::comparison::{ModelLoader, Pair};
 use self::join::{Join, JoinedRows};
 use self::labels::{JoinRules, LabelIndex};
-pub use self::lists::Draw;
 use self::outputs::ChosenOutputs;
 use self::reading::QueryReader;
 use crate::inference_log::query::Recording;
@@ -75,8 +75,17 @@ pub struct QualityMeasurement<'a> {
     pub log: LogFiles,
     pub hash: HashFunction,
     pub names: OutputNames,
-    /// Reads a prediction id; `None` if no rollout has drawn its version.
+    /// Reads a prediction id; `None` if no traffic split has chosen its version.
     pub draw_of: fn(&str) -> Option<Draw>,
+}
+
+/// The result of a request's traffic split.
+#[derive(Debug, Clone, Copy)]
+pub struct Draw {
+    /// All requests with the same routing key have the same one.
+    pub bucket: u32,
+    /// The ordinal of the version, if a rollout has drawn it.
+    pub ordinal: Option<u64>,
 }
 
 impl QualityMeasurement<'_> {
@@ -128,6 +137,7 @@ impl QualityMeasurement<'_> {
         };
         let bins = segments.iter().zip(&query.segments).map(bins).collect::<Result<_, _>>()?;
         let superseded = Box::pin(Superseded::in_log(log, query.from_us)).await?;
+        let unit = unit::choose(self, &key, &groups, pair.is_some())?;
         let join = Join {
             superseded: &superseded,
             bins,
@@ -135,7 +145,7 @@ impl QualityMeasurement<'_> {
             periods,
             complete_until: query.now_us.saturating_sub(query.after.map_or(0, micros)),
             key: &key,
-            unit: unit::field(query, log, &groups)?,
+            unit: &unit,
             segments,
             outputs: &outputs,
             labels: &labels,
@@ -162,11 +172,17 @@ impl QualityMeasurement<'_> {
         let uneven = join_notes::uneven_coverage(&joined);
         report.is_coverage_uneven = !uneven.is_empty();
         report.notes.extend(uneven.into_iter().chain(superseded.note()));
-        report.notes.extend(near_misses::notes(&labels, &key, &groups)?);
+        let (near_misses, notes) = near_misses::find(&labels, &key, &groups)?;
+        report.notes.extend(notes);
         report.notes.extend(outputs.guesses(query, self.names));
         if let Some(pair) = pair {
-            Box::pin(comparison::add_to(&mut report, self, pair, (&labels, &outputs, &groups), joined))
-                .await?;
+            report.notes.extend(unit.note());
+            let causes = [
+                (UnusableCause::NearMiss, near_misses),
+                (UnusableCause::Conflict, joined.unlabelled.conflict),
+            ];
+            let read = (&labels, &outputs, &groups[..]);
+            Box::pin(comparison::add_to(&mut report, self, pair, read, joined, &causes)).await?;
         } else {
             // The metrics need the memory.
             drop(std::mem::take(&mut labels.entries));

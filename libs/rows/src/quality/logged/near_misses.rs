@@ -91,19 +91,19 @@ impl KeyTexts {
     }
 }
 
-/// Returns a note for each cause. The join must have run; `key` has the fields of the key in the inference log.
-pub(super) fn notes(
+/// Returns the number of such keys, and a note for each cause. The join must have run; `key` has the fields of the key in the inference log.
+pub(super) fn find(
     labels: &LabelIndex,
     key: &[LogField],
     groups: &[RowGroup],
-) -> Result<Vec<String>, RowsError> {
+) -> Result<(u64, Vec<String>), RowsError> {
     // Numbers are already compared by their values.
     if labels.rules.is_per_request || labels.key_fields.iter().all(KeyField::is_numeric) {
-        return Ok(Vec::new());
+        return Ok((0, Vec::new()));
     }
     let unknown = unknown_keys(labels)?;
     if unknown.is_empty() {
-        return Ok(Vec::new());
+        return Ok((0, Vec::new()));
     }
     let found = Mutex::new(FastMap::<u64, Cause>::default());
     for_each_batch(groups, key, |_, batch| {
@@ -132,7 +132,7 @@ pub(super) fn notes(
             cause.describe()
         )
     };
-    Ok(counts.into_iter().map(note).collect())
+    Ok((counts.values().sum(), counts.into_iter().map(note).collect()))
 }
 
 /// The keys of labels that no prediction has, by their loose fingerprints.

@@ -1,38 +1,146 @@
-//! Chooses the field whose value makes predictions dependent on each other, such as a customer.
+//! Chooses the unit, such as a customer, whose predictions depend on each other. It is `quality.unit`, or else the routing
+//! key, as in an A/B test.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
+use datafusion::arrow::array::{ArrayRef, AsArray};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::DataType;
 use parking_lot::Mutex;
-use starling_statistics::quality::QualityQuery;
+use starling_statistics::UNITS_MIN;
 
-use super::keys::fingerprints;
+use super::keys::{combined, fingerprints, with_row};
+use super::{Draw, QualityMeasurement};
 use crate::RowsError;
-use crate::inference_log::scan::{LogField, LogFiles, RowGroup, for_each_batch};
+use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
 
-/// With fewer values, a routing key stands for something like a region, and no metric could be computed by it.
-const ROUTING_KEYS_MIN: usize = 20;
+/// The choice rests on so many rows, or on more if they have few routing keys.
+const SAMPLE_ROWS: usize = 50_000;
+/// Number of buckets of a traffic split.
+const BUCKETS: f64 = 1e6;
 
-/// `None` if the join key is the unit. The key of feedback is a single prediction, so the routing key comes first.
-pub(super) fn field(
-    query: &QualityQuery,
-    log: &LogFiles,
-    groups: &[RowGroup],
-) -> Result<Option<LogField>, RowsError> {
-    if query.unit.is_some() || query.labels.is_some() {
-        return query.unit.as_ref().map(|name| log.find("unit", name)).transpose();
-    }
-    let (routing_key, seen) = (LogField::column("key"), Mutex::new(BTreeSet::new()));
-    for some in groups.chunks(ROUTING_KEYS_MIN) {
-        for_each_batch(some, std::slice::from_ref(&routing_key), |_, batch| {
-            for types in batch.fields.iter().filter(|_| seen.lock().len() < ROUTING_KEYS_MIN) {
-                let keys = fingerprints(types, batch.rows, false, |key| key.fingerprint())?;
-                seen.lock().extend(keys.into_iter().flatten());
-            }
-            Ok(())
-        })?;
-        if seen.lock().len() >= ROUTING_KEYS_MIN {
-            return Ok(Some(routing_key));
+pub(super) enum Unit {
+    Field(LogField),
+    /// The routing key is not logged, and the bucket in the prediction id stands for it.
+    Bucket(fn(&str) -> Option<Draw>),
+    /// The key of the labels.
+    JoinKey,
+    /// The same, because so few routing keys stand for something like regions.
+    FewKeys(usize),
+}
+
+impl Unit {
+    pub(super) fn field(&self) -> LogField {
+        match self {
+            Self::Field(field) => field.clone(),
+            Self::Bucket(_) => LogField::column("decision"),
+            // A field that the log does not have costs nothing to read.
+            Self::JoinKey | Self::FewKeys(_) => LogField::column(""),
         }
     }
-    Ok(None)
+
+    /// Takes the values of [`Self::field`]. A row without a unit has `None`.
+    pub(super) fn of_rows(&self, types: &[ArrayRef], rows: usize) -> Result<Vec<Option<u64>>, RowsError> {
+        let (Self::Bucket(draw_of), [ids]) = (self, types) else {
+            return fingerprints(types, rows, false, |unit| unit.fingerprint());
+        };
+        let (ids, mut last) = (cast(ids, &DataType::Utf8)?, (None, None));
+        let bucket = |id| {
+            if last.0 != id {
+                last = (id, id.and_then(draw_of).map(|draw| with_row(0, draw.bucket.into())));
+            }
+            last.1
+        };
+        Ok(ids.as_string::<i32>().iter().map(bucket).collect())
+    }
+
+    pub(super) fn note(&self) -> Option<String> {
+        let Self::FewKeys(keys) = self else { return None };
+        Some(format!(
+            "The requests have only {keys} different routing keys, so the intervals do not treat these as users. If predictions depend on each other, set `quality.unit`."
+        ))
+    }
+}
+
+/// The different values in a sample of the log.
+#[derive(Default)]
+struct Seen {
+    rows: usize,
+    routing_keys: HashSet<u64>,
+    /// The requests that have a bucket.
+    requests: HashSet<u64>,
+    buckets: HashSet<u64>,
+    join_keys: HashSet<u64>,
+}
+
+impl Seen {
+    /// A request without a routing key gets a random bucket, which it shares with another only by chance.
+    fn has_repeated_buckets(&self) -> bool {
+        let requests = self.requests.len() as f64;
+        let by_chance = requests - BUCKETS * -(-requests / BUCKETS).exp_m1();
+        requests - self.buckets.len() as f64 > by_chance + 6.0 * by_chance.sqrt() + 3.0
+    }
+}
+
+/// `key` has the fields by which labels find their rows.
+pub(super) fn choose(
+    measurement: &QualityMeasurement<'_>,
+    key: &[LogField],
+    groups: &[RowGroup],
+    is_comparison: bool,
+) -> Result<Unit, RowsError> {
+    let query = measurement.query;
+    if let Some(name) = &query.unit {
+        return measurement.log.find("unit", name).map(Unit::Field);
+    }
+    let (by_key, by_bucket) = (Unit::Field(LogField::column("key")), Unit::Bucket(measurement.draw_of));
+    let seen = sample([&by_key, &by_bucket], key, groups)?;
+    // A sample of a ranker's rows has too few requests to show that users return.
+    let is_ranker = query.ranking.is_some();
+    let (unit, values) = match seen.routing_keys.len() {
+        0 if !is_ranker && !seen.has_repeated_buckets() => return Ok(Unit::JoinKey),
+        0 => (by_bucket, seen.buckets.len()),
+        keys => (by_key, keys),
+    };
+    Ok(match values {
+        // Each ranker has its own users, so a few of them prove nothing.
+        _ if is_ranker && is_comparison => unit,
+        _ if values < UNITS_MIN => Unit::FewKeys(values),
+        _ if query.labels.is_some() && !is_ranker && seen.join_keys.len() <= values => Unit::JoinKey,
+        _ => unit,
+    })
+}
+
+fn sample([by_key, by_bucket]: [&Unit; 2], key: &[LogField], groups: &[RowGroup]) -> Result<Seen, RowsError> {
+    let (fields, seen) = ([&[by_key.field(), by_bucket.field()], key].concat(), Mutex::new(Seen::default()));
+    for group in groups.iter().rev() {
+        for_each_batch(std::slice::from_ref(group), &fields, |_, batch| {
+            let [routing_key, ids, key @ ..] = &batch.fields[..] else { return Ok(()) };
+            let plain = |types: &[ArrayRef]| by_key.of_rows(types, batch.rows);
+            let mut seen = seen.lock();
+            let is_full = seen.rows >= SAMPLE_ROWS;
+            if !is_full || seen.routing_keys.len() < UNITS_MIN {
+                seen.routing_keys.extend(plain(routing_key)?.into_iter().flatten());
+            }
+            if is_full {
+                return Ok(());
+            }
+            for (request, bucket) in plain(ids)?.into_iter().zip(by_bucket.of_rows(ids, batch.rows)?) {
+                seen.requests.extend(request.filter(|_| bucket.is_some()));
+                seen.buckets.extend(bucket);
+            }
+            let mut keys = None;
+            for types in key {
+                keys = Some(combined(keys, plain(types)?));
+            }
+            seen.join_keys.extend(keys.into_iter().flatten().flatten());
+            seen.rows += batch.rows;
+            Ok(())
+        })?;
+        let seen = seen.lock();
+        if seen.rows >= SAMPLE_ROWS && !(1..UNITS_MIN).contains(&seen.routing_keys.len()) {
+            break;
+        }
+    }
+    Ok(seen.into_inner())
 }

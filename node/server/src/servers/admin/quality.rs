@@ -234,8 +234,7 @@ async fn measure_with(
         classes: inference.classes(model, version),
     };
     let versions = model.versions.values().map(|version| known(version)).collect();
-    let ordinals = model.versions.values().map(|version| (version.label.to_string(), version.ordinal.get()));
-    let ranking = quality.ranking(state, model.name.as_str()).map(|ranking| (ranking, ordinals.collect()));
+    let ranking = quality.ranking(state, model.name.as_str());
     let measurement = Measurement { request, confidence, places, databases, comparison, versions, ranking };
     quality.measure(&node.running()?.record, measurement).await.map_err(status)
 }
@@ -260,6 +259,10 @@ async fn to_compare(node: &Node, name: &str, version: &Version) -> VersionToComp
     let file = factors::local_model(node, version).await.map_err(|status| status.message().to_owned());
     VersionToCompare {
         version: version.label.to_string(),
+        ordinal: version.ordinal.get(),
+        has_side_effects: file
+            .as_ref()
+            .is_ok_and(|files| super::remotes::has_side_effects(node, name, files)),
         remote: file.as_ref().ok().and_then(|files| super::remotes::access(node, name, files)),
         model: file.map(|file| (file, version.signature.clone())),
         python: factors::python_on_cpu(node, version),

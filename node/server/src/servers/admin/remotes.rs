@@ -47,3 +47,9 @@ pub(super) fn access(node: &Node, model: &str, files: &Path) -> Option<RemoteAcc
     let (server, secret_file) = node.own_address.get().filter(|_| files.join(REMOTE_FILE).is_file())?.clone();
     Some(RemoteAccess { model: model.to_owned(), server, secret_file })
 }
+
+/// Whether `files` are those of a remote version whose service must get nothing but requests.
+pub(super) fn has_side_effects(node: &Node, model: &str, files: &Path) -> bool {
+    let link = || RemoteLink::of_version(&node.onnx.clone().for_model(Some(model)), files);
+    files.join(REMOTE_FILE).is_file() && link().and_then(|link| link.check_repeatable()).is_err()
+}

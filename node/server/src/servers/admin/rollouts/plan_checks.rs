@@ -3,11 +3,16 @@
 
 use starling_control::contacts::outbox::CONTACT;
 use starling_control::quality::Quality;
+use starling_control::quality::gate_checks::check_side_effects;
+use starling_control::remotes::Remote;
 use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::{GateTest, Strategy};
 use starling_domain::{Rejection, RolloutName, State, VersionRef};
 use tonic::Status;
+
+use crate::servers::Node;
+use crate::servers::admin::{factors, remotes};
 
 use super::super::signature_compatibility::{at, require_outputs, require_successor};
 use super::soundness::check_soundness;
@@ -79,9 +84,36 @@ pub(super) fn check_new(
     else {
         return Ok(());
     };
-    quality.check_gates(state, model, &spec).map_err(|why| {
-        Status::failed_precondition(format!("rollout '{name}': the gate `quality` could never decide: {why}"))
-    })
+    quality.check_gates(state, model, &spec).map_err(|why| never_decides(name, why))
+}
+
+/// The check of a new plan that needs the files of its versions, because only these name a remote service.
+pub(super) async fn check_services(
+    node: &Node,
+    state: &State,
+    name: &RolloutName,
+    spec: &RolloutSpec<VersionRef>,
+) -> Result<(), Status> {
+    let model = state
+        .models
+        .get(spec.model.as_str())
+        .filter(|it| Remote::any_has_side_effects(state, it.name.as_str()));
+    let Some(model) = model else { return Ok(()) };
+    let Ok(spec) = spec.resolved(|version| model.version(version).map(|known| known.ordinal).ok_or(()))
+    else {
+        return Ok(());
+    };
+    let mut with_effects = Vec::new();
+    for version in [Some(&spec.from), spec.candidate()].into_iter().filter_map(|it| model.versions.get(it?)) {
+        let files = factors::local_model(node, version).await?;
+        with_effects
+            .extend(remotes::has_side_effects(node, model.name.as_str(), &files).then_some(&**version));
+    }
+    check_side_effects(&spec, &with_effects).map_err(|why| never_decides(name, why))
+}
+
+fn never_decides(name: &RolloutName, why: impl std::fmt::Display) -> Status {
+    Status::failed_precondition(format!("rollout '{name}': the gate `quality` could never decide: {why}"))
 }
 
 /// All versions that a plan names, each with the path of its field.

@@ -1,0 +1,49 @@
+//! Counts the live requests that each version of a comparison has failed to answer.
+
+use datafusion::arrow::array::AsArray;
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::DataType;
+use parking_lot::Mutex;
+use starling_statistics::quality::DrawnRequests;
+
+use super::codes::Codes;
+use super::{Pair, QualityMeasurement, integers};
+use crate::RowsError;
+use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
+
+/// A request has failed if the version that a rollout drew did not answer it, even if another did.
+pub(super) fn count<Loader>(
+    measurement: &QualityMeasurement<'_>,
+    Pair { versions: labels, ordinals, .. }: &Pair<Loader>,
+    groups: &[RowGroup],
+) -> Result<[DrawnRequests; 2], RowsError> {
+    let coded = ["outcome", "version"].map(|name| LogField::column(name).with_dictionary());
+    let fields = [["time", "decision"].map(LogField::column), coded].concat();
+    let (period, all) =
+        (measurement.query.from_us..measurement.query.until_us, Mutex::new([DrawnRequests::default(); 2]));
+    for_each_batch(groups, &fields, |_, batch| {
+        let [time, decision, outcome, version] = &batch.fields[..] else { return Ok(()) };
+        let ([time], [decision], [outcome], [version]) =
+            (&time[..], &decision[..], &outcome[..], &version[..])
+        else {
+            return Ok(());
+        };
+        let (times, ids, versions) = (integers(time)?, cast(decision, &DataType::Utf8)?, Codes::of(version)?);
+        let (ids, is_ok) = (ids.as_string::<i32>(), Codes::of(outcome)?.is_any_of(&["OK"]));
+        let is_answered_by = labels.each_ref().map(|version| versions.is_any_of(&[version]));
+        let is_first = |row: usize| row == 0 || ids.value(row - 1) != ids.value(row);
+        let rows = (0..batch.rows).filter(|row| period.contains(&times.value(*row)) && is_first(*row));
+        let drawn = rows.filter_map(|row| {
+            let ordinal = (measurement.draw_of)(ids.value(row))?.ordinal?;
+            Some((row, ordinals.iter().position(|own| *own == ordinal)?))
+        });
+        let drawn = Vec::from_iter(drawn);
+        let mut all = all.lock();
+        for (row, side) in drawn {
+            all[side].all += 1;
+            all[side].failed += u64::from(!(is_ok[row] && is_answered_by[side][row]));
+        }
+        Ok(())
+    })?;
+    Ok(all.into_inner())
+}
