@@ -179,6 +179,23 @@ class Remote(unittest.TestCase):
         self.assertEqual(self.node.attempt(*push, "ours", token=token).returncode, 0)
         self.assert_refused("`concurrency`", *push, "ours", "--instances", "2")
 
+    def test_with_the_setting_a_deployer_can_notify_only_declared_addresses(self):
+        node = Node("--declared-addresses-only")
+        self.addCleanup(node.stop)
+        node.serve("sum", "v1", sum_of("x"))
+        node.run("model", "push", "sum", sum_of("x"), "--label", "v2")
+        node.apply("Contact", "ops", {"webhook": {"url": self.service.url}})
+        token = node.run("token", "create", "team", "--role", "deployer").strip()
+
+        def start(url):
+            steps = [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]
+            spec = {"model": "sum", "to": "v2", "strategy": {"canary": {"steps": steps}}, "notify": [{"webhook": url}]}
+            plan = {"apiVersion": "starling/v1", "kind": "Rollout", "metadata": {"name": "next"}, "spec": spec}
+            return node.attempt("apply", "-f", "-", token=token, text=json.dumps(plan))
+
+        self.assertIn("spec.notify[0]: no contact has", " ".join(start(self.service.url + "/other").stderr.split()))
+        self.assertEqual(start(self.service.url).returncode, 0)
+
     def test_jobs_commands_and_batches_need_a_service_without_side_effects(self):
         self.declare("tables", "/batch", format="rows")
         self.node.apply("Job", "tables", {"model": "tables", "from": self.sample, "to": f"{self.folder}/scores/"})

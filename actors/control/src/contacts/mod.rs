@@ -34,7 +34,8 @@ pub use signature::Webhook;
 pub use slack::Slack;
 
 use self::address::Address;
-use crate::resources::{FieldError, Kind, Secret, SecretError, Subject};
+use crate::resources::document::spec_of;
+use crate::resources::{FieldError, Kind, Secret, SecretError, Subject, all_of};
 
 /// A notification channel. Exactly one type must be set.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -85,6 +86,18 @@ impl Kind for Contact {
 }
 
 impl Contact {
+    /// Whether some contact posts to this URL. Reads files.
+    pub fn any_has_url(state: &State, url: &str) -> bool {
+        let own = |contact: Self| match contact {
+            Self::Slack(Slack { url }) => url.read().ok(),
+            Self::Webhook(Webhook { url, .. }) => url.read().ok(),
+            Self::PagerDuty(_) | Self::Email(_) | Self::Alertmanager(_) | Self::GitHub(_) => None,
+        };
+        let Ok(wanted) = url::Url::parse(url) else { return false };
+        let mut declared = all_of::<Self>(state).filter_map(|it| own(spec_of(it)?));
+        declared.any(|own| url::Url::parse(own.trim()).is_ok_and(|own| own == wanted))
+    }
+
     /// Checks that this node can read all secrets of the contact. Reads files.
     fn require_secrets(&self) -> Result<(), SecretError> {
         let secrets: Vec<&Secret> = match self {

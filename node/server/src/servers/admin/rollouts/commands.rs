@@ -29,6 +29,7 @@ pub(super) async fn start(
     let applied = lists::state(node.running()?, false, caller.timeout).await?;
     let (name, spec) = resolved_by(&applied.state, &name, spec.as_ref(), again)?;
     if known_run(&applied.state, &name, again).is_none() {
+        plan_checks::check_addresses(node, caller.role, &applied.state, &name, &spec).await?;
         plan_checks::check_services(node, &applied.state, &name, &spec).await?;
     }
     let command = Command::Rollout(RolloutCommand::Start { name, spec: Box::new(spec), again });

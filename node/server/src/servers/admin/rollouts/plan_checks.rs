@@ -1,10 +1,12 @@
 //! Checks a plan before it is proposed, and names the path of the wrong field. It finds versions that do not
 //! exist, and plans that cannot succeed. The log makes the final decision.
 
+use starling_control::contacts::Contact;
 use starling_control::contacts::outbox::CONTACT;
 use starling_control::quality::Quality;
 use starling_control::quality::gate_checks::check_side_effects;
 use starling_control::remotes::Remote;
+use starling_control::tokens::Role;
 use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::{GateTest, Strategy};
@@ -110,6 +112,28 @@ pub(super) async fn check_services(
             .extend(remotes::has_side_effects(node, model.name.as_str(), &files).then_some(&**version));
     }
     check_side_effects(&spec, &with_effects).map_err(|why| never_decides(name, why))
+}
+
+/// With `declared_addresses_only`, only an admin can make the nodes call a new address.
+pub(super) async fn check_addresses(
+    node: &Node,
+    role: Role,
+    state: &State,
+    name: &RolloutName,
+    spec: &RolloutSpec<VersionRef>,
+) -> Result<(), Status> {
+    if !node.settings.declared_addresses_only || role >= Role::Admin {
+        return Ok(());
+    }
+    let (state, receivers) = (state.clone(), spec.webhooks.clone());
+    let undeclared =
+        move || receivers.iter().position(|to| !to.starts_with(CONTACT) && !Contact::any_has_url(&state, to));
+    match node.control.spawn_blocking(undeclared).await.map_err(|error| Status::internal(error.to_string()))? {
+        None => Ok(()),
+        Some(index) => Err(Status::permission_denied(format!(
+            "rollout '{name}': spec.notify[{index}]: no contact has this webhook, and the node has `declared_addresses_only`; name one from `starling get contacts`, or ask an admin to declare it"
+        ))),
+    }
 }
 
 fn never_decides(name: &RolloutName, why: impl std::fmt::Display) -> Status {
