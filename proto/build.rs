@@ -63,6 +63,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut build = tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".starling")
+        // Most requests have none of these, and every one would hold space for them.
+        .boxed(".starling.peer.v1.RunFacts.body")
+        .boxed(".starling.peer.v1.ForwardResponse.reply")
+        .boxed(".starling.peer.v1.ForwardResponse.refusal")
+        .boxed(".starling.peer.v1.ForwardRefusal.reply")
         .codec_path("crate::codec::BoundedCodec")
         // The command line shows these messages as JSON and YAML.
         .type_attribute(".starling.admin", "#[derive(serde::Serialize)]")

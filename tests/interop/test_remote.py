@@ -117,7 +117,9 @@ class Remote(unittest.TestCase):
             with self.subTest(format):
                 self.declare(format.lower(), path, format=format)
                 self.assert_answers(format.lower(), rows, [score(row) for row in rows])
-        self.assertIn("has 1 rows for 2", self.predict("rows", [ROW, {**ROW, "amount": 13}])[1]["error"])
+        short = [ROW, {**ROW, "amount": 13}]
+        self.assert_answers("rows", short, [score(ROW)])
+        self.assertIn("has 1 rows for 2", self.predict("rows", {"instances": short})[1]["error"])
 
     def test_another_node_is_a_server_of_the_open_inference_protocol(self):
         other = Node()
@@ -139,18 +141,21 @@ class Remote(unittest.TestCase):
                 self.node.apply("Remote", model, {**remote, "url": f"http://{address}/v2/models/gone"})
                 self.assertEqual(self.node.infer(model, request)[0], 500)
 
-    def test_only_400_and_422_are_the_callers_fault_and_no_call_is_repeated(self):
+    def test_codes_decide_whose_fault_a_rebuilt_call_is_and_no_call_is_repeated(self):
         self.declare("faults")
-        passed_on = {"400": 400, "422": 422, "429": 429}
-        others = ["401", "404", "500", "503", "moved", "endless", "html", "fewer", "more", "text"]
+        passed_on = {"400": 400, "409": 400, "422": 422, "429": 429}
+        others = ["401", "404", "500", "503", "moved", "endless", "html", "fewer", "text"]
         for country in [*passed_on, *others]:
             with self.subTest(country):
-                status, answer, headers = self.predict("faults", {**ROW, "country": country})
+                status, answer, headers = self.predict("faults", [{**ROW, "country": country}])
                 self.assertEqual(status, passed_on.get(country, 500), answer)
                 self.assertEqual("words of the service" in answer["error"], status in (400, 422), answer)
                 self.assertEqual(headers["retry-after"], "7" if status == 429 else None)
                 self.assertEqual(len(self.service.take_bodies()), 1)
-        self.assert_answers("faults", ROW, score(ROW))
+        self.assert_answers("faults", [{**ROW, "country": "more"}], [{"score": 0.5, "fraud": True}])
+        for code in (400, 404, 409, 422):
+            status, answer, _ = self.predict("faults", {**ROW, "country": str(code)})
+            self.assertEqual((status, answer["detail"], type(answer["error"])), (code, "words of the service", str))
 
         self.declare("faults", timeout="100ms")
         self.service.holding.set()
@@ -183,13 +188,13 @@ class Remote(unittest.TestCase):
         node = Node("--declared-addresses-only")
         self.addCleanup(node.stop)
         node.serve("sum", "v1", sum_of("x"))
-        node.run("model", "push", "sum", sum_of("x"), "--label", "v2")
+        node.serve("sum", "v2", sum_of("x"))
         node.apply("Contact", "ops", {"webhook": {"url": self.service.url}})
         token = node.run("token", "create", "team", "--role", "deployer").strip()
 
         def start(url):
             steps = [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]
-            spec = {"model": "sum", "to": "v2", "strategy": {"canary": {"steps": steps}}, "notify": [{"webhook": url}]}
+            spec = {"model": "sum", "to": "v1", "strategy": {"canary": {"steps": steps}}, "notify": [{"webhook": url}]}
             plan = {"apiVersion": "starling/v1", "kind": "Rollout", "metadata": {"name": "next"}, "spec": spec}
             return node.attempt("apply", "-f", "-", token=token, text=json.dumps(plan))
 

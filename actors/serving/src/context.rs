@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::HeaderMap;
 use starling_domain::Principal;
+use starling_proto::peer::RawBody;
 pub(crate) use starling_proto::peer::RunFacts;
 
 use crate::spans::OpenSpan;
@@ -69,6 +70,8 @@ pub struct AsSent {
     /// The texts of a ranking's ids, before any conversion for the model. They are raw BYTES elements, with
     /// [`starling_tensors::missing::MISSING_TEXT`] for a null.
     pub item_ids: Option<Bytes>,
+    /// Only for a model with a remote service.
+    pub body: Option<Box<RawBody>>,
 }
 
 impl RequestContext<'_> {

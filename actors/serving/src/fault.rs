@@ -41,9 +41,11 @@ impl Fault {
             InferError::InvalidArgument(_) | InferError::NotFound(_) | InferError::Unimplemented(_) => {
                 Self::Request
             }
-            InferError::Quoted(RunFault::WrongInput, _) => Self::Request,
-            InferError::Quoted(RunFault::Refused | RunFault::Failed, _) => Self::Version,
-            InferError::Quoted(RunFault::Declined(_), _) => Self::Declined,
+            InferError::Quoted(fault, _) | InferError::Relayed(fault, ..) => match fault {
+                RunFault::WrongInput => Self::Request,
+                RunFault::Refused | RunFault::Failed | RunFault::Outage => Self::Version,
+                RunFault::Declined(_) => Self::Declined,
+            },
             InferError::Cancelled => Self::Caller,
         }
     }
@@ -67,17 +69,17 @@ impl Fault {
 
 pub(crate) fn grpc_code(error: &InferError) -> Code {
     match error {
-        InferError::InvalidArgument(_)
-        | InferError::RefusedByModel(_)
-        | InferError::Quoted(RunFault::WrongInput | RunFault::Refused | RunFault::Declined(_), _) => {
-            Code::InvalidArgument
-        }
+        InferError::InvalidArgument(_) | InferError::RefusedByModel(_) => Code::InvalidArgument,
+        InferError::Quoted(fault, _) | InferError::Relayed(fault, ..) => match fault {
+            RunFault::WrongInput | RunFault::Refused | RunFault::Declined(_) => Code::InvalidArgument,
+            RunFault::Failed | RunFault::Outage => Code::Internal,
+        },
         InferError::NotFound(_) => Code::NotFound,
         InferError::Overloaded { .. } => Code::ResourceExhausted,
         InferError::DeadlineExceeded(_) => Code::DeadlineExceeded,
         InferError::Unavailable(_) | InferError::CutOff { .. } => Code::Unavailable,
         InferError::Cancelled => Code::Cancelled,
-        InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => Code::Internal,
+        InferError::Internal(_) => Code::Internal,
         InferError::Unimplemented(_) => Code::Unimplemented,
     }
 }

@@ -35,6 +35,7 @@ use crate::request::error_texts::{ErrorText, ErrorTexts};
 use crate::request::recent_decisions::{DecisionRecord, DecisionRing, RecentDecisions, RecordFilter};
 use crate::request::route::WAITERS_MAX;
 use crate::request::serve::{Inference, InferenceConfig, InferenceInner};
+use crate::request::underived::Underived;
 use crate::routing::decision_ids::DecisionIds;
 use crate::routing::router::{find_model, find_version};
 use crate::routing::routing_feed::RoutingFeed;
@@ -104,6 +105,9 @@ impl Inference {
             report.fallbacks =
                 of_node.view().node(this_node).map(|own| own.fallbacks_to_wire()).unwrap_or_default();
         });
+        let underived = Arc::new(Underived::register(registry).map_err(internal)?);
+        let reported = Arc::clone(&underived);
+        reports.add_section(move |report| report.unlogged_fields.extend(reported.recent()));
         let capturing = Arc::new(InferenceLogger::default());
         let site = ShadowDeps {
             capturing: Arc::clone(&capturing),
@@ -132,6 +136,7 @@ impl Inference {
             decisions: DecisionIds::new(this_node, consensus.boot()),
             recent_decisions: RecentDecisions::new(config.decision_records, Arc::clone(&records) as _),
             records,
+            underived,
             served_lists: ServedLists::register(registry).map_err(internal)?,
             local,
             forwarder,

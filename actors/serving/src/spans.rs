@@ -205,6 +205,7 @@ mod tests {
         let millis = Duration::from_millis;
         let answer = TimedResponse {
             notes: None,
+            reply: None,
             response: ModelInferResponse::default(),
             queue: millis(5),
             compute_input: millis(1),

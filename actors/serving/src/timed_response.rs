@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_proto::inference::ModelInferResponse;
-use starling_proto::peer::RunNotes;
+use starling_proto::peer::{RawReply, RunNotes};
 
 #[derive(Debug)]
 pub struct TimedResponse {
     /// `model_name`, `id`, `outputs` and contents are set; parameters are not.
     pub response: ModelInferResponse,
     pub(crate) notes: Option<Arc<RunNotes>>,
+    /// The response of a remote service, if the caller gets it as it is.
+    pub(crate) reply: Option<Box<RawReply>>,
     /// Time in the queue.
     pub queue: Duration,
     /// Time for checking, decoding and concatenating.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use starling_proto::peer::RawReply;
 use starling_reason::Reason;
 
 use crate::golden::GoldenError;
@@ -72,6 +73,9 @@ pub enum InferError {
     /// [`InferError::reason`] show that message. A declined request always has this form.
     #[error("{}", .1)]
     Quoted(RunFault, Box<Reason>),
+    /// A remote service has refused a body that was passed on. The caller gets its reply in place of the reason.
+    #[error("{}", .1)]
+    Relayed(RunFault, Box<Reason>, Box<RawReply>),
 }
 
 /// The reason why a model cannot be served. `Display` includes quotations, for the user who pushes or runs it.
@@ -102,6 +106,9 @@ pub enum RunFault {
     Refused,
     /// Like [`InferError::Internal`].
     Failed,
+    /// The version's remote service is down. That is an error of the version, but not of the request, which a stream
+    /// therefore sends again. It always has the form [`InferError::Quoted`].
+    Outage,
     /// The model's own code has refused the request on purpose. That is no error of the model.
     Declined(DeclinedStatus),
 }
@@ -132,7 +139,7 @@ impl RunFault {
             Self::WrongInput => InferError::InvalidArgument(text),
             Self::Refused => InferError::RefusedByModel(text),
             Self::Failed => InferError::Internal(text),
-            Self::Declined(_) => InferError::Quoted(self, Box::new(text.into())),
+            Self::Declined(_) | Self::Outage => InferError::Quoted(self, Box::new(text.into())),
         }
     }
 }
@@ -141,7 +148,7 @@ impl InferError {
     /// The text of the error, with its quotation if it has one.
     pub fn reason(&self) -> Reason {
         match self {
-            Self::Quoted(_, reason) => (**reason).clone(),
+            Self::Quoted(_, reason) | Self::Relayed(_, reason, _) => (**reason).clone(),
             other => other.to_string().into(),
         }
     }
@@ -154,10 +161,22 @@ impl InferError {
         }
     }
 
-    /// Drops the quotation.
+    /// The way in which a run has failed, if the error has kept that.
+    pub fn run_fault(&self) -> Option<RunFault> {
+        if let Self::Quoted(fault, _) | Self::Relayed(fault, ..) = self { Some(*fault) } else { None }
+    }
+
+    /// Adds the reply of a remote service to the error of a run.
+    pub fn with_reply(self, reply: Box<RawReply>) -> Self {
+        Self::Relayed(self.run_fault().unwrap_or(RunFault::Failed), Box::new(self.reason()), reply)
+    }
+
+    /// Drops the quotation and the reply.
     pub fn into_described(self) -> Self {
         match self {
-            Self::Quoted(fault, reason) => fault.with_text(reason.to_string()),
+            Self::Quoted(fault, reason) | Self::Relayed(fault, reason, _) => {
+                fault.with_text(reason.to_string())
+            }
             other => other,
         }
     }

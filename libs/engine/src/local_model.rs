@@ -493,7 +493,8 @@ fn as_answer(error: RunError) -> InferError {
     match error {
         RunError::Invalid(_) => InferError::RefusedByModel(text),
         RunError::WrongInput(_) | RunError::Declined(..) => InferError::InvalidArgument(text),
-        RunError::Failed(_) | RunError::Overloaded(_) => InferError::Internal(text),
+        RunError::Failed(_) | RunError::Outage(_) | RunError::Overloaded(_) => InferError::Internal(text),
+        RunError::Relayed(error, _) => as_answer(*error),
         RunError::DeadlineExceeded => InferError::DeadlineExceeded(text),
     }
 }

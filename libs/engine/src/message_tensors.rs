@@ -160,6 +160,16 @@ pub fn parameter_from_json(value: &Value) -> Option<ParameterChoice> {
     })
 }
 
+pub fn parameter_to_json(parameter: &starling_proto::inference::InferParameter) -> Option<Value> {
+    Some(match parameter.parameter_choice.as_ref()? {
+        ParameterChoice::BoolParam(flag) => Value::from(*flag),
+        ParameterChoice::Int64Param(number) => Value::from(*number),
+        ParameterChoice::Uint64Param(number) => Value::from(*number),
+        ParameterChoice::DoubleParam(number) => Value::from(*number),
+        ParameterChoice::StringParam(text) => Value::from(text.as_str()),
+    })
+}
+
 /// Whether raw contents have the size that type and shape ask for.
 pub(crate) fn fits(data_type: DataType, shape: &[i64], raw: &Bytes) -> bool {
     element_count(shape).is_some_and(|count| elements::count(data_type, raw) == Some(count))

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use ort::ErrorCode;
+use starling_proto::peer::RawReply;
 use starling_reason::Reason;
 
 use crate::error::DeclinedStatus;
@@ -23,6 +24,12 @@ pub enum RunError {
     /// Any other error, including termination.
     #[error("{}", .0.with_quotation())]
     Failed(Reason),
+    /// A remote service is down, whatever the request is.
+    #[error("{0}")]
+    Outage(Reason),
+    /// `Declined` or `Failed`, with the service's reply for the caller.
+    #[error("{0}")]
+    Relayed(Box<RunError>, Box<RawReply>),
     /// A remote service has too much work, and asks for a pause of this length.
     #[error("the remote service is overloaded")]
     Overloaded(Duration),
@@ -51,7 +58,9 @@ impl RunError {
             Self::Invalid(reason)
             | Self::WrongInput(reason)
             | Self::Declined(_, reason)
-            | Self::Failed(reason) => reason,
+            | Self::Failed(reason)
+            | Self::Outage(reason) => reason,
+            Self::Relayed(error, _) => error.into_reason(),
             Self::Overloaded(_) | Self::DeadlineExceeded => self.to_string().into(),
         }
     }

@@ -20,7 +20,7 @@ use super::onnx::output_kind::OutputKind;
 use super::output_classes::{self, OwnOutput};
 use super::output_map::{self, OUTPUT_MAP_SINCE, OutputMap};
 use super::python::PythonSession;
-use super::remote::{CallTerms, RemoteLink, RemoteSession};
+use super::remote::{CallTerms, RemoteAnswer, RemoteLink, RemoteSession};
 use super::run_error::RunError;
 use super::run_stop::RunStop;
 use super::session_options::SessionOptions;
@@ -38,6 +38,8 @@ pub struct RunOutput {
     /// Outputs of a Python model outside its signature, by name: scores that were requested, as FP64, and fields that
     /// its sample did not produce, as BYTES.
     pub extras: Vec<(String, OutputColumn)>,
+    /// Takes the place of `columns` if the caller gets a service's answer as it is.
+    pub relayed: Option<Box<RemoteAnswer>>,
     pub began: Instant,
     pub ended: Instant,
 }

@@ -244,21 +244,29 @@ async fn rejected(
 ) -> HttpError {
     let (head, mut body) = response.into_parts();
     let mut bytes = Vec::new();
+    let bytes_max = if request.reads_whole_errors { request.body_bytes_max } else { ERROR_BODY_BYTES_MAX };
     let reading = async {
-        while bytes.len() < ERROR_BODY_BYTES_MAX
-            && let Some(Ok(frame)) = body.frame().await
-        {
-            bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+        while bytes.len() <= bytes_max {
+            match body.frame().await {
+                Some(Ok(frame)) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
+                end => return end.is_none(),
+            }
         }
+        false
     };
     // The status alone is enough if the body does not arrive.
-    let _ = timeout(ERROR_BODY_TIMEOUT, reading).await;
-    bytes.truncate(ERROR_BODY_BYTES_MAX);
+    let is_whole = timeout(ERROR_BODY_TIMEOUT, reading).await.unwrap_or(false);
+    if !is_whole {
+        bytes.truncate(ERROR_BODY_BYTES_MAX);
+    }
     let mut secrets = request.secrets(url);
     secrets.extend(next.map(|next| request.secrets(next)).unwrap_or_default());
     let location = next.map(|next| scrubbed(&redacted(next), &secrets));
-    let rejection =
-        HttpRejection { location, ..HttpRejection::new(head.status, &head.headers, &bytes, &secrets) };
+    let rejection = HttpRejection {
+        location,
+        is_whole,
+        ..HttpRejection::new(head.status, &head.headers, &bytes, &secrets)
+    };
     failed(url, ErrorKind::Rejected(Box::new(rejection)))
 }
 

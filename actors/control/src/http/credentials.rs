@@ -8,6 +8,7 @@ use url::{Origin, Url};
 
 /// A query parameter holds a secret if its name contains one of these words.
 const SECRET_PARAMETERS: [&str; 7] = ["sig", "token", "key", "credential", "secret", "password", "auth"];
+const SECRET_SEGMENT_BYTES_MIN: usize = 8;
 
 /// Headers that authenticate a caller to one origin (scheme, host and port).
 #[derive(Clone)]
@@ -98,8 +99,15 @@ pub(super) fn secrets_in_query(url: &Url) -> Vec<String> {
     values.chain((!query.is_empty()).then(|| format!("?{query}"))).collect()
 }
 
+/// For an address that is a secret: its path, and each segment that is too long to be an ordinary word.
+pub fn secrets_in_path(url: &Url) -> Vec<String> {
+    let segments = url.path().split('/').filter(|segment| segment.len() >= SECRET_SEGMENT_BYTES_MIN);
+    let whole = Some(url.path()).filter(|path| *path != "/");
+    segments.chain(whole).flat_map(|text| [text.to_owned(), decoded(text)]).collect()
+}
+
 /// Replaces each secret with an ellipsis. Long ones go first, because one secret may contain another.
-pub(super) fn scrubbed(text: &str, secrets: &[String]) -> String {
+pub fn scrubbed(text: &str, secrets: &[String]) -> String {
     let mut secrets: Vec<&String> = secrets.iter().filter(|secret| !secret.is_empty()).collect();
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
     secrets.into_iter().fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), "…"))

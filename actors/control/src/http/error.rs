@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use reqwest::StatusCode;
-use reqwest::header::HeaderMap;
+use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use serde_json::Value;
 use thiserror::Error;
 
@@ -61,6 +61,10 @@ pub struct HttpRejection {
     pub status: StatusCode,
     /// The beginning of the body, without secrets.
     pub body: String,
+    /// Whether that is the whole body.
+    pub is_whole: bool,
+    /// Empty if the response names none.
+    pub content_type: String,
     /// The server's explanation in one short line, without secrets. It may be empty.
     pub message: String,
     /// The time for which the server wants no further request.
@@ -123,7 +127,18 @@ impl HttpRejection {
         let is_rate_limit = status == StatusCode::TOO_MANY_REQUESTS
             || (is_forbidden && (named_pause.is_some() || mentions_limit));
         let retry_after = named_pause.or_else(|| (is_forbidden && is_rate_limit).then_some(RATE_LIMIT_PAUSE));
-        Self { status, body: scrubbed(&body, secrets), message, retry_after, is_rate_limit, location: None }
+        let content_type = headers::text(head, CONTENT_TYPE).unwrap_or_default().to_owned();
+        let body = scrubbed(&body, secrets);
+        Self {
+            status,
+            body,
+            is_whole: true,
+            content_type,
+            message,
+            retry_after,
+            is_rate_limit,
+            location: None,
+        }
     }
 }
 

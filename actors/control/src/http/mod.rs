@@ -24,6 +24,7 @@ mod transport;
 
 pub use client::{Client, ClientOptions};
 pub use credentials::{Credentials, redacted};
+pub(crate) use credentials::{scrubbed, secrets_in_path};
 pub use error::{ErrorKind, HttpError, HttpRejection, innermost};
 pub use proxies::is_loopback;
 pub use request::{Request, Retry};

@@ -44,6 +44,9 @@ pub struct Request {
     pub(super) timeout: Duration,
     pub(super) body_bytes_max: usize,
     pub(super) follows_redirects: bool,
+    pub(super) reads_whole_errors: bool,
+    /// Follows the query of the address.
+    added_query: String,
     headers: HeaderMap,
     body: Option<Bytes>,
     credentials: Vec<Credentials>,
@@ -61,6 +64,8 @@ impl Request {
             timeout: DEFAULT_TIMEOUT,
             body_bytes_max: DEFAULT_BODY_BYTES_MAX,
             follows_redirects: true,
+            reads_whole_errors: false,
+            added_query: String::new(),
             headers: HeaderMap::from_iter([(USER_AGENT, agent)]),
             body: None,
             credentials: Credentials::in_url(url).into_iter().collect(),
@@ -94,6 +99,16 @@ impl Request {
         self
     }
 
+    /// Adds pairs to the query. They are not taken for secrets, and enter no error.
+    pub fn add_query(self, added_query: String) -> Self {
+        Self { added_query, ..self }
+    }
+
+    /// Reads the body of an error up to the limit for any response.
+    pub fn read_whole_errors(self) -> Self {
+        Self { reads_whole_errors: true, ..self }
+    }
+
     pub fn retry(self, retry: Retry) -> Self {
         Self { retry, ..self }
     }
@@ -116,6 +131,12 @@ impl Request {
     /// Builds the request for `url`, which is its own address or one that a redirect or a link leads to.
     pub(super) fn to(&self, url: &Url) -> reqwest::Request {
         let mut request = reqwest::Request::new(self.method.clone(), url.clone());
+        if !self.added_query.is_empty() && *url == self.url {
+            let query = url
+                .query()
+                .map_or_else(|| self.added_query.clone(), |own| format!("{own}&{}", self.added_query));
+            request.url_mut().set_query(Some(&query));
+        }
         let is_own_origin = url.origin() == self.url.origin();
         let allowed = self.headers.iter().filter(|(name, _)| is_own_origin || PUBLIC_HEADERS.contains(name));
         *request.headers_mut() = allowed.map(|(name, value)| (name.clone(), value.clone())).collect();

@@ -173,7 +173,7 @@ impl InferenceLog {
         let reports = inference.reports();
         reports.add_section(move |report| {
             report.machine.get_or_insert_default().unrecorded = Some(missing.dropped_of_late());
-            report.unlogged_fields = missing.omissions.recent();
+            report.unlogged_fields.extend(missing.omissions.recent());
             report.failing_retention = failing.problem();
         });
         let peers = cluster.peers.clone();

@@ -8,20 +8,26 @@ use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use starling_domain::models::TensorSpec;
 use starling_engine::local_model::OutputColumn;
-use starling_engine::remote::{RemoteCall, RemoteMetadata, RemoteService};
+use starling_engine::remote::{
+    CallerParts, RawBody, RawReply, RemoteAnswer, RemoteCall, RemoteMetadata, RemoteService,
+};
 use starling_engine::run_error::RunError;
+use starling_proto::inference::ModelInferRequest;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 use url::Url;
 
-use super::json_rows;
-use super::outcome::{self, wrong_answer};
+use super::outcome::{self, Outcome, wrong_answer};
 use super::spec::{Format, Remote};
-use super::tensors::{self, ModelAddress};
+use super::tensors::{self, ModelAddress, ServerConfig};
+use super::{caller_parts, json_replies, json_rows};
 use crate::duration::Lasting;
-use crate::http::{Client, ClientOptions, Credentials, HeaderName, HeaderValue, Request, Retry};
-use crate::resources::connection::read_secret;
+use crate::http::{
+    Client, ClientOptions, Credentials, HeaderName, HeaderValue, Request, Response, Retry, scrubbed,
+    secrets_in_path,
+};
+use crate::resources::connection::{Address, read_secret};
 
 /// Servers close idle connections, and a call that meets a closing one cannot be repeated.
 const IDLE_MAX: Duration = Duration::from_secs(1);
@@ -29,6 +35,9 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Most calls at a time for the rows of one request, which leaves turns to other requests.
 const ROWS_AT_ONCE_MAX: usize = 8;
+/// A failed call waits at most so long for the health check that tells whose fault it is.
+const VERDICT_WAIT_MAX: Duration = Duration::from_secs(2);
+const ONLY_BODIES: &str = "its format `json` passes on only plain JSON requests, and no tensors, streams, jobs, explanations, lookups or pass-through fields; those need a format such as `row` or `rows`";
 const JSON: &str = "application/json";
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// The whole milliseconds for which the caller still waits.
@@ -48,12 +57,16 @@ pub(super) struct ServiceClient {
     declared_inputs: Mutex<Option<Arc<[TensorSpec]>>>,
     problem: Mutex<Option<String>>,
     logged_at: Mutex<Option<Instant>>,
+    /// The latest health check after a failed call: when it ended, and whether it passed.
+    verdict: tokio::sync::Mutex<Option<(Instant, bool)>>,
 }
 
 struct Endpoint {
     client: Client,
     url: Url,
     credentials: Credentials,
+    /// Empty unless the address is a secret.
+    path_secrets: Vec<String>,
 }
 
 impl ServiceClient {
@@ -69,22 +82,39 @@ impl ServiceClient {
             declared_inputs: Mutex::default(),
             problem: Mutex::default(),
             logged_at: Mutex::default(),
+            verdict: tokio::sync::Mutex::default(),
         }
     }
 
     /// Reads the secrets again, because they may have been rotated, and asks for the metadata and the path `health`.
     pub(super) async fn check(&self) {
-        let checked = async {
-            let endpoint = self.read_endpoint().await?;
-            self.read_metadata(&endpoint).await?;
-            let Some(path) = &self.spec.health else { return Ok(()) };
-            let mut url = endpoint.url.clone();
-            url.set_path(path);
-            let asked = self.send(&endpoint, Request::get(&url), json_rows::answer_bytes_max(&[], 1)).await;
-            asked.map(drop).map_err(|error| format!("at {path}, {}", error.into_reason()))
-        };
+        let checked = async { self.problem_of(&*self.read_endpoint().await?).await.map_or(Ok(()), Err) };
         let problem = Box::pin(checked).await.err();
         *self.problem.lock() = problem;
+    }
+
+    async fn problem_of(&self, endpoint: &Endpoint) -> Option<String> {
+        if let Err(problem) = self.read_metadata(endpoint).await {
+            return Some(problem);
+        }
+        let (path, mut url) = (self.spec.health.as_ref()?, endpoint.url.clone());
+        url.set_path(path);
+        let error = self.ask(endpoint, Request::get(&url)).await.err()?;
+        Some(format!("at {path}, {}", error.into_reason()))
+    }
+
+    /// Asks the service now; calls that fail meanwhile share the answer. `None` if it has no health check.
+    async fn is_healthy(&self, endpoint: &Endpoint) -> Option<bool> {
+        if self.spec.health.is_none() && !self.spec.format.has_tensors() {
+            return None;
+        }
+        let failed_at = Instant::now();
+        let mut verdict = self.verdict.lock().await;
+        if verdict.is_none_or(|(ended, _)| ended < failed_at) {
+            let problem = tokio::time::timeout(VERDICT_WAIT_MAX, Box::pin(self.problem_of(endpoint))).await;
+            *verdict = Some((Instant::now(), matches!(problem, Ok(None))));
+        }
+        verdict.map(|(_, is_healthy)| is_healthy)
     }
 
     async fn endpoint(&self) -> Result<Arc<Endpoint>, String> {
@@ -119,17 +149,22 @@ impl ServiceClient {
             })
         });
         let credentials = Credentials::headers(&url, headers);
-        Ok(Arc::clone(known.insert(Arc::new(Endpoint { client, url, credentials }))))
+        let is_secret = matches!(self.spec.url, Address::Secret(_));
+        let path_secrets = if is_secret { secrets_in_path(&url) } else { Vec::new() };
+        Ok(Arc::clone(known.insert(Arc::new(Endpoint { client, url, credentials, path_secrets }))))
     }
 
     async fn read_metadata(&self, endpoint: &Endpoint) -> Result<RemoteMetadata, String> {
         if !self.spec.format.has_tensors() {
-            return Ok(RemoteMetadata::default());
+            return Ok(RemoteMetadata {
+                takes_only_bodies: self.spec.format == Format::Json,
+                ..RemoteMetadata::default()
+            });
         }
         let (address, is_grpc) = (address_of(endpoint)?, self.spec.format == Format::V2Grpc);
         let request =
             if is_grpc { grpc(address.grpc_metadata()) } else { Request::get(address.metadata_url()) };
-        let answer = self.send(endpoint, request, json_rows::answer_bytes_max(&[], 1)).await;
+        let answer = self.ask(endpoint, request).await;
         let read = |body| if is_grpc { tensors::grpc_metadata(&body) } else { tensors::json_metadata(&body) };
         let metadata = answer.map_err(|error| error.into_reason().to_string()).and_then(read);
         let metadata = metadata.map_err(|reason| format!("the model's metadata cannot be read: {reason}"))?;
@@ -137,16 +172,52 @@ impl ServiceClient {
         Ok(RemoteMetadata { notice: address.notice(), ..metadata })
     }
 
-    async fn outputs(&self, call: &RemoteCall<'_>) -> Result<Vec<(String, OutputColumn)>, RunError> {
-        let (endpoint, format) = (self.endpoint().await.map_err(failed)?, self.spec.format);
-        if format.has_tensors() {
-            return self.tensors(&endpoint, call).await;
+    /// `None` if the server is not Triton, or does not show its configuration.
+    async fn read_config(&self, endpoint: &Endpoint) -> Option<ServerConfig> {
+        let address = address_of(endpoint).ok().filter(|_| self.spec.format.has_tensors())?;
+        let is_grpc = self.spec.format == Format::V2Grpc;
+        let request = if is_grpc { grpc(address.grpc_config()) } else { Request::get(&address.config_url()) };
+        ServerConfig::read(&self.ask(endpoint, request).await.ok()?, is_grpc)
+    }
+
+    async fn answer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
+        let (endpoint, format) = (self.endpoint().await.map_err(outage)?, self.spec.format);
+        match &call.terms.parts.body {
+            _ if format.has_tensors() => Ok(self.tensors(&endpoint, call).await?.into()),
+            Some(body) => self.pass_on(&endpoint, body, call).await,
+            None if format == Format::Json => Err(unfit(ONLY_BODIES.to_owned())),
+            None => self.rebuilt(&endpoint, call).await,
         }
+    }
+
+    async fn pass_on(
+        &self,
+        endpoint: &Endpoint,
+        body: &RawBody,
+        call: &RemoteCall<'_>,
+    ) -> Result<RemoteAnswer, RunError> {
+        let mut request = Request::post(&endpoint.url, JSON, body.bytes.clone()).read_whole_errors();
+        if let Ok(content_type) = HeaderValue::try_from(&body.content_type) {
+            request = request.header(http::header::CONTENT_TYPE, content_type);
+        }
+        let response = self.call(endpoint, request, call).await?;
+        let content_type = response.headers.get(http::header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
+        let reply = RawReply {
+            status: response.status.as_u16().into(),
+            content_type: content_type.unwrap_or_default().to_owned(),
+            bytes: endpoint.without_address(response.body.clone()),
+            underived: String::new(),
+        };
+        Ok(json_replies::relayed(self.spec.format, reply, body.rows, call))
+    }
+
+    async fn rebuilt(&self, endpoint: &Endpoint, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
+        let format = self.spec.format;
         // No row is sent if a later one cannot be.
-        let bodies = json_rows::bodies(format, call.inputs).map_err(unfit)?;
+        let bodies = json_rows::bodies(format, call.inputs, &call.terms.parts).map_err(unfit)?;
         let post = async |(body, rows): (String, usize)| {
-            let request = Request::post(&endpoint.url, JSON, body);
-            Ok::<_, RunError>((self.call(&endpoint, request, rows, call).await?, rows))
+            let response = self.call(endpoint, Request::post(&endpoint.url, JSON, body), call).await?;
+            Ok::<_, RunError>((endpoint.without_address(response.body), rows))
         };
         let mut answers = stream::iter(bodies).map(post).buffered(ROWS_AT_ONCE_MAX);
         let (mut values, mut total_bytes) = (Vec::new(), 0);
@@ -155,9 +226,9 @@ impl ServiceClient {
             if total_bytes > self.answer_bytes_max {
                 return Err(wrong_answer(format!("it is larger than {} bytes", self.answer_bytes_max)));
             }
-            values.extend(json_rows::values_of(format, &answer, rows).map_err(wrong_answer)?);
+            values.extend(json_replies::values_of(format, &answer, rows).map_err(wrong_answer)?);
         }
-        json_rows::outputs_of(&values, call.expected).map_err(wrong_answer)
+        Ok(json_replies::outputs_of(format, &values, call))
     }
 
     async fn tensors(
@@ -168,29 +239,29 @@ impl ServiceClient {
         let known = self.declared_inputs.lock().clone();
         let declared = match known {
             Some(declared) => declared,
-            None => self.read_metadata(endpoint).await.map_err(failed)?.inputs.into(),
+            None => self.read_metadata(endpoint).await.map_err(outage)?.inputs.into(),
         };
         let (address, inputs) =
-            (address_of(endpoint).map_err(failed)?, tensors::for_server(call.inputs, &declared));
-        let inputs = inputs.map_err(unfit)?;
-        let rows =
-            inputs.iter().filter_map(|input| input.spec.shape.first()).max().map_or(1, |rows| *rows as usize);
+            (address_of(endpoint).map_err(outage)?, tensors::for_server(call.inputs, &declared));
+        let (inputs, parts) = (inputs.map_err(unfit)?, &call.terms.parts);
         if self.spec.format == Format::V2Grpc {
-            let answer = self.call(endpoint, grpc(address.grpc_infer(inputs)), rows, call).await?;
-            return tensors::grpc_outputs(&answer).map_err(wrong_answer);
+            let request = grpc(address.grpc_infer(inputs, parts, call.outputs));
+            return tensors::grpc_outputs(&self.call(endpoint, request, call).await?.body)
+                .map_err(wrong_answer);
         }
-        let request = Request::post(&address.infer_url(), JSON, tensors::json_body(&inputs).map_err(unfit)?);
-        tensors::json_outputs(&self.call(endpoint, request, rows, call).await?).map_err(wrong_answer)
+        let body = tensors::json_body(&inputs, parts, call.outputs).map_err(unfit)?;
+        let response = self.call(endpoint, Request::post(&address.infer_url(), JSON, body), call).await?;
+        tensors::json_outputs(&response.body).map_err(wrong_answer)
     }
 
-    /// Waits for a turn, and adds the caller's deadline and trace.
+    /// Waits for a turn, and adds the caller's query, deadline and trace.
     async fn call(
         &self,
         endpoint: &Endpoint,
-        mut request: Request,
-        rows: usize,
+        request: Request,
         call: &RemoteCall<'_>,
-    ) -> Result<Bytes, RunError> {
+    ) -> Result<Response, RunError> {
+        let mut request = request.add_query(caller_parts::query_for(&endpoint.url, &call.terms.parts.query));
         let _turn = self.calls.acquire().await;
         let limits = [call.terms.deadline, call.terms.run_ends].into_iter().flatten();
         let left = limits
@@ -209,36 +280,60 @@ impl ServiceClient {
                 request = request.header(name, value);
             }
         }
-        self.send(endpoint, request, json_rows::answer_bytes_max(call.expected, rows)).await
-    }
-
-    /// Sends once, to this address alone, and returns the body of a success.
-    async fn send(&self, endpoint: &Endpoint, request: Request, bytes_max: usize) -> Result<Bytes, RunError> {
-        let (timeout, request) = (self.spec.timeout(), request.retry(Retry::NEVER).follow_redirects(false));
-        let request = request.credentials(&endpoint.credentials).timeout(timeout);
-        let request = request.body_bytes_max(bytes_max.min(self.answer_bytes_max));
-        let late = |_| failed(format!("the service has not answered within {}", Lasting(timeout)));
-        let sent =
-            tokio::time::timeout(timeout, Box::pin(endpoint.client.send(&request))).await.map_err(late)?;
-        let (outcome, reply) = match sent {
-            Ok(response) if self.spec.format != Format::V2Grpc => return Ok(response.body),
-            // An error without a body has its status in the headers.
-            Ok(response) => {
-                match [&response.headers, &response.trailers].into_iter().find_map(Status::from_header_map) {
-                    Some(status) if status.code() == Code::Ok => return Ok(response.body),
-                    Some(status) => {
-                        let message = response.without_secrets(status.message());
-                        (outcome::of_status(status.code(), message.clone()), Some(message))
-                    }
-                    None => (wrong_answer("it has no status of gRPC".to_owned()), None),
-                }
-            }
-            Err(error) => (outcome::of_failure(&error.kind), error.rejection().map(ToString::to_string)),
+        let (outcome, reply) = match self.send(endpoint, request, &call.terms.parts).await {
+            Ok(response) => return Ok(response),
+            Err(failure) => failure,
         };
-        if let (RunError::Failed(_), Some(reply)) = (&outcome, reply) {
+        let is_unclear = matches!(outcome, Outcome::Unclear { .. });
+        let error = outcome.given(if is_unclear { self.is_healthy(endpoint).await } else { None });
+        if let (RunError::Failed(_) | RunError::Outage(_), Some(reply)) = (&error, reply) {
             self.log(&reply);
         }
-        Err(outcome)
+        Err(error)
+    }
+
+    /// Sends a request of this node's own, and returns the body of a success.
+    async fn ask(&self, endpoint: &Endpoint, request: Request) -> Result<Bytes, RunError> {
+        let sent = self.send(endpoint, request, &CallerParts::default()).await;
+        sent.map(|response| response.body).map_err(|(outcome, _)| outcome.given(None))
+    }
+
+    /// Sends once, to this address alone. An error comes with the service's words for the node's log.
+    async fn send(
+        &self,
+        endpoint: &Endpoint,
+        request: Request,
+        parts: &CallerParts,
+    ) -> Result<Response, (Outcome, Option<String>)> {
+        let (timeout, request) = (self.spec.timeout(), request.retry(Retry::NEVER).follow_redirects(false));
+        let request = endpoint.path_secrets.iter().fold(request, |request, secret| request.secret(secret));
+        let request =
+            request.credentials(&endpoint.credentials).timeout(timeout).body_bytes_max(self.answer_bytes_max);
+        let late = |_| {
+            (Outcome::unanswered(format!("the service has not answered within {}", Lasting(timeout))), None)
+        };
+        match tokio::time::timeout(timeout, Box::pin(endpoint.client.send(&request))).await.map_err(late)? {
+            Ok(response) if self.spec.format != Format::V2Grpc => Ok(response),
+            // An error without a body has its status in the headers.
+            Ok(response) => {
+                let status =
+                    [&response.headers, &response.trailers].into_iter().find_map(Status::from_header_map);
+                match status {
+                    Some(status) if status.code() == Code::Ok => Ok(response),
+                    Some(status) => {
+                        let message = response.without_secrets(status.message());
+                        Err((outcome::of_status(status.code(), message.clone()), Some(message)))
+                    }
+                    None => {
+                        Err((Outcome::Decided(wrong_answer("it has no status of gRPC".to_owned())), None))
+                    }
+                }
+            }
+            Err(error) => {
+                let outcome = outcome::of_failure(&error.kind, self.spec.format, parts);
+                Err((outcome, error.rejection().map(ToString::to_string)))
+            }
+        }
     }
 
     fn log(&self, reply: &str) {
@@ -250,8 +345,22 @@ impl ServiceClient {
     }
 }
 
+impl Endpoint {
+    /// A success loses only the whole path and query of a secret address, so that no ordinary word is lost.
+    fn without_address(&self, body: Bytes) -> Bytes {
+        let path = (!self.path_secrets.is_empty()).then(|| self.url.path().to_owned());
+        // Only a secret address can have a query.
+        let secrets =
+            Vec::from_iter(self.url.query().map(|query| format!("?{query}")).into_iter().chain(path));
+        match (!secrets.is_empty()).then(|| str::from_utf8(&body).ok()).flatten() {
+            Some(text) => scrubbed(text, &secrets).into(),
+            None => body,
+        }
+    }
+}
+
 impl RemoteService for ServiceClient {
-    fn infer(&self, call: &RemoteCall<'_>) -> Result<Vec<(String, OutputColumn)>, RunError> {
+    fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
         let until = |end: Option<Instant>| async move {
             match end {
                 Some(end) => tokio::time::sleep_until(end.into()).await,
@@ -266,16 +375,35 @@ impl RemoteService for ServiceClient {
                 () = until(call.terms.run_ends) => {
                     Err(RunError::Failed("the service has not answered within the version's maxRunTime".into()))
                 }
-                outputs = Box::pin(self.outputs(call)) => outputs,
+                answer = Box::pin(self.answer(call)) => answer,
             }
         })
     }
 
     fn metadata(&self) -> Result<RemoteMetadata, String> {
-        self.runtime.block_on(Box::pin(async { self.read_metadata(&*self.endpoint().await?).await }))
+        self.runtime.block_on(Box::pin(async {
+            let endpoint = self.endpoint().await?;
+            let mut metadata = self.read_metadata(&endpoint).await?;
+            self.read_config(&endpoint).await.into_iter().for_each(|config| config.add_to(&mut metadata));
+            Ok(metadata)
+        }))
+    }
+
+    fn parts_of(&self, request: &ModelInferRequest, body: Option<&RawBody>) -> CallerParts {
+        caller_parts::of_request(self.spec.format, request, body)
+    }
+
+    fn timeout(&self) -> Option<Duration> {
+        Some(self.spec.timeout())
     }
 
     fn check_repeatable(&self) -> Result<(), String> {
+        if self.spec.format == Format::Json {
+            return Err(format!(
+                "the remote service '{}' gets only requests, because {ONLY_BODIES}",
+                self.name
+            ));
+        }
         match self.spec.has_side_effects() {
             true => Err(format!(
                 "the remote service '{}' gets only requests, because jobs, replays, explanations and batches repeat or invent rows; if a call changes nothing, an admin can declare `sideEffects: false`",
@@ -303,8 +431,8 @@ fn grpc((url, body): (Url, Bytes)) -> Request {
         .header(http::header::TE, HeaderValue::from_static("trailers"))
 }
 
-fn failed(reason: String) -> RunError {
-    RunError::Failed(reason.into())
+fn outage(reason: String) -> RunError {
+    RunError::Outage(reason.into())
 }
 
 fn unfit(problem: String) -> RunError {

@@ -1,6 +1,8 @@
 //! Services that answer remote versions: their documents, their clients, and the formats of their calls.
 
+mod caller_parts;
 mod client;
+mod json_replies;
 mod json_rows;
 mod outcome;
 mod registry;

@@ -1,52 +1,120 @@
-//! Decides whose fault a failed call of a service is. Pure.
+//! Decides whose fault a failed call of a service is, by its codes. Pure.
 
 use std::time::Duration;
 
+use serde_json::{Map, Value};
 use starling_engine::error::{DeclinedStatus, bounded};
+use starling_engine::remote::{CallerParts, RawReply};
 use starling_engine::run_error::RunError;
 use starling_reason::Reason;
 use tonic::Code;
 
-use crate::http::{ErrorKind, StatusCode};
+use super::spec::Format;
+use crate::http::{ErrorKind, HttpRejection};
 
 pub(super) const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
-/// MLflow says this with 400 for any exception of its model.
-const MODEL_HAS_RAISED: &str = "Encountered an unexpected error while evaluating the model";
-/// Triton says this with a status that also has other meanings.
+/// Triton says this with the status of an outage.
 const QUEUE_IS_FULL: &str = "Exceeds maximum queue size";
+/// MLflow's traceback has the paths of its server.
+const STACK_TRACE: &str = "stack_trace";
 
-/// Only a declined request gets the service's own words. A 401 or a 404 is not the caller's mistake: as one, it would hide
-/// an expired secret from the error rate.
-pub(super) fn of_failure(failure: &ErrorKind) -> RunError {
-    let ErrorKind::Rejected(rejection) = failure else { return RunError::Failed(described(failure).into()) };
-    match DeclinedStatus::of(rejection.status.as_u16().into()) {
-        _ if rejection.status == StatusCode::TOO_MANY_REQUESTS
-            || rejection.message.ends_with(QUEUE_IS_FULL) =>
-        {
-            RunError::Overloaded(rejection.retry_after.unwrap_or(DEFAULT_RETRY_AFTER))
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Decided(RunError),
+    /// The error of this row, unless the service is down.
+    Unclear {
+        error: RunError,
+        has_response: bool,
+    },
+}
+
+impl Outcome {
+    pub(super) fn unanswered(reason: String) -> Self {
+        Self::Unclear { error: RunError::Failed(reason.into()), has_response: false }
+    }
+
+    /// `is_healthy` is `None` if the service cannot be asked.
+    pub(super) fn given(self, is_healthy: Option<bool>) -> RunError {
+        match self {
+            Self::Unclear { error, has_response } if !is_healthy.unwrap_or(has_response) => {
+                RunError::Outage(error.into_reason())
+            }
+            Self::Decided(error) | Self::Unclear { error, .. } => error,
         }
-        // MLflow's traceback has the paths of its server.
-        Some(status)
-            if rejection.body.contains("\"stack_trace\"")
-                && !rejection.message.starts_with(MODEL_HAS_RAISED) =>
-        {
-            declined(status, rejection.message.clone())
-        }
-        Some(status) if !rejection.message.starts_with(MODEL_HAS_RAISED) => {
-            declined(status, rejection.body.clone())
-        }
-        _ => RunError::Failed(described(failure).into()),
     }
 }
 
-/// The same for a status of gRPC.
-pub(super) fn of_status(code: Code, message: String) -> RunError {
-    match code {
-        _ if message.ends_with(QUEUE_IS_FULL) => RunError::Overloaded(DEFAULT_RETRY_AFTER),
-        Code::ResourceExhausted => RunError::Overloaded(DEFAULT_RETRY_AFTER),
-        Code::InvalidArgument => declined(DeclinedStatus::BadRequest, message),
-        _ => RunError::Failed(format!("the service has answered with the status {code:?}").into()),
+/// A 401 or a 404 is not the caller's mistake: as one, it would hide an expired secret from the error rate.
+pub(super) fn of_failure(failure: &ErrorKind, format: Format, parts: &CallerParts) -> Outcome {
+    let reason = || Reason::from(described(failure));
+    let rejection = match failure {
+        ErrorKind::Rejected(rejection) => rejection,
+        ErrorKind::Timeout(_) | ErrorKind::Interrupted(_) => return Outcome::unanswered(described(failure)),
+        ErrorKind::InvalidResponse(_) => return Outcome::Decided(RunError::Failed(reason())),
+        _ => return Outcome::Decided(RunError::Outage(reason())),
+    };
+    let overloaded = RunError::Overloaded(rejection.retry_after.unwrap_or(DEFAULT_RETRY_AFTER));
+    let fields = serde_json::from_str::<Map<String, Value>>(&rejection.body).ok();
+    let field = |name: &str| fields.as_ref().and_then(|fields| fields.get(name));
+    // MLflow has one code for its model's exceptions and for bad input.
+    let has_raised = format == Format::Mlflow
+        && field("error_code").is_some_and(|it| *it == "BAD_REQUEST")
+        && !parts.lacks_inputs;
+    let with_reply =
+        |error: RunError| match parts.body.as_ref().and_then(|_| reply(rejection, format, &error)) {
+            Some(reply) => RunError::Relayed(Box::new(error), Box::new(reply)),
+            None => error,
+        };
+    let unclear = |error| Outcome::Unclear { error, has_response: true };
+    match rejection.status.as_u16() {
+        429 => Outcome::Decided(overloaded),
+        503 if rejection.message.ends_with(QUEUE_IS_FULL) => Outcome::Decided(overloaded),
+        300..400 | 401 | 403 | 407 | 502 | 503 => Outcome::Decided(RunError::Outage(reason())),
+        404 | 405 => unclear(with_reply(RunError::Failed(reason()))),
+        400 if has_raised => Outcome::Decided(RunError::Failed(reason())),
+        status @ 400..500 => {
+            let status = DeclinedStatus::of(status.into()).unwrap_or(DeclinedStatus::BadRequest);
+            let words =
+                if rejection.body.contains(STACK_TRACE) { &rejection.message } else { &rejection.body };
+            Outcome::Decided(with_reply(declined(status, words.clone())))
+        }
+        _ => unclear(RunError::Failed(reason())),
     }
+}
+
+/// Callers of the formats other than `json` read a text in `error`, so their replies must be objects.
+fn reply(rejection: &HttpRejection, format: Format, error: &RunError) -> Option<RawReply> {
+    let mut fields = serde_json::from_str::<Map<String, Value>>(&rejection.body).ok();
+    let has_trace = |it: &mut Map<_, _>| it.contains_key("error_code") && it.remove(STACK_TRACE).is_some();
+    let had_trace = fields.as_mut().is_some_and(has_trace);
+    let body = match fields {
+        _ if format == Format::Json && !had_trace => rejection.body.clone(),
+        Some(mut fields) => {
+            if format != Format::Json && !fields.get("error").is_some_and(Value::is_string) {
+                fields.insert("error".to_owned(), error.to_string().into());
+            }
+            Value::Object(fields).to_string()
+        }
+        None => return None,
+    };
+    rejection.is_whole.then(|| RawReply {
+        status: rejection.status.as_u16().into(),
+        content_type: rejection.content_type.clone(),
+        bytes: body.into(),
+        underived: String::new(),
+    })
+}
+
+/// The same for a status of gRPC.
+pub(super) fn of_status(code: Code, message: String) -> Outcome {
+    let reason = || format!("the service has answered with the status {code:?}").into();
+    Outcome::Decided(match code {
+        Code::ResourceExhausted => RunError::Overloaded(DEFAULT_RETRY_AFTER),
+        Code::Unavailable if message.ends_with(QUEUE_IS_FULL) => RunError::Overloaded(DEFAULT_RETRY_AFTER),
+        Code::Unavailable | Code::Unauthenticated | Code::PermissionDenied => RunError::Outage(reason()),
+        Code::InvalidArgument => declined(DeclinedStatus::BadRequest, message),
+        _ => return Outcome::Unclear { error: RunError::Failed(reason()), has_response: true },
+    })
 }
 
 fn declined(status: DeclinedStatus, words: String) -> RunError {
@@ -58,12 +126,63 @@ pub(super) fn wrong_answer(problem: String) -> RunError {
 }
 
 /// Has neither the service's address nor its words.
-pub(super) fn described(failure: &ErrorKind) -> String {
+fn described(failure: &ErrorKind) -> String {
     match failure {
         ErrorKind::Rejected(rejection) if rejection.status.is_redirection() => {
             format!("the service has answered with {}, and redirects are not followed", rejection.status)
         }
         ErrorKind::Rejected(rejection) => format!("the service has answered with {}", rejection.status),
         other => format!("the call of the service has failed: {other}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rejected(status: u16, body: &str) -> ErrorKind {
+        ErrorKind::Rejected(Box::new(HttpRejection {
+            status: status.try_into().unwrap(),
+            body: body.to_owned(),
+            is_whole: true,
+            content_type: String::new(),
+            message: body.to_owned(),
+            retry_after: None,
+            is_rate_limit: false,
+            location: None,
+        }))
+    }
+
+    fn kind(failure: &ErrorKind, parts: &CallerParts, is_healthy: Option<bool>) -> String {
+        let error = of_failure(failure, Format::Mlflow, parts).given(is_healthy);
+        format!("{error:?}").split('(').next().unwrap().to_owned()
+    }
+
+    #[test]
+    fn codes_and_the_health_check_tell_an_outage_from_a_bad_row() {
+        for (failure, expected) in [
+            (ErrorKind::Connect("refused".into()), ["Outage"; 3]),
+            (rejected(401, ""), ["Outage"; 3]),
+            (rejected(307, ""), ["Outage"; 3]),
+            (rejected(503, QUEUE_IS_FULL), ["Overloaded"; 3]),
+            (rejected(409, QUEUE_IS_FULL), ["Declined"; 3]),
+            (rejected(500, ""), ["Failed", "Outage", "Failed"]),
+            (rejected(404, ""), ["Failed", "Outage", "Failed"]),
+            (ErrorKind::Timeout(Duration::ZERO), ["Failed", "Outage", "Outage"]),
+        ] {
+            let kinds =
+                [Some(true), Some(false), None].map(|health| kind(&failure, &CallerParts::default(), health));
+            assert_eq!(kinds, expected, "{failure}");
+        }
+    }
+
+    #[test]
+    fn a_bad_request_of_mlflow_is_its_models_error_if_the_inputs_fit() {
+        let of = |code: &str, lacks_inputs| {
+            let parts = CallerParts { lacks_inputs, ..CallerParts::default() };
+            kind(&rejected(400, &format!(r#"{{"error_code": "{code}"}}"#)), &parts, None)
+        };
+        let kinds = [of("BAD_REQUEST", false), of("BAD_REQUEST", true), of("INVALID_PARAMETER_VALUE", false)];
+        assert_eq!(kinds, ["Failed", "Declined", "Declined"]);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::{FeatureLevel, ModelName, Resource, State};
-use starling_engine::remote::REMOTES_SINCE;
+use starling_engine::remote::{RAW_BODIES_SINCE, REMOTES_SINCE};
 
 use super::tensors::ModelAddress;
 use crate::duration::Lasting;
@@ -58,6 +58,8 @@ pub struct Remote {
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "RemoteFormat")]
 pub(super) enum Format {
+    /// Any JSON, exactly as callers send it and as the service answers it.
+    Json,
     /// One call for each row, with a JSON object.
     Row,
     /// One call for each request, with a JSON list of objects.
@@ -124,6 +126,11 @@ impl Kind for Remote {
                 "is not for gRPC, whose health is that of the model's metadata".to_owned(),
             );
         }
+        if self.format == Format::Json && !self.has_side_effects() {
+            let problem =
+                "cannot be false with `format: json`, which passes on only requests; use `row` or `rows`";
+            return wrong("sideEffects", problem.to_owned());
+        }
         let is_path = |path: &String| {
             path.starts_with('/') && !path.contains(['?', '#', '\\']) && !path.starts_with("//")
         };
@@ -145,6 +152,10 @@ impl Kind for Remote {
             return wrong("timeout", format!("must be from 1ms to {}", Lasting(TIMEOUT_MAX)));
         }
         self.tls.as_ref().map_or(Ok(()), Tls::check)
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        if self.format == Format::Json { RAW_BODIES_SINCE } else { Self::SINCE }
     }
 
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {

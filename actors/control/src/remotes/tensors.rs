@@ -10,9 +10,11 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::local_model::OutputColumn;
 use starling_engine::message_tensors;
 use starling_engine::output_map::column_of;
-use starling_engine::remote::{RemoteInput, RemoteMetadata};
+use starling_engine::parameters::ParameterMap;
+use starling_engine::remote::{CallerParts, RemoteInput, RemoteMetadata, requested};
 use starling_proto::inference::{
-    ModelInferRequest, ModelInferResponse, ModelMetadataRequest, ModelMetadataResponse,
+    ModelConfigRequest, ModelConfigResponse, ModelInferRequest, ModelInferResponse, ModelMetadataRequest,
+    ModelMetadataResponse,
 };
 use starling_tensors::json_writer::{push_quoted, write_json, write_list};
 use starling_tensors::missing::MISSING_TEXT;
@@ -67,6 +69,10 @@ impl ModelAddress {
         &self.url
     }
 
+    pub(super) fn config_url(&self) -> Url {
+        self.at(&format!("{}/config", self.url.path()))
+    }
+
     pub(super) fn infer_url(&self) -> Url {
         self.at(&format!("{}/infer", self.url.path()))
     }
@@ -91,11 +97,31 @@ impl ModelAddress {
         )
     }
 
-    pub(super) fn grpc_infer(&self, inputs: Vec<RemoteInput>) -> (Url, Bytes) {
-        let (model_name, model_version) = (self.name.clone(), self.version.clone());
-        let mut request = ModelInferRequest { model_name, model_version, ..ModelInferRequest::default() };
+    pub(super) fn grpc_config(&self) -> (Url, Bytes) {
+        self.grpc(
+            "ModelConfig",
+            &ModelConfigRequest { name: self.name.clone(), version: self.version.clone() },
+        )
+    }
+
+    pub(super) fn grpc_infer(
+        &self,
+        inputs: Vec<RemoteInput>,
+        parts: &CallerParts,
+        outputs: &[String],
+    ) -> (Url, Bytes) {
+        let mut request = ModelInferRequest {
+            model_name: self.name.clone(),
+            model_version: self.version.clone(),
+            parameters: parts.parameters.clone(),
+            outputs: outputs.iter().map(|name| requested(name)).collect(),
+            ..ModelInferRequest::default()
+        };
         for RemoteInput { spec, raw, .. } in inputs {
             message_tensors::push_input(&mut request, &spec.name, spec.data_type, spec.shape, raw);
+        }
+        for input in &mut request.inputs {
+            input.parameters = parts.of_input(&input.name).cloned().unwrap_or_default();
         }
         self.grpc("ModelInfer", &request)
     }
@@ -136,12 +162,25 @@ pub(super) fn for_server(
     inputs.iter().map(fitted).collect()
 }
 
-pub(super) fn json_body(inputs: &[RemoteInput]) -> Result<String, String> {
+/// Adds an entry to the object that is being written, unless there are no parameters.
+pub(super) fn push_parameters(key: &str, parameters: &ParameterMap, json: &mut String) {
+    let value = |(name, it): (&String, _)| Some((name.clone(), message_tensors::parameter_to_json(it)?));
+    if !parameters.is_empty() {
+        let _ = write!(json, r#","{key}":{}"#, Value::Object(parameters.iter().filter_map(value).collect()));
+    }
+}
+
+pub(super) fn json_body(
+    inputs: &[RemoteInput],
+    parts: &CallerParts,
+    outputs: &[String],
+) -> Result<String, String> {
     let mut body = r#"{"inputs":"#.to_owned();
     write_list(inputs.len(), &mut body, |place, body| {
         let RemoteInput { spec: TensorSpec { name, data_type, shape, .. }, raw, .. } = &inputs[place];
         body.push_str(r#"{"name":"#);
         push_quoted(name, body);
+        parts.of_input(name).into_iter().for_each(|own| push_parameters("parameters", own, body));
         let _ = write!(body, r#","datatype":"{}","shape":{shape:?},"data":"#, data_type.name());
         let is_special = |element: &[u8]| {
             starling_tensors::elements::number(*data_type, element).is_some_and(|number| !number.is_finite())
@@ -154,11 +193,18 @@ pub(super) fn json_body(inputs: &[RemoteInput]) -> Result<String, String> {
             format!("input '{name}' has gaps, infinities or bytes, which only the format v2Grpc can pass on")
         })
     })?;
+    push_parameters("parameters", &parts.parameters, &mut body);
+    if !outputs.is_empty() {
+        let named = Value::from_iter(outputs.iter().map(|name| serde_json::json!({ "name": name })));
+        let _ = write!(body, r#","outputs":{named}"#);
+    }
     Ok(body + "}")
 }
 
 pub(super) fn json_outputs(answer: &[u8]) -> Result<Vec<(String, OutputColumn)>, String> {
-    let outputs = serde_json::from_slice::<JsonTensors>(answer).ok().and_then(|answer| answer.outputs);
+    let outputs = starling_tensors::python_json::from_slice::<JsonTensors>(answer)
+        .ok()
+        .and_then(|answer| answer.outputs);
     let output = |JsonTensor { name, datatype, shape, data }: JsonTensor| {
         let mut values = vec![&data];
         while values.first().is_some_and(|first| first.is_array()) {
@@ -209,6 +255,40 @@ pub(super) fn grpc_metadata(answer: &Bytes) -> Result<RemoteMetadata, String> {
     metadata([inputs, outputs].map(|all| all.into_iter().map(|it| (it.name, it.datatype, it.shape))))
 }
 
+/// The facts in Triton's configuration that the protocol's metadata lacks.
+#[derive(Deserialize)]
+pub(super) struct ServerConfig {
+    max_batch_size: i32,
+    #[serde(default)]
+    input: Vec<ConfiguredInput>,
+}
+
+#[derive(Deserialize)]
+struct ConfiguredInput {
+    name: String,
+    #[serde(default)]
+    optional: bool,
+}
+
+impl ServerConfig {
+    pub(super) fn read(answer: &Bytes, is_grpc: bool) -> Option<Self> {
+        if !is_grpc {
+            return serde_json::from_slice(answer).ok();
+        }
+        let config = message_in::<ModelConfigResponse>(answer).ok()?.config?;
+        let input =
+            config.input.into_iter().map(|it| ConfiguredInput { name: it.name, optional: it.optional });
+        Some(Self { max_batch_size: config.max_batch_size, input: input.collect() })
+    }
+
+    pub(super) fn add_to(&self, metadata: &mut RemoteMetadata) {
+        metadata.lacks_batches = self.max_batch_size == 0;
+        for input in &mut metadata.inputs {
+            input.optional = self.input.iter().any(|it| it.name == input.name && it.optional);
+        }
+    }
+}
+
 fn metadata(
     tensors: [impl Iterator<Item = (String, String, Vec<i64>)>; 2],
 ) -> Result<RemoteMetadata, String> {
@@ -217,7 +297,7 @@ fn metadata(
         None => Err(format!("'{name}' has a type that the protocol lacks")),
     };
     let [inputs, outputs] = tensors.map(|all| all.map(spec).collect::<Result<Vec<_>, _>>());
-    Ok(RemoteMetadata { inputs: inputs?, outputs: outputs?, notice: None })
+    Ok(RemoteMetadata { inputs: inputs?, outputs: outputs?, ..RemoteMetadata::default() })
 }
 
 #[cfg(test)]

@@ -65,14 +65,17 @@ pub fn output_from_wire(tensor: RemoteTensor) -> Option<(String, OutputColumn)> 
     fits.then(|| (tensor.name, OutputColumn::of_raw(data_type, tensor.shape, tensor.raw)))
 }
 
-/// The caller has sent all rows, so it may read the service's words.
+/// The caller has sent all rows, so it may read the service's words. A failure of the rows is their fault, so that a
+/// table finds and names the row.
 pub fn to_status(error: &RunError) -> Status {
     match error {
-        RunError::Invalid(_) | RunError::WrongInput(_) | RunError::Declined(..) => {
+        RunError::Invalid(_) | RunError::WrongInput(_) | RunError::Declined(..) | RunError::Failed(_) => {
             Status::invalid_argument(error.to_string())
         }
+        RunError::Relayed(error, _) => to_status(error),
         RunError::Overloaded(_) => Status::resource_exhausted(error.to_string()),
-        RunError::Failed(_) | RunError::DeadlineExceeded => Status::internal(error.to_string()),
+        RunError::Outage(_) => Status::unavailable(error.to_string()),
+        RunError::DeadlineExceeded => Status::internal(error.to_string()),
     }
 }
 
@@ -81,6 +84,7 @@ pub fn from_status(status: &Status) -> RunError {
     match status.code() {
         Code::InvalidArgument => RunError::WrongInput(reason),
         Code::ResourceExhausted => RunError::Overloaded(DEFAULT_RETRY_AFTER),
+        Code::Unavailable => RunError::Outage(reason),
         _ => RunError::Failed(reason),
     }
 }

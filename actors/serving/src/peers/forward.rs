@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use prometheus::IntCounterVec;
 use starling_domain::{NodeId, Principal};
 use starling_engine::InferError;
+use starling_engine::remote::REMOTE_RUN_TIME_MAX;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
 use starling_proto::peer::{ForwardRequest, ForwardResponse};
@@ -115,7 +116,8 @@ impl Forwarder {
         let run = RunContext { trace: waiting.as_deref().map_or(Trace::None, Trace::Span), ..forwarded.run };
         let marked = wire::for_older_nodes(forwarded.request, run.facts);
         let request = marked.as_deref().unwrap_or(forwarded.request);
-        let answer = self.attempt(Forwarded { request, run, ..forwarded }, peer).await;
+        let answer =
+            self.attempt(Forwarded { request, run, ..forwarded }, peer).await.and_then(wire::read_relayed);
         if let Some(span) = &waiting {
             span.set_outcome(&answer);
         }
@@ -132,7 +134,12 @@ impl Forwarder {
     }
 
     pub(crate) fn timeout(&self, version: &RoutedVersion) -> Duration {
-        patience(version.version.settings.max_run_time_millis, self.max_run_time)
+        // Giving up early would repeat the call of a service on a second peer.
+        let is_open = version.schema.has_service && version.version.settings.max_run_time_millis == 0;
+        patience(
+            version.version.settings.max_run_time_millis,
+            if is_open { REMOTE_RUN_TIME_MAX } else { self.max_run_time },
+        )
     }
 
     /// Sends a copy for a shadow, whose answer no caller waits for, to one peer and only once. It is not
@@ -154,7 +161,7 @@ impl Forwarder {
         };
         tokio::select! {
             biased;
-            answer = self.call(chosen.node_id, request) => Ok(wire::read_answer(answer?, chosen.node_id).response),
+            answer = self.call(chosen.node_id, request) => Ok(wire::read_answer(wire::read_relayed(answer?)?, chosen.node_id).response),
             () = chosen.load.lost.cancelled() => Err(lost()),
         }
     }
@@ -246,7 +253,7 @@ pub(crate) fn envelope(forwarded: Forwarded<'_>, remaining: Option<Duration>) ->
         principal: forwarded.principal.as_str().to_owned(),
         traceparent: forwarded.run.span().map(|span| span.traceparent().to_string()).unwrap_or_default(),
         request_id: forwarded.run.request_id.to_owned(),
-        facts: Some(*forwarded.run.facts),
+        facts: Some(forwarded.run.facts.clone()),
         tracestate: forwarded.run.span().map(|span| span.trace_state().to_owned()).unwrap_or_default(),
     }
 }

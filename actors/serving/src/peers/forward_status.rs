@@ -15,16 +15,20 @@ use crate::fault::peer_code;
 /// Metadata key that marks an answer of the peer's inference, as opposed to an error of the transport.
 const ANSWERED_KEY: &str = "x-starling-answered";
 const DECLINED_KEY: &str = "x-starling-declined";
+const OUTAGE_KEY: &str = "x-starling-outage";
 const TRACEBACK_KEY: &str = "x-starling-traceback-bin";
 const OVERLOAD_KEY: &str = "x-starling-overload";
 const RETRY_AFTER_MILLIS_KEY: &str = "x-starling-retry-after-ms";
 
 /// Converts an error for a gRPC call.
 pub fn to_status(error: &InferError) -> Status {
-    let ForwardRefusal { text, description, declined_status, traceback, .. } = to_refusal(error);
+    let ForwardRefusal { text, description, declined_status, traceback, is_outage, .. } = to_refusal(error);
     let mut metadata = MetadataMap::new();
     if declined_status > 0 {
         metadata.insert(DECLINED_KEY, MetadataValue::from(declined_status));
+    }
+    if is_outage {
+        metadata.insert(OUTAGE_KEY, MetadataValue::from(1));
     }
     if !traceback.is_empty() {
         metadata.insert_bin(TRACEBACK_KEY, MetadataValue::from_bytes(traceback.as_bytes()));
@@ -51,11 +55,13 @@ pub fn to_refusal(error: &InferError) -> ForwardRefusal {
         traceback: reason.traceback().unwrap_or_default().to_owned(),
         overload: overload.to_owned(),
         retry_after_ms,
-        declined_status: if let InferError::Quoted(RunFault::Declined(status), _) = error {
-            *status as u32
+        declined_status: if let Some(RunFault::Declined(status)) = error.run_fault() {
+            status as u32
         } else {
             0
         },
+        is_outage: error.run_fault() == Some(RunFault::Outage),
+        reply: if let InferError::Relayed(.., reply) = error { Some(reply.clone()) } else { None },
     }
 }
 
@@ -75,6 +81,8 @@ pub fn from_status(status: &Status) -> InferError {
         overload: named.unwrap_or_default().to_owned(),
         retry_after_ms: number(status, RETRY_AFTER_MILLIS_KEY),
         declined_status: number(status, DECLINED_KEY).try_into().unwrap_or_default(),
+        is_outage: number(status, OUTAGE_KEY) > 0,
+        reply: None,
     })
 }
 
@@ -88,12 +96,14 @@ pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
         retry_after_ms,
         declined_status,
         traceback,
+        is_outage,
+        reply,
     } = refusal;
     let of_run = |fault: RunFault, text: String| {
         let reason = if description.is_empty() { text.into() } else { Reason::quoting(&description, text) };
         fault.because(reason.with_traceback(&traceback))
     };
-    match Code::from_i32(code) {
+    let error = match Code::from_i32(code) {
         Code::InvalidArgument => of_run(
             DeclinedStatus::of(declined_status.into()).map_or(RunFault::WrongInput, RunFault::Declined),
             text,
@@ -109,8 +119,9 @@ pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
         Code::Unavailable => InferError::Unavailable(text),
         Code::Cancelled => InferError::Cancelled,
         Code::Unimplemented => InferError::Unimplemented(text),
-        _ => of_run(RunFault::Failed, text),
-    }
+        _ => of_run(if is_outage { RunFault::Outage } else { RunFault::Failed }, text),
+    };
+    reply.into_iter().fold(error, InferError::with_reply)
 }
 
 /// A newer peer may send reasons that this node does not know. They count as a full queue.
@@ -147,6 +158,7 @@ mod tests {
             RunFault::Refused.because(Reason::quoting("KeyError", "KeyError: 'flu'")),
             RunFault::Declined(DeclinedStatus::Unprocessable)
                 .because(Reason::quoting("Underage", "too young")),
+            RunFault::Outage.because("no connection".into()),
             RunFault::Failed.because(Reason::quoting("OSError", "OSError: no such file")),
         ];
         for refusal in refusals {

@@ -109,7 +109,7 @@ impl Backend {
         if let Some(span) = &span {
             span.set_outcome(&answer);
         }
-        answer
+        answer.or_else(wire::write_relayed)
     }
 
     fn begin_span(&self, forwarded: &ForwardRequest) -> Option<Box<OpenSpan>> {
@@ -131,7 +131,8 @@ impl Backend {
         };
         let is_of_older_node = forwarded.facts.is_none();
         let facts = wire::read_facts(forwarded.facts, &mut request);
-        let _admitted = self.admission.enter(&request)?;
+        let mut admitted = self.admission.enter(&request)?;
+        admitted.add_body(&facts)?;
         // A peer never forwards a request again. If the version is not loaded here, the sender has to find
         // another node.
         let Some(version) = self.local.get(id) else {
@@ -166,7 +167,9 @@ impl Backend {
             );
             Box::pin(explained).await;
         }
-        let mut answer = wire::write_answer(answer.response, answer.notes.map(Arc::unwrap_or_clone));
+        let notes = answer.notes.map(Arc::unwrap_or_clone);
+        let mut answer =
+            ForwardResponse { reply: answer.reply, ..wire::write_answer(answer.response, notes) };
         if is_of_older_node {
             wire::move_notes_to_parameters(&mut answer);
         }

@@ -4,11 +4,13 @@
 use std::sync::Arc;
 
 use starling_domain::NodeId;
+use starling_engine::InferError;
 use starling_engine::parameters::{REPEATED, RESOLVED_CELLS, SHARED_RUN};
 use starling_engine::tensor::feast_times::FEAST_PARAMETER;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::{ForwardResponse, RunFacts, RunNotes};
 
+use super::forward_status::{from_refusal, to_refusal};
 use crate::versions::node_response::NodeResponse;
 
 /// The request with its facts as an older node reads them; `None` if it needs no change.
@@ -24,14 +26,33 @@ pub(super) fn for_older_nodes(
 /// Also removes their older form from the request.
 pub(super) fn read_facts(sent: Option<RunFacts>, request: &mut ModelInferRequest) -> RunFacts {
     let is_shared = !request.parameters.is_empty() && request.parameters.remove(SHARED_RUN).is_some();
-    sent.unwrap_or(RunFacts { is_shared })
+    sent.unwrap_or(RunFacts { is_shared, body: None })
 }
 
 pub(super) fn write_answer(response: ModelInferResponse, notes: Option<RunNotes>) -> ForwardResponse {
     let ModelInferResponse { model_name, model_version, id, parameters, outputs, raw_output_contents } =
         response;
     let parameters = parameters.into_iter().collect();
-    ForwardResponse { model_name, model_version, id, parameters, outputs, raw_output_contents, notes }
+    ForwardResponse {
+        model_name,
+        model_version,
+        id,
+        parameters,
+        outputs,
+        raw_output_contents,
+        notes,
+        ..ForwardResponse::default()
+    }
+}
+
+/// An error with a reply travels as an answer.
+pub(super) fn write_relayed(error: InferError) -> Result<ForwardResponse, InferError> {
+    let InferError::Relayed(..) = error else { return Err(error) };
+    Ok(ForwardResponse { refusal: Some(Box::new(to_refusal(&error))), ..ForwardResponse::default() })
+}
+
+pub(super) fn read_relayed(mut answer: ForwardResponse) -> Result<ForwardResponse, InferError> {
+    answer.refusal.take().map_or(Ok(answer), |refusal| Err(from_refusal(*refusal)))
 }
 
 pub(super) fn move_notes_to_parameters(answer: &mut ForwardResponse) {
@@ -56,6 +77,8 @@ pub(super) fn read_answer(answer: ForwardResponse, by: NodeId) -> NodeResponse {
         outputs,
         raw_output_contents,
         notes,
+        reply,
+        refusal: _,
     } = answer;
     let notes = notes.unwrap_or_else(|| {
         let has_repeated_rows = parameters.remove(REPEATED).is_some();
@@ -67,7 +90,10 @@ pub(super) fn read_answer(answer: ForwardResponse, by: NodeId) -> NodeResponse {
     let parameters = parameters.into_iter().collect();
     let response =
         ModelInferResponse { model_name, model_version, id, parameters, outputs, raw_output_contents };
-    NodeResponse::new(response, (notes != RunNotes::default()).then(|| Arc::new(notes)), by)
+    NodeResponse {
+        reply,
+        ..NodeResponse::new(response, (notes != RunNotes::default()).then(|| Arc::new(notes)), by)
+    }
 }
 
 #[cfg(test)]
@@ -78,14 +104,14 @@ mod tests {
 
     #[test]
     fn the_parameter_of_a_shared_run_counts_only_without_facts() {
-        let shared = RunFacts { is_shared: true };
+        let shared = RunFacts { is_shared: true, body: None };
         let marked = *for_older_nodes(&ModelInferRequest::default(), &shared).unwrap();
         assert!(marked.parameters.contains_key("starling_shared_run"));
         for (sent, is_shared) in [(None, true), (Some(shared), true), (Some(Default::default()), false)] {
             let mut request = marked.clone();
             assert_eq!(
                 (read_facts(sent, &mut request), request.parameters.len()),
-                (RunFacts { is_shared }, 0)
+                (RunFacts { is_shared, body: None }, 0)
             );
         }
     }

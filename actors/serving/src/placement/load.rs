@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use starling_domain::models::VersionSettings;
 use starling_engine::InferError;
+use starling_engine::remote::{REMOTE_FILE, REMOTE_RUN_TIME_MAX};
 use starling_engine::thread_priority::in_background;
 use starling_raft::artifacts::{ArtifactError, ArtifactStore};
 
@@ -26,6 +27,9 @@ pub(super) async fn load(
 ) -> Result<Arc<LoadedVersion>, LoadFailure> {
     let version = &order.version;
     let path = unpacked(artifacts, &order, timeout).await?;
+    let is_remote = tokio::fs::try_exists(path.join(REMOTE_FILE)).await.unwrap_or(false);
+    let settings =
+        if is_remote { with_node_defaults(version.settings, REMOTE_RUN_TIME_MAX) } else { settings };
     let signature = Arc::new(version.signature.clone());
     let is_awaited = order.urgency == Urgency::Requested;
     let request = LoadRequest {

@@ -24,3 +24,4 @@ pub(super) mod route;
 pub mod rows;
 mod run;
 pub mod serve;
+pub(crate) mod underived;

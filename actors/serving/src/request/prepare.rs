@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use starling_engine::InferError;
+use starling_engine::remote::BodyForm;
 use starling_engine::tensor::classification::Classification;
 use starling_proto::inference::ModelInferRequest;
 
@@ -70,6 +71,11 @@ impl InferenceInner {
             prepared.lookups = Some(filled.await?);
         }
         self.add_features(&mut prepared, request, context, routed)?;
+        prepared.facts.body.clone_from(&context.as_sent.body);
+        if let Some(body) = prepared.facts.body.as_mut().filter(|_| prepared.explanation.is_some()) {
+            body.set_form(BodyForm::None);
+        }
+        permit.add_body(&prepared.facts)?;
         if let Some(span) = context.traced {
             span.set_routed(routed);
         }
@@ -160,7 +166,7 @@ impl Prepared {
 
     /// The same for one run of rows that may share it.
     pub fn for_shared_run(&self) -> Self {
-        Self { sent: self.sent.clone(), facts: RunFacts { is_shared: true }, ..Self::default() }
+        Self { sent: self.sent.clone(), facts: RunFacts { is_shared: true, body: None }, ..Self::default() }
     }
 
     pub fn lookup_time(&self) -> Duration {

@@ -4,12 +4,14 @@
 use std::time::Duration;
 
 use starling_engine::InferError;
+use starling_engine::error::RunFault;
 use starling_proto::inference::ModelInferRequest;
 use tonic::Code;
 
 use super::prepare::RequestFacts;
 use super::recent_decisions::PendingRecord;
 use super::serve::InferenceInner;
+use crate::context::RequestContext;
 use crate::fault::grpc_code;
 use crate::inference_log::PendingLogEntry;
 use crate::lookups::LookupRecord;
@@ -21,6 +23,12 @@ use crate::versions::node_response::NodeResponse;
 pub fn is_retried(code: Code) -> bool {
     use Code::{FailedPrecondition, Internal, InvalidArgument, OutOfRange, Unimplemented, Unknown};
     !matches!(code, InvalidArgument | FailedPrecondition | OutOfRange | Internal | Unknown | Unimplemented)
+}
+
+/// A stream waits for a service that is down. Earlier, that code would make a peer repeat the call.
+pub(super) fn for_caller(error: InferError, context: &RequestContext<'_>) -> InferError {
+    let waits = context.group.is_some() && error.run_fault() == Some(RunFault::Outage);
+    if waits { InferError::Unavailable(error.to_string()) } else { error }
 }
 
 /// A routed request that has not ended yet. If it is dropped, the request counts as cancelled.

@@ -26,7 +26,7 @@ impl InferenceInner {
         let Prepared {
             logged_id,
             sent: _,
-            facts: _,
+            facts,
             has_listed_outputs: _,
             classification,
             lookups,
@@ -34,14 +34,23 @@ impl InferenceInner {
             candidates: _,
             pass_through,
             explanation,
-            copies,
+            mut copies,
         } = prepared;
         // The model's message may quote looked-up values, which the caller may not read.
         let may_quote = !lookups.as_ref().is_some_and(|lookups| lookups.has_values);
-        let NodeResponse { mut response, notes: _, list, by, account, retried_on } = answer
+        let NodeResponse { mut response, notes: _, reply, list, by, account, retried_on } = answer
             .map_err(|error| if may_quote { error.into_quoting() } else { error.into_described() })
             .inspect_err(|error| self.error_texts.log(&routed, context.request_id, &logged_id, error))?;
         let version = retried_on.as_ref().unwrap_or(&routed.version);
+        let model = routed.model.model.name.as_str();
+        if facts.body.is_some_and(|body| body.is_partial && (reply.is_some() || !body.unread.is_empty())) {
+            self.underived.count_request(model);
+        }
+        let underived = reply.as_ref().map(|reply| reply.underived.as_str()).filter(|why| !why.is_empty());
+        if let Some(problem) = underived {
+            self.underived.count_reply(model, problem);
+            copies.take().into_iter().for_each(|copies| copies.drop_as_incomparable(&routed.decision));
+        }
         // Like the inference log, the shadows get all rows as the model gave them.
         let copies = copies.map(|copies| copies.answered(&response, version, routed.decision, latency));
         classification.apply(is_batched(&version.version), &mut response)?;
@@ -77,6 +86,6 @@ impl InferenceInner {
         response.model_version.clone_from(&version.ordinal_text);
         let is_quiet = context.quiet || routed.version.version.settings.quiet;
         let decided = (!is_quiet).then_some(DecisionParameters { routed, answered_by: by, retried_on });
-        Ok(Prediction { response, decided, list, account, copies })
+        Ok(Prediction { response, reply, decided, list, account, copies })
     }
 }

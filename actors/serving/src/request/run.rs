@@ -143,6 +143,7 @@ impl InferenceInner {
         }
         NodeResponse {
             account: Some(account),
+            reply: answer.reply,
             ..NodeResponse::new(answer.response, answer.notes, self.this_node)
         }
     }

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use starling_domain::NodeId;
 use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_proto::peer::RawReply;
 use starling_raft::consensus::Consensus;
 use tokio::sync::Semaphore;
 
@@ -14,6 +15,8 @@ use super::decision_parameters::DecisionParameters;
 use super::error_texts::ErrorTexts;
 use super::prepare::RequestFacts;
 use super::recent_decisions::{DecisionRing, RecentDecisions, RecordLimits};
+use super::record;
+use super::underived::Underived;
 use crate::context::RequestContext;
 use crate::explanations::Explaining;
 use crate::fence::LeaseManager;
@@ -76,6 +79,8 @@ pub struct InferenceConfig {
 pub struct Prediction {
     /// Does not contain the parameters in `decided`.
     pub response: ModelInferResponse,
+    /// The response of a remote service, which takes the place of `response`.
+    pub reply: Option<Box<RawReply>>,
     /// Parameters about the decision; `None` if the request asked for none.
     pub decided: Option<DecisionParameters>,
     /// `None` if the request is not ranked.
@@ -115,6 +120,7 @@ pub(crate) struct InferenceInner {
     pub(crate) recent_decisions: RecentDecisions,
     pub(crate) records: Arc<DecisionRing>,
     pub(crate) served_lists: ServedLists,
+    pub(crate) underived: Arc<Underived>,
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) local: Arc<LocalVersions>,
     pub(crate) board: Arc<ReadinessBoard>,
@@ -165,6 +171,7 @@ impl Inference {
         let facts = RequestFacts { context, routed: &routed, prepared: &prepared, run: &run };
         let mut open = inner.open_record(&request, facts, prepared.lookup_record());
         let answer = inner.run(request, facts, &mut open.count).await;
+        let answer = answer.map_err(|error| record::for_caller(error, context));
         let latency = run.arrived.elapsed();
         let answer = open.record(latency, answer.as_ref()).await.and(answer);
         inner.respond(answer, latency, context, routed, prepared).await

@@ -3,14 +3,16 @@
 
 use serde_json::Value;
 use starling_domain::{KindName, Resource, ResourceKey, State};
+use starling_engine::remote::RAW_BODIES_SINCE;
 
 use super::bindings::{self, BoundLookup, INPUTS_KIND, LOOKUP_KIND};
 use super::ranking::{RANKING_KIND, RankRules};
 
 /// Kind of the document that holds the `passThrough` of the model with the same name.
 pub const PASS_THROUGH_KIND: &str = "PassThrough";
+const REMOTE_KIND: &str = "Remote";
 /// The kinds that [`DeclaredFields::of`] reads.
-const KINDS: &[&str] = &[PASS_THROUGH_KIND, INPUTS_KIND, LOOKUP_KIND, RANKING_KIND];
+const KINDS: &[&str] = &[PASS_THROUGH_KIND, INPUTS_KIND, LOOKUP_KIND, RANKING_KIND, REMOTE_KIND];
 
 /// The source of an input that callers need not send.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub struct DeclaredFields {
     pub lookups: Vec<BoundLookup>,
     /// Its items are among the pass-through fields.
     pub ranking: Option<RankRules>,
+    /// See [`super::RequestSchema::has_service`].
+    pub has_service: bool,
 }
 
 impl DeclaredFields {
@@ -43,7 +47,12 @@ impl DeclaredFields {
         {
             kept.insert(0, items.clone());
         }
-        Self { kept, lookups: bindings::of_model(state, model), ranking }
+        Self {
+            kept,
+            lookups: bindings::of_model(state, model),
+            ranking,
+            has_service: has_service(state, model),
+        }
     }
 
     /// Whether this is the name of a pass-through field or of a lookup key.
@@ -53,6 +62,15 @@ impl DeclaredFields {
     }
 }
 
+fn has_service(state: &State, model: &str) -> bool {
+    let names_model = |document: &str| {
+        document.contains(model)
+            && serde_json::from_str::<Value>(document).is_ok_and(|it| it["spec"]["model"] == model)
+    };
+    let has_document = |kind: KindName| state.resources.of_kind(&kind).any(|it| names_model(&it.document));
+    state.cluster.feature_level >= RAW_BODIES_SINCE && REMOTE_KIND.parse().is_ok_and(has_document)
+}
+
 /// Returns the `spec` of a document.
 pub fn spec(state: &State, kind: &str, name: &str) -> Option<Value> {
     let key = ResourceKey { kind: kind.parse().ok()?, name: name.parse().ok()? };
@@ -60,9 +78,10 @@ pub fn spec(state: &State, kind: &str, name: &str) -> Option<Value> {
     document.get_mut("spec").map(Value::take)
 }
 
-/// Whether a document that declares fields was added, changed or deleted since an older state.
+/// Whether a document that declares fields was added, changed or deleted since an older state, or the feature level.
 pub(crate) fn have_changed(state: &State, older: &State) -> bool {
-    !state.resources.is_same(&older.resources) && !revisions(state).eq(revisions(older))
+    state.cluster.feature_level != older.cluster.feature_level
+        || !state.resources.is_same(&older.resources) && !revisions(state).eq(revisions(older))
 }
 
 fn revisions(state: &State) -> impl Iterator<Item = u64> {

@@ -97,6 +97,8 @@ pub struct RequestSchema {
     pub main: MainInputs,
     /// Only a node's own schema has it.
     pub ranking: Option<RankRules>,
+    /// Whether a `Remote` names the model, so that bodies travel beside their tensors. Only a node's own schema has it.
+    pub has_service: bool,
     by_name: HashMap<String, usize>,
     /// Has an empty name for each field that only idle versions take, so that a push does not change what a name means.
     similar: NameIndex,
@@ -257,7 +259,7 @@ impl RequestSchema {
         if let Some(place) = declared.ranking.as_ref().and_then(|ranking| self.by_name.get(&ranking.items)) {
             self.fields[*place].is_item_id = true;
         }
-        self.ranking = declared.ranking;
+        (self.ranking, self.has_service) = (declared.ranking, declared.has_service);
     }
 
     /// The key of a lookup is needed as much as the inputs that it provides.

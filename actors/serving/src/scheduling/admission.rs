@@ -44,6 +44,11 @@ pub struct ReceivePermit {
 }
 
 impl AdmissionPermit {
+    /// Reserves memory for the body that travels beside the tensors, if there is one.
+    pub(crate) fn add_body(&mut self, facts: &starling_proto::peer::RunFacts) -> Result<(), InferError> {
+        facts.body.as_ref().map_or(Ok(()), |body| self.grow(body.bytes.len() as u64))
+    }
+
     /// Reserves memory for values that are added to the request. If they do not fit beside the other requests, fails
     /// and releases the reservation.
     pub(crate) fn grow(&mut self, bytes: u64) -> Result<(), InferError> {

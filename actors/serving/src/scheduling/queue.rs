@@ -28,7 +28,7 @@ use super::run_cost::TimingScope;
 use super::wait_estimator::{Backlog, Parallelism, WaitEstimator};
 use crate::queue_policy::QueuePolicy;
 use crate::timed_response::TimedResponse;
-use crate::traceparent::Traceparent;
+use crate::versions::for_service::ForService;
 
 /// Every 16th batch begins with the request that has waited longest, whatever its class, so that the least
 /// urgent requests never starve. Copies may starve.
@@ -47,8 +47,7 @@ pub(crate) struct Arrival {
     pub check: Duration,
     pub terms: QueuePolicy,
     pub deadline: Option<Instant>,
-    /// Only for a remote version, which passes it on.
-    pub trace: Option<Box<Traceparent>>,
+    pub for_service: Option<Box<ForService>>,
     pub kind: ArrivalKind,
 }
 
@@ -86,7 +85,7 @@ pub(crate) struct QueuedRequest {
     pub kind: ArrivalKind,
     class: u32,
     pub limits: TimeLimits,
-    pub trace: Option<Box<Traceparent>>,
+    pub for_service: Option<Box<ForService>>,
     /// Number of instances that were lost while they held the request.
     pub lost_instances: u32,
     /// A shared run with this request had to be ended, so it runs alone next time.
@@ -104,7 +103,11 @@ impl Batchable for QueuedRequest {
 
     fn fits_with(&self, other: &Self) -> bool {
         let same_kind = (self.kind == ArrivalKind::Copy) == (other.kind == ArrivalKind::Copy);
-        same_kind && !self.alone && !other.alone && self.request.fits_with(&other.request)
+        same_kind
+            && !self.alone
+            && !other.alone
+            && self.request.fits_with(&other.request)
+            && ForService::are_alike(self.for_service.as_deref(), other.for_service.as_deref())
     }
 }
 
@@ -318,7 +321,7 @@ impl RequestQueue {
             kind: arrival.kind,
             class,
             limits,
-            trace: arrival.trace.clone(),
+            for_service: arrival.for_service.clone(),
             lost_instances: 0,
             alone: false,
         });

@@ -176,6 +176,11 @@ impl Copier {
         };
         match answer {
             Ok(answer) => CopyOutcome::Answered(answer),
+            Err(InferError::InvalidArgument(_))
+                if run.facts.body.as_ref().is_some_and(|it| it.is_partial) =>
+            {
+                CopyOutcome::Dropped(DropReason::InputMissing)
+            }
             Err(error) => match not_its_fault(&error) {
                 Some(reason) => CopyOutcome::Dropped(reason),
                 None => CopyOutcome::Failed(error),

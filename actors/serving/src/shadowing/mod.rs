@@ -164,7 +164,7 @@ impl Shadowing {
             shadows,
             request: request.clone(),
             principal: context.principal.clone(),
-            facts: *facts,
+            facts: facts.clone(),
         }))
     }
 

@@ -14,7 +14,7 @@ use crate::routing::routed_rules::RoutedShadow;
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 use crate::scheduling::admission::content_bytes;
 use crate::traffic::CellKey;
-use crate::traffic::shadow_cells::ShadowRecorder;
+use crate::traffic::shadow_cells::{DropReason, ShadowRecorder};
 
 /// A request with its answer.
 pub(super) struct ShadowedRequest {
@@ -63,6 +63,14 @@ pub(crate) struct PendingCopies {
 }
 
 impl PendingCopies {
+    /// Counts the copies of a request whose answer lacks outputs to compare.
+    pub(crate) fn drop_as_incomparable(&self, decision: &Decision) {
+        for shadow in &self.shadows {
+            let key = CellKey { version: shadow.version.id, epoch: decision.epoch.get() };
+            self.sink.recorder.refuse(key, DropReason::InputMissing);
+        }
+    }
+
     /// Records the answer that `version` gave after `latency`. If that version is also a shadow, it gets no
     /// copy.
     pub(crate) fn answered(
@@ -75,8 +83,9 @@ impl PendingCopies {
         let Self { sink, mut shadows, request, principal, facts } = *self;
         shadows.retain(|shadow| shadow.version.id != version.id);
         let answer_bytes: usize = answer.raw_output_contents.iter().map(bytes::Bytes::len).sum();
+        let body_bytes = facts.body.as_ref().map_or(0, |body| body.bytes.len());
         let original = Arc::new(ShadowedRequest {
-            bytes: content_bytes(&request) + answer_bytes as u64 + ENVELOPE_BYTES,
+            bytes: content_bytes(&request) + (answer_bytes + body_bytes) as u64 + ENVELOPE_BYTES,
             request,
             // The tensor bytes are shared, not copied.
             answer: answer.clone(),

@@ -52,7 +52,9 @@ impl FailureCounters {
         match error {
             InferError::Overloaded { .. } | InferError::DeadlineExceeded(_) => &self.rejected,
             InferError::Cancelled => &self.cancelled,
-            InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => &self.backend,
+            InferError::Internal(_)
+            | InferError::Quoted(RunFault::Failed | RunFault::Outage, _)
+            | InferError::Relayed(RunFault::Failed, ..) => &self.backend,
             _ => &self.other,
         }
     }

@@ -244,7 +244,9 @@ impl LoadedVersion {
         self.version.liveness.probe(&self.version.queue).await?;
         // A service gets no made-up rows. Its client checks its health.
         let Some((link, _)) = &self.version.plan.remote else { return Ok(()) };
-        link.service()?.problem().map_or(Ok(()), Err)
+        link.service()?
+            .problem()
+            .map_or(Ok(()), |problem| Err(format!("its service '{}' fails: {problem}", link.name)))
     }
 
     /// Whether another service answers it.

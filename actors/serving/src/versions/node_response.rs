@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use starling_domain::NodeId;
 use starling_proto::inference::ModelInferResponse;
-use starling_proto::peer::RunNotes;
+use starling_proto::peer::{RawReply, RunNotes};
 
 use super::request_timer::RequestTimer;
 use crate::request_schema::ranking::ServedList;
@@ -13,6 +13,7 @@ use crate::routing::routing_table::RoutedVersion;
 pub(crate) struct NodeResponse {
     pub(crate) response: ModelInferResponse,
     pub(crate) notes: Option<Arc<RunNotes>>,
+    pub(crate) reply: Option<Box<RawReply>>,
     /// `None` if the request is not ranked.
     pub(crate) list: Option<Arc<ServedList>>,
     pub(crate) by: NodeId,
@@ -24,6 +25,6 @@ pub(crate) struct NodeResponse {
 
 impl NodeResponse {
     pub(crate) fn new(response: ModelInferResponse, notes: Option<Arc<RunNotes>>, by: NodeId) -> Self {
-        Self { response, notes, list: None, by, account: None, retried_on: None }
+        Self { response, notes, reply: None, list: None, by, account: None, retried_on: None }
     }
 }

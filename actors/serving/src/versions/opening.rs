@@ -88,6 +88,11 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let concurrency =
         |link: &RemoteLink| link.service().map_or(INSTANCES_MAX as usize, |it| it.concurrency());
     plan.remote = session.remote().map(|link| (link.clone(), concurrency(link)));
+    let timeout = session.remote().and_then(|link| link.service().ok()?.timeout());
+    if timeout.is_some_and(|timeout| plan.settings.max_run_time_millis > 0 && plan.max_run_time() < timeout) {
+        plan.warnings
+            .push("maxRunTime is shorter than the service's timeout, and ends its calls first".to_owned());
+    }
     let on_a_core = local_session(&plan, &session, device);
     let (best, short) = (times.best(), times.best_short());
     let notice =

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use starling_domain::Signature;
 use starling_domain::models::DataType;
+use starling_engine::remote::CallerParts;
 use starling_engine::tensor::check::{CheckedRequest, InputData};
 use starling_engine::tensor::input_rules::model_parameters;
 use starling_engine::tensor::scores::output_name;
@@ -23,6 +24,8 @@ pub(crate) struct OverflowRequest {
     pub terms: QueuePolicy,
     /// Names of the parameters that the model declares.
     pub of_model: Vec<String>,
+    /// Only for a remote version.
+    pub parts: Option<Arc<CallerParts>>,
 }
 
 impl OverflowRequest {
@@ -67,6 +70,7 @@ impl OverflowRequest {
         restored.outputs = wanted
             .map(|name| InferRequestedOutputTensor { name: name.to_owned(), ..Default::default() })
             .collect();
+        self.parts.iter().for_each(|parts| parts.restore(&mut restored));
         restored
     }
 
@@ -125,7 +129,8 @@ mod tests {
         let settings = VersionSettings { priority_levels: 3, ..VersionSettings::default() };
         let terms = QueuePolicy::read("m", &settings, &request.parameters, &[]).unwrap();
         let checked = Arc::new(check("m", &signature(), request.clone()).unwrap());
-        OverflowRequest { of_model: Vec::new(), request: checked, terms }.restore("m", &signature())
+        OverflowRequest { parts: None, of_model: Vec::new(), request: checked, terms }
+            .restore("m", &signature())
     }
 
     #[test]
@@ -164,8 +169,8 @@ mod tests {
             ..ModelInferRequest::default()
         };
         let checked = Arc::new(check("m", &signature(), request).unwrap());
-        let restored =
-            OverflowRequest { of_model: Vec::new(), request: checked, terms }.restore("m", &signature());
+        let restored = OverflowRequest { parts: None, of_model: Vec::new(), request: checked, terms }
+            .restore("m", &signature());
         assert_eq!(QueuePolicy::read("m", &settings, &restored.parameters, &[]).unwrap(), terms);
     }
 
@@ -185,8 +190,9 @@ mod tests {
         request.parameters.insert("threshold".to_owned(), threshold.clone());
         let checked = table.check("m", &integers, request).unwrap();
         let terms = QueuePolicy { class: 1, timeout: None };
-        let restored = OverflowRequest { of_model: Vec::new(), request: Arc::new(checked), terms }
-            .restore("m", &integers);
+        let restored =
+            OverflowRequest { parts: None, of_model: Vec::new(), request: Arc::new(checked), terms }
+                .restore("m", &integers);
         assert_eq!(restored.parameters["threshold"], threshold);
         assert!(table.check("m", &integers, restored).unwrap().inputs[0].has_floats());
     }

@@ -33,6 +33,7 @@ use starling_proto::peer::RunNotes;
 use super::crashes::CrashSuspect;
 use super::example_input::ExampleInput;
 use super::extra_instances::ExtraInstances;
+use super::for_service::ForService;
 use super::in_flight_ages::AgeBucket;
 use super::instance_thread::ThreadStarter;
 use super::restore::OverflowRequest;
@@ -409,15 +410,27 @@ impl ServedVersion {
     fn check(&self, request: ModelInferRequest, run: &RunContext<'_>) -> Result<Arrival, InferError> {
         let of_model = &self.plan.input_rules.parameters;
         let terms = QueuePolicy::read(self.model(), &self.plan.settings, &request.parameters, of_model)?;
-        let request = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
-        Ok(Arrival {
-            request,
-            check: run.arrived.elapsed(),
-            terms,
-            deadline: run.deadline,
-            trace: self.plan.remote.as_ref().and_then(|_| run.traceparent()).map(Box::new),
-            kind: ArrivalKind::Asked,
-        })
+        self.arrival(request, run, terms, ArrivalKind::Asked)
+    }
+
+    /// A body that is passed on need not fit the signature. A copy needs only the version's own inputs.
+    fn arrival(
+        &self,
+        mut request: ModelInferRequest,
+        run: &RunContext<'_>,
+        terms: QueuePolicy,
+        kind: ArrivalKind,
+    ) -> Result<Arrival, InferError> {
+        let for_service = ForService::of(self, &mut request, run);
+        let unread =
+            run.facts.body.as_ref().filter(|body| !body.unread.is_empty() && kind != ArrivalKind::Copy);
+        let checked = match (for_service.as_ref().and_then(|it| it.parts.stand_in(&request.id)), unread) {
+            (Some(stand_in), _) => stand_in,
+            (None, Some(body)) => return Err(InferError::InvalidArgument(body.unread.clone())),
+            (None, None) => self.plan.input_rules.check(self.model(), &self.effective, request)?,
+        };
+        let (request, check) = (Arc::new(checked), run.arrived.elapsed());
+        Ok(Arrival { request, check, terms, deadline: run.deadline, for_service, kind })
     }
 
     fn count_unknown_categories(&self, request: &CheckedRequest) {
@@ -435,6 +448,7 @@ impl ServedVersion {
                 request: Arc::clone(&arrival.request),
                 terms: arrival.terms,
                 of_model: self.plan.input_rules.parameters.clone(),
+                parts: arrival.for_service.as_ref().map(|it| Arc::clone(&it.parts)),
             };
             ServeError { error, overflow: may_run_elsewhere.then(overflow) }
         })
@@ -448,9 +462,7 @@ impl ServedVersion {
         run: &RunContext<'_>,
     ) -> Result<TimedResponse, InferError> {
         let terms = QueuePolicy { class: COPY_CLASS, timeout: None };
-        let checked = Arc::new(self.plan.input_rules.check(self.model(), &self.effective, request)?);
-        let (check, kind) = (run.arrived.elapsed(), ArrivalKind::Copy);
-        let arrival = Arrival { request: checked, check, terms, deadline: run.deadline, trace: None, kind };
+        let arrival = self.arrival(request, run, terms, ArrivalKind::Copy)?;
         self.run(&arrival).await.inspect_err(|error| self.log_exception(error, &arrival.request, ""))
     }
 

@@ -65,7 +65,8 @@ impl ServedVersion {
                 ArrivalKind::Copy => (Duration::ZERO, kind),
                 _ => (Duration::ZERO, ArrivalKind::Part),
             };
-            let arrival = Arrival { request: Arc::new(part), check, terms, deadline, trace: None, kind };
+            let for_service = arrival.for_service.clone();
+            let arrival = Arrival { request: Arc::new(part), check, terms, deadline, for_service, kind };
             async move { self.answer_whole(&arrival).await }
         };
         let answers: Vec<TimedResponse> = stream::iter(oversize.parts(max_rows).enumerate())

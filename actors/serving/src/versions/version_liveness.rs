@@ -129,7 +129,7 @@ impl VersionLiveness {
             check: Duration::ZERO,
             terms: PROBE_TERMS,
             deadline: None,
-            trace: None,
+            for_service: None,
             kind: ArrivalKind::Probe,
         };
         let limit = self.max_in_flight(queue);

@@ -128,8 +128,11 @@ impl BatchWorker<'_> {
             _ => self.run_together(requests),
         };
         let succeeded = outcome.is_ok();
-        // An overloaded service must not get more calls.
-        let is_final = matches!(outcome, Err(RunError::Overloaded(_) | RunError::DeadlineExceeded));
+        // A service that is overloaded or down must not get more calls.
+        let is_final = matches!(
+            outcome,
+            Err(RunError::Overloaded(_) | RunError::Outage(_) | RunError::DeadlineExceeded)
+        );
         let is_over = requests.len() == 1 || is_final || self.session.loss().is_some();
         if is_over || (succeeded && self.outputs_have_all_rows(requests, &outcome)) {
             return vec![Group { jobs: 0..requests.len(), began_input: taken, outcome }];
@@ -174,6 +177,7 @@ impl BatchWorker<'_> {
             _ if self.session.remote().is_some() => return None,
             RunError::WrongInput(_) | RunError::Declined(..) => return None,
             RunError::Overloaded(_) | RunError::DeadlineExceeded => return None,
+            RunError::Outage(_) | RunError::Relayed(..) => return None,
             RunError::Invalid(_) => {
                 self.session.disagreement(request).or_else(|| input_lengths::empty_input(specs, request))
             }
@@ -246,6 +250,7 @@ impl BatchWorker<'_> {
             }
             let answer = TimedResponse {
                 notes: None,
+                reply: ran.relayed.as_ref().and_then(|answer| answer.reply.clone()),
                 response,
                 queue: phases.queue,
                 compute_input: phases.compute_input,
@@ -275,13 +280,17 @@ impl BatchWorker<'_> {
     }
 
     fn refuse_group(&self, jobs: Vec<QueuedRequest>, error: &RunError) {
+        let (error, reply) =
+            if let RunError::Relayed(error, reply) = error { (&**error, Some(reply)) } else { (error, None) };
         let mut reason = error.clone().into_reason();
         // The message of a shared run may quote any of its requests.
         if jobs.len() > 1 {
             reason = reason.to_string().into();
         }
         let model = self.version.model();
-        if self.session.remote().is_some() && matches!(error, RunError::Failed(_) | RunError::Overloaded(_)) {
+        if self.session.remote().is_some()
+            && matches!(error, RunError::Failed(_) | RunError::Outage(_) | RunError::Overloaded(_))
+        {
             reason = reason.map(|text| format!("model '{model}': {text}"));
         } else if !matches!(error, RunError::Declined(..)) {
             reason = reason.map(|text| format!("model '{model}' cannot be run with this request: {text}"));
@@ -294,7 +303,8 @@ impl BatchWorker<'_> {
                 RunError::Declined(status, _) => because(RunFault::Declined(*status)),
                 // The generated input may be invalid in any way. The instance itself works.
                 RunError::Failed(_) if job.kind == ArrivalKind::Probe => because(RunFault::Refused),
-                RunError::Failed(_) => because(RunFault::Failed),
+                RunError::Failed(_) | RunError::Relayed(..) => because(RunFault::Failed),
+                RunError::Outage(_) => because(RunFault::Outage),
                 RunError::Overloaded(retry_after) => InferError::Overloaded {
                     reason: Overload::QueueFull,
                     text: reason.to_string(),
@@ -302,7 +312,7 @@ impl BatchWorker<'_> {
                 },
                 RunError::DeadlineExceeded => InferError::DeadlineExceeded(reason.to_string()),
             };
-            let _ = job.reply.send(Err(refusal));
+            let _ = job.reply.send(Err(reply.cloned().into_iter().fold(refusal, InferError::with_reply)));
         }
     }
 }
@@ -310,10 +320,12 @@ impl BatchWorker<'_> {
 /// A shared call lasts as long as one of its callers waits, and belongs to no trace.
 fn terms_of(jobs: &[QueuedRequest], taken: Instant, max_run_time: Duration) -> CallTerms {
     let deadlines: Option<Vec<Instant>> = jobs.iter().map(|job| job.limits.deadline).collect();
-    let trace = if let [only] = jobs { only.trace.as_ref() } else { None };
+    let for_service = jobs.first().and_then(|job| job.for_service.as_deref());
+    let trace = for_service.filter(|_| jobs.len() == 1).and_then(|it| it.trace.as_ref());
     CallTerms {
         deadline: deadlines.and_then(|all| all.into_iter().max()),
         run_ends: Some(taken + max_run_time.mul_f64(0.9)),
         traceparent: trace.map(ToString::to_string),
+        parts: for_service.map(|it| Arc::clone(&it.parts)).unwrap_or_default(),
     }
 }

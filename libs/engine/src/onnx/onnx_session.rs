@@ -207,7 +207,7 @@ impl OnnxSession {
         for (index, kind) in self.outputs.iter().enumerate() {
             columns.push(kind.column(&outputs[index])?);
         }
-        Ok(RunOutput { columns, extras: Vec::new(), began, ended })
+        Ok(RunOutput { columns, extras: Vec::new(), relayed: None, began, ended })
     }
 }
 

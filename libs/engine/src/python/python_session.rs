@@ -252,7 +252,7 @@ impl PythonSession {
             column.classes.clone_from(classes);
         }
         self.memory.shrink(&requests, &answers).map_err(failed)?;
-        Ok(RunOutput { columns, extras, began, ended })
+        Ok(RunOutput { columns, extras, relayed: None, began, ended })
     }
 
     /// Logs a traceback, or adds it to the error for the node. That of a shared run is dropped, because its requests

@@ -3,6 +3,7 @@
 use serde_json::Value;
 use starling_domain::models::DataType;
 use starling_tensors::Scalar;
+use starling_tensors::python_json::marked_value;
 
 use crate::output_map::column_of;
 use crate::tensor::columns_out::OutputColumn;
@@ -22,7 +23,7 @@ pub fn column_of_json(rows: &[&Value], is_text: bool) -> Option<OutputColumn> {
         _ if is_text => &[],
         Some(_) if given().all(|value| value.is_boolean()) => &[DataType::Bool, DataType::Fp64],
         Some(_) if given().all(|value| value.is_i64()) => &[DataType::Int64, DataType::Fp64],
-        _ if given().all(|value| value.is_number()) => &[DataType::Fp64],
+        _ if given().all(|value| value.is_number() || marked_value(value).is_some()) => &[DataType::Fp64],
         _ => &[],
     };
     let scalars = || values.iter().filter_map(|value| Scalar::from_json(value));
@@ -31,6 +32,37 @@ pub fn column_of_json(rows: &[&Value], is_text: bool) -> Option<OutputColumn> {
         let texts = texts.iter().map(|text| text.as_deref().map_or(Scalar::Null, Scalar::Text));
         column_of(DataType::Bytes, vec![rows.len() as i64], texts)
     })
+}
+
+/// Takes one value for each row, whatever the others are: a string as it is, and any other value as its JSON text.
+pub fn texts_of_json(rows: &[&Value]) -> Option<OutputColumn> {
+    let text =
+        |row: &&Value| (!row.is_null()).then(|| row.as_str().map_or_else(|| row.to_string(), str::to_owned));
+    let texts = Vec::from_iter(rows.iter().map(text));
+    let texts = texts.iter().map(|text| text.as_deref().map_or(Scalar::Null, Scalar::Text));
+    column_of(DataType::Bytes, vec![rows.len() as i64], texts)
+}
+
+/// Whether the value is an object, and not the mark for one of Python's special numbers.
+pub fn is_record(value: &Value) -> bool {
+    value.is_object() && marked_value(value).is_none()
+}
+
+/// The fields of an object. With `descends`, those of nested objects take their place, under dotted names.
+pub fn fields_of(record: &Value, descends: bool) -> Vec<(String, &Value)> {
+    let mut fields = Vec::new();
+    for (name, value) in record.as_object().into_iter().flatten() {
+        let inner = if descends && is_record(value) { fields_of(value, true) } else { Vec::new() };
+        fields.extend(inner.is_empty().then(|| (name.clone(), value)));
+        fields.extend(inner.into_iter().map(|(path, value)| (format!("{name}.{path}"), value)));
+    }
+    fields
+}
+
+/// Finds a field by its name, or else by its dotted path.
+pub fn value_at<'a>(record: &'a Value, path: &str) -> Option<&'a Value> {
+    let below = |(at, _)| value_at(record.get(&path[..at])?, &path[at + 1..]);
+    record.get(path).or_else(|| path.match_indices('.').find_map(below))
 }
 
 /// `None` unless all values are lists of one length, which is not 0.
@@ -45,6 +77,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn an_exact_name_wins_over_a_path() {
+        let record = json!({ "a.b": 1, "a": { "b": 2, "c.d": { "e": 3 } } });
+        let found = ["a.b", "a.c.d.e", "a.c"].map(|path| value_at(&record, path).and_then(Value::as_i64));
+        assert_eq!(found, [Some(1), Some(3), None]);
+    }
 
     #[test]
     fn values_get_the_narrowest_type_that_holds_them_all() {

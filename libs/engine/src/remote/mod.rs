@@ -1,21 +1,27 @@
 //! A version that another service answers. Its files have only the name of the service's document and a sample. The
 //! node supplies the clients, so this crate makes no call itself.
 
+mod caller_parts;
 mod json_values;
+mod push;
 mod sample;
 mod session;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_domain::FeatureLevel;
 use starling_domain::models::{DataType, TensorSpec};
+use starling_proto::inference::ModelInferRequest;
 
-pub use json_values::column_of_json;
+pub use caller_parts::{CallerParts, requested};
+pub use json_values::{column_of_json, fields_of, is_record, texts_of_json, value_at};
 pub(crate) use session::RemoteSession;
+pub use starling_proto::peer::raw_body::Form as BodyForm;
+pub use starling_proto::peer::{RawBody, RawReply};
 
 use crate::EngineContext;
 use crate::run_error::RunError;
@@ -25,6 +31,14 @@ use crate::tensor::columns_out::OutputColumn;
 pub const REMOTE_FILE: &str = "starling-remote.json";
 /// Feature level from which every node serves remote versions.
 pub const REMOTES_SINCE: FeatureLevel = FeatureLevel::new(17);
+/// Feature level from which every node passes bodies on, and leaves optional inputs out.
+pub const RAW_BODIES_SINCE: FeatureLevel = FeatureLevel::new(18);
+/// Takes the place of the node's `max_run_time`, because the service's `timeout` limits each call.
+pub const REMOTE_RUN_TIME_MAX: Duration = Duration::from_hours(24);
+/// The keys under which a body may have a list of rows.
+pub const ROW_KEYS: [&str; 2] = ["instances", "dataframe_records"];
+/// The input of a service whose rows are values without a name.
+pub const ONLY_INPUT: &str = "input";
 /// The rows of a table or an explanation in one call, unless the user sets another number.
 pub const REMOTE_ROWS: u32 = 64;
 const NOT_DEPLOYED: &str =
@@ -45,8 +59,18 @@ pub trait RemoteServices: Send + Sync {
 }
 
 pub trait RemoteService: Send + Sync {
-    /// Returns the outputs by their names. A call is never repeated. Blocking.
-    fn infer(&self, call: &RemoteCall<'_>) -> Result<Vec<(String, OutputColumn)>, RunError>;
+    /// A call is never repeated. Blocking.
+    fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError>;
+
+    /// The parts of a request for which the service's format has a place.
+    fn parts_of(&self, _request: &ModelInferRequest, _body: Option<&RawBody>) -> CallerParts {
+        CallerParts::default()
+    }
+
+    /// The longest time for one call; `None` if another process limits it.
+    fn timeout(&self) -> Option<Duration> {
+        None
+    }
 
     /// The inputs and outputs that the server declares. It may declare none. Blocking.
     fn metadata(&self) -> Result<RemoteMetadata, String> {
@@ -69,12 +93,36 @@ pub struct RemoteMetadata {
     pub outputs: Vec<TensorSpec>,
     /// A warning for the one who pushes.
     pub notice: Option<String>,
+    /// Whether the server's configuration says that the first axis is no batch.
+    pub lacks_batches: bool,
+    /// Whether the service takes nothing but its callers' bodies.
+    pub takes_only_bodies: bool,
+}
+
+#[derive(Debug, Default)]
+pub struct RemoteAnswer {
+    /// By their names. With a reply, those that could not be derived are left out.
+    pub outputs: Vec<(String, OutputColumn)>,
+    /// Set if a body was passed on.
+    pub reply: Option<Box<RawReply>>,
+    /// Whether the format promises its callers another form than the reply has.
+    pub is_rewritten: bool,
+    /// Warnings for the one who pushes.
+    pub notices: Vec<String>,
+}
+
+impl From<Vec<(String, OutputColumn)>> for RemoteAnswer {
+    fn from(outputs: Vec<(String, OutputColumn)>) -> Self {
+        Self { outputs, ..Self::default() }
+    }
 }
 
 pub struct RemoteCall<'a> {
     pub inputs: &'a [RemoteInput],
     /// The outputs that are expected, under the service's names. Empty at the push.
     pub expected: &'a [TensorSpec],
+    /// The outputs or paths that are asked for; empty for those that the service gives by default.
+    pub outputs: &'a [String],
     pub terms: &'a CallTerms,
     pub stop: &'a RunStop,
 }
@@ -103,6 +151,7 @@ pub struct CallTerms {
     /// The call must end by then, or the node takes its instance for stuck.
     pub run_ends: Option<Instant>,
     pub traceparent: Option<String>,
+    pub parts: Arc<CallerParts>,
 }
 
 /// Finds the service of one version anew for each use, so that deleting its document ends all calls.

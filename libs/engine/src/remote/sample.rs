@@ -1,45 +1,106 @@
 //! Reads the sample of a remote version, whose columns are its inputs.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde_json::{Map, Value};
 use starling_domain::models::{DataType, TensorSpec};
-use starling_tensors::json_text::Json;
+use starling_tensors::json_text::{Json, JsonKind};
+use starling_tensors::python_json;
 
-use super::column_of_json;
+use super::{ONLY_INPUT, ROW_KEYS, RawBody, column_of_json, fields_of, is_record};
 use crate::output_map::MappedOutput;
 use crate::python::sample_file;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 
 /// The service gets at most so many rows of the sample, once, at the push.
 const SENT_ROWS_MAX: usize = 8;
+const JSON_SAMPLE: &str = "sample.json";
 
 pub(super) struct Sample {
     pub inputs: Vec<TensorSpec>,
     columns: Vec<Vec<Value>>,
+    /// The first rows of a JSON file, as they are written.
+    pub written_rows: Vec<String>,
+}
+
+/// The sample of a service that takes only bodies.
+pub(super) struct SampleBody {
+    pub body: RawBody,
+    pub inputs: Vec<TensorSpec>,
+    /// The fields that fit no tensor.
+    pub left_out: Vec<String>,
+}
+
+impl SampleBody {
+    /// `None` unless the folder has a JSON file as its sample. Blocking.
+    pub(super) fn read(folder: &Path) -> Option<Self> {
+        let file = std::fs::read(folder.join(JSON_SAMPLE)).ok()?;
+        let whole: Value = python_json::from_slice(&file).ok()?;
+        let listed = whole.as_array().or_else(|| ROW_KEYS.iter().find_map(|key| whole[*key].as_array()));
+        let rows = listed.map_or_else(|| std::slice::from_ref(&whole), Vec::as_slice);
+        let mut fields = BTreeMap::<String, Vec<Value>>::new();
+        for row in rows {
+            let named =
+                if is_record(row) { fields_of(row, true) } else { vec![(ONLY_INPUT.to_owned(), row)] };
+            named.into_iter().for_each(|(name, value)| fields.entry(name).or_default().push(value.clone()));
+        }
+        let (mut inputs, mut left_out) = (Vec::new(), Vec::new());
+        for (name, values) in fields {
+            match input_of(&name, &values) {
+                Ok(input) => inputs.push(TensorSpec { optional: values.len() < rows.len(), ..input }),
+                Err(_) => left_out.push(name),
+            }
+        }
+        if inputs.is_empty() {
+            // A signature needs an input.
+            let (name, data_type) = (ONLY_INPUT.to_owned(), DataType::Bytes);
+            inputs.push(TensorSpec { name, data_type, shape: vec![-1], optional: true });
+        }
+        let (rows, content_type) = (listed.map(|all| all.len() as u64), "application/json".to_owned());
+        let body = RawBody { bytes: file.into(), content_type, rows, ..RawBody::default() };
+        Some(Self { body, inputs, left_out })
+    }
 }
 
 impl Sample {
     /// `None` if the folder has none. Blocking.
     pub(super) fn read(folder: &Path) -> Result<Option<Self>, String> {
-        let named = match (sample_file::read_table(folder), std::fs::read(folder.join("sample.json"))) {
+        let (mut optional, mut written_rows) = (Vec::new(), Vec::new());
+        let named = match (sample_file::read_table(folder), std::fs::read(folder.join(JSON_SAMPLE))) {
             (Some((file, read)), _) => {
                 of_table(&read.map_err(|reason| format!("{file} cannot be read: {reason}"))?)
             }
-            (None, Ok(file)) => of_json(&file)?,
+            (None, Ok(file)) => {
+                let json = JsonSample::of(&file).ok_or(
+                    "sample.json must be an object for one row, or a list of them; `format: json` takes any other body",
+                )?;
+                (optional, written_rows) = (json.optional, json.written_rows);
+                json.columns
+            }
             (None, Err(_)) => return Ok(None),
         };
         if named.iter().all(|(_, values)| values.is_empty()) {
             return Err("the sample has no rows".to_owned());
         }
-        let inputs = named.iter().map(|(name, values)| input_of(name, values)).collect::<Result<_, _>>()?;
-        Ok(Some(Self { inputs, columns: named.into_iter().map(|(_, values)| values).collect() }))
+        let input = |(name, values): &(String, Vec<Value>)| {
+            input_of(name, values).map(|input| TensorSpec { optional: optional.contains(name), ..input })
+        };
+        let inputs = named.iter().map(input).collect::<Result<_, _>>()?;
+        Ok(Some(Self {
+            inputs,
+            columns: named.into_iter().map(|(_, values)| values).collect(),
+            written_rows,
+        }))
     }
 
     /// Keeps the columns for these inputs, with their types. The sample only decides whether a single value is in a list.
     pub(super) fn for_inputs(mut self, wanted: &[TensorSpec]) -> Result<Self, String> {
         let column = |spec: &TensorSpec| {
             let place = self.inputs.iter().position(|own| own.name == spec.name);
+            if place.is_none() && spec.optional {
+                return Ok((spec.clone(), Vec::new()));
+            }
             let place =
                 place.ok_or_else(|| format!("the sample lacks the service's input '{}'", spec.name))?;
             let (own, fits) =
@@ -59,7 +120,7 @@ impl Sample {
             Ok((TensorSpec { shape, ..spec.clone() }, std::mem::take(&mut self.columns[place])))
         };
         let (inputs, columns) = wanted.iter().map(column).collect::<Result<_, String>>()?;
-        Ok(Self { inputs, columns })
+        Ok(Self { inputs, columns, written_rows: self.written_rows })
     }
 
     /// The rows that the service gets at the push.
@@ -69,8 +130,13 @@ impl Sample {
 
     /// `None` if the rows have no common form.
     pub(super) fn first_rows(&self, rows: usize) -> Option<CheckedRequest> {
-        let rows = rows.min(self.columns.first()?.len());
+        let rows = rows.min(self.columns.iter().map(Vec::len).max()?);
         let input = |(spec, values): (&TensorSpec, &Vec<Value>)| {
+            let gaps = values.iter().take(rows).filter(|value| value.is_null()).count();
+            // Only a single value can be null in a tensor.
+            if spec.optional && (gaps == values.len().min(rows) || gaps > 0 && spec.shape.len() > 1) {
+                return Some(CheckedInput::absent());
+            }
             let column =
                 column_of_json(&Vec::from_iter(values.get(..rows)?), spec.data_type == DataType::Bytes)?;
             let (shape, elements) = (column.shape.clone(), column.shape.iter().product::<i64>() as usize);
@@ -94,17 +160,33 @@ fn of_table(columns: &Value) -> Vec<(String, Vec<Value>)> {
     columns.as_array().into_iter().flatten().filter_map(column).collect()
 }
 
-fn of_json(file: &[u8]) -> Result<Vec<(String, Vec<Value>)>, String> {
-    let rows: Vec<Map<String, Value>> = serde_json::from_slice(file)
-        .or_else(|_| serde_json::from_slice(file).map(|row| vec![row]))
-        .map_err(|_| "sample.json must be an object for one row, or a list of them")?;
-    let column = |name: &String| {
-        (name.clone(), rows.iter().map(|row| row.get(name).cloned().unwrap_or_default()).collect())
-    };
-    // A service may take its columns by their position, and a `Map` sorts them.
-    let written = Json::parse(file).map_err(|error| error.to_string())?;
-    let names = written.elements().next().unwrap_or(written).entries().map(|(name, _)| name.into_owned());
-    Ok(names.map(|name| column(&name)).collect())
+struct JsonSample {
+    columns: Vec<(String, Vec<Value>)>,
+    /// The fields that some rows lack.
+    optional: Vec<String>,
+    written_rows: Vec<String>,
+}
+
+impl JsonSample {
+    fn of(file: &[u8]) -> Option<Self> {
+        let whole = Json::parse(file).ok()?;
+        let written = if whole.kind() == JsonKind::List { whole.elements().collect() } else { vec![whole] };
+        let read = |row: &Json<'_>| python_json::from_slice::<Map<String, Value>>(row.text().as_bytes()).ok();
+        let rows = written.iter().map(read).collect::<Option<Vec<_>>>()?;
+        // A service may take its columns by their position, and a `Map` sorts them.
+        let mut seen = BTreeSet::new();
+        let names = written.iter().flat_map(|row| row.entries()).map(|(name, _)| name.into_owned());
+        let names = Vec::from_iter(names.filter(|name| seen.insert(name.clone())));
+        let column = |name: &String| {
+            (name.clone(), rows.iter().map(|row| row.get(name).cloned().unwrap_or_default()).collect())
+        };
+        let is_optional = |name: &&String| !rows.iter().all(|row| row.contains_key(*name));
+        Some(Self {
+            columns: names.iter().map(column).collect(),
+            optional: names.iter().filter(is_optional).cloned().collect(),
+            written_rows: written.iter().take(SENT_ROWS_MAX).map(|row| row.text().to_owned()).collect(),
+        })
+    }
 }
 
 /// Gaps do not change the type of an input, because every input may have them.
@@ -118,7 +200,7 @@ fn input_of(name: &str, values: &[Value]) -> Result<TensorSpec, String> {
         || !leaf.is_some_and(Value::is_string);
     if column.data_type == DataType::Bytes && is_json {
         return Err(format!(
-            "'{name}' in the sample has objects, mixed types or lists of different lengths, which a remote version cannot pass on"
+            "'{name}' in the sample has objects, mixed types or lists of different lengths, which only `format: json` can pass on"
         ));
     }
     let shape = [-1].into_iter().chain(column.shape[1..].iter().copied()).collect();

@@ -8,9 +8,11 @@ use bytes::Bytes;
 use starling_domain::Signature;
 use starling_domain::models::OutputClasses;
 use starling_domain::models::{DataType, TensorSpec};
+use starling_reason::Reason;
 
+use super::push::{Described, described, distinct};
 use super::sample::Sample;
-use super::{CallTerms, REMOTES_SINCE, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata};
+use super::{CallTerms, REMOTES_SINCE, RemoteAnswer, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata};
 use crate::input_lengths::uneven_columns;
 use crate::onnx::output_kind::OutputKind;
 use crate::output_classes::{self, OwnOutput};
@@ -41,6 +43,8 @@ struct RemoteVersion {
     has_map: bool,
     /// The service's own outputs, as far as the declared ones show them.
     expected: Vec<TensorSpec>,
+    /// The outputs that the option names, and that every call asks for.
+    sources: Vec<String>,
     kinds: Vec<OutputKind>,
     classes: Vec<OutputClasses>,
     /// It is only an example once the version is registered.
@@ -61,7 +65,7 @@ impl RemoteSession {
                 .to_owned()
                 .into());
         }
-        let (declared, sample, notice, map, own) = match runtime.registered() {
+        let (declared, sample, warnings, map, own) = match runtime.registered() {
             Some(registered) => {
                 let sample =
                     Sample::read(path).ok().flatten().and_then(|it| it.for_inputs(&registered.inputs).ok());
@@ -76,17 +80,19 @@ impl RemoteSession {
                     output_classes::declared(path).unwrap_or_default().into_keys().map(matrix),
                 );
                 let (map, own) = resolved(map, &named, path)?;
-                (registered.clone(), sample, None, map, own)
+                (registered.clone(), sample, Vec::new(), map, own)
             }
             None => {
-                let (own, sample) = described(&link, Sample::read(path)?)?;
-                let RemoteMetadata { inputs, mut outputs, notice } = own;
+                let Described { own, sample, warnings } =
+                    described(&link, path, map.as_ref(), runtime.lowest_level)?;
+                let RemoteMetadata { inputs, mut outputs, lacks_batches, .. } = own;
                 let (map, own) = resolved(map, &outputs, path)?;
                 if let Some(map) = &map {
                     outputs = map.specs(&outputs)?.1;
                 }
-                let batchable = inputs.iter().chain(&outputs).all(|spec| spec.shape.first() == Some(&-1));
-                (Signature { inputs, outputs, batchable, matrix: None }, sample, notice, map, own)
+                let batchable = !lacks_batches
+                    && inputs.iter().chain(&outputs).all(|spec| spec.shape.first() == Some(&-1));
+                (Signature { inputs, outputs, batchable, matrix: None }, sample, warnings, map, own)
             }
         };
         let has_map = map.is_some();
@@ -98,16 +104,18 @@ impl RemoteSession {
             // A conversion to texts does not show whether the service has texts.
             let is_converted = mapped.data_type.replace(spec.data_type).is_some();
             let data_type = if is_converted { DataType::Fp64 } else { spec.data_type };
-            expected.push(TensorSpec { name: mapped.from.clone(), data_type, ..spec.clone() });
+            let shape = if mapped.element.is_some() { vec![-1, -1] } else { spec.shape.clone() };
+            expected.push(TensorSpec { name: mapped.from.clone(), data_type, shape, optional: false });
         }
         let kinds = vec![OutputKind::Tensor; map.len()];
-        let warnings = Vec::from_iter(notice);
+        let sources = distinct(map.iter().filter(|_| has_map).map(|mapped| mapped.from.as_str()));
         let version = Arc::new(RemoteVersion {
             link,
             declared,
             map,
             has_map,
             expected,
+            sources,
             kinds,
             classes,
             sample,
@@ -141,7 +149,8 @@ impl RemoteSession {
     }
 
     pub(crate) fn input_rules(&self) -> InputRules {
-        InputRules { accepts_null: true, is_table: self.declared().batchable, ..InputRules::default() }
+        let (is_table, takes_any_output) = (self.declared().batchable, !self.version.has_map);
+        InputRules { accepts_null: true, is_table, takes_any_output, ..InputRules::default() }
     }
 
     pub(crate) fn sample(&self) -> Option<CheckedRequest> {
@@ -153,34 +162,81 @@ impl RemoteSession {
     }
 
     pub(crate) fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
-        let RemoteVersion { link, declared, map, has_map, expected, .. } = &*self.version;
-        let (requests, began) = (std::mem::take(&mut self.requests), Instant::now());
+        let RemoteVersion { link, declared, has_map, expected, sources, .. } = &*self.version;
+        let (requests, terms) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.terms));
+        let (parts, began) = (&*terms.parts, Instant::now());
         match requests.len() {
             0 => return Err(RunError::Failed("a service gets no made-up rows".into())),
             1 => {}
             // The document may have changed since the push.
             _ => link.check_repeatable().map_err(|why| RunError::Failed(why.to_string().into()))?,
         }
+        let has_rows = declared.batchable && !parts.is_whole;
         let uneven = |request: &Arc<CheckedRequest>| uneven_columns(&declared.inputs, request);
-        if let Some(reason) = requests.iter().filter(|_| declared.batchable).find_map(uneven) {
+        if let Some(reason) = requests.iter().filter(|_| has_rows).find_map(uneven) {
             return Err(RunError::WrongInput(reason.into()));
         }
-        let inputs = inputs_of(&declared.inputs, &requests)?;
-        let rows = inputs.first().and_then(|input| input.spec.shape.first()).filter(|_| declared.batchable);
-        if rows == Some(&0) {
+        let inputs = if parts.body.is_some() { Vec::new() } else { inputs_of(&declared.inputs, &requests)? };
+        let rows = inputs.first().and_then(|input| input.spec.shape.first().copied()).filter(|_| has_rows);
+        if rows == Some(0) {
             return Err(RunError::WrongInput("the service needs at least one row".into()));
         }
-        let service = link.service().map_err(|why| RunError::Failed(why.to_string().into()))?;
-        let own = service.infer(&RemoteCall { inputs: &inputs, expected, terms: &self.terms, stop })?;
-        let wrong =
-            |problem: String| RunError::Failed(format!("the service's answer is wrong: {problem}").into());
-        if !has_map && own.len() > map.len() {
-            // The names of other fields may come from the request.
-            return Err(wrong(
-                "it has more fields than at the push; `outputs` can name those that count".to_owned(),
-            ));
+        let service = link.service().map_err(|why| RunError::Outage(why.to_string().into()))?;
+        let outputs = if *has_map { sources } else { &parts.outputs };
+        let mut answer =
+            service.infer(&RemoteCall { inputs: &inputs, expected, outputs, terms: &terms, stop })?;
+        let (own, mut reply) = (std::mem::take(&mut answer.outputs), answer.reply.take());
+        let (mut columns, problems) = self.version.fitted(&own, rows);
+        let underived = reply.as_ref().map(|reply| reply.underived.clone()).filter(|why| !why.is_empty());
+        let problem = underived.or_else(|| problems.first().map(|(_, problem)| problem.clone()));
+        let wrong = |problem| RunError::Failed(format!("the service's answer is wrong: {problem}").into());
+        // An answer that cannot be rewritten is relayed too.
+        let is_relayed = !has_map && reply.is_some() && (!answer.is_rewritten || problem.is_some());
+        if let Some(reply) = reply.as_mut().filter(|_| is_relayed) {
+            reply.underived = problem.unwrap_or_default();
+        } else if parts.is_whole && !has_map {
+            let is_asked = |name: &str| parts.outputs.is_empty() || parts.outputs.iter().any(|it| it == name);
+            if let Some((_, problem)) = problems.into_iter().find(|(name, _)| is_asked(name)) {
+                return Err(wrong(problem));
+            }
+            columns.extend(
+                own.into_iter().filter(|(name, _)| declared.outputs.iter().all(|it| it.name != *name)),
+            );
+            columns.retain(|(name, _)| is_asked(name));
+            columns.sort_by_key(|(name, _)| parts.outputs.iter().position(|it| it == name));
+            if let Some(name) = parts.outputs.iter().find(|name| columns.iter().all(|(it, _)| it != *name)) {
+                let reason = Reason::quoting(
+                    "the service lacks an output",
+                    format!("the service has no output '{name}'"),
+                );
+                return Err(RunError::WrongInput(reason));
+            }
+        } else {
+            let columns = problem.map_or(Ok(columns), Err).map_err(wrong)?;
+            let columns = columns.into_iter().map(|(_, column)| column).collect();
+            return Ok(RunOutput {
+                columns,
+                extras: Vec::new(),
+                relayed: None,
+                began,
+                ended: Instant::now(),
+            });
         }
-        let column = |(mapped, spec): (&MappedOutput, &TensorSpec)| {
+        let relayed = Some(Box::new(RemoteAnswer { outputs: columns, reply, ..RemoteAnswer::default() }));
+        Ok(RunOutput { columns: Vec::new(), extras: Vec::new(), relayed, began, ended: Instant::now() })
+    }
+}
+
+type Named<T> = Vec<(String, T)>;
+
+impl RemoteVersion {
+    /// Returns the declared outputs that the service's own give, and the problem with each of the others.
+    fn fitted(
+        &self,
+        own: &[(String, OutputColumn)],
+        rows: Option<i64>,
+    ) -> (Named<OutputColumn>, Named<String>) {
+        let column = |mapped: &MappedOutput, spec: &TensorSpec| {
             let found = own.iter().find(|(name, _)| *name == mapped.from);
             let column = mapped.apply(&found.ok_or_else(|| format!("it lacks '{}'", mapped.from))?.1)?;
             let fits = |(found, declared): (&i64, &i64)| *declared < 0 || found == declared;
@@ -190,14 +246,19 @@ impl RemoteSession {
                     mapped.from, column.shape, spec.shape
                 ));
             }
-            match rows.zip(column.shape.first()).filter(|(sent, found)| sent != found) {
+            match rows.zip(column.shape.first()).filter(|(sent, found)| sent != *found) {
                 Some((sent, found)) => Err(format!("'{}' has {found} rows for {sent}", mapped.from)),
                 None => Ok(column),
             }
         };
-        let columns =
-            map.iter().zip(&declared.outputs).map(column).collect::<Result<_, String>>().map_err(wrong)?;
-        Ok(RunOutput { columns, extras: Vec::new(), began, ended: Instant::now() })
+        let (mut columns, mut problems) = (Vec::new(), Vec::new());
+        for (mapped, spec) in self.map.iter().zip(&self.declared.outputs) {
+            match column(mapped, spec) {
+                Ok(column) => columns.push((spec.name.clone(), column)),
+                Err(problem) => problems.push((spec.name.clone(), problem)),
+            }
+        }
+        (columns, problems)
     }
 }
 
@@ -215,49 +276,11 @@ fn resolved(
     Ok((map.transpose()?, own))
 }
 
-/// The service's own inputs and outputs: those that its server declares, or else those of the sample and its answer.
-fn described(link: &RemoteLink, sample: Option<Sample>) -> Result<(RemoteMetadata, Option<Sample>), String> {
-    let service = link.service()?;
-    let mut own = service.metadata()?;
-    let Some(mut sample) = sample else {
-        return match own.inputs.is_empty() || own.outputs.is_empty() {
-            true => Err("the service does not declare its inputs and outputs; give example rows that it accepts, by `sample` or --sample".to_owned()),
-            false => Ok((own, None)),
-        };
-    };
-    if !own.inputs.is_empty() {
-        sample = sample.for_inputs(&own.inputs)?;
-    }
-    own.inputs.clone_from(&sample.inputs);
-    let request = sample
-        .to_send()
-        .ok_or("the first rows of the sample lack a list, or do not fit the service's types")?;
-    let stop = RunStop::new().map_err(|error| error.to_string())?;
-    let call = |inputs: Vec<RemoteInput>| {
-        service.infer(&RemoteCall {
-            inputs: &inputs,
-            expected: &own.outputs,
-            terms: &CallTerms::default(),
-            stop: &stop,
-        })
-    };
-    let answer = inputs_of(&own.inputs, &[Arc::new(request)]).and_then(call);
-    let answer = answer.map_err(|error| format!("the service does not answer the sample: {error}"))?;
-    let spec = |(name, column): (String, OutputColumn)| {
-        let shape = [-1].into_iter().chain(column.shape.into_iter().skip(1)).collect();
-        TensorSpec { name, data_type: column.data_type, shape, optional: false }
-    };
-    if own.outputs.is_empty() {
-        own.outputs = answer.into_iter().map(spec).collect();
-    }
-    if own.outputs.is_empty() {
-        return Err("the service's answer to the sample has no fields".to_owned());
-    }
-    Ok((own, Some(sample)))
-}
-
-/// Several requests must fit with each other.
-fn inputs_of(specs: &[TensorSpec], requests: &[Arc<CheckedRequest>]) -> Result<Vec<RemoteInput>, RunError> {
+/// Several requests must fit with each other. An optional input that they lack is left out.
+pub(super) fn inputs_of(
+    specs: &[TensorSpec],
+    requests: &[Arc<CheckedRequest>],
+) -> Result<Vec<RemoteInput>, RunError> {
     let input = |(place, spec): (usize, &TensorSpec)| {
         let parts = Vec::from_iter(requests.iter().map(|request| &request.inputs[place]));
         let mut raws = parts.iter().map(|part| contents(spec, part)).collect::<Result<Vec<_>, _>>()?;
@@ -268,7 +291,9 @@ fn inputs_of(specs: &[TensorSpec], requests: &[Arc<CheckedRequest>]) -> Result<V
         }
         Ok(RemoteInput { spec: TensorSpec { shape, ..spec.clone() }, has_floats: parts[0].has_floats(), raw })
     };
-    specs.iter().enumerate().map(input).collect()
+    let is_given =
+        |(place, _): &(usize, &TensorSpec)| !requests.iter().all(|it| it.inputs[*place].is_absent());
+    specs.iter().enumerate().filter(is_given).map(input).collect()
 }
 
 fn contents(spec: &TensorSpec, input: &CheckedInput) -> Result<Bytes, RunError> {

@@ -44,6 +44,9 @@ pub struct InputRules {
     /// Whether it also gets all others, apart from those for the server.
     #[serde(default)]
     pub takes_any_parameter: bool,
+    /// Whether a request may name outputs that only the version's remote service knows.
+    #[serde(skip)]
+    pub takes_any_output: bool,
     /// The shapes of the model's further scores, by name.
     #[serde(default)]
     pub scores: BTreeMap<String, Vec<i64>>,
@@ -300,14 +303,7 @@ impl InputRules {
             {
                 return Some((name.clone(), Value::from(text)));
             }
-            let value = match parameter.parameter_choice.as_ref()? {
-                ParameterChoice::BoolParam(flag) => Value::from(*flag),
-                ParameterChoice::Int64Param(number) => Value::from(*number),
-                ParameterChoice::Uint64Param(number) => Value::from(*number),
-                ParameterChoice::DoubleParam(number) => Value::from(*number),
-                ParameterChoice::StringParam(text) => Value::from(text.as_str()),
-            };
-            Some((name.clone(), value))
+            Some((name.clone(), message_tensors::parameter_to_json(parameter)?))
         };
         taken.into_iter().filter_map(value).collect()
     }

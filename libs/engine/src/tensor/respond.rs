@@ -105,6 +105,9 @@ pub fn respond(
     let unexpected =
         ran.extras.iter().filter(|(_, it)| request.wanted.is_none() && it.data_type == DataType::Bytes);
     let wanted = wanted.chain(unexpected.map(|(name, column)| (name.as_str(), column, None)));
+    let spec_of = |name: &str| signature.outputs.iter().find(|spec| spec.name == name);
+    let relayed = ran.relayed.iter().flat_map(|answer| &answer.outputs);
+    let wanted = wanted.chain(relayed.map(|(name, column)| (name.as_str(), column, spec_of(name))));
     let raw = request.raw || wanted.clone().any(|(_, column, _)| typed_field(column.data_type).is_none());
     let mut response = ModelInferResponse { id: request.id.clone(), ..ModelInferResponse::default() };
     response.outputs.reserve_exact(count);

@@ -197,6 +197,7 @@ impl TextSession {
         }
         let columns = model.head.columns(&vectors);
         Ok(RunOutput {
+            relayed: None,
             columns,
             extras: Vec::new(),
             began: began.unwrap_or_else(Instant::now),

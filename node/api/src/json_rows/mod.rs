@@ -6,6 +6,8 @@
 //! body → json_text → envelope → table → json_column → tensors
 //! ```
 
+mod derived;
+mod for_service;
 mod lenient;
 pub mod message;
 mod sent_field;
@@ -24,6 +26,7 @@ use starling_serving::request_schema::RequestSchema;
 use starling_tensors::json_column;
 use starling_tensors::json_text::{Json, JsonKind};
 
+pub use self::for_service::read_for_service;
 use self::table::JsonTable;
 use crate::RequestError;
 
@@ -98,6 +101,21 @@ type Entry<'j> = (Cow<'j, str>, Json<'j>);
 /// Reads a body for a model with this schema. An error names the row and the field, and never repeats a value.
 pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, RequestError> {
     let body = Json::parse(body).map_err(|error| error.to_string())?;
+    read_as_written(body, schema, dialect).or_else(|error| {
+        // The callers of a service keep their nested objects when a local version has replaced it.
+        let may_be_nested = matches!(dialect, Dialect::Predict | Dialect::Mlflow)
+            && !schema.has_extra_fields()
+            && schema.fields.iter().any(|field| field.name.contains('.'));
+        let derived = may_be_nested.then(|| derived::derive(body, schema, dialect));
+        derived.filter(|it| it.is_complete).map(|it| it.read).ok_or(error)
+    })
+}
+
+fn read_as_written(
+    body: Json<'_>,
+    schema: &RequestSchema,
+    dialect: Dialect,
+) -> Result<RowsRequest, RequestError> {
     let as_rows = read_json(body, JsonTable::new(schema, dialect), schema, dialect);
     let as_rows = as_rows.or_else(|error| {
         // The request may have a name in two spellings, one for each version.
@@ -112,6 +130,12 @@ pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<Row
     as_rows.or_else(|error| {
         let has_list =
             dialect == Dialect::Predict && body.entries().any(|(_, value)| value.kind() == JsonKind::List);
+        // For a service, a list of another length is still one value.
+        let is_one_value = |(name, value): Entry<'_>| {
+            schema.field(&name).is_some_and(|field| field.shape.len() > 1)
+                && value.elements().next().is_none_or(|first| first.kind() != JsonKind::List)
+        };
+        let has_list = has_list && !(schema.has_service && body.entries().any(is_one_value));
         has_list.then(|| read_columns(body, JsonTable::new(schema, dialect)).ok()).flatten().ok_or(error)
     })
 }

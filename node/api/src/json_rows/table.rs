@@ -248,7 +248,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             }
             raw.into()
         };
-        AsSent { has_joined_columns: self.has_joined_columns, item_ids: ids.map(texts) }
+        AsSent { has_joined_columns: self.has_joined_columns, item_ids: ids.map(texts), body: None }
     }
 
     /// Adds the tensors to a request. Returns the number of rows, and the pass-through fields.

@@ -8,6 +8,7 @@ use starling_control::feedback::FeedbackError;
 use starling_domain::Rejection;
 use starling_engine::InferError;
 use starling_engine::error::{RunFault, bounded};
+use starling_engine::remote::RawReply;
 use starling_raft::artifacts::ArtifactError;
 use starling_raft::consensus::{ProposeError, ReadError};
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -21,7 +22,8 @@ pub(super) fn infer_status(error: &InferError) -> Status {
     match error {
         InferError::InvalidArgument(_) | InferError::RefusedByModel(_) => Status::invalid_argument(text),
         InferError::Quoted(RunFault::Declined(_), _) => Status::invalid_argument(text),
-        InferError::Quoted(..) => infer_status(&error.clone().into_described()),
+        InferError::Quoted(RunFault::Outage, _) => Status::internal(text),
+        InferError::Quoted(..) | InferError::Relayed(..) => infer_status(&error.clone().into_described()),
         InferError::NotFound(_) => Status::not_found(text),
         InferError::Overloaded { retry_after, .. } => exhausted(text, *retry_after),
         InferError::DeadlineExceeded(_) => Status::deadline_exceeded(text),
@@ -63,7 +65,8 @@ pub(super) fn infer_http(error: &InferError) -> (StatusCode, Option<Duration>) {
             let closed = StatusCode::from_u16(CLIENT_CLOSED_REQUEST).unwrap_or(StatusCode::BAD_REQUEST);
             (closed, None)
         }
-        InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _) => {
+        InferError::Relayed(.., reply) => (reply_status(reply), None),
+        InferError::Internal(_) | InferError::Quoted(RunFault::Failed | RunFault::Outage, _) => {
             (StatusCode::INTERNAL_SERVER_ERROR, None)
         }
         InferError::Quoted(RunFault::WrongInput | RunFault::Refused, _) => (StatusCode::BAD_REQUEST, None),
@@ -72,6 +75,13 @@ pub(super) fn infer_http(error: &InferError) -> (StatusCode, Option<Duration>) {
         }
         InferError::Unimplemented(_) => (StatusCode::NOT_IMPLEMENTED, None),
     }
+}
+
+pub(super) fn reply_status(reply: &RawReply) -> StatusCode {
+    u16::try_from(reply.status)
+        .ok()
+        .and_then(|it| StatusCode::from_u16(it).ok())
+        .unwrap_or(StatusCode::BAD_GATEWAY)
 }
 
 pub(super) fn feedback_status(error: &FeedbackError) -> Status {

@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 use starling_api::client::connection::{Channel, admin};
 use starling_control::remotes::through_node::{self, RemoteAccess};
 use starling_engine::EngineContext;
-use starling_engine::local_model::OutputColumn;
-use starling_engine::remote::{RemoteCall, RemoteLink, RemoteService, RemoteServices};
+use starling_engine::remote::{RemoteAnswer, RemoteCall, RemoteLink, RemoteService, RemoteServices};
 use starling_engine::run_error::RunError;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{CallRemoteRequest, RemoteTensor};
@@ -19,7 +18,7 @@ use tonic::{Code, Status};
 
 use crate::ScoringError;
 
-/// An overloaded service is asked again for this long. That is safe, because it has no side effects.
+/// A service that is overloaded or down is asked again for this long. That is safe, because it has no side effects.
 const PATIENCE: Duration = Duration::from_secs(20);
 const PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
@@ -57,15 +56,24 @@ impl ThroughNode {
         &self,
         inputs: Vec<RemoteTensor>,
         expected: Vec<RemoteTensor>,
+        outputs: Vec<String>,
     ) -> Result<Vec<RemoteTensor>, Status> {
         let client = self.client.get_or_try_init(|| admin(&self.server)).await;
         let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?.clone();
-        let request =
-            CallRemoteRequest { model: self.model.clone(), remote: self.remote.clone(), inputs, expected };
+        let request = CallRemoteRequest {
+            model: self.model.clone(),
+            remote: self.remote.clone(),
+            inputs,
+            expected,
+            outputs,
+        };
         let (began, mut backoff) = (Instant::now(), Backoff::new(PAUSES[0], PAUSES[1]));
         loop {
             match client.call_remote(request.clone()).await {
-                Err(status) if status.code() == Code::ResourceExhausted && began.elapsed() < PATIENCE => {
+                Err(status)
+                    if matches!(status.code(), Code::ResourceExhausted | Code::Unavailable)
+                        && began.elapsed() < PATIENCE =>
+                {
                     tokio::time::sleep(backoff.next_wait()).await;
                 }
                 answer => return Ok(answer?.into_inner().outputs),
@@ -74,7 +82,7 @@ impl ThroughNode {
     }
 
     fn check(&self) -> Result<(), Status> {
-        connections()?.block_on(Box::pin(self.call(Vec::new(), Vec::new()))).map(drop)
+        connections()?.block_on(Box::pin(self.call(Vec::new(), Vec::new(), Vec::new()))).map(drop)
     }
 }
 
@@ -85,18 +93,19 @@ impl RemoteServices for ThroughNode {
 }
 
 impl RemoteService for ThroughNode {
-    fn infer(&self, call: &RemoteCall<'_>) -> Result<Vec<(String, OutputColumn)>, RunError> {
+    fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
         let inputs = call.inputs.iter().map(through_node::input_to_wire).collect();
         let expected = call.expected.iter().map(through_node::spec_to_wire).collect();
         let answered = async {
             tokio::select! {
                 () = call.stop.until_ended() => Err(Status::cancelled("the run was stopped")),
-                outputs = Box::pin(self.call(inputs, expected)) => outputs,
+                outputs = Box::pin(self.call(inputs, expected, call.outputs.to_vec())) => outputs,
             }
         };
         let outputs = connections().and_then(|runtime| runtime.block_on(answered));
         let outputs = outputs.map_err(|status| through_node::from_status(&status))?.into_iter();
-        let outputs = outputs.map(through_node::output_from_wire).collect::<Option<_>>();
+        let outputs =
+            outputs.map(through_node::output_from_wire).collect::<Option<Vec<_>>>().map(RemoteAnswer::from);
         outputs
             .ok_or_else(|| RunError::Failed("the node has sent an output that does not fit its shape".into()))
     }

@@ -89,7 +89,7 @@ impl Sender {
             epoch: 5,
             decision: "d",
             principal: &self.principal,
-            run: RunContext::new(&RunFacts { is_shared: false }, None),
+            run: RunContext::new(&RunFacts { is_shared: false, body: None }, None),
         }
     }
 

@@ -137,6 +137,7 @@ mod tests {
     fn answer(number: usize) -> TimedResponse {
         TimedResponse {
             notes: None,
+            reply: None,
             response: ModelInferResponse { id: number.to_string(), ..ModelInferResponse::default() },
             queue: Duration::ZERO,
             compute_input: Duration::ZERO,

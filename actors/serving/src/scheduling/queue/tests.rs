@@ -42,7 +42,7 @@ fn arrival(id: &str, terms: QueuePolicy, deadline: Option<Instant>) -> Arrival {
         check: Duration::ZERO,
         terms,
         deadline,
-        trace: None,
+        for_service: None,
         kind: ArrivalKind::Asked,
     }
 }

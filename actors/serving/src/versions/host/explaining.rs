@@ -144,7 +144,7 @@ fn unless_halted<T>(
     }
     let fatal_before = version.fatal_runs.load(Relaxed);
     run().inspect_err(|error| {
-        let has_failed = matches!(error, InferError::Internal(_) | InferError::Quoted(RunFault::Failed, _));
+        let has_failed = matches!(error, InferError::Internal(_) | InferError::Quoted(RunFault::Failed | RunFault::Outage, _));
         if has_failed && version.fatal_runs.load(Relaxed) > fatal_before {
             *halted = Some(format!(
                 "explanations are off on this node until the version is reloaded or `explanations` changes, because one of them ended the model's process: {error}"
@@ -164,7 +164,7 @@ async fn run_last(
         check: Duration::ZERO,
         terms: QueuePolicy { class: COPY_CLASS, timeout: None },
         deadline: Some(deadline),
-        trace: None,
+        for_service: None,
         kind: ArrivalKind::Copy,
     };
     loop {

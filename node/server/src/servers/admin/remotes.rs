@@ -15,7 +15,7 @@ use crate::servers::Node;
 static CALLS: Semaphore = Semaphore::const_new(32);
 
 pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<CallRemoteResponse, Status> {
-    let CallRemoteRequest { model, remote, inputs, expected } = request;
+    let CallRemoteRequest { model, remote, inputs, expected, outputs } = request;
     node.running()?;
     let link = RemoteLink::named(&node.onnx.clone().for_model(Some(&model)), remote);
     let service = link.and_then(|link| link.service()).map_err(Status::failed_precondition)?;
@@ -33,9 +33,14 @@ pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<Call
         .map_err(|_| Status::resource_exhausted("too many calls of services are under way"))?;
     let call = move || {
         let (_turn, stop) = (turn, RunStop::new().map_err(|error| Status::internal(error.to_string()))?);
-        let call =
-            RemoteCall { inputs: &inputs, expected: &expected, terms: &CallTerms::default(), stop: &stop };
-        service.infer(&call).map_err(|error| through_node::to_status(&error))
+        let call = RemoteCall {
+            inputs: &inputs,
+            expected: &expected,
+            outputs: &outputs,
+            terms: &CallTerms::default(),
+            stop: &stop,
+        };
+        service.infer(&call).map(|answer| answer.outputs).map_err(|error| through_node::to_status(&error))
     };
     let outputs =
         node.control.spawn_blocking(call).await.map_err(|error| Status::internal(error.to_string()))??;

@@ -6,16 +6,17 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use serde_json::json;
 use starling_api::RequestError;
 use starling_api::unsupported::Unsupported;
 use starling_control::feedback::FeedbackError;
 use starling_engine::InferError;
 use starling_engine::error::bounded;
+use starling_engine::remote::RawReply;
 use tonic::{Code, Status};
 
-use crate::servers::errors::{feedback_http, infer_http};
+use crate::servers::errors::{feedback_http, infer_http, reply_status};
 use crate::servers::limits::BodyError;
 use crate::servers::node::Starting;
 use crate::servers::read_timeouts::ReadAbort;
@@ -28,11 +29,13 @@ pub struct RestError {
     /// Whether the text comes in an object of its own.
     in_object: bool,
     is_logged: bool,
+    /// The response of a remote service, which takes the place of the text.
+    reply: Option<Box<RawReply>>,
 }
 
 impl RestError {
     pub(in crate::servers) fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        Self { status, text: text.into(), retry_after: None, in_object: false, is_logged: false }
+        Self { status, text: text.into(), retry_after: None, in_object: false, is_logged: false, reply: None }
     }
 
     /// The inference logs its own errors, with the name of their model.
@@ -76,8 +79,9 @@ impl RestError {
 
 impl From<InferError> for RestError {
     fn from(error: InferError) -> Self {
-        let (status, retry_after) = infer_http(&error);
-        Self { retry_after, ..Self::new(status, error.to_string()) }
+        let ((status, retry_after), text) = (infer_http(&error), error.to_string());
+        let reply = if let InferError::Relayed(.., reply) = error { Some(reply) } else { None };
+        Self { retry_after, reply, ..Self::new(status, text) }
     }
 }
 
@@ -125,6 +129,9 @@ impl From<BodyError> for RestError {
 impl RestError {
     /// Converts to the response. Internal errors are logged.
     pub(in crate::servers) fn into_answer(self) -> Response<Bytes> {
+        if let Some(reply) = self.reply {
+            return relayed(*reply, HeaderMap::new());
+        }
         if self.status == StatusCode::INTERNAL_SERVER_ERROR && !self.is_logged {
             tracing::error!(reason = self.text, "prediction failed");
         }
@@ -141,6 +148,20 @@ impl RestError {
         }
         response
     }
+}
+
+/// The response of a remote service. A page that it returns cannot run scripts in the origin of this node.
+pub(super) fn relayed(reply: RawReply, mut headers: HeaderMap) -> Response<Bytes> {
+    if let Some(content_type) = HeaderValue::try_from(&reply.content_type).ok().filter(|it| !it.is_empty()) {
+        headers.insert(header::CONTENT_TYPE, content_type);
+    }
+    if !reply.content_type.starts_with("application/json") {
+        headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    }
+    let status = reply_status(&reply);
+    let mut response = Response::new(reply.bytes);
+    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    response
 }
 
 impl IntoResponse for RestError {

@@ -23,7 +23,7 @@ use starling_serving::spans::OpenSpan;
 use starling_serving::{Prediction, RequestContext, RequestTimer};
 
 use super::compression::negotiate;
-use super::error::RestError;
+use super::error::{RestError, relayed};
 use super::orca::LoadFormat;
 use super::rows::{self, RowsPath};
 use super::target::ModelPath;
@@ -172,7 +172,7 @@ pub(super) async fn run_inference(
     let context = starling_headers::request_context(headers, &request, &caller.auth)?;
     let (traced, request_id) = (caller.traced.map(Arc::as_ref), caller.request_id.as_str());
     let context = RequestContext { traced, request_id, as_sent: form.as_sent(), ..context };
-    let Prediction { response: answer, decided, list, mut account, copies } =
+    let Prediction { response: answer, reply, decided, list, mut account, copies } =
         inference.predict(request, &context).await.map_err(RestError::of_prediction)?;
     RequestTimer::stop_clock(&mut account);
     if let Some(list) = list {
@@ -184,6 +184,21 @@ pub(super) async fn run_inference(
         starling_headers::choices(&answer.parameters).filter(|(name, _)| ![FACTORS, MISSING].contains(name));
     let mut answer_headers = HeaderMap::with_capacity(ANSWER_HEADERS);
     starling_headers::response_headers(notes, &mut answer_headers);
+    let finish_headers = |answer_headers: &mut HeaderMap| {
+        starling_headers::response_headers(
+            decided.iter().map(|(name, choice)| (*name, choice)),
+            answer_headers,
+        );
+        if let Some(format) = LoadFormat::of(headers) {
+            format.write(inference.in_flight(), answer_headers);
+        }
+    };
+    if let Some(reply) = reply {
+        drop(copies);
+        RequestTimer::close(account, caller.peer.unsent.check_budget(reply.bytes.len()))?;
+        finish_headers(&mut answer_headers);
+        return Ok(relayed(*reply, answer_headers));
+    }
     let encoded = match form.json_contents(&answer) > JSON_BYTES_MAX {
         false => form.encode(&answer, &decided),
         true => {
@@ -210,10 +225,7 @@ pub(super) async fn run_inference(
         None => JSON,
     };
     answer_headers.insert(header::CONTENT_TYPE, content_type);
-    starling_headers::response_headers(decided.iter().map(|(name, choice)| (*name, choice)), answer_headers);
-    if let Some(format) = LoadFormat::of(headers) {
-        format.write(inference.in_flight(), answer_headers);
-    }
+    finish_headers(answer_headers);
     Ok(response)
 }
 

@@ -222,6 +222,8 @@ mod tests {
             body,
             message,
             retry_after,
+            is_whole: true,
+            content_type: String::new(),
             is_rate_limit: false,
             location: None,
         }))

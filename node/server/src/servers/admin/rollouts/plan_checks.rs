@@ -128,7 +128,12 @@ pub(super) async fn check_addresses(
     let (state, receivers) = (state.clone(), spec.webhooks.clone());
     let undeclared =
         move || receivers.iter().position(|to| !to.starts_with(CONTACT) && !Contact::any_has_url(&state, to));
-    match node.control.spawn_blocking(undeclared).await.map_err(|error| Status::internal(error.to_string()))? {
+    match node
+        .control
+        .spawn_blocking(undeclared)
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?
+    {
         None => Ok(()),
         Some(index) => Err(Status::permission_denied(format!(
             "rollout '{name}': spec.notify[{index}]: no contact has this webhook, and the node has `declared_addresses_only`; name one from `starling get contacts`, or ask an admin to declare it"

@@ -19,6 +19,7 @@ use hyper::body::Body as HttpBody;
 use starling_api::json_rows::{self, Dialect, PARAMETERS_MAX, RowsRequest};
 use starling_api::rest::uploads::Upload;
 use starling_engine::InferError;
+use starling_engine::remote::RawBody;
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
@@ -81,8 +82,11 @@ where
     let RowsRequest { request, form, rows, mut kept, as_sent } =
         match Upload::of(&head.headers, &body).filter(|_| dialect == Dialect::Predict) {
             Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
-            None => json_rows::read(&body, &schema, dialect)
-                .map_err(|problem| refusal(problem.into(), &head.headers, &body))?,
+            None => match schema.has_service {
+                true => json_rows::read_for_service(&body, beside_body(head), &schema, dialect),
+                false => json_rows::read(&body, &schema, dialect),
+            }
+            .map_err(|problem| refusal(problem.into(), &head.headers, &body))?,
         };
     // An output of the model wins over a pass-through field of the same name.
     kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
@@ -96,6 +100,12 @@ where
     }
     let answer = RowsAnswer { form, dialect, rows, kept, as_sent };
     run_inference(node, request, caller, &head.headers, answer).await
+}
+
+fn beside_body(head: &Parts) -> RawBody {
+    let content_type = head.headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
+    let [content_type, query] = [content_type, head.uri.query()].map(|it| it.unwrap_or_default().to_owned());
+    RawBody { content_type, query, ..RawBody::default() }
 }
 
 /// The content type is not required to be JSON, because `curl -d` sends that of a form. MLflow's server also takes

@@ -1,0 +1,96 @@
+//! Chooses the parts of a request for which a format has a place. Pure.
+
+use starling_engine::parameters::{ParameterMap, is_for_server};
+use starling_engine::remote::{BodyForm, CallerParts, RawBody};
+use starling_proto::inference::ModelInferRequest;
+use starling_serving::explanations::WANTED;
+use url::Url;
+
+use super::spec::Format;
+
+/// Starling has no use for these parameters of the protocol, and a server may have.
+const FOR_TENSOR_SERVERS: [&str; 4] = ["content_type", "sequence_id", "sequence_start", "sequence_end"];
+
+pub(super) fn of_request(format: Format, request: &ModelInferRequest, body: Option<&RawBody>) -> CallerParts {
+    let is_callers = |name: &str| !is_for_server(name) && name != WANTED;
+    if format.has_tensors() {
+        // The others describe how the tensor has reached this node.
+        let is_of_values =
+            |name: &str| !["starling_", "binary_data", "shared_memory"].iter().any(|it| name.starts_with(it));
+        let of_inputs =
+            request.inputs.iter().map(|input| (&input.name, chosen(&input.parameters, is_of_values)));
+        return CallerParts {
+            parameters: chosen(&request.parameters, |name| {
+                is_callers(name) || FOR_TENSOR_SERVERS.contains(&name)
+            }),
+            of_inputs: of_inputs
+                .filter(|(_, own)| !own.is_empty())
+                .map(|(name, own)| (name.clone(), own))
+                .collect(),
+            outputs: request.outputs.iter().map(|output| output.name.clone()).collect(),
+            is_whole: true,
+            ..CallerParts::default()
+        };
+    }
+    let sent = body.map_or("", |body| &body.query);
+    let query =
+        without_keys(sent, |key| key == "routing_key" || key == WANTED || key.starts_with("starling_"));
+    let body = body.filter(|body| takes(format, body.form())).cloned();
+    let has_parameters = body.is_none() && matches!(format, Format::Mlflow | Format::KserveV1);
+    let is_in_body = |name: &str| has_parameters && is_callers(name) && keys(sent).all(|key| key != name);
+    CallerParts { body, query, parameters: chosen(&request.parameters, is_in_body), ..CallerParts::default() }
+}
+
+/// Whether the service gets such a body as it is. Callers of the other forms rely on their translation.
+fn takes(format: Format, form: BodyForm) -> bool {
+    match form {
+        BodyForm::None => false,
+        BodyForm::Unknown => true,
+        _ if format == Format::Json => true,
+        BodyForm::Row => format == Format::Row,
+        BodyForm::Rows => format == Format::Rows,
+        BodyForm::Instances => matches!(format, Format::Mlflow | Format::KserveV1),
+        BodyForm::Dataframe => format == Format::Mlflow,
+        BodyForm::Translated => false,
+    }
+}
+
+/// A caller cannot override the keys of the service's own address.
+pub(super) fn query_for(url: &Url, query: &str) -> String {
+    without_keys(query, |key| url.query_pairs().any(|(own, _)| own == key))
+}
+
+fn chosen(parameters: &ParameterMap, is_chosen: impl Fn(&str) -> bool) -> ParameterMap {
+    parameters
+        .iter()
+        .filter(|(name, _)| is_chosen(name))
+        .map(|(name, it)| (name.clone(), it.clone()))
+        .collect()
+}
+
+fn keys(query: &str) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
+    url::form_urlencoded::parse(query.as_bytes()).map(|(key, _)| key)
+}
+
+/// The other pairs stay as they are written. Some servers also split at a semicolon.
+fn without_keys(query: &str, is_left_out: impl Fn(&str) -> bool) -> String {
+    let has_such_key = |pair: &str| pair.split(';').flat_map(keys).any(|key| is_left_out(&key));
+    Vec::from_iter(query.split('&').filter(|pair| !has_such_key(pair))).join("&")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_loses_only_the_keys_of_starling_and_of_the_address() {
+        let query =
+            "a=1+2&routing%5Fkey=u&a=%C3%A4&starling_quiet=true&token=mine&b=1;token=mine&flag".to_owned();
+        let body = RawBody { query, ..RawBody::default() };
+        let parts = of_request(Format::Json, &ModelInferRequest::default(), Some(&body));
+        assert_eq!(
+            query_for(&"http://fraud/score?token=own".parse().unwrap(), &parts.query),
+            "a=1+2&a=%C3%A4&flag"
+        );
+    }
+}

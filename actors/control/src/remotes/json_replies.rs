@@ -1,0 +1,167 @@
+//! Reads the answer of a service with plain JSON: a value for each row, and the outputs in those values. Pure.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+use starling_domain::models::{DataType, TensorSpec};
+use starling_engine::local_model::OutputColumn;
+use starling_engine::remote::{
+    RawReply, RemoteAnswer, RemoteCall, column_of_json, fields_of, is_record, texts_of_json, value_at,
+};
+use starling_tensors::python_json;
+
+use super::spec::Format;
+
+/// The output of a service that answers a row with a plain value, and not with an object.
+const ONLY_OUTPUT: &str = "output";
+const PREDICTIONS: &str = "predictions";
+const FIELDS_MAX: usize = 1_024;
+/// Most bytes of the values that stand beside the columns of an answer, after they are repeated for each row.
+const REPEATED_BYTES_MAX: usize = 16 << 20;
+
+/// Returns a value for each row of one rebuilt call.
+pub(super) fn values_of(format: Format, answer: &[u8], rows: usize) -> Result<Vec<Value>, String> {
+    let answer = python_json::from_slice(answer).map_err(|_| "it is not JSON")?;
+    by_row(format, answer, (format != Format::Row).then_some(rows))
+}
+
+/// Derives the outputs from the reply to a body that has these rows. That cannot fail the call.
+pub(super) fn relayed(
+    format: Format,
+    mut reply: RawReply,
+    rows: Option<u64>,
+    call: &RemoteCall<'_>,
+) -> RemoteAnswer {
+    let parsed = python_json::from_slice::<Value>(&reply.bytes).ok();
+    let is_rewritten = parsed.as_ref().is_some_and(|answer| match format {
+        Format::Row => !is_record(answer),
+        Format::Rows => !answer.as_array().is_some_and(|rows| rows.iter().all(is_record)),
+        Format::Mlflow => answer.get(PREDICTIONS).is_none(),
+        _ => false,
+    });
+    let as_text = || str::from_utf8(&reply.bytes).ok().filter(|_| format == Format::Json).map(Value::from);
+    let rows = match format {
+        Format::Json | Format::Row => rows,
+        _ => rows.or(Some(1)),
+    };
+    let derived = parsed.or_else(as_text).ok_or_else(|| "it is not JSON".to_owned());
+    let derived = derived.and_then(|answer| by_row(format, answer, rows.map(|rows| rows as usize)));
+    let answer = derived.map(|values| outputs_of(format, &values, call)).unwrap_or_else(|problem| {
+        reply.underived = problem;
+        RemoteAnswer::default()
+    });
+    RemoteAnswer { reply: Some(Box::new(reply)), is_rewritten, ..answer }
+}
+
+/// Without `rows`, the whole answer is that for one row.
+fn by_row(format: Format, mut answer: Value, rows: Option<usize>) -> Result<Vec<Value>, String> {
+    let Some(rows) = rows else { return Ok(vec![answer]) };
+    match (format, answer.get_mut(PREDICTIONS)) {
+        (Format::Mlflow | Format::KserveV1, Some(predictions)) => answer = predictions.take(),
+        (Format::KserveV1, None) => return Err("it lacks `predictions`".to_owned()),
+        _ => {}
+    }
+    let is_column = |value: &Value| value.as_array().is_some_and(|all| all.len() == rows);
+    let may_repeat = |value: &Value| {
+        format == Format::Json
+            && value.to_string().len().saturating_mul(rows) <= REPEATED_BYTES_MAX / FIELDS_MAX
+    };
+    match answer {
+        Value::Array(all) if all.len() == rows => Ok(all),
+        Value::Array(all) => Err(format!("it has {} rows for {rows}", all.len())),
+        Value::Object(mut fields) if format == Format::Json || fields.values().all(is_column) => {
+            fields.retain(|_, value| is_column(value) || rows == 1 || may_repeat(value));
+            let cell =
+                |value: &Value, row: usize| if is_column(value) { value[row].clone() } else { value.clone() };
+            let row = |row| {
+                fields.iter().take(FIELDS_MAX).map(|(name, it)| (name.clone(), cell(it, row))).collect()
+            };
+            Ok((0..rows).map(|at| Value::Object(row(at))).collect())
+        }
+        single if format == Format::Json && rows == 1 => Ok(vec![single]),
+        _ => Err("it is neither a list nor an object of lists with a value for each row".to_owned()),
+    }
+}
+
+/// Returns the expected outputs that the rows have, and ignores other fields. At the push, returns all that they have.
+pub(super) fn outputs_of(format: Format, rows: &[Value], call: &RemoteCall<'_>) -> RemoteAnswer {
+    if call.expected.is_empty() {
+        return guessed(format, rows, call.outputs);
+    }
+    // An answer without any expected field may be an error, and must not become a row of gaps.
+    if !rows.iter().all(|row| call.expected.iter().any(|spec| cell(row, &spec.name).is_some())) {
+        return RemoteAnswer::default();
+    }
+    let output = |TensorSpec { name, data_type, shape, .. }: &TensorSpec| {
+        let (values, is_text) = (column(rows, name), *data_type == DataType::Bytes);
+        let column = if is_text && shape.len() == 1 {
+            texts_of_json(&values)
+        } else {
+            column_of_json(&values, is_text)
+        };
+        Some((name.clone(), column?))
+    };
+    Vec::from_iter(call.expected.iter().filter_map(output)).into()
+}
+
+/// The outputs in the order of their names. `paths` adds nested ones.
+fn guessed(format: Format, rows: &[Value], paths: &[String]) -> RemoteAnswer {
+    let mut names = BTreeSet::new();
+    match rows.iter().all(is_record) {
+        true => names
+            .extend(rows.iter().flat_map(|row| fields_of(row, format == Format::Json)).map(|(name, _)| name)),
+        false => names.extend([ONLY_OUTPUT.to_owned()]),
+    }
+    let mut names = BTreeSet::from_iter(names.into_iter().take(FIELDS_MAX));
+    names.extend(paths.iter().filter(|path| rows.iter().any(|row| cell(row, path).is_some())).cloned());
+    let mut answer = RemoteAnswer::default();
+    for name in names {
+        let values = column(rows, &name);
+        let is_empty = values.iter().all(|value| value.is_null());
+        let Some(column) = column_of_json(&values, is_empty) else { continue };
+        let is_nested =
+            is_json_text(&column) && values.iter().any(|value| value.is_array() || is_record(value));
+        if is_empty && paths.is_empty() {
+            answer.notices.push(format!("the answers to the sample have no value for '{name}', so its output is a text; `outputs` can give it another type"));
+        } else if is_nested && paths.is_empty() {
+            answer.notices.push(format!("'{name}' has objects or lists of different lengths, so its output is a JSON text wherever a response is not relayed; `outputs` can pick fields by their paths"));
+        }
+        answer.outputs.push((name, column));
+    }
+    answer
+}
+
+fn is_json_text(column: &OutputColumn) -> bool {
+    column.data_type == DataType::Bytes && column.shape.len() == 1
+}
+
+fn cell<'a>(row: &'a Value, name: &str) -> Option<&'a Value> {
+    if is_record(row) { value_at(row, name) } else { (name == ONLY_OUTPUT).then_some(row) }
+}
+
+/// A field that a row lacks is null there.
+fn column<'a>(rows: &'a [Value], name: &str) -> Vec<&'a Value> {
+    rows.iter().map(|row| cell(row, name).unwrap_or(&Value::Null)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_answer_needs_a_value_for_each_row() {
+        let rows_of = |answer| by_row(Format::Rows, answer, Some(2));
+        assert_eq!(rows_of(json!({ "p": [1, 2] })), Ok(vec![json!({ "p": 1 }), json!({ "p": 2 })]));
+        assert!(
+            [json!([1]), json!({ "p": [1] }), json!(1)].into_iter().all(|answer| rows_of(answer).is_err())
+        );
+    }
+
+    #[test]
+    fn a_value_beside_the_columns_of_any_json_belongs_to_all_rows() {
+        let rows = by_row(Format::Json, json!({ "p": [1, 2], "status": "ok" }), Some(2));
+        assert_eq!(rows, Ok(vec![json!({ "p": 1, "status": "ok" }), json!({ "p": 2, "status": "ok" })]));
+    }
+}

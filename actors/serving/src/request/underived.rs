@@ -1,0 +1,66 @@
+//! Counts the relayed requests and replies that their tensors do not hold whole, and remembers the recent ones for
+//! `status`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use prometheus::{IntCounterVec, Registry};
+use starling_proto::peer::node_report::UnloggedField;
+
+use crate::register_metrics::RegisterMetrics;
+
+const SHOWN_FOR: Duration = Duration::from_mins(10);
+/// Further models are only counted.
+const SHOWN_MAX: usize = 64;
+const REQUEST: &str = "request";
+const RESPONSE: &str = "response";
+
+type ModelSide = (String, &'static str);
+
+pub(crate) struct Underived {
+    counts: IntCounterVec,
+    /// The first reason and the latest time.
+    recent: Mutex<BTreeMap<ModelSide, (String, Instant)>>,
+}
+
+impl Underived {
+    pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let help = "Calls of remote services with values that logs and shadows lack, by side";
+        let counts = registry.counters("starling_underived_calls_total", &["side"], help)?;
+        for side in [REQUEST, RESPONSE] {
+            counts.with_label_values(&[side]);
+        }
+        Ok(Self { counts, recent: Mutex::default() })
+    }
+
+    /// The names of the fields are the caller's data, and stay out of reports.
+    pub(super) fn count_request(&self, model: &str) {
+        self.count(model, REQUEST, || {
+            "requests to its service have fields that do not fit its inputs, so logs and shadows lack them, and a local version would refuse them; push the version with a sample that has them".to_owned()
+        });
+    }
+
+    pub(super) fn count_reply(&self, model: &str, problem: &str) {
+        self.count(model, RESPONSE, || {
+            format!("logs and shadows lack outputs of its service, whose response does not fit them ({problem}); push the version with a sample that gets such responses")
+        });
+    }
+
+    fn count(&self, model: &str, side: &'static str, why: impl FnOnce() -> String) {
+        self.counts.with_label_values(&[side]).inc();
+        let (mut recent, key, now) = (self.recent.lock(), (model.to_owned(), side), Instant::now());
+        if recent.len() < SHOWN_MAX || recent.contains_key(&key) {
+            recent.entry(key).or_insert_with(|| (why(), now)).1 = now;
+        }
+    }
+
+    pub(crate) fn recent(&self) -> Vec<UnloggedField> {
+        let mut recent = self.recent.lock();
+        recent.retain(|_, (_, at)| at.elapsed() < SHOWN_FOR);
+        recent
+            .iter()
+            .map(|((model, _), (why, _))| UnloggedField { model: model.clone(), why: why.clone() })
+            .collect()
+    }
+}

@@ -1,0 +1,54 @@
+//! The parts of a request that its service gets besides the checked tensors.
+
+use starling_proto::inference::ModelInferRequest;
+use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
+use starling_proto::peer::RawBody;
+
+use crate::parameters::ParameterMap;
+use crate::tensor::check::CheckedRequest;
+
+/// Requests share a call only if these are equal.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct CallerParts {
+    /// Set if the service gets it in place of the tensors.
+    pub body: Option<RawBody>,
+    /// Whether that body lacks a required input, or has one that does not fit.
+    pub lacks_inputs: bool,
+    /// Without Starling's own keys.
+    pub query: String,
+    pub parameters: ParameterMap,
+    /// The parameters of inputs, by their names.
+    pub of_inputs: Vec<(String, ParameterMap)>,
+    /// The outputs that the caller has named, if only the service checks them.
+    pub outputs: Vec<String>,
+    /// Whether a tensor server gets just this request, so that its answer need not have the request's rows.
+    pub is_whole: bool,
+    /// The rows of a JSON sample, as they are written.
+    pub written_rows: Vec<String>,
+}
+
+impl CallerParts {
+    /// Takes the place of the tensors in the queue, if the body is passed on.
+    pub fn stand_in(&self, id: &str) -> Option<CheckedRequest> {
+        let rows = self.body.as_ref()?.rows.unwrap_or(1).max(1) as usize;
+        let id = id.to_owned();
+        Some(CheckedRequest { id, inputs: Vec::new(), rows, concatenable: false, raw: true, wanted: None })
+    }
+
+    /// Adds them to a request that was rebuilt for a peer. The body and the query travel beside it.
+    pub fn restore(&self, request: &mut ModelInferRequest) {
+        request.parameters.extend(self.parameters.clone());
+        for input in &mut request.inputs {
+            input.parameters.extend(self.of_input(&input.name).cloned().unwrap_or_default());
+        }
+        request.outputs.extend(self.outputs.iter().map(|name| requested(name)));
+    }
+
+    pub fn of_input(&self, name: &str) -> Option<&ParameterMap> {
+        self.of_inputs.iter().find(|(input, _)| input == name).map(|(_, parameters)| parameters)
+    }
+}
+
+pub fn requested(name: &str) -> InferRequestedOutputTensor {
+    InferRequestedOutputTensor { name: name.to_owned(), ..InferRequestedOutputTensor::default() }
+}

@@ -1,0 +1,100 @@
+//! Finds the inputs and outputs of a service at the push: those that its server declares, or else those of the sample
+//! and its answer.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use starling_domain::FeatureLevel;
+use starling_domain::models::TensorSpec;
+
+use super::sample::{Sample, SampleBody};
+use super::session::inputs_of;
+use super::{CallTerms, CallerParts, RAW_BODIES_SINCE, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata};
+use crate::LoadError;
+use crate::output_map::OutputMap;
+use crate::output_ref::OutputRef;
+use crate::run_error::RunError;
+use crate::run_stop::RunStop;
+use crate::tensor::columns_out::OutputColumn;
+
+/// Most fields that a warning names.
+const NAMED_MAX: usize = 20;
+
+pub(super) struct Described {
+    pub own: RemoteMetadata,
+    pub sample: Option<Sample>,
+    pub warnings: Vec<String>,
+}
+
+/// `level` is the lowest feature level of all nodes. Blocking.
+pub(super) fn described(
+    link: &RemoteLink,
+    folder: &Path,
+    map: Option<&OutputMap>,
+    level: FeatureLevel,
+) -> Result<Described, LoadError> {
+    let service = link.service().map_err(String::from)?;
+    let mut own = service.metadata()?;
+    let mut warnings = Vec::from_iter(own.notice.take());
+    let require_all = |inputs: &mut [TensorSpec]| {
+        inputs.iter_mut().for_each(|input| input.optional &= level >= RAW_BODIES_SINCE);
+    };
+    require_all(&mut own.inputs);
+    let (sample, inputs, parts) = if own.takes_only_bodies {
+        let SampleBody { body, inputs, mut left_out } = SampleBody::read(folder).ok_or_else(|| {
+            "`format: json` needs one request body as its sample, in a file that ends with .json".to_owned()
+        })?;
+        left_out.truncate(NAMED_MAX);
+        warnings.extend((!left_out.is_empty()).then(|| {
+            let names = left_out.join("', '");
+            format!("the service gets '{names}', but logs and local versions do not, because the sample has no value there, or lists of objects or of different lengths")
+        }));
+        own.inputs = inputs;
+        (None, Ok(Vec::new()), CallerParts { body: Some(body), ..CallerParts::default() })
+    } else if let Some(mut sample) = Sample::read(folder)? {
+        if !own.inputs.is_empty() {
+            sample = sample.for_inputs(&own.inputs)?;
+        }
+        require_all(&mut sample.inputs);
+        own.inputs.clone_from(&sample.inputs);
+        let request = sample.to_send().ok_or_else(|| {
+            "the first rows of the sample lack a list, or do not fit the service's types".to_owned()
+        })?;
+        let parts = CallerParts { written_rows: sample.written_rows.clone(), ..CallerParts::default() };
+        (Some(sample), inputs_of(&own.inputs, &[Arc::new(request)]), parts)
+    } else if own.inputs.is_empty() || own.outputs.is_empty() {
+        let advice = "the service does not declare its inputs and outputs; give example rows that it accepts, by `sample` or --sample";
+        return Err(advice.to_owned().into());
+    } else {
+        return Ok(Described { own, sample: None, warnings });
+    };
+    let is_declared = |name: &str| own.outputs.iter().any(|spec| spec.name == name);
+    let sources = map.iter().flat_map(|map| &map.0).map(|it| OutputRef::parse(&it.from, is_declared).output);
+    let sources = distinct(sources);
+    let stop = RunStop::new().map_err(|error| error.to_string())?;
+    let terms = CallTerms { parts: Arc::new(parts), ..CallTerms::default() };
+    let call = |inputs: Vec<RemoteInput>| {
+        let (expected, outputs) = (&own.outputs, &sources);
+        service.infer(&RemoteCall { inputs: &inputs, expected, outputs, terms: &terms, stop: &stop })
+    };
+    let refused = |error: RunError| format!("the service does not answer the sample: {error}");
+    let answer = inputs.and_then(call).map_err(refused)?;
+    let spec = |(name, column): (String, OutputColumn)| {
+        let shape = [-1].into_iter().chain(column.shape.into_iter().skip(1)).collect();
+        TensorSpec { name, data_type: column.data_type, shape, optional: false }
+    };
+    if own.outputs.is_empty() {
+        own.outputs = answer.outputs.into_iter().map(spec).collect();
+    }
+    if own.outputs.is_empty() {
+        return Err("the service's answer to the sample has no fields".to_owned().into());
+    }
+    warnings.extend(answer.notices.into_iter().take(NAMED_MAX));
+    Ok(Described { own, sample, warnings })
+}
+
+/// Keeps the order of the names.
+pub(super) fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let mut seen = std::collections::BTreeSet::new();
+    names.filter(|name| seen.insert(*name)).map(str::to_owned).collect()
+}

@@ -1,0 +1,115 @@
+//! The second reading of a body that does not fit the model's fields as it is written: keeps the fields that fit. Nested
+//! objects become fields with dotted names.
+
+use std::borrow::Cow;
+
+use starling_engine::remote::{ONLY_INPUT, ROW_KEYS};
+use starling_proto::inference::ModelInferRequest;
+use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+use starling_tensors::json_column::JsonColumn;
+use starling_tensors::json_text::{Json, JsonKind};
+
+use super::sent_field::SentField;
+use super::{AnswerForm, Dialect, RowsRequest};
+
+/// Most cells that are derived, which counts the fields that rows leave out.
+const CELLS_MAX: usize = 1 << 22;
+const DEPTH_MAX: usize = 16;
+
+pub(super) struct Derived {
+    pub read: RowsRequest,
+    /// Whether the tensors have every value, and every required field.
+    pub is_complete: bool,
+}
+
+/// The values of each field of the schema, with their rows.
+struct Cells<'s, 'j> {
+    schema: &'s RequestSchema,
+    by_field: Vec<Vec<(usize, Json<'j>)>>,
+    has_others: bool,
+}
+
+pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Derived {
+    let split = at(body, "dataframe_split");
+    let keys = ROW_KEYS.into_iter().chain(["inputs"]).filter(|key| !schema.main_knows(key));
+    let mut listed = keys.filter_map(|key| at(body, key)).chain(split.and_then(|split| at(split, "data")));
+    let (form, list) = match listed.find(|it| it.kind() == JsonKind::List) {
+        Some(list) => (AnswerForm::Predictions, Some(list)),
+        None if body.kind() == JsonKind::List => (AnswerForm::Rows, Some(body)),
+        None => (AnswerForm::Row, None),
+    };
+    let names = split.and_then(|split| at(split, "columns")).into_iter().flat_map(Json::elements);
+    let names: Vec<Cow<'_, str>> = names.map(|name| name.as_str().unwrap_or_default()).collect();
+    let rows = list.map_or(1, |list| list.elements().count());
+    // The other entries of an envelope may be parameters.
+    let has_others = form == AnswerForm::Predictions && body.entries().nth(1).is_some();
+    let mut cells = Cells { schema, by_field: vec![Vec::new(); schema.fields.len()], has_others };
+    if rows.saturating_mul(schema.fields.len()) > CELLS_MAX {
+        cells.has_others = true;
+    } else {
+        let all = list.into_iter().flat_map(Json::elements).chain(list.is_none().then_some(body));
+        all.enumerate().for_each(|(row, value)| cells.add_row(row, value, &names));
+    }
+    let (mut request, mut is_complete) = (ModelInferRequest::default(), !cells.has_others && rows > 0);
+    for (field, values) in schema.fields.iter().zip(&cells.by_field) {
+        is_complete &= match values.is_empty() {
+            true => field.presence != Presence::Required,
+            false => add_field(field, values, rows, dialect, &mut request).is_some(),
+        };
+    }
+    Derived {
+        read: RowsRequest { request, form, rows, kept: Vec::new(), as_sent: Default::default() },
+        is_complete,
+    }
+}
+
+fn at<'j>(object: Json<'j>, key: &str) -> Option<Json<'j>> {
+    object.entries().find(|(name, _)| name == key).map(|(_, value)| value)
+}
+
+impl<'j> Cells<'_, 'j> {
+    fn add_row(&mut self, row: usize, value: Json<'j>, names: &[Cow<'_, str>]) {
+        match (value.kind(), &self.schema.fields[..]) {
+            (JsonKind::Object, _) => value.entries().for_each(|(name, value)| self.add(row, &name, value, 0)),
+            (JsonKind::List, _) if !names.is_empty() => {
+                self.has_others |= value.elements().count() != names.len();
+                names.iter().zip(value.elements()).for_each(|(name, value)| self.add(row, name, value, 0));
+            }
+            (_, [_]) => self.by_field[0].push((row, value)),
+            _ => self.add(row, ONLY_INPUT, value, 0),
+        }
+    }
+
+    fn add(&mut self, row: usize, name: &str, value: Json<'j>, depth: usize) {
+        match self.schema.position(name).map(|place| &mut self.by_field[place]) {
+            Some(values) if values.last().is_none_or(|(last, _)| *last < row) => values.push((row, value)),
+            None if value.kind() == JsonKind::Object && depth < DEPTH_MAX => {
+                value
+                    .entries()
+                    .for_each(|(inner, value)| self.add(row, &format!("{name}.{inner}"), value, depth + 1));
+            }
+            _ => self.has_others = true,
+        }
+    }
+}
+
+/// `None` if the values make no tensor for the field.
+fn add_field(
+    field: &RequestField,
+    values: &[(usize, Json<'_>)],
+    rows: usize,
+    dialect: Dialect,
+    request: &mut ModelInferRequest,
+) -> Option<()> {
+    let mut column = JsonColumn::new(field.data_type?, &field.shape, false);
+    let mut values = values.iter().peekable();
+    for row in 0..rows {
+        match values.next_if(|(own, _)| *own == row) {
+            Some((_, value)) => column.push_row(*value).ok()?,
+            None => column.push_gap(field.presence == Presence::Optional).then_some(())?,
+        }
+    }
+    let (name, described, column) = (field.name.as_str(), Some(field), Some(column));
+    let mut sent = SentField { name, described, column, values: Vec::new(), rows, shape: None, unread: None };
+    sent.add_to(request, dialect).ok()
+}

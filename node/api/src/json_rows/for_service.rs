@@ -1,0 +1,83 @@
+//! Reads a body for a model with a remote service. The body is kept, and its tensors are derived on the side.
+
+use bytes::Bytes;
+use starling_engine::parameters::is_for_server;
+use starling_engine::remote::{BodyForm, RawBody};
+use starling_serving::request_schema::RequestSchema;
+use starling_tensors::json_text::{Json, JsonKind};
+use starling_tensors::missing::UNREAD_TYPE;
+
+use super::derived::{Derived, derive};
+use super::{AnswerForm, Dialect, RowsRequest, read, read_as_written};
+use crate::RequestError;
+
+const JSON: &str = "application/json";
+
+/// Fails only if the node must change the request. `sent` has the content type and the query.
+pub fn read_for_service(
+    bytes: &Bytes,
+    sent: RawBody,
+    schema: &RequestSchema,
+    dialect: Dialect,
+) -> Result<RowsRequest, RequestError> {
+    if schema.has_extra_fields() || schema.has_lookups() {
+        let mut read = read(bytes, schema, dialect)?;
+        read.as_sent.body = Some(Box::new(sent));
+        return Ok(read);
+    }
+    let (parsed, mut raw) = (Json::parse(bytes), RawBody { bytes: bytes.clone(), ..sent });
+    // `curl -d` labels JSON as a form.
+    if parsed.is_ok() && !raw.content_type.contains("json") {
+        JSON.clone_into(&mut raw.content_type);
+    }
+    let body = *parsed.as_ref().unwrap_or(&Json::NULL);
+    let strict =
+        parsed.map_err(|error| error.to_string().into()).and_then(|it| read_as_written(it, schema, dialect));
+    let mut read = match strict {
+        Ok(read) => {
+            raw.set_form(form_of(body, &read, schema));
+            raw.is_partial = read.request.inputs.iter().any(|input| input.datatype == UNREAD_TYPE);
+            read
+        }
+        Err(error) => {
+            let Derived { mut read, is_complete } = derive(body, schema, dialect);
+            raw.set_form(BodyForm::Unknown);
+            if !is_complete || body.kind() == JsonKind::Null {
+                (raw.is_partial, raw.unread) = (true, error.into());
+            }
+            if body.kind() == JsonKind::Null {
+                read.request = Default::default();
+            }
+            read
+        }
+    };
+    raw.rows = (read.form != AnswerForm::Row).then_some(read.rows as u64);
+    read.as_sent.body = Some(Box::new(raw));
+    Ok(read)
+}
+
+/// The form of a body that fits the model's fields.
+fn form_of(body: Json<'_>, read: &RowsRequest, schema: &RequestSchema) -> BodyForm {
+    let entry = |key: &str| body.entries().find(|(name, _)| name == key).map(|(_, value)| value);
+    let (form, rows) = match (read.form, body.kind()) {
+        (AnswerForm::Row, _) => (BodyForm::Row, None),
+        (AnswerForm::Rows, JsonKind::List) => (BodyForm::Rows, Some(body)),
+        (AnswerForm::Rows, _) => return BodyForm::Translated,
+        _ => match entry("instances").or_else(|| entry("inputs")) {
+            Some(rows) => (BodyForm::Instances, Some(rows)),
+            None => (BodyForm::Dataframe, entry("dataframe_records").or_else(|| entry("dataframe_split"))),
+        },
+    };
+    let first = rows.map_or(body, |rows| rows.elements().next().unwrap_or(rows));
+    let is_respelled = |name: &str| {
+        !schema.main_knows(name) && schema.meant_by(name).is_some_and(|it| it < schema.main.field_count)
+    };
+    let columns = first.entries().filter(|(key, _)| key == "columns").flat_map(|(_, names)| names.elements());
+    let mut names = first.entries().map(|(name, _)| name).chain(columns.filter_map(Json::as_str));
+    let relies_on_starling = names.any(|name| is_respelled(&name))
+        || read.request.parameters.keys().any(|name| is_for_server(name))
+        || form != BodyForm::Row && entry("id").is_some()
+        // A `rows` service has always got objects.
+        || form == BodyForm::Rows && first.kind() != JsonKind::Object;
+    if relies_on_starling { BodyForm::Translated } else { form }
+}

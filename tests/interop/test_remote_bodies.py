@@ -1,0 +1,160 @@
+"""The callers of a service notice nothing of Starling in front of it, and columns are derived on the side."""
+
+import json
+import os
+import random
+import tempfile
+import unittest
+from pathlib import Path
+from unittest import mock
+
+from echo_service import JSON, EchoService
+from sum_model import sum_of
+
+from node import Node, eventually
+
+SECRET = "s3cr3t-of-the-path"
+NUMBERS = ["0", "-0.0", "1e3", "2.50", "123456789012345678901234567890", "NaN"]
+TEXTS = ['"02134"', '""', '"\\u00e4\\n"', '"größe"', "null", "true"]
+KEYS = ["x", "zip", "data", "instances", "inputs", "params", "id", "a.b", "X"]
+
+
+def any_json(draw, depth=0):
+    """Has spaces, spellings of numbers and repeated keys that no parser keeps."""
+    kind = draw.random()
+    if depth > 2 or kind < 0.1 + 0.25 * depth:
+        return draw.choice(NUMBERS + TEXTS)
+    values = [any_json(draw, depth + 1) for _ in range(draw.randrange(4))]
+    if draw.random() < 0.4:
+        return "[" + " , ".join(values) + "]"
+    return "{" + ",".join(f'"{draw.choice(KEYS)}": {value}' for value in values) + "}"
+
+
+def tensor(name, shape, **more):
+    return {"name": name, "datatype": "FP32", "shape": shape, **more}
+
+
+class Bodies(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-bodies-")))
+        cls.service = EchoService(None)
+        cls.addClassCleanup(cls.service.stop)
+        cls.enterClassContext(mock.patch.dict(os.environ, HOOK=f"{cls.service.url}/{SECRET}/score?code=own"))
+        cls.node = Node()
+        cls.addClassCleanup(cls.node.stop)
+        eventually("services can be declared", lambda: cls.node.attempt("get", "remotes").returncode == 0)
+
+    def declare(self, model, sample, answer, version=None, spec=None, **remote):
+        self.service.respond = answer if callable(answer) else lambda *_: answer
+        legacy = {"remote": {"url": self.service.url + "/score", "format": "json", **remote}, **(version or {})}
+        if sample is not None:
+            legacy["sample"] = self.folder / f"{model}.json"
+            legacy["sample"].write_text(json.dumps(sample))
+        self.node.apply("Model", model, {"versions": {"legacy": legacy}, "route": {"legacy": "100%"}, **(spec or {})})
+        self.service.calls.clear()
+
+    def predict(self, model, body, query=""):
+        status, _, text = self.node.post(f"/v1/models/{model}:predict{query}", body)
+        return status, json.loads(text)
+
+    def test_any_json_and_any_response_pass_unchanged_also_through_a_peer(self):
+        peer = Node("--join", self.node.peer)
+        self.addCleanup(peer.stop)
+        self.declare("any", {"x": 1.5, "zip": 94103}, {"score": 0.5}, spec={"capture": {}})
+        self.node.run("node", "drain", peer.node_id())
+        eventually("the peer forwards", lambda: peer.post("/v1/models/any:predict", {"x": 1, "zip": 1})[0] == 200)
+        draw = random.Random(143)
+        for number in range(100):
+            body, query = any_json(draw).encode(), draw.choice(["", "?a=1+2&a=%C3%A4", "?key=a&flag"])
+            status, kind = draw.choice([200, 200, 201, 400, 404, 409, 422]), draw.choice([JSON, "text/plain"])
+            answer = (status, kind, (any_json(draw) + draw.choice(["", " and a text"])).encode())
+            self.service.respond = lambda *_, answer=answer: answer
+            self.service.calls.clear()
+            with self.subTest(body=body, answer=answer):
+                got, headers, text = (self.node, peer)[number % 2].ask("POST", f"/v1/models/any:predict{query}", body)
+                self.assertEqual((got, headers["content-type"], text), answer)
+                self.assertEqual(self.service.calls, [("/score" + query, JSON, body)])
+        self.assertGreater(peer.metric('starling_forwarded_requests_total{outcome="answered"}'), 10)
+        logged = "SELECT count(*) AS n FROM any"
+        eventually("all are logged", lambda: self.node.query(logged.replace("any", '"any"'))[0]["n"] > 100)
+        for side in ("request", "response"):
+            self.assertGreater(self.node.metric(f'starling_underived_calls_total{{side="{side}"}}'), 0)
+        eventually("it is shown", lambda: "do not fit its inputs" in self.node.attempt("status", "-o", "json").stdout)
+        self.node.run("node", "remove", peer.node_id())
+
+    def test_a_local_model_shadows_and_replaces_a_service_with_nested_bodies(self):
+        body, answer = {"user": {"age": 1.5}, "x": 2.5}, {"result": {"p": 4.0}}
+        outputs = {"outputs": {"score": "result.p"}}
+        self.declare("nested", body, answer, outputs, {"capture": {}})
+        (self.folder / "sum.onnx").write_bytes(sum_of("user.age", "x"))
+        local = {"versions": {"v1": {"artifact": self.folder / "sum.onnx"}}, "shadows": [{"version": "v1"}]}
+        self.node.apply("Model", "nested", local)
+
+        def agreeing():
+            self.assertEqual(self.predict("nested", body), (200, {"score": 4.0}))
+            return self.node.query("SELECT * FROM shadows WHERE model = 'nested'")
+
+        self.assertTrue(eventually("a copy is logged", agreeing)[0]["agrees"])
+        self.node.apply("Model", "nested", {"shadows": [], "route": {"v1": "100%"}})
+        self.assertEqual(self.predict("nested", body | {"other": 1})[0], 400)
+        self.node.run("delete", "remote", "nested.legacy")
+        self.assertEqual(self.predict("nested", body), (200, {"score": 4.0}))
+
+    def test_a_format_keeps_translating_the_forms_that_are_not_its_own(self):
+        rows = [{"monthly_charges": 1.5, "hour": 3}, {"monthly_charges": 2.5}]
+        self.declare("forms", rows, {"score": 0.5}, format="row")
+        for body, expected in [
+            (rows[1], [rows[1]]),
+            ({"monthly_charges": "3", "more": [1]}, [{"monthly_charges": "3", "more": [1]}]),
+            ({"Monthly Charges": 2.5}, [rows[1]]),
+            ({"instances": [rows[1]]}, [rows[1]]),
+            ({"monthly_charges": [2.5, 2.5]}, [rows[1]] * 2),
+        ]:
+            self.service.calls.clear()
+            self.assertEqual(self.predict("forms", body)[0], 200)
+            self.assertEqual([json.loads(sent) for *_, sent in self.service.calls], expected)
+
+    def test_a_secret_address_reaches_no_caller_and_no_log(self):
+        self.declare("secret", {"x": 1.5}, {"score": 0.5}, url={"env": "HOOK"})
+        for status in (200, 400, 404, 500):
+            self.service.respond = lambda path, _, status=status: (status, JSON, json.dumps({"at": path}).encode())
+            got, answer = self.predict("secret", {"x": 1}, "?code=mine&page=2&routing_key=u")
+            self.assertEqual((got, self.service.calls[-1][0]), (status, f"/{SECRET}/score?code=own&page=2"))
+            self.assertNotRegex(json.dumps(answer) + self.node.log(), f"{SECRET}|code=own")
+
+    def test_a_tensor_server_gets_parameters_and_outputs_and_may_return_other_rows(self):
+        inputs = [tensor("image", [-1, 4]), tensor("mask", [-1, 4])]
+        config = {"max_batch_size": 0, "input": [{"name": "image"}, {"name": "mask", "optional": True}]}
+        outputs = {"boxes": tensor("boxes", [3, 1], data=[1, 2, 3]), "extra": tensor("extra", [1], data=[7])}
+
+        def respond(path, body):
+            if path.endswith("/infer"):
+                return {"outputs": [outputs[it["name"]] for it in json.loads(body).get("outputs", [{"name": "boxes"}])]}
+            return config if path.endswith("/config") else {"inputs": inputs, "outputs": [tensor("boxes", [-1, 1])]}
+
+        self.declare("boxes", None, respond, format="v2", url=self.service.url + "/v2/models/d/versions/1")
+        image = tensor("image", [1, 4], data=[1, 2, 3, 4], parameters={"content_type": "np"})
+        named = [{"name": "extra"}, {"name": "boxes"}]
+        for request in ({"inputs": [image]}, {"inputs": [image], "parameters": {"top": 3}, "outputs": named}):
+            status, answer = self.node.infer("boxes", request)
+            self.assertEqual((status, answer.get("outputs")), (200, respond("/infer", json.dumps(request))["outputs"]))
+            self.assertEqual(json.loads(self.service.calls[-1][2]), request)
+
+    def test_only_a_stream_is_told_to_wait_in_an_outage_and_a_table_names_a_bad_row(self):
+        def respond(_, body):
+            rows = json.loads(body)
+            return (500, JSON, b"{}") if {"x": 13} in rows else [{"y": row["x"]} for row in rows]
+
+        self.declare("down", [{"x": 1}], respond, format="rows", sideEffects=False)
+        (self.folder / "rows.csv").write_text("x\n11\n12\n13\n14\n")
+        done = self.node.attempt("run", "down", "--from", self.folder / "rows.csv", "--to", "-", "--format", "ndjson")
+        self.assertRegex(done.stderr, r"(row 3|line 4)\b")
+        self.assertEqual(self.predict("down", [{"x": 13}], "?starling_count_with=g")[0], 500)
+        self.service.respond = lambda *_: (502, JSON, b"{}")
+        statuses = [self.predict("down", [{"x": 1}], query)[0] for query in ("", "?starling_count_with=g")]
+        self.assertEqual(statuses, [500, 503])
+
+
+if __name__ == "__main__":
+    unittest.main()
