@@ -115,6 +115,18 @@ class Bodies(unittest.TestCase):
             self.assertEqual(self.predict("forms", body)[0], 200)
             self.assertEqual([json.loads(sent) for *_, sent in self.service.calls], expected)
 
+    def test_declared_inputs_replace_the_guesses_of_the_sample(self):
+        inputs = {"x": {"type": "FP32"}, "tags": {"shape": [-1]}, "zip": {"type": "BYTES"}}
+        version, sample = {"options": {"inputs": inputs}}, {"tags": [1, 2], "x": 1}
+        body = {"tags": [1, 2, 3], "x": 0.5, "zip": "02134"}
+        for format in ("json", "row"):
+            self.declare(model := f"typed_{format}", sample, {"score": 0.5}, version, {"capture": {}}, format=format)
+            described = json.loads(self.node.ask("GET", f"/v2/models/{model}")[2])["inputs"]
+            self.assertEqual([it["datatype"] for it in described], ["INT64", "FP32", "BYTES"])
+            self.assertEqual(self.predict(model, body), (200, {"score": 0.5}))
+            (logged,) = eventually("it is logged", lambda it=model: self.node.query(f"SELECT inputs FROM {it}"))
+            self.assertEqual(logged["inputs"], body)
+
     def test_a_secret_address_reaches_no_caller_and_no_log(self):
         self.declare("secret", {"x": 1.5}, {"score": 0.5}, url={"env": "HOOK"})
         for status in (200, 400, 404, 500):

@@ -20,7 +20,7 @@ use super::onnx::output_kind::OutputKind;
 use super::output_classes::{self, OwnOutput};
 use super::output_map::{self, OUTPUT_MAP_SINCE, OutputMap};
 use super::python::PythonSession;
-use super::remote::{CallTerms, RemoteAnswer, RemoteLink, RemoteSession};
+use super::remote::{CallTerms, DeclaredInputs, RemoteAnswer, RemoteLink, RemoteSession};
 use super::run_error::RunError;
 use super::run_stop::RunStop;
 use super::session_options::SessionOptions;
@@ -100,7 +100,11 @@ impl ModelSession {
         if runtime.lowest_level < CLASSES_SINCE && !output_classes::declared(path)?.is_empty() {
             return too_early("the option classes");
         }
-        if matches!(ModelKind::of(path), Ok(ModelKind::Remote)) {
+        let is_remote = matches!(ModelKind::of(path), Ok(ModelKind::Remote));
+        if !is_remote && runtime.registered().is_none() && !DeclaredInputs::of(path)?.is_empty() {
+            return Err("the option inputs is only for a remote version".to_owned().into());
+        }
+        if is_remote {
             native::check_requested_engine(path, ModelKind::Remote)?;
             let session = RemoteSession::open(runtime, path, map)?;
             let engine_note = Some(session.engine_name());

@@ -13,7 +13,7 @@ use starling_engine::SAMPLE_TABLES;
 use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
 use starling_engine::output_classes::CLASSES_OPTION;
 use starling_engine::output_map::OUTPUT_MAP_OPTION;
-use starling_engine::remote::{REMOTE_FILE, RemoteFile};
+use starling_engine::remote::{INPUTS_OPTION, REMOTE_FILE, RemoteFile};
 use starling_proto::admin::Origin;
 use tempfile::{NamedTempFile, TempDir};
 
@@ -37,6 +37,7 @@ pub struct LocalArtifact {
     pub names_columns: bool,
     /// The same for the option `outputs`.
     pub maps_outputs: bool,
+    pub declares_inputs: bool,
     pub names_classes: bool,
     _options_file: Option<Arc<NamedTempFile>>,
     _folder: Option<Arc<TempDir>>,
@@ -161,6 +162,7 @@ impl LocalArtifact {
             .map_err(|error| CliError::Local(format!("the live version's {OPTIONS_FILE}: {error}")))?;
         let merged = options.added_to(inherited.unwrap_or(known));
         let names_classes = merged.contains_key(CLASSES_OPTION);
+        let declares_inputs = merged.contains_key(INPUTS_OPTION);
         let maps_outputs = merged.contains_key(OUTPUT_MAP_OPTION);
         let (names_columns, text) = (merged.contains_key("columns"), Value::Object(merged).to_string());
         let file = NamedTempFile::new()
@@ -171,6 +173,7 @@ impl LocalArtifact {
             unused: self.unused,
             names_columns,
             maps_outputs,
+            declares_inputs,
             names_classes,
             _options_file: Some(Arc::new(file)),
             ..Self::of(Source::Bundle(contents))?
@@ -198,6 +201,7 @@ impl LocalArtifact {
             origin: None,
             names_columns: false,
             maps_outputs: false,
+            declares_inputs: false,
             names_classes: false,
             _options_file: None,
             _folder: None,

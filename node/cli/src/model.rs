@@ -15,6 +15,7 @@ use starling_domain::FeatureLevel;
 use starling_domain::models::CLASSES_SINCE;
 use starling_domain::models::NAMED_COLUMNS_SINCE;
 use starling_engine::output_map::OUTPUT_MAP_SINCE;
+use starling_engine::remote::RAW_BODIES_SINCE;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::push_version_request::{self, Part};
 use starling_proto::admin::{
@@ -299,6 +300,9 @@ pub async fn upload(
     }
     if artifact.maps_outputs {
         require_level(client, OUTPUT_MAP_SINCE, "outputs (--map-output)", "this option").await?;
+    }
+    if artifact.declares_inputs {
+        require_level(client, RAW_BODIES_SINCE, "inputs", "this option").await?;
     }
     if artifact.names_classes {
         require_level(client, CLASSES_SINCE, "classes (--classes)", "this option").await?;

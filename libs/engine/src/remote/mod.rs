@@ -2,6 +2,7 @@
 //! node supplies the clients, so this crate makes no call itself.
 
 mod caller_parts;
+mod declared_inputs;
 mod json_values;
 mod push;
 mod sample;
@@ -18,6 +19,8 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_proto::inference::ModelInferRequest;
 
 pub use caller_parts::{CallerParts, requested};
+pub(crate) use declared_inputs::DeclaredInputs;
+pub use declared_inputs::INPUTS_OPTION;
 pub use json_values::{column_of_json, fields_of, is_record, texts_of_json, value_at};
 pub(crate) use session::RemoteSession;
 pub use starling_proto::peer::raw_body::Form as BodyForm;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use starling_domain::FeatureLevel;
 use starling_domain::models::TensorSpec;
 
+use super::declared_inputs::DeclaredInputs;
 use super::sample::{Sample, SampleBody};
 use super::session::inputs_of;
 use super::{CallTerms, CallerParts, RAW_BODIES_SINCE, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata};
@@ -40,18 +41,26 @@ pub(super) fn described(
         inputs.iter_mut().for_each(|input| input.optional &= level >= RAW_BODIES_SINCE);
     };
     require_all(&mut own.inputs);
+    let declared = DeclaredInputs::of(folder)?;
+    if !declared.is_empty() && !own.inputs.is_empty() {
+        return Err("inputs: the server declares its inputs itself; remove the option".to_owned().into());
+    }
     let (sample, inputs, parts) = if own.takes_only_bodies {
         let SampleBody { body, inputs, mut left_out } = SampleBody::read(folder).ok_or_else(|| {
             "`format: json` needs one request body as its sample, in a file that ends with .json".to_owned()
         })?;
+        own.inputs = declared.over(inputs)?;
+        left_out.retain(|name| own.inputs.iter().all(|input| input.name != *name));
         left_out.truncate(NAMED_MAX);
         warnings.extend((!left_out.is_empty()).then(|| {
             let names = left_out.join("', '");
-            format!("the service gets '{names}', but logs and local versions do not, because the sample has no value there, or lists of objects or of different lengths")
+            format!("the service gets '{names}', but logs and local versions do not, because the sample has no value there, or lists of objects or of different lengths; the option `inputs` can declare a field")
         }));
-        own.inputs = inputs;
         (None, Ok(Vec::new()), CallerParts { body: Some(body), ..CallerParts::default() })
     } else if let Some(mut sample) = Sample::read(folder)? {
+        if !declared.is_empty() {
+            own.inputs = declared.over(sample.inputs.clone())?;
+        }
         if !own.inputs.is_empty() {
             sample = sample.for_inputs(&own.inputs)?;
         }

@@ -5,6 +5,7 @@ use starling_engine::bundle::STEPS_OPTION;
 use starling_engine::gpu::gpu_options::GPU_OPTIONS_KEY;
 use starling_engine::output_classes::CLASSES_OPTION;
 use starling_engine::output_map::OUTPUT_MAP_OPTION;
+use starling_engine::remote::INPUTS_OPTION;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Inheritance {
@@ -47,6 +48,7 @@ option_keys! {
     Engine = "engine", Setting;
     GpuOptions = GPU_OPTIONS_KEY, Setting;
     Steps = STEPS_OPTION, Never;
+    Inputs = INPUTS_OPTION, Never;
     Categories = "categories", StatedAgain;
     Classes = CLASSES_OPTION, StatedAgain;
     Columns = "columns", IfItHolds;

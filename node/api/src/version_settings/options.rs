@@ -69,6 +69,9 @@ pub struct ModelOptions {
     /// For a model that only numbers its classes, or names none: the class of each column of its outputs
     #[arg(skip)]
     classes: Option<BTreeMap<String, Vec<Category>>>,
+    /// For a remote version: inputs that its sample lacks, or for which it suggests another type or shape
+    #[arg(skip)]
+    inputs: Option<BTreeMap<String, RemoteInput>>,
     /// The GPUs of each node that the model may use, by their numbers, such as 0,1; default: all
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',')]
     gpus: Option<Vec<u32>>,
@@ -113,6 +116,19 @@ pub(super) enum OutputSource {
         #[serde(rename = "type")]
         data_type: String,
     },
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline)]
+struct RemoteInput {
+    /// Such as FP32, INT64, BOOL or BYTES. Default: as in the sample.
+    #[serde(rename = "type")]
+    data_type: Option<String>,
+    /// The shape of one row's value, such as [3], or [-1] for a list of any length. Default: as in the sample.
+    shape: Option<Vec<i64>>,
+    /// Whether requests may leave it out. Default: whether a row of the sample does.
+    optional: Option<bool>,
 }
 
 /// Declares an option whose value is one of some words.
@@ -225,6 +241,7 @@ impl ModelOptions {
             (OptionKey::Engine, self.engine.map(|word| Value::from(word.0.0))),
             (OptionKey::Columns, self.columns.clone().map(Value::from)),
             (OptionKey::Steps, self.steps.clone().map(Value::from)),
+            (OptionKey::Inputs, self.inputs.as_ref().map(|inputs| serde_json::json!(inputs))),
             (OptionKey::MaxTokens, self.max_tokens.map(Value::from)),
         ];
         file.extend(values.into_iter().filter_map(|(key, value)| Some((key.name().to_owned(), value?))));

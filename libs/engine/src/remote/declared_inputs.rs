@@ -1,0 +1,70 @@
+//! The option `inputs` of a remote version, which corrects and completes the inputs that its sample suggests.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::Deserialize;
+use serde_json::Value;
+use starling_domain::models::{DataType, TensorSpec};
+
+use crate::LoadError;
+use crate::bundle::OPTIONS_FILE;
+
+/// Its key in `starling.json`.
+pub const INPUTS_OPTION: &str = "remote_inputs";
+const AXES_MAX: usize = 8;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DeclaredInput {
+    #[serde(rename = "type")]
+    data_type: Option<String>,
+    /// That of one row's value.
+    shape: Option<Vec<i64>>,
+    optional: Option<bool>,
+}
+
+pub(crate) struct DeclaredInputs(BTreeMap<String, DeclaredInput>);
+
+impl DeclaredInputs {
+    /// Blocking.
+    pub(crate) fn of(folder: &Path) -> Result<Self, LoadError> {
+        let text = std::fs::read_to_string(folder.join(OPTIONS_FILE)).unwrap_or_default();
+        let options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
+        let declared = options.get(INPUTS_OPTION).map(BTreeMap::deserialize).transpose();
+        Ok(Self(declared.map_err(|error| format!("inputs: {error}"))?.unwrap_or_default()))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Inputs that the sample lacks come last.
+    pub(super) fn over(&self, mut inputs: Vec<TensorSpec>) -> Result<Vec<TensorSpec>, LoadError> {
+        for (name, DeclaredInput { data_type, shape, optional }) in &self.0 {
+            let wrong = |problem: &str| format!("inputs.{name}: {problem}");
+            let place = inputs.iter().position(|input| input.name == *name);
+            let guessed = place.map(|place| &inputs[place]);
+            let data_type = match data_type {
+                Some(written) => DataType::from_name(written).filter(|it| !it.is_half()),
+                None => guessed.map(|input| input.data_type),
+            };
+            let data_type =
+                data_type.ok_or_else(|| wrong("needs a type such as FP32, INT64, BOOL or BYTES"))?;
+            let axes = shape.as_deref().or_else(|| guessed?.shape.get(1..)).unwrap_or_default();
+            if axes.len() > AXES_MAX || axes.iter().any(|length| *length == 0 || *length < -1) {
+                return Err(wrong(
+                    "the shape is that of one row's value, such as [3], or [-1] for any length",
+                )
+                .into());
+            }
+            let optional = optional.unwrap_or_else(|| guessed.is_none_or(|input| input.optional));
+            let input = TensorSpec { name: name.clone(), data_type, shape: [&[-1], axes].concat(), optional };
+            match place {
+                Some(place) => inputs[place] = input,
+                None => inputs.push(input),
+            }
+        }
+        Ok(inputs)
+    }
+}
