@@ -168,7 +168,8 @@ fn the_newest_events_are_found_file_by_file_and_entry_by_entry() {
     let after = |seconds: u64| view.index_after(WallTime::from_unix_micros(seconds * 1_000_000)).get();
     assert_eq!([after(1), after(3), after(4), after(10)], [4, 4, 10, u64::MAX]);
     let before = |seconds: u64| view.index_before(WallTime::from_unix_micros(seconds * 1_000_000)).get();
-    assert_eq!([before(1), before(3), before(4), before(10)], [0, 0, 3, 9]);
+    // The open file is never skipped.
+    assert_eq!([before(1), before(3), before(4), before(10)], [0, 0, 3, 3]);
     // Older files are not read for newer events.
     fs::remove_file(folder.path().join("audit-v1-00000000000000000001.seg")).unwrap();
     assert_eq!(found(u64::MAX, 1, |_| true), (vec![9], Some(9)));
