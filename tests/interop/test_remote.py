@@ -255,7 +255,7 @@ class Remote(unittest.TestCase):
                 stop.set()
             calling.result()
         for status, answer in answers:
-            self.assertEqual((status, list(answer), answer["fraud"]), (200, ["fraud", "score"], score(ROW)["fraud"]))
+            self.assertEqual((status, sorted(answer), answer["fraud"]), (200, ["fraud", "score"], score(ROW)["fraud"]))
             self.assertAlmostEqual(answer["score"], score(ROW)["score"], 9)
         self.service.take_bodies()
         self.assertEqual((self.predict("fraud", ROW)[0], self.service.calls), (200, []))

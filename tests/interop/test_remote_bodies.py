@@ -95,7 +95,7 @@ class Bodies(unittest.TestCase):
             self.assertEqual(self.predict("nested", body), (200, {"score": 4.0}))
             return self.node.query("SELECT * FROM shadows WHERE model = 'nested'")
 
-        self.assertTrue(eventually("a copy is logged", agreeing)[0]["agrees"])
+        self.assertIsNone(eventually("a copy is logged", agreeing)[0]["difference"])
         self.node.apply("Model", "nested", {"shadows": [], "route": {"v1": "100%"}})
         self.assertEqual(self.predict("nested", body | {"other": 1})[0], 400)
         self.node.run("delete", "remote", "nested.legacy")
