@@ -13,6 +13,7 @@ mod client_stream;
 mod connection;
 mod header_tracker;
 mod idle_reaper;
+mod lingering_close;
 pub mod validity;
 mod write_coalescing;
 
@@ -442,6 +443,35 @@ mod tests {
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("answered"), "{answer}");
+        tokio::time::timeout(WAIT_MAX, stopped).await.expect("it must stop").unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_request_that_crosses_the_last_goaway_frame_gets_no_reset() {
+        const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+        const PING: u8 = 6;
+        const ACK: u8 = 1;
+        let (plane, address) = start(|| async { "answered" }, settings(&[]));
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
+        stream.write_all(&[b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &SETTINGS[..]].concat()).unwrap();
+        stream.peek(&mut [0]).unwrap();
+
+        let stopped = tokio::spawn(plane.stop(WAIT_MAX));
+        let mut head = [0; 9];
+        while stream.read_exact(&mut head).is_ok() {
+            let mut payload = vec![0; head[2].into()];
+            stream.read_exact(&mut payload).unwrap();
+            if head[3] == PING {
+                head[4] = ACK;
+                stream.write_all(&[&head[..], &payload].concat()).unwrap();
+            }
+        }
+        // The first write to a closed socket succeeds, and causes the reset.
+        for _ in 0..1_000 {
+            stream.write_all(&SETTINGS).expect("the node must still read");
+        }
+        drop(stream);
         tokio::time::timeout(WAIT_MAX, stopped).await.expect("it must stop").unwrap();
     }
 

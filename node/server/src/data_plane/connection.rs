@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -21,6 +22,7 @@ use super::certificates::Certificates;
 use super::client_stream;
 use super::header_tracker::HeaderTracker;
 use super::idle_reaper::ClientTimeouts;
+use super::lingering_close::LingeringSocket;
 use crate::config::Settings;
 use crate::servers::{Peer, PortEntry, RequestBody, ResponseBudget, SentBody, UnreadBody, UnsentResponses};
 use crate::telemetry::Metrics;
@@ -214,6 +216,7 @@ pub(super) async fn serve_connection(
     if !begins(&stream, &link, &end).await {
         return;
     }
+    let socket = stream.as_raw_fd();
     let opened = client_stream::open(stream, link.port.certificates.as_deref());
     let stream = match tokio::time::timeout(link.port.patience.slow_head, opened).await {
         Ok(Ok(stream)) => stream,
@@ -241,8 +244,15 @@ pub(super) async fn serve_connection(
     let outcome = tokio::select! {
         outcome = connection.as_mut() => outcome,
         () = end.cancelled() => {
+            // SAFETY: the connection has not ended, and it owns the socket.
+            #[allow(unsafe_code)]
+            let lingering = link.heads.is_http2().then(|| unsafe { LingeringSocket::of(socket) });
             connection.as_mut().graceful_shutdown();
-            connection.await
+            let outcome = connection.await;
+            if let Some(Ok(socket)) = lingering {
+                socket.close().await;
+            }
+            outcome
         }
     };
     if let Err(error) = outcome {

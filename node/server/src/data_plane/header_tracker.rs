@@ -21,6 +21,10 @@ pub(super) struct HeaderTracker {
 }
 
 impl HeaderTracker {
+    pub(super) fn is_http2(&self) -> bool {
+        self.is_http2.load(Relaxed)
+    }
+
     /// Number of the head that has begun and is not complete; `None` if there is no such head.
     pub(super) fn awaited(&self) -> Option<u64> {
         let is_awaited = !self.is_http2.load(Relaxed)
