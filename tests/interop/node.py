@@ -99,6 +99,7 @@ class Node:
         done = self.attempt("apply", "-f", "-", text=json.dumps(manifest, default=str))
         if done.returncode != 0:
             raise AssertionError(f"{kind} {name} was not applied: {done.stderr}")
+        return done
 
     def query(self, sql):
         return json.loads(self.run("query", sql, "-o", "json") or "[]")

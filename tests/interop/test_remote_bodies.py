@@ -8,7 +8,9 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+import pyarrow
 from echo_service import JSON, EchoService
+from pyarrow import parquet
 from sum_model import sum_of
 
 from node import Node, eventually
@@ -100,6 +102,55 @@ class Bodies(unittest.TestCase):
         self.assertEqual(self.predict("nested", body | {"other": 1})[0], 400)
         self.node.run("delete", "remote", "nested.legacy")
         self.assertEqual(self.predict("nested", body), (200, {"score": 4.0}))
+
+    def test_a_local_model_takes_over_the_wrapper_keys_and_nested_rows_of_a_service(self):
+        def respond(_, body):
+            return {"result": [{"p": {"sum": row["x"] + row["y"]}} for row in json.loads(body)["in"]["data"]]}
+
+        body = {"in": {"data": [{"x": 1.5, "y": 2.5}, {"x": 0.5, "y": 0.25}]}}
+        spec = {"envelope": {"request": "in.data", "response": "result"}, "capture": {}}
+        typed = {"options": {"inputs": {name: {"type": "FP32"} for name in "xy"}}}
+        self.declare("wrapped", body, respond, typed, spec)
+        expected = (200, respond("", json.dumps(body)))
+        self.assertEqual(self.predict("wrapped", body), expected)
+        logged = eventually("rows are logged", lambda: self.node.query("SELECT inputs, outputs FROM wrapped")[1:])
+        self.assertEqual(logged[0]["inputs"]["x"] + logged[0]["inputs"]["y"], logged[0]["outputs"]["p.sum"])
+
+        (self.folder / "xy.onnx").write_bytes(sum_of("x", "y"))
+        local = {"artifact": self.folder / "xy.onnx", "outputs": {"p.sum": "score"}}
+        self.node.apply("Model", "wrapped", {"versions": {"v1": local}})
+        canary = {"from": "legacy", "to": "v1", "strategy": {"canary": {"steps": [{"weight": "100%"}]}}}
+        done = self.node.apply("Rollout", "unwrap", {"model": "wrapped", **canary})
+        self.assertIn("returns only its outputs", done.stderr + done.stdout)
+        eventually("it has the traffic", lambda: self.predict("wrapped", body | {"other": 1})[0] == 400)
+        self.service.calls.clear()
+        self.assertEqual((self.predict("wrapped", body), self.service.calls), (expected, []))
+        self.assertEqual(self.predict("wrapped", {"x": 1, "y": 2}), (200, {"p.sum": 3.0}))
+
+    def test_rebuilt_calls_get_the_envelope_and_all_digits_of_a_float32_column(self):
+        sample = self.folder / "narrow.parquet"
+        parquet.write_table(pyarrow.table({"x": pyarrow.array([1.5], pyarrow.float32())}), sample)
+        answer, spec = {"result": [{"score": 0.5}]}, {"envelope": {"request": "data", "response": "result"}}
+        self.declare("narrow", None, answer, {"sample": sample}, spec, format="rows")
+        self.assertEqual(json.loads(self.node.ask("GET", "/v2/models/narrow")[2])["inputs"][0]["datatype"], "FP32")
+        (self.folder / "x.onnx").write_bytes(sum_of("x"))
+        row = {"x": 1234567.891}
+        for versions in ({}, {"v1": {"artifact": self.folder / "x.onnx"}}):
+            self.node.apply("Model", "narrow", {"versions": versions} if versions else {})
+            self.service.calls.clear()
+            self.assertEqual(self.predict("narrow", {"data": [row]}), (200, answer))
+            self.assertEqual(self.predict("narrow", row), (200, {"score": 0.5}))
+            wide = tensor("x", [1], datatype="FP64", data=[row["x"]])
+            self.assertEqual(self.node.infer("narrow", {"inputs": [wide]})[0], 200)
+            self.assertEqual([json.loads(sent) for *_, sent in self.service.calls], [{"data": [row]}] * 3)
+        eventually("it is loaded", lambda: self.predict("narrow/versions/v1", row)[0] == 200)
+        self.assertEqual(self.predict("narrow/versions/v1", {"data": row}), (200, {"result": {"score": 1234567.9}}))
+
+    def test_a_service_that_takes_only_bodies_refuses_a_stream(self):
+        self.declare("bodies", {"x": 1.5}, {"score": 0.5})
+        topics = {"from": "kafka://127.0.0.1:1/in", "to": "kafka://127.0.0.1:1/out"}
+        with self.assertRaisesRegex(AssertionError, "version 'legacy' has `format: json`, which takes no stream"):
+            self.node.apply("Job", "bodies", {"model": "bodies", **topics})
 
     def test_a_format_keeps_translating_the_forms_that_are_not_its_own(self):
         rows = [{"monthly_charges": 1.5, "hour": 3}, {"monthly_charges": 2.5}]

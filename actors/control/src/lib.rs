@@ -6,6 +6,7 @@ pub mod automations;
 pub mod catalog;
 pub mod contacts;
 pub mod duration;
+pub mod envelope;
 pub mod explanations;
 pub mod feedback;
 pub mod frames;

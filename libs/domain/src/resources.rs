@@ -9,6 +9,8 @@ use imbl::OrdMap;
 use serde::{Serialize, Serializer};
 
 use super::{EntryContext, Event, FeatureLevel, KindName, LogIndex, LogTime, Rejection, ResourceName, State};
+use sha2::{Digest, Sha256};
+
 use crate::codec::{Decode, Encode};
 
 pub const RESOURCES_SINCE: FeatureLevel = FeatureLevel::new(8);
@@ -428,4 +430,16 @@ fn require_room(resources: &Resources, replaced_bytes: usize, document: &str) ->
 
 fn limit(what: &str, limit: usize) -> Rejection {
     Rejection::LimitReached { what: what.to_owned(), limit: limit as u64 }
+}
+
+/// The name of a resource that belongs to a version, such as `churn.v2`. A name that would be too long or ambiguous ends
+/// with a hash.
+pub fn name_for_version(model: &str, version: &str) -> String {
+    const NAME_BYTES_MAX: usize = 128;
+    let name = format!("{model}.{version}");
+    if name.len() <= NAME_BYTES_MAX && !model.contains('.') {
+        return name;
+    }
+    let hash = hex::encode(&Sha256::digest(format!("{model} {version}"))[..8]);
+    format!("{}-{hash}", name.chars().take(NAME_BYTES_MAX - hash.len() - 1).collect::<String>())
 }

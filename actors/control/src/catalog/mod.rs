@@ -9,6 +9,7 @@ pub use self::controllers::ResourceControllers;
 use crate::alerts::{Alert, Silence};
 use crate::automations::{Automation, Template};
 use crate::contacts::Contact;
+use crate::envelope::Envelope;
 use crate::explanations::Factors;
 use crate::inference_log::Capture;
 use crate::inference_log::drift_reference::DriftReference;
@@ -41,6 +42,7 @@ pub const KINDS: &[KindInfo] = &[
     KindInfo::of::<Remote>(),
     KindInfo::of::<Ranking>(),
     KindInfo::of::<VersionRetention>(),
+    KindInfo::of::<Envelope>(),
 ];
 
 /// Finds a kind by a name such as `Contact`, `contact` or `contacts`.
@@ -139,7 +141,7 @@ mod tests {
         for (refused, expected) in [
             (
                 refusal(|document| document["kind"] = json!("Contract")),
-                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking, VersionRetention; did you mean 'Contact'?",
+                "kind: is 'Contract'; this binary knows Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking, VersionRetention, Envelope; did you mean 'Contact'?",
             ),
             (
                 refusal(|document| document["apiVersion"] = json!("v1")),

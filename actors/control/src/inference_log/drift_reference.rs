@@ -8,7 +8,6 @@ use base64::engine::general_purpose::STANDARD;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use sha2::{Digest, Sha256};
 use starling_domain::{FeatureLevel, LogIndex, Model, Resource, ResourceKey, State, Version};
 use starling_statistics::drift::summary::{Bin, Summary};
 
@@ -22,7 +21,6 @@ pub const DRIFT_REFERENCES_SINCE: FeatureLevel = FeatureLevel::new(14);
 pub const MEASUREMENTS_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// The reason why an input that `capture` drops or hashes is not compared.
 pub const IS_REDACTED: &str = "the inference log drops or hashes this input";
-const NAME_BYTES_MAX: usize = 128;
 /// The counts of a column are added up, so they must stay far below the range of their type.
 const ROWS_MAX: u64 = 1 << 32;
 
@@ -159,14 +157,9 @@ impl ReferenceColumn {
 }
 
 impl DriftReference {
-    /// The name of the resource, such as `churn.v2`. A name that would be too long or ambiguous ends with a hash.
+    /// The name of the resource.
     pub fn name_of(model: &str, version: &str) -> String {
-        let name = format!("{model}.{version}");
-        if name.len() <= NAME_BYTES_MAX && !model.contains('.') {
-            return name;
-        }
-        let hash = hex::encode(&Sha256::digest(format!("{model} {version}"))[..8]);
-        format!("{}-{hash}", name.chars().take(NAME_BYTES_MAX - hash.len() - 1).collect::<String>())
+        starling_domain::resources::name_for_version(model, version)
     }
 
     pub fn name(&self) -> String {

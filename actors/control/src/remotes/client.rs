@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use starling_domain::models::TensorSpec;
 use starling_engine::local_model::OutputColumn;
 use starling_engine::remote::{
-    CallerParts, RawBody, RawReply, RemoteAnswer, RemoteCall, RemoteMetadata, RemoteService,
+    CallerParts, Envelope, RawBody, RawReply, RemoteAnswer, RemoteCall, RemoteMetadata, RemoteService,
 };
 use starling_engine::run_error::RunError;
 use starling_proto::inference::ModelInferRequest;
@@ -47,6 +47,8 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 pub(super) struct ServiceClient {
     name: String,
     pub spec: Remote,
+    /// That of the model.
+    pub envelope: Option<Envelope>,
     /// Drives the connections, apart from Raft's runtime.
     runtime: Handle,
     answer_bytes_max: usize,
@@ -70,11 +72,18 @@ struct Endpoint {
 }
 
 impl ServiceClient {
-    pub(super) fn new(name: String, spec: Remote, runtime: Handle, answer_bytes_max: usize) -> Self {
+    pub(super) fn new(
+        name: String,
+        spec: Remote,
+        envelope: Option<Envelope>,
+        runtime: Handle,
+        answer_bytes_max: usize,
+    ) -> Self {
         let (calls, endpoint) = (Semaphore::new(spec.concurrency()), Mutex::default());
         Self {
             name,
             spec,
+            envelope,
             runtime,
             answer_bytes_max,
             calls,
@@ -158,6 +167,7 @@ impl ServiceClient {
         if !self.spec.format.has_tensors() {
             return Ok(RemoteMetadata {
                 takes_only_bodies: self.spec.format == Format::Json,
+                envelope: self.envelope.clone(),
                 ..RemoteMetadata::default()
             });
         }
@@ -208,14 +218,16 @@ impl ServiceClient {
             bytes: endpoint.without_address(response.body.clone()),
             underived: String::new(),
         };
-        Ok(json_replies::relayed(self.spec.format, reply, body.rows, call))
+        Ok(json_replies::relayed(self.spec.format, self.envelope.as_ref(), reply, body.rows, call))
     }
 
     async fn rebuilt(&self, endpoint: &Endpoint, call: &RemoteCall<'_>) -> Result<RemoteAnswer, RunError> {
         let format = self.spec.format;
         // No row is sent if a later one cannot be.
         let bodies = json_rows::bodies(format, call.inputs, &call.terms.parts).map_err(unfit)?;
+        let envelope = self.envelope.clone().unwrap_or_default();
         let post = async |(body, rows): (String, usize)| {
+            let body = envelope.wrap_request(body);
             let response = self.call(endpoint, Request::post(&endpoint.url, JSON, body), call).await?;
             Ok::<_, RunError>((endpoint.without_address(response.body), rows))
         };
@@ -226,7 +238,7 @@ impl ServiceClient {
             if total_bytes > self.answer_bytes_max {
                 return Err(wrong_answer(format!("it is larger than {} bytes", self.answer_bytes_max)));
             }
-            values.extend(json_replies::values_of(format, &answer, rows).map_err(wrong_answer)?);
+            values.extend(json_replies::values_of(format, &envelope, &answer, rows).map_err(wrong_answer)?);
         }
         Ok(json_replies::outputs_of(format, &values, call))
     }

@@ -6,34 +6,39 @@ use serde_json::Value;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::local_model::OutputColumn;
 use starling_engine::remote::{
-    RawReply, RemoteAnswer, RemoteCall, column_of_json, fields_of, is_record, texts_of_json, value_at,
+    Envelope, ONLY_OUTPUT, RawReply, RemoteAnswer, RemoteCall, column_of_json, fields_of, is_record,
+    texts_of_json, value_at,
 };
 use starling_tensors::python_json;
 
 use super::spec::Format;
 
-/// The output of a service that answers a row with a plain value, and not with an object.
-const ONLY_OUTPUT: &str = "output";
 const PREDICTIONS: &str = "predictions";
 const FIELDS_MAX: usize = 1_024;
 /// Most bytes of the values that stand beside the columns of an answer, after they are repeated for each row.
 const REPEATED_BYTES_MAX: usize = 16 << 20;
 
 /// Returns a value for each row of one rebuilt call.
-pub(super) fn values_of(format: Format, answer: &[u8], rows: usize) -> Result<Vec<Value>, String> {
+pub(super) fn values_of(
+    format: Format,
+    envelope: &Envelope,
+    answer: &[u8],
+    rows: usize,
+) -> Result<Vec<Value>, String> {
     let answer = python_json::from_slice(answer).map_err(|_| "it is not JSON")?;
-    by_row(format, answer, (format != Format::Row).then_some(rows))
+    by_row(format, unwrapped(Some(envelope), answer)?, (format != Format::Row).then_some(rows))
 }
 
 /// Derives the outputs from the reply to a body that has these rows. That cannot fail the call.
 pub(super) fn relayed(
     format: Format,
+    envelope: Option<&Envelope>,
     mut reply: RawReply,
     rows: Option<u64>,
     call: &RemoteCall<'_>,
 ) -> RemoteAnswer {
     let parsed = python_json::from_slice::<Value>(&reply.bytes).ok();
-    let is_rewritten = parsed.as_ref().is_some_and(|answer| match format {
+    let is_rewritten = parsed.as_ref().filter(|_| envelope.is_none()).is_some_and(|answer| match format {
         Format::Row => !is_record(answer),
         Format::Rows => !answer.as_array().is_some_and(|rows| rows.iter().all(is_record)),
         Format::Mlflow => answer.get(PREDICTIONS).is_none(),
@@ -45,12 +50,18 @@ pub(super) fn relayed(
         _ => rows.or(Some(1)),
     };
     let derived = parsed.or_else(as_text).ok_or_else(|| "it is not JSON".to_owned());
-    let derived = derived.and_then(|answer| by_row(format, answer, rows.map(|rows| rows as usize)));
+    let derived = derived
+        .and_then(|answer| by_row(format, unwrapped(envelope, answer)?, rows.map(|rows| rows as usize)));
     let answer = derived.map(|values| outputs_of(format, &values, call)).unwrap_or_else(|problem| {
         reply.underived = problem;
         RemoteAnswer::default()
     });
     RemoteAnswer { reply: Some(Box::new(reply)), is_rewritten, ..answer }
+}
+
+fn unwrapped(envelope: Option<&Envelope>, answer: Value) -> Result<Value, &'static str> {
+    let Some(path) = envelope.and_then(|envelope| envelope.response.as_ref()) else { return Ok(answer) };
+    value_at(&answer, path).cloned().ok_or("it lacks the path that `envelope.response` names")
 }
 
 /// Without `rows`, the whole answer is that for one row.
@@ -124,7 +135,7 @@ fn guessed(format: Format, rows: &[Value], paths: &[String]) -> RemoteAnswer {
         if is_empty && paths.is_empty() {
             answer.notices.push(format!("the answers to the sample have no value for '{name}', so its output is a text; `outputs` can give it another type"));
         } else if is_nested && paths.is_empty() {
-            answer.notices.push(format!("'{name}' has objects or lists of different lengths, so its output is a JSON text wherever a response is not relayed; `outputs` can pick fields by their paths"));
+            answer.notices.push(format!("'{name}' has objects or lists of different lengths, so its output is a JSON text wherever a response is not relayed; `outputs` can pick fields by their paths, and `envelope.response` can name a list of rows"));
         }
         answer.outputs.push((name, column));
     }

@@ -92,7 +92,7 @@ fn write_cell(
         if f64::from_le_bytes(*float).is_infinite() {
             return Err("an infinite number");
         }
-        if let Some(exact) = (own != DataType::Fp64).then(|| cast(DataType::Fp64, float, own)).flatten() {
+        if let Some(exact) = (!own.is_float()).then(|| cast(DataType::Fp64, float, own)).flatten() {
             writer.rest = rest;
             return JsonWriter { data_type: own, style: Style::Protocol, rest: &exact }
                 .write(&[], json)

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_domain::{LogIndex, Resource};
-use starling_engine::remote::{RemoteService, RemoteServices};
+use starling_engine::remote::{Envelope, RemoteService, RemoteServices};
 use starling_raft::consensus::Consensus;
 use starling_raft::test_speedup::shortened;
 use starling_serving::node_reports::NodeReports;
+use starling_serving::request_schema::declared;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use super::Remote;
@@ -46,16 +47,25 @@ impl Remotes {
         });
     }
 
-    /// A client whose document has not changed keeps its connections.
-    fn client_for(&self, document: &Resource) -> Option<Arc<ServiceClient>> {
+    /// A client whose documents have not changed keeps its connections.
+    fn client_for(
+        &self,
+        document: &Resource,
+        model: &str,
+        envelope: Option<Envelope>,
+    ) -> Option<Arc<ServiceClient>> {
         let (name, mut clients) = (document.key.name.as_str(), self.clients.lock());
-        if let Some((_, client)) = clients.get(name).filter(|(revision, _)| *revision >= document.revision) {
+        let known = clients.get(name).filter(|(revision, _)| *revision >= document.revision);
+        if let Some((_, client)) =
+            known.filter(|(_, client)| client.envelope == envelope || client.spec.model != model)
+        {
             return Some(Arc::clone(client));
         }
         let runtime = connection_runtime()?;
         let client = Arc::new(ServiceClient::new(
             name.to_owned(),
             spec_of(document)?,
+            envelope,
             runtime.clone(),
             self.answer_bytes_max,
         ));
@@ -70,7 +80,8 @@ impl RemoteServices for Remotes {
     fn find(&self, model: &str, name: &str) -> Result<Arc<dyn RemoteService>, String> {
         let state = self.consensus.applied().state;
         let document = all_of::<Remote>(&state).find(|it| it.key.name.as_str() == name);
-        match document.and_then(|it| self.client_for(it)).filter(|client| client.spec.model == model) {
+        let client = document.and_then(|it| self.client_for(it, model, declared::envelope(&state, model)));
+        match client.filter(|client| client.spec.model == model) {
             Some(client) => Ok(client),
             None => Err(format!(
                 "model '{model}' has no remote service '{name}'; an admin declares one with `kind: Remote`"

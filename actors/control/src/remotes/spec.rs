@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use starling_domain::resources::name_for_version;
 use starling_domain::{FeatureLevel, ModelName, Resource, State};
 use starling_engine::remote::{RAW_BODIES_SINCE, REMOTES_SINCE};
 
@@ -85,6 +86,13 @@ impl Remote {
         all_of::<Self>(state)
             .filter_map(|it| spec_of::<Self>(it))
             .any(|it| it.model == model && it.has_side_effects())
+    }
+
+    /// Whether a manifest has declared this version with `format: json`.
+    pub fn takes_only_bodies(state: &State, model: &str, label: &str) -> bool {
+        let name = name_for_version(model, label);
+        let document = all_of::<Self>(state).find(|it| it.key.name.as_str() == name);
+        document.and_then(|it| spec_of::<Self>(it)).is_some_and(|it| it.format == Format::Json)
     }
 
     pub(super) fn has_side_effects(&self) -> bool {

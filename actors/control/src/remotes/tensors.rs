@@ -142,7 +142,14 @@ pub(super) fn for_server(
     declared: &[TensorSpec],
 ) -> Result<Vec<RemoteInput>, String> {
     let fitted = |input: &RemoteInput| {
-        let is_text = input.spec.data_type == DataType::Bytes;
+        let (mut input, own) = (input.clone(), input.spec.data_type);
+        let is_wide = input.has_floats && own == DataType::Fp32;
+        if let Some(rounded) =
+            is_wide.then(|| starling_tensors::cast(DataType::Fp64, &input.raw, own)).flatten()
+        {
+            (input.raw, input.has_floats) = (rounded.into(), false);
+        }
+        let is_text = own == DataType::Bytes;
         if input.has_floats || is_text && bytes_elements::slices(&input.raw).any(|text| text == MISSING_TEXT)
         {
             let TensorSpec { name, data_type, .. } = &input.spec;
@@ -151,7 +158,6 @@ pub(super) fn for_server(
                 data_type.name()
             ));
         }
-        let mut input = input.clone();
         if input.spec.shape.len() == 1
             && declared.iter().any(|it| it.name == input.spec.name && it.shape == [-1, 1])
         {

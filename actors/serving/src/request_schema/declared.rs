@@ -2,17 +2,20 @@
 //! entered the Raft log.
 
 use serde_json::Value;
+use starling_domain::resources::name_for_version;
 use starling_domain::{KindName, Resource, ResourceKey, State};
-use starling_engine::remote::RAW_BODIES_SINCE;
+use starling_engine::remote::{Envelope, RAW_BODIES_SINCE};
 
 use super::bindings::{self, BoundLookup, INPUTS_KIND, LOOKUP_KIND};
 use super::ranking::{RANKING_KIND, RankRules};
 
 /// Kind of the document that holds the `passThrough` of the model with the same name.
 pub const PASS_THROUGH_KIND: &str = "PassThrough";
+pub const ENVELOPE_KIND: &str = "Envelope";
 const REMOTE_KIND: &str = "Remote";
 /// The kinds that [`DeclaredFields::of`] reads.
-const KINDS: &[&str] = &[PASS_THROUGH_KIND, INPUTS_KIND, LOOKUP_KIND, RANKING_KIND, REMOTE_KIND];
+const KINDS: &[&str] =
+    &[PASS_THROUGH_KIND, INPUTS_KIND, LOOKUP_KIND, RANKING_KIND, REMOTE_KIND, ENVELOPE_KIND];
 
 /// The source of an input that callers need not send.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +36,9 @@ pub struct DeclaredFields {
     pub ranking: Option<RankRules>,
     /// See [`super::RequestSchema::has_service`].
     pub has_service: bool,
+    /// The versions whose manifests declare a service. Their FP32 columns are read as FP64, and rounded only for the others.
+    pub remote_labels: Vec<String>,
+    pub envelope: Option<Envelope>,
 }
 
 impl DeclaredFields {
@@ -47,11 +53,18 @@ impl DeclaredFields {
         {
             kept.insert(0, items.clone());
         }
+        let services = services(state, model);
+        let versions = state.models.get(model).filter(|_| !services.is_empty());
+        let labels = versions.iter().flat_map(|it| it.versions.values()).map(|it| it.label.to_string());
         Self {
             kept,
             lookups: bindings::of_model(state, model),
             ranking,
-            has_service: has_service(state, model),
+            has_service: !services.is_empty(),
+            remote_labels: labels
+                .filter(|label| services.contains(&name_for_version(model, label)))
+                .collect(),
+            envelope: envelope(state, model),
         }
     }
 
@@ -62,13 +75,20 @@ impl DeclaredFields {
     }
 }
 
-fn has_service(state: &State, model: &str) -> bool {
-    let names_model = |document: &str| {
-        document.contains(model)
-            && serde_json::from_str::<Value>(document).is_ok_and(|it| it["spec"]["model"] == model)
+pub fn envelope(state: &State, model: &str) -> Option<Envelope> {
+    serde_json::from_value(spec(state, ENVELOPE_KIND, model)?).ok()
+}
+
+/// The names of the model's `Remote` documents.
+fn services(state: &State, model: &str) -> Vec<String> {
+    let names_model = |it: &&std::sync::Arc<Resource>| {
+        it.document.contains(model)
+            && serde_json::from_str::<Value>(&it.document).is_ok_and(|it| it["spec"]["model"] == model)
     };
-    let has_document = |kind: KindName| state.resources.of_kind(&kind).any(|it| names_model(&it.document));
-    state.cluster.feature_level >= RAW_BODIES_SINCE && REMOTE_KIND.parse().is_ok_and(has_document)
+    let kind =
+        REMOTE_KIND.parse::<KindName>().ok().filter(|_| state.cluster.feature_level >= RAW_BODIES_SINCE);
+    let documents = kind.iter().flat_map(|kind| state.resources.of_kind(kind));
+    documents.filter(names_model).map(|it| it.key.name.to_string()).collect()
 }
 
 /// Returns the `spec` of a document.

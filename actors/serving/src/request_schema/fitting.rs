@@ -37,6 +37,7 @@ impl RequestSchema {
     /// does not know stays, so that the version refuses it.
     pub(crate) fn fit(&self, request: &mut ModelInferRequest, version: &Version) -> Result<(), InferError> {
         if self.is_plain() {
+            self.convert_numbers(request, version);
             return Ok(());
         }
         let signature = &version.signature;
@@ -49,22 +50,30 @@ impl RequestSchema {
             }
             false => retain_inputs(request, |name| self.field(name).is_none_or(|field| field.is_input())),
         }
-        if !self.number_types.is_empty() {
-            self.convert_numbers(request, signature);
-        }
+        self.convert_numbers(request, version);
         Ok(())
     }
 
     /// Converts the inputs that have the type of another version. Any other type is left for the version to refuse.
-    fn convert_numbers(&self, request: &mut ModelInferRequest, signature: &Signature) {
+    fn convert_numbers(&self, request: &mut ModelInferRequest, version: &Version) {
+        if self.number_types.is_empty() && self.remote_labels.is_empty() {
+            return;
+        }
+        let signature = &version.signature;
+        let is_remote = self.remote_labels.iter().any(|label| label == version.label.as_str());
         let (listed, matrix) =
             (signature.input_finder(), signature.matrix.as_ref().map(|matrix| &matrix.input));
         for index in 0..request.inputs.len() {
             let (name, sent) =
                 (&request.inputs[index].name, DataType::from_name(&request.inputs[index].datatype));
-            let sent = sent.filter(|sent| self.number_types.get(name).is_some_and(|all| all.contains(sent)));
             let own = listed.get(name).or_else(|| matrix.filter(|matrix| matrix.name == *name));
-            if let Some((_, own)) = sent.zip(own).filter(|(sent, own)| *sent != own.data_type) {
+            let is_converted = |(sent, own): &(DataType, &TensorSpec)| match (*sent, own.data_type) {
+                (DataType::Fp64, DataType::Fp32) if !self.remote_labels.is_empty() => !is_remote,
+                (sent, own) => {
+                    sent != own && self.number_types.get(name).is_some_and(|all| all.contains(&sent))
+                }
+            };
+            if let Some((_, own)) = sent.zip(own).filter(is_converted) {
                 cast_input(request, index, own.data_type);
             }
         }

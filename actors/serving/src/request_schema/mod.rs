@@ -14,9 +14,11 @@ mod tests;
 mod wire;
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
 use starling_domain::{Model, Ordinal, Phase, Signature, State, Version};
+use starling_engine::remote::Envelope;
 use starling_tensors::names::NameIndex;
 
 use self::bindings::BoundLookup;
@@ -99,6 +101,8 @@ pub struct RequestSchema {
     pub ranking: Option<RankRules>,
     /// Whether a `Remote` names the model, so that bodies travel beside their tensors. Only a node's own schema has it.
     pub has_service: bool,
+    /// Only a node's own schema has it.
+    pub envelope: Option<Arc<Envelope>>,
     by_name: HashMap<String, usize>,
     /// Has an empty name for each field that only idle versions take, so that a push does not change what a name means.
     similar: NameIndex,
@@ -112,6 +116,8 @@ pub struct RequestSchema {
     rejected_names: HashSet<(Ordinal, usize)>,
     /// For each numeric input that versions take in several types, these types.
     number_types: HashMap<String, HashSet<DataType>>,
+    /// See [`DeclaredFields::remote_labels`].
+    remote_labels: Vec<String>,
     has_lookups: bool,
     has_extra_fields: bool,
     versions_differ: bool,
@@ -200,9 +206,9 @@ impl RequestSchema {
                     (field.data_type, field.shape) = (Some(input.data_type), input.shape);
                 }
                 // JSON must not be rounded for a version that takes all its digits.
-                if *role >= Role::Shadow
-                    && (field.data_type, input.data_type) == (Some(DataType::Fp32), DataType::Fp64)
-                {
+                let takes_all = *role >= Role::Shadow && input.data_type == DataType::Fp64
+                    || !declared.remote_labels.is_empty() && field.shape.len() == 1;
+                if takes_all && field.data_type == Some(DataType::Fp32) {
                     field.data_type = Some(DataType::Fp64);
                 }
                 field.is_used |= *role > Role::Idle;
@@ -260,6 +266,7 @@ impl RequestSchema {
             self.fields[*place].is_item_id = true;
         }
         (self.ranking, self.has_service) = (declared.ranking, declared.has_service);
+        (self.envelope, self.remote_labels) = (declared.envelope.map(Arc::new), declared.remote_labels);
     }
 
     /// The key of a lookup is needed as much as the inputs that it provides.
@@ -419,7 +426,7 @@ fn roles(state: &State, model: &Model, pinned: Option<Ordinal>) -> impl Fn(Ordin
         let of_rollout = state.rollouts.owner_of(&model.name).map(|rollout| rollout.versions());
         roles.extend(of_rollout.into_iter().flatten().map(|ordinal| (ordinal, Role::Routed)));
     }
-    let rank = |version: &&std::sync::Arc<Version>| {
+    let rank = |version: &&Arc<Version>| {
         let weight = weights.iter().find(|(ordinal, _)| *ordinal == version.ordinal);
         (weight.map_or(0, |(_, weight)| weight.get()), version.phase == Phase::Ready, version.ordinal)
     };

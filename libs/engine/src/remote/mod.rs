@@ -3,6 +3,7 @@
 
 mod caller_parts;
 mod declared_inputs;
+mod envelope;
 mod json_values;
 mod push;
 mod sample;
@@ -21,6 +22,7 @@ use starling_proto::inference::ModelInferRequest;
 pub use caller_parts::{CallerParts, requested};
 pub(crate) use declared_inputs::DeclaredInputs;
 pub use declared_inputs::INPUTS_OPTION;
+pub use envelope::{Envelope, Unwrapped};
 pub use json_values::{column_of_json, fields_of, is_record, texts_of_json, value_at};
 pub(crate) use session::RemoteSession;
 pub use starling_proto::peer::raw_body::Form as BodyForm;
@@ -42,6 +44,8 @@ pub const REMOTE_RUN_TIME_MAX: Duration = Duration::from_hours(24);
 pub const ROW_KEYS: [&str; 2] = ["instances", "dataframe_records"];
 /// The input of a service whose rows are values without a name.
 pub const ONLY_INPUT: &str = "input";
+/// The output of a service that answers a row with a plain value, and not with an object.
+pub const ONLY_OUTPUT: &str = "output";
 /// The rows of a table or an explanation in one call, unless the user sets another number.
 pub const REMOTE_ROWS: u32 = 64;
 const NOT_DEPLOYED: &str =
@@ -100,6 +104,8 @@ pub struct RemoteMetadata {
     pub lacks_batches: bool,
     /// Whether the service takes nothing but its callers' bodies.
     pub takes_only_bodies: bool,
+    /// That of the service's model.
+    pub envelope: Option<Envelope>,
 }
 
 #[derive(Debug, Default)]
@@ -134,7 +140,7 @@ pub struct RemoteCall<'a> {
 pub struct RemoteInput {
     /// Its shape is that of this call.
     pub spec: TensorSpec,
-    /// Whether integers or booleans have become FP64, to hold gaps or fractions.
+    /// Whether the values are FP64 in place of their own type, to hold gaps, fractions or more digits.
     pub has_floats: bool,
     pub raw: Bytes,
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use starling_domain::FeatureLevel;
-use starling_domain::models::TensorSpec;
+use starling_domain::models::{DataType, TensorSpec};
 
 use super::declared_inputs::DeclaredInputs;
 use super::sample::{Sample, SampleBody};
@@ -46,18 +46,22 @@ pub(super) fn described(
         return Err("inputs: the server declares its inputs itself; remove the option".to_owned().into());
     }
     let (sample, inputs, parts) = if own.takes_only_bodies {
-        let SampleBody { body, inputs, mut left_out } = SampleBody::read(folder).ok_or_else(|| {
-            "`format: json` needs one request body as its sample, in a file that ends with .json".to_owned()
-        })?;
+        let SampleBody { body, inputs, mut left_out } = SampleBody::read(folder, own.envelope.as_ref())?;
         own.inputs = declared.over(inputs)?;
         left_out.retain(|name| own.inputs.iter().all(|input| input.name != *name));
         left_out.truncate(NAMED_MAX);
         warnings.extend((!left_out.is_empty()).then(|| {
             let names = left_out.join("', '");
-            format!("the service gets '{names}', but logs and local versions do not, because the sample has no value there, or lists of objects or of different lengths; the option `inputs` can declare a field")
+            format!("the service gets '{names}', but logs and local versions do not, because the sample has no value there, or lists of objects or of different lengths; the option `inputs` can declare a field, and `envelope.request` can name a list of rows")
         }));
         (None, Ok(Vec::new()), CallerParts { body: Some(body), ..CallerParts::default() })
     } else if let Some(mut sample) = Sample::read(folder)? {
+        // A node of an earlier release would round the numbers for the service.
+        for input in
+            sample.inputs.iter_mut().filter(|it| level < RAW_BODIES_SINCE && it.data_type == DataType::Fp32)
+        {
+            input.data_type = DataType::Fp64;
+        }
         if !declared.is_empty() {
             own.inputs = declared.over(sample.inputs.clone())?;
         }
@@ -96,7 +100,9 @@ pub(super) fn described(
         own.outputs = answer.outputs.into_iter().map(spec).collect();
     }
     if own.outputs.is_empty() {
-        return Err("the service's answer to the sample has no fields".to_owned().into());
+        let why = answer.reply.map(|reply| reply.underived).filter(|why| !why.is_empty());
+        let why = why.map(|why| format!(", because {why}")).unwrap_or_default();
+        return Err(format!("the service's answer to the sample has no fields{why}").into());
     }
     warnings.extend(answer.notices.into_iter().take(NAMED_MAX));
     Ok(Described { own, sample, warnings })

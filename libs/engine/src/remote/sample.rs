@@ -8,7 +8,8 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::python_json;
 
-use super::{ONLY_INPUT, ROW_KEYS, RawBody, column_of_json, fields_of, is_record};
+use super::{Envelope, ONLY_INPUT, ROW_KEYS, RawBody, column_of_json, fields_of, is_record, value_at};
+use crate::LoadError;
 use crate::output_map::MappedOutput;
 use crate::python::sample_file;
 use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
@@ -33,12 +34,20 @@ pub(super) struct SampleBody {
 }
 
 impl SampleBody {
-    /// `None` unless the folder has a JSON file as its sample. Blocking.
-    pub(super) fn read(folder: &Path) -> Option<Self> {
-        let file = std::fs::read(folder.join(JSON_SAMPLE)).ok()?;
-        let whole: Value = python_json::from_slice(&file).ok()?;
+    /// Needs a JSON file as the sample. Blocking.
+    pub(super) fn read(folder: &Path, envelope: Option<&Envelope>) -> Result<Self, LoadError> {
+        let no_body = || {
+            "`format: json` needs one request body as its sample, in a file that ends with .json".to_owned()
+        };
+        let file = std::fs::read(folder.join(JSON_SAMPLE)).map_err(|_| no_body())?;
+        let body: Value = python_json::from_slice(&file).map_err(|_| no_body())?;
+        let whole = match envelope.and_then(|envelope| envelope.request.as_ref()) {
+            Some(path) => value_at(&body, path)
+                .ok_or_else(|| format!("the sample lacks '{path}', which `envelope.request` names"))?,
+            None => &body,
+        };
         let listed = whole.as_array().or_else(|| ROW_KEYS.iter().find_map(|key| whole[*key].as_array()));
-        let rows = listed.map_or_else(|| std::slice::from_ref(&whole), Vec::as_slice);
+        let rows = listed.map_or_else(|| std::slice::from_ref(whole), Vec::as_slice);
         let mut fields = BTreeMap::<String, Vec<Value>>::new();
         for row in rows {
             let named =
@@ -59,17 +68,19 @@ impl SampleBody {
         }
         let (rows, content_type) = (listed.map(|all| all.len() as u64), "application/json".to_owned());
         let body = RawBody { bytes: file.into(), content_type, rows, ..RawBody::default() };
-        Some(Self { body, inputs, left_out })
+        Ok(Self { body, inputs, left_out })
     }
 }
 
 impl Sample {
     /// `None` if the folder has none. Blocking.
     pub(super) fn read(folder: &Path) -> Result<Option<Self>, String> {
-        let (mut optional, mut written_rows) = (Vec::new(), Vec::new());
+        let (mut optional, mut written_rows, mut narrow) = (Vec::new(), Vec::new(), Vec::new());
         let named = match (sample_file::read_table(folder), std::fs::read(folder.join(JSON_SAMPLE))) {
             (Some((file, read)), _) => {
-                of_table(&read.map_err(|reason| format!("{file} cannot be read: {reason}"))?)
+                let table = read.map_err(|reason| format!("{file} cannot be read: {reason}"))?;
+                narrow = float32_columns(&table);
+                of_table(&table)
             }
             (None, Ok(file)) => {
                 let json = JsonSample::of(&file).ok_or(
@@ -84,7 +95,9 @@ impl Sample {
             return Err("the sample has no rows".to_owned());
         }
         let input = |(name, values): &(String, Vec<Value>)| {
-            input_of(name, values).map(|input| TensorSpec { optional: optional.contains(name), ..input })
+            let input = input_of(name, values)?;
+            let data_type = if narrow.contains(name) { DataType::Fp32 } else { input.data_type };
+            Ok::<_, String>(TensorSpec { data_type, optional: optional.contains(name), ..input })
         };
         let inputs = named.iter().map(input).collect::<Result<_, _>>()?;
         Ok(Some(Self {
@@ -158,6 +171,12 @@ impl Sample {
 fn of_table(columns: &Value) -> Vec<(String, Vec<Value>)> {
     let column = |it: &Value| Some((it["name"].as_str()?.to_owned(), it["values"].as_array()?.clone()));
     columns.as_array().into_iter().flatten().filter_map(column).collect()
+}
+
+fn float32_columns(columns: &Value) -> Vec<String> {
+    let is_float32 = |it: &&Value| it["dtype"].as_str().is_some_and(|it| it.eq_ignore_ascii_case("float32"));
+    let found = columns.as_array().into_iter().flatten().filter(is_float32);
+    found.filter_map(|it| Some(it["name"].as_str()?.to_owned())).collect()
 }
 
 struct JsonSample {

@@ -150,7 +150,13 @@ impl RemoteSession {
 
     pub(crate) fn input_rules(&self) -> InputRules {
         let (is_table, takes_any_output) = (self.declared().batchable, !self.version.has_map);
-        InputRules { accepts_null: true, is_table, takes_any_output, ..InputRules::default() }
+        InputRules {
+            accepts_null: true,
+            is_table,
+            takes_any_output,
+            keeps_digits: true,
+            ..InputRules::default()
+        }
     }
 
     pub(crate) fn sample(&self) -> Option<CheckedRequest> {

@@ -47,6 +47,9 @@ pub struct InputRules {
     /// Whether a request may name outputs that only the version's remote service knows.
     #[serde(skip)]
     pub takes_any_output: bool,
+    /// Whether FP64 for an FP32 input stays as it is, because a remote service gets its digits.
+    #[serde(skip)]
+    pub keeps_digits: bool,
     /// The shapes of the model's further scores, by name.
     #[serde(default)]
     pub scores: BTreeMap<String, Vec<i64>>,
@@ -276,6 +279,12 @@ impl InputRules {
                             spec.name
                         ))
                     })?;
+                }
+                None if self.keeps_digits
+                    && spec.data_type == DataType::Fp32
+                    && input.datatype == DataType::Fp64.name() =>
+                {
+                    floats.push(position);
                 }
                 None => {
                     if convert_numbers(spec, input, raw) == Some(DataType::Fp64)

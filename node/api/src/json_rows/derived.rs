@@ -2,6 +2,7 @@
 //! objects become fields with dotted names.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use starling_engine::remote::{ONLY_INPUT, ROW_KEYS};
 use starling_proto::inference::ModelInferRequest;
@@ -44,7 +45,8 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
     // The other entries of an envelope may be parameters.
     let has_others = form == AnswerForm::Predictions && body.entries().nth(1).is_some();
     let mut cells = Cells { schema, by_field: vec![Vec::new(); schema.fields.len()], has_others };
-    if rows.saturating_mul(schema.fields.len()) > CELLS_MAX {
+    let repeats_a_column = BTreeSet::from_iter(&names).len() < names.len();
+    if repeats_a_column || rows.saturating_mul(schema.fields.len()) > CELLS_MAX {
         cells.has_others = true;
     } else {
         let all = list.into_iter().flat_map(Json::elements).chain(list.is_none().then_some(body));
@@ -58,7 +60,14 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
         };
     }
     Derived {
-        read: RowsRequest { request, form, rows, kept: Vec::new(), as_sent: Default::default() },
+        read: RowsRequest {
+            request,
+            form,
+            rows,
+            kept: Vec::new(),
+            as_sent: Default::default(),
+            is_wrapped: false,
+        },
         is_complete,
     }
 }
@@ -71,8 +80,10 @@ impl<'j> Cells<'_, 'j> {
     fn add_row(&mut self, row: usize, value: Json<'j>, names: &[Cow<'_, str>]) {
         match (value.kind(), &self.schema.fields[..]) {
             (JsonKind::Object, _) => value.entries().for_each(|(name, value)| self.add(row, &name, value, 0)),
+            (JsonKind::List, _) if !names.is_empty() && value.elements().count() != names.len() => {
+                self.has_others = true;
+            }
             (JsonKind::List, _) if !names.is_empty() => {
-                self.has_others |= value.elements().count() != names.len();
                 names.iter().zip(value.elements()).for_each(|(name, value)| self.add(row, name, value, 0));
             }
             (_, [_]) => self.by_field[0].push((row, value)),

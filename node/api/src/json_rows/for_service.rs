@@ -8,7 +8,7 @@ use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::missing::UNREAD_TYPE;
 
 use super::derived::{Derived, derive};
-use super::{AnswerForm, Dialect, RowsRequest, read, read_as_written};
+use super::{AnswerForm, Dialect, RowsRequest, read, read_as_written, wrapped};
 use crate::RequestError;
 
 const JSON: &str = "application/json";
@@ -31,11 +31,15 @@ pub fn read_for_service(
         JSON.clone_into(&mut raw.content_type);
     }
     let body = *parsed.as_ref().unwrap_or(&Json::NULL);
+    let unwrapped = wrapped::rows_in(body, schema, dialect);
+    let body = unwrapped.as_ref().map_or(body, |it| it.rows);
     let strict =
-        parsed.map_err(|error| error.to_string().into()).and_then(|it| read_as_written(it, schema, dialect));
+        parsed.map_err(|error| error.to_string().into()).and_then(|_| read_as_written(body, schema, dialect));
     let mut read = match strict {
         Ok(read) => {
-            raw.set_form(form_of(body, &read, schema));
+            // A rebuilt call adds the envelope that the caller has left out.
+            let is_bare = schema.envelope.is_some() && unwrapped.is_none();
+            raw.set_form(if is_bare { BodyForm::Translated } else { form_of(body, &read, schema) });
             raw.is_partial = read.request.inputs.iter().any(|input| input.datatype == UNREAD_TYPE);
             read
         }
@@ -51,6 +55,11 @@ pub fn read_for_service(
             read
         }
     };
+    if let Some(Err(error)) = unwrapped.as_ref().map(wrapped::require_only_rows) {
+        raw.set_form(BodyForm::Unknown);
+        (raw.is_partial, raw.unread) = (true, error.into());
+    }
+    read.is_wrapped = unwrapped.is_some();
     raw.rows = (read.form != AnswerForm::Row).then_some(read.rows as u64);
     read.as_sent.body = Some(Box::new(raw));
     Ok(read)

@@ -15,6 +15,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod untyped;
+mod wrapped;
 
 use std::borrow::Cow;
 
@@ -28,6 +29,7 @@ use starling_tensors::json_text::{Json, JsonKind};
 
 pub use self::for_service::read_for_service;
 use self::table::JsonTable;
+pub use self::wrapped::wrap_answer;
 use crate::RequestError;
 
 /// Keys under which an envelope has its rows.
@@ -74,6 +76,8 @@ pub struct RowsRequest {
     pub rows: usize,
     pub kept: Vec<PassThroughJson>,
     pub as_sent: AsSent,
+    /// Whether the caller has used the model's `envelope`, and expects it in the answer.
+    pub is_wrapped: bool,
 }
 
 /// A pass-through field with the JSON text of each row's value, so that the answer repeats it exactly.
@@ -101,6 +105,14 @@ type Entry<'j> = (Cow<'j, str>, Json<'j>);
 /// Reads a body for a model with this schema. An error names the row and the field, and never repeats a value.
 pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, RequestError> {
     let body = Json::parse(body).map_err(|error| error.to_string())?;
+    let Some(unwrapped) = wrapped::rows_in(body, schema, dialect) else {
+        return read_rows(body, schema, dialect);
+    };
+    wrapped::require_only_rows(&unwrapped)?;
+    Ok(RowsRequest { is_wrapped: true, ..read_rows(unwrapped.rows, schema, dialect)? })
+}
+
+fn read_rows(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, RequestError> {
     read_as_written(body, schema, dialect).or_else(|error| {
         // The callers of a service keep their nested objects when a local version has replaced it.
         let may_be_nested = matches!(dialect, Dialect::Predict | Dialect::Mlflow)
@@ -145,7 +157,7 @@ fn read_columns<'j>(body: Json<'j>, mut table: JsonTable<'_, 'j>) -> Result<Rows
     table.add_columns(body)?;
     let (mut request, as_sent) = (ModelInferRequest::default(), table.as_sent());
     let (rows, kept) = table.finish(&mut request)?;
-    Ok(RowsRequest { request, form: AnswerForm::Rows, rows, kept, as_sent })
+    Ok(RowsRequest { request, form: AnswerForm::Rows, rows, kept, as_sent, is_wrapped: false })
 }
 
 fn read_json<'j>(
@@ -195,7 +207,7 @@ fn read_json<'j>(
     };
     let as_sent = table.as_sent();
     let (rows, kept) = table.finish(&mut request)?;
-    Ok(RowsRequest { request, form, rows, kept, as_sent })
+    Ok(RowsRequest { request, form, rows, kept, as_sent, is_wrapped: false })
 }
 
 /// Reads the rows under `rows_key`, and the options beside them.

@@ -113,7 +113,14 @@ fn from_parts(parts: Vec<FormPart>, schema: &RequestSchema) -> Result<RowsReques
         let input = TensorMetadata { name: input.name, datatype: input.datatype, shape: input.shape };
         add_images(&mut request, &[input], &Vec::from_iter(parts.iter().map(|part| part.content.clone())))?;
         let form = if rows == 1 { AnswerForm::Row } else { AnswerForm::Rows };
-        return Ok(RowsRequest { request, form, rows, kept: Vec::new(), as_sent: Default::default() });
+        return Ok(RowsRequest {
+            request,
+            form,
+            rows,
+            kept: Vec::new(),
+            as_sent: Default::default(),
+            is_wrapped: false,
+        });
     }
     let read = json_rows::read(as_json(&columns, rows, schema)?.as_bytes(), schema, Dialect::Predict)?;
     Ok(RowsRequest { form: if rows == 1 { AnswerForm::Row } else { read.form }, ..read })

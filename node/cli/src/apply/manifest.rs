@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use starling_control::catalog::KINDS;
+use starling_control::envelope::Envelope;
 use starling_control::explanations::Factors;
 use starling_control::inference_log::Capture;
 use starling_control::lookups::Inputs;
@@ -38,6 +39,7 @@ const OF_MODELS: &[(&str, &str, Option<&str>)] = &[
     ("keep", PassThrough::NAME, Some("fields")),
     ("inputs", Inputs::NAME, None),
     ("rank", Ranking::NAME, None),
+    ("envelope", Envelope::NAME, None),
 ];
 
 /// Fields of a model, each with its earlier name.
@@ -479,7 +481,7 @@ mod tests {
             ),
             (
                 "apiVersion: starling/v1\nkind: Rolout\n",
-                "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking, VersionRetention; did you mean 'Rollout'?",
+                "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking, VersionRetention, Envelope; did you mean 'Rollout'?",
             ),
             (&with("  versions: { v1: { artefact: a.onnx } }\n  route: { v1: 90% }\n"), "sum to 90%"),
             (&with("  versions: { v1: { artefact: missing.onnx } }\n"), "missing.onnx cannot be read"),

@@ -9,6 +9,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use starling_api::version_settings::{self, VersionSpec};
 use starling_control::duration::Lasting;
+use starling_control::envelope::Envelope;
 use starling_control::explanations::Factors;
 use starling_control::inference_log::Capture;
 use starling_control::inference_log::drift_reference::DriftReference;
@@ -76,6 +77,10 @@ pub struct ModelForm {
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Ranking>")]
     rank: Option<IgnoredAny>,
+    /// The wrapper keys around the rows in plain JSON requests and responses.
+    #[expect(dead_code, reason = "read as a document of its own")]
+    #[schemars(with = "Option<Envelope>")]
+    envelope: Option<IgnoredAny>,
     /// Where the labels are, for measuring model quality.
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Quality>")]

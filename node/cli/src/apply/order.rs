@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 use starling_control::catalog::KINDS;
+use starling_control::envelope::Envelope;
 use starling_control::inference_log::Capture;
 use starling_control::lookups::{Inputs, Lookup};
 use starling_control::quality::Quality;
@@ -65,12 +66,14 @@ pub fn steps(
         early.extend(narrow);
     }
     let is_other = |document: &&Document| {
-        ![Capture::NAME, Lookup::NAME, Remote::NAME, Inputs::NAME, Quality::NAME]
+        ![Capture::NAME, Lookup::NAME, Remote::NAME, Envelope::NAME, Inputs::NAME, Quality::NAME]
             .contains(&document.key.kind.as_str())
     };
     let mut steps = vec![
         Step::Write(early),
-        Step::Write(of_kind(Lookup::NAME).chain(of_kind(Remote::NAME)).cloned().collect()),
+        Step::Write(
+            [Lookup::NAME, Remote::NAME, Envelope::NAME].into_iter().flat_map(of_kind).cloned().collect(),
+        ),
         Step::Write(added),
     ];
     steps.extend((0..models).map(Step::Model));

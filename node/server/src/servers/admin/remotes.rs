@@ -2,10 +2,15 @@
 
 use std::path::Path;
 
+use starling_control::jobs::Job;
+use starling_control::remotes::Remote;
 use starling_control::remotes::through_node::{self, RemoteAccess};
+use starling_control::resources::document;
+use starling_domain::State;
 use starling_engine::remote::{CallTerms, REMOTE_FILE, RemoteCall, RemoteLink};
 use starling_engine::run_stop::RunStop;
 use starling_proto::admin::{CallRemoteRequest, CallRemoteResponse};
+use starling_serving::request_schema::RequestSchema;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -45,6 +50,25 @@ pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<Call
     let outputs =
         node.control.spawn_blocking(call).await.map_err(|error| Status::internal(error.to_string()))??;
     Ok(CallRemoteResponse { outputs: outputs.into_iter().map(through_node::output_to_wire).collect() })
+}
+
+/// Refuses a stream whose messages would all become dead letters.
+pub(super) fn check_stream(state: &State, document: &str) -> Result<(), Status> {
+    let Some(job) = document::spec::<Job>(document).filter(Job::is_stream) else { return Ok(()) };
+    let Some(model) = state.models.get(job.model.as_str()) else { return Ok(()) };
+    let main =
+        || model.versions.get(&RequestSchema::of(state, model, None).ordinal).map(|it| it.label.to_string());
+    match job
+        .version
+        .clone()
+        .or_else(main)
+        .filter(|label| Remote::takes_only_bodies(state, &job.model, label))
+    {
+        Some(label) => Err(Status::failed_precondition(format!(
+            "version '{label}' has `format: json`, which takes no stream; give its service a format such as `row` or `rows`"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// `None` unless `files` are those of a remote version, so that no other process gets the node's secret.

@@ -29,7 +29,7 @@ use super::pages::{EventFilter, lost_text, lost_time_us, page, page_back};
 use super::writes::{self, AdminWrite};
 use super::{
     AdminService, Caller, ResponseStream, automations, invalid, jobs, lists, lookups, overview, progress,
-    quality, resource_permissions, streams,
+    quality, remotes, resource_permissions, streams,
 };
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
@@ -252,6 +252,9 @@ async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> R
         let ranking = serde_json::from_value::<Ranking>(document["spec"].clone()).ok();
         let state = running.consensus.applied().state;
         ranking.map_or(Ok(()), |it| it.check_model(&state, &name)).map_err(Status::invalid_argument)?;
+    }
+    if kind == Job::NAME {
+        remotes::check_stream(&running.consensus.applied().state, &text)?;
     }
     lookups::check_put(running, &key, &text, request.dry_run, caller.timeout / 2).await?;
     // Called after this node has caught up, so that it knows a model that was pushed a moment ago.

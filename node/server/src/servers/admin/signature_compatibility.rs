@@ -6,6 +6,7 @@ use std::time::Duration;
 use starling_api::embedding_mix;
 use starling_api::signature_diff::differences;
 use starling_api::standing;
+use starling_control::remotes::Remote;
 use starling_domain::VersionRef;
 use starling_domain::models::TrafficLoss;
 use starling_domain::rollouts::RolloutSpec;
@@ -144,11 +145,24 @@ pub(super) fn with_rollout_warning(notice: String, state: &State, command: &Comm
         format!("the matrix '{matrix}' gets other columns or another order; a caller that sends it, and not named columns, must change or gets wrong answers")
     });
     let notice = joined(joined(joined(notice, other_types), other_order), undone_before(state, spec));
+    let notice = joined(notice, leaves_json_service(state, spec));
     let splits = !matches!(spec.strategy, Strategy::BlueGreen { .. } | Strategy::Shadow { .. });
     let Some(model) = state.models.get(spec.model.as_str()).filter(|_| splits) else { return notice };
     let arms = spec.arms().iter().map(|arm| &arm.version);
     let named = spec.candidate().into_iter().flat_map(|candidate| [&spec.from, candidate]).chain(arms);
     joined(notice, embedding_mix::warning(named.filter_map(|named| Some(&**model.version(named)?))))
+}
+
+fn leaves_json_service(state: &State, spec: &RolloutSpec<VersionRef>) -> Option<String> {
+    let model = state.models.get(spec.model.as_str())?;
+    let [stable, candidate] = [model.version(&spec.from)?, model.version(spec.candidate()?)?];
+    let is_json = |it: &Version| Remote::takes_only_bodies(state, model.name.as_str(), it.label.as_str());
+    (is_json(stable) && !is_json(candidate)).then(|| {
+        format!(
+            "'{}' passes on any JSON, but '{}' takes only the model's inputs, and returns only its outputs; the model's `envelope` keeps wrapper keys and nested responses",
+            stable.label, candidate.label
+        )
+    })
 }
 
 /// Warns of a candidate that was rolled back before. A version that was only left for a newer one was not.

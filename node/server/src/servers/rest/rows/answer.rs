@@ -1,11 +1,14 @@
 //! Writes the outputs of a prediction as plain JSON, in the form that goes with the request's envelope.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde_json::{Map, Value};
-use starling_api::json_rows::{AnswerForm, Dialect, PassThroughJson};
+use starling_api::json_rows::{AnswerForm, Dialect, PassThroughJson, wrap_answer};
 use starling_api::rest::encode::{DecisionFields, Encoded};
 use starling_domain::models::DataType;
 use starling_engine::parameters::RANKED_ROWS;
+use starling_engine::remote::Envelope;
 use starling_engine::tensor::respond::{MLFLOW_FORM_PARAMETER, marked_contents};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -30,6 +33,8 @@ pub(super) struct RowsAnswer {
     pub(super) rows: usize,
     pub(super) kept: Vec<PassThroughJson>,
     pub(super) as_sent: AsSent,
+    /// The model's wrapper keys, if the caller has used them.
+    pub(super) envelope: Option<Arc<Envelope>>,
 }
 
 /// The arrangement of the predictions in an envelope.
@@ -90,6 +95,9 @@ impl ResponseFormat for RowsAnswer {
                 notes.write(None, &mut json);
                 json.push('}');
             }
+        }
+        if let Some(envelope) = &self.envelope {
+            json = wrap_answer(envelope, self.form, json);
         }
         Ok(Encoded { body: json.into_bytes(), json_bytes: None })
     }

@@ -79,7 +79,7 @@ where
     let min_epoch = starling_headers::min_epoch(&head.headers)?;
     let dialect = if verb == Verb::Invocations { Dialect::Mlflow } else { Dialect::Predict };
     let schema = inference.schema_for_prediction(&target.model, &target.version, min_epoch).await?;
-    let RowsRequest { request, form, rows, mut kept, as_sent } =
+    let RowsRequest { request, form, rows, mut kept, as_sent, is_wrapped } =
         match Upload::of(&head.headers, &body).filter(|_| dialect == Dialect::Predict) {
             Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
             None => match schema.has_service {
@@ -90,6 +90,7 @@ where
         };
     // An output of the model wins over a pass-through field of the same name.
     kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
+    let envelope = schema.envelope.clone().filter(|_| is_wrapped);
     // The model may take long.
     drop((body, schema));
     let mut request =
@@ -98,7 +99,7 @@ where
     if verb == Verb::Explain {
         request.parameters.entry(WANTED.to_owned()).or_insert(InferParameter::TRUE);
     }
-    let answer = RowsAnswer { form, dialect, rows, kept, as_sent };
+    let answer = RowsAnswer { form, dialect, rows, kept, as_sent, envelope };
     run_inference(node, request, caller, &head.headers, answer).await
 }
 

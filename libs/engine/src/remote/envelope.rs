@@ -1,0 +1,48 @@
+//! The wrapper keys around the rows in a model's JSON. They belong to the model, because its callers outlive its service.
+
+use serde::Deserialize;
+use starling_tensors::json_text::Json;
+use starling_tensors::json_writer::push_quoted;
+
+/// The dotted paths of the rows. Without a path, the rows are the whole body.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+pub struct Envelope {
+    pub request: Option<String>,
+    pub response: Option<String>,
+}
+
+/// The rows of a wrapped request.
+pub struct Unwrapped<'j> {
+    pub rows: Json<'j>,
+    /// A key beside the path.
+    pub other_key: Option<String>,
+}
+
+impl Envelope {
+    /// `None` if the body lacks the path.
+    pub fn unwrap_request<'j>(&self, body: Json<'j>) -> Option<Unwrapped<'j>> {
+        let mut found = Unwrapped { rows: body, other_key: None };
+        for key in self.request.iter().flat_map(|path| path.split('.')) {
+            let (place, (_, inner)) = found.rows.entries().enumerate().find(|(_, (name, _))| name == key)?;
+            let other = found.rows.entries().nth(usize::from(place == 0)).map(|(name, _)| name.into_owned());
+            found = Unwrapped { rows: inner, other_key: found.other_key.or(other) };
+        }
+        Some(found)
+    }
+
+    pub fn wrap_request(&self, rows: String) -> String {
+        wrapped(self.request.as_deref(), rows)
+    }
+
+    pub fn wrap_response(&self, rows: String) -> String {
+        wrapped(self.response.as_deref(), rows)
+    }
+}
+
+fn wrapped(path: Option<&str>, rows: String) -> String {
+    path.into_iter().flat_map(|path| path.rsplit('.')).fold(rows, |inner, key| {
+        let mut json = "{".to_owned();
+        push_quoted(key, &mut json);
+        format!("{json}:{inner}}}")
+    })
+}

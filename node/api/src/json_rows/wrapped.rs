@@ -1,0 +1,98 @@
+//! Reads requests and writes answers through a model's `envelope`, so that a local version can take a service's place.
+
+use std::borrow::Cow;
+
+use indexmap::IndexMap;
+use starling_engine::remote::{Envelope, ONLY_OUTPUT, Unwrapped};
+use starling_serving::request_schema::RequestSchema;
+use starling_tensors::json_text::{Json, JsonKind};
+use starling_tensors::json_writer::push_quoted;
+
+use super::{AnswerForm, Dialect, shortened};
+use crate::RequestError;
+
+const DEPTH_MAX: usize = 16;
+
+/// `None` unless the body has the model's envelope.
+pub(super) fn rows_in<'j>(body: Json<'j>, schema: &RequestSchema, dialect: Dialect) -> Option<Unwrapped<'j>> {
+    let is_of_rest = matches!(dialect, Dialect::Predict | Dialect::Mlflow);
+    schema.envelope.as_ref().filter(|_| is_of_rest)?.unwrap_request(body)
+}
+
+pub(super) fn require_only_rows(unwrapped: &Unwrapped<'_>) -> Result<(), RequestError> {
+    let Some(key) = &unwrapped.other_key else { return Ok(()) };
+    Err(format!("the key '{}' is not expected beside the rows of the model's `envelope`", shortened(key))
+        .into())
+}
+
+/// In the rows of the answer, dotted names become nested objects, and the only output of a service a plain value.
+pub fn wrap_answer(envelope: &Envelope, form: AnswerForm, answer: String) -> String {
+    let mut json = String::with_capacity(answer.len());
+    match (form, Json::parse(answer.as_bytes())) {
+        (AnswerForm::Row, Ok(row)) => write_row(row, &mut json),
+        (AnswerForm::Rows, Ok(rows)) if rows.kind() == JsonKind::List => {
+            json.push('[');
+            for (place, row) in rows.elements().enumerate() {
+                json.extend((place > 0).then_some(','));
+                write_row(row, &mut json);
+            }
+            json.push(']');
+        }
+        _ => json.push_str(&answer),
+    }
+    envelope.wrap_response(json)
+}
+
+fn write_row(row: Json<'_>, json: &mut String) {
+    let entries: Vec<(Cow<'_, str>, Json<'_>)> = row.entries().collect();
+    match &entries[..] {
+        [(name, value)] if name == ONLY_OUTPUT => json.push_str(value.text()),
+        _ => write_nested(entries.iter().map(|(name, value)| (&**name, *value)).collect(), 0, json),
+    }
+}
+
+/// A name stays whole if its first part is a field of its own.
+fn write_nested(fields: Vec<(&str, Json<'_>)>, depth: usize, json: &mut String) {
+    let plain = fields.iter().filter(|(name, _)| !name.contains('.'));
+    let mut by_key = IndexMap::<_, _>::from_iter(plain.map(|(name, _)| (*name, Vec::new())));
+    let plain = by_key.len();
+    for (name, value) in fields {
+        let is_free = |(key, _): &(&str, &str)| {
+            depth < DEPTH_MAX && by_key.get_index_of(key).is_none_or(|it| it >= plain)
+        };
+        let (key, rest) =
+            name.split_once('.').filter(is_free).map_or((name, None), |(key, rest)| (key, Some(rest)));
+        by_key.entry(key).or_default().push((rest, value));
+    }
+    json.push('{');
+    for (place, (key, inner)) in by_key.into_iter().enumerate() {
+        json.extend((place > 0).then_some(','));
+        push_quoted(key, json);
+        json.push(':');
+        match inner[..] {
+            [(None, value), ..] => json.push_str(value.text()),
+            _ => write_nested(
+                inner.into_iter().filter_map(|(rest, it)| Some((rest?, it))).collect(),
+                depth + 1,
+                json,
+            ),
+        }
+    }
+    json.push('}');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dotted_outputs_are_nested_and_no_output_is_lost() {
+        let envelope = Envelope { request: None, response: Some("a.b".to_owned()) };
+        let wrapped = |form, answer: &str| wrap_answer(&envelope, form, answer.to_owned());
+        assert_eq!(
+            wrapped(AnswerForm::Row, r#"{"p.yes":0.50,"n":1,"p.no.x":[2],"n.of":3}"#),
+            r#"{"a":{"b":{"n":1,"p":{"yes":0.50,"no":{"x":[2]}},"n.of":3}}}"#
+        );
+        assert_eq!(wrapped(AnswerForm::Rows, r#"[{"output":1},{"output":2}]"#), r#"{"a":{"b":[1,2]}}"#);
+    }
+}
