@@ -120,6 +120,20 @@ class ServerTest(unittest.TestCase):
 
         eventually(f"{cls.__name__} is ready", is_ready, 300)
 
+    @classmethod
+    def serve_mlflow(cls, model):
+        """Returns the address of `/invocations`."""
+        port = free_port()
+        # MLflow starts uvicorn by its name.
+        uvicorn = folder / "bin/uvicorn"
+        uvicorn.parent.mkdir()
+        uvicorn.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m uvicorn "$@"\n')
+        uvicorn.chmod(0o755)
+        command = [sys.executable, "-m", "mlflow", "models", "serve", "--model-uri", model]
+        command += ["--env-manager", "local", "--host", "127.0.0.1", "--port", port]
+        cls.start(command, f"http://127.0.0.1:{port}/ping", PATH=f"{uvicorn.parent}{os.pathsep}{os.environ['PATH']}")
+        return f"http://127.0.0.1:{port}/invocations"
+
     def migrate(self, model, local, row, expected):
         """Shadows `legacy` with the version `local`, and then moves all traffic there, under requests."""
         node.apply("Model", model, {"versions": {"local": local}})
@@ -154,20 +168,12 @@ class ServerTest(unittest.TestCase):
 class Mlflow(ServerTest):
     @classmethod
     def setUpClass(cls):
-        model, port = LogisticRegression().fit(TABLE, ["stay", "go", "stay", "go"]), free_port()
+        model = LogisticRegression().fit(TABLE, ["stay", "go", "stay", "go"])
         joblib.dump(model, folder / "model.joblib")
         mlflow.sklearn.save_model(
             model, folder / "logged", input_example=TABLE, serialization_format="cloudpickle", pip_requirements=[]
         )
-        # MLflow starts uvicorn by its name.
-        uvicorn = folder / "bin/uvicorn"
-        uvicorn.parent.mkdir()
-        uvicorn.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m uvicorn "$@"\n')
-        uvicorn.chmod(0o755)
-        command = [sys.executable, "-m", "mlflow", "models", "serve", "--model-uri", folder / "logged"]
-        command += ["--env-manager", "local", "--host", "127.0.0.1", "--port", port]
-        cls.start(command, f"http://127.0.0.1:{port}/ping", PATH=f"{uvicorn.parent}{os.pathsep}{os.environ['PATH']}")
-        cls.remote = {"url": f"http://127.0.0.1:{port}/invocations", "format": "mlflow", "health": "/ping"}
+        cls.remote = {"url": cls.serve_mlflow(folder / "logged"), "format": "mlflow", "health": "/ping"}
 
     def both(self, model, rows):
         urls = (self.remote["url"], f"http://{node.rest}/v1/models/{model}/invocations")
@@ -178,7 +184,7 @@ class Mlflow(ServerTest):
         for rows in (ROWS, ROWS[:1]):
             theirs, ours = self.both("mlflow", rows)
             self.assertEqual((ours.status_code, ours.json()), (200, theirs.json()))
-        # MLflow's signature refuses the first row, the estimator the second, and Starling itself the third.
+        # MLflow's signature refuses the first and the third row, and the estimator the second.
         rows = [{"age": None, "income": 1.5}, {"age": 1, "income": None}, {"age": 1, "income": "much"}]
         for wrong, status in zip(rows, (400, 500, 400), strict=True):
             with self.subTest(wrong):

@@ -7,6 +7,7 @@ use starling_engine::error::{DeclinedStatus, bounded};
 use starling_engine::remote::{CallerParts, RawReply};
 use starling_engine::run_error::RunError;
 use starling_reason::Reason;
+use starling_tensors::json_text::{Json, JsonKind};
 use tonic::Code;
 
 use super::spec::Format;
@@ -84,18 +85,19 @@ pub(super) fn of_failure(failure: &ErrorKind, format: Format, parts: &CallerPart
 
 /// Callers of the formats other than `json` read a text in `error`, so their replies must be objects.
 fn reply(rejection: &HttpRejection, format: Format, error: &RunError) -> Option<RawReply> {
-    let mut fields = serde_json::from_str::<Map<String, Value>>(&rejection.body).ok();
-    let has_trace = |it: &mut Map<_, _>| it.contains_key("error_code") && it.remove(STACK_TRACE).is_some();
-    let had_trace = fields.as_mut().is_some_and(has_trace);
-    let body = match fields {
-        _ if format == Format::Json && !had_trace => rejection.body.clone(),
-        Some(mut fields) => {
-            if format != Format::Json && !fields.get("error").is_some_and(Value::is_string) {
-                fields.insert("error".to_owned(), error.to_string().into());
-            }
-            Value::Object(fields).to_string()
-        }
-        None => return None,
+    let object = Json::parse(rejection.body.as_bytes()).ok().filter(|it| it.kind() == JsonKind::Object);
+    let kind_of = |key: &str| object?.entries().find(|(name, _)| name == key).map(|(_, value)| value.kind());
+    let has_trace = kind_of("error_code").is_some() && kind_of(STACK_TRACE).is_some();
+    let adds_error = format != Format::Json && kind_of("error") != Some(JsonKind::String);
+    let body = if has_trace || adds_error {
+        // The other values keep their order and their digits.
+        let is_kept = |name: &str| !(has_trace && name == STACK_TRACE || adds_error && name == "error");
+        let kept = object?.entries().filter(|(name, _)| is_kept(name));
+        let kept = kept.map(|(name, value)| format!("{}:{}", Value::from(name), value.text()));
+        let added = adds_error.then(|| format!(r#""error":{}"#, Value::from(error.to_string())));
+        format!("{{{}}}", Vec::from_iter(kept.chain(added)).join(","))
+    } else {
+        rejection.body.clone()
     };
     rejection.is_whole.then(|| RawReply {
         status: rejection.status.as_u16().into(),

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::remote::CallerParts;
 use starling_proto::inference::ModelInferRequest;
+use starling_tensors::missing::NULL_PARAMETER;
 
 use super::served_version::ServedVersion;
 use crate::context::RunContext;
@@ -29,9 +31,16 @@ impl ForService {
             true => request.outputs.clear(),
             false => parts.outputs.clear(),
         }
-        if parts.body.as_ref().is_some_and(|body| !body.unread.is_empty()) {
-            let is_sent = |name: &str| request.inputs.iter().any(|input| input.name == name);
-            parts.lacks_inputs = version.effective.inputs.iter().any(|it| !it.optional && !is_sent(&it.name));
+        if let Some(body) = &parts.body {
+            let fits = |spec: &TensorSpec| {
+                let holds_gaps = body.unread.is_empty()
+                    && (spec.data_type.is_float() || spec.data_type == DataType::Bytes);
+                let sent = request.inputs.iter().find(|input| input.name == spec.name);
+                sent.map_or(body.unread.is_empty(), |it| {
+                    holds_gaps || !it.parameters.contains_key(NULL_PARAMETER)
+                })
+            };
+            parts.lacks_inputs = !version.effective.inputs.iter().all(|spec| spec.optional || fits(spec));
         }
         Some(Box::new(Self { trace: run.traceparent(), parts: Arc::new(parts) }))
     }
