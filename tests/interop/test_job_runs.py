@@ -120,11 +120,14 @@ class JobRuns(unittest.TestCase):
         self.declare_model("logged", capture={}, passThrough=["id"], quality={"labels": labels, "task": "regression"})
         of_day = {"from": f"{self.lake}/in/*/*.parquet", "where": "day = '{date}'", "placeholders": True}
         self.declare("rerun", model="logged", capture=True, keep=["id"], timeZone="Asia/Tokyo", **of_day)
-        runs = [self.start("rerun", **{"for": f"2026-12-{day}"})[1]["id"] for day in (26, 27, 26)]
+        times = ("2026-12-26", "2026-12-27", "2026-12-26T09:00:00+09:00")
+        runs = [self.start("rerun", **{"for": time})[1]["id"] for time in times]
         self.assertEqual([self.ended("rerun", run)["rows"] for run in runs], [ROWS] * 3)
-        sql = "SELECT parameters.scheduled_for AS time, count(*) AS rows FROM logged GROUP BY 1 ORDER BY 1"
-        expected = [{"time": "2026-12-25T15:00:00Z", "rows": 2 * ROWS}, {"time": "2026-12-26T15:00:00Z", "rows": ROWS}]
+        sql = "SELECT parameters.scheduled_period AS time, count(*) AS rows FROM logged GROUP BY 1 ORDER BY 1"
+        expected = [{"time": "2026-12-26", "rows": 2 * ROWS}, {"time": "2026-12-27", "rows": ROWS}]
         eventually("all rows are logged", lambda: self.node.query(sql) == expected)
+        first = self.node.query("SELECT min(parameters.scheduled_for) AS time FROM logged")
+        self.assertEqual(first, [{"time": "2026-12-25T15:00:00Z"}])
 
         (version,) = json.loads(self.node.run("quality", "logged", "-o", "json"))["versions"]
         self.assertEqual((version["rows"], version["labeled"]), (2 * ROWS, ROWS))

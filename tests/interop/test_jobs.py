@@ -179,9 +179,11 @@ class Databases(unittest.TestCase):
     def test_a_table_is_scored_into_a_table_with_one_transaction_and_into_a_folder_alike(self):
         declare("crm", model="digits", **{"from": "db://warehouse/customers"}, to="db://warehouse/scores", write="append", keep=["id"])
         postgres.ask("CREATE TABLE scores (another BIGINT)")
-        self.assertIn("a table, column or file does not exist", try_to(first, "job", "run", "crm", "--wait"))
+        self.assertIn("the table has no column 'id'", try_to(first, "job", "run", "crm", "--wait"))
+        postgres.ask("ALTER TABLE scores ADD id BOOLEAN, ADD output_label BIGINT, ADD output_probability TEXT")
+        self.assertIn("job crm: failed", try_to(first, "job", "run", "crm", "--wait"))
         logged = lambda: first.run("logs", "--all-nodes", "--level", "warn").replace("\\", "")
-        eventually("the database's reply is logged", lambda: 'column "id" of relation "scores" does not exist' in logged())
+        eventually("the database's reply is logged", lambda: 'column "id" is of type boolean' in logged())
         self.assertNotEqual(postgres.ask("SELECT tablename FROM pg_tables WHERE tablename LIKE 'sl%'"), [])
         postgres.ask("DROP TABLE scores")
         self.assertIn("done, 3,000 rows", first.run("job", "run", "crm", "--wait"))
@@ -197,6 +199,18 @@ class Databases(unittest.TestCase):
         answers = pyarrow.concat_tables(map(pyarrow.parquet.read_table, found)).sort_by("id")
         labels = postgres.ask("SELECT id, min(output_label) FROM scores WHERE id <= 1000 GROUP BY id ORDER BY id")
         self.assertEqual(list(zip(answers["id"].to_pylist(), answers["output_label"].to_pylist())), labels)
+
+    def test_one_date_of_a_table_is_replaced_and_read_and_no_output_is_rounded(self):
+        postgres.ask("CREATE TABLE dated (id BIGINT, day DATE, output_label BIGINT, output_probability TEXT)")
+        run = ["run", MODELS / "digits-v2.onnx", "--from", "db://warehouse/customers", "--keep", "id", "--write", "replace"]
+        for day, rows in (("2026-12-25", 3), ("2026-12-26", 5), ("2026-12-26", 2)):
+            first.run(*run, "--to", f"db://warehouse/dated/day={day}", "--limit", rows)
+        self.assertEqual(postgres.ask("SELECT day::text, count(*) FROM dated GROUP BY 1 ORDER BY 1"), [("2026-12-25", 3), ("2026-12-26", 2)])
+        self.assertIn("has no column 'dt'", try_to(first, *run, "--to", "db://warehouse/dated/dt=2026-12-26"))
+        fractions = ["--query", "SELECT *, id::float / 2 AS half FROM customers", "--keep", "half", "--write", "append"]
+        postgres.ask("ALTER TABLE dated ADD half INTEGER")
+        self.assertIn("would round", try_to(first, *run[:3], "db://warehouse", *fractions, "--to", "db://warehouse/dated"))
+        self.assertEqual(len(first.run(*run[:3], "db://warehouse/customers/id=7", "--to", "-").splitlines()), 2)
 
     def test_a_file_goes_into_an_sqlite_database_from_this_machine_without_a_cluster(self):
         described = folder / "lite.toml"

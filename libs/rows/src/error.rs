@@ -65,6 +65,9 @@ pub enum RowsError {
         /// Message of the storage.
         reason: Reason,
     },
+    /// The destination is a table that lacks a column of the output.
+    #[error("{path}: the table has no column '{column}'; leave it out with --keep, or write elsewhere")]
+    NoPlace { path: String, column: String },
     /// No file matches the address.
     #[error("{path}: no file matches")]
     NoFile {
@@ -95,12 +98,23 @@ pub enum RowsError {
 }
 
 impl RowsError {
+    /// Lets the description name a column, unless it may be a value of a file without a header.
+    pub fn naming_column(self, may_be_value: impl Fn(&String) -> bool) -> Self {
+        match &self {
+            Self::NoPlace { column, .. } if !may_be_value(column) => Self::Refused(self.to_string()),
+            _ => self,
+        }
+    }
+
     /// Keeps the description apart from what the message quotes.
     pub fn reason(&self) -> Reason {
         match self {
             Self::Unusable(reason) | Self::TooManyBadRows { said: reason } => reason.clone(),
             Self::File { path, reason } | Self::Storage { path, reason } => {
                 reason.clone().map(|text| format!("{path}: {text}"))
+            }
+            Self::NoPlace { path, .. } => {
+                Reason::quoting(format!("{path}: the table lacks a column of the output"), self)
             }
             Self::Model(_) => Reason::quoting("the model failed", self),
             Self::NoColumn { option, problem } => problem.clone().map(|text| format!("{option}: {text}")),

@@ -4,6 +4,7 @@
 //! source ──► record batches ──► columns to tensors ──► the model ──► tensors to columns ──► sink
 //! ```
 
+mod address;
 mod column;
 pub mod compare;
 mod cores;

@@ -288,6 +288,11 @@ impl Folder {
         Ok(Self { name, url, store, local: Some(path.to_owned()) })
     }
 
+    /// Like [`Self::open`], but `None` in place of a new local folder.
+    pub(crate) fn existing(address: &str) -> Result<Option<Self>, RowsError> {
+        (is_in_bucket(address) || Path::new(address).is_dir()).then(|| Self::open(address)).transpose()
+    }
+
     /// Address of a file in the form that the engine needs. A Delta table may name files outside of its
     /// folder.
     pub(crate) fn address_of(&self, name: &str) -> Result<String, RowsError> {
@@ -441,6 +446,24 @@ impl Folder {
         let names = found.objects.into_iter().map(|found| found.location.to_string());
         // The console of S3 marks a new folder with an empty object, whose name is that of the folder.
         Ok(names.filter(|name| !name.is_empty() && !name.starts_with(['_', '.'])).collect())
+    }
+
+    /// One of the folders such as `dt=2026-12-26` in this one.
+    pub(crate) async fn partition_folder(&self) -> Result<Option<String>, RowsError> {
+        let found = self.store.list_with_delimiter(None).await.map_err(|error| self.wrong("", &error))?;
+        Ok(found.common_prefixes.iter().map(ToString::to_string).find(|name| name.contains('=')))
+    }
+
+    /// One of the Parquet files that readers find, at any depth.
+    pub(crate) async fn any_parquet_file(&self) -> Result<Option<String>, RowsError> {
+        let mut listed = self.store.list(None);
+        while let Some(found) = listed.try_next().await.map_err(|error| self.wrong("", &error))? {
+            let name = found.location.to_string();
+            if name.ends_with(".parquet") && !name.split('/').any(crate::address::is_hidden) {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
     }
 
     pub(crate) async fn is_table(&self) -> Result<bool, RowsError> {

@@ -3,6 +3,8 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use starling_control::jobs::run::{Partition, RUNS_KEPT, Run, RunStage};
+use starling_control::jobs::{Job, periods};
+use starling_control::resources::document;
 use starling_proto::admin::Resource;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,6 +45,15 @@ impl RunView {
         runs
     }
 
+    /// For each date that lacks its output: the date, the reason, and the command that scores it again.
+    pub fn missing_dates(job: &Resource) -> Vec<[String; 3]> {
+        let (Some(spec), runs) = (document::spec::<Job>(&job.document), Self::all(job)) else {
+            return Vec::new();
+        };
+        let missing = periods::missing(&spec, runs.iter().map(|seen| (seen.id.as_str(), &seen.run)));
+        missing.iter().map(|it| [it.period.clone(), it.run.why.clone(), it.command(&job.name)]).collect()
+    }
+
     /// Returns the newest run with this id, its own or its caller's.
     pub fn named(job: &Resource, name: &str) -> Option<Self> {
         Self::all(job).into_iter().rfind(|seen| seen.run.is_named(&seen.id, name))
@@ -51,8 +62,7 @@ impl RunView {
     /// The run for programs, over REST and from `-o json`.
     pub fn to_json(&self, job: &str) -> Value {
         let (run, text) = (&self.run, |text: &str| (!text.is_empty()).then(|| text.to_owned()));
-        let has_error = matches!(run.state, RunStage::Failed | RunStage::Cancelled);
-        json!({
+        let mut json = json!({
             "job": job,
             "id": self.id,
             "runId": text(&run.run_id),
@@ -63,10 +73,16 @@ impl RunView {
             "expectedRows": run.expected_rows,
             "version": text(&run.version),
             "output": text(&run.to),
-            "error": has_error.then_some(&run.why),
+            "error": run.has_failed().then_some(&run.why),
             "began": text(&run.began),
             "ended": text(&run.ended),
-        })
+        });
+        for (key, value) in [("replacedBy", &run.replaced_by), ("warning", &run.warning)] {
+            if !value.is_empty() {
+                json[key] = json!(value);
+            }
+        }
+        json
     }
 
     fn sum(&self, of: impl Fn(&Partition) -> u64, in_the_end: u64) -> u64 {

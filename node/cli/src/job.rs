@@ -42,11 +42,11 @@ pub enum JobCommand {
     Cancel {
         /// Name of the job
         name: String,
-        /// Cancel this run instead, which may still wait
+        /// Cancel this run instead, which may still wait. The date of a failed run then no longer counts as missing
         #[arg(long, value_name = "ID")]
         run_id: Option<String>,
     },
-    /// Continue the last run from where it failed or was cancelled, without scoring finished parts again
+    /// Continue the last run from where it failed or was cancelled, without scoring finished parts again unless the input has changed
     Resume {
         /// Name of the job
         name: String,
@@ -125,6 +125,7 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
     bar.enable_steady_tick(Duration::from_millis(200));
     let request = GetResourceRequest { kind: "Job".to_owned(), name: name.to_owned(), stale: false };
     let (mut client, mut said) = (resources(server).await?, String::new());
+    let mut id = id.to_owned();
     let ended = loop {
         let job = match client.get_resource(request.clone()).await {
             Ok(job) => job.into_inner(),
@@ -140,11 +141,16 @@ async fn look(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView,
             }
             Err(status) => return Err(status.into()),
         };
-        let Some(seen) = RunView::named(&job, id) else {
+        let Some(seen) = RunView::named(&job, &id) else {
             return Err(CliError::No(format!(
                 "run {id} of job {name} is forgotten; later runs took its place"
             )));
         };
+        if wait && !seen.run.replaced_by.is_empty() {
+            bar.suspend(|| output::remark(&format!("job {name}: {}", seen.run.why)));
+            id = seen.run.replaced_by;
+            continue;
+        }
         if seen.run.state.is_over() || !wait {
             break seen;
         }

@@ -34,6 +34,8 @@ struct Job {
     spec: Option<Spec>,
     /// The oldest first.
     runs: Vec<RunView>,
+    /// See [`RunView::missing_dates`].
+    missing_dates: Vec<[String; 3]>,
     /// Only streams have plots.
     series: Option<Result<SeriesResponse, Status>>,
 }
@@ -212,7 +214,16 @@ async fn gather(api: &AdminApi, name: String, span_s: u64) -> Result<Job, Status
         false => None,
     };
     let (runs, revision, document) = (RunView::recent(&job), job.revision, job.document.clone());
-    Ok(Job { resource: ResourceRow::of(job, JOBS.plural), revision, document, spec, runs, series })
+    let missing_dates = RunView::missing_dates(&job);
+    Ok(Job {
+        resource: ResourceRow::of(job, JOBS.plural),
+        revision,
+        document,
+        spec,
+        runs,
+        missing_dates,
+        series,
+    })
 }
 
 fn show(job: &Job, view: &PageContext) -> Markup {
@@ -235,6 +246,7 @@ fn show(job: &Job, view: &PageContext) -> Markup {
             (job_parts::section(name, seen, view))
             @if let Some(spec) = &job.spec { (dead_letters(spec, seen)) }
         }
+        (missing_dates(job))
         (runs(job, view))
         (declared::section(JOBS.plural, name, &job.document, view))
     }
@@ -264,6 +276,19 @@ fn dead_letters(spec: &Spec, seen: &RunView) -> Markup {
                     (count(dead)) " of " (count(messages)) " messages since the nodes started. "
                     "They are in the topic " (jobs::dead_letters(&spec.to, spec.dead_letters.as_deref()))
                     ", with the reason in the header starling-error."
+                }
+            }
+        }
+    }
+}
+
+fn missing_dates(job: &Job) -> Markup {
+    html! {
+        @if !job.missing_dates.is_empty() {
+            section {
+                header { h2 { "Missing dates" } }
+                @for [date, why, command] in &job.missing_dates {
+                    p.long { (date) ": " (why) ". To score it: " code { (command) } }
                 }
             }
         }
@@ -338,6 +363,7 @@ mod tests {
             ..ResourceRow::default()
         };
         Job {
+            missing_dates: Vec::new(),
             resource,
             revision: 7,
             spec: starling_control::resources::document::spec(&document),

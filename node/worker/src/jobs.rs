@@ -12,7 +12,7 @@ use starling_control::jobs::protocol::{
     WorkerRequest, WorkerTask,
 };
 use starling_control::jobs::run::{PARTITIONS_MAX, UnknownCategories};
-use starling_control::jobs::{Delivery, Job, OnOutage, dead_letters};
+use starling_control::jobs::{Delivery, Job, OnOutage, Write, dead_letters};
 use starling_control::lookups::LookedUpColumns;
 use starling_control::remotes::through_node::RemoteAccess;
 use starling_domain::models::DeviceKind;
@@ -93,9 +93,22 @@ struct BatchJob {
 }
 
 impl BatchJob {
-    fn new(request: &WorkerRequest) -> Result<Self, Failure> {
+    /// A plan without a destination is written as nodes of an earlier release write it.
+    async fn new(request: &WorkerRequest, plan: Option<&Plan>) -> Result<Self, Failure> {
         let job = job_of(request)?;
-        let target = target_of(&job.to, job.format, job.write)?;
+        let target = match plan.and_then(|plan| plan.target.clone()) {
+            Some(planned) => SinkTarget::from_plan(planned)?,
+            None => {
+                let target = target_of(&job.to, job.format, job.write)?;
+                let target = target.partitioned_by(job.partition_by.clone().unwrap_or_default())?;
+                let target = if plan.is_some() || request.has_older_nodes {
+                    target.with_older_nodes()
+                } else {
+                    target
+                };
+                target.resolve(job.keep.as_deref().unwrap_or_default()).await?
+            }
+        };
         let pairs = job.csv.pairs();
         let csv = CsvForm::of(pairs.iter().map(|(key, value)| (*key, value.as_str())));
         let csv = csv.map_err(|why| Failure(Permanent(format!("csv: {why}"))))?;
@@ -106,6 +119,18 @@ impl BatchJob {
             job,
             model: OnceLock::new(),
         })
+    }
+
+    /// The files that the run skips.
+    async fn files_read(&self) -> Result<Vec<String>, RowsError> {
+        if self.job.only_new { sink::files_read(&self.target, &self.run).await } else { Ok(Vec::new()) }
+    }
+
+    fn planned(&self, request: &WorkerRequest, mut plan: Plan, fed: String) -> Result<TaskOutput, Failure> {
+        plan.target = self.target.to_plan().filter(|_| !request.has_older_nodes);
+        let (parts, rows, has_target) = (plan.parts() as u32, plan.rows(), plan.target.is_some());
+        let warning = self.target.warning().unwrap_or_default().to_owned();
+        Ok(TaskOutput::Planned { plan: EncodedPlan(plan.to_text()?), parts, rows, fed, has_target, warning })
     }
 
     /// Loads the model, and selects the rows.
@@ -123,10 +148,27 @@ impl BatchJob {
 
 async fn execute(request: WorkerRequest) -> Result<TaskOutput, Failure> {
     match &request.task {
-        WorkerTask::Plan(task) => plan_run(&request, &BatchJob::new(&request)?, *task).await,
-        WorkerTask::Score(task) => score_piece(&request, &BatchJob::new(&request)?, task).await,
-        WorkerTask::Commit { pieces } => {
-            let batch = BatchJob::new(&request)?;
+        WorkerTask::Plan(task) => plan_run(&request, BatchJob::new(&request, None).await?, *task).await,
+        WorkerTask::Compare(plan) => {
+            let plan = Plan::from_text(&plan.0)?;
+            let has_changed = has_other_input(&BatchJob::new(&request, Some(&plan)).await?, &plan).await?;
+            Ok(TaskOutput::Compared { has_changed })
+        }
+        WorkerTask::Score(task) => {
+            let plan = Plan::from_text(&task.plan.0)?;
+            score_piece(&request, &BatchJob::new(&request, Some(&plan)).await?, &plan, task).await
+        }
+        WorkerTask::Commit { pieces, plan, has_selected_nothing } => {
+            let plan =
+                plan.as_ref().ok_or_else(|| Failure(Permanent("the run's plan is gone".to_owned())))?;
+            let batch = BatchJob::new(&request, Some(&Plan::from_text(&plan.0)?)).await?;
+            if *has_selected_nothing
+                && batch.job.write == Some(Write::Replace)
+                && sink::has_rows(&batch.target).await?
+            {
+                let why = "the job's `query` or `where` selects no rows for this date, so the earlier output is kept";
+                return Err(Failure(Permanent(why.to_owned())));
+            }
             sink::commit(&batch.target, &batch.run, pieces).await?;
             Ok(TaskOutput::Committed)
         }
@@ -257,7 +299,24 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<LocalScor
     Err(refused)
 }
 
-async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> Result<TaskOutput, Failure> {
+/// A database always counts as changed. So does input that cannot be used any more, which a new plan will report.
+async fn has_other_input(batch: &BatchJob, plan: &Plan) -> Result<bool, Failure> {
+    let selection = Selection { from: batch.job.from.all(), csv: batch.csv.clone(), ..Selection::default() };
+    if storage::is_in_database(&selection.from[0]) {
+        return Ok(true);
+    }
+    match Planner::inspect(&selection, &batch.files_read().await?).await {
+        Ok(Some(planner)) => Ok(!planner.plan(u64::MAX).await?.has_input_of(plan)),
+        Err(error @ RowsError::Storage { .. }) => Err(error.into()),
+        Ok(None) | Err(_) => Ok(true),
+    }
+}
+
+async fn plan_run(
+    request: &WorkerRequest,
+    mut batch: BatchJob,
+    task: PlanTask,
+) -> Result<TaskOutput, Failure> {
     let PlanTask { nodes, skips_calibration } = task;
     sink::require_free(&batch.target).await?;
     batch.target.require_apart(&batch.job.from.all()).await?;
@@ -265,14 +324,10 @@ async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> 
     if storage::is_in_database(&selection.from[0]) {
         match sink::stage_input(&batch.target, &batch.run, &selection).await? {
             Some(address) => (selection.from, selection.query) = (vec![address], None),
-            None => {
-                let plan = EncodedPlan(Plan::of_database().to_text()?);
-                return Ok(TaskOutput::Planned { plan, parts: 1, rows: None, fed: String::new() });
-            }
+            None => return batch.planned(request, Plan::of_database(), String::new()),
         }
     }
-    let known =
-        if batch.job.only_new { sink::files_read(&batch.target, &batch.run).await? } else { Vec::new() };
+    let known = batch.files_read().await?;
     let Some(planner) = Planner::inspect(&selection, &known).await? else {
         return Ok(TaskOutput::NothingNew);
     };
@@ -280,6 +335,7 @@ async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> 
     let discarded = Arc::new(Quarantine::new(None, u64::MAX));
     let scorer = pipeline.scorer(&planner.open(&selection).await?, &request.looked_up, &discarded)?;
     let fed = scorer.mapping.describe_without_values(pipeline.model.inputs(), &pipeline.options);
+    batch.target.fit_to(planner.open(&selection).await?, &scorer.mapping.kept).await?;
     let per_second = match skips_calibration {
         false => rows_per_second(&planner, &selection, &pipeline).await?,
         true => 0.0,
@@ -299,10 +355,7 @@ async fn plan_run(request: &WorkerRequest, batch: &BatchJob, task: PlanTask) -> 
         let names = known.iter().map(String::as_str).chain(plan.files());
         sink::save_files_read(&batch.target, &batch.run, names).await?;
     }
-    Ok(match plan.parts() as u32 {
-        0 => TaskOutput::NothingNew,
-        parts => TaskOutput::Planned { plan: EncodedPlan(plan.to_text()?), parts, rows: plan.rows(), fed },
-    })
+    if plan.parts() == 0 { Ok(TaskOutput::NothingNew) } else { batch.planned(request, plan, fed) }
 }
 
 /// Measures the speed with the first rows. This also shows early if they do not fit the model.
@@ -339,11 +392,12 @@ impl RowReceiver for RowCounter {
 async fn score_piece(
     request: &WorkerRequest,
     batch: &BatchJob,
+    plan: &Plan,
     task: &ScoreTask,
 ) -> Result<TaskOutput, Failure> {
-    let ScoreTask { plan, partition, piece, range } = task;
+    let ScoreTask { partition, piece, range, .. } = task;
     let RowRange { from, to, reports_each_batch, is_poison_row } = *range;
-    let (plan, part) = (Plan::from_text(&plan.0)?, *partition as usize);
+    let part = *partition as usize;
     let threads = if reports_each_batch { 1 } else { threads() };
     let (pipeline, selection) = batch.open(request, threads).await?;
     plan.require_unchanged(part).await?;
@@ -356,7 +410,7 @@ async fn score_piece(
         if to.is_none() { Arc::clone(&quarantine) } else { Arc::new(Quarantine::new(None, u64::MAX)) };
     let end = to.unwrap_or(u64::MAX);
     let open =
-        async |from: u64| Source::open_part(&plan, part, from..end, &selection, Arc::clone(&unread)).await;
+        async |from: u64| Source::open_part(plan, part, from..end, &selection, Arc::clone(&unread)).await;
     let mut source = open(from).await?;
     let mut scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
     let (inputs, mapping) = (pipeline.model.inputs(), &scorer.mapping);
@@ -379,10 +433,13 @@ async fn score_piece(
     };
     (scorer.watch, scorer.log) = (watch, log.clone().map(|log| log as _));
     let reported = Instant::now();
-    let kept = scorer.mapping.kept.len();
+    let (kept, of_input) = (scorer.mapping.kept.len(), scorer.mapping.kept.clone());
+    let named = |error: RowsError| {
+        error.naming_column(|column| batch.job.keep.is_none() && of_input.contains(column))
+    };
     let mut writer =
         PieceWriter { batch, piece, kept, sink: None, rows: 0, quarantine: &quarantine, reported };
-    score(source, scorer, threads, &mut writer).await?;
+    score(source, scorer, threads, &mut writer).await.map_err(named)?;
     let PieceWriter { sink, rows, .. } = writer;
     plan.require_unchanged(part).await?;
     if let Some(log) = log {
@@ -392,7 +449,7 @@ async fn score_piece(
         sink::stage_bad_rows(&batch.target, &batch.run, piece, bad).await?;
     }
     if let Some((sink, widths)) = sink {
-        sink.finish().await?;
+        sink.finish().await.map_err(named)?;
         widths.notice().inspect(|notice| crate::log(notice));
     }
     if let Some(notice) = batch.model.get().and_then(|scorer| scorer.model().left_out_notice()) {

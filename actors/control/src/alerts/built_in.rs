@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn each_has_its_line_and_the_command_that_shows_more() {
-        assert_eq!(built_in().len(), 19);
+        assert_eq!(built_in().len(), 20);
         let mut cluster = TestState::default();
         cluster.register("digits");
         let (here, gone) = (cluster.join().get(), cluster.join().get());

@@ -41,6 +41,8 @@ pub struct BatchLogSettings {
     pub run: String,
     /// The time that the run is for, if a later run for it supersedes these rows.
     pub scheduled_for: Option<String>,
+    /// Set if a later run for another time of this period does so too.
+    pub period: Option<String>,
     /// The node that scores.
     pub node: u64,
     /// The prediction id of the partition's first row. Those of later rows count up from it.
@@ -87,7 +89,7 @@ impl BatchLog {
         signature: &Signature,
         parameters: HashMap<String, InferParameter>,
     ) -> io::Result<Self> {
-        let BatchLogSettings { folder, model, version, job, run, scheduled_for, node, .. } = settings;
+        let BatchLogSettings { folder, model, version, job, run, scheduled_for, period, node, .. } = settings;
         let rules = serde_json::from_value::<Capture>(settings.capture)?.rules();
         let resolved = ResolvedRules::new(&rules, signature, signature.matrix.as_slice());
         let hasher =
@@ -98,6 +100,7 @@ impl BatchLog {
         let parameters = [("job", job), ("run", run)]
             .into_iter()
             .chain(scheduled_for.map(|time| ("scheduled_for", time)))
+            .chain(period.map(|period| ("scheduled_period", period)))
             .map(|(name, text)| (name.to_owned(), InferParameter::text(text)))
             .chain(parameters)
             .filter_map(|(name, value)| redactor.parameter(&name, &value));

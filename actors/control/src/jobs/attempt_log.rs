@@ -12,6 +12,7 @@ use tempfile::TempDir;
 
 use super::assignment::Assignment;
 use super::logged_attempts::{first_decision, folder_name};
+use super::periods::period_of;
 use super::protocol::{ScoreTask, WorkError};
 use crate::inference_log::Capture;
 use crate::inference_log::batch_entries::BatchLogSettings;
@@ -47,15 +48,21 @@ impl AttemptLog {
             tempfile::Builder::new().prefix("process").suffix(".unfinished").tempdir_in(&attempt);
         let unfinished = unfinished.map_err(|error| cannot_log(&error))?;
         let pass_through = named::<PassThrough>(&state, model).and_then(spec_of::<PassThrough>);
+        let run = &assignment.run.run;
         let settings = BatchLogSettings {
             folder: unfinished.path().to_owned(),
             model: model.to_owned(),
             version: assignment.run.run.version.clone(),
             job: assignment.job.key.name.to_string(),
             run: assignment.run.id.clone(),
-            scheduled_for: Some(&assignment.run.run)
+            scheduled_for: Some(run)
                 .filter(|run| run.is_dated && assignment.spec.as_ref().is_some_and(|job| !job.only_new))
                 .map(|run| run.at.clone()),
+            period: assignment
+                .spec
+                .as_ref()
+                .map(|job| period_of(job, run))
+                .filter(|period| *period != run.at),
             node: consensus.node_id().get(),
             first_decision: first_decision(assignment, task.partition, model_id).to_string(),
             capture,

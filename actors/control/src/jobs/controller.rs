@@ -107,7 +107,7 @@ fn decide(
     let parse = |resource| {
         let job = spec_of::<Job>(Arc::as_ref(resource));
         let version = job.as_ref().map_or_else(|| Err(String::new()), |job| version_of(state, job));
-        ParsedJob::new(resource, job, version)
+        ParsedJob::new(resource, job, version, state.cluster.feature_level)
     };
     let jobs: Vec<ParsedJob> = all_of::<Job>(state).map(parse).collect();
     let mut details = next_steps(&jobs, workers, now);

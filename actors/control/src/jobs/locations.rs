@@ -25,6 +25,41 @@ pub(super) fn check(address: &str) -> Result<(), String> {
     }
 }
 
+/// Checks an address whose placeholders are filled.
+pub(super) fn check_filled(address: &str, is_written: bool) -> Result<(), &'static str> {
+    if is_written && address.contains(['{', '}']) {
+        return Err("has braces that are no placeholder such as {date}, and would become part of the name");
+    }
+    let Some((table, mut partition)) = table_and_partition(address) else { return Ok(()) };
+    let is_of =
+        |text: &str, marks: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || marks.contains(it));
+    if !is_of(table, "_.") || table.starts_with(|it: char| it.is_ascii_digit()) {
+        return Err(
+            "must name its table by letters, digits and _, which {date} does not give; use {year}{month}{day}, or a partition as in db://NAME/TABLE/dt={date}",
+        );
+    }
+    let is_pair = |(name, value): (&str, &str)| {
+        !name.is_empty() && !value.is_empty() && is_of(name, "_") && is_of(value, "_.:-")
+    };
+    match partition.all(|segment| segment.split_once('=').is_some_and(is_pair)) {
+        true => Ok(()),
+        false => Err(
+            "must name a partition as in db://NAME/TABLE/dt={date}, with letters, digits and `_.:-` in its value",
+        ),
+    }
+}
+
+pub(super) fn has_table_partition(address: &str) -> bool {
+    table_and_partition(address).is_some_and(|(_, mut partition)| partition.next().is_some())
+}
+
+/// `None` unless it is the address of a table in a database.
+fn table_and_partition(address: &str) -> Option<(&str, impl Iterator<Item = &str>)> {
+    let path = address.strip_prefix(DATABASE)?.split('?').next()?;
+    let mut segments = path.trim_end_matches('/').split('/').skip(1);
+    Some((segments.next()?, segments))
+}
+
 /// Checks the `from` of a table that is read outside a job. The text of an error follows the name of the field.
 pub(crate) fn check_table(from: &[String]) -> Result<(), String> {
     from.iter().try_for_each(|address| check(address))?;

@@ -14,6 +14,7 @@ mod csv;
 mod locations;
 mod logged_attempts;
 mod partition_actor;
+pub mod periods;
 mod plan;
 pub mod protocol;
 mod row_ranges;
@@ -26,6 +27,7 @@ pub mod start;
 #[cfg(test)]
 mod start_tests;
 mod stream_consumer_actor;
+mod successor;
 mod supervisor;
 #[cfg(test)]
 mod supervisor_tests;
@@ -61,6 +63,8 @@ const STARTS: [&str; 3] = ["earliest", "latest", "committed"];
 const BAD_ROWS_MAX: u64 = 1_000;
 /// For `onOutage`, `params` and `scores`.
 const ON_OUTAGE_SINCE: FeatureLevel = FeatureLevel::new(16);
+/// From this level on, a plan holds its destination, and a run that needs a new plan gets a successor.
+pub const PARTITIONS_SINCE: FeatureLevel = FeatureLevel::new(18);
 const CAPTURE_SINCE: FeatureLevel = FeatureLevel::new(14);
 
 /// Rows of files through a model into a folder or table.
@@ -79,11 +83,15 @@ pub struct Job {
     /// Of a database, `db://NAME`: what is read, in its own SQL.
     #[serde(default)]
     pub query: Option<String>,
-    /// A folder or Delta table, written alike, or a table of a database, `db://NAME/TABLE`.
+    /// A folder or Delta table, written alike, or a table of a database, `db://NAME/TABLE`. Segments such as
+    /// `dt={date}` at its end name one partition.
     pub to: String,
     /// How answers are written: as Parquet, unless a table is there already.
     #[serde(default)]
     pub format: Option<Format>,
+    /// The partition columns of the Delta table, if the job creates it.
+    #[serde(default)]
+    pub partition_by: Option<Vec<String>>,
     /// Treatment of answers that are there. A job with a schedule has to say it.
     #[serde(default)]
     pub write: Option<Write>,
@@ -294,6 +302,11 @@ impl Job {
             .filter_map(|(field, sql)| Some((field, sql.as_ref()?)))
     }
 
+    /// Whether its `query` or `where` has the time of the run.
+    fn selects_by_time(&self) -> bool {
+        self.sql_with_placeholders().any(|(_, sql)| self.fill(sql, &run::Run::default()) != *sql)
+    }
+
     /// Whether the job reads a topic, and so runs until it is stopped.
     pub fn is_stream(&self) -> bool {
         self.from.all().iter().any(|address| address.starts_with(locations::TOPIC))
@@ -393,6 +406,7 @@ impl Job {
             ("placeholders", self.placeholders.is_some()),
             ("write", self.write.is_some_and(|write| write != Write::Append)),
             ("format", self.format.is_some()),
+            ("partitionBy", self.partition_by.is_some()),
         ];
         match of_files.iter().find(|(_, is_said)| *is_said) {
             Some((field, _)) => Err(wrong(field, "says nothing of topics")),
@@ -441,6 +455,18 @@ impl Kind for Job {
                 "is for databases, as in from: db://NAME; files have `where`".to_owned(),
             ));
         }
+        // A placeholder must give a valid address, whatever the time.
+        let filled = |address: &String| self.fill(address, &run::Run::default());
+        for (field, address) in from.iter().map(|address| ("from", address)).chain([("to", &self.to)]) {
+            locations::check_filled(&filled(address), field == "to")
+                .map_err(|problem| wrong(field, problem.to_owned()))?;
+        }
+        let is_table =
+            self.format.is_none_or(|it| it == Format::Delta) && !self.to.starts_with(locations::DATABASE);
+        if self.partition_by.as_ref().is_some_and(|columns| columns.is_empty() || !is_table) {
+            let problem = "must name columns of a Delta table; for other outputs, end `to` with a partition such as dt={date}";
+            return Err(wrong("partitionBy", problem.to_owned()));
+        }
         self.csv.check().map_err(|(key, problem)| wrong(&format!("csv.{key}"), problem.to_owned()))?;
         if self.only_new && (is_of_database || self.to.starts_with(locations::DATABASE)) {
             return Err(wrong("onlyNew", "is for files, into folders and Delta tables".to_owned()));
@@ -485,6 +511,11 @@ impl Kind for Job {
 
     fn needs(&self) -> FeatureLevel {
         match (self.on_outage.is_some() || self.params.is_some() || self.scores.is_some(), self.capture) {
+            _ if self.partition_by.is_some()
+                || self.places().any(|it| locations::has_table_partition(&it)) =>
+            {
+                PARTITIONS_SINCE
+            }
             _ if self.placeholders.is_some() => TOGETHER_SINCE,
             (true, _) => ON_OUTAGE_SINCE,
             (false, Some(_)) => CAPTURE_SINCE,

@@ -69,6 +69,9 @@ pub struct WorkerRequest {
     /// `None` unless the job is a stream that has had offsets.
     #[serde(default)]
     pub begun: Option<BegunStream>,
+    /// Whether a node of an earlier release may score or commit a part of a new plan.
+    #[serde(default)]
+    pub has_older_nodes: bool,
     pub task: WorkerTask,
 }
 
@@ -86,10 +89,18 @@ pub struct BegunStream {
 pub enum WorkerTask {
     /// Inspects the files and splits their rows into partitions.
     Plan(PlanTask),
+    /// Compares the input with that of a plan, before a retry continues it.
+    Compare(EncodedPlan),
     /// Scores some rows of one partition.
     Score(ScoreTask),
-    /// Makes the output of the run visible. `pieces` are the names under which it was written.
-    Commit { pieces: Vec<String> },
+    /// Makes the output of the run visible.
+    Commit {
+        /// The names under which it was written.
+        pieces: Vec<String>,
+        plan: Option<EncodedPlan>,
+        /// Whether the output is empty because a condition with the run's time has selected nothing.
+        has_selected_nothing: bool,
+    },
     /// Scores the messages of a topic until the process is ended.
     Consume { node: u64 },
 }
@@ -161,6 +172,13 @@ pub enum TaskOutput {
         rows: Option<u64>,
         /// Describes for people which columns feed which inputs.
         fed: String,
+        /// Whether the plan holds the destination.
+        has_target: bool,
+        /// Empty if there is none.
+        warning: String,
+    },
+    Compared {
+        has_changed: bool,
     },
     /// The files with a stream's properties or certificates have changed, so it needs a new process.
     Outdated,

@@ -18,6 +18,8 @@ pub const PARTITIONS_MAX: u64 = 1_000;
 /// Number of ended runs that the log keeps for each job, besides those with a caller's id.
 pub const RUNS_KEPT: usize = 10;
 
+/// Follows the principal in `why`. The Raft log has it as the only sign that a person has cancelled a run.
+pub const CANCELLED_IT: &str = " cancelled it";
 /// Name of the detail that holds a [`BegunStream`].
 const BEGUN: &str = "begun";
 
@@ -37,6 +39,20 @@ pub struct Run {
     /// The date that the caller has named, which a changed manifest may resolve to another `at`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub day: String,
+    /// See [`super::periods::period_of`]. Empty until the run begins.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub period: String,
+    /// Id of the run that has taken the place of this one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub replaced_by: String,
+    /// Whether a retry has found that the input is no longer that of the plan.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stale: bool,
+    /// Whether the plan holds the destination, so that the commit does not depend on the job's document.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_target: bool,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub warning: String,
     /// Time at which `StartJobRun` last started the run; empty for all other runs.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub asked: String,
@@ -106,6 +122,16 @@ impl Run {
     /// Time from which the run has been due.
     pub fn due_since(&self) -> &str {
         if self.asked.is_empty() { &self.at } else { &self.asked }
+    }
+
+    /// Whether the run has ended without its output.
+    pub fn has_failed(&self) -> bool {
+        matches!(self.state, RunStage::Failed | RunStage::Cancelled)
+    }
+
+    /// Whether a person has cancelled the run.
+    pub fn is_waived(&self) -> bool {
+        self.state == RunStage::Cancelled && self.why.ends_with(CANCELLED_IT)
     }
 
     /// Whether this is the run's own id or its caller's.

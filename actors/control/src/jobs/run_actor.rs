@@ -3,9 +3,10 @@
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_domain::resources::DetailUpdate;
 
+use super::Job;
 use super::assignment::{Assignment, AssignmentKind};
 use super::attempt::Attempt;
-use super::protocol::{PlanTask, TaskOutput, WorkError, WorkerEvent, WorkerTask};
+use super::protocol::{EncodedPlan, PlanTask, TaskOutput, WorkError, WorkerEvent, WorkerTask};
 use super::run::{Run, RunStage};
 
 pub(super) struct RunActor;
@@ -20,13 +21,19 @@ impl Actor for RunActor {
         myself: ActorRef<WorkerEvent>,
         mut attempt: Attempt,
     ) -> Result<Attempt, ActorProcessingErr> {
-        let Assignment { run, kind, .. } = &*attempt.assignment;
-        let task = if *kind == AssignmentKind::Commit {
-            WorkerTask::Commit {
-                pieces: run.parts.values().flat_map(|stored| stored.part.pieces.clone()).collect(),
+        let Assignment { job, spec, run, kind } = &*attempt.assignment;
+        let task = match (kind, EncodedPlan::load(job, run)) {
+            (AssignmentKind::Commit, plan) => {
+                let parts = || run.parts.values().map(|stored| &stored.part);
+                let has_selected_nothing =
+                    parts().all(|part| part.rows == 0) && spec.as_ref().is_some_and(Job::selects_by_time);
+                let pieces = parts().flat_map(|part| part.pieces.clone()).collect();
+                WorkerTask::Commit { pieces, plan, has_selected_nothing }
             }
-        } else {
-            WorkerTask::Plan(PlanTask { nodes: run.run.nodes, skips_calibration: run.run.has_died })
+            (_, Some(plan)) => WorkerTask::Compare(plan),
+            (_, None) => {
+                WorkerTask::Plan(PlanTask { nodes: run.run.nodes, skips_calibration: run.run.has_died })
+            }
         };
         attempt.start_worker(task, myself);
         Ok(attempt)
@@ -47,7 +54,7 @@ fn updates(attempt: &Attempt, output: TaskOutput) -> Result<Vec<DetailUpdate>, W
     let Assignment { job, run, .. } = &*attempt.assignment;
     match output {
         TaskOutput::NothingNew => Ok(attempt.run_done("there was nothing new")),
-        TaskOutput::Planned { plan, parts, rows: expected_rows, fed } => {
+        TaskOutput::Planned { plan, parts, rows: expected_rows, fed, has_target, warning } => {
             tracing::info!(job = %job.key.name, run = run.id, parts, inputs = fed, "a job's run is planned");
             let (plan, mut updates) = plan.store(job, run)?;
             let (state, plan) = (RunStage::Scoring, Some(plan));
@@ -58,9 +65,15 @@ fn updates(attempt: &Attempt, output: TaskOutput) -> Result<Vec<DetailUpdate>, W
                 parts,
                 expected_rows,
                 fed,
+                has_target,
+                warning,
                 ..attempt.run()
             }));
             Ok(updates)
+        }
+        TaskOutput::Compared { has_changed: is_stale } => {
+            let state = if is_stale { RunStage::Planning } else { RunStage::Scoring };
+            Ok(vec![attempt.update(&Run { state, is_stale, tries: 0, ..attempt.run() })])
         }
         TaskOutput::Committed | TaskOutput::Outdated | TaskOutput::Scored { .. } => Ok(attempt.run_done("")),
     }

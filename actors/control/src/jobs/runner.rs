@@ -116,6 +116,11 @@ impl JobRunner {
         let model = match (&task, &version) {
             // The node's server runs the model for a stream, whichever version a request gets.
             (WorkerTask::Consume { .. }, _) => PathBuf::new(),
+            (WorkerTask::Commit { .. } | WorkerTask::Compare(_), Some(_)) => PathBuf::new(),
+            // The changed job may name another model.
+            (WorkerTask::Commit { .. }, None) if run.run.revision != resource.revision.get() => {
+                PathBuf::new()
+            }
             (_, Some(version)) => {
                 let fetched =
                     self.artifacts.ensure_local(version.digest, version.size_bytes, config.load_timeout);
@@ -150,6 +155,7 @@ impl JobRunner {
             config: JobsConfig { python, ..config.clone() },
             log: None,
             begun: super::run::begun_stream(resource),
+            has_older_nodes: self.consensus.applied().state.cluster.feature_level < super::PARTITIONS_SINCE,
             task,
         })
     }
@@ -169,7 +175,7 @@ impl JobRunner {
                 request.log = Some(settings);
                 Ok(Some(log))
             }
-            WorkerTask::Commit { .. } | WorkerTask::Consume { .. } => Ok(None),
+            WorkerTask::Compare(_) | WorkerTask::Commit { .. } | WorkerTask::Consume { .. } => Ok(None),
         }
     }
 

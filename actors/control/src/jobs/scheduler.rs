@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use starling_domain::resources::DetailUpdate;
-use starling_domain::{LogIndex, Resource};
+use starling_domain::{FeatureLevel, LogIndex, Resource};
 
 use super::cron::{self, DueRuns};
 use super::logged_attempts::TOKENS;
@@ -15,7 +15,7 @@ use super::run::{
     Assignee, Partition, RUNS_KEPT, Run, RunStage, StoredPartition, StoredRun, UnknownCategories, active_run,
     delete_detail, format_time, next_id, partition_name, run_name, runs_of, set_detail,
 };
-use super::{IfRunning, Job, covers};
+use super::{IfRunning, Job, covers, periods, successor};
 
 /// Number of tries for one piece of work.
 const TRIES_MAX: u32 = 5;
@@ -42,6 +42,8 @@ pub(super) struct ParsedJob {
     /// Label and digest of the version that a new run would use, or the reason why there is none.
     pub version: Result<(String, String), String>,
     pub runs: Vec<StoredRun>,
+    /// That of the cluster.
+    pub level: FeatureLevel,
 }
 
 impl ParsedJob {
@@ -49,8 +51,9 @@ impl ParsedJob {
         resource: &Arc<Resource>,
         job: Option<Job>,
         version: Result<(String, String), String>,
+        level: FeatureLevel,
     ) -> Self {
-        Self { resource: Arc::clone(resource), job, version, runs: runs_of(resource) }
+        Self { resource: Arc::clone(resource), job, version, runs: runs_of(resource), level }
     }
 }
 
@@ -79,14 +82,18 @@ pub(super) struct SchedulerTime {
 struct Scheduled {
     /// The last scheduled time that was considered.
     last: String,
-    /// Revision of the document with the schedule. A new revision starts the schedule anew.
+    /// Revision of the document with the schedule.
     revision: u64,
+    /// The schedule and its zone. Another one starts anew.
+    #[serde(default)]
+    schedule: String,
 }
 
 pub(super) const SCHEDULE: &str = ".schedule";
 const DELETED: &str = "the job was deleted";
 /// The Raft log has this value as the only sign that a stream was stopped for a restart, so it must not change.
 const CHANGED: &str = "the job was changed";
+const STALE: &str = "its input has changed since it was planned";
 
 /// Returns the changes in the order in which they have to be written.
 pub(super) fn next_steps(
@@ -101,7 +108,10 @@ pub(super) fn next_steps(
     let there: BTreeSet<Assignee> = staying.map(|worker| worker.assignee).collect();
     let mut open = Vec::new();
     for parsed in jobs {
-        updates.extend(scheduled_runs(parsed, now));
+        let scheduled = scheduled_runs(parsed, now);
+        // Two new runs of one round would get the same id.
+        let mut may_create = scheduled.is_empty();
+        updates.extend(scheduled);
         updates.extend(expired_details(parsed));
         if parsed.job.as_ref().is_some_and(Job::is_stream) {
             updates.extend(stream_steps(parsed, workers, now));
@@ -113,7 +123,11 @@ pub(super) fn next_steps(
                 free.remove(&assignee);
             }
             match termination(parsed, run, now) {
-                Some(termination) => updates.push(termination),
+                Some(Termination::End(update)) => updates.push(update),
+                Some(Termination::Replace(why)) if std::mem::take(&mut may_create) => {
+                    updates.extend(successor::replace(parsed, run, why, now.wall));
+                }
+                Some(Termination::Replace(_)) => {}
                 // Runs of a job go one after the other, so that each finds what the one before it has
                 // written.
                 None if is_first => open.push((parsed, run)),
@@ -173,16 +187,20 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     let ParsedJob { resource, runs, .. } = parsed;
     let Some(job) = parsed.job.as_ref().filter(|job| job.schedule.is_some() && !resource.is_terminating)
     else {
-        return Vec::new();
+        // A schedule that comes back must not make up for the time without it.
+        let stored = resource.details.get_key_value(SCHEDULE).filter(|_| parsed.job.is_some());
+        return Vec::from_iter(stored.map(|(about, detail)| delete_detail(resource, about, detail)));
     };
     let stored = resource.details.get(SCHEDULE);
     let after = stored.map(|stored| stored.index).unwrap_or_default();
     let revision = resource.revision.get();
+    let schedule = Vec::from_iter(job.schedule.iter().chain(&job.time_zone).map(String::as_str)).join(" in ");
     let note = |last: Timestamp| {
-        set_detail(resource, SCHEDULE.to_owned(), after, &Scheduled { last: last.to_string(), revision })
+        let noted = Scheduled { last: last.to_string(), revision, schedule: schedule.clone() };
+        set_detail(resource, SCHEDULE.to_owned(), after, &noted)
     };
     let noted = stored.and_then(|stored| serde_json::from_str::<Scheduled>(&stored.text).ok());
-    let last = noted.filter(|noted| noted.revision == revision);
+    let last = noted.filter(|noted| noted.revision == revision || noted.schedule == schedule);
     let last = last.and_then(|noted| noted.last.parse::<Timestamp>().ok());
     // A leader with a wrong clock may have noted the time.
     let last = last.filter(|last| last.duration_since(now.wall) <= CLOCK_AHEAD_MAX);
@@ -219,6 +237,10 @@ pub fn new_run(job: &Resource, id: &str, at: Timestamp) -> DetailUpdate {
 
 /// Cancels a run because a person asked for it.
 pub fn cancel_run(job: &Resource, stored: &StoredRun, why: &str) -> DetailUpdate {
+    if stored.run.state.is_over() {
+        let run = Run { state: RunStage::Cancelled, why: why.to_owned(), ..stored.run.clone() };
+        return set_detail(job, run_name(&stored.id), stored.index, &run);
+    }
     end_run(job, stored, RunStage::Cancelled, why, Timestamp::now())
 }
 
@@ -247,14 +269,28 @@ pub(super) fn end_run(
     set_detail(job, run_name(&stored.id), stored.index, &run)
 }
 
-/// Ends a run that has failed, or whose job was changed or deleted.
-fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Option<DetailUpdate> {
+enum Termination {
+    End(DetailUpdate),
+    /// The run gets a successor, for this reason.
+    Replace(&'static str),
+}
+
+/// Ends a run that has failed, or whose job or input has changed.
+fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Option<Termination> {
     let (resource, run) = (&parsed.resource, &stored.run);
-    let end = |state: RunStage, why: &str| Some(end_run(resource, stored, state, why, now.wall));
+    let end =
+        |state: RunStage, why: &str| Some(Termination::End(end_run(resource, stored, state, why, now.wall)));
+    let commits_its_plan = run.state == RunStage::Committing && run.has_target;
+    let why = cancellation(resource, run).filter(|why| *why != CHANGED || !commits_its_plan);
     // A job that this binary cannot read can still be deleted.
-    if let Some(why) = cancellation(resource, run).filter(|_| parsed.job.is_some() || resource.is_terminating)
+    if let Some(why) = why
+        .or_else(|| run.is_stale.then_some(STALE))
+        .filter(|_| parsed.job.is_some() || resource.is_terminating)
     {
-        return end(RunStage::Cancelled, why);
+        return match parsed.job.as_ref().is_some_and(|job| successor::is_needed(parsed, job, stored)) {
+            true => Some(Termination::Replace(why)),
+            false => end(RunStage::Cancelled, why),
+        };
     }
     let job = parsed.job.as_ref()?;
     if run.tries >= TRIES_MAX {
@@ -265,7 +301,14 @@ fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Op
         return end(RunStage::Failed, &part.why);
     }
     let bad_rows: u64 = parts().map(|part| part.bad_rows).sum();
-    if bad_rows > job.errors_max() {
+    if run.state == RunStage::Scoring && has_only_bad_rows(stored) {
+        return end(
+            RunStage::Failed,
+            &format!("none of {bad_rows} rows could be scored, and nothing was written"),
+        );
+    }
+    // The job's limit may have changed since the commit began.
+    if bad_rows > job.errors_max() && run.state != RunStage::Committing {
         return end(
             RunStage::Failed,
             &format!("{bad_rows} rows could not be scored; maxErrors allows {}", job.errors_max()),
@@ -275,6 +318,12 @@ fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Op
         (Err(why), RunStage::Waiting) => end(RunStage::Failed, why),
         _ => None,
     }
+}
+
+pub(super) fn has_only_bad_rows(stored: &StoredRun) -> bool {
+    let parts = || stored.parts.values().map(|stored| &stored.part);
+    parts().filter(|part| part.is_done() && part.rows == 0).count() == stored.run.parts as usize
+        && parts().any(|part| part.bad_rows > 0)
 }
 
 /// Gives each node that may use the addresses one member of the stream's consumer group. Kafka assigns the
@@ -419,8 +468,9 @@ fn assign(
             let revision = job.revision.get();
             let to = parsed.job.as_ref().map(|job| job.fill(&job.to, &run));
             let to = to.filter(|to| to.len() <= TO_BYTES_MAX).unwrap_or_default();
-            let run =
-                Run { state: RunStage::Planning, on, version, digest, began, nodes, revision, to, ..run };
+            let period = parsed.job.as_ref().map(|job| periods::period_of(job, &run)).unwrap_or_default();
+            let state = RunStage::Planning;
+            let run = Run { state, on, version, digest, began, nodes, revision, to, period, ..run };
             set_detail(job, run_name(&stored.id), stored.index, &run)
         }
         Work::Commit => {
@@ -439,7 +489,14 @@ fn expired_details(parsed: &ParsedJob) -> Vec<DetailUpdate> {
             runs.iter().filter(move |it| it.run.state.is_over() && it.run.run_id.is_empty() != is_named);
         ended.rev().skip(kept).map(|run| run.id.as_str())
     };
-    let gone: BTreeSet<&str> = old(false, RUNS_KEPT).chain(old(true, NAMED_RUNS_KEPT)).collect();
+    let mut gone: BTreeSet<&str> = old(false, RUNS_KEPT).chain(old(true, NAMED_RUNS_KEPT)).collect();
+    if let Some(job) = &parsed.job {
+        periods::keep_missing(
+            job,
+            &Vec::from_iter(runs.iter().map(|it| (it.id.as_str(), &it.run))),
+            &mut gone,
+        );
+    }
     let newest = runs.last().map(|run| run.id.as_str());
     let can_be_resumed = |id: &str| {
         let run = runs.iter().find(|run| run.id == id);

@@ -11,7 +11,7 @@ use super::controller::{knows_places, worker_nodes};
 use super::protocol::StreamReport;
 use super::run::{Partition, Run, RunStage, active_run, runs_of};
 use super::scheduler::{WorkerNode, access_problem};
-use super::{Job, cron, progress};
+use super::{Job, cron, periods, progress};
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
 use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
@@ -24,6 +24,7 @@ impl Monitored for Job {
     const SIGNALS: &'static [(Signal, Probe)] = &[
         (Signal::JobFailed, failed_jobs),
         (Signal::JobLate, late_jobs),
+        (Signal::JobDatesMissing, missing_dates),
         (Signal::StreamLag, stream_lags),
         (Signal::StreamErrors, stream_errors),
     ];
@@ -50,6 +51,28 @@ fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
         Some(Reading { since: run.ended.parse().ok(), ..Reading::fact(subject(job), run.why.clone()) })
     };
     all_of::<Job>(cluster.state).filter_map(failed).collect()
+}
+
+fn missing_dates(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let missing = |resource: &Arc<Resource>| {
+        let runs = Some(runs_of(resource)).filter(|runs| runs.iter().any(|it| it.run.has_failed()))?;
+        let mut missing =
+            periods::missing(&spec_of(resource)?, runs.iter().map(|it| (it.id.as_str(), &it.run)));
+        missing.retain(|it| !it.run.is_waived());
+        let since = missing.iter().map(|it| &it.run.ended).min()?.parse().ok();
+        let dates = Vec::from_iter(missing.iter().map(|it| it.period.as_str())).join(", ");
+        let count = if missing.len() == 1 {
+            "1 date lacks its".to_owned()
+        } else {
+            format!("{} dates lack their", missing.len())
+        };
+        let why = format!(
+            "{count} output: {dates}; `starling describe job {}` shows what to run",
+            resource.key.name
+        );
+        Some(Reading { since, ..Reading::fact(subject(resource), why) })
+    };
+    all_of::<Job>(cluster.state).filter_map(missing).collect()
 }
 
 /// A run is late if it takes longer than `finishWithin` or, without that, if the next one is due.

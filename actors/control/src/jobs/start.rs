@@ -2,14 +2,15 @@
 
 use jiff::Timestamp;
 use starling_domain::resources::{DETAILS_FOR_STARTS_MAX, DetailUpdate, TOGETHER_SINCE};
-use starling_domain::{LogIndex, Resource, ResourceCommand, State};
+use starling_domain::{FeatureLevel, LogIndex, Resource, ResourceCommand, State};
 
 use super::run::{
     Partition, Run, RunStage, StoredRun, format_time, next_id, partition_name, run_name, runs_of, set_detail,
     time_of,
 };
-use super::scheduler::{RUNS_OF_TIMES_MAX, SCHEDULE};
-use super::{Job, Write, cron};
+use super::scheduler::{RUNS_OF_TIMES_MAX, SCHEDULE, has_only_bad_rows};
+use super::{Job, PARTITIONS_SINCE, Write, cron};
+use crate::resources::document::spec_of;
 
 /// Every start changes this detail, so that only one of two simultaneous starts is written.
 const RUNS: &str = ".runs";
@@ -44,21 +45,21 @@ pub struct Start {
     pub warning: Option<String>,
 }
 
-/// `details` is the number of details of all resources.
+/// `details` is the number of details of all resources, and `level` the cluster's feature level.
 pub fn decide(
     resource: &Resource,
     job: &Job,
     request: RunRequest<'_>,
-    details: usize,
+    (details, level): (usize, FeatureLevel),
     now: Timestamp,
 ) -> Result<Start, StartError> {
     let (key, runs) = (&resource.key, runs_of(resource));
     let wanted = wanted_run(job, request, now)?;
     let known = runs.iter().rfind(|known| request.run_id == Some(&known.run.run_id));
-    let warning = wanted.is_dated.then(|| ignored_date(job)).flatten().map(|why| format!("{key} {why}"));
+    let warning = request.time.and_then(|time| ignored_date(job).or_else(|| other_date(job, time, &wanted)));
+    let warning = warning.map(|why| format!("{key} {why}"));
     let start = |id: &str, updates| Ok(Start { id: id.to_owned(), updates, warning: warning.clone() });
-    let has_failed = |run: &Run| matches!(run.state, RunStage::Failed | RunStage::Cancelled);
-    if wanted.is_dated && job.only_new && known.is_none_or(|known| has_failed(&known.run)) {
+    if wanted.is_dated && job.only_new && known.is_none_or(|known| known.run.has_failed()) {
         let why =
             "`for` cannot be used with `onlyNew`, which skips the files that any earlier run has scored";
         return Err(StartError::Conflict(why.to_owned()));
@@ -74,7 +75,9 @@ pub fn decide(
                 "run '{name}' of {key} was started {time}; ask for the same, or choose another run id"
             )));
         }
-        if !has_failed(earlier) {
+        // The input of a run without rows may have come since.
+        let was_empty = earlier.state == RunStage::Done && earlier.rows == 0 && !job.only_new;
+        if !earlier.has_failed() && !was_empty {
             return start(&known.id, Vec::new());
         }
         run.at.clone_from(&earlier.at);
@@ -84,13 +87,18 @@ pub fn decide(
             return start(&known.id, vec![set_detail(resource, run_name(&known.id), known.index, &run)]);
         }
         // Input that has to be corrected needs a new plan.
-        let would_fail_again =
-            earlier.bad_rows > job.errors_max() || known.parts.values().any(|part| part.part.is_permanent);
-        if can_resume && !would_fail_again {
+        let would_fail_again = earlier.bad_rows > job.errors_max()
+            || has_only_bad_rows(known)
+            || known.parts.values().any(|part| part.part.is_permanent);
+        // An earlier release would resume without a look at the input.
+        if can_resume && !would_fail_again && (level >= PARTITIONS_SINCE || earlier.has_begun_commit) {
             let asked = StoredRun { run: Run { asked: run.asked, ..earlier.clone() }, ..known.clone() };
-            return start(&known.id, resume(resource, &asked));
+            return start(&known.id, resume(resource, &asked, level));
         }
-        if earlier.has_begun_commit && !matches!(job.write, Some(Write::Replace | Write::Fail)) {
+        if earlier.has_begun_commit
+            && earlier.rows > 0
+            && !matches!(job.write, Some(Write::Replace | Write::Fail))
+        {
             return Err(StartError::Conflict(format!(
                 "run '{name}' of {key} ended while it committed, so its rows may be in the output; look there, and use another run id to score them again"
             )));
@@ -148,12 +156,20 @@ fn ignored_date(job: &Job) -> Option<String> {
         Some("reads the same rows for every date, because it has no placeholder such as {date} in `from`, `query` or `where`".to_owned())
     } else if job.write == Some(Write::Replace) && !has_placeholder(&job.to) {
         Some(format!(
-            "replaces {} in every run, whatever its date; a placeholder such as {{date}} in `to` keeps each",
+            "replaces {} in every run, whatever its date; a partition such as dt={{date}} at the end of `to` keeps each",
             job.to
         ))
     } else {
         None
     }
+}
+
+/// Warns if the job's zone puts a time on another date than the one that is written. Follows the name of the job.
+fn other_date(job: &Job, time: &str, run: &Run) -> Option<String> {
+    let date = job.fill("{date}", run);
+    (!time.replace('-', "").starts_with(&date.replace('-', ""))).then(|| {
+        format!("runs for {date}, which is the date of {time} in its time zone; `for` also takes a date")
+    })
 }
 
 fn is_run_id(id: &str) -> bool {
@@ -166,7 +182,7 @@ fn is_run_id(id: &str) -> bool {
 /// Only the newest run can be resumed: an older one has lost its parts, and a table would take it for committed. The
 /// text of an error follows the name of the job.
 pub fn resumable<'a>(job: &Resource, runs: &'a [StoredRun]) -> Result<&'a StoredRun, &'static str> {
-    let last = runs.last().filter(|run| matches!(run.run.state, RunStage::Failed | RunStage::Cancelled));
+    let last = runs.last().filter(|run| run.run.has_failed());
     let last = last.ok_or("has no run to take up again: the last one must have failed or been cancelled")?;
     match last.run.began.is_empty() || last.run.revision == job.revision.get() {
         true => Ok(last),
@@ -174,14 +190,25 @@ pub fn resumable<'a>(job: &Resource, runs: &'a [StoredRun]) -> Result<&'a Stored
     }
 }
 
-/// Resumes a run. Parts that are written stay written, and all others start with their full number of attempts.
-pub fn resume(job: &Resource, known: &StoredRun) -> Vec<DetailUpdate> {
-    let state = if known.run.plan.is_some() { RunStage::Scoring } else { RunStage::Waiting };
+/// Resumes a run, after its input was compared with its plan. Parts that are written stay written, and all others start
+/// with their full number of attempts.
+pub fn resume(job: &Resource, known: &StoredRun, level: FeatureLevel) -> Vec<DetailUpdate> {
+    let replaces = spec_of::<Job>(job).is_some_and(|job| job.write == Some(Write::Replace));
+    let must_finish = known.run.has_begun_commit && !replaces;
+    let state = match known.run.plan {
+        None => RunStage::Waiting,
+        Some(_) if must_finish || level < PARTITIONS_SINCE => RunStage::Scoring,
+        Some(_) => RunStage::Planning,
+    };
+    let warning = match must_finish {
+        true => "it had begun to commit, so it keeps the input of its first try".to_owned(),
+        false => known.run.warning.clone(),
+    };
     // The parts keep their own node seconds, so only the rest is kept here.
     let of_parts: u64 = known.parts.values().map(|part| part.part.node_seconds).sum();
     let node_seconds = known.run.node_seconds.saturating_sub(of_parts);
     let (ended, why) = (String::new(), String::new());
-    let run = Run { state, on: None, tries: 0, node_seconds, ended, why, ..known.run.clone() };
+    let run = Run { state, on: None, tries: 0, node_seconds, ended, why, warning, ..known.run.clone() };
     let mut updates = vec![set_detail(job, run_name(&known.id), known.index, &run)];
     for (number, part) in known.parts.iter().filter(|(_, part)| !part.part.is_done()) {
         let again = Partition { node_seconds: part.part.node_seconds, ..Partition::default() };
@@ -201,7 +228,8 @@ pub fn command(mut details: Vec<DetailUpdate>, job: &Resource, state: &State) ->
     ResourceCommand::SetDetailsTogether { details }
 }
 
-/// Takes a new run of the job out of the scheduler's updates. The schedule advances only together with it.
+/// Takes a new run of the job out of the scheduler's updates. The schedule advances, and a predecessor ends, only together
+/// with it.
 pub(super) fn take_from(
     updates: &mut Vec<DetailUpdate>,
     job: &Resource,
@@ -211,7 +239,11 @@ pub(super) fn take_from(
         it.uid == job.uid && it.about.starts_with("run ") && it.after == LogIndex::default()
     };
     updates.iter().any(is_new).then(|| {
-        let taken = updates.extract_if(.., |it| is_new(it) || (it.uid == job.uid && &*it.about == SCHEDULE));
+        let is_replaced = |it: &DetailUpdate| {
+            !it.is_last && serde_json::from_str::<Run>(&it.text).is_ok_and(|run| !run.replaced_by.is_empty())
+        };
+        let is_bound = |it: &DetailUpdate| it.uid == job.uid && (&*it.about == SCHEDULE || is_replaced(it));
+        let taken = updates.extract_if(.., |it| is_new(it) || is_bound(it));
         command(taken.collect(), job, state)
     })
 }

@@ -52,7 +52,7 @@ impl World {
 
     fn decide(&self, time: Option<&str>, run_id: &str) -> Result<Start, StartError> {
         let (job, request) = (self.job(), RunRequest { time, run_id: Some(run_id) });
-        start::decide(&job, &spec_of(&job).unwrap(), request, 0, self.now)
+        start::decide(&job, &spec_of(&job).unwrap(), request, (0, super::PARTITIONS_SINCE), self.now)
     }
 
     fn command(&self, start: Start) -> Command {
@@ -78,13 +78,15 @@ impl World {
         let (known, plan) = (self.run(id), Some(PlanRef { fencing_token: 1, chunks: 0 }));
         let run = Run { state: during, plan, ..known.run };
         self.write(vec![set_detail(&self.job(), run_name(id), known.index, &run)]);
-        self.write(vec![end_run(&self.job(), &self.run(id), state, "", self.now)]);
+        let mut scored = self.run(id);
+        scored.parts.entry(0).or_default().part.rows = 1;
+        self.write(vec![end_run(&self.job(), &scored, state, "", self.now)]);
     }
 
     /// The commands of one round of the leader.
     fn round(&self) -> Vec<Command> {
         let job = self.job();
-        let parsed = ParsedJob::new(&job, spec_of(&job), Ok(Default::default()));
+        let parsed = ParsedJob::new(&job, spec_of(&job), Ok(Default::default()), super::PARTITIONS_SINCE);
         let mut details = next_steps(&[parsed], &[], SchedulerTime { wall: self.now, log_micros: 0 });
         let start = start::take_from(&mut details, &job, &self.cluster.state);
         [ResourceCommand::SetDetails { details }].into_iter().chain(start).map(Command::Resource).collect()
@@ -130,6 +132,32 @@ fn a_failed_run_is_tried_again_unless_its_rows_may_be_there_twice() {
 }
 
 #[test]
+fn a_retry_whose_input_has_changed_gets_one_successor_with_its_date_and_run_id() {
+    let mut world = World::new("");
+    let first = world.start(DAY, "a");
+    world.end(&first, RunStage::Scoring, RunStage::Cancelled);
+    assert_eq!(world.start(DAY, "a"), first);
+    let known = world.run(&first);
+    assert_eq!(known.run.state, RunStage::Planning);
+    world.write(vec![set_detail(
+        &world.job(),
+        run_name(&first),
+        known.index,
+        &Run { is_stale: true, ..known.run },
+    )]);
+    let outdated = world.round();
+    world.look();
+    for command in outdated {
+        world.cluster.apply(command);
+    }
+    world.look();
+    let [old, new] = &runs_of(&world.job())[..] else { panic!("{:?}", world.job()) };
+    assert_eq!((old.run.state, &old.run.replaced_by), (RunStage::Cancelled, &new.id));
+    assert_eq!((new.run.state, &new.run.at, new.run.plan), (RunStage::Waiting, &old.run.at, None));
+    assert_eq!(world.start(DAY, "a"), new.id);
+}
+
+#[test]
 fn a_backfill_is_bounded_and_leaves_room_for_the_scheduled_run() {
     for if_running in ["wait", "skip", "cancel"] {
         let mut world = World::new(&format!(r#", "schedule": "0 3 * * *", "ifRunning": "{if_running}""#));
@@ -148,7 +176,13 @@ fn a_backfill_is_bounded_and_leaves_room_for_the_scheduled_run() {
         assert_eq!((runs[100].run.at.as_str(), runs[100].run.is_dated), ("2026-12-30T03:00:00Z", true));
     }
     let (job, now) = (World::new("").job(), NOW.parse().unwrap());
-    let full = start::decide(&job, &spec_of(&job).unwrap(), RunRequest::default(), DETAILS_MAX - 1, now);
+    let full = start::decide(
+        &job,
+        &spec_of(&job).unwrap(),
+        RunRequest::default(),
+        (DETAILS_MAX - 1, super::PARTITIONS_SINCE),
+        now,
+    );
     assert!(matches!(full, Err(StartError::Full(_))));
 }
 

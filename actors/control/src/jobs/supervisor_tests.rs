@@ -153,7 +153,18 @@ async fn plans_and_results_are_stored_as_older_nodes_store_them() {
         TestNode::assigned("/in/", &[("run A", r#"{"state":"planning","at":"","on":{"node":1,"boot":1}}"#)])
             .await;
     let (plan, fed) = (EncodedPlan("A".repeat(3_504)), String::new());
-    node.worker().await.1.send(Ok(TaskOutput::Planned { plan, parts: 2, rows: None, fed })).unwrap();
+    node.worker()
+        .await
+        .1
+        .send(Ok(TaskOutput::Planned {
+            plan,
+            parts: 2,
+            rows: None,
+            fed,
+            has_target: false,
+            warning: String::new(),
+        }))
+        .unwrap();
     let run = r#"run A after 9: {"state":"scoring","at":"","revision":0,"plan":{"asked":9,"pieces":2},"parts":2,"rows":0,"badRows":0,}"#;
     assert_eq!(node.proposal(Ok(())).await[1..], [r#".plan A/9/0001 after 0: {"plan":"AAAA"}"#, run]);
 

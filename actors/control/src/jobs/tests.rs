@@ -88,7 +88,8 @@ impl Log {
 
     /// Runs one round of the leader.
     fn look(&mut self) -> usize {
-        let declared = ParsedJob::new(&self.job, Some(job(&self.spec)), self.version.clone());
+        let declared =
+            ParsedJob::new(&self.job, Some(job(&self.spec)), self.version.clone(), super::PARTITIONS_SINCE);
         let workers: Vec<WorkerNode> = self.workers.values().cloned().collect();
         let updates = next_steps(&[declared], &workers, self.now());
         self.take(updates)
@@ -252,7 +253,7 @@ fn a_stream_keeps_nothing_of_a_removed_node() {
     while log.look() > 0 {}
     let id = runs_of(&log.job).remove(0).id;
     assert_eq!(log.held(&id), [(1, 1), (2, 2)]);
-    let declared = ParsedJob::new(&log.job, Some(job(spec)), log.version.clone());
+    let declared = ParsedJob::new(&log.job, Some(job(spec)), log.version.clone(), super::PARTITIONS_SINCE);
     log.take(removed_consumers(&declared, |node| node == 1));
     assert_eq!(log.held(&id), [(1, 1)]);
 }

@@ -110,6 +110,8 @@ pub enum Signal {
     AutomationFailing,
     /// A run of a job is overdue.
     JobLate,
+    /// The newest run for a date of a job has failed, or Starling has cancelled it.
+    JobDatesMissing,
     /// The consumer lag of a stream, in messages.
     StreamLag,
     /// A stream cannot go on.
@@ -196,7 +198,7 @@ impl Per {
 
 impl Signal {
     /// All signals, in the order in which they are shown.
-    pub const ALL: [Self; 53] = [
+    pub const ALL: [Self; 54] = [
         Self::NodeDown,
         Self::DiskFree,
         Self::Memory,
@@ -240,6 +242,7 @@ impl Signal {
         Self::ContactFailing,
         Self::JobFailed,
         Self::JobLate,
+        Self::JobDatesMissing,
         Self::StreamLag,
         Self::StreamErrors,
         Self::AutomationFailing,
@@ -298,6 +301,7 @@ impl Signal {
             Self::ContactFailing => "contactFailing",
             Self::JobFailed => "jobFailed",
             Self::JobLate => "jobLate",
+            Self::JobDatesMissing => "jobDatesMissing",
             Self::AutomationFailing => "automationFailing",
             Self::StreamLag => "streamLag",
             Self::StreamErrors => "streamErrors",
@@ -346,7 +350,7 @@ impl Signal {
             Self::NodeDown | Self::VersionNotServed | Self::RolloutHeld | Self::ContactFailing => Unit::Fact,
             Self::JobFailed | Self::JobLate | Self::StreamErrors | Self::AutomationFailing => Unit::Fact,
             Self::CertificateTimeLeft | Self::TokenTimeLeft => Unit::Time,
-            Self::CertificateFailing | Self::TokenExpiring => Unit::Fact,
+            Self::CertificateFailing | Self::TokenExpiring | Self::JobDatesMissing => Unit::Fact,
             Self::StreamLag | Self::Unrecorded | Self::NodesWanted => Unit::Count,
         }
     }
@@ -363,7 +367,11 @@ impl Signal {
             Self::ContactFailing => &[Per::Contact],
             Self::AutomationFailing => &[Per::Automation],
             Self::LookupFailing | Self::LookupMissRatio | Self::LookupLatencyP99 => &[Per::Lookup],
-            Self::JobFailed | Self::JobLate | Self::StreamLag | Self::StreamErrors => &[Per::Job],
+            Self::JobFailed
+            | Self::JobLate
+            | Self::JobDatesMissing
+            | Self::StreamLag
+            | Self::StreamErrors => &[Per::Job],
             Self::TokenTimeLeft | Self::TokenExpiring => &[Per::Token],
             _ if self.is_of_requests() => &[Per::Model, Per::Version, Per::Node, Per::Cluster],
             _ => &[Per::Node],

@@ -20,6 +20,7 @@ use datafusion::arrow::datatypes::{Int64Type, Schema};
 use self::open::{DbSession, Vendor};
 use self::pgvector::VectorType;
 use crate::RowsError;
+use crate::address::{Partition, PartitionValue};
 use crate::sink::IfExists;
 
 const SCHEME: &str = "db://";
@@ -32,11 +33,13 @@ pub fn configure(databases: BTreeMap<String, PathBuf>) {
     let _ = KNOWN.set(databases);
 }
 
-/// Address of a table, `db://NAME/TABLE`, or of a database whose rows a query selects, `db://NAME`.
+/// Address of a table, `db://NAME/TABLE`, of its rows with one value, `db://NAME/TABLE/COLUMN=VALUE`, or of a database whose rows a query selects, `db://NAME`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DatabaseAddress {
     name: String,
     table: String,
+    partition: Partition,
+    written: String,
     /// Columns that a new table gets with a type of pgvector, from `?vector=COLUMN` or `?halfvec=COLUMN`.
     vectors: Vec<(String, VectorType)>,
 }
@@ -56,13 +59,46 @@ impl DatabaseAddress {
                 "a table's options are ?vector=COLUMN and ?halfvec=COLUMN",
             )));
         };
+        let (table, partition) = Partition::at_end_of(table, |_| true);
+        let is_fit = |text: &str, marks: &str| {
+            !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || marks.contains(it))
+        };
+        let is_pair = |(name, value): &PartitionValue| {
+            is_fit(name, "_") && value.as_ref().is_some_and(|it| is_fit(it, "_.:-"))
+        };
+        if !partition.0.iter().all(is_pair) || table == "." {
+            let reason = "a partition follows its table, as in db://NAME/TABLE/dt=2026-12-26, and its value has letters, digits and `_.:-`";
+            return Some(Err(RowsError::file(address, reason)));
+        }
         // The name may stand in statements without quotes.
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || letter == '_' || letter == '.';
         if !table.chars().all(is_plain) || table.starts_with(|letter: char| letter.is_ascii_digit()) {
             let reason = "a table is called by letters, digits and _, with its schema before a dot";
             return Some(Err(RowsError::file(address, reason)));
         }
-        Some(Ok(Self { name: name.to_owned(), table: table.to_owned(), vectors }))
+        Some(Ok(Self {
+            name: name.to_owned(),
+            table: table.to_owned(),
+            partition,
+            written: address.to_owned(),
+            vectors,
+        }))
+    }
+
+    pub(crate) fn written(&self) -> &str {
+        &self.written
+    }
+
+    pub(crate) fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    /// Follows the name of the table in a statement.
+    fn where_clause(&self) -> String {
+        self.partition
+            .condition(sql::quoted)
+            .map(|condition| format!(" WHERE {condition}"))
+            .unwrap_or_default()
     }
 
     pub(crate) fn is_table(&self) -> bool {
@@ -82,12 +118,23 @@ impl DatabaseAddress {
             ));
         }
         let mut session = self.connect()?;
+        if !self.partition.is_whole() {
+            if query.is_some() {
+                return Err(RowsError::file(
+                    self,
+                    "a query selects its own rows; leave the partition out of the address",
+                ));
+            }
+            if !self.has_rows_in(&mut session)? {
+                return Err(RowsError::file(self, "the table has no such rows"));
+            }
+        }
         let query = match query {
             // The driver puts the query in parentheses, so it must not end with a comment or semicolon.
             Some(query) if session.vendor == Vendor::PostgreSql => sql::without_end(query).to_owned(),
             Some(query) => query.to_owned(),
             None if self.has_table(&session, &self.table) => {
-                format!("SELECT * FROM {}", session.name(&self.table))
+                format!("SELECT * FROM {}{}", session.name(&self.table), self.where_clause())
             }
             // PostgreSQL reads a name without quotes in lower case, so `Scores` also finds the table
             // `scores`.
@@ -207,25 +254,65 @@ impl DatabaseAddress {
         session.connection.get_table_schema(None, schema, table).map_err(|error| self.wrong(&error))
     }
 
-    /// Fails if the table exists, unless the user chose to append or replace, or if it cannot have the vector
+    /// Whether the table has rows in the partition.
+    pub(crate) fn has_rows(&self) -> Result<bool, RowsError> {
+        self.has_rows_in(&mut self.connect()?)
+    }
+
+    fn has_rows_in(&self, session: &mut DbSession) -> Result<bool, RowsError> {
+        let Ok(columns) = self.schema(session, &self.table) else { return Ok(false) };
+        self.require_columns(session, &columns, self.partition.columns())?;
+        let (table, condition) = (session.name(&self.table), self.where_clause());
+        let mut statement =
+            self.statement(session, &format!("SELECT 1 WHERE EXISTS (SELECT 1 FROM {table}{condition})"))?;
+        let rows = statement.execute().map_err(|error| self.wrong(&error))?;
+        let rows = rows.collect::<Result<Vec<_>, _>>().map_err(|error| RowsError::storage(self, error))?;
+        Ok(rows.iter().any(|rows| rows.num_rows() > 0))
+    }
+
+    /// SQLite would take an unknown name in a condition for a text.
+    fn require_columns<'a>(
+        &self,
+        session: &DbSession,
+        table: &Schema,
+        mut names: impl Iterator<Item = &'a str>,
+    ) -> Result<(), RowsError> {
+        let is_named = |column: &str, name: &str| {
+            column == name || session.vendor != Vendor::PostgreSql && column.eq_ignore_ascii_case(name)
+        };
+        let unknown = names.find(|name| !table.fields().iter().any(|it| is_named(it.name(), name)));
+        unknown.map_or(Ok(()), |name| {
+            Err(RowsError::NoPlace { path: self.to_string(), column: name.to_owned() })
+        })
+    }
+
+    /// Fails if the destination has rows, unless the user chose to append or replace, or if it cannot have the vector
     /// columns that the address names.
     pub(crate) fn require_free(&self, existing: Option<IfExists>) -> Result<(), RowsError> {
         let mut session = self.connect()?;
-        let is_free = existing.is_some_and(|existing| existing != IfExists::Refuse);
-        match is_free || !self.has_table(&session, &self.table) {
-            true => self.vector_columns(&mut session).map(drop),
-            false => {
-                let reason =
-                    "the table is there already; --write append adds to it, --write replace empties it";
-                Err(RowsError::file(self, reason))
-            }
+        self.require_no_rows(&mut session, existing)?;
+        self.vector_columns(&mut session).map(drop)
+    }
+
+    fn require_no_rows(&self, session: &mut DbSession, existing: Option<IfExists>) -> Result<(), RowsError> {
+        if existing.is_some_and(|existing| existing != IfExists::Refuse) || !self.has_rows_in(session)? {
+            return Ok(());
         }
+        let what = if self.partition.is_whole() { "table" } else { "partition" };
+        Err(RowsError::file(
+            self,
+            format!("the {what} is there already; --write append adds to it, --write replace empties it"),
+        ))
     }
 }
 
 impl std::fmt::Display for DatabaseAddress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{SCHEME}{}/{}", self.name, self.table)
+        write!(f, "{SCHEME}{}/{}", self.name, self.table)?;
+        self.partition
+            .0
+            .iter()
+            .try_for_each(|(name, value)| write!(f, "/{name}={}", value.as_deref().unwrap_or_default()))
     }
 }
 

@@ -32,7 +32,7 @@ fn is_uuid(field: &Field) -> bool {
     field.data_type() == &UUID && field.extension_type_name() == Some("arrow.uuid")
 }
 
-fn is_money(field: &Field) -> bool {
+pub(super) fn is_money(field: &Field) -> bool {
     field.data_type() == &DataType::Int64 && type_of(field) == "money"
 }
 

@@ -6,13 +6,15 @@ use std::sync::{Arc, OnceLock};
 use adbc_core::options::{IngestMode, ObjectDepth, OptionConnection, OptionStatement, OptionValue};
 use adbc_core::{Connection as _, Optionable as _, Statement as _};
 use datafusion::arrow::array::{ArrayRef, AsArray as _, RecordBatch, RecordBatchIterator, StringArray};
-use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float64Type, Schema, SchemaRef};
 use datafusion::arrow::error::ArrowError;
 use serde_json::Value;
 
 use super::open::{DbSession, Vendor};
 use super::{DatabaseAddress, postgresql, sql};
 use crate::RowsError;
+use crate::address::literal;
 use crate::sink::{IfExists, RunKey, as_json};
 
 /// Table in the database that lists the committed runs.
@@ -30,12 +32,20 @@ impl DatabaseAddress {
         let mut session = self.connect()?;
         let vectors = self.vector_columns(&mut session)?;
         self.check_vector_types(&vectors, &schema)?;
+        let known = self.schema(&session, &self.table).ok();
+        if let Some(known) = &known {
+            let names = schema.fields().iter().map(|field| field.name().as_str());
+            self.require_columns(&session, known, names.chain(self.partition.columns()))?;
+        }
+        // SQLite keeps a fraction in any column.
+        let rounding = known.filter(|_| session.vendor != Vendor::Sqlite).unwrap_or_else(Schema::empty);
         // The driver would report an error in the rows as its own, so the rows end early and the reason is kept here.
-        let bad_vector = Arc::new(OnceLock::new());
-        let found = Arc::clone(&bad_vector);
+        let bad_value = Arc::new(OnceLock::new());
+        let found = Arc::clone(&bad_value);
         let rows = rows.take_while(move |rows| {
             let checked = vectors.iter().try_for_each(|column| column.check(rows));
-            checked.map_err(|reason| found.set(reason)).is_ok()
+            let problem = checked.err().or_else(|| rounded_column(&rounding, rows));
+            problem.map(|reason| found.set(reason)).is_none()
         });
         let is_nested = |field: &FieldRef| field.data_type().is_nested();
         let is_postgresql = session.vendor == Vendor::PostgreSql;
@@ -60,7 +70,7 @@ impl DatabaseAddress {
         });
         let table = self.beside(&session, &staged(run, piece));
         self.ingest(&mut session, &table, flat, rows)?;
-        let Some(reason) = bad_vector.get() else { return Ok(()) };
+        let Some(reason) = bad_value.get() else { return Ok(()) };
         let statement = format!("DROP TABLE {}", session.name(&table));
         let _ = self.execute(&mut session, &statement);
         Err(RowsError::file(self, reason.as_str()))
@@ -143,7 +153,14 @@ impl DatabaseAddress {
             }
         }
         if !self.has_run(&mut session, &runs, run)? {
-            self.try_to_commit(&mut session, existing, run, pieces)?;
+            let is_new = !self.has_table(&session, &self.table);
+            match self.try_to_commit(&mut session, existing, run, pieces) {
+                // Another run has created the table at the same moment.
+                Err(_) if is_new && self.has_table(&session, &self.table) => {
+                    self.try_to_commit(&mut session, existing, run, pieces)?;
+                }
+                done => done?,
+            }
         }
         for piece in pieces {
             let table = self.beside(&session, &staged(run, piece));
@@ -190,6 +207,7 @@ impl DatabaseAddress {
         run: &RunKey,
         pieces: &[String],
     ) -> Result<(), RowsError> {
+        self.require_no_rows(session, existing)?;
         let table = session.name(&self.table);
         // The schema is looked up before the transaction, because a statement that fails would end it.
         let known = self.schema(session, &self.table).ok();
@@ -204,7 +222,11 @@ impl DatabaseAddress {
         let (bad_rows, runs) = (session.name(&bad_rows), session.name(&self.beside(session, RUNS)));
         let mut statements = vec![format!("INSERT INTO {runs} VALUES ('{}', {})", run.job, run.number)];
         if known.is_some() && existing == Some(IfExists::Replace) {
-            statements.push(format!("DELETE FROM {table}"));
+            if session.vendor == Vendor::PostgreSql {
+                // Otherwise neither of two replacements would delete the rows of the other.
+                statements.push(format!("LOCK TABLE {table} IN SHARE ROW EXCLUSIVE MODE"));
+            }
+            statements.push(format!("DELETE FROM {table}{}", self.where_clause()));
         }
         for (place, piece) in pieces.iter().enumerate() {
             let (columns, from) = (self.schema(session, piece)?, session.name(piece));
@@ -213,12 +235,24 @@ impl DatabaseAddress {
                 Some(column) => column.value(),
                 None => postgresql::value(field, of_table(field.name())),
             };
-            let (names, values): (Vec<String>, Vec<String>) =
+            let (mut names, mut values): (Vec<String>, Vec<String>) =
                 columns.fields().iter().map(|field| (sql::quoted(field.name()), value(field))).unzip();
+            let named = values.iter().zip(&names).map(|(value, name)| format!("{value} AS {name}"));
+            let mut selected = if vectors.is_empty() { vec!["*".to_owned()] } else { named.collect() };
+            // The rows get the very value by which they are found again.
+            for (name, value) in &self.partition.0 {
+                let value = literal(value.as_deref().unwrap_or_default());
+                match columns.index_of(name) {
+                    Ok(place) => values[place] = value,
+                    Err(_) => {
+                        selected.push(format!("CAST({value} AS TEXT) AS {}", sql::quoted(name)));
+                        names.push(sql::quoted(name));
+                        values.push(value);
+                    }
+                }
+            }
             if place == 0 && known.is_none() {
-                let named = values.iter().zip(&names).map(|(value, name)| format!("{value} AS {name}"));
-                let selected =
-                    if vectors.is_empty() { "*".to_owned() } else { named.collect::<Vec<_>>().join(", ") };
+                let selected = selected.join(", ");
                 statements.push(format!("CREATE TABLE {table} AS SELECT {selected} FROM {from} WHERE 1 = 0"));
             }
             let (names, values) = (names.join(", "), values.join(", "));
@@ -276,6 +310,25 @@ impl DatabaseAddress {
         }
         Some(tables)
     }
+}
+
+/// Describes a column of whole numbers that would round a fraction.
+fn rounded_column(table: &Schema, rows: &RecordBatch) -> Option<String> {
+    let has_fraction = |column: &&FieldRef| {
+        let values = rows
+            .column_by_name(column.name())
+            .filter(|it| it.data_type().is_numeric() && !it.data_type().is_integer());
+        let values = values
+            .filter(|_| column.data_type().is_integer() && !postgresql::is_money(column))
+            .and_then(|it| cast(it, &DataType::Float64).ok());
+        values.is_some_and(|it| {
+            it.as_primitive::<Float64Type>().iter().flatten().any(|number| number.fract().abs() > 0.0)
+        })
+    };
+    let name = table.fields().iter().find(has_fraction)?.name();
+    Some(format!(
+        "column '{name}' holds whole numbers, and would round the output; change its type, or write elsewhere"
+    ))
 }
 
 /// Name of a piece's table. It has only letters, digits and `_`, and is short enough for PostgreSQL.

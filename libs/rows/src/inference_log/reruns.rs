@@ -1,4 +1,5 @@
-//! Finds the runs of jobs that a later run for the same time has superseded. Quality and drift leave out their rows.
+//! Finds the runs of jobs that a later run for the same time or period has superseded. Quality and drift leave out
+//! their rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -20,7 +21,7 @@ pub const OF_JOBS: &str = "principal LIKE 'job:%'";
 pub struct Superseded(BTreeMap<String, BTreeSet<String>>);
 
 impl Superseded {
-    /// Takes the principal, time and id of each run. The ids of a job's runs increase.
+    /// Takes the principal, the time or the period, and the id of each run. The ids of a job's runs increase.
     fn among(runs: BTreeSet<[String; 3]>) -> Self {
         let mut superseded = Self::default();
         for ([job, time, run], later) in runs.iter().zip(runs.iter().skip(1)) {
@@ -33,11 +34,24 @@ impl Superseded {
 
     /// Considers the runs that have logged from this time on.
     pub(crate) async fn in_log(log: &LogFiles, from_us: i64) -> Result<Self, RowsError> {
-        let ([job, run], time) = (Self::fields(), parameter("scheduled_for"));
-        if log.types_of(&time).is_empty() {
-            return Ok(Self::default());
+        let mut runs = BTreeSet::new();
+        // Rows of earlier releases have only the time. No period is written like a time.
+        for time in ["scheduled_for", "scheduled_period"].map(parameter) {
+            if !log.types_of(&time).is_empty() {
+                Self::add_runs(log, from_us, time, &mut runs).await?;
+            }
         }
-        let (fields, mut runs) = ([job, time, run], BTreeSet::new());
+        Ok(Self::among(runs))
+    }
+
+    async fn add_runs(
+        log: &LogFiles,
+        from_us: i64,
+        time: LogField,
+        runs: &mut BTreeSet<[String; 3]>,
+    ) -> Result<(), RowsError> {
+        let [job, run] = Self::fields();
+        let fields = [job, time, run];
         for group in log.row_groups(from_us..i64::MAX).await? {
             for batch in group.read(&fields, None).await? {
                 let batch = batch?;
@@ -54,7 +68,7 @@ impl Superseded {
                 }
             }
         }
-        Ok(Self::among(runs))
+        Ok(())
     }
 
     /// Reads a Parquet file with the columns `principal` and `parameters` of the log.

@@ -5,106 +5,119 @@ use std::sync::{Arc, Once};
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef, TimeUnit};
-use deltalake_core::kernel::engine::arrow_conversion::TryIntoKernel;
-use deltalake_core::kernel::transaction::{CommitBuilder, CommitProperties, PROTOCOL, TransactionError};
-use deltalake_core::kernel::{Action, Add, Remove, StructField, Transaction, normalize_for_delta};
+use deltalake_core::kernel::engine::arrow_conversion::{TryIntoArrow, TryIntoKernel};
+use deltalake_core::kernel::transaction::{PROTOCOL, TransactionError};
+use deltalake_core::kernel::{Action, LogicalFileView, Remove, StructField, StructType, normalize_for_delta};
 use deltalake_core::logstore::{
     LogStore, LogStoreFactory, ObjectStoreFactory, ObjectStoreRef, StorageConfig, default_logstore,
     logstore_factories, object_store_factories,
 };
-use deltalake_core::operations::create::CreateBuilder;
 use deltalake_core::protocol::{DeltaOperation, SaveMode};
 use deltalake_core::writer::{DeltaWriter, RecordBatchWriter};
 use deltalake_core::{DeltaTable, DeltaTableError};
 use object_store::path::Path as StorePath;
-use serde::{Deserialize, Serialize};
 use starling_reason::Reason;
 use url::Url;
 
-use super::IfExists;
+use super::delta_commit::{self, UncommittedFiles};
+use super::partition::{PartitionBinding, unfit_value};
 use super::staged::RunKey;
+use super::{IfExists, SinkTarget};
 use crate::RowsError;
+use crate::address::{PartitionValue, typed};
 use crate::storage::{self, Folder};
-
-/// Most attempts to commit. An attempt can fail because another writer commits at the same time.
-const TRIES_MAX: usize = 4;
-const IS_THERE: &str = "the table is there already";
 
 pub(super) struct DeltaSink {
     folder: Folder,
-    existing: Option<IfExists>,
+    target: SinkTarget,
+    binding: PartitionBinding,
     writer: RecordBatchWriter,
     /// Schema of the files that are written. An existing table keeps its own schema.
     schema: SchemaRef,
     /// For each column of the schema, its index in the rows.
     places: Vec<usize>,
-    /// Columns for the table, used if the commit creates it.
+    /// The columns and the partition columns that the table has after the commit.
     columns: Vec<StructField>,
+    partition_by: Vec<String>,
     /// The folder did not exist before this run.
     is_new: bool,
     is_finished: bool,
-}
-
-/// Files in the table's folder that are not committed yet.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct UncommittedFiles {
-    columns: Vec<StructField>,
-    added: Vec<Add>,
-}
-
-impl UncommittedFiles {
-    /// Adds the files of another writer.
-    pub(super) fn add(&mut self, other: Self) {
-        self.added.extend(other.added);
-    }
 }
 
 impl DeltaSink {
     pub(super) async fn open(
         folder: Folder,
         is_new: bool,
-        existing: Option<IfExists>,
-        schema: SchemaRef,
+        target: &SinkTarget,
+        rows: SchemaRef,
     ) -> Result<Self, RowsError> {
-        let table = writable(&folder, existing).await?;
-        let fields =
-            schema.fields().iter().map(|field| (**field).clone().with_data_type(storable(field.data_type())));
-        let mut schema = normalize_for_delta(&Arc::new(Schema::new(fields.collect::<Vec<_>>())));
-        let mut made = Vec::with_capacity(schema.fields().len());
-        for field in schema.fields() {
-            let one = Schema::new(vec![Arc::clone(field)]);
-            made.extend(columns(&one).map_err(|error| {
-                let reason = format!("Delta tables have no such column as '{}': {error}", field.name());
-                RowsError::file(
-                    &folder.name,
-                    Reason::quoting("Delta tables do not allow the name or type of a column", reason),
-                )
-            })?);
-        }
-        let mut places: Vec<usize> = (0..made.len()).collect();
+        let table = writable(&folder, target).await?;
+        let kept = table.as_ref().and_then(schema_of).unwrap_or_else(|| Arc::new(Schema::empty()));
+        let binding = PartitionBinding::for_table(target.partition(), &rows, &kept);
+        let (own, made) = own_columns(&folder, &binding.schema_with_columns())?;
         let wrong = |error: DeltaTableError| RowsError::storage(&folder.name, error);
-        let writer = match table.filter(|_| existing != Some(IfExists::Replace)) {
-            Some(table) => {
-                let writer = RecordBatchWriter::for_table(&table).map_err(wrong)?;
-                let partitions = table.snapshot().map_err(wrong)?.metadata().partition_columns();
-                places =
-                    places_of(&writer.arrow_schema(), &schema, !partitions.is_empty()).map_err(|reason| {
-                        RowsError::file(
-                            &folder.name,
-                            Reason::quoting("the Delta table has other columns than the output", reason),
-                        )
-                    })?;
-                schema = writer.arrow_schema();
-                writer
+        let unfit = |reason: String| other_columns(&folder.name, reason);
+        let snapshot = table.as_ref().map(DeltaTable::snapshot).transpose().map_err(wrong)?;
+        let partition_by =
+            snapshot.map_or(&target.partition_by[..], |it| it.metadata().partition_columns()).to_vec();
+        let (writer, places, columns) = match (
+            table.as_ref().zip(snapshot),
+            places_of(&folder.name, &kept, &own),
+        ) {
+            (Some((table, snapshot)), Ok(places)) => {
+                let columns = snapshot.schema().fields().cloned().collect();
+                (RecordBatchWriter::for_table(table).map_err(wrong)?, places, columns)
             }
-            None => {
-                RecordBatchWriter::try_new(&folder.url, Arc::clone(&schema), None, None).map_err(wrong)?
+            (Some(_), Err(error)) if !target.replaces_all() => return Err(error),
+            _ => {
+                // A column that can stay keeps its comment and its constraints.
+                let stays = |field: &FieldRef| {
+                    let is_fit = kept
+                        .field_with_name(field.name())
+                        .is_ok_and(|it| fits(field.data_type(), it.data_type()));
+                    snapshot.filter(|_| is_fit)?.schema().field(field.name()).cloned()
+                };
+                let is_there = |name: &&String| {
+                    own.fields().find(name).is_some_and(|(_, it)| table.is_none() || stays(it).is_some())
+                };
+                if let Some(name) = partition_by.iter().find(|name| !is_there(name)) {
+                    return Err(unfit(format!(
+                        "the table is partitioned by '{name}', and the answers have no such column of its type; keep it, or name a partition in the address"
+                    )));
+                }
+                let columns = Vec::from_iter(
+                    own.fields().iter().zip(made).map(|(field, made)| stays(field).unwrap_or(made)),
+                );
+                let all = StructType::try_new(columns.clone()).map_err(|error| unfit(error.to_string()))?;
+                if snapshot
+                    .is_some_and(|it| PROTOCOL.check_can_write_timestamp_ntz(it.snapshot(), &all).is_err())
+                {
+                    return Err(unfit("a time without a zone needs a newer protocol than the table has; CAST it in --query, or write elsewhere".to_owned()));
+                }
+                let schema = if table.is_some() { Arc::new((&all).try_into_arrow()?) } else { own };
+                let writer =
+                    RecordBatchWriter::try_new(&folder.url, schema, Some(partition_by.clone()), None);
+                (writer.map_err(wrong)?, (0..columns.len()).collect(), columns)
             }
         };
-        Ok(Self { folder, existing, writer, schema, places, columns: made, is_new, is_finished: false })
+        let (schema, target) = (writer.arrow_schema(), target.clone());
+        Ok(Self {
+            folder,
+            target,
+            binding,
+            writer,
+            schema,
+            places,
+            columns,
+            partition_by,
+            is_new,
+            is_finished: false,
+        })
     }
 
     pub(super) async fn write(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
+        self.binding.require_same(&self.folder.name, &rows)?;
+        let rows = self.binding.with_columns(&rows)?;
         let columns = self.schema.fields().iter().zip(&self.places);
         let columns = columns
             .map(|(field, place)| cast(rows.column(*place), field.data_type()))
@@ -115,7 +128,7 @@ impl DeltaSink {
 
     pub(super) async fn finish(mut self) -> Result<(), RowsError> {
         let written = self.written().await?;
-        commit(&self.folder, self.existing, written, None).await
+        delta_commit::commit(&self.folder, &self.target, &written, None).await
     }
 
     /// Closes the files. The table does not contain them before the commit.
@@ -123,31 +136,125 @@ impl DeltaSink {
         let added =
             self.writer.flush().await.map_err(|error| RowsError::storage(&self.folder.name, error))?;
         self.is_finished = true;
-        Ok(UncommittedFiles { columns: self.columns.clone(), added })
+        Ok(UncommittedFiles {
+            columns: self.columns.clone(),
+            partition_by: Some(self.partition_by.clone()),
+            added,
+        })
     }
 }
 
-/// Opens the table, if it exists. Fails if the table would refuse a commit.
-pub(super) async fn writable(
-    folder: &Folder,
-    existing: Option<IfExists>,
-) -> Result<Option<DeltaTable>, RowsError> {
+/// The columns that a new table would have for these rows, in Arrow's form and in Delta's.
+fn own_columns(folder: &Folder, rows: &Schema) -> Result<(SchemaRef, Vec<StructField>), RowsError> {
+    let fields =
+        rows.fields().iter().map(|field| (**field).clone().with_data_type(storable(field.data_type())));
+    let schema = normalize_for_delta(&Arc::new(Schema::new(fields.collect::<Vec<_>>())));
+    let mut made = Vec::with_capacity(schema.fields().len());
+    for field in schema.fields() {
+        let one = Schema::new(vec![Arc::clone(field)]);
+        made.extend(columns(&one).map_err(|error| {
+            let reason = format!("Delta tables have no such column as '{}': {error}", field.name());
+            RowsError::file(
+                &folder.name,
+                Reason::quoting("Delta tables do not allow the name or type of a column", reason),
+            )
+        })?);
+    }
+    Ok((schema, made))
+}
+
+/// `None` if the folder has no table.
+pub(super) async fn open(folder: &Folder) -> Result<Option<DeltaTable>, RowsError> {
     register_stores();
     if !folder.is_table().await? {
         return Ok(None);
     }
-    if existing == Some(IfExists::Refuse) {
-        return Err(RowsError::file(&folder.name, IS_THERE));
-    }
-    let wrong = |error: DeltaTableError| RowsError::storage(&folder.name, error);
-    let table = deltalake_core::open_table(folder.url.clone()).await.map_err(wrong)?;
+    let table = deltalake_core::open_table(folder.url.clone()).await;
+    table.map(Some).map_err(|error| RowsError::storage(&folder.name, error))
+}
+
+/// Opens the table, if it exists. Fails if the table would refuse a commit, or has no such partition as the target's.
+pub(super) async fn writable(folder: &Folder, target: &SinkTarget) -> Result<Option<DeltaTable>, RowsError> {
+    let Some(table) = open(folder).await? else { return Ok(None) };
+    let snapshot = table.snapshot().map_err(|error| RowsError::storage(&folder.name, error))?;
     let removed = Action::Remove(Remove { data_change: true, ..Remove::default() });
-    let actions = if existing == Some(IfExists::Replace) { vec![removed] } else { Vec::new() };
+    let actions = if target.existing == Some(IfExists::Replace) { vec![removed] } else { Vec::new() };
     let operation = DeltaOperation::Write { mode: SaveMode::Append, partition_by: None, predicate: None };
     PROTOCOL
-        .can_commit(table.snapshot().map_err(wrong)?, &actions, &operation)
+        .can_commit(snapshot, &actions, &operation)
         .map_err(|error| RowsError::rejected(&folder.name, unwritable(&error)))?;
-    Ok(Some(table))
+    if snapshot.metadata().schema_string().contains("\"delta.invariants\"") {
+        return Err(RowsError::rejected(&folder.name, cannot_keep("invariants")));
+    }
+    let problem = partition_problem(
+        &snapshot.snapshot().arrow_schema(),
+        snapshot.metadata().partition_columns(),
+        target,
+    );
+    problem.map_or(Ok(Some(table)), |reason| Err(RowsError::file(&folder.name, reason)))
+}
+
+fn partition_problem(table: &Schema, columns: &[String], target: &SinkTarget) -> Option<String> {
+    let has = if columns.is_empty() {
+        "has no partitions".to_owned()
+    } else {
+        format!("is partitioned by {}", columns.join(", "))
+    };
+    if !target.partition_by.is_empty() && target.partition_by != columns {
+        return Some(format!("the table {has}, and keeps that; leave out `partitionBy`, or write elsewhere"));
+    }
+    if target.placement.is_shared_with_older_nodes && target.replaces_all() && !columns.is_empty() {
+        return Some(format!(
+            "the table {has}, which a node of an earlier release would drop; upgrade all nodes first"
+        ));
+    }
+    let problem = |(place, (name, value)): (usize, &PartitionValue)| match table.field_with_name(name) {
+        _ if target.partition().columns().take(place).any(|earlier| earlier == name) => {
+            Some(format!("the address names '{name}' twice"))
+        }
+        Ok(field) if columns.contains(name) => {
+            typed(value.as_deref(), field.data_type()).is_none().then(|| unfit_value(name, field.data_type()))
+        }
+        _ => Some(format!("the address names a partition by '{name}', but the table {has}")),
+    };
+    target.partition().0.iter().enumerate().find_map(problem)
+}
+
+pub(super) fn schema_of(table: &DeltaTable) -> Option<SchemaRef> {
+    Some(table.snapshot().ok()?.snapshot().arrow_schema())
+}
+
+/// The files of the target's partition.
+pub(super) fn files_in(table: &DeltaTable, target: &SinkTarget) -> Vec<LogicalFileView> {
+    let Some((snapshot, schema)) = table.snapshot().ok().zip(schema_of(table)) else { return Vec::new() };
+    snapshot
+        .log_data()
+        .iter()
+        .filter(|file| target.partition().holds(&schema, &file.partition_values_map()))
+        .collect()
+}
+
+pub(super) fn has_rows(table: &DeltaTable, target: &SinkTarget) -> bool {
+    files_in(table, target).iter().any(|file| file.num_records() != Some(0))
+}
+
+/// Fails if the target must not have rows, and has some.
+pub(super) fn require_free(
+    folder: &Folder,
+    table: Option<&DeltaTable>,
+    target: &SinkTarget,
+) -> Result<(), RowsError> {
+    if target.existing != Some(IfExists::Refuse) || !table.is_some_and(|table| has_rows(table, target)) {
+        return Ok(());
+    }
+    let what = if target.partition().is_whole() { "table" } else { "partition" };
+    Err(RowsError::file(&folder.name, format!("the {what} is there already")))
+}
+
+fn cannot_keep(features: &str) -> String {
+    format!(
+        "Delta tables with {features} cannot be written to; write to a folder of Parquet files, and load them with the tool that made the table"
+    )
 }
 
 fn unwritable(error: &TransactionError) -> String {
@@ -155,10 +262,7 @@ fn unwritable(error: &TransactionError) -> String {
         TransactionError::UnsupportedTableFeatures(features) => {
             let mut names: Vec<String> = features.iter().map(ToString::to_string).collect();
             names.sort();
-            format!(
-                "Delta tables with {} cannot be written to; write to a folder of Parquet files, and load them with the tool that made the table",
-                names.join(", ")
-            )
+            cannot_keep(&names.join(", "))
         }
         TransactionError::DeltaTableAppendOnly => {
             "the table keeps its rows (delta.appendOnly); --write append adds to them".to_owned()
@@ -167,15 +271,10 @@ fn unwritable(error: &TransactionError) -> String {
     }
 }
 
-/// For each column of an existing table, its index in the rows. Columns that the table lacks are refused, but
-/// dropped if it has partitions.
-fn places_of(table: &Schema, rows: &Schema, has_partitions: bool) -> Result<Vec<usize>, String> {
-    let is_unknown = |field: &&FieldRef| table.index_of(field.name()).is_err();
-    if let Some(field) = rows.fields().iter().find(is_unknown).filter(|_| !has_partitions) {
-        let name = field.name();
-        return Err(format!(
-            "the table has no column '{name}'; leave it out with --keep, or write elsewhere"
-        ));
+/// For each column of an existing table, its index in the rows.
+fn places_of(path: &str, table: &Schema, rows: &Schema) -> Result<Vec<usize>, RowsError> {
+    if let Some(field) = rows.fields().iter().find(|field| table.index_of(field.name()).is_err()) {
+        return Err(RowsError::NoPlace { path: path.to_owned(), column: field.name().clone() });
     }
     let place = |column: &FieldRef| {
         let name = column.name();
@@ -190,7 +289,11 @@ fn places_of(table: &Schema, rows: &Schema, has_partitions: bool) -> Result<Vec<
             )),
         }
     };
-    table.fields().iter().map(place).collect()
+    table.fields().iter().map(|column| place(column).map_err(|reason| other_columns(path, reason))).collect()
+}
+
+fn other_columns(path: &str, reason: String) -> RowsError {
+    RowsError::file(path, Reason::quoting("the Delta table has other columns than the output", reason))
 }
 
 /// Whether every value of the first type can be cast to the second without loss.
@@ -259,87 +362,9 @@ pub(crate) fn columns(schema: &Schema) -> Result<Vec<StructField>, DeltaTableErr
     Ok(fields.collect::<Result<_, _>>()?)
 }
 
-/// Whether the table contains the rows of this run.
-pub(super) async fn is_committed(folder: &Folder, run: &RunKey) -> Result<bool, RowsError> {
-    register_stores();
-    if !folder.is_table().await? {
-        return Ok(false);
-    }
-    let asked = async {
-        let table = deltalake_core::open_table(folder.url.clone()).await?;
-        has(&table, run).await
-    };
-    asked.await.map_err(|error| RowsError::storage(&folder.name, error))
-}
-
 pub(crate) async fn has(table: &DeltaTable, run: &RunKey) -> Result<bool, DeltaTableError> {
     let last = table.snapshot()?.snapshot().transaction_version(table.log_store().as_ref(), &run.job).await?;
     Ok(last.is_some_and(|last| last >= run.number))
-}
-
-/// Commits the files. With a run key, the rows are added only once, however often the commit is repeated.
-pub(super) async fn commit(
-    folder: &Folder,
-    existing: Option<IfExists>,
-    written: UncommittedFiles,
-    run: Option<&RunKey>,
-) -> Result<(), RowsError> {
-    // A commit may have succeeded although it returned an error. Only with a run key can the table tell, so
-    // only then is it safe to try again.
-    let tries = if run.is_some() { TRIES_MAX } else { 1 };
-    let mut outcome = Ok(());
-    for _ in 0..tries {
-        outcome = try_to_commit(folder, existing, &written, run).await;
-        if outcome.is_ok() {
-            break;
-        }
-    }
-    outcome.map_err(|error| RowsError::storage(&folder.name, error))
-}
-
-async fn try_to_commit(
-    folder: &Folder,
-    existing: Option<IfExists>,
-    written: &UncommittedFiles,
-    run: Option<&RunKey>,
-) -> Result<(), DeltaTableError> {
-    let is_table = folder.is_table().await.map_err(|error| DeltaTableError::generic(error.to_string()))?;
-    let table = if is_table { Some(deltalake_core::open_table(folder.url.clone()).await?) } else { None };
-    if let (Some(table), Some(run)) = (&table, run)
-        && has(table, run).await?
-    {
-        return Ok(());
-    }
-    if table.is_some() && existing == Some(IfExists::Refuse) {
-        return Err(DeltaTableError::generic(IS_THERE));
-    }
-    let transaction = run.map(|run| Transaction::new(&run.job, run.number));
-    let properties =
-        CommitProperties::default().with_application_transactions(transaction.into_iter().collect());
-    let actions = written.added.iter().cloned().map(Action::Add);
-    match table {
-        Some(table) if existing != Some(IfExists::Replace) => {
-            let operation =
-                DeltaOperation::Write { mode: SaveMode::Append, partition_by: None, predicate: None };
-            CommitBuilder::from(properties)
-                .with_actions(actions.collect())
-                .build(Some(table.snapshot()?.snapshot()), table.log_store(), operation)
-                .await
-                .map(drop)
-        }
-        table => {
-            // The table is created by the same commit that adds the rows, so nobody sees it empty.
-            let mode = if table.is_some() { SaveMode::Overwrite } else { SaveMode::ErrorIfExists };
-            CreateBuilder::new()
-                .with_location(folder.url.as_str())
-                .with_columns(written.columns.iter().cloned())
-                .with_save_mode(mode)
-                .with_actions(actions)
-                .with_commit_properties(properties)
-                .await
-                .map(drop)
-        }
-    }
 }
 
 impl Drop for DeltaSink {
@@ -399,7 +424,7 @@ pub(crate) mod tests {
     use datafusion::arrow::datatypes::{Field, Float32Type};
 
     use super::*;
-    use crate::sink::{Sink, SinkFormat, SinkTarget, require_free};
+    use crate::sink::{Sink, SinkFormat, require_free};
 
     /// Creates an empty table as other tools do, with one column `id` of whole numbers.
     pub(crate) fn make_table(folder: &Path, protocol: &str, of_column: &str, properties: &str) {
@@ -453,6 +478,15 @@ pub(crate) mod tests {
         }
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_column_with_an_invariant_is_refused_because_nothing_checks_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let invariant = r#"{"delta.invariants":"{\"expression\":{\"expression\":\"id > 0\"}}"}"#;
+        make_table(folder.path(), r#"{"minReaderVersion":1,"minWriterVersion":2}"#, invariant, "{}");
+        let target = SinkTarget::parse(&folder.path().display().to_string(), None, None).unwrap();
+        assert!(require_free(&target).await.unwrap_err().to_string().contains("with invariants"));
+    }
+
     #[test]
     fn columns_are_found_by_name_and_refused_by_name() {
         let schema = |columns: &[(&str, DataType)]| {
@@ -461,7 +495,7 @@ pub(crate) mod tests {
         };
         let table = schema(&[("id", DataType::Int64), ("score", DataType::Float64)]);
         let fitting = schema(&[("score", DataType::Float32), ("id", DataType::Int32)]);
-        assert_eq!(places_of(&table, &fitting, false), Ok(vec![1, 0]));
+        assert_eq!(places_of("t", &table, &fitting).unwrap(), [1, 0]);
         let score = ("score", DataType::Float64);
         for (rows, expected) in [
             (
@@ -477,10 +511,8 @@ pub(crate) mod tests {
                 "the table has no column 'plan'; leave it out with --keep, or write elsewhere",
             ),
         ] {
-            assert_eq!(places_of(&table, &rows, false), Err(expected.to_owned()));
+            assert_eq!(places_of("t", &table, &rows).unwrap_err().to_string(), format!("t: {expected}"));
         }
-        let more = schema(&[("plan", DataType::Utf8), ("id", DataType::Int64), ("score", DataType::Float64)]);
-        assert_eq!(places_of(&table, &more, true), Ok(vec![1, 2]));
     }
 
     #[test]

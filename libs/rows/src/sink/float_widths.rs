@@ -7,16 +7,12 @@ use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Float64Type, Schema, SchemaRef};
 use datafusion::parquet::arrow::parquet_to_arrow_schema;
-use datafusion::parquet::file::metadata::ParquetMetaDataReader;
-use deltalake_core::writer::RecordBatchWriter;
 use starling_reason::Reason;
 
+use super::existing_rows::parquet_footer;
 use super::{Destination, IfExists, SinkFormat, SinkTarget, delta};
 use crate::RowsError;
-use crate::storage::{Folder, is_in_bucket};
-
-/// A Parquet file ends with the length of its footer, and four letters.
-const TAIL_BYTES: u64 = 8;
+use crate::storage::Folder;
 
 pub struct FloatWidths {
     destination: String,
@@ -28,9 +24,12 @@ pub struct FloatWidths {
 impl FloatWidths {
     /// For rows whose first `kept` columns come from the input.
     pub async fn of(target: &SinkTarget, rows: SchemaRef, kept: usize) -> Result<Self, RowsError> {
-        let (Destination::Folder(name), None | Some(IfExists::Append)) =
-            (&target.destination, target.existing)
-        else {
+        let target = &target.clone().resolve(&[]).await?;
+        let is_bound = match target.format {
+            Some(SinkFormat::Delta) => !target.replaces_all(),
+            _ => matches!(target.existing, None | Some(IfExists::Append)),
+        };
+        let (Destination::Folder(name), true) = (&target.destination, is_bound) else {
             return Ok(Self::between(String::new(), &rows, &Schema::empty(), kept));
         };
         let existing = existing_schema(target, name).await?.unwrap_or_else(|| Arc::new(Schema::empty()));
@@ -95,40 +94,24 @@ impl FloatWidths {
 
 /// `None` if the folder has no Delta table or Parquet file.
 async fn existing_schema(target: &SinkTarget, name: &str) -> Result<Option<SchemaRef>, RowsError> {
-    // Opening a folder would create it.
-    if !is_in_bucket(name) && !std::path::Path::new(name).exists() {
-        return Ok(None);
-    }
-    match target.folder(name).await? {
-        (folder, SinkFormat::Delta) => {
-            let writer = delta::writable(&folder, target.existing)
-                .await?
-                .map(|table| RecordBatchWriter::for_table(&table));
-            Ok(writer
-                .transpose()
-                .map_err(|error| RowsError::storage(name, error))?
-                .map(|writer| writer.arrow_schema()))
+    let Some(folder) = Folder::existing(name)? else { return Ok(None) };
+    match target.format {
+        Some(SinkFormat::Delta) => {
+            Ok(delta::writable(&folder, target).await?.as_ref().and_then(delta::schema_of))
         }
-        (folder, SinkFormat::Parquet) => {
-            match folder.answers().await?.iter().filter(|file| file.ends_with(".parquet")).min() {
-                Some(oldest) => parquet_schema(&folder, oldest).await,
-                None => Ok(None),
-            }
+        Some(SinkFormat::Parquet) => {
+            let files = folder.answers().await?;
+            let Some(oldest) = files.iter().filter(|file| file.ends_with(".parquet")).min() else {
+                return Ok(None);
+            };
+            // An append does not depend on files that are no Parquet.
+            let footer = parquet_footer(&folder, oldest).await?;
+            Ok(footer
+                .and_then(|it| parquet_to_arrow_schema(it.file_metadata().schema_descr(), None).ok())
+                .map(Arc::new))
         }
         _ => Ok(None),
     }
-}
-
-/// `None` if the file is no Parquet. An append does not depend on other files.
-async fn parquet_schema(folder: &Folder, file: &str) -> Result<Option<SchemaRef>, RowsError> {
-    let tail = folder.tail(file, TAIL_BYTES).await?;
-    let Some((length, b"PAR1")) = tail.split_first_chunk::<4>() else { return Ok(None) };
-    let end = folder.tail(file, u64::from(u32::from_le_bytes(*length)) + TAIL_BYTES).await?;
-    let footer =
-        ParquetMetaDataReader::decode_metadata(&end[..end.len().saturating_sub(TAIL_BYTES as usize)]).ok();
-    Ok(footer
-        .and_then(|footer| parquet_to_arrow_schema(footer.file_metadata().schema_descr(), None).ok())
-        .map(Arc::new))
 }
 
 fn element(data_type: &DataType) -> &DataType {

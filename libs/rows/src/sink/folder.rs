@@ -5,11 +5,15 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use tempfile::NamedTempFile;
 
 use super::encoder::FileEncoder;
-use super::{IfExists, SinkFormat};
+use super::existing_rows::any_has_rows;
+use super::partition::{PartitionBinding, other_values_warning};
+use super::{IfExists, SinkFormat, SinkTarget};
 use crate::RowsError;
+use crate::address::Partition;
 use crate::storage::Folder;
 
 /// Rows after which the next file begins.
@@ -22,7 +26,9 @@ pub(super) struct FolderSink {
     is_new: bool,
     format: SinkFormat,
     existing: Option<IfExists>,
-    schema: SchemaRef,
+    /// Leaves out the columns that the folders name, as long as all rows have their values.
+    binding: PartitionBinding,
+    pub warning: Option<String>,
     /// Start time in nanoseconds. It makes the file names of this run differ from those of other runs.
     run: u128,
     whole: Vec<(String, NamedTempFile)>,
@@ -66,26 +72,54 @@ impl FolderSink {
         folder: Folder,
         is_new: bool,
         format: SinkFormat,
-        existing: Option<IfExists>,
+        target: &SinkTarget,
         schema: SchemaRef,
     ) -> Result<Self, RowsError> {
+        let (existing, binding) = (target.existing, PartitionBinding::new(target.partition(), schema));
         require_empty(&folder, existing, "").await?;
         let run = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
-        let mut sink =
-            Self { folder, is_new, format, existing, schema, run, whole: Vec::new(), current: None };
+        let mut sink = Self {
+            folder,
+            is_new,
+            format,
+            existing,
+            binding,
+            warning: None,
+            run,
+            whole: Vec::new(),
+            current: None,
+        };
         sink.current = Some(sink.next_file()?);
         Ok(sink)
     }
 
     pub(super) fn write(&mut self, rows: &RecordBatch) -> Result<(), RowsError> {
+        if let Some(column) = self.binding.differing_column(rows)? {
+            self.warning = Some(other_values_warning(column));
+            self.restore_columns()?;
+        }
         let mut current = match self.current.take() {
             Some(current) => current,
             None => self.next_file()?,
         };
-        current.write(rows)?;
+        current.write(&self.binding.without_columns(rows)?)?;
         match current.rows >= FILE_ROWS {
             true => self.whole.push(current.end()?),
             false => self.current = Some(current),
+        }
+        Ok(())
+    }
+
+    /// Writes the rows so far again, with the partition columns.
+    fn restore_columns(&mut self) -> Result<(), RowsError> {
+        let unbound = PartitionBinding::new(&Partition::default(), self.binding.schema_with_columns());
+        let binding = std::mem::replace(&mut self.binding, unbound);
+        let current = self.current.take().map(CurrentFile::end).transpose()?;
+        for (_, file) in std::mem::take(&mut self.whole).into_iter().chain(current) {
+            let reader = ParquetRecordBatchReaderBuilder::try_new(file.reopen()?).and_then(|it| it.build());
+            for rows in reader.map_err(RowsError::unusable)? {
+                self.write(&binding.with_columns(&rows?)?)?;
+            }
         }
         Ok(())
     }
@@ -95,11 +129,11 @@ impl FolderSink {
             self.whole.push(tokio::task::block_in_place(|| current.end())?);
         }
         // Another run may have written files in the meantime.
-        require_empty(&self.folder, self.existing, "").await?;
+        let empty = require_empty(&self.folder, self.existing, "").await?;
         self.is_new = false;
         let old = match self.existing {
             Some(IfExists::Replace) => self.folder.answers().await?,
-            _ => Vec::new(),
+            _ => empty,
         };
         self.folder.remove(vec![DONE.to_owned()]).await?;
         for (name, aside) in self.whole.drain(..) {
@@ -112,23 +146,24 @@ impl FolderSink {
 
     fn next_file(&self) -> Result<CurrentFile, RowsError> {
         let name = format!("part-{:x}-{:05}.{}", self.run, self.whole.len(), self.format.ending());
-        CurrentFile::new(&self.folder, name, self.format, &self.schema)
+        CurrentFile::new(&self.folder, name, self.format, &self.binding.schema_without_columns()?)
     }
 }
 
-/// Refuses a folder that has output files, unless the user chose to append or replace. Files whose names
-/// begin with `ours` are ignored.
+/// Refuses a folder that has rows, unless the user chose to append or replace. Returns the files without rows that the
+/// output takes the place of. Files whose names begin with `ours` are ignored.
 pub(super) async fn require_empty(
     folder: &Folder,
     existing: Option<IfExists>,
     ours: &str,
-) -> Result<(), RowsError> {
+) -> Result<Vec<String>, RowsError> {
     if existing.is_some_and(|existing| existing != IfExists::Refuse) {
-        return Ok(());
+        return Ok(Vec::new());
     }
-    let answers = folder.answers().await?;
-    match answers.iter().any(|name| ours.is_empty() || !name.starts_with(ours)) {
-        false => Ok(()),
+    let mut others = folder.answers().await?;
+    others.retain(|name| ours.is_empty() || !name.starts_with(ours));
+    match any_has_rows(folder, &others).await? {
+        false => Ok(others),
         true => {
             let reason = "there are files in it; --write append leaves them, --write replace removes them";
             Err(RowsError::file(&folder.name, reason))

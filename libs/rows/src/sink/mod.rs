@@ -4,13 +4,18 @@
 mod avro_file;
 mod csv_text;
 pub(crate) mod delta;
+mod delta_commit;
 mod encoder;
+mod existing_rows;
 mod file;
 mod float_widths;
 mod folder;
 mod overwrite_check;
 mod parquet_file;
+mod partition;
+mod resolve;
 mod staged;
+mod target;
 mod text_file;
 mod unmarked_text;
 
@@ -23,170 +28,21 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
 
 use self::delta::DeltaSink;
+pub use self::existing_rows::has_rows;
 use self::file::FileSink;
 pub use self::float_widths::FloatWidths;
 use self::folder::FolderSink;
+pub use self::resolve::PlannedTarget;
 pub use self::staged::{
     RunKey, StagedSink, commit, files_read, require_free, save_files_read, stage_bad_rows, stage_input,
 };
-use crate::storage::{Folder, is_in_bucket};
-use crate::{RowsError, database};
+use self::target::Destination;
+pub use self::target::{IfExists, SinkFormat, SinkTarget};
+use crate::RowsError;
+use crate::storage::is_in_bucket;
 
 /// Name of the only piece of a run that a single process writes.
 const PIECE: &str = "0";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SinkFormat {
-    Parquet,
-    Csv,
-    Ndjson,
-    Avro,
-    Delta,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IfExists {
-    /// Keeps the existing rows and adds the new ones.
-    Append,
-    /// Removes the existing rows once the new ones are complete.
-    Replace,
-    /// Fails without writing anything.
-    Refuse,
-}
-
-impl SinkFormat {
-    /// Ending of the files in a folder.
-    fn ending(self) -> &'static str {
-        match self {
-            Self::Parquet | Self::Delta => "parquet",
-            Self::Csv => "csv",
-            Self::Ndjson => "ndjson",
-            Self::Avro => "avro",
-        }
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SinkTarget {
-    destination: Destination,
-    /// `None` if the format depends on the files in the bucket, or for a database.
-    format: Option<SinkFormat>,
-    existing: Option<IfExists>,
-}
-
-/// A file or folder is named as the user wrote it: by a path, or by an address in a bucket.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Destination {
-    Stdout,
-    File(String),
-    Folder(String),
-    Table(database::DatabaseAddress),
-}
-
-impl SinkTarget {
-    /// Parses the destination. `-` is standard output. An existing folder, or a name that ends with `/`, is a
-    /// folder. The ending of a file selects the format, unless `format` is given.
-    pub fn parse(
-        to: &str,
-        format: Option<SinkFormat>,
-        existing: Option<IfExists>,
-    ) -> Result<Self, RowsError> {
-        let to = to.strip_prefix("file://").unwrap_or(to);
-        let path = Path::new(to);
-        if let Some(table) = database::DatabaseAddress::parse(to) {
-            let table = table?;
-            if !table.is_table() {
-                return Err(RowsError::file(to, "answers go to a table, as in db://NAME/TABLE"));
-            }
-            return Ok(Self { destination: Destination::Table(table), format: None, existing });
-        }
-        if to.contains("://") && !is_in_bucket(to) {
-            return Err(RowsError::file(
-                to,
-                "answers go to files of this machine, or to s3://, gs:// or az://",
-            ));
-        }
-        let is_table = path.join("_delta_log").is_dir();
-        let destination = match to {
-            "-" => Destination::Stdout,
-            _ if to.ends_with('/') || path.is_dir() || format == Some(SinkFormat::Delta) => {
-                Destination::Folder(to.to_owned())
-            }
-            _ => Destination::File(to.to_owned()),
-        };
-        let format = match (&destination, format) {
-            (Destination::Folder(_), None) if is_table => Some(SinkFormat::Delta),
-            (Destination::Folder(_), None) if is_in_bucket(to) => None,
-            (Destination::Folder(_), None) => Some(SinkFormat::Parquet),
-            (Destination::Folder(_), Some(format)) if is_table && format != SinkFormat::Delta => {
-                return Err(RowsError::file(to, "it is a Delta table; other files would not belong to it"));
-            }
-            (_, Some(format)) => Some(format),
-            (Destination::Stdout, None) => Some(SinkFormat::Csv),
-            (Destination::Table(_), None) => None,
-            (Destination::File(_), None) => Some(format_of(path)?),
-        };
-        if destination == Destination::Stdout && format == Some(SinkFormat::Delta) {
-            return Err(RowsError::file("standard output", "a Delta table is a folder"));
-        }
-        Ok(Self { destination, format, existing })
-    }
-
-    /// Whether the output is text, so that copied columns can keep the text of the file.
-    pub fn is_of_texts(&self) -> bool {
-        matches!(self.format, Some(SinkFormat::Csv | SinkFormat::Ndjson))
-    }
-
-    /// The file or folder; `None` for standard output. For an address in a bucket, only its last part; for a
-    /// database, the name of the table.
-    pub fn path(&self) -> Option<&Path> {
-        match &self.destination {
-            Destination::Stdout => None,
-            Destination::Table(table) => Some(Path::new(table.table())),
-            Destination::File(name) | Destination::Folder(name) if is_in_bucket(name) => {
-                name.trim_end_matches('/').rsplit('/').next().map(Path::new)
-            }
-            Destination::File(name) | Destination::Folder(name) => Some(Path::new(name)),
-        }
-    }
-
-    /// The folder that several processes write to, and its format.
-    async fn shared_folder(&self) -> Result<(Folder, SinkFormat), RowsError> {
-        match &self.destination {
-            Destination::Folder(name) => self.folder(name).await,
-            Destination::Stdout => Err(RowsError::file("-", "several nodes write to a folder")),
-            Destination::Table(table) => Err(RowsError::file(table, "there are no files in a database")),
-            Destination::File(name) => {
-                Err(RowsError::file(name, "several nodes write to a folder; its name ends with /"))
-            }
-        }
-    }
-
-    async fn folder(&self, name: &str) -> Result<(Folder, SinkFormat), RowsError> {
-        let folder = Folder::open(name)?;
-        let format = match self.format {
-            Some(format) => format,
-            None if folder.is_table().await? => SinkFormat::Delta,
-            None => SinkFormat::Parquet,
-        };
-        Ok((folder, format))
-    }
-}
-
-fn format_of(path: &Path) -> Result<SinkFormat, RowsError> {
-    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-    let name = name.trim_end_matches(".gz").trim_end_matches(".zst");
-    match name.rsplit_once('.').map(|(_, ending)| ending) {
-        Some("parquet" | "pq") => Ok(SinkFormat::Parquet),
-        Some("csv" | "tsv" | "txt") => Ok(SinkFormat::Csv),
-        Some("ndjson" | "jsonl" | "json") => Ok(SinkFormat::Ndjson),
-        Some("avro") => Ok(SinkFormat::Avro),
-        _ => Err(RowsError::file(
-            path.display(),
-            "its ending does not say which format it shall have: .parquet, .csv, .ndjson or .avro, or --format; a folder ends with /",
-        )),
-    }
-}
 
 /// Receives the rows of a run. If it is dropped before `finish`, it leaves nothing behind.
 pub struct Sink(Kind);
@@ -194,15 +50,16 @@ pub struct Sink(Kind);
 enum Kind {
     Stdout(FileEncoder, Arc<AtomicBool>),
     File(FileSink),
-    Folder(FolderSink),
+    Folder(Box<FolderSink>),
     Delta(Box<DeltaSink>),
     /// The rows form a single piece, which is committed as soon as it is complete.
-    Table(StagedSink, SinkTarget, RunKey),
+    Table(Box<StagedSink>, SinkTarget, RunKey),
 }
 
 impl Sink {
     pub async fn open(target: &SinkTarget, schema: SchemaRef) -> Result<Self, RowsError> {
-        let SinkTarget { destination, format, existing } = target;
+        let target = &target.clone().resolve(&[]).await?;
+        let SinkTarget { destination, format, existing, .. } = target;
         Ok(Self(match destination {
             Destination::Stdout => {
                 let reader_is_gone = Arc::default();
@@ -217,7 +74,11 @@ impl Sink {
                     job: staged::LOCAL.to_owned(),
                     number: starling_timing::since_epoch().as_nanos() as i64,
                 };
-                Kind::Table(StagedSink::open(target, &run, PIECE, schema).await?, target.clone(), run)
+                Kind::Table(
+                    Box::new(StagedSink::open(target, &run, PIECE, schema).await?),
+                    target.clone(),
+                    run,
+                )
             }
             Destination::File(name) => {
                 let format = format.unwrap_or(SinkFormat::Parquet);
@@ -225,12 +86,14 @@ impl Sink {
             }
             Destination::Folder(name) => {
                 let is_new = !is_in_bucket(name) && !Path::new(name).exists();
-                let (folder, format) = target.folder(name).await?;
-                match format {
-                    SinkFormat::Delta => {
-                        Kind::Delta(Box::new(DeltaSink::open(folder, is_new, *existing, schema).await?))
+                match target.shared_folder()? {
+                    (folder, SinkFormat::Delta) => {
+                        require_free(target).await?;
+                        Kind::Delta(Box::new(DeltaSink::open(folder, is_new, target, schema).await?))
                     }
-                    _ => Kind::Folder(FolderSink::new(folder, is_new, format, *existing, schema).await?),
+                    (folder, format) => {
+                        Kind::Folder(Box::new(FolderSink::new(folder, is_new, format, target, schema).await?))
+                    }
                 }
             }
         }))
@@ -247,6 +110,11 @@ impl Sink {
             Kind::Delta(sink) => sink.write(rows).await,
             Kind::Table(sink, ..) => sink.write(rows).await,
         }
+    }
+
+    /// Set if the rows have made the files differ from what the address suggests.
+    pub fn warning(&self) -> Option<&str> {
+        if let Kind::Folder(sink) = &self.0 { sink.warning.as_deref() } else { None }
     }
 
     /// Completes the output and makes it visible to readers.

@@ -1,12 +1,13 @@
 //! Refuses outputs that would overwrite their own input files.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::{Destination, IfExists, SinkTarget};
+use super::{Destination, IfExists, SinkFormat, SinkTarget, delta};
 use crate::source::files_behind;
-use crate::storage::{ObjectBucket, is_in_bucket};
+use crate::storage::{Folder, ObjectBucket, is_in_bucket};
 use crate::{RowsError, database};
 
 impl SinkTarget {
@@ -26,7 +27,11 @@ impl SinkTarget {
         };
         let from: Vec<String> = from.iter().filter(may_be).cloned().collect();
         // Missing files are reported when they are read.
-        let read = files_behind(&from).await.unwrap_or_default();
+        let mut read = files_behind(&from).await.unwrap_or_default();
+        if self.format == Some(SinkFormat::Delta) && !self.partition().is_whole() {
+            let replaced = self.replaced_file_names(to).await?;
+            read.retain(|file| replaced.contains(file_name(file)));
+        }
         let is_taken = |file: &&String| match is_in_bucket(to) {
             true => is_same_address(to, file, is_folder),
             false => is_same_file(Path::new(to), Path::new(file), is_folder),
@@ -39,6 +44,18 @@ impl SinkTarget {
             )),
         }
     }
+
+    /// Writers give each file of a table a name of its own.
+    async fn replaced_file_names(&self, table: &str) -> Result<BTreeSet<String>, RowsError> {
+        let Some(folder) = Folder::existing(table)? else { return Ok(BTreeSet::new()) };
+        let table = delta::writable(&folder, self).await?;
+        let files = table.iter().flat_map(|table| delta::files_in(table, self));
+        Ok(files.map(|file| file_name(&file.path()).to_owned()).collect())
+    }
+}
+
+fn file_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
 }
 
 fn is_same_address(to: &str, read: &str, is_folder: bool) -> bool {

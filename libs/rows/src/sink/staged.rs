@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use datafusion::arrow::array::RecordBatch;
@@ -11,8 +12,10 @@ use datafusion::arrow::datatypes::SchemaRef;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
 
-use super::delta::{self, DeltaSink, UncommittedFiles};
+use super::delta::{self, DeltaSink};
+use super::delta_commit::{self, UncommittedFiles};
 use super::folder::{CurrentFile, DONE, require_empty};
+use super::partition::PartitionBinding;
 use super::{Destination, IfExists, SinkFormat, SinkTarget};
 use crate::source::Selection;
 use crate::storage::Folder;
@@ -72,6 +75,8 @@ impl RunKey {
 /// Receives the rows of one piece of a run. If two processes write the same piece, they write the same rows.
 pub struct StagedSink {
     folder: Option<Folder>,
+    destination: String,
+    binding: PartitionBinding,
     run: RunKey,
     piece: String,
     kind: Kind,
@@ -92,30 +97,39 @@ impl StagedSink {
         piece: &str,
         schema: SchemaRef,
     ) -> Result<Self, RowsError> {
+        let target = &target.clone().resolve(&[]).await?;
+        let binding = PartitionBinding::new(target.partition(), Arc::clone(&schema));
         if let Destination::Table(table) = &target.destination {
+            let destination = table.to_string();
             let (sender, receiver) = sync_channel(BATCHES_AHEAD);
             let (table, of_run, name) = (table.clone(), run.clone(), piece.to_owned());
             let taken = spawn_blocking(move || table.stage(&of_run, &name, schema, receiver.into_iter()));
             let (run, piece, kind) = (run.clone(), piece.to_owned(), Kind::Table(sender, taken));
-            return Ok(Self { folder: None, run, piece, kind });
+            return Ok(Self { folder: None, destination, binding, run, piece, kind });
         }
-        let (folder, format) = target.shared_folder().await?;
+        let (folder, format) = target.shared_folder()?;
         let kind = match format {
             SinkFormat::Delta => {
-                let existing = target.existing.filter(|existing| *existing != IfExists::Refuse);
-                Kind::Delta(Box::new(DeltaSink::open(folder.clone(), false, existing, schema).await?))
+                Kind::Delta(Box::new(DeltaSink::open(folder.clone(), false, target, schema).await?))
             }
             _ => {
-                let name = run.staged(&format!("{piece}.{}", format.ending()));
-                Kind::File(Box::new(CurrentFile::new(&folder, name, format, &schema)?))
+                let name = run.staged(&staged_name(target, piece, format));
+                Kind::File(Box::new(CurrentFile::new(
+                    &folder,
+                    name,
+                    format,
+                    &binding.schema_without_columns()?,
+                )?))
             }
         };
-        Ok(Self { folder: Some(folder), run: run.clone(), piece: piece.to_owned(), kind })
+        let (destination, run, piece) = (folder.name.clone(), run.clone(), piece.to_owned());
+        Ok(Self { folder: Some(folder), destination, binding, run, piece, kind })
     }
 
     pub async fn write(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         match &mut self.kind {
             Kind::Table(sender, taken) => {
+                self.binding.require_same(&self.destination, &rows)?;
                 if block_in_place(|| sender.send(rows)).is_ok() {
                     return Ok(());
                 }
@@ -125,14 +139,17 @@ impl StagedSink {
                 let taken = std::mem::replace(taken, ended);
                 taken.await.unwrap_or_else(|error| Err(RowsError::unusable(error)))
             }
-            Kind::File(file) => block_in_place(|| file.write(&rows)),
+            Kind::File(file) => {
+                self.binding.require_same(&self.destination, &rows)?;
+                block_in_place(|| file.write(&self.binding.without_columns(&rows)?))
+            }
             Kind::Delta(sink) => sink.write(rows).await,
         }
     }
 
     /// Completes the piece, so that it can be committed.
     pub async fn finish(self) -> Result<(), RowsError> {
-        let Self { folder, run, piece, kind } = self;
+        let Self { folder, run, piece, kind, .. } = self;
         match (kind, folder) {
             (Kind::Table(sender, taken), _) => {
                 drop(sender);
@@ -151,15 +168,30 @@ impl StagedSink {
     }
 }
 
+/// DuckDB reads hidden folders too, so the name must not end like the output's.
+fn staged_name(target: &SinkTarget, stem: &str, format: SinkFormat) -> String {
+    let mark = if target.placement.is_shared_with_older_nodes { "" } else { ".staged" };
+    format!("{stem}.{}{mark}", format.ending())
+}
+
+/// The resolved target, with its folder and format.
+async fn opened(target: &SinkTarget) -> Result<(SinkTarget, Folder, SinkFormat), RowsError> {
+    let target = target.clone().resolve(&[]).await?;
+    let (folder, format) = target.shared_folder()?;
+    Ok((target, folder, format))
+}
+
 /// Checks that a new run may write to the target.
 pub async fn require_free(target: &SinkTarget) -> Result<(), RowsError> {
     if let Destination::Table(table) = &target.destination {
         return block_in_place(|| table.require_free(target.existing));
     }
-    let (folder, format) = target.shared_folder().await?;
+    let (target, folder, format) = opened(target).await?;
     match format {
-        SinkFormat::Delta => delta::writable(&folder, target.existing).await.map(drop),
-        _ => require_empty(&folder, target.existing, "").await,
+        SinkFormat::Delta => {
+            delta::require_free(&folder, delta::writable(&folder, &target).await?.as_ref(), &target)
+        }
+        _ => require_empty(&folder, target.existing, "").await.map(drop),
     }
 }
 
@@ -174,7 +206,7 @@ pub async fn stage_bad_rows(
     if let Destination::Table(table) = &target.destination {
         return block_in_place(|| table.stage_bad_rows(run, piece, &String::from_utf8_lossy(&content)));
     }
-    let (folder, _) = target.shared_folder().await?;
+    let (_, folder, _) = opened(target).await?;
     folder.put(&run.staged(&format!("{piece}.bad")), content).await
 }
 
@@ -191,8 +223,8 @@ pub async fn stage_input(
     if matches!(target.destination, Destination::Table(_)) {
         return Ok(None);
     }
-    let (folder, _) = target.shared_folder().await?;
-    let (from, name) = (from?, run.staged("input.parquet"));
+    let (_, folder, _) = opened(target).await?;
+    let (from, name) = (from?, run.staged(&staged_name(target, "input", SinkFormat::Parquet)));
     let file = folder.temp_file(&name)?;
     block_in_place(|| from.export(rows.query.as_deref(), file.path()))?;
     folder.put_file(&name, file).await?;
@@ -201,7 +233,7 @@ pub async fn stage_input(
 
 /// Names of the input files that committed runs of this job have read.
 pub async fn files_read(target: &SinkTarget, run: &RunKey) -> Result<Vec<String>, RowsError> {
-    let (folder, format) = target.shared_folder().await?;
+    let (_, folder, format) = opened(target).await?;
     let of_job = |name: &String| {
         let name = name.strip_prefix(STAGING)?.strip_prefix('/')?.strip_prefix(&run.job)?;
         name.strip_prefix('-')?.strip_suffix(".files")?.parse::<i64>().ok()
@@ -225,13 +257,13 @@ pub async fn save_files_read<'a>(
     run: &RunKey,
     names: impl Iterator<Item = &'a str>,
 ) -> Result<(), RowsError> {
-    let (folder, _) = target.shared_folder().await?;
+    let (_, folder, _) = opened(target).await?;
     folder.put(&run.files(), names.collect::<Vec<_>>().join("\n").into_bytes()).await
 }
 
 async fn is_committed(folder: &Folder, format: SinkFormat, run: &RunKey) -> Result<bool, RowsError> {
     match format {
-        SinkFormat::Delta => delta::is_committed(folder, run).await,
+        SinkFormat::Delta => delta_commit::is_committed(folder, run).await,
         _ => folder.has(&run.receipt()).await,
     }
 }
@@ -241,12 +273,14 @@ pub async fn commit(target: &SinkTarget, run: &RunKey, pieces: &[String]) -> Res
     if let Destination::Table(table) = &target.destination {
         return block_in_place(|| table.commit(target.existing, run, pieces));
     }
-    let (folder, format) = target.shared_folder().await?;
-    if !is_committed(&folder, format, run).await? {
-        match format {
-            SinkFormat::Delta => commit_table(&folder, target.existing, run, pieces).await?,
-            _ => commit_files(&folder, format, target.existing, run, pieces).await?,
-        }
+    let (target, folder, format) = opened(target).await?;
+    match (format, is_committed(&folder, format, run).await?) {
+        (SinkFormat::Delta, true) => {}
+        (SinkFormat::Delta, false) => commit_table(&folder, &target, run, pieces).await?,
+        (_, false) => commit_files(&folder, format, &target, run, pieces).await?,
+        // The process may have been killed after the receipt.
+        (_, true) if is_last_commit(&folder, run).await? => folder.put(DONE, Vec::new()).await?,
+        (_, true) => {}
     }
     for piece in pieces {
         let (from, to) = (run.staged(&format!("{piece}.bad")), format!("{BAD_ROWS}/{run}-{piece}.ndjson"));
@@ -255,9 +289,20 @@ pub async fn commit(target: &SinkTarget, run: &RunKey, pieces: &[String]) -> Res
     tidy(&folder, run).await
 }
 
+/// Whether no other run has begun to show its files, and has not finished.
+async fn is_last_commit(folder: &Folder, run: &RunKey) -> Result<bool, RowsError> {
+    let staged = folder.below(STAGING).await?;
+    let runs =
+        staged.iter().filter_map(|name| Some(name.strip_prefix(STAGING)?.get(1..)?.split_once('/')?.0));
+    let others = BTreeSet::from_iter(
+        runs.filter(|other| *other != run.to_string()).map(|other| format!("part-{other}-")),
+    );
+    Ok(!folder.answers().await?.iter().any(|name| others.iter().any(|theirs| name.starts_with(theirs))))
+}
+
 async fn commit_table(
     folder: &Folder,
-    existing: Option<IfExists>,
+    target: &SinkTarget,
     run: &RunKey,
     pieces: &[String],
 ) -> Result<(), RowsError> {
@@ -266,7 +311,7 @@ async fn commit_table(
         let name = run.staged(&format!("{piece}.json"));
         let Some(content) = folder.get(&name).await? else {
             // Another process may have committed the run and removed its files.
-            return match delta::is_committed(folder, run).await? {
+            return match delta_commit::is_committed(folder, run).await? {
                 true => Ok(()),
                 false => Err(RowsError::file(&folder.name, format!("{name} is gone"))),
             };
@@ -278,7 +323,7 @@ async fn commit_table(
         }
     }
     match all {
-        Some(all) => delta::commit(folder, existing, all, Some(run)).await,
+        Some(all) => delta_commit::commit(folder, target, &all, Some(run)).await,
         None => Ok(()),
     }
 }
@@ -286,15 +331,14 @@ async fn commit_table(
 async fn commit_files(
     folder: &Folder,
     format: SinkFormat,
-    existing: Option<IfExists>,
+    target: &SinkTarget,
     run: &RunKey,
     pieces: &[String],
 ) -> Result<(), RowsError> {
     let ours = format!("part-{run}-");
     remove_half_shown(folder, run).await?;
-    require_empty(folder, existing, &ours).await?;
-    let mut replaced = Vec::new();
-    if existing == Some(IfExists::Replace) {
+    let mut replaced = require_empty(folder, target.existing, &ours).await?;
+    if target.existing == Some(IfExists::Replace) {
         // The list is made only once: a repeated commit must not remove the output of later runs.
         let name = run.staged("replaced");
         let answers = folder.answers().await?;
@@ -305,8 +349,8 @@ async fn commit_files(
     }
     folder.remove(vec![DONE.to_owned()]).await?;
     for piece in pieces {
-        let ending = format.ending();
-        let (from, to) = (run.staged(&format!("{piece}.{ending}")), format!("{ours}{piece}.{ending}"));
+        let (from, to) =
+            (run.staged(&staged_name(target, piece, format)), format!("{ours}{piece}.{}", format.ending()));
         if !folder.rename(&from, &to).await? && !folder.has(&to).await? {
             if folder.has(&run.receipt()).await? {
                 // Another process has committed the run. Later runs may even have replaced its output.
@@ -367,7 +411,6 @@ async fn tidy(folder: &Folder, run: &RunKey) -> Result<(), RowsError> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::sync::Arc;
 
     use datafusion::arrow::array::{ArrayRef, Int64Array};
 
@@ -463,6 +506,39 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_commit_that_was_killed_after_its_receipt_marks_the_folder_when_it_is_repeated() {
+        let folder = tempfile::tempdir().unwrap();
+        let to = folder.path().join("scores");
+        let (target, pieces) = stage_two(&to).await;
+        commit(&target, &run(1), &pieces).await.unwrap();
+        fs::remove_file(to.join(DONE)).unwrap();
+        commit(&target, &run(1), &pieces).await.unwrap();
+        assert!(to.join(DONE).exists());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn of_two_runs_that_replace_one_new_date_together_only_one_stays() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join("scores").join(name);
+        let replace = async |day: u8, job: &str, value: i64| {
+            let target = SinkTarget::parse(
+                &at(&format!("dt={day}/")).display().to_string(),
+                None,
+                Some(IfExists::Replace),
+            );
+            let target = target.unwrap().partitioned_by(vec!["dt".to_owned()]).unwrap();
+            let (run, pieces) = (RunKey { job: job.to_owned(), number: day.into() }, ["0".to_owned()]);
+            stage(&target, &run, &pieces[0], &[value]).await;
+            commit(&target, &run, &pieces).await.unwrap();
+        };
+        for day in 1..=5 {
+            tokio::join!(replace(day, "one", 1), replace(day, "other", 2));
+            assert_eq!(seen(&at(&format!("dt={day}"))).await.len(), 1);
+        }
+        assert_eq!(seen(&at("")).await.len(), 5);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn what_a_killed_process_was_writing_goes_with_the_next_run() {
         let folder = tempfile::tempdir().unwrap();
         let to = folder.path().join("scores");
@@ -494,8 +570,8 @@ mod tests {
             commit(&target, &run(number), &pieces).await.unwrap();
         }
         // The process checked for the receipt before it was suspended.
-        let (shown, format) = target.shared_folder().await.unwrap();
-        commit_files(&shown, format, target.existing, &run(1), &pieces).await.unwrap();
+        let (shown, format) = target.shared_folder().unwrap();
+        commit_files(&shown, format, &target, &run(1), &pieces).await.unwrap();
         assert_eq!(seen(&to).await, [2]);
         assert!(to.join(DONE).exists());
     }
@@ -521,7 +597,7 @@ mod tests {
                 commit(&target, &run(number), &pieces).await.unwrap();
             }
         }
-        let (shown, _) = target.shared_folder().await.unwrap();
+        let (shown, _) = target.shared_folder().unwrap();
         let table = deltalake_core::open_table(shown.url.clone()).await.unwrap();
         assert_eq!((table.version(), table.get_file_uris().unwrap().count()), (Some(1), 4));
         assert_eq!(files_read(&target, &run(4)).await.unwrap(), ["day-1.csv", "day-2.csv"]);

@@ -28,7 +28,9 @@ use super::text::opened::ByteSource;
 use super::text::table::{TextFormat, TextOptions, TextTable};
 use super::{images, text};
 use crate::RowsError;
+use crate::address::PartitionValue;
 use crate::quarantine::Quarantine;
+use crate::sink::PlannedTarget;
 use crate::storage::{FileHandle, ObjectBucket};
 
 /// Number of files whose tags are requested at the same time.
@@ -207,6 +209,9 @@ pub struct Plan {
     files: Vec<PlannedFile>,
     row_bytes: u64,
     parts: Vec<Vec<Slice>>,
+    /// `None` if a node of an earlier release may score or commit a part.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<PlannedTarget>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -216,6 +221,9 @@ struct PlannedFile {
     /// Tag of the stored file, which changes when the file does.
     tag: String,
     rows: u64,
+    /// Set if a table's log has other values than the names of the folders.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    partitions: Option<Vec<PartitionValue>>,
 }
 
 impl Plan {
@@ -237,6 +245,8 @@ impl Plan {
             size,
             tag,
             rows: *rows,
+            partitions: Some(file.partitions.clone())
+                .filter(|it| *it != files::partitions(Path::new(&file.name))),
         });
         let mut schema = Vec::new();
         StreamWriter::try_new(&mut schema, &found.schema)?.finish()?;
@@ -247,6 +257,7 @@ impl Plan {
             files: files.collect(),
             row_bytes: found.row_bytes,
             parts,
+            target: None,
         })
     }
 
@@ -265,7 +276,15 @@ impl Plan {
     /// A plan with a single part, for the whole answer of a database.
     pub fn of_database() -> Self {
         let (format, parts) = (InputFormat::Parquet, vec![Vec::new()]);
-        Self { format, schema: String::new(), partitions: Vec::new(), files: Vec::new(), row_bytes: 0, parts }
+        Self {
+            format,
+            schema: String::new(),
+            partitions: Vec::new(),
+            files: Vec::new(),
+            row_bytes: 0,
+            parts,
+            target: None,
+        }
     }
 
     pub(super) fn is_of_database(&self) -> bool {
@@ -288,6 +307,13 @@ impl Plan {
         self.files.iter().map(|file| file.name.as_str())
     }
 
+    /// Whether both plans read the same files with the same contents.
+    pub fn has_input_of(&self, other: &Self) -> bool {
+        let files =
+            |plan: &Self| Vec::from_iter(plan.files.iter().map(|it| (it.name.clone(), it.tag.clone())));
+        files(self) == files(other)
+    }
+
     /// The files of one part, and the rows to read from each.
     pub(super) async fn part(&self, part: usize) -> Result<(Catalog, Vec<Slice>), RowsError> {
         let damaged = || RowsError::Refused(format!("the plan has no part {part}"));
@@ -295,7 +321,11 @@ impl Plan {
         let (mut files, mut rows, mut read) = (Vec::new(), Vec::new(), Vec::new());
         for (place, slice) in slices.iter().enumerate() {
             let planned = self.files.get(slice.file).ok_or_else(damaged)?;
-            files.push(InputFile::known(&planned.name, planned.size)?);
+            let file = InputFile::known(&planned.name, planned.size)?;
+            files.push(InputFile {
+                partitions: planned.partitions.clone().unwrap_or(file.partitions),
+                ..file
+            });
             rows.push(planned.rows);
             read.push(Slice { file: place, rows: slice.rows.clone() });
         }

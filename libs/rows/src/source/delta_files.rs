@@ -1,13 +1,59 @@
 //! The files of a Delta table. Its log names them; the folder may also hold files that were deleted from the
 //! table.
 
-use super::files::InputFile;
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use datafusion::arrow::datatypes::Schema;
+use deltalake_core::kernel::LogicalFileView;
+use glob::Pattern;
+
+use super::files::{self, InputFile, PATTERN};
 use crate::RowsError;
+use crate::address::{Partition, partition_value};
 use crate::sink::delta::register_stores;
 use crate::storage::Folder;
 
-/// Sorted by name.
-pub(super) async fn of(address: &str) -> Result<Vec<InputFile>, RowsError> {
+/// The files that the segments of an address select within a table.
+#[derive(Default)]
+struct FileFilter {
+    partition: Partition,
+    /// Partition columns whose values match a pattern.
+    patterns: Vec<(String, Pattern)>,
+    /// The other segments. Each must match one in the file's path.
+    names: Vec<Pattern>,
+}
+
+impl FileFilter {
+    fn of(segments: &[String], columns: &[String]) -> Self {
+        let mut filter = Self::default();
+        let pattern = |text: &str| Pattern::new(text).or_else(|_| Pattern::new(&Pattern::escape(text)));
+        for segment in segments {
+            match partition_value(segment).filter(|(name, _)| columns.contains(name)) {
+                Some((name, Some(value))) if segment.contains(PATTERN) => {
+                    filter.patterns.extend(pattern(&value).ok().map(|pattern| (name, pattern)));
+                }
+                Some(value) => filter.partition.0.push(value),
+                None if segment == "*" || segment == "**" => {}
+                None => filter.names.extend(pattern(segment).ok()),
+            }
+        }
+        filter
+    }
+
+    fn takes(&self, table: &Schema, file: &LogicalFileView) -> bool {
+        let (values, path) = (file.partition_values_map(), file.path());
+        let matches = |(name, pattern): &(String, Pattern)| {
+            pattern.matches(values.get(name).and_then(Option::as_deref).unwrap_or_default())
+        };
+        self.partition.holds(table, &values)
+            && self.patterns.iter().all(matches)
+            && self.names.iter().all(|name| path.split('/').any(|segment| name.matches(segment)))
+    }
+}
+
+/// The files that any of `wanted` selects, sorted by name.
+pub(super) async fn of(address: &str, wanted: &BTreeSet<Vec<String>>) -> Result<Vec<InputFile>, RowsError> {
     register_stores();
     let folder = Folder::open(address)?;
     let wrong = |error| RowsError::storage(address, error);
@@ -19,15 +65,26 @@ pub(super) async fn of(address: &str) -> Result<Vec<InputFile>, RowsError> {
         let reason = "its files call the columns by other names (column mapping), which is not read; copy it into a table without that first, with CREATE TABLE … AS SELECT";
         return Err(RowsError::file(address, reason));
     }
-    let file = |file: deltalake_core::kernel::LogicalFileView| {
+    let (schema, columns) = (snapshot.snapshot().arrow_schema(), snapshot.metadata().partition_columns());
+    let filters = Vec::from_iter(wanted.iter().map(|segments| FileFilter::of(segments, columns)));
+    let above = files::partitions(&Path::new(address).join("file"));
+    let file = |file: LogicalFileView| {
         if file.deletion_vector_descriptor().is_some() {
             let reason = "rows were deleted from its files without writing them anew (deletion vectors), which is not read; run OPTIMIZE or REORG … APPLY (PURGE) on it first";
             return Err(RowsError::file(address, reason));
         }
         let name = format!("{}/{}", address.trim_end_matches('/'), file.path());
-        InputFile::known(&name, file.size().max(0).cast_unsigned())
+        // The protocol gives the names of folders no meaning.
+        let mut values = file.partition_values_map();
+        let own = columns
+            .iter()
+            .map(|name| (name.clone(), values.remove(name).flatten().filter(|it| !it.is_empty())));
+        let partitions =
+            above.iter().filter(|(name, _)| !columns.contains(name)).cloned().chain(own).collect();
+        Ok(InputFile { partitions, ..InputFile::known(&name, file.size().max(0).cast_unsigned())? })
     };
-    let mut files = snapshot.log_data().iter().map(file).collect::<Result<Vec<_>, _>>()?;
+    let is_wanted = |file: &LogicalFileView| filters.iter().any(|filter| filter.takes(&schema, file));
+    let mut files = snapshot.log_data().iter().filter(is_wanted).map(file).collect::<Result<Vec<_>, _>>()?;
     files.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(files)
 }
@@ -46,7 +103,8 @@ mod tests {
             r#"{"delta.columnMapping.id":1,"delta.columnMapping.physicalName":"col-a7f4"}"#,
             r#"{"delta.columnMapping.mode":"name","delta.columnMapping.maxColumnId":"1"}"#,
         );
-        let refused = of(&folder.path().display().to_string()).await.unwrap_err().to_string();
+        let refused =
+            of(&folder.path().display().to_string(), &BTreeSet::new()).await.unwrap_err().to_string();
         assert!(refused.contains("its files call the columns by other names (column mapping)"), "{refused}");
     }
 }

@@ -1,24 +1,23 @@
 //! Finds the files behind an address: a file, a pattern, or a folder with partitions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
 use glob::{MatchOptions, Pattern};
 use object_store::path::Path as StorePath;
-use percent_encoding::percent_decode_str;
 
 use super::{delta_files, images};
 use crate::RowsError;
+use crate::address::{self, DELTA_LOG, EnclosingTable, PartitionValue, TableKind};
 use crate::storage::{self, FileHandle, ObjectBucket, is_in_bucket};
 
 /// Deeper than any usual layout. The limit stops at links that point to a folder above them.
 const FOLDERS_MAX: usize = 16;
-const PATTERN: [char; 3] = ['*', '?', '['];
-/// Folder that marks its parent as a Delta table.
-const LOG_OF_TABLES: &str = "_delta_log";
-/// Hive writes this into a path for a missing value.
-const MISSING_PARTITION: &str = "__HIVE_DEFAULT_PARTITION__";
+pub(super) const PATTERN: [char; 3] = ['*', '?', '['];
+
+/// For each Delta table, the segments below its root that an address has named.
+type Tables = BTreeMap<String, BTreeSet<Vec<String>>>;
 
 #[derive(Debug, Clone)]
 pub(super) struct InputFile {
@@ -26,7 +25,7 @@ pub(super) struct InputFile {
     pub name: String,
     pub file: FileHandle,
     /// Column values from the names of the folders, such as `year=2026/`. They hold for all rows of the file.
-    pub partitions: Vec<(String, Option<String>)>,
+    pub partitions: Vec<PartitionValue>,
 }
 
 impl InputFile {
@@ -64,21 +63,26 @@ pub(super) async fn find(addresses: &[String]) -> Result<Vec<InputFile>, RowsErr
     let mut found = Vec::new();
     for address in addresses {
         let before = found.len();
-        let mut tables = BTreeSet::new();
-        if is_in_bucket(address) {
+        let mut tables = Tables::new();
+        if let Some(table) = table_around(address).await? {
+            tables.entry(table.root).or_default().insert(table.inside);
+        } else if is_in_bucket(address) {
             find_in_bucket(address, &mut found, &mut tables).await?;
         } else {
             let mut walked = Vec::new();
             for path in paths(address)? {
-                walk(&path, FOLDERS_MAX, &mut walked, &mut tables)
-                    .map_err(|error| RowsError::file(path.display(), error))?;
+                match EnclosingTable::of_path(&path, &[TableKind::Delta]).filter(|it| is_in_log(it, &path)) {
+                    Some(table) => drop(tables.entry(table.root).or_default().insert(table.inside)),
+                    None => walk(&path, FOLDERS_MAX, &mut walked, &mut tables)
+                        .map_err(|error| RowsError::file(path.display(), error))?,
+                }
             }
             for path in walked {
                 found.push(InputFile::local(path)?);
             }
         }
-        for table in tables {
-            found.extend(delta_files::of(&table).await?);
+        for (table, wanted) in tables {
+            found.extend(delta_files::of(&table, &wanted).await?);
         }
         if found.len() == before {
             return Err(RowsError::NoFile { path: address.clone() });
@@ -87,11 +91,38 @@ pub(super) async fn find(addresses: &[String]) -> Result<Vec<InputFile>, RowsErr
     Ok(found)
 }
 
+/// The Delta table that has the folders before the first pattern character. Its log stands for the listing.
+async fn table_around(address: &str) -> Result<Option<EnclosingTable>, RowsError> {
+    let address = address.strip_prefix("file://").unwrap_or(address);
+    if address.contains("://") && !is_in_bucket(address) {
+        return Ok(None);
+    }
+    let (folder, pattern) = match address.find(PATTERN).filter(|_| !Path::new(address).exists()) {
+        Some(begin) => address.split_at(address[..begin].rfind('/').map_or(0, |end| end + 1)),
+        None => (address, ""),
+    };
+    let table = EnclosingTable::of(if folder.is_empty() { "." } else { folder }, &[TableKind::Delta]).await?;
+    let whole = |mut table: EnclosingTable| {
+        table.inside.extend(pattern.split('/').filter(|it| !it.is_empty()).map(str::to_owned));
+        table
+    };
+    Ok(table.map(whole).filter(|table| is_in_log(table, Path::new(address))))
+}
+
+/// A table's data files are Parquet, so a file that is named with another ending only lies beside them.
+fn is_in_log(table: &EnclosingTable, path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let is_other = |ending: &str| ending != "parquet" && ending.chars().all(char::is_alphanumeric);
+    let is_other_file =
+        !name.contains('=') && name.rsplit_once('.').is_some_and(|(_, ending)| is_other(ending));
+    table.inside.is_empty() || !table.is_hidden() && !is_other_file
+}
+
 /// Lists the folder before the first pattern character, and filters the result.
 async fn find_in_bucket(
     address: &str,
     found: &mut Vec<InputFile>,
-    tables: &mut BTreeSet<String>,
+    tables: &mut Tables,
 ) -> Result<(), RowsError> {
     let wrong = |error: &dyn ToString| RowsError::file(address, error.to_string());
     let (bucket, path) = ObjectBucket::of(address)?;
@@ -106,7 +137,7 @@ async fn find_in_bucket(
     let options = MatchOptions { require_literal_separator: true, ..MatchOptions::default() };
     let listed = storage::list(&bucket, &prefix, usize::MAX).await;
     let listed = listed.map_err(|error| RowsError::storage(address, error))?;
-    let table = |name: &str| Some(name.split_once(&format!("/{LOG_OF_TABLES}/"))?.0.to_owned());
+    let table = |name: &str| Some(name.split_once(&format!("/{DELTA_LOG}/"))?.0.to_owned());
     let in_tables: BTreeSet<String> = listed.iter().filter_map(|one| table(one.location.as_ref())).collect();
     for one in listed {
         let name = one.location.to_string();
@@ -120,7 +151,11 @@ async fn find_in_bucket(
         let table =
             name.match_indices('/').map(|(end, _)| &name[..end]).find(|name| in_tables.contains(*name));
         if let Some(table) = table {
-            tables.insert(format!("{}{table}", bucket.url));
+            let inside = name.get(table.len()..meant).unwrap_or_default().split('/').skip(1);
+            tables
+                .entry(format!("{}{table}", bucket.url))
+                .or_default()
+                .insert(inside.map(str::to_owned).collect());
             continue;
         }
         let is_hidden = name[meant..].split('/').any(is_hidden);
@@ -155,14 +190,14 @@ fn walk(
     path: &Path,
     folders_max: usize,
     found: &mut Vec<PathBuf>,
-    tables: &mut BTreeSet<String>,
+    tables: &mut Tables,
 ) -> std::io::Result<()> {
     if !fs::metadata(path)?.is_dir() {
         found.push(path.to_owned());
         return Ok(());
     }
-    if path.join(LOG_OF_TABLES).is_dir() {
-        tables.insert(path.display().to_string());
+    if path.join(DELTA_LOG).is_dir() {
+        tables.entry(path.display().to_string()).or_default().insert(Vec::new());
         return Ok(());
     }
     if folders_max == 0 {
@@ -182,20 +217,15 @@ fn walk(
     Ok(())
 }
 
-/// Marker files and unfinished files begin with `_` or a dot. As in Spark, `_date=2026-01-01/` is a
-/// partition. Cameras name photos such as `_DSC0001.JPG`.
+/// Cameras name photos such as `_DSC0001.JPG`.
 fn is_hidden(name: &str) -> bool {
-    name.starts_with(['_', '.']) && !name.contains('=') && !images::is_camera_name(name)
+    address::is_hidden(name) && !images::is_camera_name(name)
 }
 
-fn partitions(path: &Path) -> Vec<(String, Option<String>)> {
-    let folders = path.parent().into_iter().flat_map(Path::components);
-    let named = folders.filter_map(|component| match component {
-        Component::Normal(name) => name.to_str()?.split_once('='),
-        _ => None,
-    });
-    let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-    named.map(|(name, value)| (decoded(name), (value != MISSING_PARTITION).then(|| decoded(value)))).collect()
+pub(super) fn partitions(file: &Path) -> Vec<PartitionValue> {
+    let folders = file.parent().into_iter().flat_map(Path::components);
+    let value = |component: Component<'_>| address::partition_value(component.as_os_str().to_str()?);
+    folders.filter_map(value).collect()
 }
 
 #[cfg(test)]

@@ -47,6 +47,9 @@ pub fn summary(seen: &RunView, now: Timestamp) -> String {
     if !run.why.is_empty() {
         said.push(run.why.clone());
     }
+    if !run.warning.is_empty() {
+        said.push(format!("warning: {}", run.warning));
+    }
     said.join(", ")
 }
 
@@ -93,6 +96,15 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
     lines.extend(output::table_lines(&columns, runs.iter().rev().map(row).collect()));
     if let Some(seen) = runs.last().filter(|seen| !seen.run.fed.is_empty()) {
         lines.extend([String::new(), format!("run {} reads {}", seen.id, seen.run.fed)]);
+    }
+    if let Some(seen) = runs.last().filter(|seen| !seen.run.warning.is_empty()) {
+        lines.push(format!("warning: {}", seen.run.warning));
+    }
+    let missing = RunView::missing_dates(job);
+    if !missing.is_empty() {
+        lines.push(String::new());
+        let rows = missing.into_iter().map(Vec::from).collect();
+        lines.extend(output::table_lines(&["missing date", "because", "to score it"], rows));
     }
     let going = runs.iter().find(|seen| !seen.run.state.is_over() && !seen.parts.is_empty());
     if let Some(seen) = going {

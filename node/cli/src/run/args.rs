@@ -99,6 +99,9 @@ pub struct RunArgs {
     /// Output format [default: by the file extension; Parquet for folders, CSV for standard output]
     #[arg(long, value_parser = enum_parser::<Format>(["parquet", "csv", "ndjson", "avro", "delta"]))]
     pub(super) format: Option<Format>,
+    /// Partition columns of a new Delta table
+    #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
+    pub(super) partition_by: Vec<String>,
     /// What to do if the output exists [default: replace a file, append to a table, fail for a non-empty folder]
     #[arg(long, value_parser = enum_parser::<Write>([
         PossibleValue::new("append").help("Keep the existing rows"),

@@ -130,6 +130,7 @@ impl From<RowsError> for CliError {
             | RowsError::NothingRecorded
             | RowsError::File { .. }
             | RowsError::Storage { .. }
+            | RowsError::NoPlace { .. }
             | RowsError::NoFile { .. }
             | RowsError::Changed { .. } => Self::Local(error.to_string()),
         }

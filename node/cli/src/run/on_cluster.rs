@@ -118,6 +118,7 @@ fn spec(args: &RunArgs) -> Result<Value, CliError> {
     add("scores", (!args.scores.is_empty()).then(|| json!(args.scores)));
     add("text", (!args.text.is_empty()).then(|| json!(args.text)));
     add("format", args.format.map(|format| json!(format)));
+    add("partitionBy", (!args.partition_by.is_empty()).then(|| json!(args.partition_by)));
     add("write", args.write.map(|write| json!(write)));
     let maps: Map<String, Value> =
         args.map.iter().map(|(columns, input)| (input.clone(), json!(columns))).collect();

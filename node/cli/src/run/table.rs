@@ -46,6 +46,11 @@ pub(super) async fn run_to_the_end(
     if args.is_of_topic() {
         return stream_here(server, args).await;
     }
+    let target = match target {
+        Some(target) => Some(target.resolve(args.keep.as_deref().unwrap_or_default()).await?),
+        None => None,
+    };
+    target.iter().filter_map(SinkTarget::warning).for_each(warn);
     let runtime_options = runtime_options(args.device)?;
     let deployed = (!args.is_of_file()).then_some((args.model.as_str(), args.version.as_str()));
     let deployed_name = deployed.map(|(name, _)| name.to_owned());
@@ -127,6 +132,7 @@ pub(super) async fn run_to_the_end(
         )));
     }
     if let Some((sink, _)) = sink {
+        sink.warning().into_iter().for_each(warn);
         sink.finish().await?;
     }
     summary::print(rows, begun.elapsed(), &fed, &quarantine)?;
@@ -134,6 +140,10 @@ pub(super) async fn run_to_the_end(
         explained.warn_of_failures();
     }
     Ok(())
+}
+
+fn warn(warning: &str) {
+    output::remark(&format!("warning: {warning}"));
 }
 
 /// Refuses answers and bad rows that would replace one of these files.
@@ -159,11 +169,12 @@ pub(super) fn target(args: &RunArgs) -> Result<Option<SinkTarget>, CliError> {
     let Some(to) = args.to.as_ref().filter(|_| !args.dry_run) else { return Ok(None) };
     let is_topic = |address: &String| starling_rows::stream::is_topic(address);
     match (args.from.iter().any(is_topic), is_topic(to)) {
-        (true, true) => return Ok(None),
+        (true, true) if args.partition_by.is_empty() => return Ok(None),
+        (true, true) => return Err(CliError::Local("--partition-by is for a Delta table".to_owned())),
         (false, false) => {}
         _ => return Err(CliError::Local("a topic's answers go to a topic, and only those".to_owned())),
     }
-    Ok(Some(target_of(to, args.format, args.write)?))
+    Ok(Some(target_of(to, args.format, args.write)?.partitioned_by(args.partition_by.clone())?))
 }
 
 pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<Quarantine, CliError> {
@@ -185,12 +196,20 @@ pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<
     Ok(Quarantine::new(path, args.max_errors))
 }
 
-/// Returns a path such as `scores.parquet.bad-rows.ndjson`. If the answers are a folder, the file stands
-/// beside it, because readers of the folder would take it for rows.
+/// Returns a path such as `scores.parquet.bad-rows.ndjson`. If the answers are a folder or one of its partitions, the file
+/// stands beside that folder, because its readers would take it for rows.
 fn beside(answers: &Path) -> PathBuf {
-    let mut name = answers.file_name().unwrap_or_default().to_owned();
+    let is_partition =
+        |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().contains(&b'='));
+    let root = answers.ancestors().find(|path| !is_partition(path)).filter(|root| root.file_name().is_some());
+    let root = root.unwrap_or(answers);
+    let mut name = root.file_name().unwrap_or_default().to_owned();
+    for partition in answers.strip_prefix(root).into_iter().flatten() {
+        name.push(".");
+        name.push(partition);
+    }
     name.push(".bad-rows.ndjson");
-    answers.with_file_name(name)
+    root.with_file_name(name)
 }
 
 /// Opens the output with the first answers, because they determine its columns.

@@ -1,7 +1,7 @@
 //! Starts, cancels and resumes the runs of a job.
 
 use jiff::Timestamp;
-use starling_control::jobs::run::{RunStage, StoredRun, active_run, next_id, runs_of};
+use starling_control::jobs::run::{CANCELLED_IT, RunStage, StoredRun, active_run, next_id, runs_of};
 use starling_control::jobs::start::{self, RunRequest, StartError};
 use starling_control::jobs::{Job, cancel_run, new_run};
 use starling_control::resources::Kind;
@@ -51,7 +51,7 @@ pub(super) async fn steer(
             }
             Action::Resume => {
                 let last = start::resumable(job, &runs).map_err(refused)?;
-                (last.id.clone(), start::resume(job, last))
+                (last.id.clone(), start::resume(job, last, state.cluster.feature_level))
             }
         };
         Ok((run, Some(start::command(details, job, state))))
@@ -74,7 +74,8 @@ pub(super) async fn start(
         }
         let job =
             spec_of::<Job>(resource).ok_or_else(|| Status::unavailable("this node cannot read the job"))?;
-        let start = start::decide(resource, &job, request, state.resources.details(), Timestamp::now());
+        let start =
+            start::decide(resource, &job, request, (state.resources.details(), current), Timestamp::now());
         let start = start.map_err(|error| match error {
             StartError::Invalid(why) => Status::invalid_argument(why),
             StartError::Conflict(why) => Status::failed_precondition(why),
@@ -96,18 +97,21 @@ pub(super) async fn cancel(
         let known = runs_of(job).into_iter().rfind(|known| known.run.is_named(&known.id, &request.run));
         let known = known.ok_or_else(|| Status::not_found(format!("{} has no such run", job.key)))?;
         match known.run.state {
-            RunStage::Cancelled => Ok((known.id, None)),
-            RunStage::Waiting | RunStage::Planning | RunStage::Scoring => {
-                Ok((known.id.clone(), Some(cancellation(&caller, job, &known))))
+            RunStage::Cancelled if known.run.is_waived() || !known.run.replaced_by.is_empty() => {
+                Ok((known.id, None))
             }
-            state @ (RunStage::Committing | RunStage::Done | RunStage::Failed) => {
-                Err(Status::failed_precondition(format!(
-                    "run {} of {} can no longer be cancelled: its state is {}",
-                    known.id,
-                    job.key,
-                    state.name()
-                )))
-            }
+            // The date of a run that has ended then no longer counts as missing.
+            RunStage::Waiting
+            | RunStage::Planning
+            | RunStage::Scoring
+            | RunStage::Failed
+            | RunStage::Cancelled => Ok((known.id.clone(), Some(cancellation(&caller, job, &known)))),
+            state @ (RunStage::Committing | RunStage::Done) => Err(Status::failed_precondition(format!(
+                "run {} of {} can no longer be cancelled: its state is {}",
+                known.id,
+                job.key,
+                state.name()
+            ))),
         }
     };
     let (run, log_index) = change(node, &caller, &request.name, "", decide).await?;
@@ -115,7 +119,7 @@ pub(super) async fn cancel(
 }
 
 fn cancellation(caller: &Caller, job: &Resource, run: &StoredRun) -> ResourceCommand {
-    let why = format!("{} cancelled it", caller.principal.as_str());
+    let why = format!("{}{CANCELLED_IT}", caller.principal.as_str());
     ResourceCommand::SetDetails { details: vec![cancel_run(job, run, &why)] }
 }
 

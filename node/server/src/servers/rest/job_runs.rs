@@ -6,7 +6,7 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::response::Response;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, StatusCode, Uri};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_api::job_runs::RunView;
@@ -35,9 +35,15 @@ pub(super) async fn start(
     State(node): State<Arc<Node>>,
     Extension(auth): Extension<AuthContext>,
     Path(job): Path<String>,
+    uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, RestError> {
+    if uri.query().is_some_and(|query| !query.is_empty()) {
+        let advice =
+            r#"a run takes no query string; send `for` and `runId` in the body, as in {"for": "2026-12-26"}"#;
+        return Err(RestError::bad_request(advice.to_owned()));
+    }
     limits::check_head(&headers, BODY_MAX)?;
     let body = limits::read(body, BODY_MAX, node.settings.header_read_timeout).await?;
     let wanted = if body.is_empty() {

@@ -1,0 +1,128 @@
+//! The period that a run is for, such as a date, and the periods that lack their output. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::run::Run;
+use super::{Job, Write};
+
+/// Most missing periods of a job that the log keeps.
+const MISSING_MAX: usize = 100;
+/// Placeholders with the form of their period, the finest first.
+const FORMS: [(&str, &str); 6] = [
+    ("{hour}", "{date}T{hour}"),
+    ("{date}", "{date}"),
+    ("{yesterday}", "{date}"),
+    ("{day}", "{date}"),
+    ("{month}", "{year}-{month}"),
+    ("{year}", "{year}"),
+];
+
+fn finest<'a>(texts: impl Iterator<Item = &'a String> + Clone) -> Option<&'static str> {
+    FORMS.into_iter().find(|(word, _)| texts.clone().any(|text| text.contains(word))).map(|(_, form)| form)
+}
+
+fn inputs(job: &Job) -> Vec<&String> {
+    job.from.as_slice().iter().chain(job.sql_with_placeholders().map(|(_, sql)| sql)).collect()
+}
+
+/// The finest form among all placeholders of the job.
+fn form(job: &Job) -> Option<&'static str> {
+    finest(inputs(job).into_iter().chain([&job.to]))
+}
+
+/// The run's time in the job's zone, cut to the finest placeholder. It stays an instant if runs at different times of a
+/// period score different rows, and all of them stay.
+pub fn period_of(job: &Job, run: &Run) -> String {
+    if !run.period.is_empty() {
+        return run.period.clone();
+    }
+    let is_cut =
+        !job.only_new && (finest(inputs(job).into_iter()).is_some() || job.write == Some(Write::Replace));
+    form(job).filter(|_| is_cut).map_or_else(|| run.at.clone(), |form| job.fill(form, run))
+}
+
+/// A period whose newest run has failed or was cancelled.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingPeriod<'a> {
+    pub period: String,
+    pub id: &'a str,
+    pub run: &'a Run,
+}
+
+impl MissingPeriod<'_> {
+    /// The command that scores the period again.
+    pub fn command(&self, job: &str) -> String {
+        let Run { day, at, run_id, is_dated, .. } = self.run;
+        let time = if day.is_empty() { at } else { day };
+        let id = if run_id.is_empty() || !is_dated { String::new() } else { format!(" --run-id {run_id}") };
+        format!("starling job run {job} --for {time}{id}")
+    }
+}
+
+/// Takes the ids and runs, the oldest first. Returns the newest periods, the oldest first.
+pub fn missing<'a>(job: &Job, runs: impl Iterator<Item = (&'a str, &'a Run)>) -> Vec<MissingPeriod<'a>> {
+    if job.is_stream() || job.only_new || form(job).is_none() {
+        return Vec::new();
+    }
+    let newest = BTreeMap::from_iter(runs.map(|(id, run)| (period_of(job, run), (id, run))));
+    let failed = newest.into_iter().rev().filter(|(_, (_, run))| run.has_failed()).take(MISSING_MAX);
+    let mut missing = Vec::from_iter(failed.map(|(period, (id, run))| MissingPeriod { period, id, run }));
+    missing.reverse();
+    missing
+}
+
+/// Corrects the runs that are too old to keep: a missing period stays, and no failure outlasts a later run of its period.
+pub(super) fn keep_missing<'a>(job: &Job, runs: &[(&'a str, &'a Run)], gone: &mut BTreeSet<&'a str>) {
+    if gone.is_empty() {
+        return;
+    }
+    for missing in missing(job, runs.iter().copied()) {
+        gone.remove(missing.id);
+    }
+    let mut forgotten = BTreeSet::new();
+    for (id, run) in runs.iter().rev().filter(|(_, run)| run.state.is_over()) {
+        if gone.contains(id) {
+            forgotten.insert(period_of(job, run));
+        } else if run.has_failed() && !forgotten.is_empty() && forgotten.contains(&period_of(job, run)) {
+            gone.insert(id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::run::RunStage;
+    use super::super::tests::job;
+    use super::*;
+
+    #[test]
+    fn a_period_is_as_fine_as_the_placeholders_that_choose_or_replace_the_rows() {
+        let run = Run { at: "2026-12-26T23:30:00Z".to_owned(), ..Run::default() };
+        for (from, to, more, expected) in [
+            ("{date}", "all", "", "2026-12-26"),
+            ("{yesterday}", "all", r#", "timeZone": "Asia/Tokyo""#, "2026-12-27"),
+            ("{year}/{month}", "all", "", "2026-12"),
+            ("{date}", "{date}/{hour}", "", "2026-12-26T23"),
+            ("all", "{date}", r#", "write": "replace""#, "2026-12-26"),
+            ("all", "{date}", r#", "write": "append""#, &run.at),
+            ("{date}", "all", r#", "onlyNew": true"#, &run.at),
+            ("all", "all", r#", "write": "replace""#, &run.at),
+        ] {
+            let job = job(&format!(r#"{{"model": "m", "from": "/{from}/", "to": "/{to}/"{more}}}"#));
+            assert_eq!(period_of(&job, &run), expected, "{from} {to}{more}");
+        }
+    }
+
+    #[test]
+    fn a_missing_date_is_kept_and_a_repaired_one_never_comes_back() {
+        let job = job(r#"{"model": "m", "from": "/in/{date}/", "to": "/out/"}"#);
+        let run = |at: &str, state| Run { at: format!("2026-12-{at}:00:00Z"), state, ..Run::default() };
+        let runs =
+            [run("01T03", RunStage::Failed), run("02T03", RunStage::Failed), run("02T09", RunStage::Done)];
+        let runs = Vec::from_iter(["a", "b", "c"].into_iter().zip(&runs));
+        assert_eq!(Vec::from_iter(missing(&job, runs.iter().copied()).iter().map(|it| it.id)), ["a"]);
+        let mut gone = BTreeSet::from(["a", "c"]);
+        keep_missing(&job, &runs, &mut gone);
+        assert_eq!(gone, ["b", "c"].into());
+    }
+}

@@ -1,0 +1,52 @@
+//! Gives a run that needs a new plan a successor. Pieces are named by their run, and a paused worker may still write those
+//! of the old plan. Pure.
+
+use jiff::Timestamp;
+use starling_domain::LogIndex;
+use starling_domain::resources::DetailUpdate;
+
+use super::run::{Run, RunStage, StoredRun, next_id, run_name, set_detail};
+use super::scheduler::{ParsedJob, end_run};
+use super::{Job, PARTITIONS_SINCE, Write};
+
+/// Whether somebody still waits for the output of a run whose job or input has changed.
+pub(super) fn is_needed(parsed: &ParsedJob, job: &Job, stored: &StoredRun) -> bool {
+    let run = &stored.run;
+    let replaces = job.write == Some(Write::Replace);
+    let has_same_output = |later: &StoredRun| {
+        later.id > stored.id
+            && !later.run.has_failed()
+            && job.fill(&job.to, &later.run) == job.fill(&job.to, run)
+    };
+    parsed.level >= PARTITIONS_SINCE
+        && !parsed.resource.is_terminating
+        && (run.is_stale || run.is_dated || !run.run_id.is_empty())
+        && match replaces {
+            true => !parsed.runs.iter().any(has_same_output),
+            // The rows may be in the output already.
+            false => !run.has_begun_commit && run.state != RunStage::Committing,
+        }
+}
+
+/// Cancels the run, and creates one with the same date and run id. They must be written together.
+pub(super) fn replace(
+    parsed: &ParsedJob,
+    stored: &StoredRun,
+    why: &str,
+    now: Timestamp,
+) -> [DetailUpdate; 2] {
+    let id = next_id(&parsed.runs, now);
+    let Run { at, is_dated, run_id, day, asked, .. } = stored.run.clone();
+    let successor = Run { at, is_dated, run_id, day, asked, ..Run::default() };
+    let replaced = StoredRun { run: Run { replaced_by: id.clone(), ..stored.run.clone() }, ..stored.clone() };
+    [
+        end_run(
+            &parsed.resource,
+            &replaced,
+            RunStage::Cancelled,
+            &format!("{why}, so run {id} takes its place"),
+            now,
+        ),
+        set_detail(&parsed.resource, run_name(&id), LogIndex::default(), &successor),
+    ]
+}

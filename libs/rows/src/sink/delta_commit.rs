@@ -1,0 +1,158 @@
+//! Commits files to a Delta table. A commit applies to exactly the version that it has read, because the library's
+//! check for conflicts overlooks files that others add to a replaced partition.
+
+use std::time::Duration;
+
+use deltalake_core::kernel::transaction::{CommitBuilder, CommitProperties};
+use deltalake_core::kernel::{Action, Add, MetadataExt, StructField, StructType, Transaction};
+use deltalake_core::operations::create::CreateBuilder;
+use deltalake_core::protocol::{DeltaOperation, SaveMode};
+use deltalake_core::{DeltaTable, DeltaTableError};
+use serde::{Deserialize, Serialize};
+
+use super::staged::RunKey;
+use super::{IfExists, SinkTarget, delta};
+use crate::RowsError;
+use crate::storage::Folder;
+
+/// Most attempts that lose to another writer's commit.
+const RACES_MAX: u32 = 20;
+/// Most attempts that fail while the table stays as it is.
+const FAILURES_MAX: u32 = 4;
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Files in the table's folder that are not committed yet.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct UncommittedFiles {
+    /// The columns that the files were written for.
+    pub columns: Vec<StructField>,
+    /// `None` from a node of an earlier release, whose `columns` are those of the rows.
+    #[serde(default)]
+    pub partition_by: Option<Vec<String>>,
+    pub added: Vec<Add>,
+}
+
+impl UncommittedFiles {
+    /// Adds the files of another writer.
+    pub(super) fn add(&mut self, other: Self) {
+        self.added.extend(other.added);
+    }
+
+    fn has_columns_of(&self, table: &StructType) -> bool {
+        let is_there =
+            |own: &StructField| table.field(own.name()).is_some_and(|it| it.data_type() == own.data_type());
+        self.columns.len() == table.fields().len() && self.columns.iter().all(is_there)
+    }
+
+    fn fit(&self, table: &DeltaTable, target: &SinkTarget) -> bool {
+        let Ok(snapshot) = table.snapshot() else { return false };
+        let columns = snapshot.metadata().partition_columns();
+        let has_partitions = |file: &Add| {
+            file.partition_values.len() == columns.len()
+                && columns.iter().all(|it| file.partition_values.contains_key(it))
+        };
+        self.added.iter().all(has_partitions)
+            && (target.replaces_all()
+                || self.partition_by.is_none()
+                || self.has_columns_of(&snapshot.schema()))
+    }
+
+    /// Whether a commit has succeeded although it returned an error.
+    async fn are_in(&self, table: &DeltaTable, run: Option<&RunKey>) -> Result<bool, DeltaTableError> {
+        if let Some(run) = run {
+            return delta::has(table, run).await;
+        }
+        let Some(name) = self.added.first().and_then(|file| file.path.rsplit('/').next()) else {
+            return Ok(false);
+        };
+        Ok(table.snapshot()?.log_data().iter().any(|file| file.path().ends_with(name)))
+    }
+}
+
+/// Whether the table contains the rows of this run.
+pub(super) async fn is_committed(folder: &Folder, run: &RunKey) -> Result<bool, RowsError> {
+    let Some(table) = delta::open(folder).await? else { return Ok(false) };
+    delta::has(&table, run).await.map_err(|error| RowsError::storage(&folder.name, error))
+}
+
+/// With a run key, the rows are added only once, however often the commit is repeated.
+pub(super) async fn commit(
+    folder: &Folder,
+    target: &SinkTarget,
+    written: &UncommittedFiles,
+    run: Option<&RunKey>,
+) -> Result<(), RowsError> {
+    let wrong = |error| RowsError::storage(&folder.name, error);
+    let (mut races, mut failures, mut failed) = (0, 0, None);
+    loop {
+        let table = delta::writable(folder, target).await?;
+        if let Some(table) = &table
+            && written.are_in(table, run).await.map_err(wrong)?
+        {
+            return Ok(());
+        }
+        let version = table.as_ref().and_then(DeltaTable::version);
+        if let Some((read, error)) = failed.take() {
+            *(if read == version { &mut failures } else { &mut races }) += 1;
+            // Without a run key, a failed request that still arrives would add the rows twice.
+            if races >= RACES_MAX || failures >= if run.is_some() { FAILURES_MAX } else { 1 } {
+                return Err(wrong(error));
+            }
+        }
+        delta::require_free(folder, table.as_ref(), target)?;
+        if table.as_ref().is_some_and(|table| !written.fit(table, target)) {
+            let reason =
+                "the table has got other columns or partitions since the rows were written; start a new run";
+            return Err(RowsError::file(&folder.name, reason));
+        }
+        match try_to_commit(folder, table.as_ref(), target, written, run).await {
+            Ok(()) => return Ok(()),
+            Err(error) => failed = Some((version, error)),
+        }
+        // The clock's last digits keep two writers from colliding again.
+        let share = f64::from(starling_timing::since_epoch().subsec_micros() % 1_000) / 1_000.0;
+        tokio::time::sleep(PAUSE_MAX.min(Duration::from_millis(20 << races)).mul_f64(share)).await;
+    }
+}
+
+async fn try_to_commit(
+    folder: &Folder,
+    table: Option<&DeltaTable>,
+    target: &SinkTarget,
+    written: &UncommittedFiles,
+    run: Option<&RunKey>,
+) -> Result<(), DeltaTableError> {
+    let transaction = run.map(|run| Transaction::new(&run.job, run.number));
+    let properties = CommitProperties::default()
+        .with_application_transactions(transaction.into_iter().collect())
+        .with_max_retries(0);
+    let mut actions = Vec::from_iter(written.added.iter().cloned().map(Action::Add));
+    let Some(table) = table else {
+        // The table is created by the same commit that adds the rows, so nobody sees it empty.
+        let created = CreateBuilder::new()
+            .with_location(folder.url.as_str())
+            .with_columns(written.columns.iter().cloned())
+            .with_partition_columns(written.partition_by.iter().flatten())
+            .with_save_mode(SaveMode::ErrorIfExists)
+            .with_actions(actions)
+            .with_commit_properties(properties);
+        return created.await.map(drop);
+    };
+    let (snapshot, replaces) = (table.snapshot()?, target.existing == Some(IfExists::Replace));
+    if replaces {
+        actions.extend(
+            delta::files_in(table, target).iter().map(|file| Action::Remove(file.remove_action(true))),
+        );
+    }
+    if target.replaces_all() && !written.has_columns_of(&snapshot.schema()) {
+        let columns = StructType::try_new(written.columns.clone())?;
+        actions.push(Action::Metadata(snapshot.metadata().clone().with_schema(&columns)?));
+    }
+    let operation = DeltaOperation::Write {
+        mode: if replaces { SaveMode::Overwrite } else { SaveMode::Append },
+        partition_by: written.partition_by.clone().filter(|columns| !columns.is_empty()),
+        predicate: target.partition().condition(str::to_owned).filter(|_| replaces),
+    };
+    let commit = CommitBuilder::from(properties).with_actions(actions);
+    commit.build(Some(snapshot.snapshot()), table.log_store(), operation).await.map(drop)
+}

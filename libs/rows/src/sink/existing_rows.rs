@@ -1,0 +1,63 @@
+//! Tells whether a destination has rows. The output of a run without rows blocks no later run.
+
+use datafusion::parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
+
+use super::{Destination, SinkFormat, SinkTarget, delta};
+use crate::RowsError;
+use crate::storage::Folder;
+
+/// A Parquet file ends with the length of its footer, and four letters.
+const TAIL_BYTES: u64 = 8;
+/// A larger file in another format is taken to have rows.
+const HEADER_BYTES_MAX: u64 = 1 << 20;
+/// Avro ends its header and each block with the same marker.
+const AVRO_MARKER_BYTES: usize = 16;
+
+/// Only the partition counts, if the address names one.
+pub async fn has_rows(target: &SinkTarget) -> Result<bool, RowsError> {
+    let target = target.clone().resolve(&[]).await?;
+    if let Destination::Table(table) = &target.destination {
+        return tokio::task::block_in_place(|| table.has_rows());
+    }
+    match target.shared_folder()? {
+        (folder, SinkFormat::Delta) => {
+            Ok(delta::writable(&folder, &target).await?.is_some_and(|table| delta::has_rows(&table, &target)))
+        }
+        (folder, _) => any_has_rows(&folder, &folder.answers().await?).await,
+    }
+}
+
+/// A file that no run has written counts as rows.
+pub(super) async fn any_has_rows(folder: &Folder, files: &[String]) -> Result<bool, RowsError> {
+    for file in files {
+        if !file.starts_with("part-") || !is_empty(folder, file).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+async fn is_empty(folder: &Folder, file: &str) -> Result<bool, RowsError> {
+    let ending = file.rsplit('.').next();
+    if ending == Some("parquet") {
+        return Ok(parquet_footer(folder, file).await?.is_some_and(|it| it.file_metadata().num_rows() == 0));
+    }
+    let bytes = folder.tail(file, HEADER_BYTES_MAX).await?;
+    Ok(match (ending, bytes.split_last_chunk::<AVRO_MARKER_BYTES>()) {
+        _ if bytes.len() as u64 == HEADER_BYTES_MAX => false,
+        (Some("csv"), _) => bytes.split_inclusive(|byte| *byte == b'\n').count() <= 1,
+        (Some("avro"), Some((before, marker))) => before.windows(AVRO_MARKER_BYTES).all(|it| it != marker),
+        _ => bytes.is_empty(),
+    })
+}
+
+/// `None` if the file is no Parquet.
+pub(super) async fn parquet_footer(
+    folder: &Folder,
+    file: &str,
+) -> Result<Option<ParquetMetaData>, RowsError> {
+    let tail = folder.tail(file, TAIL_BYTES).await?;
+    let Some((length, b"PAR1")) = tail.split_first_chunk::<4>() else { return Ok(None) };
+    let end = folder.tail(file, u64::from(u32::from_le_bytes(*length)) + TAIL_BYTES).await?;
+    Ok(ParquetMetaDataReader::decode_metadata(&end[..end.len().saturating_sub(TAIL_BYTES as usize)]).ok())
+}

@@ -1,0 +1,170 @@
+//! Finds the table and the partition behind a destination, once for a run.
+
+use serde::{Deserialize, Serialize};
+
+use super::existing_rows::parquet_footer;
+use super::partition::{PartitionBinding, other_values_warning};
+use super::target::Placement;
+use super::{Destination, IfExists, SinkFormat, SinkTarget};
+use crate::RowsError;
+use crate::address::{EnclosingTable, Partition, TableKind, partition_value};
+use crate::source::Source;
+use crate::storage::Folder;
+
+/// A resolved target in the plan of a run, so that all parts and the commit agree.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedTarget {
+    to: String,
+    format: Option<SinkFormat>,
+    existing: Option<IfExists>,
+    partition_by: Vec<String>,
+    partition: Partition,
+}
+
+impl SinkTarget {
+    /// `kept` are the columns that the user has asked for by name. Creates nothing.
+    pub async fn resolve(mut self, kept: &[String]) -> Result<Self, RowsError> {
+        let (name, is_folder) = match &self.destination {
+            _ if self.placement.is_resolved => return Ok(self),
+            Destination::Folder(name) => (name.clone(), true),
+            Destination::File(name) => (name.clone(), false),
+            Destination::Stdout | Destination::Table(_) => return Ok(self),
+        };
+        self.placement.is_resolved = true;
+        let holds_rows = |table: &EnclosingTable| {
+            !table.is_hidden() || table.inside.first().is_some_and(|first| first == table.kind.folder())
+        };
+        match EnclosingTable::of(&name, TableKind::ALL).await?.filter(holds_rows) {
+            Some(table) => self.enter(&name, table, is_folder)?,
+            None if !is_folder => {}
+            None if self.format == Some(SinkFormat::Delta) => self.place_new_table(&name),
+            None => self.place_files(&name, kept).await?,
+        }
+        if self.placement.is_shared_with_older_nodes && !self.partition().is_whole() {
+            return Err(RowsError::file(name, "it is a partition of a Delta table; upgrade all nodes first"));
+        }
+        Ok(self)
+    }
+
+    fn enter(&mut self, name: &str, table: EnclosingTable, is_folder: bool) -> Result<(), RowsError> {
+        let EnclosingTable { kind, root, inside } = table;
+        let refused = |reason: String| Err(RowsError::file(name, reason));
+        if kind != TableKind::Delta {
+            return refused(format!(
+                "it lies in the {kind:?} table {root}, which cannot be written to; write to another folder, and load its files with the tool that made the table"
+            ));
+        }
+        let is_of_table = is_folder && self.format.is_none_or(|format| format == SinkFormat::Delta);
+        match inside.iter().map(|segment| partition_value(segment)).collect() {
+            Some(values) if is_of_table => self.placement.partition = Partition(values),
+            _ if inside.is_empty() => {
+                return refused("it is a Delta table; other files would not belong to it".to_owned());
+            }
+            _ => {
+                return refused(format!(
+                    "it lies in the Delta table {root}, where other files would not belong; name the table, or one of its partitions as in dt=2026-12-26/, without another format"
+                ));
+            }
+        }
+        (self.destination, self.format) = (Destination::Folder(root), Some(SinkFormat::Delta));
+        Ok(())
+    }
+
+    fn place_new_table(&mut self, name: &str) {
+        let (root, partition) =
+            Partition::at_end_of(name, |column| self.partition_by.iter().any(|it| it == column));
+        let (_, unused) = Partition::at_end_of(root, |_| true);
+        self.placement.warning = unused.columns().last().map(|column| {
+            format!("this folder becomes a Delta table of its own; with `partitionBy: [{column}]` or --partition-by, it becomes a partition of one table")
+        });
+        (self.destination, self.placement.partition) = (Destination::Folder(root.to_owned()), partition);
+    }
+
+    async fn place_files(&mut self, name: &str, kept: &[String]) -> Result<(), RowsError> {
+        let folder = Folder::existing(name)?;
+        if let Some(folder) = &folder
+            && let Some(below) = folder.partition_folder().await?
+        {
+            let reason = format!(
+                "it has partitions such as {below}/, and files beside them would belong to none; name one in the address"
+            );
+            return Err(RowsError::file(name, reason));
+        }
+        let (root, mut partition) = Partition::at_end_of(name, |_| true);
+        let format = *self.format.get_or_insert(SinkFormat::Parquet);
+        if format != SinkFormat::Parquet || partition.is_whole() || self.placement.is_shared_with_older_nodes
+        {
+            return Ok(());
+        }
+        let earlier = match columns_below(folder).await? {
+            Some(columns) => columns,
+            // This process may have access only to the partition.
+            None => {
+                columns_below(Folder::existing(root).ok().flatten()).await.ok().flatten().unwrap_or_default()
+            }
+        };
+        let holder = |column: &String| match kept.iter().any(|it| it.eq_ignore_ascii_case(column)) {
+            true => Some("`keep` names it"),
+            false => earlier.contains(column).then_some("earlier files have it"),
+        };
+        self.placement.warning = partition.0.iter().find_map(|(column, _)| {
+            Some(format!("the files have the column '{column}' because {}, so pandas cannot read all partitions together", holder(column)?))
+        });
+        partition.0.retain(|(column, _)| holder(column).is_none());
+        self.placement.partition = partition;
+        Ok(())
+    }
+
+    /// Keeps the partition columns in the files if some rows have other values than the address, because pieces cannot
+    /// agree on that later. `kept` are the columns of `source` that reach the output.
+    pub async fn fit_to(&mut self, source: Source, kept: &[String]) -> Result<(), RowsError> {
+        let columns = Vec::from_iter(
+            kept.iter().filter(|it| self.partition().columns().any(|own| own == *it)).cloned(),
+        );
+        if self.format != Some(SinkFormat::Parquet) || columns.is_empty() {
+            return Ok(());
+        }
+        let mut batches = source.read(&[], &columns).await?;
+        while let Some(batch) = batches.next().await {
+            let rows = batch?.kept()?;
+            if let Some(column) =
+                PartitionBinding::new(self.partition(), rows.schema()).differing_column(&rows)?
+            {
+                self.placement.warning = Some(other_values_warning(column));
+                self.placement.partition = Partition::default();
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` unless it is a folder or a table.
+    pub fn to_plan(&self) -> Option<PlannedTarget> {
+        let to = match &self.destination {
+            Destination::Folder(name) => name.clone(),
+            Destination::Table(table) => table.written().to_owned(),
+            Destination::Stdout | Destination::File(_) => return None,
+        };
+        let (partition_by, partition) = (self.partition_by.clone(), self.partition().clone());
+        Some(PlannedTarget { to, format: self.format, existing: self.existing, partition_by, partition })
+    }
+
+    pub fn from_plan(planned: PlannedTarget) -> Result<Self, RowsError> {
+        let PlannedTarget { to, format, existing, partition_by, partition } = planned;
+        let destination = match crate::database::DatabaseAddress::parse(&to) {
+            Some(table) => Destination::Table(table?),
+            None => Destination::Folder(to),
+        };
+        let placement = Placement { is_resolved: true, partition, ..Placement::default() };
+        Ok(Self { destination, format, existing, partition_by, placement })
+    }
+}
+
+/// The columns of one Parquet file in the folder or below it.
+async fn columns_below(folder: Option<Folder>) -> Result<Option<Vec<String>>, RowsError> {
+    let Some(folder) = folder else { return Ok(None) };
+    let Some(file) = folder.any_parquet_file().await? else { return Ok(None) };
+    let footer = parquet_footer(&folder, &file).await?;
+    Ok(footer
+        .map(|it| it.file_metadata().schema().get_fields().iter().map(|it| it.name().to_owned()).collect()))
+}

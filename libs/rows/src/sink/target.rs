@@ -1,0 +1,196 @@
+//! The destination of a run, as its user has written it.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::address::Partition;
+use crate::storage::{Folder, is_in_bucket};
+use crate::{RowsError, database};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SinkFormat {
+    Parquet,
+    Csv,
+    Ndjson,
+    Avro,
+    Delta,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IfExists {
+    /// Keeps the existing rows and adds the new ones.
+    Append,
+    /// Removes the existing rows once the new ones are complete.
+    Replace,
+    /// Fails without writing anything.
+    Refuse,
+}
+
+impl SinkFormat {
+    /// Ending of the files in a folder.
+    pub(super) fn ending(self) -> &'static str {
+        match self {
+            Self::Parquet | Self::Delta => "parquet",
+            Self::Csv => "csv",
+            Self::Ndjson => "ndjson",
+            Self::Avro => "avro",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SinkTarget {
+    pub(super) destination: Destination,
+    /// `None` if the format depends on what a folder holds, or for a database.
+    pub(super) format: Option<SinkFormat>,
+    pub(super) existing: Option<IfExists>,
+    /// The partition columns of a Delta table that the run creates.
+    pub(super) partition_by: Vec<String>,
+    pub(super) placement: Placement,
+}
+
+/// The facts that [`SinkTarget::resolve`] finds.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Placement {
+    pub is_resolved: bool,
+    /// Whether a node of an earlier release may write a piece or commit them.
+    pub is_shared_with_older_nodes: bool,
+    /// The rows that the run writes: a partition of a table, or the columns that Parquet files leave to their folders.
+    pub partition: Partition,
+    pub warning: Option<String>,
+}
+
+/// A file or folder is named as the user wrote it: by a path, or by an address in a bucket.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Destination {
+    Stdout,
+    File(String),
+    Folder(String),
+    Table(database::DatabaseAddress),
+}
+
+impl SinkTarget {
+    /// Parses the destination. `-` is standard output. An existing folder, or a name that ends with `/`, is a
+    /// folder. The ending of a file selects the format, unless `format` is given.
+    pub fn parse(
+        to: &str,
+        format: Option<SinkFormat>,
+        existing: Option<IfExists>,
+    ) -> Result<Self, RowsError> {
+        let to = to.strip_prefix("file://").unwrap_or(to);
+        let path = Path::new(to);
+        if let Some(table) = database::DatabaseAddress::parse(to) {
+            let table = table?;
+            if !table.is_table() {
+                return Err(RowsError::file(to, "answers go to a table, as in db://NAME/TABLE"));
+            }
+            let placement = Placement { partition: table.partition().clone(), ..Placement::default() };
+            let destination = Destination::Table(table);
+            return Ok(Self { destination, format: None, existing, partition_by: Vec::new(), placement });
+        }
+        if to.contains("://") && !is_in_bucket(to) {
+            return Err(RowsError::file(
+                to,
+                "answers go to files of this machine, or to s3://, gs:// or az://",
+            ));
+        }
+        let destination = match to {
+            "-" => Destination::Stdout,
+            _ if to.ends_with('/') || path.is_dir() || format == Some(SinkFormat::Delta) => {
+                Destination::Folder(to.to_owned())
+            }
+            _ => Destination::File(to.to_owned()),
+        };
+        let format = match (&destination, format) {
+            (_, Some(format)) => Some(format),
+            (Destination::Stdout, None) => Some(SinkFormat::Csv),
+            (Destination::Folder(_) | Destination::Table(_), None) => None,
+            (Destination::File(_), None) => Some(format_of(path)?),
+        };
+        if destination == Destination::Stdout && format == Some(SinkFormat::Delta) {
+            return Err(RowsError::file("standard output", "a Delta table is a folder"));
+        }
+        Ok(Self { destination, format, existing, partition_by: Vec::new(), placement: Placement::default() })
+    }
+
+    /// Makes the target a Delta table with these partition columns, unless there are none.
+    pub fn partitioned_by(self, partition_by: Vec<String>) -> Result<Self, RowsError> {
+        match (&self.destination, self.format) {
+            _ if partition_by.is_empty() => Ok(self),
+            (Destination::Folder(_), None | Some(SinkFormat::Delta)) => {
+                Ok(Self { format: Some(SinkFormat::Delta), partition_by, ..self })
+            }
+            _ => Err(RowsError::Refused(
+                "only a Delta table, whose name ends with /, is partitioned by columns; for other formats, name the partition in the address, as in scores/dt=2026-12-26/".to_owned(),
+            )),
+        }
+    }
+
+    /// Writes as nodes of an earlier release do, and refuses what they would harm.
+    pub fn with_older_nodes(mut self) -> Self {
+        self.placement.is_shared_with_older_nodes = true;
+        self
+    }
+
+    /// Known once the target is resolved.
+    pub fn warning(&self) -> Option<&str> {
+        self.placement.warning.as_deref()
+    }
+
+    pub(super) fn partition(&self) -> &Partition {
+        &self.placement.partition
+    }
+
+    /// Whether the run replaces a whole table, which alone may change its columns.
+    pub(super) fn replaces_all(&self) -> bool {
+        self.existing == Some(IfExists::Replace) && self.partition().is_whole()
+    }
+
+    /// Whether the output is text, so that copied columns can keep the text of the file.
+    pub fn is_of_texts(&self) -> bool {
+        matches!(self.format, Some(SinkFormat::Csv | SinkFormat::Ndjson))
+    }
+
+    /// The file or folder; `None` for standard output. For an address in a bucket, only its last part; for a
+    /// database, the name of the table.
+    pub fn path(&self) -> Option<&Path> {
+        match &self.destination {
+            Destination::Stdout => None,
+            Destination::Table(table) => Some(Path::new(table.table())),
+            Destination::File(name) | Destination::Folder(name) if is_in_bucket(name) => {
+                name.trim_end_matches('/').rsplit('/').next().map(Path::new)
+            }
+            Destination::File(name) | Destination::Folder(name) => Some(Path::new(name)),
+        }
+    }
+
+    /// The folder that several processes write to, and its format. The target must be resolved.
+    pub(super) fn shared_folder(&self) -> Result<(Folder, SinkFormat), RowsError> {
+        match &self.destination {
+            Destination::Folder(name) => {
+                Ok((Folder::open(name)?, self.format.unwrap_or(SinkFormat::Parquet)))
+            }
+            Destination::Stdout => Err(RowsError::file("-", "several nodes write to a folder")),
+            Destination::Table(table) => Err(RowsError::file(table, "there are no files in a database")),
+            Destination::File(name) => {
+                Err(RowsError::file(name, "several nodes write to a folder; its name ends with /"))
+            }
+        }
+    }
+}
+
+fn format_of(path: &Path) -> Result<SinkFormat, RowsError> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let name = name.trim_end_matches(".gz").trim_end_matches(".zst");
+    match name.rsplit_once('.').map(|(_, ending)| ending) {
+        Some("parquet" | "pq") => Ok(SinkFormat::Parquet),
+        Some("csv" | "tsv" | "txt") => Ok(SinkFormat::Csv),
+        Some("ndjson" | "jsonl" | "json") => Ok(SinkFormat::Ndjson),
+        Some("avro") => Ok(SinkFormat::Avro),
+        _ => Err(RowsError::file(
+            path.display(),
+            "its ending does not say which format it shall have: .parquet, .csv, .ndjson or .avro, or --format; a folder ends with /",
+        )),
+    }
+}

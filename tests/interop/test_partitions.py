@@ -1,0 +1,239 @@
+"""A date can be scored again, and no table is harmed. The oracles are deltalake, pandas, DuckDB and sqlite3."""
+
+import json
+import os
+import random
+import tempfile
+import unittest
+from pathlib import Path
+from unittest import mock
+
+import deltalake
+import pandas as pd
+import pyarrow as pa
+from partition_layouts import REGIONS, filled, layouts
+from sampling import ALL_CASES
+from stores import driver
+from sum_model import sum_of
+
+from node import Node, eventually
+
+DAYS = ["2026-03-01", "2026-03-02", "2026-12-26"]
+SEEDS = range(30 if ALL_CASES else 2)
+OVER = ("done", "failed", "cancelled")
+
+
+def setUpModule():
+    global lake, node, model
+    lake = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-partitions-")))
+    (lake / "lite.toml").write_text(f'driver = "{driver("sqlite")}"\nuri = "file:{lake}/lite.db"\n')
+    unittest.enterModuleContext(mock.patch.dict(os.environ, STARLING_DATABASES=f"lite={lake / 'lite.toml'}"))
+    model = lake / "sum.onnx"
+    model.write_bytes(sum_of("a"))
+    node = Node("--job-places", str(lake))
+    unittest.addModuleCleanup(node.stop)
+    eventually("the newest features are on", lambda: node.attempt("get", "envelopes").returncode == 0)
+    node.serve("sum", "v1", model)
+
+
+class Input:
+    """A folder for each date, whose files come late and are corrected."""
+
+    def __init__(self, name, draw):
+        self.draw, self.files, self.has_date = draw, {}, draw.choice(["in the path", "in the files", None])
+        self.address = f"{lake}/{name}-in/" + ("dt={date}/" if self.has_date == "in the path" else "{date}/")
+
+    def change(self, day):
+        """Adds a file, or writes one again. Returns all rows of the date."""
+        name, draw = f"{self.draw.randrange(3)}.parquet", self.draw
+        rows = [(day, f"{name} {n}", draw.choice(REGIONS), draw.randrange(999) / 4) for n in range(draw.randint(1, 9))]
+        self.files[day, name] = rows
+        table = pa.table(dict(zip(["dt", "id", "region", "a"], map(list, zip(*rows, strict=True)), strict=True)))
+        frame = table.set_column(2, "region", table["region"].cast(pa.string())).to_pandas()
+        folder = Path(filled(self.address, day))
+        folder.mkdir(parents=True, exist_ok=True)
+        frame.drop(columns=[] if self.has_date == "in the files" else ["dt"]).to_parquet(folder / name)
+        return [row for (of, _), rows in self.files.items() if of == day for row in rows]
+
+    def kept(self, layout):
+        """`None` keeps all columns, which only a new destination takes."""
+        has_column = self.has_date and "dt=" in layout.segments
+        if layout.kind == "delta":
+            return ["id", "region"] + ["dt"] * bool(has_column)
+        return None if has_column or not self.has_date else ["id", "region"]
+
+
+def call(method, path, body=None):
+    status, _, text = node.ask(method, f"/v1/jobs/{path}", body and json.dumps(body).encode())
+    return status, json.loads(text)
+
+
+def ended(job, run):
+    return eventually("the run ends", lambda: (it := call("GET", f"{job}/runs/{run}")[1])["state"] in OVER and it, 120)
+
+
+def score(source, to, *flags):
+    return node.attempt("run", model, "--from", source, "--to", to, *flags)
+
+
+class Seeded(unittest.TestCase):
+    def assert_rows(self, layout, old, by_day):
+        expected = sorted(old + [row for rows in by_day.values() for row in rows])
+        for rows in layout.readings():
+            self.assertEqual(rows, expected)
+
+    def test_a_command_replaces_its_own_date_in_every_layout(self):
+        for seed in SEEDS[: len(SEEDS) // 2]:
+            for number, layout in enumerate(layouts()):
+                with self.subTest(layout, seed=seed):
+                    draw = random.Random(name := f"command_{seed}_{number}")
+                    source, (spec, old), by_day = Input(name, draw), layout.create(lake, name), {}
+                    flags = ["--write", "replace"] + [f"--partition-by={it}" for it in spec.get("partitionBy", [])]
+                    flags += ["--keep", ",".join(source.kept(layout))] if source.kept(layout) else []
+                    for day in DAYS[:2] + draw.choices(DAYS, k=2):
+                        by_day[day] = source.change(day)
+                        done = score(filled(source.address, day), filled(spec["to"], day), *flags)
+                        self.assertEqual((done.returncode, "warning" in done.stderr), (0, False), done.stderr)
+                        self.assert_rows(layout, old, by_day)
+
+    def test_a_job_ends_with_the_newest_rows_of_each_date_after_cancels_changes_and_kills(self):
+        for seed in SEEDS:
+            draw = random.Random(name := f"job_{seed}")
+            layout = layouts()[seed * 4 % len(layouts())]
+            with self.subTest(layout, seed=seed):
+                source, (spec, old), by_day = Input(name, draw), layout.create(lake, name), {}
+                spec |= {"model": "sum", "from": source.address, "write": "replace", "keep": source.kept(layout)}
+                node.apply("Job", job := f"job-{seed}", spec)
+                for step, fault in enumerate(draw.sample(["cancel", "change", "kill"], 3)):
+                    day = draw.choice(DAYS[: step + 1])
+                    wanted, by_day[day] = {"for": day, "runId": f"try-{step}"}, source.change(day)
+                    self.assertEqual(call("POST", f"{job}/runs", wanted)[0], 202)
+                    self.wait_until(job, wanted["runId"], draw.choice(["planning", "scoring", "committing"]))
+                    if fault == "change":
+                        node.apply("Job", job, spec | {"finishWithin": f"{step + 1}h"})
+                    elif fault == "kill":
+                        node.kill()
+                        node.start_again()
+                    elif call("POST", f"{job}/runs/{wanted['runId']}/cancel", {})[0] == 200:
+                        by_day[day] = source.change(day)
+                        self.assertEqual(call("POST", f"{job}/runs", wanted)[0], 202)
+                    run = ended(job, wanted["runId"])
+                    self.assertEqual(run["state"], "done", run)
+                    self.assert_rows(layout, old, by_day)
+                self.assertNotIn(job, node.attempt("status").stdout)
+
+    def wait_until(self, job, run, stage):
+        """The stage may pass unseen."""
+        stages = ["waiting", "planning", "scoring", "committing", *OVER]
+        eventually(stage, lambda: call("GET", f"{job}/runs/{run}")[1]["state"] in stages[stages.index(stage) :], 120)
+
+
+def table(name):
+    rows = {"id": ["a", "b"], "a": [1.0, 2.0], "dt": DAYS[:2], "score": pa.array([0.0, 0.0], pa.float32())}
+    deltalake.write_deltalake(lake / name, pa.table(rows), partition_by=["dt"], name=name)
+    return lake / name
+
+
+def rows_file(name, text):
+    (lake / name).parent.mkdir(parents=True, exist_ok=True)
+    (lake / name).write_text(text)
+    return lake / name
+
+
+class Destinations(unittest.TestCase):
+    def test_an_output_without_a_place_changes_nothing(self):
+        root, rows = table("kept"), rows_file("kept.csv", f"id,a,dt\nc,3.5,{DAYS[0]}\n")
+        rows_file("ice/metadata/v1.metadata.json", "{}")
+        rows_file("hive/dt=1/a.csv", "a\n1\n")
+        before = sorted(root.rglob("*"))
+        for to, flags, expected in [
+            (f"{root}/dt={DAYS[1]}/", [], "another value in 'dt'"),
+            (f"{root}/id=c/", [], "is partitioned by dt"),
+            (f"{root}/new/", [], "lies in the Delta table"),
+            (f"{root}/dt={DAYS[0]}/a.parquet", [], "lies in the Delta table"),
+            (f"{root}/dt={DAYS[0]}/", ["--format", "parquet"], "lies in the Delta table"),
+            (f"{root}/dt={DAYS[0]}/", ["--keep", "id"], "has a column 'a'"),
+            (f"{root}/", ["--keep", "id"], "partitioned by 'dt'"),
+            (f"{root}/", ["--partition-by", "id"], "and keeps that"),
+            (f"{lake}/ice/data/dt=1/", [], "Iceberg table"),
+            (f"{lake}/hive/", [], "has partitions such as dt=1/"),
+        ]:
+            with self.subTest(to, flags=flags):
+                done = score(rows, to, "--write", "replace", *flags)
+                self.assertEqual((done.returncode != 0, expected in done.stderr), (True, True), done.stderr)
+        self.assertIn("the partition is there", score(rows, f"{root}/dt={DAYS[0]}/", "--write", "fail").stderr)
+        self.assertEqual(sorted(root.rglob("*")), before)
+
+    def test_only_replacing_a_whole_table_changes_its_columns(self):
+        root, rows = table("whole"), rows_file("whole.csv", f"id,a,dt,more\nc,3.5,{DAYS[2]},x\n")
+        before = deltalake.DeltaTable(root).metadata()
+        self.assertIn("has no column 'more'", score(rows, f"{root}/", "--write", "append").stderr)
+        self.assertEqual(score(rows, f"{root}/", "--write", "replace", "--keep", "dt,more").returncode, 0)
+        after = deltalake.DeltaTable(root)
+        self.assertEqual((after.metadata().id, after.metadata().partition_columns), (before.id, ["dt"]))
+        self.assertEqual(after.to_pandas().to_dict("records"), [{"dt": DAYS[2], "more": "x", "score": 3.5}])
+        self.assertEqual(len(deltalake.DeltaTable(root, version=0).to_pandas()), 2)
+
+    def test_a_partition_is_read_through_the_log(self):
+        root = table("read")
+        deltalake.DeltaTable(root).update(new_values={"a": 7.0}, predicate="id = 'a'")
+        for inside in (f"dt={DAYS[0]}/", "dt=*-01/", f"dt={DAYS[0]}/*.parquet"):
+            done = score(f"{root}/{inside}", "-", "--keep", "dt")
+            self.assertEqual(done.stdout.split(), ["dt,score", f"{DAYS[0]},7.0"], done.stderr)
+        self.assertIn("no file matches", score(f"{root}/dt={DAYS[2]}/", "-").stderr)
+        flags = ("--write", "replace", "--keep", "id,a", "--map", "a=a")
+        self.assertIn("which is read", score(f"{root}/dt={DAYS[0]}/", f"{root}/dt={DAYS[0]}/", *flags).stderr)
+        self.assertEqual(score(f"{root}/dt={DAYS[0]}/", f"{root}/dt={DAYS[2]}/", *flags).returncode, 0)
+
+    def test_a_plain_folder_keeps_a_column_whose_values_differ_from_its_name(self):
+        rows = rows_file("mixed/rows.csv", "a,dt\n" + "1,x\n" * 70_000 + "2,y\n")
+        self.assertIn("the files keep the column", score(rows, f"{lake}/by-command/dt=x/").stderr)
+        node.apply("Job", "mixed", {"model": "sum", "from": rows, "to": f"{lake}/by-job/dt=x/"})
+        self.assertIn("the files keep the column", node.run("job", "run", "mixed", "--wait"))
+        for folder in ("by-command", "by-job"):
+            (written,) = (lake / folder).glob("dt=x/*.parquet")
+            with written.open("rb") as file:
+                self.assertEqual(pd.read_parquet(file).dt.tolist(), ["x"] * 70_000 + ["y"])
+
+
+class Runs(unittest.TestCase):
+    def run_for(self, job, day):
+        self.assertIn(call("POST", f"{job}/runs", {"for": day, "runId": day})[0], (200, 202))
+        return ended(job, day)
+
+    def test_missing_and_bad_input_fail_and_show_until_the_date_is_scored_or_given_up(self):
+        spec = {"model": "sum", "from": f"{lake}/gaps/{{date}}.csv", "to": f"{lake}/gaps-out/dt={{date}}/"}
+        node.apply("Job", "gaps", spec | {"write": "fail"})
+        rows_file(f"gaps/{DAYS[1]}.csv", "a\nmuch\nmore\n")
+        rows_file(f"gaps/{DAYS[2]}.csv", "a\n")
+        runs = [self.run_for("gaps", day) for day in DAYS]
+        self.assertEqual([run["state"] for run in runs], ["failed", "failed", "done"], runs)
+        self.assertIn(f"2 dates lack their output: {DAYS[0]}, {DAYS[1]}", node.attempt("status").stdout)
+        self.assertIn(f"job run gaps --for {DAYS[1]} --run-id {DAYS[1]}", node.run("describe", "job", "gaps"))
+        for day in DAYS[1:]:
+            rows_file(f"gaps/{day}.csv", "a\n1.5\n")
+            self.assertEqual(self.run_for("gaps", day)["rows"], 1)
+        self.assertEqual(pd.read_parquet(lake / "gaps-out").dt.tolist(), DAYS[1:])
+        node.run("job", "cancel", "gaps", "--run-id", DAYS[0])
+        self.assertNotIn("gaps", node.attempt("status").stdout)
+
+    def test_a_date_filter_that_selects_nothing_removes_no_rows(self):
+        root, rows = table("filtered"), rows_file("filtered.csv", f"id,a,dt\nc,3.5,{DAYS[0]}\n")
+        of_day = {"where": "dt = '{date}'", "placeholders": True, "write": "replace"}
+        node.apply("Job", "filtered", {"model": "sum", "from": rows, "to": f"{root}/dt={{date}}/", **of_day})
+        self.assertEqual([self.run_for("filtered", day)["state"] for day in DAYS], ["done", "failed", "done"])
+        self.assertEqual(sorted(deltalake.DeltaTable(root).to_pandas().id), ["b", "c"])
+
+    def test_a_request_or_a_placeholder_that_cannot_work_is_refused(self):
+        spec = {"model": "sum", "from": f"{lake}/never/{{date}}/", "timeZone": "America/Denver"}
+        for to in (f"{lake}/{{{{ ds }}}}/", f"{lake}/{{date:%Y}}/", "db://lite/scores_{date}", "db://lite/t/{date}"):
+            with self.subTest(to), self.assertRaisesRegex(AssertionError, "spec.to"):
+                node.apply("Job", "never", spec | {"to": to})
+        node.apply("Job", "never", spec | {"to": "/no/place/{date}/"})
+        self.assertEqual(call("POST", f"never/runs?for={DAYS[0]}")[0], 400)
+        self.assertEqual(call("GET", "never/runs")[1], {"runs": []})
+        self.assertIn("runs for 2026-02-28", call("POST", "never/runs", {"for": "2026-03-01T00:00:00Z"})[1]["warning"])
+
+
+if __name__ == "__main__":
+    unittest.main()
