@@ -207,7 +207,7 @@ class Databases(unittest.TestCase):
             first.run(*run, "--to", f"db://warehouse/dated/day={day}", "--limit", rows)
         self.assertEqual(postgres.ask("SELECT day::text, count(*) FROM dated GROUP BY 1 ORDER BY 1"), [("2026-12-25", 3), ("2026-12-26", 2)])
         self.assertIn("has no column 'dt'", try_to(first, *run, "--to", "db://warehouse/dated/dt=2026-12-26"))
-        fractions = ["--query", "SELECT *, id::float / 2 AS half FROM customers", "--keep", "half", "--write", "append"]
+        fractions = ["--query", "SELECT *, id::float / 2 AS half FROM customers", "--keep", "id,half", "--write", "append"]
         postgres.ask("ALTER TABLE dated ADD half INTEGER")
         self.assertIn("would round", try_to(first, *run[:3], "db://warehouse", *fractions, "--to", "db://warehouse/dated"))
         self.assertEqual(len(first.run(*run[:3], "db://warehouse/customers/id=7", "--to", "-").splitlines()), 2)

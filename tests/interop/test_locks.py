@@ -56,7 +56,7 @@ METHODS = {
     "deployer": {
         INFERENCE: "RepositoryModelLoad RepositoryModelUnload",
         ADMIN: "PushVersion PullVersion DeleteModel DeleteVersion SetRoute SetFence ConfigureRoute SetPlacement"
-        " DeclareRoute InspectVersion InspectClasses CallRemote"
+        " DeclareRoute InspectVersion InspectClasses ModelCategories CallRemote"
         " ListDecisions Logs ShadowExamples",
         ROLLOUTS: "StartRollout PauseRollout ResumeRollout PromoteRollout AbortRollout UndoRollout SetRolloutArms"
         " DropRolloutLearning",

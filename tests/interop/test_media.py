@@ -13,9 +13,10 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+import image_files
 import numpy as np
 import pandas as pd
-from PIL import Image, ImageStat
+from PIL import Image, ImageChops, ImageStat
 from urllib3 import encode_multipart_formdata
 
 from node import Node, eventually
@@ -180,6 +181,20 @@ class Media(unittest.TestCase):
                 self.assertAlmostEqual(
                     found["brightness"], ImageStat.Stat(image.convert("L")).mean[0] / 255, delta=0.01
                 )
+
+    def test_images_of_any_depth_and_orientation_are_shown_as_pillow_shows_them_or_are_unreadable(self):
+        files = dict(image_files.every_kind())
+        self.send_files(list(files.values()), "?batch=kinds")
+        sql = "SELECT image_facts(inputs.image) AS facts, thumbnail(inputs.image)['picture'] AS picture FROM photos"
+        rows = self.node.query(f"{sql} WHERE parameters.batch = 'kinds' ORDER BY row")
+        for (name, file), row in zip(files.items(), rows, strict=True):
+            with self.subTest(name):
+                expected, facts = image_files.as_pillow_shows(file), row["facts"]
+                self.assertEqual(facts["format"] == "unreadable", expected is None)
+                if expected:
+                    shown = Image.open(io.BytesIO(base64.b64decode(row["picture"].split(",")[1])))
+                    self.assertEqual([(facts["width"], facts["height"]), shown.size], [expected.size] * 2)
+                    self.assertLess(max(ImageStat.Stat(ImageChops.difference(shown, expected)).mean), 3)
 
     def test_darker_images_drift_from_their_folder_and_similar_ones_do_not(self):
         (self.folder / "train").mkdir()

@@ -16,7 +16,7 @@ use starling_statistics::drift::ColumnValues;
 use starling_statistics::drift::summary::CATEGORY_BYTES_MAX;
 
 use self::measured::Survey;
-pub use self::measured::{Kind, Measured, UNKNOWN_WORDS};
+pub use self::measured::{DeclaredColumns, Kind, Measured, UNKNOWN_WORDS};
 pub use self::texts::Vocabulary;
 use crate::RowsError;
 use crate::quarantine::Quarantine;
@@ -62,10 +62,10 @@ pub struct FeatureSet {
 
 /// Reads rows that others are compared with. Only they can show that a column holds names, texts or embeddings.
 /// `paths` may have different columns.
-pub async fn read_baseline(paths: &[String], embeddings: &[String]) -> Result<FeatureSet, RowsError> {
+pub async fn read_baseline(paths: &[String], declared: &DeclaredColumns) -> Result<FeatureSet, RowsError> {
     let (mut survey, mut features) = (Survey::default(), FeatureSet::default());
     for_each_column(paths, |name, column| survey.add(name, column)).await?;
-    let kinds = survey.kinds(embeddings, &[])?;
+    let kinds = survey.kinds(declared, &[])?;
     for_each_column(paths, |name, column| features.add(name, column, kinds.get(name))).await?;
     features.settle();
     Ok(features)
@@ -227,6 +227,35 @@ mod tests {
         let is_there = |name: &str| features.by_name.contains_key(name);
         let names = ["short[2]", "pixels[256]", "pixels[257]", "city", "customer"];
         assert_eq!(names.map(is_there), [true, true, false, true, false]);
+    }
+
+    #[test]
+    fn a_text_is_measured_alike_however_often_it_repeats() {
+        let word =
+            |number: u64| ["card", "loan", "rent", "fee", "late", "refund"][scrambled(number) as usize % 6];
+        let corpus = Vec::from_iter(
+            (0..80).map(|text| Vec::from_iter((0..5 + text % 7).map(|at| word(20 * text + at))).join(" ")),
+        );
+        let read = |copies: fn(usize) -> usize, declared: &DeclaredColumns| {
+            let texts =
+                corpus.iter().enumerate().flat_map(|(at, text)| std::iter::repeat_n(text, copies(at)));
+            let column: ArrayRef = Arc::new(StringArray::from_iter_values(Vec::from_iter(texts)));
+            let (mut survey, mut features) = (Survey::default(), FeatureSet::default());
+            survey.add("q", &column).unwrap();
+            features.add("q", &column, survey.kinds(declared, &[]).unwrap().get("q")).unwrap();
+            let feature = features.by_name.remove("q").unwrap();
+            assert_eq!((feature.count(), feature.missing), (column.len() as u64, 0));
+            feature.measured.map(|it| (it.kind, it.by_name))
+        };
+        let once = read(|_| 1, &DeclaredColumns::default());
+        assert!(matches!(once, Some((Kind::Text(_), _))));
+        for copies in [|_| 3, |_| 50, |at| 1 + 400 / (at + 1)] as [fn(usize) -> usize; 3] {
+            assert_eq!(read(copies, &DeclaredColumns::default()), once);
+        }
+        assert_eq!(
+            read(|_| 5, &DeclaredColumns { categorical: vec!["q".to_owned()], embeddings: Vec::new() }),
+            None
+        );
     }
 
     /// Gray bitmaps of 16 rows, whose widths and brightness vary.

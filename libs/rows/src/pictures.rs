@@ -1,5 +1,6 @@
 //! Decodes image files into small pictures, within limits. The process that serves predictions never calls this.
 
+use std::borrow::Cow;
 use std::io::{Cursor, Write};
 use std::panic::catch_unwind;
 
@@ -32,10 +33,33 @@ pub(crate) struct Picture {
 }
 
 impl Picture {
-    /// `None` if the file is broken, or has too many pixels.
+    /// `None` if its pixels are too many, incomplete, or fail their checksum.
     pub(crate) fn read(format: ImageFormat, file: &[u8]) -> Option<Self> {
         let _turn = ONE_AT_A_TIME.lock();
-        catch_unwind(|| decode(format, file).and_then(|(size, values)| Self::reduced(size, &values))).ok()?
+        catch_unwind(|| {
+            let Decoded { size, values, exif } = decode(format, file)?;
+            Some(Self::reduced(size, &values)?.turned(exif.as_deref().and_then(orientation).unwrap_or(1)))
+        })
+        .ok()?
+    }
+
+    /// Applies one of the eight orientations of EXIF, as browsers do.
+    fn turned(self, orientation: u16) -> Self {
+        let (width, height) = self.thumbnail_size;
+        let is_swapped = (5..=8).contains(&orientation);
+        let (is_from_right, is_from_bottom) =
+            ([2, 3, 7, 8].contains(&orientation), [3, 4, 6, 7].contains(&orientation));
+        let swapped = |(one, other): Size| if is_swapped { (other, one) } else { (one, other) };
+        let thumbnail_size = swapped(self.thumbnail_size);
+        let pixel = |place: usize| {
+            let (x, y) = swapped((place % thumbnail_size.0, place / thumbnail_size.0));
+            let (x, y) = (
+                if is_from_right { width - 1 - x } else { x },
+                if is_from_bottom { height - 1 - y } else { y },
+            );
+            self.thumbnail[y * width + x]
+        };
+        Self { size: swapped(self.size), thumbnail_size, thumbnail: (0..width * height).map(pixel).collect() }
     }
 
     /// `values` has one to four bytes for each pixel.
@@ -99,30 +123,45 @@ impl Picture {
     }
 }
 
+struct Decoded {
+    size: Size,
+    values: Vec<u8>,
+    exif: Option<Vec<u8>>,
+}
+
 /// Reads the size before any pixel. Of an animation, only the first frame is decoded.
-fn decode(format: ImageFormat, file: &[u8]) -> Option<(Size, Vec<u8>)> {
+fn decode(format: ImageFormat, file: &[u8]) -> Option<Decoded> {
     let allowed = |size: Size| (1..=PIXELS_MAX).contains(&size.0.saturating_mul(size.1)).then_some(size);
-    let options = DecoderOptions::default()
-        .set_max_width(PIXELS_MAX)
-        .set_max_height(PIXELS_MAX)
-        .jpeg_set_out_colorspace(ColorSpace::RGB)
-        .png_set_strip_to_8bit(true)
-        .png_set_decode_animated(false);
+    let options = DecoderOptions::default().set_max_width(PIXELS_MAX).set_max_height(PIXELS_MAX);
     match format {
         ImageFormat::Jpeg => {
+            let options = options.jpeg_set_out_colorspace(ColorSpace::RGB);
             let mut decoder = zune_jpeg::JpegDecoder::new_with_options(ZCursor::new(file), options);
+            // Makes an early end an error. Strict mode would also refuse files that other readers take.
+            decoder.set_incremental_mode(true);
             decoder.decode_headers().ok()?;
-            Some((allowed(decoder.dimensions()?)?, decoder.decode().ok()?))
+            let size = allowed(decoder.dimensions()?)?;
+            Some(Decoded { size, values: decoder.decode().ok()?, exif: decoder.exif().cloned() })
         }
         ImageFormat::Png => {
+            let options = options
+                .png_set_strip_to_8bit(true)
+                .png_set_decode_animated(false)
+                .inflate_set_confirm_adler(true);
             let mut decoder = zune_png::PngDecoder::new_with_options(ZCursor::new(file), options);
             decoder.decode_headers().ok()?;
-            Some((allowed(decoder.dimensions()?)?, decoder.decode_raw().ok()?))
+            let size = allowed(decoder.dimensions()?)?;
+            Some(Decoded { size, values: decoder.decode_raw().ok()?, exif: decoder.info()?.exif.clone() })
         }
         ImageFormat::Bmp => {
-            let mut decoder = zune_bmp::BmpDecoder::new_with_options(ZCursor::new(file), options);
+            let file = bitmap_for_decoder(file)?;
+            let mut decoder = zune_bmp::BmpDecoder::new_with_options(ZCursor::new(&*file), options);
             decoder.decode_headers().ok()?;
-            Some((allowed(decoder.dimensions()?)?, decoder.decode().ok()?))
+            Some(Decoded {
+                size: allowed(decoder.dimensions()?)?,
+                values: decoder.decode().ok()?,
+                exif: None,
+            })
         }
         ImageFormat::Gif => {
             let mut options = gif::DecodeOptions::new();
@@ -131,14 +170,54 @@ fn decode(format: ImageFormat, file: &[u8]) -> Option<(Size, Vec<u8>)> {
             let frame = decoder.next_frame_info().ok()??;
             let size = allowed((frame.width.into(), frame.height.into()))?;
             let mut values = vec![0; decoder.buffer_size()];
-            decoder.read_into_buffer(&mut values).ok().map(|()| (size, values))
+            decoder.read_into_buffer(&mut values).ok().map(|()| Decoded { size, values, exif: None })
         }
         ImageFormat::WebP => {
             let mut decoder = image_webp::WebPDecoder::new(Cursor::new(file)).ok()?;
             let (width, height) = decoder.dimensions();
             let size = allowed((width as usize, height as usize))?;
             let mut values = vec![0; decoder.output_buffer_size()?];
-            decoder.read_image(&mut values).ok().map(|()| (size, values))
+            decoder.read_image(&mut values).ok()?;
+            Some(Decoded { size, values, exif: decoder.exif_metadata().ok().flatten() })
         }
     }
+}
+
+/// A number of this many bytes.
+fn number_at(bytes: &[u8], at: usize, length: usize, is_little_endian: bool) -> Option<usize> {
+    let (digits, add) =
+        (bytes.get(at..)?.get(..length)?.iter(), |sum: usize, byte: &u8| sum << 8 | usize::from(*byte));
+    Some(if is_little_endian { digits.rev().fold(0, add) } else { digits.fold(0, add) })
+}
+
+/// Finds the tag in the first directory of an EXIF block, which has the form of a TIFF file.
+fn orientation(exif: &[u8]) -> Option<u16> {
+    const TAG: usize = 0x0112;
+    const ENTRY_BYTES: usize = 12;
+    const SHORT: usize = 3;
+    let tiff = exif.strip_prefix(b"Exif\0\0").unwrap_or(exif);
+    let number = |at: usize, length: usize| number_at(tiff, at, length, tiff.starts_with(b"II"));
+    let directory = number(4, 4)?;
+    let mut entries = (0..number(directory, 2)?).map(|entry| directory + 2 + entry * ENTRY_BYTES);
+    let entry = entries.find(|entry| number(*entry, 2) == Some(TAG))?;
+    number(entry + 8, if number(entry + 2, 2)? == SHORT { 2 } else { 4 })?.try_into().ok()
+}
+
+/// `None` if rows are missing, which the decoder overlooks. Nor does it skip the padding of rows with less than a byte for
+/// each pixel, so that is removed.
+fn bitmap_for_decoder(file: &[u8]) -> Option<Cow<'_, [u8]>> {
+    const OLDEST_HEADER_BYTES: usize = 12;
+    const RUN_LENGTH_CODES: [usize; 2] = [1, 2];
+    let number = |at: usize, length: usize| number_at(file, at, length, true);
+    let (width, height, depth) = match number(14, 4)? {
+        OLDEST_HEADER_BYTES => (number(18, 2)?, number(20, 2)?, number(24, 2)?),
+        _ if RUN_LENGTH_CODES.contains(&number(30, 4)?) => return Some(file.into()),
+        // A negative height means that the top row comes first.
+        _ => (number(18, 4)?, (number(22, 4)? as i32).unsigned_abs() as usize, number(28, 2)?),
+    };
+    let row_bytes = Some((width * depth).div_ceil(8)).filter(|bytes| *bytes > 0)?;
+    let ((head, rows), padded) = (file.split_at_checked(number(10, 4)?)?, row_bytes.next_multiple_of(4));
+    rows.get(..padded.checked_mul(height.checked_sub(1)?)?.checked_add(row_bytes)?)?;
+    let unpadded = || rows.chunks(padded).flat_map(|row| row.iter().take(row_bytes));
+    Some(if depth < 8 { head.iter().chain(unpadded()).copied().collect() } else { file.into() })
 }

@@ -2,6 +2,7 @@
 //! [`summary::Summary::drift`]; this file has its tests and distances.
 
 pub mod embedding;
+pub mod mean_vector;
 mod psi;
 pub mod shares;
 pub mod summary;
@@ -20,6 +21,8 @@ const CATEGORIES_APART: f64 = 0.1;
 /// The Kolmogorov–Smirnov distance from which numbers have drifted. A normal distribution reaches it when it moves by
 /// an eighth of its standard deviation.
 const NUMBERS_APART: f64 = 0.05;
+/// The distance from which the mean vectors of embeddings have drifted.
+const MEANS_APART: f64 = 0.03;
 /// A column with at most this many distinct numbers is treated as words.
 const WORDS_MAX: usize = 5;
 /// An alarm is reported only if chance alone would raise it less than once in this many looks.
@@ -56,6 +59,10 @@ pub enum DriftMethod {
     ChiSquared,
     /// Jensen–Shannon distance between the shares of words, with the natural logarithm.
     JensenShannon,
+    /// The distance between two mean vectors, as a share of the reference's spread.
+    MeanDistance,
+    /// 1 if vectors have another length than those of the reference.
+    OtherLength,
 }
 
 /// Result of a comparison.
@@ -89,6 +96,8 @@ impl DriftMethod {
             Self::KolmogorovSmirnov | Self::ChiSquared => SIGNIFICANCE_LEVEL,
             Self::KolmogorovSmirnovDistance => NUMBERS_APART,
             Self::JensenShannon => CATEGORIES_APART,
+            Self::MeanDistance => MEANS_APART,
+            Self::OtherLength => 1.0,
         };
         let has_drifted = if self.is_test() { score < threshold } else { score >= threshold };
         Drift { measure: self, score, has_drifted, p_value, threshold }

@@ -106,6 +106,11 @@ impl KnownCategories {
         }
     }
 
+    /// In no particular order.
+    pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        self.exact.iter().map(|category| &**category)
+    }
+
     /// The categories that both models know.
     pub fn shared_with(&self, other: &Self) -> Self {
         self.exact.intersection(&other.exact).map(|category| &**category).collect()

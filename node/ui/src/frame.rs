@@ -137,18 +137,24 @@ pub(super) async fn surround(State(frame): State<UiState>, request: Request, nex
             request.extensions_mut().insert(visit);
             next.run(request).await
         }
-        Err(status) => status.into_response(),
+        Err(refusal) => refusal.into_response(),
     };
     guarded(as_page(answer, &view, is_reading).await)
 }
 
 /// Reads the form that came with the request.
-async fn with_form(request: Request, patience: Duration) -> Result<Request, StatusCode> {
+async fn with_form(request: Request, patience: Duration) -> Result<Request, (StatusCode, String)> {
     let (head, body) = request.into_parts();
     match tokio::time::timeout(patience, to_bytes(body, FORM_BYTES_MAX)).await {
         Ok(Ok(form)) => Ok(Request::from_parts(head, Body::from(form))),
-        Ok(Err(_)) => Err(StatusCode::PAYLOAD_TOO_LARGE),
-        Err(_) => Err(StatusCode::REQUEST_TIMEOUT),
+        Ok(Err(_)) => Err((
+            StatusCode::PAYLOAD_TOO_LARGE,
+            format!(
+                "A form can have at most {} MiB, with its files. `starling predict` sends larger ones.",
+                FORM_BYTES_MAX >> 20
+            ),
+        )),
+        Err(_) => Err((StatusCode::REQUEST_TIMEOUT, String::new())),
     }
 }
 

@@ -8,12 +8,13 @@ use starling_control::inference_log::drift_reference::DriftReference;
 use starling_control::inference_log::worker_protocol::{Baseline, DriftQuestion, DriftResult, RecordReply};
 use starling_proto::admin::{DriftResponse, DriftVerdict};
 use starling_rows::RowsError;
+use starling_rows::features::DeclaredColumns;
 use starling_rows::inference_log::query::{ExtraTables, Recording, answer};
 use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 
 use crate::ScoringError;
-use crate::drift_comparison::{DeclaredColumns, LoggedRows, SqlPeriod, default_reach};
+use crate::drift_comparison::{LoggedRows, SqlPeriod, default_reach};
 use crate::drift_report::DriftReport;
 
 const ALERT_LAST: Duration = Duration::from_hours(24);

@@ -6,12 +6,15 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use starling_control::duration;
-use starling_control::inference_log::drift_reference::{DriftReference, ReferenceColumn, split_element};
+use starling_control::inference_log::drift_reference::{
+    ColumnKind, DriftReference, ReferenceColumn, split_element,
+};
 use starling_rows::RowsError;
-use starling_rows::features::{self, Feature, FeatureSet, Kind};
+use starling_rows::features::{self, DeclaredColumns, Feature, FeatureSet, Kind};
 use starling_rows::inference_log::reruns::{OF_JOBS, Superseded};
 use starling_rows::mapping::plan::listed;
 use starling_statistics::drift::ColumnValues;
+use starling_statistics::drift::mean_vector::VECTORS_MIN;
 use starling_statistics::quality::Period;
 use starling_tensors::names::are_one;
 use tempfile::NamedTempFile;
@@ -89,14 +92,6 @@ impl SqlPeriod {
     }
 }
 
-/// Columns whose kind the user has named.
-#[derive(Debug, Default)]
-pub struct DeclaredColumns {
-    /// Their numbers are categories.
-    pub categorical: Vec<String>,
-    pub embeddings: Vec<String>,
-}
-
 /// The successful predictions of a model that match a condition. The methods fail with [`ScoringError::TooFewRows`] if a period
 /// has too few rows.
 pub struct LoggedRows<'a, Query> {
@@ -156,7 +151,7 @@ where
     ) -> Result<DriftReport, Error> {
         let mut selected = Selected { wildcards: "inputs.*, outputs.*", version: None, columns: Vec::new() };
         let sample = self.sample(&mut selected, before).await?.require_enough(before, None)?;
-        let before = features::read_baseline(&sample.paths(), &declared.embeddings).await?;
+        let before = features::read_baseline(&sample.paths(), declared).await?;
         require_columns(&declared.categorical, before.by_name.keys().map(String::as_str))?;
         let summarize = |(name, earlier): (&String, &Feature)| {
             (name.clone(), summarize(earlier, BINS_MAX, declared.categorical.contains(name)))
@@ -191,8 +186,19 @@ where
                     report.leave_out(name, reason.map_or("no logged row has it", String::as_str));
                     continue;
                 };
-                report.add(name, &column.with_empty_strings_as_missing(), current)?;
+                let names = if let ColumnValues::Categories(counts) = &current.values {
+                    Some(counts.keys())
+                } else {
+                    None
+                };
+                let column = column.with_empty_strings_as_missing();
+                report.add(
+                    name,
+                    &column.with_names(&reference.sha256, names.into_iter().flatten()),
+                    current,
+                )?;
             }
+            report.notes = advice_on(reference);
             Ok(report)
         };
         let kind_of = |logged: &str| {
@@ -332,6 +338,25 @@ where
         }
         Ok(sample)
     }
+}
+
+/// Notes on a reference that an earlier release may have stored.
+fn advice_on(reference: &DriftReference) -> Vec<String> {
+    let command =
+        format!("`starling drift {} --version {} --reference FILE`", reference.model, reference.version);
+    let named = |is_it: fn(&ReferenceColumn) -> bool| {
+        let found = Vec::from_iter(
+            reference.columns.iter().filter(|(_, it)| is_it(it)).map(|(name, _)| name.as_str()),
+        );
+        (!found.is_empty()).then(|| listed(found.into_iter()))
+    };
+    let sentences = named(ReferenceColumn::names_a_sentence).map(|columns| {
+        format!("the reference names values of four words or more in {columns}, which every viewer can read; unless they are categories, replace it with {command}")
+    });
+    let means = named(|it| it.kind == Some(ColumnKind::Embedding) && it.mean.is_none()).map(|columns| {
+        format!("the reference has no mean vector for {columns}, so a new topic may go unnoticed; {command} stores one, from {VECTORS_MIN} distinct vectors of one length")
+    });
+    sentences.into_iter().chain(means).collect()
 }
 
 /// Fails unless each name of `--categorical` is one of the columns.

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_control::inference_log::drift_reference::{ColumnKind, ReferenceColumn, split_element};
+use starling_control::inference_log::drift_reference::{
+    ColumnKind, ReferenceColumn, StoredMean, split_element,
+};
 use starling_proto::admin::{ColumnDrift, DriftPeriod, DriftResponse, DriftShare, DriftVerdict};
 use starling_rows::features::{Feature, Kind, Measured, UNKNOWN_WORDS, Vocabulary};
 use starling_statistics::drift::shares::BinShares;
@@ -48,11 +50,12 @@ pub struct DriftReport {
     /// Columns that were not compared, or only in part, each with the reason.
     left_out: BTreeMap<String, String>,
     periods: Vec<DriftPeriod>,
+    pub(crate) notes: Vec<String>,
 }
 
 pub fn summarize(feature: &Feature, bins: usize, is_categorical: bool) -> ReferenceColumn {
     let column = |summary, count, missing| ReferenceColumn::new(summary, count, missing, String::new());
-    let Some(Measured { kind, count, by_name }) = &feature.measured else {
+    let Some(Measured { kind, count, by_name, vectors, .. }) = &feature.measured else {
         let summarize = if is_categorical { Summary::of_categories } else { Summary::of };
         return column(summarize(&feature.values, bins), feature.count(), feature.missing);
     };
@@ -64,6 +67,7 @@ pub fn summarize(feature: &Feature, bins: usize, is_categorical: bool) -> Refere
     };
     let mut whole = ReferenceColumn::default().with_vocabulary(vocabulary);
     (whole.kind, whole.count, whole.missing) = (Some(kind), *count, feature.missing);
+    whole.mean = vectors.summary().map(StoredMean::new);
     for (name, values) in by_name {
         whole.measurements.insert(name.clone(), column(Summary::of(values, bins), values.count(), 0));
     }
@@ -125,11 +129,16 @@ fn compare_measurements(
     let worst = all.into_iter().min_by(|one, other| {
         one.drift.p_value.total_cmp(&other.drift.p_value).then(other.psi.total_cmp(&one.psi))
     });
-    Ok(Vec::from_iter(worst.map(|it| ComparedColumn {
-        name: column.to_owned(),
-        drift: it.drift.of_embedding(),
-        ..it
-    })))
+    let of_mean = baseline.mean.as_ref().and_then(|mean| mean.read()?.drift(&current.vectors));
+    // The bins stay those of the measurement that differs most.
+    let verdict = |worst: ComparedColumn| {
+        let candidates = [worst.drift.of_embedding(of_mean.is_some())].into_iter().chain(of_mean);
+        let stronger = |one: &Drift, other: &Drift| {
+            one.has_drifted.cmp(&other.has_drifted).then(other.p_value.total_cmp(&one.p_value))
+        };
+        Some(ComparedColumn { name: column.to_owned(), drift: candidates.max_by(stronger)?, ..worst })
+    };
+    Ok(Vec::from_iter(worst.and_then(verdict)))
 }
 
 impl DriftReport {
@@ -230,7 +239,7 @@ impl DriftReport {
 
     pub fn into_response(self) -> DriftResponse {
         let alert = Some(self.verdict());
-        let Self { columns, other_columns, rows, baseline_rows, left_out, periods } = self;
+        let Self { columns, other_columns, rows, baseline_rows, left_out, periods, notes } = self;
         let [columns, other_columns] = [columns, other_columns].map(|mut columns| {
             columns.sort_by_key(|column| !column.drift.has_drifted);
             columns.into_iter().map(ComparedColumn::into_wire).collect()
@@ -243,6 +252,7 @@ impl DriftReport {
             baseline_rows,
             left_out,
             periods,
+            notes,
             ..DriftResponse::default()
         }
     }
@@ -256,6 +266,8 @@ impl ComparedColumn {
             DriftMethod::KolmogorovSmirnovDistance => "Kolmogorov-Smirnov distance",
             DriftMethod::ChiSquared => "chi-squared p",
             DriftMethod::JensenShannon => "Jensen-Shannon distance",
+            DriftMethod::MeanDistance => "distance of the means",
+            DriftMethod::OtherLength => "other length of the vectors",
         };
         let (drifted, measure, score, p_value) =
             (drift.has_drifted, measure.to_owned(), drift.score, drift.p_value);
@@ -333,7 +345,8 @@ mod tests {
             std::fs::write(folder.path().join(name), lines).unwrap();
             [folder.path().join(name).display().to_string()]
         };
-        let before = features::read_baseline(&write("before.jsonl", before), &[]).await.unwrap();
+        let before =
+            features::read_baseline(&write("before.jsonl", before), &Default::default()).await.unwrap();
         let stored = json!(summarize(&before.by_name["x"], BINS_MAX, false)).to_string();
         let baseline: ReferenceColumn = serde_json::from_str(&stored).unwrap();
         let now = features::read_current(&write("now.jsonl", now), |_| kind_of(&baseline)).await.unwrap();

@@ -62,7 +62,9 @@ impl InferenceLog {
         notes.extend(self.record.note_on_losses(&[&model], &(from..until)));
         work(&RecordRequest::CompareDrift { model, tables, question, out: out.clone() }).await?;
         let found = DriftResponse::decode(&*tokio::fs::read(out).await?);
-        Ok(DriftResponse { notes, ..found.map_err(|error| InferenceLogError::Failed(error.to_string()))? })
+        let mut found: DriftResponse = found.map_err(|error| InferenceLogError::Failed(error.to_string()))?;
+        found.notes.extend(notes);
+        Ok(found)
     }
 }
 

@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use starling_domain::{FeatureLevel, LogIndex, Model, Resource, ResourceKey, State, Version};
+use starling_statistics::drift::mean_vector::MeanVector;
 use starling_statistics::drift::summary::{Bin, Summary};
 
 use super::cases::redacted_inputs;
@@ -19,6 +20,8 @@ use crate::signals::{Monitored, Probe, Signal};
 pub const DRIFT_REFERENCES_SINCE: FeatureLevel = FeatureLevel::new(14);
 /// For columns that are compared by measurements.
 pub const MEASUREMENTS_SINCE: FeatureLevel = FeatureLevel::new(17);
+/// For categories that are stored as digests, and for mean vectors.
+pub const DIGESTS_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// The reason why an input that `capture` drops or hashes is not compared.
 pub const IS_REDACTED: &str = "the inference log drops or hashes this input";
 /// The counts of a column are added up, so they must stay far below the range of their type.
@@ -65,10 +68,13 @@ pub struct ReferenceColumn {
     edges: Vec<f64>,
     /// The count of each frequent value.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    categories: BTreeMap<String, u64>,
+    pub(super) categories: BTreeMap<String, u64>,
+    /// The same for values that may be somebody's words, by their digests.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) hashed: BTreeMap<String, u64>,
     /// The count of all other values.
     #[serde(skip_serializing_if = "is_zero")]
-    other: u64,
+    pub(super) other: u64,
     /// Set if the column is compared by measurements.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<ColumnKind>,
@@ -78,6 +84,38 @@ pub struct ReferenceColumn {
     /// A summary for each measurement, such as `length`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub measurements: BTreeMap<String, Self>,
+    /// Of an embedding.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mean: Option<StoredMean>,
+}
+
+/// The mean of an embedding's distinct vectors, and their spread.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct StoredMean {
+    count: u64,
+    /// The number of elements of each vector.
+    length: usize,
+    /// At most 512 elements, as little-endian FP32 in base64.
+    vector: String,
+    /// The traces of the covariance, of its square and of its cube.
+    traces: [f64; 3],
+}
+
+impl StoredMean {
+    pub fn new(MeanVector { count, length, mean, traces }: MeanVector) -> Self {
+        let vector = STANDARD.encode(Vec::from_iter(mean.into_iter().flat_map(f32::to_le_bytes)));
+        Self { count, length, vector, traces }
+    }
+
+    /// `None` if it is malformed.
+    pub fn read(&self) -> Option<MeanVector> {
+        let bytes = STANDARD.decode(&self.vector).ok()?;
+        let (elements, []) = bytes.as_chunks() else { return None };
+        let mean = elements.iter().copied().map(f32::from_le_bytes).collect();
+        Some(MeanVector { count: self.count, length: self.length, mean, traces: self.traces })
+            .filter(MeanVector::is_usable)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -132,12 +170,15 @@ impl ReferenceColumn {
 
     /// Returns the reason why the summary cannot be used.
     pub fn problem(&self) -> Option<&'static str> {
-        let counts = self.bins.iter().map(|bin| bin.0).chain(self.categories.values().copied());
+        let of_categories = || self.categories.values().chain(self.hashed.values()).copied();
+        let counts = self.bins.iter().map(|bin| bin.0).chain(of_categories());
         let numbers = self.bins.iter().flat_map(|bin| [bin.1, bin.2]).chain(self.edges.iter().copied());
         if counts.chain([self.count, self.missing, self.other]).any(|count| count > ROWS_MAX) {
             Some("has a count that is too large")
         } else if self.vocabulary().is_none() {
             Some("has a vocabulary that is not base64")
+        } else if self.mean.as_ref().is_some_and(|mean| mean.read().is_none()) {
+            Some("has a mean vector whose length or numbers are wrong")
         } else if self.kind.is_some() || !self.measurements.is_empty() {
             let is_whole = self.kind.is_some() && !self.measurements.is_empty();
             let incomplete = (!is_whole).then_some("must have both a kind and measurements");
@@ -145,8 +186,7 @@ impl ReferenceColumn {
         } else if !numbers.into_iter().all(f64::is_finite) {
             Some("has numbers that are too large")
         } else if self.bins.is_empty() {
-            let is_empty =
-                !self.categories.is_empty() && self.other + self.categories.values().sum::<u64>() == 0;
+            let is_empty = of_categories().next().is_some() && self.other + of_categories().sum::<u64>() == 0;
             is_empty.then_some("has categories without any rows")
         } else if self.bins.len() < 2 || self.edges.len() + 1 != self.bins.len() || !self.edges.is_sorted() {
             Some("must have at least two bins, and ascending edges between them")
@@ -233,7 +273,9 @@ impl Kind for DriftReference {
     }
 
     fn needs(&self) -> FeatureLevel {
-        if self.columns.values().any(|column| column.kind.is_some()) {
+        if self.columns.values().any(|column| !column.hashed.is_empty() || column.mean.is_some()) {
+            DIGESTS_SINCE
+        } else if self.columns.values().any(|column| column.kind.is_some()) {
             MEASUREMENTS_SINCE
         } else {
             Self::SINCE

@@ -13,6 +13,7 @@ mod cases;
 mod copies;
 pub(crate) mod drift;
 pub mod drift_reference;
+pub mod drift_words;
 mod entry;
 mod erased_rows;
 mod erasure;

@@ -8,7 +8,7 @@ use starling_domain::routes::fence::WhenCutOff;
 use starling_domain::{Model, NodeId, Ordinal, Phase, Version};
 use starling_engine::InferError;
 use starling_engine::text::is_prompt_name;
-use starling_proto::admin::ModelSampleResponse;
+use starling_proto::admin::{ModelCategoriesResponse, ModelSampleResponse};
 use starling_proto::inference::{
     ModelConfigResponse, ModelMetadataResponse, ModelStatistics, ModelStatisticsResponse,
     RepositoryIndexResponse,
@@ -203,6 +203,11 @@ impl Inference {
     /// The sample that was pushed with a version; `None` if the version is not loaded here.
     pub fn example_input(&self, model_id: u64, ordinal: Ordinal) -> Option<ModelSampleResponse> {
         Some(self.inner.local.get(VersionId { model_id, ordinal })?.example_input())
+    }
+
+    /// The categories that a version was trained on; `None` if the version is not loaded here.
+    pub fn categories(&self, model_id: u64, ordinal: Ordinal) -> Option<ModelCategoriesResponse> {
+        Some(self.inner.local.get(VersionId { model_id, ordinal })?.categories())
     }
 
     /// Counts of the versions that are loaded here, sorted by name.

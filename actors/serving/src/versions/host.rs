@@ -16,7 +16,8 @@ use starling_engine::devices::Device;
 use starling_engine::process_groups::ProcessGroups;
 use starling_engine::version_key::VersionKey;
 use starling_engine::{EngineContext, InferError};
-use starling_proto::admin::ModelSampleResponse;
+use starling_proto::admin::model_categories_response::Input;
+use starling_proto::admin::{ModelCategoriesResponse, ModelSampleResponse};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelStatistics};
 use starling_raft::cluster_node::Vital;
 
@@ -105,6 +106,30 @@ impl LoadedVersion {
     /// The sample that was pushed with the version.
     pub(crate) fn example_input(&self) -> ModelSampleResponse {
         self.version.example_input.response(&self.version.plan.input_rules.binary)
+    }
+
+    pub(crate) fn categories(&self) -> ModelCategoriesResponse {
+        const BYTES_MAX: usize = 1 << 20;
+        let rules = &self.version.plan.input_rules;
+        let (mut found, mut room) =
+            (ModelCategoriesResponse { takes_gaps: rules.is_table, ..Default::default() }, BYTES_MAX);
+        for (place, known) in &rules.categories {
+            let Some(name) = self.version.effective.inputs.get(*place).map(|input| input.name.clone()) else {
+                continue;
+            };
+            // A length and a tag come with each.
+            match room.checked_sub(known.iter().map(|category| category.len() + 4).sum()) {
+                Some(left) => {
+                    room = left;
+                    found.inputs.push(Input {
+                        name,
+                        categories: known.iter().map(|it| it.to_vec().into()).collect(),
+                    });
+                }
+                None => found.left_out.push(name),
+            }
+        }
+        found
     }
 
     /// Restores a request for which this node had no room, so that another node can run it.

@@ -10,7 +10,7 @@ use starling_tensors::missing::without_missing_texts;
 use starling_tensors::{bytes_elements, media};
 
 use super::measured::Survey;
-use super::{FeatureSet, files};
+use super::{DeclaredColumns, FeatureSet, files};
 use crate::RowsError;
 use crate::mapping::to_tensors::{self, InputValues};
 use crate::mapping::{InputColumns, Mapping, from_tensors};
@@ -45,7 +45,7 @@ pub async fn read(
     source: Source,
     inputs: &[ColumnSpec],
     mapping: &Mapping,
-    embeddings: &[String],
+    declared: &DeclaredColumns,
     quarantine: &Quarantine,
 ) -> Result<TableInputs, RowsError> {
     let mut batches = source.read(&mapping.fed(inputs), &[]).await?;
@@ -82,7 +82,10 @@ pub async fn read(
     let (mut survey, mut features) = (Survey::default(), FeatureSet::default());
     let columns = || parts.iter().flat_map(|part| &part.columns);
     columns().try_for_each(|(name, column)| survey.add(name, column))?;
-    let kinds = survey.kinds(embeddings, &tables)?;
+    let known = inputs.iter().filter(|input| input.categories.is_some()).map(|input| input.name.clone());
+    let categorical = declared.categorical.iter().cloned().chain(known).collect();
+    let kinds =
+        survey.kinds(&DeclaredColumns { categorical, embeddings: declared.embeddings.clone() }, &tables)?;
     columns().try_for_each(|(name, column)| features.add(name, column, kinds.get(name)))?;
     features.settle();
     Ok(TableInputs { features, rows: rows as u64, sources })

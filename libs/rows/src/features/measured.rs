@@ -1,12 +1,14 @@
 //! Texts, files and embeddings are compared by measurements, and not by their values. The baseline decides which columns
 //! are of these kinds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
+use starling_statistics::drift::mean_vector::VectorSum;
 use starling_statistics::drift::{ColumnValues, embedding};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::files::{FORMAT, LENGTH, NO_IMAGE};
 use super::texts::{self, TextSurvey, VOCABULARY_BYTES_MAX, Vocabulary};
@@ -34,6 +36,18 @@ pub struct Measured {
     /// The number of values that are present.
     pub count: u64,
     pub by_name: BTreeMap<String, ColumnValues>,
+    /// Of an embedding.
+    pub vectors: VectorSum,
+    /// Each text or vector is measured once: copies are no new evidence, and the tests assume independent rows.
+    seen: HashSet<u64>,
+}
+
+/// Columns whose kind the user has named.
+#[derive(Debug, Default)]
+pub struct DeclaredColumns {
+    /// Their values are categories, also if they are many numbers or have several words.
+    pub categorical: Vec<String>,
+    pub embeddings: Vec<String>,
 }
 
 /// The first look at a baseline.
@@ -97,11 +111,10 @@ impl Survey {
         })
     }
 
-    /// `embeddings` names lists that the user has declared as such. The lists of `tables` have an element for each column
-    /// of a table, and stay so unless they are named.
+    /// The lists of `tables` have an element for each column of a table, and stay so unless they are declared.
     pub(super) fn kinds(
         &self,
-        embeddings: &[String],
+        DeclaredColumns { categorical, embeddings }: &DeclaredColumns,
         tables: &[&str],
     ) -> Result<BTreeMap<String, Kind>, RowsError> {
         if let Some(unknown) = embeddings.iter().find(|name| !self.vectors.contains_key(*name)) {
@@ -109,7 +122,9 @@ impl Survey {
                 "--embedding: '{unknown}' is not a compared list of numbers"
             )));
         }
-        let texts = Vec::from_iter(self.texts.iter().filter(|(_, survey)| survey.is_free_text()));
+        let texts = Vec::from_iter(
+            self.texts.iter().filter(|(name, survey)| survey.is_free_text() && !categorical.contains(name)),
+        );
         let bytes_max = VOCABULARY_BYTES_MAX.min(VOCABULARIES_BYTES_MAX / texts.len().max(1));
         let texts =
             texts.into_iter().map(|(name, survey)| (name.clone(), Kind::Text(survey.vocabulary(bytes_max))));
@@ -149,28 +164,32 @@ impl Feature {
             kind: kind.clone(),
             count: 0,
             by_name: BTreeMap::new(),
+            vectors: VectorSum::default(),
+            seen: HashSet::new(),
         });
         let present_before = measured.count;
         match kind {
             Kind::Text(vocabulary) => for_each_text(column, |text| {
                 let Some(text) = text else { return };
+                let Some(hash) = measured.count_new(text.as_bytes()) else { return };
                 measured.number(LENGTH, Some(text.chars().count() as f64));
                 measured.word("script", texts::main_script(text));
-                if is_current || !texts::builds_vocabulary(measured.count) {
+                if is_current || !texts::builds_vocabulary(hash) {
                     measured.number(UNKNOWN_WORDS, vocabulary.unknown_share(text));
                 }
-                measured.count += 1;
             })?,
             Kind::Embedding => {
                 let name = |at: usize| if at == 0 { "norm".to_owned() } else { format!("projection {at}") };
                 let names: [String; embedding::MEASUREMENTS] = std::array::from_fn(name);
                 for_each_vector(column, |vector| {
                     let Some(vector) = vector else { return };
+                    let bytes = Vec::from_iter(vector.iter().flat_map(|number| number.to_le_bytes()));
+                    let Some(hash) = measured.count_new(&bytes) else { return };
+                    measured.vectors.add(hash, vector);
                     names
                         .iter()
                         .zip(embedding::measure(vector))
                         .for_each(|(name, it)| measured.number(name, Some(it)));
-                    measured.count += 1;
                 })?;
             }
             Kind::Image | Kind::Bytes => {
@@ -192,6 +211,12 @@ impl Feature {
 }
 
 impl Measured {
+    /// Counts a value, and returns its hash unless it was seen before.
+    fn count_new(&mut self, value: &[u8]) -> Option<u64> {
+        self.count += 1;
+        Some(xxh3_64(value)).filter(|hash| self.seen.insert(*hash))
+    }
+
     fn number(&mut self, name: &str, number: Option<f64>) {
         let Some(number) = number.filter(|number| number.is_finite()) else { return };
         match self.by_name.get_mut(name) {

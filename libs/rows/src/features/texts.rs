@@ -17,6 +17,8 @@ pub(super) const VOCABULARY_BYTES_MAX: usize = 8 << 10;
 /// With these, about one unknown word in a hundred is taken for a known one.
 const BITS_PER_WORD: usize = 10;
 const HASHES: u64 = 7;
+/// Fewer different sentences are compared as categories.
+const PROSE_MIN: usize = 50;
 
 /// A Bloom filter of words. Stored references depend on its hashes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,28 +67,32 @@ pub(super) fn main_script(text: &str) -> &'static str {
 }
 
 /// One half of a baseline builds the vocabulary, and the other gives its share of unknown words. Otherwise new texts
-/// would always have more of them.
-pub(super) fn builds_vocabulary(text_number: u64) -> bool {
-    scrambled(text_number) & 1 == 0
+/// would always have more of them. The hash of a text decides, so that none is in both halves.
+pub(super) fn builds_vocabulary(hash: u64) -> bool {
+    scrambled(hash) & 1 == 0
 }
 
 /// The first look at the texts of a baseline's column.
 #[derive(Debug, Default)]
 pub(super) struct TextSurvey {
-    count: u64,
-    /// The hashes of the different texts that have several words.
-    prose: HashSet<u64>,
+    /// The hashes of the different texts.
+    distinct: HashSet<u64>,
+    /// The number of those that have several words.
+    prose: usize,
     /// For each word, the number of different texts that have it.
     words: HashMap<u64, u64>,
 }
 
 impl TextSurvey {
     pub(super) fn add(&mut self, text: &str) {
-        let is_counted = builds_vocabulary(self.count);
-        self.count += 1;
+        let hash = xxh3_64(text.as_bytes());
+        if !self.distinct.insert(hash) {
+            return;
+        }
         let separates = |it: char| it.is_whitespace() || CodePointSetData::new::<Ideographic>().contains(it);
         let is_prose = beginning(text).contains(separates) && words(text).nth(1).is_some();
-        if is_prose && self.prose.insert(xxh3_64(text.as_bytes())) && is_counted {
+        self.prose += usize::from(is_prose);
+        if is_prose && builds_vocabulary(hash) {
             for word in words(text).collect::<HashSet<_>>() {
                 if self.words.len() < COUNTED_WORDS_MAX || self.words.contains_key(&word) {
                     *self.words.entry(word).or_default() += 1;
@@ -95,9 +101,9 @@ impl TextSurvey {
         }
     }
 
-    /// Whether most values differ, and have several words.
+    /// Whether many different values have several words, and most do. Repetition cannot change that.
     pub(super) fn is_free_text(&self) -> bool {
-        2 * self.prose.len() as u64 > self.count
+        self.prose >= PROSE_MIN && 2 * self.prose > self.distinct.len()
     }
 
     /// The most frequent of the words that several texts share.

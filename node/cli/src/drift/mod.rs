@@ -13,7 +13,8 @@ use starling_control::duration;
 use starling_control::inference_log::drift_reference::DriftReference;
 use starling_control::periods::Every;
 use starling_proto::admin::{DriftRequest, DriftResponse};
-use starling_worker::drift_comparison::{DeclaredColumns, LoggedRows, SqlPeriod, default_reach};
+use starling_rows::features::DeclaredColumns;
+use starling_worker::drift_comparison::{LoggedRows, SqlPeriod, default_reach};
 use tonic::Code;
 
 use self::reference::TableArgs;
@@ -64,7 +65,7 @@ pub struct DriftArgs {
     last: Duration,
     #[command(flatten)]
     periods: PeriodArgs,
-    /// Columns whose numbers are categories, such as postal codes. A stored reference remembers them
+    /// Columns whose values are categories, such as postal codes or long names. A stored reference remembers them, and names their values
     #[arg(long, value_name = "COLUMN,…", value_delimiter = ',', requires = "baseline")]
     categorical: Vec<String>,
     /// Lists of numbers that get one verdict each, as embeddings. A stored reference remembers them

@@ -1,28 +1,32 @@
 //! Summarizes a table on this machine as the drift reference of a version. Only the summary is sent to the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use clap::Args;
 use starling_api::client::ClientError;
 use starling_api::client::connection::{admin, new_request_id};
-use starling_control::inference_log::drift_reference::{DriftReference, IS_REDACTED, MEASUREMENTS_SINCE};
+use starling_control::inference_log::drift_reference::{
+    ColumnKind, DIGESTS_SINCE, DriftReference, IS_REDACTED, MEASUREMENTS_SINCE,
+};
 use starling_control::inference_log::{Capture, names};
 use starling_control::resources::Kind;
-use starling_domain::Signature;
 use starling_domain::resources::DOCUMENT_BYTES_MAX;
+use starling_domain::{FeatureLevel, Signature};
 use starling_proto::admin::pull_version_response::{Header, Part};
 use starling_proto::admin::{
-    ClusterStatusRequest, GetResourceRequest, PullVersionRequest, PutResourceRequest,
+    ClusterStatusRequest, GetResourceRequest, ModelSampleRequest, PullVersionRequest, PutResourceRequest,
 };
 use starling_rows::RowsError;
+use starling_rows::features::DeclaredColumns;
 use starling_rows::features::Feature;
 use starling_rows::features::inputs::{self, TableInputs};
 use starling_rows::mapping::{MapOptions, Mapping, plan};
 use starling_rows::model::{ColumnSpec, Element};
 use starling_rows::quarantine::Quarantine;
 use starling_rows::source::{CsvForm, Selection, Source};
-use starling_worker::drift_comparison::{DeclaredColumns, ROWS_MIN, require_columns};
+use starling_statistics::drift::ColumnValues;
+use starling_worker::drift_comparison::{ROWS_MIN, require_columns};
 use starling_worker::drift_report::{self, BINS_MAX};
 use starling_worker::scoring::table_request;
 use tonic::Code;
@@ -57,31 +61,26 @@ pub(super) async fn summarize(
     version: &str,
     table: &str,
     args: &TableArgs,
-    DeclaredColumns { categorical, embeddings }: &DeclaredColumns,
+    named: &DeclaredColumns,
 ) -> Result<DriftReference, CliError> {
-    let Header { label, sha256, signature_json, .. } = version_header(server, model, version).await?;
+    let Header { ordinal, label, sha256, signature_json, .. } =
+        version_header(server, model, version).await?;
     let signature: Signature = serde_json::from_str(&signature_json).map_err(|_| {
         CliError::No("this node is too old for --reference; upgrade the cluster first".to_owned())
     })?;
-    let inputs = table_request::input_columns(&signature).into_iter().map(with_gaps).collect::<Vec<_>>();
+    let mut inputs = table_request::input_columns(&signature).into_iter().map(with_gaps).collect::<Vec<_>>();
+    add_categories(server, ModelSampleRequest { model: model.to_owned(), ordinal }, &mut inputs).await?;
     let declared = redacted_names(server, model).await?;
     let redacted = names::matching(&declared, inputs.iter().map(|input| input.name.as_str()));
     let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
-    let mut read = read(table, &inputs, is_redacted, args, embeddings).await?;
-    if read.features.by_name.values().any(|feature| feature.measured.is_some()) {
-        let level = admin(server)
-            .await?
-            .cluster_status(ClusterStatusRequest::default())
-            .await?
-            .into_inner()
-            .feature_level;
-        let is_too_new = |_: &String, feature: &mut Feature| {
-            feature.measured.is_some() && level < MEASUREMENTS_SINCE.get()
-        };
-        for (name, _) in read.features.by_name.extract_if(.., is_too_new) {
-            let reason = "texts, files and embeddings are compared only once all nodes are upgraded";
-            read.features.left_out.insert(name, reason.to_owned());
-        }
+    let mut read = read(table, &inputs, is_redacted, args, named).await?;
+    let status = admin(server).await?.cluster_status(ClusterStatusRequest::default()).await?;
+    let level = FeatureLevel::new(status.into_inner().feature_level);
+    let is_too_new =
+        |_: &String, feature: &mut Feature| feature.measured.is_some() && level < MEASUREMENTS_SINCE;
+    for (name, _) in read.features.by_name.extract_if(.., is_too_new) {
+        let reason = "texts, files and embeddings are compared only once all nodes are upgraded";
+        read.features.left_out.insert(name, reason.to_owned());
     }
     let mut reference = DriftReference {
         model: model.to_owned(),
@@ -94,10 +93,19 @@ pub(super) async fn summarize(
     };
     reference.left_out.extend(redacted.iter().map(|input| ((*input).to_owned(), IS_REDACTED.to_owned())));
     require_columns(
-        categorical,
+        &named.categorical,
         read.features.by_name.keys().chain(read.sources.values()).map(String::as_str),
     )?;
-    add_columns(&mut reference, &read, categorical);
+    let rules =
+        NamingRules { inputs: &inputs, categorical: &named.categorical, has_digests: level >= DIGESTS_SINCE };
+    let uncompared = add_columns(&mut reference, &read, &rules);
+    if !uncompared.is_empty() {
+        output::remark(&format!(
+            "warning: until all nodes are upgraded, the values with spaces or other scripts in {} count as one; --categorical names them",
+            plan::listed(uncompared.iter().map(String::as_str))
+        ));
+    }
+    remark_on_kinds(&reference);
     if reference.columns.is_empty() {
         let reasons = reference.left_out.iter().map(|(name, reason)| format!("; {name}: {reason}"));
         return Err(CliError::No(format!(
@@ -135,6 +143,56 @@ fn with_gaps(input: ColumnSpec) -> ColumnSpec {
     ColumnSpec { takes_gaps: input.element != Element::Bool, ..input }
 }
 
+/// Only the categories show whether a cell such as `NA` was a gap when the model was trained.
+async fn add_categories(
+    server: &str,
+    version: ModelSampleRequest,
+    inputs: &mut [ColumnSpec],
+) -> Result<(), CliError> {
+    if inputs.iter().all(|input| input.element != Element::Bytes) {
+        return Ok(());
+    }
+    let warn = |why: &str| {
+        output::remark(&format!("warning: cells such as `NA` are read as they are spelled, because {why}"))
+    };
+    let found = match admin(server).await?.model_categories(version).await {
+        Ok(found) => found.into_inner(),
+        Err(status) => {
+            warn(&format!("no node tells the model's categories: {}", status.message()));
+            return Ok(());
+        }
+    };
+    for known in &found.inputs {
+        if let Some(input) = inputs.iter_mut().find(|input| input.name == known.name) {
+            input.categories =
+                Some(Arc::new(known.categories.iter().map(|category| &category[..]).collect()));
+            input.takes_gaps = found.takes_gaps;
+        }
+    }
+    found.left_out.iter().for_each(|name| warn(&format!("'{name}' has too many categories")));
+    Ok(())
+}
+
+/// Says which columns are compared by measurements. The others are numbers or categories.
+fn remark_on_kinds(reference: &DriftReference) {
+    for (kind, words) in [
+        (ColumnKind::Text, "free text (--categorical compares the values themselves)"),
+        (ColumnKind::Embedding, "embeddings"),
+        (ColumnKind::Image, "images"),
+        (ColumnKind::Bytes, "files"),
+    ] {
+        let mut names = reference
+            .columns
+            .iter()
+            .filter(|(_, it)| it.kind == Some(kind))
+            .map(|(name, _)| name.as_str())
+            .peekable();
+        if names.peek().is_some() {
+            output::remark(&format!("{}: compared as {words}", plan::listed(names)));
+        }
+    }
+}
+
 /// The names that the model's `capture` drops or hashes.
 async fn redacted_names(server: &str, model: &str) -> Result<Vec<String>, CliError> {
     let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale: false };
@@ -153,7 +211,7 @@ async fn read(
     inputs: &[ColumnSpec],
     is_redacted: impl Fn(&ColumnSpec) -> bool,
     args: &TableArgs,
-    embeddings: &[String],
+    named: &DeclaredColumns,
 ) -> Result<TableInputs, CliError> {
     starling_rows::database::configure(databases()?);
     let options = MapOptions { maps: args.map.clone(), keep: args.ignore.clone() };
@@ -183,7 +241,7 @@ async fn read(
         return Err(CliError::No("the inference log drops or hashes all inputs of the model".to_owned()));
     }
     output::remark(&format!("{table}: reading {}", mapping.describe(&wanted)));
-    let read = inputs::read(source, &wanted, &mapping, embeddings, &quarantine).await?;
+    let read = inputs::read(source, &wanted, &mapping, named, &quarantine).await?;
     if let Some(first) = quarantine.first() {
         let skipped = quarantine.count();
         output::remark(&format!(
@@ -205,9 +263,24 @@ fn display_name(table: &str) -> String {
     path.rsplit(['/', '@']).next().unwrap_or_default().chars().take(200).collect()
 }
 
-/// Adds the summaries with as many bins as fit into a resource.
-fn add_columns(reference: &mut DriftReference, read: &TableInputs, categorical: &[String]) {
-    let mut bins = BINS_MAX;
+/// Decide which values a reference names.
+struct NamingRules<'a> {
+    /// With the categories that the model knows.
+    inputs: &'a [ColumnSpec],
+    categorical: &'a [String],
+    /// Whether all nodes can read digests and mean vectors.
+    has_digests: bool,
+}
+
+/// Adds the summaries with as many bins as fit into a resource. Returns the columns with values that can be neither named
+/// nor hashed.
+fn add_columns(
+    reference: &mut DriftReference,
+    read: &TableInputs,
+    rules: &NamingRules<'_>,
+) -> BTreeSet<String> {
+    let NamingRules { inputs, categorical, has_digests } = *rules;
+    let (mut bins, mut uncompared) = (BINS_MAX, BTreeSet::new());
     loop {
         reference.columns.clear();
         for (name, feature) in &read.features.by_name {
@@ -216,6 +289,16 @@ fn add_columns(reference: &mut DriftReference, read: &TableInputs, categorical: 
                 categorical.iter().any(|named| named == name || Some(named) == source.as_ref());
             let mut column = drift_report::summarize(feature, bins, is_categorical);
             column.source = source.unwrap_or_default();
+            column.mean = column.mean.filter(|_| has_digests);
+            if !is_categorical && matches!(feature.values, ColumnValues::Categories(_)) {
+                let known = inputs
+                    .iter()
+                    .find(|input| input.name == *name)
+                    .and_then(|input| input.categories.as_ref());
+                let is_known = |value: &str| known.is_some_and(|known| !known.is_unknown(value.as_bytes()));
+                let hidden = column.hide_names(is_known, has_digests.then_some(&reference.sha256));
+                uncompared.extend((hidden > 0 && !has_digests).then(|| name.clone()));
+            }
             match column.problem() {
                 None => drop(reference.columns.insert(name.clone(), column)),
                 Some(problem) => drop(reference.left_out.insert(name.clone(), format!("it {problem}"))),
@@ -223,7 +306,7 @@ fn add_columns(reference: &mut DriftReference, read: &TableInputs, categorical: 
         }
         let bytes = reference.document().len();
         if bytes <= DOCUMENT_BYTES_MAX {
-            return;
+            return uncompared;
         }
         if bins == BINS_MIN {
             break;
@@ -241,4 +324,5 @@ fn add_columns(reference: &mut DriftReference, read: &TableInputs, categorical: 
     let reason =
         format!("this column and the {} after it by name exceed the summary's size limit", removed - 1);
     reference.left_out.insert(first, reason);
+    uncompared
 }

@@ -80,6 +80,7 @@ const METHODS: &[(&str, Role, &[&str])] = &[
             "InspectVersion",
             "InspectClasses",
             "PullVersion",
+            "ModelCategories",
             "DeleteModel",
             "DeleteVersion",
             "SetRoute",

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_api::route_out;
+use starling_control::inference_log::drift_words::shown_event;
 use starling_domain::rollouts::Weights;
 use starling_domain::{Event, EventClass, LogIndex, Ordinal, State};
 use starling_proto::admin::{EventRecord, EventsRequest};
@@ -245,7 +246,7 @@ impl Routes {
     /// Converts the next event, and remembers the weights that it sets.
     fn told(&mut self, record: &HistoryRecord, state: &State) -> Result<EventRecord, Status> {
         let event = &record.event;
-        let json = serde_json::to_string(event)
+        let json = serde_json::to_string(&shown_event(event))
             .map_err(|error| Status::internal(format!("an event cannot be written as JSON: {error}")))?;
         let name = model_of(event, state);
         let model = name.and_then(|name| state.models.get(name));

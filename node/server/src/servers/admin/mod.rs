@@ -178,6 +178,7 @@ grpc_calls! {
         fn shadow_examples(ShadowExamplesRequest) -> ShadowExamplesResponse;
         fn list_errors(ListErrorsRequest) -> ListErrorsResponse;
         fn model_sample(ModelSampleRequest) -> ModelSampleResponse;
+        fn model_categories(ModelSampleRequest) -> ModelCategoriesResponse;
         fn request_schema(RequestSchemaRequest) -> RequestSchemaResponse;
         fn call_remote(CallRemoteRequest) -> CallRemoteResponse;
         fn explain(ExplainRequest) -> Explanation;
@@ -325,6 +326,14 @@ impl AdminService {
     ) -> Result<ShadowExamplesResponse> {
         let examples = shadows::examples(self.node.clone(), request, caller.models, caller.timeout);
         self.on_control(caller.timeout, examples).await
+    }
+
+    async fn model_categories(
+        &self,
+        caller: Caller,
+        request: ModelSampleRequest,
+    ) -> Result<ModelCategoriesResponse> {
+        self.on_control(caller.timeout, model_sample::categories(self.node.clone(), request, caller)).await
     }
 
     async fn model_sample(&self, caller: Caller, request: ModelSampleRequest) -> Result<ModelSampleResponse> {

@@ -1,9 +1,10 @@
-//! `ModelSample` returns the sample that was pushed with a version, from a node that has the version loaded.
+//! `ModelSample` and `ModelCategories` ask a node that has a version loaded for the sample that was pushed with it, and
+//! for the categories that it was trained on.
 
 use std::sync::Arc;
 
 use starling_domain::Ordinal;
-use starling_proto::admin::{ModelSampleRequest, ModelSampleResponse};
+use starling_proto::admin::{ModelCategoriesResponse, ModelSampleRequest, ModelSampleResponse};
 use tonic::Status;
 
 use super::other_nodes::{OtherNode, query_selected};
@@ -20,32 +21,63 @@ pub(super) async fn get(
     let running = node.running()?;
     models.check(&request.model)?;
     let here = own(running, &request);
-    if here.is_ok() {
-        return here;
-    }
-    let holders = running.inference.loaded_on(&request.model, request.ordinal);
-    let is_live = |node_id: &_| running.peers.live().borrow().contains_key(node_id);
-    let Some(holder) = holders.into_iter().find(is_live) else { return here };
+    let Some(holder) = holder(running, &request).filter(|_| here.is_err()) else { return here };
     let ask = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.model_sample(request).await }
     };
-    let (mut answers, _) = query_selected(running, timeout, (holder.get(), false), || here, ask).await?;
+    let (mut answers, _) = query_selected(running, timeout, (holder, false), || here, ask).await?;
     Ok(answers.pop().unwrap_or_default())
 }
 
-/// Fails if this node does not have the version loaded.
+pub(super) async fn categories(
+    node: Arc<Node>,
+    request: ModelSampleRequest,
+    Caller { timeout, models, .. }: Caller,
+) -> Result<ModelCategoriesResponse, Status> {
+    let running = node.running()?;
+    models.check(&request.model)?;
+    let here = own_categories(running, &request);
+    let Some(holder) = holder(running, &request).filter(|_| here.is_err()) else { return here };
+    let ask = |mut other: OtherNode| {
+        let request = request.clone();
+        async move { other.model_categories(request).await }
+    };
+    let (mut answers, _) = query_selected(running, timeout, (holder, false), || here, ask).await?;
+    answers.pop().ok_or_else(|| Status::unavailable("the node that has the version does not answer"))
+}
+
+fn holder(running: &RunningNode, request: &ModelSampleRequest) -> Option<u64> {
+    let holders = running.inference.loaded_on(&request.model, request.ordinal);
+    holders.into_iter().find(|node| running.peers.live().borrow().contains_key(node)).map(|node| node.get())
+}
+
 pub(super) fn own(
     running: &RunningNode,
     request: &ModelSampleRequest,
 ) -> Result<ModelSampleResponse, Status> {
+    of_loaded(running, request, |model, ordinal| running.inference.example_input(model, ordinal))
+}
+
+pub(super) fn own_categories(
+    running: &RunningNode,
+    request: &ModelSampleRequest,
+) -> Result<ModelCategoriesResponse, Status> {
+    of_loaded(running, request, |model, ordinal| running.inference.categories(model, ordinal))
+}
+
+/// Fails if this node does not have the version loaded.
+fn of_loaded<T>(
+    running: &RunningNode,
+    request: &ModelSampleRequest,
+    read: impl FnOnce(u64, Ordinal) -> Option<T>,
+) -> Result<T, Status> {
     let ModelSampleRequest { model: name, ordinal } = request;
     let state = running.consensus.applied().state;
     let found = lists::selected(&state, name, &ModelPatterns::default())?;
     let model = found.first().filter(|_| !name.is_empty());
     let model = model.ok_or_else(|| Status::invalid_argument("a model name is required"))?;
-    let sample = running.inference.example_input(model.id, Ordinal::new(*ordinal));
-    sample.ok_or_else(|| {
+    read(model.id, Ordinal::new(*ordinal)).ok_or_else(|| {
         Status::failed_precondition(format!("version {ordinal} of model '{name}' is not loaded"))
     })
 }

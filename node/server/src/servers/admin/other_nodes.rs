@@ -9,8 +9,8 @@ use starling_domain::NodeId;
 use starling_proto::admin::QualityResponse;
 use starling_proto::admin::{
     ListDecisionsRequest, ListDecisionsResponse, ListErrorsRequest, ListErrorsResponse, LogsRequest,
-    LogsResponse, ModelSampleRequest, ModelSampleResponse, ShadowExamplesRequest, ShadowExamplesResponse,
-    SilentNode,
+    LogsResponse, ModelCategoriesResponse, ModelSampleRequest, ModelSampleResponse, ShadowExamplesRequest,
+    ShadowExamplesResponse, SilentNode,
 };
 use starling_proto::peer::MeasureQualityRequest;
 use starling_proto::peer::peer_admin_client::PeerAdminClient;
@@ -153,6 +153,7 @@ grpc_calls! {
 
         fn list_errors(ListErrorsRequest) -> ListErrorsResponse;
         fn model_sample(ModelSampleRequest) -> ModelSampleResponse;
+        fn model_categories(ModelSampleRequest) -> ModelCategoriesResponse;
         fn list_decisions(ListDecisionsRequest) -> ListDecisionsResponse;
         fn shadow_examples(ShadowExamplesRequest) -> ShadowExamplesResponse;
         fn logs(LogsRequest) -> ResponseStream<LogsResponse>;
@@ -178,6 +179,13 @@ impl PeerAdminService {
     ) -> Result<Response<ListErrorsResponse>, Status> {
         let running = self.node.running()?;
         request_errors::own(running, request.get_ref(), &ModelPatterns::default()).map(Response::new)
+    }
+
+    async fn model_categories(
+        &self,
+        request: Request<ModelSampleRequest>,
+    ) -> Result<Response<ModelCategoriesResponse>, Status> {
+        model_sample::own_categories(self.node.running()?, request.get_ref()).map(Response::new)
     }
 
     async fn model_sample(

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use starling_control::alerts::readings::EvaluationContext;
 use starling_control::alerts::{self, Alert, CurrentValues};
 use starling_control::catalog::{KINDS, find_kind, notices, summary_of};
+use starling_control::inference_log::drift_words::shown_document;
 use starling_control::jobs::Job;
 use starling_control::quality::Quality;
 use starling_control::ranking::Ranking;
@@ -502,7 +503,7 @@ fn changes(
         };
         let json = match happened {
             _ if view.access == Access::Nothing => return None,
-            "put" => view.document(json),
+            "put" => view.document(&shown_document(key, json)),
             "detail" => view.detail(about, json)?,
             _ => view.status(json),
         };

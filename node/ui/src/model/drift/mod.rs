@@ -217,7 +217,7 @@ fn distribution(column: &ColumnDrift, baseline: &str) -> Markup {
             @if column.bins.is_empty() { (categories(&column.categories, baseline)) } @else { (histogram(column, baseline)) }
             p.more.soft {
                 "PSI " (format!("{:.3}", column.psi)) ". Threshold: "
-                (if column.measure.ends_with("distance") { "a distance of " } else { "p below " }) (short(column.threshold, 2)) "."
+                (if column.measure.ends_with(" p") { "p below " } else { "a distance of " }) (short(column.threshold, 2)) "."
             }
         }
     }

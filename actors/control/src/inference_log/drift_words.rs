@@ -1,0 +1,108 @@
+//! Keeps people's words out of drift references. A category that may be a sentence or a name is stored as a digest, and
+//! the audit log hides those that earlier releases have stored. Pure.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use sha2::{Digest, Sha256};
+use starling_domain::{Event, ResourceEvent, ResourceKey};
+
+use super::drift_reference::{DriftReference, ReferenceColumn};
+use crate::resources::Kind;
+use crate::resources::document::spec;
+
+const TOKEN_BYTES_MAX: usize = 32;
+/// A category with this many words is probably a sentence.
+const SENTENCE_WORDS_MIN: usize = 4;
+
+/// No sentence meets this rule, in any script.
+fn is_token(value: &str) -> bool {
+    value.len() <= TOKEN_BYTES_MAX
+        && value.chars().all(|it| it.is_ascii_alphanumeric() || "_-.+/<>=".contains(it))
+}
+
+/// `salt` is the digest of the version.
+fn digest(salt: &str, value: &str) -> String {
+    hex::encode(&Sha256::new().chain_update(salt).chain_update(value).finalize()[..4])
+}
+
+impl ReferenceColumn {
+    /// Replaces the names that are neither tokens nor known by their digests. Without a salt they join the other values.
+    /// Returns their number.
+    pub fn hide_names(&mut self, is_known: impl Fn(&str) -> bool, salt: Option<&str>) -> usize {
+        let hidden =
+            Vec::from_iter(self.categories.extract_if(.., |name, _| !is_token(name) && !is_known(name)));
+        for (name, count) in &hidden {
+            *salt.map_or(&mut self.other, |salt| self.hashed.entry(digest(salt, name)).or_default()) += count;
+        }
+        hidden.len()
+    }
+
+    /// Gives each digest the name of the current value that has it.
+    pub fn with_names<'a>(mut self, salt: &str, current: impl Iterator<Item = &'a String>) -> Self {
+        if !self.hashed.is_empty() {
+            let unnamed = current.filter(|name| !self.categories.contains_key(*name));
+            let mut names = BTreeMap::from_iter(unnamed.map(|name| (digest(salt, name), name.clone())));
+            for (digest, count) in std::mem::take(&mut self.hashed) {
+                self.categories
+                    .insert(names.remove(&digest).unwrap_or_else(|| format!("(unnamed {digest})")), count);
+            }
+        }
+        self
+    }
+
+    pub fn names_a_sentence(&self) -> bool {
+        self.categories.keys().any(|name| name.split_whitespace().count() >= SENTENCE_WORDS_MIN)
+    }
+}
+
+/// A document as the audit log shows it.
+pub fn shown_document<'a>(key: &ResourceKey, document: &'a str) -> Cow<'a, str> {
+    let reference = (key.kind.as_str() == DriftReference::NAME).then(|| spec::<DriftReference>(document));
+    let Some(mut reference) = reference.flatten() else { return document.into() };
+    let is_word = |name: &str| name.len() <= TOKEN_BYTES_MAX && !name.contains(char::is_whitespace);
+    match reference.columns.values_mut().map(|column| column.hide_names(is_word, None)).sum() {
+        0_usize => document.into(),
+        _ => reference.document().into(),
+    }
+}
+
+/// An event as the audit log shows it.
+pub fn shown_event(event: &Event) -> Cow<'_, Event> {
+    if let Event::Resource(ResourceEvent::ResourcePut { key, document }) = event
+        && let Cow::Owned(shown) = shown_document(key, document)
+    {
+        return Cow::Owned(Event::Resource(ResourceEvent::ResourcePut {
+            key: key.clone(),
+            document: shown.into(),
+        }));
+    }
+    Cow::Borrowed(event)
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_statistics::drift::summary::Summary;
+
+    use super::*;
+
+    fn counts(names: &[&str]) -> BTreeMap<String, u64> {
+        names.iter().map(|name| ((*name).to_owned(), 5)).collect()
+    }
+
+    #[test]
+    fn only_tokens_and_known_categories_are_named_and_the_others_are_still_compared() {
+        let names = ["<=50K", "Two year", "One year", "ada@example.org", "返金してください"];
+        let mut column = ReferenceColumn::new(
+            Summary::Categories { named: counts(&names), other: 0 },
+            25,
+            0,
+            String::new(),
+        );
+        assert_eq!(column.hide_names(|name| name == "One year", Some("salt")), 3);
+        assert_eq!((&column.categories, column.problem()), (&counts(&["<=50K", "One year"]), None));
+        let named = column.with_names("salt", counts(&names[..4]).keys()).categories;
+        let unnamed = format!("(unnamed {})", digest("salt", names[4]));
+        assert_eq!(named, counts(&[&names[..4], &[&unnamed]].concat()));
+    }
+}
