@@ -4,6 +4,7 @@ import itertools
 import os
 import random
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -75,9 +76,7 @@ class Packing(unittest.TestCase):
         self.assertNotIn("warning", plain.stderr)
         self.write(".env", "PASSWORD=1")
         self.write("venv/pyvenv.cfg")
-        self.assertRegex(
-            self.push("careless").stderr, r"warning: \.env may hold secrets.*\nwarning: venv/ is a virtual"
-        )
+        self.assertRegex(self.push("careless").stderr, r"left out venv/, which is a virtual.*\nwarning: \.env may hold")
         self.write(".starlingignore", ".env\r\nvenv/\r\n")
         careful = self.push("careful")
         self.assertEqual((careful.stderr, digest(careful)), (plain.stderr, digest(plain)))
@@ -89,12 +88,22 @@ class Packing(unittest.TestCase):
             self.assertNotEqual(done.returncode, 0)
             self.assertIn(reason, done.stderr)
 
-    def test_a_real_virtual_environment_gets_the_advice_to_ignore_it(self):
-        subprocess.run([sys.executable, "-m", "venv", "--without-pip", self.folder / "venv"], check=True)
-        said = node.attempt("model", "push", "with-venv", self.folder, "--no-wait").stderr
-        self.assertRegex(said, r"venv/.* is a virtual environment.*\.starlingignore")
-        self.write(".starlingignore", "venv/")
-        self.assertIn("packed 1 file", self.push("without-venv").stderr)
+    def test_a_real_environment_and_a_real_data_directory_are_left_out(self):
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", self.folder / "tools/py"], check=True)
+        shutil.copytree(node.data, self.folder / "state", symlinks=True, ignore_dangling_symlinks=True)
+        self.write("src/acme/__init__.py", "pass")
+        self.assertEqual(
+            self.push("tidy").stderr.splitlines()[1:],
+            [
+                f"  ./: 1 file ({len(MODEL)} B)",
+                "  src/: 1 file (4 B)",
+                "left out state/, which is a node's data directory",
+                "left out tools/py/, which is a virtual environment",
+            ],
+        )
+        node.run("model", "pull", "tidy", "--version", "v1", "--to", self.outside / "pulled.tar")
+        with tarfile.open(self.outside / "pulled.tar") as bundle:
+            self.assertEqual(bundle.getnames(), ["model.py", "src/acme/__init__.py"])
 
     def test_an_ignored_file_does_not_decide_which_model_a_folder_is(self):
         def assert_pushed_as_without(ignored):

@@ -17,7 +17,7 @@ use starling_engine::remote::{INPUTS_OPTION, REMOTE_FILE, RemoteFile};
 use starling_proto::admin::Origin;
 use tempfile::{NamedTempFile, TempDir};
 
-use super::{CliError, text_input};
+use super::{CliError, nested_model, packed_files, text_input};
 
 /// A file that only models for texts have.
 const MODEL_CONFIG: &str = "config.json";
@@ -31,6 +31,8 @@ pub struct LocalArtifact {
     pub size_bytes: u64,
     /// Tells of a file that its owner may take for the model.
     pub unused: Option<&'static str>,
+    /// Says which file in a subfolder was taken for the model.
+    pub choice: Option<String>,
     /// Where it came from, if that is to be kept with the version.
     pub origin: Option<Origin>,
     /// Whether the options name its columns, which a node of an earlier release would ignore.
@@ -124,6 +126,15 @@ impl LocalArtifact {
                 contents.map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
             return Self::of(Source::Bundle(contents));
         }
+        if declared == Declared::Nothing
+            && let Some(name) = nested_model::find(path)?
+        {
+            let (choice, options) = (nested_model::remark(&name), ModelOptions::of_steps(Some(vec![name])));
+            return Ok(Self {
+                choice: Some(choice),
+                ..Self::read_with_options(path, golden, sample, &options)?
+            });
+        }
         let artifact = Self::of(source_of(path, golden, sample, declared == Declared::Steps)?)?;
         Ok(Self { unused: bundle::unused_code(path).filter(|_| declared != Declared::Steps), ..artifact })
     }
@@ -171,6 +182,7 @@ impl LocalArtifact {
         contents.add(OPTIONS_FILE, file.path());
         Ok(Self {
             unused: self.unused,
+            choice: self.choice,
             names_columns,
             maps_outputs,
             declares_inputs,
@@ -198,6 +210,7 @@ impl LocalArtifact {
             sha256,
             size_bytes: 0,
             unused: None,
+            choice: None,
             origin: None,
             names_columns: false,
             maps_outputs: false,
@@ -218,18 +231,22 @@ impl LocalArtifact {
         }
     }
 
-    /// Writes all bytes to a new file. Blocks the thread.
+    /// Writes all bytes to a new file for a command that runs the model here, and prints the choice. Blocks the thread.
     #[cfg(feature = "tables")]
     pub fn save(&self, path: &Path) -> Result<(), CliError> {
         let file =
             File::create(path).map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
+        self.choice.iter().for_each(|line| super::output::remark(line));
         self.write_to(file)
     }
 
     /// Lines that tell the user what is packed; none for a file that is sent as it is. Blocks the thread.
     pub fn remarks(&self) -> Vec<String> {
         match &self.source {
-            Source::Bundle(contents) => super::packed_files::remarks(contents.files()),
+            Source::Bundle(contents) => {
+                let packed = packed_files::remarks(contents.files(), contents.left_out());
+                self.choice.iter().cloned().chain(packed).collect()
+            }
             Source::File(_) | Source::InCluster => Vec::new(),
         }
     }

@@ -45,6 +45,7 @@ mod login;
 mod logs;
 mod lookup;
 mod model;
+mod nested_model;
 mod node;
 mod other_tools;
 mod output;

@@ -1,15 +1,17 @@
 //! Tells the user what a push packs, and warns of files that rarely belong to a model.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use indicatif::HumanBytes;
-use starling_engine::bundle::IGNORE_FILE;
+use starling_engine::bundle::{IGNORE_FILE, LeftOut};
 
 /// Most files that a warning names.
 const NAMES_SHOWN_MAX: usize = 10;
+/// Most lines about the top folders, and most about what is left out.
+const LINES_MAX: usize = 12;
 /// A key names its kind within this many bytes, also after a certificate or inside JSON.
 const HEAD_BYTES: u64 = 8 << 10;
 const KEY_ENDINGS: [&str; 5] = ["p12", "pfx", "jks", "keystore", "ppk"];
@@ -26,39 +28,78 @@ const CREDENTIALS: [&str; 8] = [
 const CREDENTIAL_FOLDERS: [&str; 5] = [".ssh", ".aws", ".azure", ".kube", ".docker"];
 
 /// Returns the lines to print. `files` are by their names in the bundle. Blocking.
-pub(super) fn remarks(files: &BTreeMap<String, PathBuf>) -> Vec<String> {
-    let bytes = files.values().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum();
-    let count = if files.len() == 1 { "1 file".to_owned() } else { format!("{} files", files.len()) };
-    let mut lines = vec![format!("packed {count} ({})", HumanBytes(bytes))];
-    let environments: BTreeSet<&str> = files.keys().filter_map(|name| environment_of(name)).collect();
-    let outside =
-        files.iter().filter(|(name, _)| !environments.iter().any(|folder| name.starts_with(folder)));
-    let secrets = outside.filter(|(name, file)| is_named_like_a_secret(name) || has_private_key(file));
+pub(super) fn remarks(
+    files: &BTreeMap<String, PathBuf>,
+    left_out: &BTreeMap<String, LeftOut>,
+) -> Vec<String> {
+    let mut lines = packed(files);
+    lines.extend(
+        left_out.iter().take(LINES_MAX).map(|(name, what)| format!("left out {name}, which is {what}")),
+    );
+    if left_out.len() > LINES_MAX {
+        lines.push(format!("left out {} more such folders", left_out.len() - LINES_MAX));
+    }
+    let mut warn = |names: &[&str], problem: &str| {
+        let more = if names.len() > NAMES_SHOWN_MAX { ", …" } else { "" };
+        let names = names[..names.len().min(NAMES_SHOWN_MAX)].join(", ");
+        lines.push(format!(
+            "warning: {names}{more} {problem}; list such files in {IGNORE_FILE} to leave them out"
+        ));
+    };
+    let secrets = files.iter().filter(|(name, file)| is_named_like_a_secret(name) || has_private_key(file));
     let secrets = Vec::from_iter(secrets.map(|(name, _)| name.as_str()));
-    let environments =
-        environments.into_iter().map(|folder| if folder.is_empty() { "./" } else { folder }).collect();
-    for (names, problem) in [
-        (
-            secrets,
+    if !secrets.is_empty() {
+        warn(
+            &secrets,
             "may hold secrets, which every node, every backup and everyone who may pull the model will have",
-        ),
-        (environments, "is a virtual environment, which nodes do not use"),
-    ] {
-        if !names.is_empty() {
-            let more = if names.len() > NAMES_SHOWN_MAX { ", …" } else { "" };
-            let names = names[..names.len().min(NAMES_SHOWN_MAX)].join(", ");
-            lines.push(format!(
-                "warning: {names}{more} {problem}; list such files in {IGNORE_FILE} to leave them out"
-            ));
-        }
+        );
+    }
+    if files.contains_key("pyvenv.cfg") || files.contains_key("conda-meta/history") {
+        warn(&["./"], "is a virtual environment, which nodes do not use");
     }
     lines
 }
 
-/// The folder of the virtual environment that this file marks, with its final slash.
-fn environment_of(name: &str) -> Option<&str> {
-    let folder = name.strip_suffix("pyvenv.cfg").or_else(|| name.strip_suffix("conda-meta/history"))?;
-    (folder.is_empty() || folder.ends_with('/')).then_some(folder)
+#[derive(Default, Clone, Copy)]
+struct Amount {
+    files: usize,
+    bytes: u64,
+}
+
+impl Amount {
+    fn plus(self, other: Self) -> Self {
+        Self { files: self.files + other.files, bytes: self.bytes + other.bytes }
+    }
+}
+
+impl std::fmt::Display for Amount {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let ending = if self.files == 1 { "" } else { "s" };
+        write!(out, "{} file{ending} ({})", self.files, HumanBytes(self.bytes))
+    }
+}
+
+/// The total, and if there are folders, a line for each at the top. The largest comes first.
+fn packed(files: &BTreeMap<String, PathBuf>) -> Vec<String> {
+    let mut by_folder: BTreeMap<&str, Amount> = BTreeMap::new();
+    for (name, file) in files {
+        let amount = by_folder.entry(name.split_once('/').map_or(".", |(top, _)| top)).or_default();
+        *amount = amount.plus(Amount { files: 1, bytes: file.metadata().map_or(0, |file| file.len()) });
+    }
+    let sum =
+        |folders: &[(&str, Amount)]| folders.iter().fold(Amount::default(), |sum, (_, one)| sum.plus(*one));
+    let mut folders = Vec::from_iter(by_folder);
+    folders.sort_by_key(|(_, amount)| std::cmp::Reverse(amount.bytes));
+    let mut lines = vec![format!("packed {}", sum(&folders))];
+    if folders.iter().any(|(name, _)| *name != ".") {
+        let (shown, others) =
+            folders.split_at(if folders.len() > LINES_MAX { LINES_MAX - 1 } else { folders.len() });
+        lines.extend(shown.iter().map(|(name, amount)| format!("  {name}/: {amount}")));
+        lines.extend(
+            (!others.is_empty()).then(|| format!("  {} other folders: {}", others.len(), sum(others))),
+        );
+    }
+    lines
 }
 
 fn is_named_like_a_secret(name: &str) -> bool {
@@ -84,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_and_environments_are_named_and_other_files_only_counted() {
+    fn secrets_and_what_is_left_out_are_named_and_other_files_counted_by_folder() {
         let folder = tempfile::tempdir().unwrap();
         let key = "-----BEGIN PRIVATE KEY-----";
         let files = [
@@ -94,20 +135,32 @@ mod tests {
             (".env", ""),
             ("conf/.env.prod", ""),
             ("conf/signer.txt", key),
-            ("venv/pyvenv.cfg", ""),
-            ("venv/lib/test.pem", key),
         ];
         let written = files.into_iter().enumerate().map(|(number, (name, text))| {
             let file = folder.path().join(number.to_string());
             std::fs::write(&file, text).unwrap();
             (name.to_owned(), file)
         });
-        let lines = remarks(&written.collect());
-        assert_eq!(lines[0], "packed 8 files (85 B)");
+        let lines = remarks(&written.collect(), &[("venv/".to_owned(), LeftOut::Environment)].into());
+        let listed = [
+            "packed 6 files (58 B)",
+            "  ./: 4 files (31 B)",
+            "  conf/: 2 files (27 B)",
+            "left out venv/, which is a virtual environment",
+        ];
+        assert_eq!(lines[..4], listed);
         assert!(
-            lines[1].starts_with("warning: .env, conf/.env.prod, conf/signer.txt may hold secrets"),
+            lines[4].starts_with("warning: .env, conf/.env.prod, conf/signer.txt may hold secrets"),
             "{lines:?}"
         );
-        assert!(lines[2].starts_with("warning: venv/ is a virtual environment"), "{lines:?}");
+    }
+
+    #[test]
+    fn the_smallest_of_many_folders_share_a_line() {
+        let lines = packed(&(0..30).map(|number| (format!("{number}/a"), PathBuf::new())).collect());
+        assert_eq!(
+            (lines.len(), &lines[LINES_MAX][..]),
+            (1 + LINES_MAX, "  19 other folders: 19 files (0 B)")
+        );
     }
 }

@@ -18,6 +18,8 @@ pub mod external_data;
 mod foreign_format;
 mod ignore_file;
 mod kind;
+mod left_out;
+mod nested;
 mod pack;
 mod python_files;
 mod python_form;
@@ -36,8 +38,10 @@ pub use ignore_file::IGNORE_FILE;
 pub(crate) use ignore_file::IgnoreRules;
 pub use kind::ModelKind;
 pub(crate) use kind::compiled_file_at;
+pub use left_out::LeftOut;
+pub use nested::{NestedFile, nested_files};
 pub use pack::Contents;
-pub(crate) use python_files::python_files;
+pub(crate) use python_files::{FolderKind, python_files};
 pub use python_form::unused_code;
 pub(crate) use python_form::{Library, PythonForm};
 pub(crate) use safetensors::SafeTensors;
@@ -55,6 +59,7 @@ const CODE: &str = "model.py";
 /// The file in a model's folder that holds its options, such as `pooling` or `engine`.
 pub const OPTIONS_FILE: &str = "starling.json";
 pub const GOLDEN_FOLDER: &str = "golden";
+const NO_MODEL: &str = "the folder has no model.onnx and no model.py";
 /// Most files in a bundle.
 const MEMBERS_MAX: usize = 10_000;
 /// Most golden samples of a version. Each of them runs at every load.
@@ -109,6 +114,9 @@ pub enum BundleError {
     /// No file can be identified as the model, or the bundle is damaged.
     #[error("{0}")]
     NoModel(String),
+    /// Nothing at the top of a folder looks like a model.
+    #[error("{NO_MODEL}")]
+    NothingAtTop,
     #[error("there are more than {limit} {what}; at most {limit} are allowed")]
     TooMany {
         /// Name of the counted objects, in the plural.
@@ -198,8 +206,10 @@ fn model_in(folder: &Path) -> Result<PathBuf, BundleError> {
             let ignored = [MODEL, CODE].into_iter().find(|name| folder.join(name).is_file());
             let ignored =
                 ignored.map(|name| format!("; the model needs {name}, and {IGNORE_FILE} leaves it out"));
-            let there = ignored.unwrap_or_else(|| what_is_there(folder));
-            Err(BundleError::NoModel(format!("the folder has no model.onnx and no model.py{there}")))
+            match ignored.unwrap_or_else(|| what_is_there(folder)) {
+                there if there.is_empty() => Err(BundleError::NothingAtTop),
+                there => Err(BundleError::NoModel(format!("{NO_MODEL}{there}"))),
+            }
         }
         _ => Err(BundleError::NoModel(format!(
             "the folder has {} files that end in .onnx; call the model model.onnx",

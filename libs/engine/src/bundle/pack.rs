@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use super::python_form::is_compressed_pickle;
 use super::text_files::has_text_config;
 use super::{
-    BundleError, CODE, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX, IGNORE_FILE, IgnoreRules, MODEL, ModelFiles,
-    ModelKind, TextFiles, golden_in, golden_samples, python_files,
+    BundleError, CODE, FolderKind, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX, IGNORE_FILE, IgnoreRules, LeftOut,
+    MODEL, ModelFiles, ModelKind, TextFiles, golden_in, golden_samples, python_files,
 };
 use crate::named_columns::naming;
 use crate::output_map::OutputMap;
@@ -22,6 +22,7 @@ pub struct Contents {
     model: PathBuf,
     /// Files by their names in the bundle.
     members: BTreeMap<String, PathBuf>,
+    left_out: BTreeMap<String, LeftOut>,
 }
 
 impl Contents {
@@ -49,6 +50,7 @@ impl Contents {
 
     fn of_kind(kind: ModelKind, path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
         let ignored = IgnoreRules::of(path)?;
+        let mut left_out = BTreeMap::new();
         let (model, mut members, own_golden) = match kind {
             ModelKind::Onnx => {
                 let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::beside(path)? };
@@ -73,7 +75,9 @@ impl Contents {
             }
             ModelKind::Python | ModelKind::Trees | ModelKind::Remote if path.is_dir() => {
                 let own_golden = golden_samples(path)?;
-                let mut members = python_files(path, &ignored)?;
+                let listing = python_files(path, FolderKind::Project(&ignored))?;
+                let mut members = listing.files;
+                left_out = listing.left_out;
                 members.retain(|_, file| !own_golden.contains(file));
                 (path.join(CODE), members, own_golden)
             }
@@ -101,7 +105,7 @@ impl Contents {
         if own_golden.len() + golden.len() > GOLDEN_SAMPLES_MAX {
             return Err(BundleError::TooMany { what: "golden samples", limit: GOLDEN_SAMPLES_MAX });
         }
-        Ok(Self { model, members })
+        Ok(Self { model, members, left_out })
     }
 
     /// Adds a file under this name, which replaces one of the same name.
@@ -117,6 +121,11 @@ impl Contents {
     /// The files by their names in the bundle.
     pub fn files(&self) -> &BTreeMap<String, PathBuf> {
         &self.members
+    }
+
+    /// The folders of a project that are not packed, although `.starlingignore` does not name them.
+    pub fn left_out(&self) -> &BTreeMap<String, LeftOut> {
+        &self.left_out
     }
 
     pub fn golden_samples(&self) -> usize {

@@ -5,35 +5,65 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{BundleError, IGNORE_FILE, IgnoreRules, MEMBERS_MAX};
+use super::{BundleError, IGNORE_FILE, IgnoreRules, LeftOut, MEMBERS_MAX};
 
-const LEFT_OUT: [&str; 3] = ["__pycache__", ".git", ".venv"];
+const OF_TOOLS: [&str; 3] = ["__pycache__", ".git", ".venv"];
 
-/// Returns the files by their names in the folder, such as `weights/a.bin`. A link to a file counts as the file.
-/// Blocking.
+#[derive(Clone, Copy)]
+pub(crate) enum FolderKind<'a> {
+    /// The user's own folder, which has more than a push sends.
+    Project(&'a IgnoreRules),
+    /// An unpacked version. It keeps all files that it was pushed with.
+    Stored,
+}
+
+#[derive(Default)]
+pub(crate) struct Listing {
+    /// The files by their names in the folder, such as `weights/a.bin`.
+    pub files: BTreeMap<String, PathBuf>,
+    /// Folders by their names, which end in a slash. Those that `.starlingignore` names are not among them.
+    pub left_out: BTreeMap<String, LeftOut>,
+}
+
+/// A link to a file counts as the file. Blocking.
 ///
 /// # Errors
 /// There are too many files, or something that is neither a file nor a folder.
-pub(crate) fn python_files(
-    folder: &Path,
-    ignored: &IgnoreRules,
-) -> Result<BTreeMap<String, PathBuf>, BundleError> {
-    let mut files = BTreeMap::new();
+pub(crate) fn python_files(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
+    let itself = LeftOut::of(folder).filter(|_| matches!(kind, FolderKind::Project(_)));
+    let move_out = |what: LeftOut| {
+        BundleError::NoModel(format!("the folder is {what}; move the model into a folder of its own"))
+    };
+    match (itself, list(folder, kind)) {
+        (Some(what @ LeftOut::DataDirectory), _)
+        | (Some(what), Err(BundleError::Member { .. } | BundleError::TooMany { .. })) => Err(move_out(what)),
+        (_, listing) => listing,
+    }
+}
+
+fn list(folder: &Path, kind: FolderKind<'_>) -> Result<Listing, BundleError> {
+    let mut listing = Listing::default();
     let mut folders = vec![String::new()];
     while let Some(inner) = folders.pop() {
         let path = folder.join(&inner);
         let cannot_read = |error| BundleError::io(&path, error);
         for entry in fs::read_dir(&path).map_err(cannot_read)? {
             let entry = entry.map_err(cannot_read)?;
-            let refuse = |name: String, reason: &str| BundleError::Member { name, reason: reason.to_owned() };
-            let name = match entry.file_name().into_string() {
-                Ok(name) if LEFT_OUT.contains(&name.as_str()) => continue,
-                Ok(name) => format!("{inner}{name}"),
-                Err(name) => {
-                    return Err(refuse(name.to_string_lossy().into_owned(), "its name is not UTF-8"));
+            let own_name = entry.file_name().into_string().map_err(|name| BundleError::Member {
+                name: name.to_string_lossy().into_owned(),
+                reason: "its name is not UTF-8".to_owned(),
+            })?;
+            let (name, is_folder) = (format!("{inner}{own_name}"), entry.path().is_dir());
+            if let FolderKind::Project(ignored) = kind {
+                if ignored.leaves_out(Path::new(&name), is_folder) {
+                    continue;
                 }
-            };
-            if ignored.leaves_out(Path::new(&name), entry.path().is_dir()) {
+                if let Some(what) = is_folder.then(|| LeftOut::of(&entry.path())).flatten() {
+                    listing.left_out.insert(format!("{name}/"), what);
+                    continue;
+                }
+            }
+            if OF_TOOLS.contains(&own_name.as_str()) {
                 continue;
             }
             if entry.file_type().map_err(cannot_read)?.is_dir() {
@@ -41,28 +71,24 @@ pub(crate) fn python_files(
                 continue;
             }
             if !entry.path().is_file() {
-                let reason =
-                    "it is no file; `cp -rL FOLDER COPY` copies a folder with what its links lead to";
-                return Err(in_environment(folder, &name).unwrap_or_else(|| refuse(name, reason)));
+                return Err(no_file(name, is_folder));
             }
-            if files.len() == MEMBERS_MAX {
-                let too_many = BundleError::TooMany { what: "files in the folder", limit: MEMBERS_MAX };
-                return Err(in_environment(folder, &name).unwrap_or(too_many));
+            if listing.files.len() == MEMBERS_MAX {
+                return Err(BundleError::TooMany { what: "files in the folder", limit: MEMBERS_MAX });
             }
-            files.insert(name, entry.path());
+            listing.files.insert(name, entry.path());
         }
     }
-    Ok(files)
+    Ok(listing)
 }
 
-/// If a file that cannot be packed lies in a virtual environment, that is the real mistake.
-fn in_environment(folder: &Path, name: &str) -> Option<BundleError> {
-    let is_environment =
-        |inner: &&Path| ["pyvenv.cfg", "conda-meta"].iter().any(|it| folder.join(inner).join(it).exists());
-    let inner =
-        Path::new(name).ancestors().filter(|inner| !inner.as_os_str().is_empty()).find(is_environment)?;
-    let name = format!("{}/", inner.display());
-    let reason =
-        format!("it is a virtual environment, which nodes do not use; add the line {name} to {IGNORE_FILE}");
-    Some(BundleError::Member { name, reason })
+fn no_file(name: String, leads_to_folder: bool) -> BundleError {
+    let ignore = format!("if the model does not need it, add the line `/{name}` to {IGNORE_FILE}");
+    let reason = match leads_to_folder {
+        true => format!(
+            "it is a link to a folder; {ignore}; otherwise `cp -rL FOLDER COPY` copies a folder with what its links lead to"
+        ),
+        false => format!("it is no file; {ignore}"),
+    };
+    BundleError::Member { name, reason }
 }

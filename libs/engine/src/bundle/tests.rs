@@ -92,15 +92,56 @@ fn a_python_model_is_packed_whole_without_what_tools_leave_beside_it() {
     let target = tempfile::tempdir().unwrap();
     unpack(bundle.path(), target.path()).unwrap();
     let names: Vec<String> =
-        python_files(target.path(), &IgnoreRules::default()).unwrap().into_keys().collect();
+        python_files(target.path(), FolderKind::Stored).unwrap().files.into_keys().collect();
     assert_eq!(names, ["golden/one.json", "model.py", "weights/a.bin"]);
     assert_eq!(ModelKind::of(target.path()).unwrap(), ModelKind::Python);
 
     symlink("nowhere", source.path().join("data")).unwrap();
     assert_eq!(
         refusal(Contents::of(source.path(), &[])),
-        "'data' may not be in a bundle: it is no file; `cp -rL FOLDER COPY` copies a folder with what its links lead to"
+        "'data' may not be in a bundle: it is no file; if the model does not need it, add the line `/data` to .starlingignore"
     );
+}
+
+fn folder_with(files: &[&str]) -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    for name in files {
+        let path = folder.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, if name.ends_with(".pkl") { &b"\x80\x04."[..] } else { b"text" }).unwrap();
+    }
+    folder
+}
+
+#[test]
+fn data_directories_and_environments_leave_a_project_and_stay_in_a_stored_version() {
+    let kept = ["db/LOCK", "keys/secret", "model.py"];
+    let others =
+        ["a/b/LOCK", "a/b/identity.json", "c/LOCK", "c/secret", "d/pyvenv.cfg", "e/conda-meta/history"];
+    let project = folder_with(&[&kept[..], &others].concat());
+    assert_eq!(python_files(project.path(), FolderKind::Stored).unwrap().files.len(), 9);
+    symlink("d", project.path().join("linked")).unwrap();
+    let contents = Contents::of(project.path(), &[]).unwrap();
+    assert_eq!(Vec::from_iter(contents.files().keys()), kept);
+    assert_eq!(Vec::from_iter(contents.left_out().keys()), ["a/b/", "c/", "d/", "e/", "linked/"]);
+    let itself = folder_with(&["LOCK", "non-voting.json", "model.py"]);
+    assert!(refusal(Contents::of(itself.path(), &[])).starts_with("the folder is a node's data directory"));
+}
+
+#[test]
+fn subfolders_are_searched_only_if_the_top_has_no_model() {
+    let nested = ["models/a.pkl", "models/notes.txt", ".dvc/copy.pkl", "env/pyvenv.cfg", "env/test.pkl"];
+    for (at_top, expected) in [
+        ("README.md", &["models/a.pkl"][..]),
+        ("model.py", &[]),
+        ("net.onnx", &[]),
+        ("other.pkl", &[]),
+        ("onnx/model.onnx", &[]),
+        ("saved_model.pb", &[]),
+    ] {
+        let found = nested_files(folder_with(&[&nested[..], &[at_top]].concat()).path()).unwrap();
+        assert_eq!(Vec::from_iter(found.iter().map(|file| &file.name)), expected, "{at_top}");
+    }
 }
 
 #[test]

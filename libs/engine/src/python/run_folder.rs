@@ -10,7 +10,7 @@ use starling_domain::{FeatureLevel, Signature};
 use tempfile::TempDir;
 
 use super::settings::PythonSettings;
-use crate::bundle::{IgnoreRules, python_files};
+use crate::bundle::{FolderKind, IgnoreRules, python_files};
 
 /// Larger files need not be copied if they are the user's own.
 const COPIED_BYTES_MAX: u64 = 16 << 20;
@@ -113,7 +113,7 @@ pub(super) struct RunFolder {
 impl RunFolder {
     /// Fills the folder with the files of `model`, which may also be a single file that is read where it
     /// lies. If `may_link` is set, large files are linked and not copied, so the model can change them.
-    pub(super) fn make(model: &Path, may_link: bool) -> Result<Self, String> {
+    pub(super) fn make(model: &Path, may_link: bool, is_registered: bool) -> Result<Self, String> {
         let folder = tempfile::Builder::new().prefix("python-").tempdir();
         let folder = folder.map_err(|error| format!("no folder can be made for its process: {error}"))?;
         let cannot_fill = |error: io::Error| {
@@ -129,9 +129,11 @@ impl RunFolder {
         fill().map_err(cannot_fill)?;
         if model.is_dir() {
             // The user's own folder has the files that a push would send. A stored version has them already.
-            let ignored = if may_link { IgnoreRules::of(model) } else { Ok(IgnoreRules::default()) };
-            let files = ignored.and_then(|ignored| python_files(model, &ignored));
-            for (name, file) in files.map_err(|error| error.to_string())? {
+            let ignored = (may_link && !is_registered).then(|| IgnoreRules::of(model)).transpose();
+            let listing = ignored.and_then(|ignored| {
+                python_files(model, ignored.as_ref().map_or(FolderKind::Stored, FolderKind::Project))
+            });
+            for (name, file) in listing.map_err(|error| error.to_string())?.files {
                 link_or_copy(&file, &folder.path().join(MODEL).join(name), may_link).map_err(cannot_fill)?;
             }
         }
@@ -212,7 +214,7 @@ mod tests {
         fs::write(pushed.path().join("data/counts.db"), "0").unwrap();
         fs::write(pushed.path().join("__pycache__/model.pyc"), "").unwrap();
         File::create(pushed.path().join("weights")).unwrap().set_len(COPIED_BYTES_MAX + 1).unwrap();
-        let folder = RunFolder::make(pushed.path(), false).unwrap();
+        let folder = RunFolder::make(pushed.path(), false, false).unwrap();
         let model = folder.path().join("model");
         for name in ["data/counts.db", "weights"] {
             let before = fs::read(pushed.path().join(name)).unwrap();
@@ -224,7 +226,7 @@ mod tests {
         let destination = folder.path().to_owned();
         drop(folder);
         assert!(!destination.exists());
-        let linked = RunFolder::make(pushed.path(), true).unwrap();
+        let linked = RunFolder::make(pushed.path(), true, false).unwrap();
         assert!(linked.path().join("model/weights").is_symlink());
         assert!(!linked.path().join("model/data/counts.db").is_symlink());
         drop(linked);

@@ -83,7 +83,7 @@ impl Starting {
         };
         let form = PythonForm::of(path).map_err(|error| error.to_string())?;
         let form = form.ok_or_else(|| "it is no Python model any more".to_owned())?;
-        let folder = RunFolder::make(path, runtime.has_data_beside())?;
+        let folder = RunFolder::make(path, runtime.has_data_beside(), runtime.registered().is_some())?;
         let registered = runtime.registered().map(Signature::native);
         folder.describe_version(path, registered.as_deref(), runtime.lowest_level, settings)?;
         if form != PythonForm::Code {

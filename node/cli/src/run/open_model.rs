@@ -12,7 +12,8 @@ use starling_serving::request_schema::RequestSchema;
 use starling_worker::scoring::local_scorer::{LocalScorer, ModelFile};
 use starling_worker::scoring::pipeline::threads;
 
-use crate::{CliError, output, pull};
+use crate::artifact::LocalArtifact;
+use crate::{CliError, nested_model, output, pull};
 
 /// Says how to get a model that is no file from the cluster.
 pub struct ClusterModelOptions<'a> {
@@ -35,8 +36,18 @@ pub async fn open(
     if !(path.exists() || model.contains('/') || path.extension().is_some_and(|ending| ending == "onnx")) {
         return download(model, cluster, options).await;
     }
-    let file = ModelFile { max_batch: cluster.max_batch, ..ModelFile::at(path) };
+    let mut file = ModelFile { max_batch: cluster.max_batch, ..ModelFile::at(path) };
+    if nested_model::find(path)?.is_some() {
+        let folder = tempfile::tempdir().map_err(no_room)?;
+        file.path = folder.path().join("model.tar");
+        file.folder = Some(folder);
+        LocalArtifact::read(path, &[])?.save(&file.path)?;
+    }
     load(file, options).await
+}
+
+fn no_room(error: std::io::Error) -> CliError {
+    CliError::Local(format!("no room for the model: {error}"))
 }
 
 /// Loads a model on this machine, and prints its warnings.
@@ -58,7 +69,6 @@ pub async fn download(
     mut options: EngineOptions,
 ) -> Result<LocalScorer, CliError> {
     let ClusterModelOptions { server, version, trusts_code, max_batch } = cluster;
-    let no_room = |error: std::io::Error| CliError::Local(format!("no room for the model: {error}"));
     let folder = tempfile::tempdir().map_err(no_room)?;
     let path = folder.path().join("pulled");
     let header =

@@ -1,0 +1,35 @@
+//! Recognises the folders that lie in a project without being part of it, whatever their names are.
+
+use std::fmt;
+use std::path::Path;
+
+/// A data directory has one of these beside its lock.
+const OF_A_NODE: [&str; 3] = ["identity.json", "non-voting.json", "secret"];
+
+/// Each further kind would change the digests of folders that were pushed before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeftOut {
+    /// It may hold the cluster's secret, and the logged requests of all models.
+    DataDirectory,
+    Environment,
+}
+
+impl LeftOut {
+    /// Blocking.
+    pub(super) fn of(folder: &Path) -> Option<Self> {
+        let has_file = |name: &str| folder.join(name).is_file();
+        if has_file("LOCK") && OF_A_NODE.into_iter().any(has_file) {
+            return Some(Self::DataDirectory);
+        }
+        (has_file("pyvenv.cfg") || folder.join("conda-meta").is_dir()).then_some(Self::Environment)
+    }
+}
+
+impl fmt::Display for LeftOut {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::DataDirectory => "a node's data directory",
+            Self::Environment => "a virtual environment",
+        })
+    }
+}
