@@ -7,7 +7,6 @@ import json
 import os
 import re
 import subprocess
-import sys
 import tempfile
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -36,10 +35,10 @@ from sklearn.pipeline import make_pipeline, make_union
 from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, StandardScaler
 from sklearn.svm import SVC
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, ROOT, Node, eventually
+from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, Node, eventually
 
-with mock.patch.object(sys, "path", [str(ROOT / "libs/engine/src/python"), *sys.path]):
-    INDEPENDENCE = importlib.import_module("runner.independence")
+importlib.import_module("runner_package")
+INDEPENDENCE = importlib.import_module("starling_runner.loaders.independence")
 PAY = """
 import pandas as pd
 sample = pd.DataFrame({"hours": [1.0, 2.0], "wage": [10.0, 20.0]})

@@ -17,16 +17,23 @@ from unittest import mock
 
 import cloudpickle
 import numpy as np
+import runner_package  # noqa: F401 - it extends the path
 from package_index import EDITABLE, Index, write_wheel
 from sklearn.tree import DecisionTreeClassifier
+from starling_runner.environments import (
+    declared,
+    disk_reserve,
+    environments,
+    installer_settings,
+    installers,
+    packages,
+    unread,
+)
+from starling_runner.environments.packages import Choice
+from starling_runner.errors import NotServable
+from starling_runner.loaded import Version
 
-from node import BINARY, ROOT, Node, eventually
-
-sys.path.append(str(ROOT / "libs/engine/src/python"))
-from runner import declared, disk_reserve, environments, installer_settings, installers, packages, unread
-from runner.errors import NotServable
-from runner.loaded import Version
-from runner.packages import Choice
+from node import BINARY, Node, eventually
 
 WAIT_SECONDS = 180
 PYTHON = platform.python_version()

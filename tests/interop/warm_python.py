@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
-RUNNER = Path(__file__).resolve().parents[2] / "libs/engine/src/python/runner"
+RUNNER = Path(__file__).resolve().parents[2] / "libs/engine/python/starling_runner"
 FRONT = """#!{python} -IS
 import json, os, socket, sys
 server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)

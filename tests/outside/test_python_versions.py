@@ -16,14 +16,14 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+import runner_package  # noqa: F401 - it extends the path
 from package_index import EDITABLE, Index
+from starling_runner import versions
+from starling_runner.environments import environments, package_lists
+from starling_runner.environments.environments import Recipe
+from starling_runner.errors import NotServable
 
-from node import BINARY, ROOT, Node
-
-sys.path.append(str(ROOT / "libs/engine/src/python"))
-from runner import environments, package_lists, versions
-from runner.environments import Recipe
-from runner.errors import NotServable
+from node import BINARY, Node
 
 UV = "uv==0.13.15"
 LIMIT_SECONDS = 900

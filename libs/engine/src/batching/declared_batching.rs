@@ -1,7 +1,7 @@
 //! Decides whether rows of different callers may share a call of a Python model. Pure.
 //!
 //! A trial on a few rows can show that code mixes rows, but never that it does not: `predict` may sort, group
-//! or fill them. So the model's process says whether it has a reason for doubt (`runner/independence.py`), and
+//! or fill them. So the model's process says whether it has a reason for doubt (`starling_runner/loaders/independence.py`), and
 //! only the version's settings can overrule that. The decision is made whenever the model is loaded, and is not
 //! stored, so it also applies to versions that earlier releases have registered as batchable.
 

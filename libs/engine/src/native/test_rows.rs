@@ -79,7 +79,7 @@ pub(super) fn draw(inputs: &[TensorSpec], probes: &[Probes<'_>], is_table: bool)
     Some(drawn)
 }
 
-/// A cell of the reference rows, as `write_reference_rows` in `runner/export.py` writes it.
+/// A cell of the reference rows, as `write_reference_rows` in `starling_runner/export/export.py` writes it.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Cell {

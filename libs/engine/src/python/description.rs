@@ -1,4 +1,4 @@
-//! Reads the description that the runner gives of a loaded model (`Runs.describe` in `runner/runs.py`).
+//! Reads the description that the runner gives of a loaded model (`Runs.describe` in `starling_runner/serving/runs.py`).
 //!
 //! Compiled model files store this JSON, so a new field needs a default.
 

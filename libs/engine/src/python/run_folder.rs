@@ -21,89 +21,8 @@ const TEMPORARY: &str = "tmp";
 /// A signature may be too long for an argument of the process.
 const VERSION: &str = "version.json";
 
-macro_rules! files {
-    ($($name:literal),* $(,)?) => { [$(($name, include_str!(concat!("runner/", $name)))),*] };
-}
-
-const RUNNER_FILES: &[(&str, &str)] = &files![
-    "__init__.py",
-    "__main__.py",
-    "answers.py",
-    "arrays.py",
-    "boosters.py",
-    "byte_code.py",
-    "categories.py",
-    "columns.py",
-    "declared.py",
-    "encoders.py",
-    "disk_reserve.py",
-    "environments.py",
-    "errors.py",
-    "estimators.py",
-    "export.py",
-    "export_bayes.py",
-    "export_boosters.py",
-    "export_calibration.py",
-    "export_catboost.py",
-    "export_characters.py",
-    "export_columns.py",
-    "export_inputs.py",
-    "export_linear.py",
-    "export_lookups.py",
-    "export_mlflow.py",
-    "export_neighbours.py",
-    "export_pattern.py",
-    "export_reductions.py",
-    "export_rows.py",
-    "export_scalers.py",
-    "export_svm.py",
-    "export_text.py",
-    "export_trees.py",
-    "export_wrappers.py",
-    "features.py",
-    "fingerprint.py",
-    "forecasters.py",
-    "forms.py",
-    "independence.py",
-    "installer_settings.py",
-    "installers.py",
-    "interpreters.py",
-    "json_values.py",
-    "labels.py",
-    "lists.py",
-    "loaded.py",
-    "matching.py",
-    "matrix_forms.py",
-    "mlflow_estimators.py",
-    "mlflow_models.py",
-    "models.py",
-    "package_lists.py",
-    "packages.py",
-    "packed.py",
-    "parameters.py",
-    "pickled_code.py",
-    "pins.py",
-    "plan_file.py",
-    "precision_trial.py",
-    "probabilities.py",
-    "process.py",
-    "reference_rows.py",
-    "runs.py",
-    "sample_gaps.py",
-    "samples.py",
-    "signature.py",
-    "specifiers.py",
-    "stats_models.py",
-    "steps.py",
-    "training_types.py",
-    "trials.py",
-    "type_trial.py",
-    "unread.py",
-    "versions.py",
-    "ways.py",
-    "wire.py",
-    "writers.py",
-];
+/// Names and texts, as `build.rs` lists them.
+const RUNNER_FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/runner_files.rs"));
 
 /// Deleted when it is dropped.
 pub(super) struct RunFolder {
@@ -120,11 +39,15 @@ impl RunFolder {
             format!("the folder {} for its process cannot be filled: {error}", folder.path().display())
         };
         let fill = || -> io::Result<()> {
-            for inner in [RUNNER, MODEL, TEMPORARY] {
+            for inner in [MODEL, TEMPORARY] {
                 fs::create_dir(folder.path().join(inner))?;
             }
-            let runner = folder.path().join(RUNNER);
-            RUNNER_FILES.iter().try_for_each(|(name, text)| fs::write(runner.join(name), text))
+            for (name, text) in RUNNER_FILES {
+                let file = folder.path().join(RUNNER).join(name);
+                file.parent().map(fs::create_dir_all).transpose()?;
+                fs::write(file, text)?;
+            }
+            Ok(())
         };
         fill().map_err(cannot_fill)?;
         if model.is_dir() {

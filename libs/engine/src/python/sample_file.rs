@@ -8,10 +8,10 @@ use super::run_folder::RunFolder;
 /// Tables that may be the sample, in order of preference. The runner itself reads `sample.json`.
 pub const SAMPLE_TABLES: [&str; 6] =
     ["sample.csv", "sample.tsv", "sample.parquet", "sample.ndjson", "sample.jsonl", "sample.xlsx"];
-/// File beside the model's folder, which `runner/samples.py` reads.
+/// File beside the model's folder, which `starling_runner/loaders/samples.py` reads.
 const CONVERTED: &str = "sample-columns.json";
 
-/// Converts a table to the JSON of `runner/samples.py`. Blocking.
+/// Converts a table to the JSON of `starling_runner/loaders/samples.py`. Blocking.
 pub type SampleReader = fn(&Path) -> Result<serde_json::Value, String>;
 
 static READER: OnceLock<SampleReader> = OnceLock::new();

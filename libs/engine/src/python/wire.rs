@@ -1,4 +1,4 @@
-//! The frames between the node and the process of a model. `runner/wire.py` is the other side, and
+//! The frames between the node and the process of a model. `starling_runner/serving/wire.py` is the other side, and
 //! describes them.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Reads the file that `libs/engine/src/python/runner/plan_file.py` writes, and checks every index and length in it.
+//! Reads the file that `libs/engine/python/starling_runner/export/plan_file.py` writes, and checks every index and length in it.
 
 use std::collections::BTreeMap;
 

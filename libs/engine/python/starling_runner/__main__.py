@@ -1,0 +1,121 @@
+"""Runs one model for a node, which has started this process: loads it, describes it, and answers run after run."""
+
+import gc
+import json
+import os
+import socket
+import sys
+
+from . import byte_code, errors, process, versions
+from .environments import packages, writers
+from .loaders import models, probabilities
+from .fingerprint import fingerprint
+from .loaded import Version
+from .serving.runs import Runs
+from .serving.wire import ANSWER, FAILED, Wire
+
+# New objects between two collections while a library loads. The default of 700 takes a tenth of its import.
+LOADING_THRESHOLD = 100_000
+
+
+def main():
+    order = json.loads(sys.argv[1])
+    # `packages` starts an interpreter in the place of this one, and passes the files on.
+    is_continued = len(sys.argv) > 2
+    files = [int(number) for number in sys.argv[2:]] if is_continued else take_over_input()
+    socket_number, memory, lifeline = files
+    process.die_with_the_node(lifeline)
+    process.go_before_the_node()
+    wire = Wire(socket_number, memory)
+    try:
+        os.chdir("model")
+        packages.prepare(order, files)
+        if order["compile"]:
+            # The node ends this process if it has the model in its cache.
+            wire.send(ANSWER, fingerprint(order["kind"], order["file"]))
+            wire.next_run()
+        if order["max_memory_bytes"]:
+            process.limit_memory(order["max_memory_bytes"])
+        byte_code.keep(order["byte_code"])
+        versions.heed_warnings()
+        sys.path[0] = os.getcwd()
+        writers.check(order["file"], [step["file"] for step in order["steps"] if step["file"]])
+        thresholds = gc.get_threshold()
+        # The user's own code may leave large garbage, or set a threshold itself.
+        is_saved = order["kind"] not in ("code", "mlflow")
+        if is_saved:
+            gc.set_threshold(LOADING_THRESHOLD)
+        runs = load(wire, order)
+        if is_saved:
+            gc.set_threshold(*thresholds)
+        versions.stop_heeding()
+        probabilities.check(runs)
+        plan = plan_of(runs, order)
+        if runs.loaded.is_stateless:
+            skip_argument_checks()
+        # The loaded objects stay, so the collector need not look at them after every few runs. This goes before the
+        # description, because the node then times the first runs.
+        gc.collect()
+        gc.freeze()
+        runs.describe(plan)
+    except BaseException as error:
+        errors.show(error)
+        packages.fall_back(error, order, files)
+        wire.send(FAILED, errors.load_reply(error))
+        return 1
+    while (run := wire.next_run()) is not None:
+        wire.send(*runs.answer(run))
+    return 0
+
+
+def skip_argument_checks():
+    """scikit-learn checks the arguments of its own inner calls, which is a tenth of a small prediction. Only the user's
+    code could pass wrong ones. The checks of the data stay."""
+    sklearn = sys.modules.get("sklearn")
+    if sklearn and "skip_parameter_validation" in sklearn.get_config():
+        sklearn.set_config(skip_parameter_validation=True)
+
+
+def take_over_input():
+    """The input of the process is a socket to the node, by which the other files come. The model gets an empty
+    input."""
+    number = os.dup(0)
+    with open(os.devnull) as nothing:
+        os.dup2(nothing.fileno(), 0)
+    with socket.socket(fileno=os.dup(number)) as node:
+        _, files, _, _ = socket.recv_fds(node, 1, 2)
+    return number, *files
+
+
+def load(wire, order):
+    """Uses the first way to call the model that answers its sample. If none does, the first error is the reason."""
+    version = Version.read()
+    first_error = None
+    for prepare in models.ways_to_call(order["kind"], order["file"], order["steps"], version):
+        loaded = None
+        try:
+            loaded = prepare()
+            try:
+                from .serving import arrays as tensors
+            except ModuleNotFoundError:
+                from .serving import lists as tensors
+            return Runs(wire, tensors, loaded, version.registered)
+        except Exception as error:
+            if loaded and loaded.advice and not versions.advice(error):
+                advised = errors.NotServable(f"{loaded.advice} ({errors.words(error)})")
+                advised.__cause__, error = error, advised
+            first_error = first_error or error
+    raise first_error
+
+
+def plan_of(runs, order):
+    """None if no export is tried. The exporter needs numpy, which a model.py may lack."""
+    if not order["compile"]:
+        return None
+    from .export.export import export
+
+    return export(runs, order["kind"])
+
+
+if __name__ == "__main__":
+    sys.exit(main())

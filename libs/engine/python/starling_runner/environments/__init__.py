@@ -1,0 +1,1 @@
+"""Checks or installs the Python and the packages that a model asks for."""

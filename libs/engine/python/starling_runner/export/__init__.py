@@ -1,0 +1,1 @@
+"""Writes a fitted pipeline as a plan for the native engine."""

@@ -1,0 +1,159 @@
+"""Exports a loaded model as a plan for the native engine, or says what prevents that.
+
+Only exact classes with known settings are exported. The engine then compares the plan with this process, so a library
+that predicts otherwise than it is assumed here stays in Python.
+"""
+
+import io
+import json
+import os
+import warnings
+from collections.abc import Sequence
+from contextlib import redirect_stderr, redirect_stdout
+from typing import Any
+
+import numpy
+
+from ..loaders.independence import predicting_steps
+from ..serving import arrays
+from ..serving.wire import MISSING_TEXT
+from . import (
+    export_bayes,
+    export_boosters,
+    export_catboost,
+    export_linear,
+    export_neighbours,
+    export_svm,
+    export_trees,
+    plan_file,
+)
+from .export_calibration import export_calibrated
+from .export_columns import through_steps
+from .export_inputs import Inputs
+from .export_mlflow import add_signature
+from .export_rows import Exporter, Rows
+from .export_wrappers import export_multi_output, export_voting
+from .plan_file import Exported, Output, Prevented, exact_class, other_class, part
+
+# The node looks for these beside the model's folder.
+PLAN_FILE = "model.plan"
+REFERENCE_FILE = "reference-rows.json"
+SEARCHES = {f"sklearn.{name}SearchCV" for name in ("Grid", "Randomized", "HalvingGrid", "HalvingRandom")}
+
+# By the class of a pickled object.
+EXPORTERS: dict[str, Exporter] = {
+    **export_bayes.EXPORTERS,
+    **export_boosters.EXPORTERS,
+    **export_catboost.EXPORTERS,
+    **export_linear.EXPORTERS,
+    **export_neighbours.EXPORTERS,
+    **export_svm.EXPORTERS,
+    **export_trees.EXPORTERS,
+}
+# The same for the classes that hold other estimators. These also get the function that exports one.
+WRAPPERS = {
+    "sklearn.CalibratedClassifierCV": export_calibrated,
+    **{f"sklearn.MultiOutput{task}": export_multi_output for task in ("Classifier", "Regressor")},
+    **{f"sklearn.Voting{task}": export_voting for task in ("Classifier", "Regressor")},
+}
+# By the kind of a library's own file.
+FILE_EXPORTERS: dict[str, Exporter] = {
+    "xgboost": export_boosters.export_xgboost_file,
+    "lightgbm": export_boosters.export_lightgbm_file,
+    "catboost": export_catboost.export_catboost_file,
+}
+# The method of a pickled object that each output comes from, as in `estimators.prediction_of`.
+METHODS = {"label": "predict", "probabilities": "predict_proba"}
+
+
+def export(runs: Any, kind: str) -> dict[str, str]:
+    """Writes the plan, and returns the entry `plan` of the model's description."""
+    ignored = io.StringIO()
+    try:
+        with (
+            redirect_stdout(ignored),
+            redirect_stderr(ignored),
+            warnings.catch_warnings(),
+            numpy.errstate(all="ignore"),
+        ):
+            warnings.simplefilter("ignore")
+            plan_file.write(os.path.join(os.pardir, PLAN_FILE), plan_of(runs, kind))
+            write_reference_rows(runs.loaded.reference_rows)
+    except Prevented as prevented:
+        return {"prevented": str(prevented)}
+    except Exception as error:  # noqa: BLE001 - the model still runs in Python
+        # The text of an error may quote the sample.
+        return {"prevented": f"exporting it failed with {type(error).__name__}"}
+    return {"file": PLAN_FILE}
+
+
+def write_reference_rows(tensors: Sequence[Any]) -> None:
+    """Writes a list for each row. A number is written as text, because JSON has neither NaN nor infinities."""
+
+    def cell(value: Any) -> dict[str, str | None]:
+        if isinstance(value, bytes):
+            return {"text": None if value == MISSING_TEXT else value.decode()}
+        return {"number": repr(float(value))}
+
+    with open(os.path.join(os.pardir, REFERENCE_FILE), "w") as file:
+        json.dump([[cell(value) for value in row] for row in zip(*tensors, strict=True)], file)
+
+
+def plan_of(runs: Any, kind: str) -> dict[str, Any]:
+    call = runs.loaded.call
+    if call is None:
+        if kind == "mlflow":
+            raise Prevented("it is an MLflow model with params, or with more than an estimator on a table or matrix")
+        raise Prevented("it takes no plain table or matrix")
+    for label in runs.loaded.misread:
+        raise Prevented(f"its input '{label}' does not reach the categories that it has learned")
+    inputs = Inputs(runs, call)
+    exported = FILE_EXPORTERS.get(kind, export_estimator)(call.model, Rows.of(inputs))
+    if call.is_through_mlflow:
+        add_signature(runs, inputs)
+    methods = {} if kind in FILE_EXPORTERS else METHODS | {"output": call.method}
+    ignored = [place for place, spec in enumerate(runs.inputs) if spec["name"] in runs.loaded.ignored]
+    further = {
+        name: typed(exported.outputs[name], spec) for name, spec in runs.scores.items() if name in exported.outputs
+    }
+    return {
+        "library": exported.library,
+        **inputs.shared_parts(),
+        "members": exported.members,
+        "outputs": [typed(exported.outputs[methods.get(spec["name"], spec["name"])], spec) for spec in runs.outputs],
+        "further_scores": further,
+        **({"ignored_inputs": ignored} if ignored else {}),
+    }
+
+
+def export_estimator(model: Any, rows: Rows) -> Exported:
+    name = exact_class(model)
+    if name in SEARCHES:
+        with part("its best estimator"):
+            return export_estimator(model.best_estimator_, rows)
+    if name == "sklearn.Pipeline":
+        *steps, (last_name, last) = predicting_steps(model)
+        rows = through_steps(steps, rows)
+        with part(f"its step '{last_name}'"):
+            return export_estimator(last, rows)
+    if name in WRAPPERS:
+        return WRAPPERS[name](model, rows, export_estimator)
+    if name == "sklearn.FrozenEstimator":
+        return export_estimator(model.estimator, rows)
+    if name not in EXPORTERS:
+        raise other_class(model)
+    return EXPORTERS[name](model, rows)
+
+
+def typed(output: Output, spec: dict[str, Any]) -> dict[str, Any]:
+    """An output in the datatype of its description, which for a stored version is the registered one."""
+    datatype = spec["datatype"]
+    stored = {"steps": output.steps, **({"join": output.join} if output.join else {})}
+    if output.labels is not None:
+        labels = arrays.tensor(output.labels)
+        raw = [bytes(arrays.raw(labels[place : place + 1], datatype)) for place in range(len(labels))]
+        return stored | {"labels": raw}
+    is_whole = any(step == "best" or isinstance(step, dict) and "above" in step for step in output.steps[-1:])
+    if datatype not in ("FP32", "FP64") and not (is_whole and datatype in ("INT32", "INT64")):
+        raise Prevented(f"its output '{spec['name']}' has the type {datatype}")
+    return stored | {"labels": None}

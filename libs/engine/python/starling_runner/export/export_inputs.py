@@ -1,0 +1,194 @@
+"""Traces the features of a model back to the columns of a request, and collects the parts that its members share."""
+
+import itertools
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy
+
+from ..loaded import Call
+from ..loaders.features import Feature, narrowed_matrix, preparation
+from ..serving import arrays
+from ..serving.wire import MISSING_TEXT
+from .plan_file import Prevented, Step, name_of
+
+KINDS = {"bytes": "bytes", "json": "JSON", "datetime": "dates", "date": "dates", "duration": "durations"}
+REFUSALS = ("refuse_gap", "refuse_infinite")
+# Operations that turn no finite number into an infinite one, unless it is huge.
+BOUNDED = {"fill", "gap_if", "is_gap", "add", "multiply", "divide", "clip", "to_single", "refuse_infinite"}
+
+# A tensor for some of the input columns, by their places. All have one length.
+Varied = dict[int, Any]
+
+
+@dataclass(frozen=True, eq=False)
+class Vectorizer:
+    """Makes a value for each term of a text column."""
+
+    # As the plan has it.
+    stored: dict[str, Any]
+    terms: int
+    # Whether a TfidfTransformer has been merged into it.
+    is_weighted: bool = False
+
+
+@dataclass(frozen=True)
+class Value:
+    """A column on its way from the request to the predictor."""
+
+    # The place of the column that it is made from. The columns that projections make follow the inputs.
+    column: int
+    # The number for each slot of a lookup; None if it is the column itself, or a term.
+    table: dict[str, Any] | None = None
+    ops: tuple[Step, ...] = ()
+    # The values that imputers have taken for gaps, and those that they have filled in.
+    markers: tuple[Any, ...] = ()
+    fills: tuple[Any, ...] = ()
+    # Whether a gap has been filled with something else than a number.
+    may_be_text: bool = False
+    # The vectorizer and the index of a term of a text.
+    term: tuple[Vectorizer, int] | None = None
+
+    def then(self, *ops: Step) -> "Value":
+        """A large vocabulary would spend seconds in `dataclasses.replace`."""
+        return Value(self.column, self.table, self.ops + ops, self.markers, self.fills, self.may_be_text, self.term)
+
+
+class Inputs:
+    """The input columns of a model, and the parts of the plan that read them."""
+
+    def __init__(self, runs: Any, call: Call) -> None:
+        self.call = call
+        self.lookups: list[dict[str, Any]] = []
+        self.lookup_places: dict[str, int] = {}
+        self.vectorizers: dict[Vectorizer, int] = {}
+        self.projections: list[dict[str, Any]] = []
+        # Values that a step has checked and then dropped.
+        self.checked: list[Value] = []
+        # Empty if the model takes one matrix.
+        self.columns = getattr(runs.form, "columns", ())
+        tensors = list(runs.sample.values())
+        if not self.columns:
+            if len(tensors) != 1 or tensors[0].ndim != 2 or tensors[0].dtype.kind not in "biuf":
+                raise Prevented("its input is neither a table nor a matrix of numbers")
+            tensors = list(tensors[0].T)
+        for column, tensor in zip(self.columns, tensors, strict=False):
+            if not len(tensor):
+                raise Prevented(f"its sample lacks the optional input '{column.label}'")
+            if column.depth or column.kind in KINDS:
+                raise Prevented(f"its input '{column.label}' holds {'lists' if column.depth else KINDS[column.kind]}")
+            if column.kind == "number" and column.dtype is not None:
+                raise Prevented(f"its input '{column.label}' has the type {column.dtype.name} of pandas")
+        # A row that the model is known to accept, with a tensor for each column.
+        self.first_row = [text_tensor(tensor[:1]) if tensor.dtype.kind == "O" else tensor[:1] for tensor in tensors]
+
+    def values(self) -> list[Value]:
+        """The columns as the model gets them."""
+        places = {column.label: place for place, column in enumerate(self.columns)}
+        order = [places[label] for label in self.call.order] or range(len(self.first_row))
+        return [Value(place, ops=("to_single",) if self.is_single(place) else ()) for place in order]
+
+    def feature(self, column: int) -> Feature:
+        feature: Feature = self.call.features.get(self.columns[column].label if self.columns else column, Feature(None))
+        return feature
+
+    def is_single(self, column: int) -> bool:
+        """Whether the numbers of a column are rounded to float32 before the model gets them."""
+        if self.feature(column).dtype == "float16":
+            raise Prevented(f"its {self.name(column)} was trained as float16")
+        return self.feature(column).is_narrow and not self.is_text(column)
+
+    def dtype(self, column: int) -> Any:
+        return self.first_row[column].dtype
+
+    def is_text(self, column: int) -> bool:
+        return bool(self.dtype(column).kind not in "biuf")
+
+    def name(self, column: int) -> str:
+        return f"input '{self.columns[column].label}'" if self.columns else f"column {column + 1}"
+
+    def categories(self, column: int) -> Any:
+        """None unless the model gets the column as a categorical one of pandas."""
+        feature = self.feature(column)
+        return feature.categories if self.columns and feature.is_categorical else None
+
+    def is_computed(self, value: Value) -> bool:
+        """Whether it comes from a vectorizer or a projection."""
+        return bool(value.term) or value.column >= len(self.first_row)
+
+    def given(self, columns: Sequence[int], varied: Varied) -> Any:
+        """These columns as the model gets them. Those that are not varied repeat the sample."""
+        count = max(map(len, varied.values()), default=1)
+        tensors = [varied[place] if place in varied else self.first_row[place].repeat(count) for place in columns]
+        if not self.columns:
+            return narrowed_matrix(numpy.column_stack(tensors), self.call.features)
+        from ..serving.columns import Table
+
+        chosen = [self.columns[place] for place in columns]
+        known = self.call.features
+        features = {column.label: known[column.label] for column in chosen if column.label in known}
+        flags = [column.label for column in chosen if column.stored == numpy.dtype(bool)]
+        return preparation(features, flags)(Table(chosen).build(tensors))
+
+    def add(self, lookup: dict[str, Any]) -> int:
+        if self.is_single(lookup["column"]):
+            lookup = lookup | {"is_single": True}
+        place = self.lookup_places.setdefault(json.dumps(lookup, sort_keys=True), len(self.lookups))
+        if place == len(self.lookups):
+            self.lookups.append(lookup)
+        return place
+
+    def project(self, features: list[dict[str, Any]], weights: Any, bases: Sequence[float]) -> list[Value]:
+        """Returns a value for each row of `weights`."""
+        first = len(self.first_row) + sum(len(one["linear"]["bases"]) for one in self.projections)
+        self.projections.append({"features": features, "linear": {"weights": weights.astype("f8"), "bases": bases}})
+        return [Value(first + place) for place in range(len(bases))]
+
+    def drop(self, value: Value) -> None:
+        """Keeps the refusals of the steps that have read a value, which no feature is made from."""
+        refusals = [op for op in value.ops if op in REFUSALS]
+        if not refusals or value.term and len(refusals) == len(value.ops):
+            return
+        if value.table or self.is_computed(value) or not all(name_of(op) in BOUNDED for op in value.ops):
+            self.checked.append(value)
+        else:
+            # Earlier releases can read this form.
+            self.add(
+                {"column": value.column, "keys": {"numbers": []}, "gap": 0, "unknown": 0, "refuses_infinite": True}
+            )
+
+    def blocks(self, values: Sequence[Value], ops: tuple[Step, ...] = ()) -> list[dict[str, Any]]:
+        """The features for these values after `ops`. Neighbouring terms with the same operations share a block."""
+        blocks: list[dict[str, Any]] = []
+        runs = itertools.groupby(values, lambda value: value.term and (value.term[0], value.ops))
+        for of_terms, run in runs:
+            if of_terms:
+                vectorizer, earlier = of_terms
+                terms = numpy.array([value.term[1] for value in run if value.term], "u4")
+                place = self.vectorizers.setdefault(vectorizer, len(self.vectorizers))
+                blocks.append({"source": {"terms": {"vectorizer": place, "terms": terms}}, "ops": earlier + ops})
+                continue
+            for value in run:
+                source = {"table": value.table} if value.table else {"number": value.column}
+                blocks.append({"source": source, "ops": value.ops + ops})
+        return blocks
+
+    def shared_parts(self) -> dict[str, Any]:
+        """The entries of the plan's header. A text that the model ignores needs a lookup, because it must be UTF-8."""
+        checked = self.blocks(self.checked)
+        read = {lookup["column"] for lookup in self.lookups}
+        ignored = [column for column in range(len(self.first_row)) if self.is_text(column) and column not in read]
+        accepts_all = {"keys": {"strings": []}, "gap": 0, "unknown": 0, "refuses_infinite": False}
+        vectorizers = [vectorizer.stored for vectorizer in self.vectorizers]
+        optional = {"vectorizers": vectorizers, "projections": self.projections, "checked": checked}
+        return {
+            "columns": len(self.first_row),
+            "lookups": self.lookups + [{"column": column, **accepts_all} for column in ignored],
+            **{name: parts for name, parts in optional.items() if parts},
+        }
+
+
+def text_tensor(cells: Sequence[Any]) -> Any:
+    return arrays.of_objects([cell.encode() if isinstance(cell, str) else MISSING_TEXT for cell in cells])

@@ -1,0 +1,143 @@
+"""The table or matrix that a step of a pipeline gets, as values that a plan can compute."""
+
+import itertools
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any
+
+import numpy
+
+from ..loaders.independence import package_of
+from . import export_lookups
+from .export_inputs import Inputs, Value, Varied
+from .export_lookups import Encoding
+from .plan_file import Exported, Prevented, Step, name_of
+
+# Operations after which a category is still the value that the request has, or a replacement for a gap.
+IMPUTING = {"fill", "gap_if", "is_gap", "refuse_gap", "refuse_infinite", "to_single"}
+# The refusals of most estimators of scikit-learn.
+FINITE = ("refuse_infinite", "refuse_gap")
+
+
+@dataclass(frozen=True)
+class Rows:
+    inputs: Inputs
+    values: Sequence[Value]
+    # Runs the steps so far. None before the first step.
+    replay: Callable[[Varied], Any] | None = None
+
+    @classmethod
+    def of(cls, inputs: Inputs) -> "Rows":
+        rows = cls(inputs, inputs.values())
+        return rows.as_series() if inputs.call.takes_texts else rows
+
+    def given(self, varied: Varied) -> Any:
+        if self.replay:
+            return self.replay(varied)
+        return self.inputs.given([value.column for value in self.values], varied)
+
+    @cached_property
+    def example(self) -> Any:
+        """A row of the sample. It shows which container and which types the steps so far produce."""
+        return self.given({})
+
+    @property
+    def labels(self) -> Sequence[Any]:
+        """Empty for a matrix."""
+        return list(getattr(self.example, "columns", ()))
+
+    @property
+    def is_sparse(self) -> bool:
+        return hasattr(self.example, "toarray")
+
+    def after(self, transform: Callable[[Any], Any], values: Sequence[Value]) -> "Rows":
+        rows = Rows(self.inputs, values, lambda varied: transform(self.given(varied)))
+        if package_of(type(rows.example)) == "polars":
+            raise Prevented("it gives a table of Polars")
+        return rows
+
+    def select(self, places: Sequence[int]) -> "Rows":
+        values = [self.values[place] for place in places]
+        if not self.replay:
+            return Rows(self.inputs, values)
+        return self.after(lambda given: getattr(given, "iloc", given)[:, places], values)
+
+    def as_series(self) -> "Rows":
+        """The only column, with one axis."""
+        return self.after(lambda given: getattr(given, "iloc", given)[:, 0], self.values)
+
+    def for_booster(self) -> "Rows":
+        """XGBoost and LightGBM read the codes of categorical columns, and refuse booleans that gaps make objects."""
+
+        def read(place: int, value: Value) -> Value:
+            dtype = self.example.dtypes.iloc[place]
+            if dtype.name == "category":
+                return self.codes(value)
+            is_flag = dtype.kind == "b" and not value.table and not value.ops
+            if is_flag and self.given({value.column: numpy.array([math.nan])}).dtypes.iloc[place].kind == "O":
+                return value.then("refuse_gap")
+            return value
+
+        return replace(self, values=list(itertools.starmap(read, enumerate(self.values)))) if self.labels else self
+
+    def codes(self, value: Value) -> Value:
+        """The codes of a categorical column, which are the numbers that XGBoost and LightGBM read."""
+
+        def encode(varied: Varied) -> Any:
+            codes = self.inputs.given([value.column], varied).iloc[:, 0].cat.codes.to_numpy()
+            return numpy.where(codes < 0, math.nan, codes)[:, None]
+
+        encoding = Encoding(Value(value.column), self.inputs.categories(value.column), range(1))
+        return export_lookups.encoded(self.inputs, [encoding], encode)[0][0]
+
+    def holds_numbers(self, value: Value) -> bool:
+        if value.table or self.inputs.is_computed(value):
+            return not value.may_be_text
+        is_plain = not self.inputs.is_text(value.column) and self.inputs.categories(value.column) is None
+        return is_plain and not value.may_be_text
+
+    def numbers(self, count: int) -> Sequence[Value]:
+        """The values, for an estimator that reads this many columns as numbers."""
+        if len(self.values) != count:
+            raise Prevented(f"it has {count} features and gets {len(self.values)} columns")
+        for value in itertools.filterfalse(self.holds_numbers, self.values):
+            raise Prevented(f"it reads the {self.inputs.name(value.column)}, which holds no plain numbers, as numbers")
+        return self.values
+
+    def features(self, count: int, *ops: Step) -> list[dict[str, Any]]:
+        """The features of a predictor that applies `ops` to each."""
+        return self.inputs.blocks(self.numbers(count), ops)
+
+    def require_double(self, learned: Any) -> None:
+        """For a step that computes in the common type of its rows and of this array."""
+        if numpy.result_type(dtype_of(self.example), learned.dtype) == "float32":
+            raise Prevented("it computes in float32")
+
+    def encoded(self, read: Sequence[tuple[int, Any, range]], encode: Callable[[Any], Any]) -> list[list[Value]]:
+        """The values that an encoder makes of some columns. `read` has the place of each, its categories, and its
+        columns in the result of `encode`."""
+        encodings = [Encoding(self.values[at], self.categories(at, known), span) for at, known, span in read]
+        return export_lookups.encoded(self.inputs, encodings, lambda varied: encode(self.given(varied)))
+
+    def categories(self, place: int, learned: Any) -> Any:
+        """The categories of the input of a column that an encoder reads."""
+        value = self.values[place]
+        if self.inputs.is_computed(value):
+            raise Prevented("it encodes a column that an earlier step has computed")
+        if value.table:
+            # It encodes the result of an earlier encoder, so the categories of the input are those of that one.
+            earlier = (lookup["keys"] for lookup in self.inputs.lookups if lookup["column"] == value.column)
+            return [key for keys in earlier for listed in keys.values() for key in listed]
+        if not all(name_of(op) in IMPUTING for op in value.ops):
+            raise Prevented("it encodes a column that an earlier step has scaled")
+        return learned
+
+
+Exporter = Callable[[Any, Rows], Exported]
+
+
+def dtype_of(given: Any) -> Any:
+    """The type of a matrix, or the one that the columns of a table have in common."""
+    return numpy.asarray(given).dtype if hasattr(given, "columns") else given.dtype

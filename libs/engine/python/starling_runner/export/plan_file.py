@@ -1,0 +1,150 @@
+"""The parts of a plan, which lets the native engine run a model without Python, and the file that holds it.
+
+The engine reads the file in libs/trees/src/plan/, where each part is described.
+"""
+
+import contextlib
+import hashlib
+import json
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy
+
+from ..loaders.independence import LIBRARIES, is_sampling_pipeline, package_of
+
+MAGIC = b"STARPLAN"
+
+# The parts that earlier releases can read. They ignore unknown keys of the header, so any other part needs format 2.
+FORMAT_1 = {
+    "header": "library columns lookups members outputs ignored_inputs further_scores",
+    "lookup": "column keys gap unknown refuses_infinite integers",
+    "predictor": "xgboost lightgbm trees linear",
+    "operation": "fill is_gap gap_if add multiply divide clip to_single refuse_gap refuse_infinite",
+    "output": "steps labels",
+    "step": "link logistic softmax exp logistic_single softmax_single to_single multiply divide with_complement "
+    "normalize calibrate take above at_least best",
+}
+
+# An operation on a feature or a step on the scores: its name, or its name with an argument.
+Step = str | dict[str, Any]
+
+
+class Prevented(Exception):
+    """The text completes "Python and not the native engine, because", and quotes no cell of the sample."""
+
+
+@dataclass(frozen=True)
+class Output:
+    steps: Sequence[Step] = ()
+    # The classes, if the steps give the index of one.
+    labels: Any = None
+    # Comes before the steps, if the members are not averaged: "sum" or "side_by_side", with the steps of each member.
+    join: dict[str, Any] | None = None
+
+
+@dataclass(frozen=True)
+class Exported:
+    """A fitted model in the terms of a plan."""
+
+    library: str
+    members: list[dict[str, Any]]
+    # By the name of the model's method, or for a library's own file by the name of the output.
+    outputs: dict[str, Output]
+
+    @classmethod
+    def of(cls, library: str, features: list[Any], predictor: dict[str, Any], outputs: dict[str, Output]) -> "Exported":
+        return cls(library, [{"features": features, "predictor": predictor, "steps": []}], outputs)
+
+
+def name_of(step: Step) -> str:
+    return step if isinstance(step, str) else next(iter(step))
+
+
+@contextlib.contextmanager
+def part(subject: str) -> Iterator[None]:
+    """Makes a reason that begins with "it" name the part of the model that it is about."""
+    try:
+        yield
+    except Prevented as prevented:
+        reason = str(prevented)
+        raise Prevented(subject + reason.removeprefix("it") if reason.startswith("it ") else reason) from None
+
+
+def exact_class(model: Any) -> str:
+    """The name of a library's class, such as `sklearn.Pipeline`. Other code may predict in any way.
+
+    The pipeline of imbalanced-learn counts as that of scikit-learn. `predicting_steps` leaves out its samplers.
+    """
+    kind = type(model)
+    if package_of(kind) not in LIBRARIES and not is_sampling_pipeline(model):
+        raise Prevented(f"it is of the class {kind.__module__}.{kind.__name__}")
+    for name, value in vars(model).items():
+        if callable(value) and hasattr(kind, name):
+            raise Prevented(f"it has its own method `{name}`")
+    return "sklearn.Pipeline" if is_sampling_pipeline(model) else f"{package_of(kind)}.{kind.__name__}"
+
+
+def other_class(model: Any) -> Prevented:
+    return Prevented(f"it is of the class {type(model).__name__}")
+
+
+def stored_texts(texts: Iterable[str]) -> dict[str, Any]:
+    """Many texts as two sections. One with half a surrogate pair equals no text of a request."""
+    encoded = [text.encode(errors="surrogatepass") for text in texts]
+    return {"bytes": b"".join(encoded), "ends": numpy.cumsum(list(map(len, encoded))).astype("u4")}
+
+
+def stored_rows(matrix: Any) -> dict[str, Any]:
+    if not hasattr(matrix, "toarray"):
+        return {"dense": numpy.asarray(matrix, "f8")}
+    matrix = matrix.tocsr(copy=True)
+    matrix.sum_duplicates()
+    ends, features = matrix.indptr[1:].astype("u4"), matrix.indices.astype("u4")
+    return {"sparse": {"ends": ends, "features": features, "values": matrix.data.astype("f8")}}
+
+
+def format_of(plan: dict[str, Any]) -> int:
+    """The earliest one that suffices."""
+    members, outputs = plan["members"], plan["outputs"]
+    used = {
+        "header": set(plan),
+        "lookup": {key for lookup in plan["lookups"] for key in lookup},
+        "predictor": {name_of(member["predictor"]) for member in members},
+        "operation": {name_of(op) for member in members for block in member["features"] for op in block["ops"]},
+        "output": {key for output in outputs for key in output},
+        "step": {name_of(step) for one in (*members, *outputs) for step in one["steps"]},
+    }
+    return 1 if all(names <= set(FORMAT_1[kind].split()) for kind, names in used.items()) else 2
+
+
+def write(file: str, plan: dict[str, Any]) -> None:
+    """Bytes and arrays become sections after the header. Floats become strings, because JSON has no infinity."""
+    sections: list[bytes] = []
+    size = 0
+
+    def encoded(value: Any) -> Any:
+        nonlocal size
+        if isinstance(value, dict):
+            return {key: encoded(inner) for key, inner in value.items()}
+        if isinstance(value, (list, tuple)):
+            return [encoded(inner) for inner in value]
+        if isinstance(value, (float, numpy.floating)):
+            return repr(float(value))
+        if isinstance(value, numpy.ndarray):
+            value = value.astype(value.dtype.newbyteorder("<"), copy=False).tobytes()
+        if not isinstance(value, bytes):
+            return value
+        sections.append(value)
+        size += len(value)
+        return [size - len(value), len(value)]
+
+    header = json.dumps(encoded(plan), ensure_ascii=False, separators=(",", ":")).encode()
+    checksum = hashlib.sha256()
+    with open(file, "wb") as written:
+        for contents in (MAGIC, struct.pack("<II", format_of(plan), len(header)), header, *sections):
+            checksum.update(contents)
+            written.write(contents)
+        written.write(checksum.digest())

@@ -1,0 +1,1 @@
+"""Loads each kind of model, and finds out how it must be called."""

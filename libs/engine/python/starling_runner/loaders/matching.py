@@ -1,0 +1,296 @@
+"""Makes inputs of the columns of a sample, and hands them to a model in the order and the types of its features."""
+
+import contextlib
+import warnings
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy
+
+from ..errors import NotServable
+from ..loaded import Call, Loaded, Version
+from ..serving import answers, arrays
+from ..serving.forms import Alone
+from . import precision_trial, samples
+from .categories import translation
+from .features import Estimator, Feature, feature_order, listed, narrowed_matrix, preparation, same_name
+from .independence import package_of
+from .training_types import trained_as
+
+# What a model gets in the columns that it drops. Some wrappers would refuse NaN.
+FILLER = 0.0
+NARROWED = "it now gets its numbers in the precision that it was trained with"
+
+
+@dataclass(frozen=True)
+class Match:
+    """How the columns of a sample reach a model."""
+
+    # Labels of the columns that the model gets, in its order. The sample may lack those that it drops.
+    order: list[Any]
+    # The features by the labels of their columns, where the model describes them.
+    features: dict[Any, Feature]
+    # Labels of the columns that become inputs.
+    inputs: list[Any]
+    warning: str | None = None
+
+
+def calling(base: Loaded, convert: Callable[[Any], Any]) -> Loaded:
+    """Converts the rows before each method of the model."""
+
+    def converting(method: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        return lambda rows: method(convert(rows))
+
+    scores = {name: converting(method) for name, method in base.scores.items()}
+    return replace(base, predict=converting(base.predict), scores=scores)
+
+
+def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, tries: bool) -> Loaded:
+    """With `tries`, the types that the file does not give are found by trial."""
+    if not hasattr(sample, "columns"):
+        return for_matrix(base, estimator, version, sample)
+    from ..serving.columns import Table
+    from . import reference_rows
+
+    sample = two_rows_at_least(sample)
+    flags = [column.label for column in Table.of(sample).columns if column.stored == numpy.dtype(bool)]
+    if estimator.takes == "records":
+        base, match = calling(base, lambda rows: rows.to_dict("records")), match_keys(estimator, sample)
+    else:
+        match = match_columns(base.predict, estimator, version, sample)
+    sample = sample[match.inputs]
+    by_label = features_as_trained(estimator, match)
+    order = [label for label in match.order if label in sample]
+    unread = [label for label in sample if label not in order or label in by_label and by_label[label].is_dropped]
+    # A request needs one input at least, which gives the number of rows.
+    unread = unread[1:] if len(unread) == sample.shape[1] else unread
+    sample = with_plain_texts(sample, unread)
+
+    def arranged(features: dict[Any, Feature]) -> Callable[[Any], Any]:
+        known = {label: features[label] for label in order if label in features}
+        return arrangement(match, unread, preparation(known, flags))
+
+    prepare, unprepared = arranged(by_label), base
+    base = calling(base, prepare)
+    notes, optional = [*base.warnings, *filter(None, [match.warning])], set(unread)
+
+    unknown = [label for label in order if label not in unread and is_unknown(by_label.get(label, Feature(None)))]
+    if tries and unknown:
+        from .type_trial import Trial
+
+        trial = Trial([base.predict, *base.scores.values()], sample, samples.read(lambda *_: True), estimator.hints())
+        trial.run(unknown)
+        sample, notes, optional = trial.sample, notes + trial.warnings, optional | set(trial.optional)
+    notes += precision_trial.warnings_about(estimator.model, base.predict, sample, by_label)
+    if any(feature.is_narrow for feature in by_label.values()):
+        wide = {label: replace(feature, dtype=None) for label, feature in by_label.items()}
+        base = with_output_types_of(calling(unprepared, arranged(wide)), base, sample)
+    if version.registered is not None:
+        names = {spec["name"] for spec in version.registered["inputs"] if spec["optional"]}
+        optional = {label for label in sample if str(label) in names}
+    elif version.has_older_nodes:
+        optional = set()
+
+    columns = [
+        replace(
+            one,
+            missing=by_label[one.label].missing if one.label in match.features else one.missing,
+            optional=one.label in optional,
+        )
+        for one in Table.of(sample).columns
+    ]
+    is_table = estimator.takes == "table"
+    correction = "its features now have the order of the model" if is_table and order != match.inputs else None
+    if any(feature.missing is None for feature in by_label.values()):
+        correction = correction or "a missing value now has the form that it had in training"
+    if any(translation(one.categories) for one in by_label.values() if one.categories is not None):
+        correction = correction or "its categories now reach it as the objects that it has learned"
+    loaded = replace(
+        base,
+        samples=[sample],
+        form=Table(columns),
+        call=Call(estimator.model, order, by_label) if is_table else None,
+        feature_names=[str(label) for label in order],
+        categories={str(label): feature.known_texts() for label, feature in by_label.items()},
+        ignored=[str(label) for label in unread if label in optional],
+        warnings=notes,
+        correction=base.correction or correction or in_place(estimator, version, sample, prepare),
+    )
+    read = {label: by_label[label] for label in order if label not in unread}
+    return reference_rows.checked(loaded, unprepared.predict, prepare, read) if is_table else loaded
+
+
+def for_matrix(base: Loaded, estimator: Estimator, version: Version, sample: Any) -> Loaded:
+    is_numeric = sample.dtype.kind in "biuf"
+    features = trained_as(estimator.described()) if is_numeric and sample.shape[1:] == (len(estimator.names),) else []
+    # The columns of a matrix have one type, so one of them shows it for all.
+    dtype = next((feature.dtype for feature in features if feature.is_narrow), None)
+    by_place = {place: replace(feature, dtype=dtype) for place, feature in enumerate(features) if dtype}
+    base = replace(base, correction=base.correction or in_place(estimator, version, sample))
+    if by_place:
+        base = with_output_types_of(base, calling(base, lambda rows: narrowed_matrix(rows, by_place)), sample)
+    base = replace(
+        base,
+        warnings=[
+            *base.warnings,
+            *precision_trial.warnings_about_matrix(estimator.model, base.predict, sample, features),
+        ],
+    )
+    return replace(
+        base,
+        samples=[sample],
+        form=Alone(arrays, is_table=is_numeric),
+        call=Call(estimator.model, features=by_place),
+        feature_names=[name for name in estimator.names if name],
+    )
+
+
+def with_output_types_of(wide: Loaded, narrow: Loaded, sample: Any) -> Loaded:
+    """A model may answer in the type of its input. Its signature must not depend on that, because versions with
+    different signatures cannot share a route."""
+    doubles = []
+    with contextlib.suppress(Exception):
+        fields = answers.fields_of(wide.predict(sample[:2].copy()))
+        doubles = [name for name, values in fields.items() if arrays.tensor(values).dtype == "float64"]
+    return replace(narrow, double_outputs=doubles, correction=narrow.correction or NARROWED)
+
+
+def features_as_trained(estimator: Estimator, match: Match) -> dict[Any, Feature]:
+    """Has a feature for each column that the model gets."""
+    features = [with_hinted_none(match.features.get(label, Feature(None)), estimator) for label in match.order]
+    # statsmodels has only linear models.
+    declared = {} if package_of(type(estimator.model)) == "statsmodels" else samples.declared_types()
+    return dict(zip(match.order, trained_as(features, [declared.get(str(one)) for one in match.order]), strict=True))
+
+
+def with_hinted_none(feature: Feature, estimator: Estimator) -> Feature:
+    """An encoder behind the user's own code has learned None only if that code has handed it on."""
+    hinted = estimator.hints().get(str(feature.name), ()) if is_unknown(feature) and not feature.is_dropped else ()
+    return replace(feature, missing=None) if any(one is None for one in hinted) else feature
+
+
+def is_unknown(feature: Feature) -> bool:
+    return feature.is_text is None and feature.categories is None
+
+
+def match_columns(predict: Callable[[Any], Any], estimator: Estimator, version: Version, sample: Any) -> Match:
+    names, labels = estimator.names, list(sample.columns)
+    present = {same_name(label) for label in labels}
+    lacking = [name for name in names if name is not None and same_name(name) not in present]
+    order, warning = feature_order(names, sample), None
+    if lacking and all(names) and are_dropped(lacking, estimator):
+        found = iter(feature_order([name for name in names if name not in lacking], sample) or ())
+        order = [name if name in lacking else next(found) for name in names]
+    elif order is not None and len(order) != len(names):
+        # A model that works all the same either does not need the features, or takes other columns for them.
+        is_by_position = len(labels) == len(names) and not is_by_name(predict, sample)
+        if not works(predict, sample) or is_by_position and version.registered is None:
+            raise NotServable(
+                f"the sample lacks these features of the model: {', '.join(sorted(map(same_name, lacking)))}"
+            )
+        order, warning = labels, position_warning(names, labels) if is_by_position else None
+    if order is None:
+        features = estimator.features(text_places(sample)) or ()
+        # Without a column for each feature, their places say nothing about what the model drops.
+        features = [replace(one, is_dropped=one.is_dropped and len(features) == len(labels)) for one in features]
+        return Match(labels, dict(zip(labels, features, strict=False)), labels, position_warning(names, labels))
+    # Some libraries pick their columns by name. Other columns are then inputs all the same, as they always were.
+    if not set(labels) <= set(order) and not works(predict, sample):
+        labels = [label for label in labels if label in order]
+    features = estimator.features(text_places(sample.reindex(columns=order))) or ()
+    by_name = {same_name(feature.name): feature for feature in features}
+    by_label = {label: by_name[same_name(label)] for label in order if same_name(label) in by_name}
+    return Match(order, by_label, labels, warning)
+
+
+def are_dropped(names: Sequence[str], estimator: Estimator) -> bool:
+    return set(names) <= {feature.name for feature in estimator.described() if feature.is_dropped}
+
+
+def is_by_name(predict: Callable[[Any], Any], sample: Any) -> bool:
+    """Whether the model works with the columns of the sample, but not under other names."""
+    return not works(predict, sample.set_axis([f"column {place}" for place in range(sample.shape[1])], axis=1))
+
+
+def position_warning(names: Sequence[str | None], labels: Sequence[Any]) -> str | None:
+    if len(names) != len(labels) or len(names) == 1 and not any(names):
+        return None
+    pairs = [
+        f"'{label}' is feature {repr(name) if name else place}"
+        for place, (label, name) in enumerate(zip(labels, names, strict=True), start=1)
+        if name is None or same_name(name) != same_name(label)
+    ]
+    reason = "the sample has other names than the model" if any(names) else "the file has no feature names"
+    return (
+        f"{reason}, so the sample's columns are matched by position: {listed(pairs)}; if the model was trained in "
+        "another order, give a sample in that order"
+    )
+
+
+def match_keys(estimator: Estimator, sample: Any) -> Match:
+    """A DictVectorizer ignores the keys that it does not know. It lists one with `=` by the part before that."""
+    by_name = {str(feature.name): feature for feature in estimator.features(()) or ()}
+    order = [label for label in sample if any(str(label).startswith(name) for name in by_name)]
+    return Match(order, {label: by_name[label] for label in order if label in by_name}, list(sample.columns))
+
+
+def arrangement(match: Match, unread: Sequence[Any], prepare: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Returns the function that gives rows the columns of the model. It replaces those that the model drops, and
+    leaves out any other optional input that a request lacks."""
+    fillers = [label for label in match.order if label in unread or label not in match.inputs]
+    if not fillers and match.order == match.inputs:
+        return prepare
+    filled = set(fillers)
+
+    def arrange(rows: Any) -> Any:
+        given = set(rows.columns)
+        order = [label for label in match.order if label in given or label in filled]
+        read = prepare(rows)[[label for label in order if label not in filled]]
+        return read.reindex(columns=order, fill_value=FILLER) if fillers else read
+
+    return arrange
+
+
+def with_plain_texts(sample: Any, labels: Sequence[Any]) -> Any:
+    """Dates and JSON in these columns become text, which needs no parsing and which the native engine takes."""
+    from ..serving.columns import Column
+
+    sample = sample.copy()
+    for label in labels:
+        column = Column.of(label, sample[label])
+        if column.kind in ("datetime", "date", "duration", "json"):
+            sample[label] = sample[label].map(column.written, na_action="ignore").astype(object)
+    return sample
+
+
+def in_place(estimator: Estimator, version: Version, sample: Any, prepare: Any = None) -> str | None:
+    """The correction for a stored classifier that changes its rows. `predict_proba` once got them after `predict`."""
+    model = estimator.model
+    if version.registered is None or not hasattr(model, "predict_proba"):
+        return None
+    with warnings.catch_warnings(), contextlib.suppress(Exception):
+        warnings.simplefilter("ignore")
+        rows = prepare(sample[:16].copy()) if prepare else sample[:16].copy()
+        first = model.predict_proba(rows)
+        if not numpy.allclose(first, model.predict_proba(rows), equal_nan=True):
+            return "its probabilities no longer come from rows that its `predict` has changed in place"
+    return None
+
+
+def text_places(sample: Any) -> list[int]:
+    columns = (sample.iloc[:, place].tolist() for place in range(sample.shape[1]))
+    return [place for place, cells in enumerate(columns) if any(isinstance(cell, str) for cell in cells)]
+
+
+def two_rows_at_least(sample: Any) -> Any:
+    """A single row does not show whether a model answers once for each row."""
+    return sample.iloc[[0, 0]].reset_index(drop=True) if len(sample) == 1 else sample
+
+
+def works(predict: Callable[[Any], Any], sample: Any) -> bool:
+    try:
+        predict(sample[:2].copy())
+    except Exception:  # noqa: BLE001 - each library has its own exceptions
+        return False
+    return True

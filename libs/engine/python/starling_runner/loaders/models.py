@@ -1,0 +1,54 @@
+"""Loads what was pushed: a folder with model.py, a model of MLflow, or a single file of a known library."""
+
+import importlib
+
+from . import sample_gaps
+from ..errors import NotServable
+from ..loaded import Loaded
+from .parameters import with_parameters
+
+
+def ways_to_call(kind, file, steps, version):
+    """Loads the model, and yields functions that each prepare one way to call it, the best one first."""
+    if kind == "code":
+        return [load_code]
+    if kind == "mlflow":
+        from . import mlflow_models
+
+        return mlflow_models.ways_to_call(version)
+    from . import boosters, estimators, features
+
+    if kind == "joblib":
+        from .steps import assembled, refuse_collection
+
+        model = assembled(steps, version) if steps else estimators.read_object(file)
+        refuse_collection(model, steps[0]["file"] if steps else "")
+        if estimators.is_time_series(model):
+            from . import forecasters
+
+            return forecasters.ways_to_call(model, version)
+        return features.ways_to_call(estimators.described(model), version)
+    load = {
+        "xgboost": boosters.load_xgboost,
+        "lightgbm": boosters.load_lightgbm,
+        "catboost": boosters.load_catboost,
+    }[kind]
+    return features.ways_to_call(load(file, version), version)
+
+
+def load_code():
+    model = importlib.import_module("model")
+    samples = getattr(model, "samples", None)
+    if samples is None:
+        samples = [getattr(model, "sample", None)]
+    if not callable(getattr(model, "predict", None)):
+        raise NotServable("model.py has no function `predict`")
+    if not samples or any(sample is None for sample in samples):
+        raise NotServable("model.py has no `sample`, which shows what `predict` takes")
+    is_declared = getattr(model, "independent_rows", None) is True
+    doubt = None if is_declared else "model.py does not set `independent_rows = True`"
+    takes_probes = getattr(model, "health_probes", True)
+    if not isinstance(takes_probes, bool):
+        raise NotServable("`health_probes` in model.py must be True or False")
+    loaded = Loaded(samples, model.predict, doubt, is_declared=is_declared, takes_probes=takes_probes)
+    return sample_gaps.with_warning(with_parameters(loaded, getattr(model, "params", None)))

@@ -1,0 +1,128 @@
+"""Reads the sample that was pushed beside a model file or an MLflow model."""
+
+import json
+import os
+from collections.abc import Callable
+from typing import Any
+
+import numpy
+
+from ..errors import NotServable
+
+# The node has read the sample as `starling run` reads a table, and has written its columns here.
+CONVERTED_FILE = "../sample-columns.json"
+
+# Says by the name and place of a column whether the model takes it as text; None if the model does not say.
+IsText = Callable[[str, int], bool | None]
+
+
+def read(is_text: IsText) -> Any:
+    """A DataFrame, or an array for a JSON list without names. None if there is no sample."""
+    if not os.path.exists(CONVERTED_FILE):
+        return with_texts(read_with_pandas(), is_text)
+    with open(CONVERTED_FILE, "rb") as file:
+        converted = json.load(file)
+    name = converted["file"]
+    if name != "sample.csv" and os.path.exists("sample.json"):
+        return with_texts(read_with_pandas(), is_text)
+    if "error" in converted:
+        try:
+            sample = read_with_pandas()
+        except ValueError:
+            sample = None
+        if sample is None:
+            raise NotServable(f"{name} cannot be read: {converted['error']}")
+        return with_texts(sample, is_text)
+    import pandas
+
+    columns = converted["columns"]
+    labels = [column["name"] for column in columns]
+    if name == "sample.csv":
+        labels = names_of_pandas(labels)
+    named = enumerate(zip(labels, columns, strict=True))
+    return pandas.DataFrame({label: values_of(column, is_text(label, place)) for place, (label, column) in named})
+
+
+def declared_types() -> dict[str, str]:
+    """The type of each column in pandas, by its name. Empty unless the sample is a Parquet file."""
+    if not os.path.exists(CONVERTED_FILE) or os.path.exists("sample.json"):
+        return {}
+    with open(CONVERTED_FILE, "rb") as file:
+        columns = json.load(file).get("columns", ())
+    # pandas reads plain integers with gaps as floats.
+    return {
+        column["name"]: "float64" if column["has_gaps"] and "int" in column["dtype"] else column["dtype"]
+        for column in columns
+        if column.get("dtype")
+    }
+
+
+def names_of_pandas(labels: list[str]) -> list[str]:
+    """A model that was trained on `read_csv` knows the names as pandas has them: untrimmed, or as `Unnamed: 0`."""
+    import pandas
+
+    try:
+        names = list(pandas.read_csv("sample.csv", nrows=0).columns)
+    except ValueError:
+        return labels
+    return names if len(names) == len(labels) else labels
+
+
+def values_of(column: dict[str, Any], is_text: bool | None) -> Any:
+    import pandas
+
+    kind, values = column["type"], column["values"]
+    if kind == "datetime":
+        return pandas.to_datetime(pandas.Series(values), format="ISO8601")
+    if kind == "hexadecimal":
+        return pandas.Series([None if value is None else bytes.fromhex(value) for value in values], dtype=object)
+    if is_text and not any(isinstance(value, (list, dict)) for value in values):
+        return pandas.Series([numpy.nan if value is None else str(value) for value in column["written"]], dtype=object)
+    if kind == "integer" and not column["has_gaps"]:
+        return pandas.Series(values)
+    if kind in ("integer", "number") or all(value is None for value in values):
+        return pandas.Series(values, dtype="float64")
+    cells = pandas.Series([numpy.nan if value is None else value for value in values])
+    if is_text is False and kind != "boolean":
+        # The reader keeps digits with leading zeros as text.
+        try:
+            return pandas.to_numeric(cells)
+        except (ValueError, TypeError):
+            pass
+    return cells
+
+
+def with_texts(sample: Any, is_text: IsText) -> Any:
+    """Converts whole numbers to text in the columns that the model takes as text."""
+    for place, label in enumerate(getattr(sample, "columns", ())):
+        values = sample[label]
+        if is_text(str(label), place) and values.dtype.kind in "if" and (values.dropna() % 1 == 0).all():
+            # A gap has made floats of the other values.
+            sample[label] = values.map(lambda number: str(int(number)), na_action="ignore").astype(object)
+    return sample
+
+
+def read_with_pandas() -> Any:
+    """Reads the sample as earlier releases did."""
+    if os.path.exists("sample.csv"):
+        import pandas
+
+        return pandas.read_csv("sample.csv")
+    if not os.path.exists("sample.json"):
+        return None
+    with open("sample.json", "rb") as file:
+        rows = json.load(file)
+    if isinstance(rows, list) and rows and isinstance(rows[0], list):
+        matrix = numpy.asarray(rows)
+        has_nulls = matrix.dtype.kind == "O" and not any(isinstance(cell, str) for cell in matrix.flat)
+        return matrix.astype(float) if has_nulls else matrix
+    import pandas
+
+    if isinstance(rows, dict):
+        # MLflow's scoring server takes a table under one of these keys.
+        rows = rows.get("dataframe_split", rows.get("dataframe_records", rows))
+    if isinstance(rows, dict) and {"columns", "data"} <= rows.keys() <= {"columns", "data", "index"}:
+        return pandas.DataFrame(rows["data"], columns=rows["columns"])
+    if isinstance(rows, dict) and not any(isinstance(value, (list, dict)) for value in rows.values()):
+        rows = [rows]
+    return pandas.DataFrame(rows)

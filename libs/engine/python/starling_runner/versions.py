@@ -1,0 +1,138 @@
+"""Warns of versions of Python and of libraries that differ from those that wrote the model, and recognises the errors
+that they cause."""
+
+import re
+import sys
+import types
+import warnings
+
+from .environments import specifiers
+
+PYTHON = "{}.{}.{}".format(*sys.version_info)
+LET_INSTALL = (
+    'let Starling install it (config key `python_packages = "install"` on nodes, STARLING_PYTHON_PACKAGES=install for '
+    "local commands)"
+)
+# An error of pickle that names the package that lacks something.
+LACKS = re.compile(r"(?:No module named '(\w+)\.|Can't get attribute .* on <module '(\w+))")
+# Errors that such a pickle causes. Others have their own reasons.
+OF_VERSIONS = (AttributeError, ImportError, SystemError, TypeError)
+# The warning of scikit-learn about a pickle of another version.
+OF_SCIKIT_LEARN = re.compile(r"Trying to unpickle estimator \S+ from version (\S+) when using version (\S+)\. ")
+WARNINGS_MAX = 16
+# Most packages that a message names.
+NAMED_MAX = 10
+WARN = warnings.warn
+
+# The version that wrote the model and the one that loads it, by the name of the library, if they differ.
+differing: dict[str, tuple[str, str]] = {}
+# Further warnings about the environment.
+warned: list[str] = []
+# Whether Starling installs what models ask for, and the file that lists the packages if it has done so for this one.
+installs = False
+listed_in: str | None = None
+# `name==version` for each package, if Starling has installed the model's environment.
+environment: list[str] | None = None
+# Words for the dependencies that the model declares in a way that Starling does not read.
+unread: str | None = None
+# The reason why a stored version does not run in the environment that its files describe.
+first_failure: str | None = None
+
+
+def heed_warnings():
+    """Remembers what scikit-learn says about versions, even if the model's code has switched warnings off."""
+
+    def remember(message, category=None, stacklevel=1, *others, **options):
+        if found := OF_SCIKIT_LEARN.match(str(message)):
+            note_writer("scikit-learn", found[1], found[2])
+        WARN(message, category, max(stacklevel, 1) + 1, *others, **options)
+
+    warnings.warn = remember
+
+
+def stop_heeding() -> None:
+    warnings.warn = WARN
+
+
+def note_writer(library: str, written: str, installed: str) -> None:
+    """`written` is such as `3.x` if the file tells only the major version."""
+    parts = 1 if written.endswith(".x") else 2
+    if specifiers.release(written)[:parts] != specifiers.release(installed)[:parts]:
+        differing[library] = (written, installed)
+
+
+def warn(sentences: str) -> None:
+    if sentences not in warned and len(warned) < WARNINGS_MAX:
+        warned.append(sentences)
+
+
+def some_of(phrases: list[str]) -> str:
+    more = f"; and {len(phrases) - NAMED_MAX} more" if len(phrases) > NAMED_MAX else ""
+    return "; ".join(phrases[:NAMED_MAX]) + more
+
+
+def advice(error):
+    """Empty if the versions are not the reason."""
+    if not isinstance(error, OF_VERSIONS):
+        return ""
+    if first_failure and isinstance(error, ImportError):
+        return f"; the environment that its files describe has failed before: {first_failure}"
+    lacks = LACKS.search(str(error))
+    package = sys.modules.get(lacks[1] or lacks[2]) if lacks else None
+    is_missing = isinstance(error, ModuleNotFoundError) and not lacks
+    if differing and not is_missing:
+        return writers()
+    if hasattr(package, "__version__"):
+        installed = f"{package.__name__} {package.__version__} is installed, and does not have it"
+        return f"; {installed}: perhaps another version has written a pickle"
+    if unread and isinstance(error, ModuleNotFoundError):
+        remedy = "export the packages as requirements.txt" if installs else f"install it for {sys.executable}"
+        return f"; Starling does not read {unread}: {remedy}"
+    if listed_in and isinstance(error, ModuleNotFoundError):
+        return f"; add its package to {listed_in}"
+    return ""
+
+
+def writers() -> str:
+    """The end of an error that the differing versions may have caused."""
+    return "".join(
+        f"; its {'pickle' if library == 'scikit-learn' else 'file'} was written by {library} {written}, and {installed} "
+        "is installed"
+        for library, (written, installed) in differing.items()
+    )
+
+
+def cure(library: str, written: str, installed: str) -> str:
+    again = f"Save the model again with {library} {installed}"
+    if library != "Python":
+        pin = f"{library.lower()}=={written.replace('.x', '.*')}"
+        where = listed_in or "a requirements.txt in its folder"
+        return f"{again}, or pin {pin} in {where}" + ("" if installs else f" and {LET_INSTALL}")
+    wanted = specifiers.minor(written)
+    if specifiers.release(written) < (3, 10):
+        return f"{again}, because Starling runs models in Python 3.10 or later"
+    if installs:
+        return f"{again}, or put python{wanted} or uv on PATH and name no other version in .python-version"
+    return f"{again}, or choose Python {wanted} (config key `python`, or STARLING_PYTHON), or {LET_INSTALL}"
+
+
+def notices():
+    """Warnings about versions that differ from those that wrote the model, or from those that its files ask for."""
+    of_writers = [
+        f"The model was saved with {library} {written} and is loaded with {installed}, so its answers may be wrong. "
+        f"{cure(library, written, installed)}."
+        for library, (written, installed) in differing.items()
+    ]
+    return [*of_writers, *warned]
+
+
+def in_use() -> str:
+    """Python, and the imported packages that tell their version, such as `Python 3.12.4, numpy 2.1.0`."""
+    found = []
+    for name, module in sorted(sys.modules.copy().items()):
+        # Looking into the dictionary runs no code of a module that imports lazily.
+        version = vars(module).get("__version__") if isinstance(module, types.ModuleType) else None
+        is_public = name.isidentifier() and not name.startswith("_") and name not in sys.stdlib_module_names
+        if is_public and isinstance(version, str):
+            found.append(f"{name} {version}")
+    return ", ".join([f"Python {PYTHON}", *found])
