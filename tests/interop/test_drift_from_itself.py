@@ -100,8 +100,8 @@ class FromItself(unittest.TestCase):
             for file in files:
                 with self.subTest(file.name):
                     self.assertEqual(drifted(model, "--reference", file), [])
-            node.run("predict", model, "--input", unseen)
-            self.assertIn("garage", drifted(model))
+            node.run("predict", model, "--input", unseen, "--param", "table=unseen")
+            self.assertIn("garage", drifted(model, "--where", "parameters.table = 'unseen'"))
 
     def test_no_sentence_is_stored_however_often_it_repeats(self):
         (folder / "texts").mkdir()
