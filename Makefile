@@ -137,6 +137,10 @@ test: ## Run every lint and test, and show where the time went (RECORD=1 saves t
 test-quick: ## Run the lints and the Rust tests that need no cluster, Java, Kafka or browser
 	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py --quick
 
+.PHONY: test-runner
+test-runner: packages-interop ## Test the Python runner, without a Rust build (T=part_of_a_test_name)
+	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py --runner --filter='$(T)'
+
 # P names a suite of tests/outside with the prefix `outside/`, or without it if tests/interop has no such suite.
 IS_OUTSIDE := $(or $(filter outside/%,$(P)),$(if $(wildcard tests/interop/$(P:.py=).py),,$(wildcard tests/outside/$(filter test_%,$(P:.py=)).py)))
 

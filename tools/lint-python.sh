@@ -9,7 +9,7 @@ files=$(git ls-files --cached --others --exclude-standard '*.py' | grep --invert
 .cache/linters/bin/ruff format --quiet --diff $files
 
 # Scripts import their neighbours by name, so each folder is checked on its own.
-sources=$(echo "$files" | grep --invert-match --extended-regexp '^tests/|/test_[^/]*$')
+sources=$(echo "$files" | grep --invert-match --extended-regexp '(^|/)tests/|/test_[^/]*$')
 for folder in $(dirname $sources | sort -u); do
     python3 -m mypy --no-error-summary $(echo "$sources" | grep "^$folder/[^/]*$")
 done

@@ -342,9 +342,26 @@ class Lifetime(Case):
         self.assertTrue(environments.is_needed(str(module.parents[3])))
 
     def test_an_editable_package_outlives_the_folder_of_its_push(self):
-        with_uv.serve("edited", "v1", written({"model.py": WITH_RULES.replace("rules", "edited"), **EDITABLE}))
+        model = written({"model.py": WITH_RULES.replace("rules", "edited"), **EDITABLE})
+        self.assertNotIn("imports", self.warnings_of(with_uv.attempt("model", "push", "edited", model)))
         self.assert_answer(with_uv, "edited", 8)
         self.assertEqual(len(list(with_uv.data.glob("python/*/lib/*/site-packages/edited.py"))), 1)
+
+
+class WorkingTrees(Case):
+    def test_a_version_keeps_its_code_when_the_working_tree_changes(self):
+        tree = written({"model.py": WITH_RULES, "src/rules.py": "FACTOR = 3"})
+        with mock.patch.dict(os.environ, with_modules(tree / "src")):
+            own = Node()
+        self.addCleanup(own.stop)
+        self.assertNotIn("imports", self.warnings_of(own.attempt("model", "push", "whole", tree)))
+        own.run("model", "push", "partial", written({"model.py": WITH_RULES}))
+        self.assertIn("imports 'rules' from", " ".join(own.run("describe", "version", "partial", "v1").split()))
+        (tree / "src/rules.py").write_text("FACTOR = 28.125")
+        own.kill()
+        with mock.patch.dict(os.environ, with_modules(tree / "src")):
+            own.start_again()
+        self.assert_eventual_answer(own, "whole", 12)
 
 
 class Lists(Case):

@@ -20,6 +20,7 @@ from suites import (
     OUTSIDE,
     OUTSIDE_MATRICES,
     ROOT,
+    RUNNER_TESTS,
     Counts,
     Executable,
     Suite,
@@ -131,7 +132,9 @@ def test_quickly(run: Run) -> None:
 def test_everything(run: Run, record: bool) -> None:
     executables = lint_and_build(run, "test-setup")
     suites = [suite for executable in executables for suite in rust_suites(executable, "", ALONE)]
-    suites += [python_suite(path) for folder in (INTEROP, HERE) for path in sorted(folder.glob("test_*.py"))]
+    suites += [
+        python_suite(path) for folder in (INTEROP, RUNNER_TESTS, HERE) for path in sorted(folder.glob("test_*.py"))
+    ]
     suites += demo_suites()
     if unknown := set(ALONE) - {suite.name for suite in suites}:
         sys.exit(f"tools/testing/alone.txt names tests that do not exist: {', '.join(sorted(unknown))}")
@@ -143,9 +146,14 @@ def test_everything(run: Run, record: bool) -> None:
     run.print_times()
 
 
+def test_runner(run: Run, wanted: str) -> None:
+    run.test([python_suite(path, wanted) for path in sorted(RUNNER_TESTS.glob("test_*.py"))])
+    run.print_failures()
+
+
 def test_part(run: Run, part: str, wanted: str) -> None:
     # Other Python files are no suites, and node.py has the name of a crate.
-    folders = (INTEROP, HERE) if part.startswith("test_") else ()
+    folders = (INTEROP, RUNNER_TESTS, HERE) if part.startswith("test_") else ()
     files = [path for folder in folders for path in folder.glob(f"{part.removesuffix('.py')}.py")]
     crate = "starling-" + part.removeprefix("starling-")
     if part.startswith("test_") and not files:
@@ -182,9 +190,12 @@ def test_outside(run: Run, part: str | None, wanted: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--part", help="a crate such as serving, or a Python suite such as test_streams")
-    parser.add_argument("--filter", default="", help="with --part: only tests whose names contain this text")
+    parser.add_argument(
+        "--filter", default="", help="with --part or --runner: only tests whose names contain this text"
+    )
     parser.add_argument("--record", action="store_true", help="write the suites' times to durations.json")
     parser.add_argument("--quick", action="store_true", help="only the lints and the Rust tests without a cluster")
+    parser.add_argument("--runner", action="store_true", help="only the tests of the Python runner, without a build")
     parser.add_argument("--outside", action="store_true", help="the suites of tests/outside, or the one in --part")
     parser.add_argument("--build-only", action="store_true", help="build everything, and fail on a warning")
     arguments = parser.parse_args()
@@ -200,6 +211,8 @@ def main() -> None:
     run = Run()
     if arguments.outside:
         test_outside(run, arguments.part, arguments.filter)
+    elif arguments.runner:
+        test_runner(run, arguments.filter)
     elif arguments.part:
         test_part(run, arguments.part, arguments.filter)
     elif arguments.quick:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 INTEROP = ROOT / "tests" / "interop"
+RUNNER_TESTS = ROOT / "libs" / "engine" / "python" / "tests"
 # Each test of this executable starts a cluster, so each is scheduled as a suite of its own.
 CLUSTER_TESTS = "chaos/cluster"
 OUTSIDE = ROOT / "tests" / "outside"
@@ -24,6 +25,7 @@ SAMPLED = {
     "test_classes": ["follows_its_class"],
     "test_contacts": ["thousands_are_declared", "tried_by_a_command"],
     "test_handover": ["a_shared_place", "a_long_handover"],
+    "test_hints": ["each_hint"],
     "test_manual": ["operate_tuning", "release_ab_tests", "release_bandits"],
     "test_memory_budget": ["200_idle_models"],
     "test_page": ["every_page_can_be_read"],

@@ -8,7 +8,7 @@ import sys
 
 from . import byte_code, errors, process, versions
 from .environments import packages, writers
-from .loaders import models, probabilities
+from .loaders import imports, models, probabilities
 from .fingerprint import fingerprint
 from .loaded import Version
 from .serving.runs import Runs
@@ -38,8 +38,9 @@ def main():
             process.limit_memory(order["max_memory_bytes"])
         byte_code.keep(order["byte_code"])
         versions.heed_warnings()
-        sys.path[0] = os.getcwd()
-        writers.check(order["file"], [step["file"] for step in order["steps"] if step["file"]])
+        step_files = [step["file"] for step in order["steps"] if step["file"]]
+        own_code = imports.prefer_own(step_files)
+        writers.check(order["file"], step_files)
         thresholds = gc.get_threshold()
         # The user's own code may leave large garbage, or set a threshold itself.
         is_saved = order["kind"] not in ("code", "mlflow")
@@ -50,6 +51,7 @@ def main():
             gc.set_threshold(*thresholds)
         versions.stop_heeding()
         probabilities.check(runs)
+        own_code.report(Version.read())
         plan = plan_of(runs, order)
         if runs.loaded.is_stateless:
             skip_argument_checks()

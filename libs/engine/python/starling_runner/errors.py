@@ -5,6 +5,7 @@ import sys
 import traceback
 
 from . import versions
+from .loaders import hints
 
 CHARACTERS_MAX = 2048
 RUNNER = os.path.dirname(__file__)
@@ -104,14 +105,11 @@ def place(error):
 
 def advice(error):
     if isinstance(error, AttributeError) and "__main__" in str(error):
-        return (
-            "; a pickle does not hold the classes of the notebook or script that wrote it: put them into a file "
-            "beside it, import them from there, and save it again"
-        )
+        return hints.OF_NOTEBOOK
     if of_versions := versions.advice(error):
         return of_versions
     if isinstance(error, ModuleNotFoundError):
-        return f"; install it for {sys.executable}"
+        return hints.for_missing_module(error, MODEL, versions.remedy())
     return ""
 
 

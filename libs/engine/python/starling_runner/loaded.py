@@ -12,6 +12,7 @@ REGISTERED_SIGNATURES_SINCE = 13
 TRAINING_TYPES_SINCE = 17
 PACKAGE_LISTS_SINCE = 17
 STEPS_SINCE = 17
+CODE_FOLDERS_SINCE = 18
 # The node writes this file beside the model's folder.
 VERSION_FILE = "../version.json"
 SAMPLE_NEEDED = (

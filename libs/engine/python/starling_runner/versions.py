@@ -85,12 +85,15 @@ def advice(error):
     if hasattr(package, "__version__"):
         installed = f"{package.__name__} {package.__version__} is installed, and does not have it"
         return f"; {installed}: perhaps another version has written a pickle"
-    if unread and isinstance(error, ModuleNotFoundError):
-        remedy = "export the packages as requirements.txt" if installs else f"install it for {sys.executable}"
-        return f"; Starling does not read {unread}: {remedy}"
-    if listed_in and isinstance(error, ModuleNotFoundError):
-        return f"; add its package to {listed_in}"
     return ""
+
+
+def remedy() -> str:
+    """How to get a package that is missing."""
+    install = f"install it for {sys.executable}"
+    if unread:
+        return f"{'export the packages as requirements.txt' if installs else install}, because Starling does not read {unread}"
+    return f"add its package to {listed_in}" if listed_in else install
 
 
 def writers() -> str:

@@ -1,0 +1,39 @@
+"""The runner loads a model, describes it and answers rows, or says why it cannot."""
+
+import unittest
+
+import numpy as np
+import pandas as pd
+from fake_node import Refused, RunnerTest
+from sklearn.linear_model import LogisticRegression
+
+ROWS = pd.DataFrame({"age": [20.0, 30.0, 50.0, 60.0], "calls": [4.0, 3.0, 1.0, 0.0]})
+MODEL = LogisticRegression().fit(ROWS, ["leaves", "leaves", "stays", "stays"])
+
+
+class Loading(RunnerTest):
+    libraries = ("pandas", "sklearn.linear_model")
+
+    def test_a_model_py_answers_rows_and_its_errors_keep_data_out_of_their_descriptions(self):
+        code = "sample = {'x': ['1']}\ndef predict(rows):\n    return [int(x) for x in rows['x']]\n"
+        model = self.load({"model.py": code})
+        self.assertEqual(model.predict({"x": ["7", "8"]})["output"].tolist(), [7, 8])
+        with self.assertRaisesRegex(Refused, "'private'") as raised:
+            model.predict({"x": ["private"]})
+        self.assertEqual(raised.exception.description, "ValueError (model.py, line 3)")
+
+    def test_a_pickle_answers_as_in_its_library_and_is_exported(self):
+        model = self.load({"model.pkl": MODEL}, file="model.pkl", compile=True)
+        answer = model.predict(ROWS)
+        self.assertEqual(answer["label"].tolist(), MODEL.predict(ROWS).tolist())
+        np.testing.assert_allclose(answer["probabilities"], MODEL.predict_proba(ROWS))
+        self.assertIn("file", model.description["plan"])
+        self.assertEqual(model.warnings, "")
+
+    def test_what_cannot_predict_is_refused(self):
+        self.assertIn("no function `predict`", self.refusal({"model.py": "sample = [1]"}))
+        self.assertIn("it holds a set", self.refusal({"model.pkl": {1}}, file="model.pkl"))
+
+
+if __name__ == "__main__":
+    unittest.main()
