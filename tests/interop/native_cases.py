@@ -159,7 +159,7 @@ class NativeTest(python_matrix.WarmNode):
         said = " ".join((said.stdout + said.stderr).split())
         is_compiled = "is ready: native engine (equal to" in said
         self.assertTrue(is_compiled or not must_compile and "is ready" in said, said)
-        self.assertNotIn("warning", said)
+        self.assertEqual(said.count("warning"), said.count("rounding may decide a tie"), said)
         names = [folder.name]
         if is_compiled and compares_python:
             names.append(f"{folder.name}-python")

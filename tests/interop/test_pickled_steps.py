@@ -51,6 +51,20 @@ class Steps(NativeTest):
             "in the order in which they run", " ".join(self.node.attempt("release", "m", other).stderr.split())
         )
 
+    def test_training_predictions_are_compared_everywhere_and_never_inherited(self):
+        folder, _, model = self.files(model=MODEL, other=MODEL)[:3]
+        scaler = self.files(model=SCALER)[1]
+        ROWS.to_csv(sample := folder / "rows.csv", index=False)
+        pd.DataFrame({"prediction": EXPECTED["label"]}).to_parquet(table := folder / "predicted.parquet")
+        flags, proven = ("--sample", sample, "--sample-predictions", table), "equal to the training predictions on 256"
+        self.assertIn("differs from the training predictions", self.refusal(model, *flags))
+        model = model.with_name("model.pkl")
+        self.assertIn(proven, self.node.run("release", "proven", scaler, model, *flags))
+        self.assertIn(proven, self.node.run("model", "compile", scaler, model, *flags, "-o", folder / "m.starling"))
+        self.assertIn("give this model golden samples", self.refusal(folder / "m.starling", *flags[2:]))
+        retrained = self.files(model=linear_model.LogisticRegression(C=1e-3).fit(ROWS, NAMES))[1]
+        self.assertNotIn("training predictions", self.node.run("release", "proven", retrained, "--dry-run"))
+
     def test_a_folder_needs_its_order(self):
         folder, _, _ = self.files(scaler=SCALER, model=MODEL)
         self.assertIn("`--steps model.pkl,scaler.pkl`", self.refusal(folder))
@@ -102,7 +116,8 @@ class Steps(NativeTest):
         )
         self.assertIn("is 'age', and 'swapped.pkl' takes 'net income' there", self.refusal(scaler, swapped))
         self.assertIn("gives 2 features, and 'wider.pkl' takes 4", self.refusal(scaler, wider))
-        self.assertIn("'labels.pkl' is a LabelEncoder", self.refusal(scaler, named, labels))
+        self.assertIn("'labels.pkl' is a LabelEncoder", self.refusal(labels, named))
+        self.assertIn("names classes, and the model gives one number", self.refusal(scaler, named, labels))
         self.push("named", scaler, named)
         self.assert_close(self.answer("named", ROWS), outputs_of(joblib.load(named), scaled))
 

@@ -30,6 +30,7 @@ SAMPLED = {
     "test_memory_budget": ["200_idle_models"],
     "test_page": ["every_page_can_be_read"],
     "test_served_lists": ["before_and_after"],
+    "test_step_kinds": ["saved_in_pieces"],
     "test_streams": ["whoever_dies"],
 }
 LIST_TESTS = """

@@ -51,8 +51,11 @@ pub mod version_key;
 mod testing;
 
 pub use error::{InferError, LoadError};
+pub use python::EQUALS_TRAINING;
 pub use python::model_log::ExceptionLog;
-pub use python::sample_file::{SAMPLE_TABLES, SampleReader, set_sample_reader};
+pub use python::sample_file::{
+    SAMPLE_PREDICTIONS_SINCE, SAMPLE_TABLES, SampleReader, prediction_tables, set_sample_reader,
+};
 pub use python::settings::{PythonSettings, has_fallen_back};
 pub use runtime::{EngineContext, EngineOptions};
 pub use signature::Inspection;

@@ -111,7 +111,7 @@ pub fn round_to_floats(
     replace_input(request, index, to, floats);
 }
 
-fn replace_input(request: &mut ModelInferRequest, index: usize, to: DataType, raw: Vec<u8>) {
+pub(crate) fn replace_input(request: &mut ModelInferRequest, index: usize, to: DataType, raw: Vec<u8>) {
     match request.raw_input_contents.get_mut(index) {
         Some(contents) => *contents = raw.into(),
         None => request.inputs[index].contents = Some(typed(to, &raw.into())),

@@ -252,7 +252,9 @@ impl ModelSession {
                     Opened::Native(session) => with_trees(session),
                     Opened::Python(session, reason) => {
                         let note = reason.map(|reason| instead("Python", TreeError::Unsupported(reason)));
-                        with(Engine::Python(session), note)
+                        let trained = session.description.trained_note();
+                        let note = note.or_else(|| (!trained.is_empty()).then(|| "Python".to_owned()));
+                        with(Engine::Python(session), note.map(|note| note + &trained))
                     }
                 })
             }

@@ -11,6 +11,8 @@ use starling_tensors::names::letters;
 
 use crate::RowsError;
 use crate::inference_log::parameters::PARAMETERS_INPUT;
+use starling_tensors::missing::Substitute;
+
 use crate::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 use crate::scoring::RowReceiver;
 use crate::sink::as_json;
@@ -99,6 +101,11 @@ impl ModelPair {
             ColumnSpec {
                 takes_gaps: ours.takes_gaps || theirs.takes_gaps,
                 is_ignored: ours.is_ignored && theirs.is_ignored,
+                absent_as: match ours.absent_as == theirs.absent_as {
+                    true => ours.absent_as.clone(),
+                    // The two share their tensors. Most models take a missing text for one that is left out.
+                    false => (ours.element != Element::Bytes).then_some(Substitute::Nothing),
+                },
                 categories,
                 column_names,
                 ..ours.clone()

@@ -6,6 +6,7 @@ use bytes::Bytes;
 /// Arrow has a `DataType` too.
 pub use starling_tensors::DataType as Element;
 use starling_tensors::categories::KnownCategories;
+use starling_tensors::missing::Substitute;
 
 /// An input or output of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +27,9 @@ pub struct ColumnSpec {
     pub column_names: Vec<String>,
     /// For a text input, the categories that the model was trained on.
     pub categories: Option<Arc<KnownCategories>>,
+    /// For a key of a model that takes records: its value in a row of JSON that leaves it out, or in a table that has
+    /// no such column. An empty cell is a null.
+    pub absent_as: Option<Substitute>,
 }
 
 impl ColumnSpec {
@@ -41,6 +45,7 @@ impl ColumnSpec {
             takes_gaps: false,
             column_names: Vec::new(),
             categories: None,
+            absent_as: None,
         }
     }
 

@@ -18,7 +18,7 @@ use crate::source::{Selection, Source};
 /// Most rows that are returned. All rows are searched for missing values.
 const ROWS_MAX: usize = 256;
 
-/// Returns a list with an object for each column: `name`, `type`, `has_gaps`, the first `values`, the same values as
+/// Returns a list with an object for each column: `name`, `type`, `has_gaps`, the number of `rows`, the first `values`, the same values as
 /// they are `written` in a text file, and for Parquet the `dtype` of pandas. A bad row is an error. Blocking, and may
 /// be called from any thread.
 pub fn columns(path: &Path) -> Result<Value, String> {
@@ -35,12 +35,13 @@ async fn read(path: &Path) -> Result<Value, RowsError> {
     let source = Source::open(&selection, Arc::new(Quarantine::new(None, 0))).await?;
     let fields = source.columns();
     let names: Vec<String> = fields.iter().map(|field| field.name().clone()).collect();
-    let as_texts: Vec<_> =
-        names.iter().map(|name| UsedColumn { name: name.clone(), is_text: true }).collect();
+    let as_texts: Vec<_> = names.iter().map(|name| UsedColumn::new(name, true)).collect();
     let mut rows = source.read(&as_texts, &names).await?;
     let (mut typed, mut written, mut has_gaps) = (Vec::new(), Vec::new(), vec![false; names.len()]);
+    let mut count = 0;
     while let Some(batch) = rows.next().await {
         let batch = batch?;
+        count += batch.len();
         let (kept, fed): (RecordBatch, RecordBatch) = (batch.kept()?, batch.fed()?);
         for (has_gaps, column) in has_gaps.iter_mut().zip(kept.columns()) {
             *has_gaps |= column.logical_null_count() > 0;
@@ -56,7 +57,7 @@ async fn read(path: &Path) -> Result<Value, RowsError> {
         let [values, written] = [&typed, &written].map(|rows| rows.iter().map(|row| row.get(name)).collect::<Vec<_>>());
         json!({
             "name": name, "type": type_name(field.data_type()), "dtype": dtypes.get(name), "has_gaps": has_gaps,
-            "values": values, "written": written,
+            "rows": count, "values": values, "written": written,
         })
     });
     Ok(columns.collect())

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::bytes_elements;
 
@@ -13,6 +14,9 @@ pub const MISSING_TEXT: &[u8] = b"\xffstarling:missing";
 /// Parameter of a BYTES input with the positions of its missing elements, such as `0,7`. A model without missing
 /// values ignores it, and gets the elements as they are. A pass-through field of any type may have it too.
 pub const MISSING_PARAMETER: &str = "starling_missing";
+/// Parameter of an input with the positions of the gaps that are no nulls, because their rows have left the field out.
+/// Only a model that takes records tells the two apart.
+pub const ABSENT_PARAMETER: &str = "starling_absent";
 /// Parameter of an input whose JSON had a null. A model without missing values refuses it. Its value is true or, for
 /// rows of plain JSON, the number of the first row with a null.
 pub const NULL_PARAMETER: &str = "starling_null";
@@ -29,6 +33,32 @@ pub const UNREAD_TYPE: &str = "UNREAD";
 pub const STRINGS_PARAMETER: &str = "starling_mlflow_strings";
 pub const NULL_REFUSED: &str =
     "data has a null; a value that is missing is NaN in floats, and other types have no word for it";
+
+/// The value that means the same to a model of records as a key that is left out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Substitute {
+    Zero,
+    MissingNumber,
+    MissingText,
+    /// The model has learned a meaning for a missing text, and none for this one.
+    Text(String),
+    /// No value does, so each row needs the key.
+    Nothing,
+}
+
+impl Substitute {
+    /// As a cell of a text file; `None` for a missing value.
+    pub fn cell(&self) -> Option<&str> {
+        match self {
+            Self::Zero => Some("0"),
+            Self::MissingNumber | Self::MissingText => None,
+            Self::Text(text) => Some(text),
+            // It is no number, so its row is refused.
+            Self::Nothing => Some("(left out)"),
+        }
+    }
+}
 
 /// Whether pandas, R, spreadsheets or databases write this text for a missing value.
 pub fn is_word_for_missing(text: &str) -> bool {

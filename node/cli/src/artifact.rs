@@ -9,11 +9,11 @@ use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 use starling_api::version_settings::{LiveOptions, ModelOptions, VersionSpec};
 use starling_control::sources;
-use starling_engine::SAMPLE_TABLES;
 use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
 use starling_engine::output_classes::CLASSES_OPTION;
 use starling_engine::output_map::OUTPUT_MAP_OPTION;
 use starling_engine::remote::{INPUTS_OPTION, REMOTE_FILE, RemoteFile};
+use starling_engine::{SAMPLE_TABLES, prediction_tables};
 use starling_proto::admin::Origin;
 use tempfile::{NamedTempFile, TempDir};
 
@@ -89,7 +89,9 @@ impl LocalArtifact {
     pub fn of_version(path: &Path, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
         let golden: Vec<PathBuf> = spec.golden.iter().flatten().map(|sample| folder.join(sample)).collect();
         let sample = spec.sample.as_ref().map(|sample| folder.join(sample));
-        Self::read_with_options(path, &golden, sample.as_deref(), &spec.all_options())
+        let predictions = spec.sample_predictions.as_ref().map(|table| folder.join(table));
+        Self::read_with_options(path, &golden, sample.as_deref(), &spec.all_options())?
+            .with_sample_predictions(predictions.as_deref())
     }
 
     /// The files of a version that the service with this name answers.
@@ -190,6 +192,37 @@ impl LocalArtifact {
             _options_file: Some(Arc::new(file)),
             ..Self::of(Source::Bundle(contents))?
         })
+    }
+
+    /// Adds the table of the predictions that the training has made for the sample.
+    pub fn with_sample_predictions(self, table: Option<&Path>) -> Result<Self, CliError> {
+        let Some(table) = table else { return Ok(self) };
+        let refuse = |problem: &str| CliError::Local(format!("{} {problem}", table.display()));
+        let mut contents = match &self.source {
+            Source::Bundle(contents) => contents.clone(),
+            Source::InCluster => return Ok(self),
+            Source::File(path) => Contents::of(path, &[])
+                .map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?,
+        };
+        if !contents.is_saved_by_python() {
+            return Err(refuse(
+                "cannot be compared: training predictions are for a pickle, a booster's file or an MLflow model; give this model golden samples, by --golden",
+            ));
+        }
+        let ending = table.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+        let name = prediction_tables().find(|name| name.rsplit('.').next() == Some(ending.as_str()));
+        let name =
+            name.ok_or_else(|| refuse("must end in .csv, .tsv, .parquet, .ndjson, .jsonl or .xlsx"))?;
+        if !table.is_file() {
+            return Err(refuse("is no file"));
+        }
+        contents.add_sample_predictions(&name, table);
+        let Self { source, sha256, size_bytes, .. } = Self::of(Source::Bundle(contents))?;
+        Ok(Self { source, sha256, size_bytes, ..self })
+    }
+
+    pub fn has_sample_predictions(&self) -> bool {
+        matches!(&self.source, Source::Bundle(it) if it.is_saved_by_python() && it.has_sample_predictions())
     }
 
     fn of(source: Source) -> Result<Self, CliError> {

@@ -35,6 +35,9 @@ pub struct CompileArgs {
     /// Rows like those that the model was trained on, as for `starling model push`
     #[arg(long, value_name = "FILE")]
     sample: Option<PathBuf>,
+    /// The predictions that the training has made for the rows of the sample, as for `starling model push`
+    #[arg(long, value_name = "FILE")]
+    sample_predictions: Option<PathBuf>,
     /// The steps of a pipeline that were pickled separately, as for `starling model push`
     #[arg(long, value_name = "FILES", value_delimiter = ',')]
     steps: Option<Vec<String>>,
@@ -63,7 +66,8 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
     let folder =
         tempfile::tempdir().map_err(|error| CliError::Local(format!("no room for the model: {error}")))?;
     let (name, path) = (model.to_string(), folder.path().join("model"));
-    let artifact = LocalArtifact::read_with_options(&model.path, &[], args.sample.as_deref(), &options);
+    let artifact = LocalArtifact::read_with_options(&model.path, &[], args.sample.as_deref(), &options)
+        .and_then(|read| read.with_sample_predictions(args.sample_predictions.as_deref()));
     artifact.map_err(|error| model.name_source(error))?.save(&path)?;
     let file = ModelFile { name: name.clone(), ..ModelFile::at(&path) };
     let scorer = open_model::load(file, runtime_options(Device::Cpu)?).await?;

@@ -10,7 +10,7 @@ use starling_engine::parameters::RANK;
 use starling_proto::admin::RequestSchemaRequest;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataRequest};
-use starling_tensors::missing::MISSING_PARAMETER;
+use starling_tensors::missing::{ABSENT_PARAMETER, MISSING_PARAMETER};
 use starling_tensors::nested_json;
 
 use super::request_file::RequestFile;
@@ -77,9 +77,10 @@ fn sample(
     let mut inputs = Vec::with_capacity(request.inputs.len());
     for (input, raw) in request.inputs.iter().zip(&request.raw_input_contents) {
         let mut written = tensor(&input.name, &input.datatype, &input.shape, raw)?;
-        if let Some(positions) = input.parameters.get(MISSING_PARAMETER).and_then(|missing| missing.as_text())
-        {
-            written["parameters"] = json!({ MISSING_PARAMETER: positions });
+        for name in [MISSING_PARAMETER, ABSENT_PARAMETER] {
+            if let Some(positions) = input.parameters.get(name).and_then(|listed| listed.as_text()) {
+                written["parameters"][name] = json!(positions);
+            }
         }
         inputs.push(written);
     }

@@ -16,6 +16,7 @@ use starling_domain::models::CLASSES_SINCE;
 use starling_domain::models::NAMED_COLUMNS_SINCE;
 use starling_engine::output_map::OUTPUT_MAP_SINCE;
 use starling_engine::remote::RAW_BODIES_SINCE;
+use starling_engine::{EQUALS_TRAINING, SAMPLE_PREDICTIONS_SINCE};
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::push_version_request::{self, Part};
 use starling_proto::admin::{
@@ -237,8 +238,14 @@ async fn wait_and_say(
 pub fn print_ready(Version { model, label, engine, .. }: &Version) -> Result<(), CliError> {
     // Only for a model that Python loads is the engine a surprise, and a matter of speed.
     let is_of_python = engine.starts_with("native") || engine.starts_with("Python");
-    let engine = if is_of_python { format!(": {engine}") } else { String::new() };
-    output::print_done(&format!("{model} {label} is ready{engine}"))
+    let shown = if is_of_python { format!(": {engine}") } else { String::new() };
+    output::print_done(&format!("{model} {label} is ready{shown}"))?;
+    if engine.starts_with("native engine (equal to") && !engine.contains(EQUALS_TRAINING) {
+        output::remark(
+            "that compares it with the loaded file; --sample-predictions compares it with the training",
+        );
+    }
+    Ok(())
 }
 
 /// Returns no versions if the model does not exist yet.
@@ -306,6 +313,10 @@ pub async fn upload(
     }
     if artifact.names_classes {
         require_level(client, CLASSES_SINCE, "classes (--classes)", "this option").await?;
+    }
+    if artifact.has_sample_predictions() {
+        let subject = "samplePredictions (--sample-predictions)";
+        require_level(client, SAMPLE_PREDICTIONS_SINCE, subject, "training predictions").await?;
     }
     artifact.remarks().iter().for_each(|line| output::remark(line));
     let answer = send(model, label, settings, artifact, |parts| client.push_version(parts)).await?;

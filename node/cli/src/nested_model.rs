@@ -12,15 +12,17 @@ const LISTED_MAX: usize = 12;
 
 /// The name of the file in the folder. `None` if `path` is a model by itself, or has none anywhere. Blocking.
 pub(super) fn find(path: &Path) -> Result<Option<String>, CliError> {
-    let chosen = nested_files(path).map_err(|error| error.to_string()).and_then(|found| choose(path, &found));
-    chosen.map_err(|reason| CliError::Local(format!("{}: {reason}", path.display())))
+    let found =
+        nested_files(path).map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
+    choose(path, &found)
 }
 
 pub(super) fn remark(name: &str) -> String {
     format!("the model is {name}, the only one in the folder")
 }
 
-fn choose(project: &Path, found: &[NestedFile]) -> Result<Option<String>, String> {
+fn choose(project: &Path, found: &[NestedFile]) -> Result<Option<String>, CliError> {
+    let refuse = |reason: String| Err(CliError::Local(format!("{}: {reason}", project.display())));
     let of_mlflow =
         found.iter().find(|file| file.is_of_mlflow).and_then(|file| Path::new(&file.name).parent());
     let of_mlflow = of_mlflow
@@ -28,12 +30,12 @@ fn choose(project: &Path, found: &[NestedFile]) -> Result<Option<String>, String
     match (found, of_mlflow) {
         ([], _) => Ok(None),
         ([only], None) => Ok(Some(only.name.clone())),
-        ([_], Some(of_mlflow)) => Err(format!("the folder has no model at its top, and {of_mlflow}")),
+        ([_], Some(of_mlflow)) => refuse(format!("the folder has no model at its top, and {of_mlflow}")),
         (_, of_mlflow) => {
             let listed = found.iter().take(LISTED_MAX);
             let listed =
                 Vec::from_iter(listed.map(|file| format!("{} ({})", file.name, HumanBytes(file.size_bytes))));
-            Err(format!(
+            refuse(format!(
                 "the folder has {} files that may be the model: {}{}. Name one by `--steps PATH`, or the steps of a pipeline in their order, with commas between them{}",
                 found.len(),
                 listed.join(", "),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use starling_engine::bundle::{FORM_STEPS, OPTIONS_FILE, STEPS_OPTION, split_step};
+use starling_engine::bundle::{OPTIONS_FILE, STEPS_OPTION, is_word_step, split_step};
 use tempfile::TempDir;
 
 use super::CliError;
@@ -25,8 +25,7 @@ impl StepFiles {
         let texts: Vec<_> = arguments.iter().map(|argument| argument.to_string_lossy()).collect();
         let split: Vec<_> =
             texts.iter().map(|text| split_step(text, |file| Path::new(file).is_file())).collect();
-        if matches!(split[..], [] | [None | Some((_, None))]) || matches!(arguments, [only] if only.exists())
-        {
+        if matches!(split[..], [] | [None | Some((_, ""))]) || matches!(arguments, [only] if only.exists()) {
             return Ok(None);
         }
         if has_option {
@@ -38,28 +37,32 @@ impl StepFiles {
             |error: std::io::Error| CliError::Local(format!("the steps cannot be put together: {error}"));
         let (mut by_name, mut steps, mut files) = (BTreeMap::new(), Vec::new(), Vec::new());
         for (text, split) in texts.iter().zip(split) {
-            if split.is_none() && FORM_STEPS.contains(&&**text) {
+            if split.is_none() && is_word_step(text) {
                 steps.push(text.to_string());
                 continue;
             }
-            let (file, key) = split.ok_or_else(|| {
+            let (file, rest) = split.ok_or_else(|| {
                 CliError::Local(format!(
                     "{text} is no file; several arguments are the pickles of a pipeline's steps"
                 ))
             })?;
-            let name = Path::new(file).file_name().unwrap_or_default().to_string_lossy();
+            let own = Path::new(file).file_name().unwrap_or_default().to_string_lossy();
             let path = Path::new(file).canonicalize().map_err(cannot)?;
-            if name == OPTIONS_FILE || *by_name.entry(name.clone()).or_insert_with(|| path.clone()) != path {
-                return Err(CliError::Local(format!(
-                    "the model would have two files named {name}; rename {file}"
-                )));
+            // Files of one name get numbered folders.
+            let (mut name, mut number) = (own.to_string(), 1);
+            while name == OPTIONS_FILE || *by_name.entry(name.clone()).or_insert_with(|| path.clone()) != path
+            {
+                number += 1;
+                name = format!("{number}/{own}");
             }
-            steps.push(key.map_or_else(|| name.to_string(), |key| format!("{name}#{key}")));
+            steps.push(format!("{name}{rest}"));
             files.push(file.to_owned());
         }
         let folder = tempfile::tempdir().map_err(cannot)?;
         for (name, path) in by_name {
-            std::os::unix::fs::symlink(path, folder.path().join(&*name)).map_err(cannot)?;
+            let link = folder.path().join(name);
+            link.parent().map(std::fs::create_dir_all).transpose().map_err(cannot)?;
+            std::os::unix::fs::symlink(path, link).map_err(cannot)?;
         }
         let options = json!({ STEPS_OPTION: steps }).to_string();
         std::fs::write(folder.path().join(OPTIONS_FILE), options).map_err(cannot)?;

@@ -14,6 +14,7 @@ use starling_engine::error::bounded;
 use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
 use starling_engine::named_columns::to_listed_form;
 use starling_engine::parameters::{self, MAPPED};
+use starling_engine::tensor::absent_keys;
 use starling_engine::tensor::input_rules::missing_positions;
 use starling_engine::tensor::written_parameters;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -178,6 +179,7 @@ impl Redactor<'_> {
         let (schema, signature) = (&*version.schema, &version.version.signature);
         let respelled = schema.respelled(request, &version.version);
         let listed = to_listed_form(&respelled, signature, schema.matrices_for(&version.version));
+        let listed = absent_keys::as_noted(&notes.absent_as, &listed);
         let is_own = |name: &str| self.rules.inputs.contains_key(name) || !schema.knows(name);
         let own_type = |name: &str| Some(self.rules.inputs.get(name)?.data_type);
         let (mut gaps, mut all) =

@@ -85,7 +85,7 @@ pub struct QualityWork {
 pub fn why_not_replayed(signature: &Signature, hashed: &[String], dropped: &[String]) -> Option<String> {
     let inputs = || signature.inputs.iter();
     let hashed = names::matching(hashed, inputs().map(|input| input.name.as_str())).into_iter().min();
-    let required = inputs().filter(|input| !input.optional).map(|input| input.name.as_str());
+    let required = signature.essential_inputs().map(|input| input.name.as_str());
     let (input, how) = match hashed {
         Some(input) => (input, "is logged only as a hash"),
         None => (names::matching(dropped, required).into_iter().min()?, "is not logged"),

@@ -56,7 +56,8 @@ pub(super) fn read_relayed(mut answer: ForwardResponse) -> Result<ForwardRespons
 }
 
 pub(super) fn move_notes_to_parameters(answer: &mut ForwardResponse) {
-    let Some(RunNotes { has_repeated_rows, resolved_cells, feast_times }) = answer.notes.take() else {
+    let Some(RunNotes { has_repeated_rows, resolved_cells, feast_times, absent_as: _ }) = answer.notes.take()
+    else {
         return;
     };
     let times = (!feast_times.is_empty()).then(|| serde_json::Value::from(feast_times).to_string());
@@ -85,7 +86,12 @@ pub(super) fn read_answer(answer: ForwardResponse, by: NodeId) -> NodeResponse {
         let mut text = |name| parameters.remove(name).and_then(|it| it.as_text().map(str::to_owned));
         let feast_times =
             text(FEAST_PARAMETER).and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
-        RunNotes { has_repeated_rows, resolved_cells: text(RESOLVED_CELLS).unwrap_or_default(), feast_times }
+        RunNotes {
+            has_repeated_rows,
+            resolved_cells: text(RESOLVED_CELLS).unwrap_or_default(),
+            feast_times,
+            absent_as: String::new(),
+        }
     });
     let parameters = parameters.into_iter().collect();
     let response =
@@ -127,7 +133,12 @@ mod tests {
             raw_output_contents: vec![vec![1, 2].into()],
         };
         let resolved_cells = r#"{"plan":{"NA":null}}"#.to_owned();
-        let notes = RunNotes { has_repeated_rows: true, resolved_cells, feast_times: vec!["seen".into()] };
+        let notes = RunNotes {
+            has_repeated_rows: true,
+            resolved_cells,
+            feast_times: vec!["seen".into()],
+            absent_as: String::new(),
+        };
         let mut released = response.clone();
         released.parameters.extend([
             ("starling_repeated".into(), InferParameter::TRUE),

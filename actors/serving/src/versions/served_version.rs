@@ -23,8 +23,8 @@ use starling_engine::session_options::SessionOptions;
 use starling_engine::tensor::check::CheckedRequest;
 use starling_engine::tensor::feast_times;
 use starling_engine::tensor::input_rules::InputRules;
-use starling_engine::tensor::resolved_cells;
 use starling_engine::tensor::respond::{keep_lists, note_binary_inputs, note_mlflow_form};
+use starling_engine::tensor::{absent_keys, resolved_cells};
 use starling_engine::version_key::VersionKey;
 use starling_engine::{EngineContext, ExceptionLog, InferError, LoadError};
 use starling_proto::inference::ModelInferRequest;
@@ -403,6 +403,7 @@ impl ServedVersion {
             has_repeated_rows: rules.rows_to_repeat(&self.effective, request).is_some(),
             resolved_cells: resolved_cells::of_request(rules, &self.effective, request),
             feast_times: feast_times::marked(&rules.times, request),
+            absent_as: absent_keys::note(&rules.absent_as, request),
         };
         (notes != RunNotes::default()).then(|| Arc::new(notes))
     }

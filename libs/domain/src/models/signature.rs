@@ -48,6 +48,13 @@ impl Signature {
     pub fn input_finder(&self) -> NameFinder<'_, TensorSpec> {
         NameFinder::new(&self.inputs, |input| input.name.as_str())
     }
+
+    /// The inputs without which an answer says little: the required ones, or all for a model of records, which requires
+    /// none.
+    pub fn essential_inputs(&self) -> impl Iterator<Item = &TensorSpec> + Clone {
+        let requires_none = self.inputs.iter().all(|input| input.optional);
+        self.inputs.iter().filter(move |input| requires_none || !input.optional)
+    }
 }
 
 pub(super) fn require_small_signature(signature: &Signature, level: FeatureLevel) -> Result<(), Rejection> {

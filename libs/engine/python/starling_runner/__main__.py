@@ -8,7 +8,7 @@ import sys
 
 from . import byte_code, errors, process, versions
 from .environments import packages, writers
-from .loaders import imports, models, probabilities
+from .loaders import imports, misreads, models, probabilities, trained, unused_files
 from .fingerprint import fingerprint
 from .loaded import Version
 from .serving.runs import Runs
@@ -52,6 +52,9 @@ def main():
         versions.stop_heeding()
         probabilities.check(runs)
         own_code.report(Version.read())
+        has_unused = is_saved and unused_files.warn(order["file"], step_files)
+        if order["kind"] != "code":
+            trained.ask_for_them(has_unused or runs.loaded.is_joined, Version.read())
         plan = plan_of(runs, order)
         if runs.loaded.is_stateless:
             skip_argument_checks()
@@ -90,7 +93,8 @@ def take_over_input():
 
 
 def load(wire, order):
-    """Uses the first way to call the model that answers its sample. If none does, the first error is the reason."""
+    """Uses the first way to call the model that answers its sample, as in training if that is known. If none does,
+    the first error is the reason."""
     version = Version.read()
     first_error = None
     for prepare in models.ways_to_call(order["kind"], order["file"], order["steps"], version):
@@ -101,7 +105,13 @@ def load(wire, order):
                 from .serving import arrays as tensors
             except ModuleNotFoundError:
                 from .serving import lists as tensors
-            return Runs(wire, tensors, loaded, version.registered)
+            misreads.check(loaded, order["kind"], version)
+            runs = Runs(wire, tensors, loaded, version.registered)
+            runs.trained_rows = trained.rows_compared(runs, order["kind"], version)
+            return runs
+        except errors.Misfit as error:
+            # This way works, so its error says more than that of an earlier one.
+            first_error = first_error if isinstance(first_error, errors.Misfit) else error
         except Exception as error:
             if loaded and loaded.advice and not versions.advice(error):
                 advised = errors.NotServable(f"{loaded.advice} ({errors.words(error)})")

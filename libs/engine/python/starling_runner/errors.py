@@ -24,6 +24,10 @@ class NotServable(Exception):
         self.description = description
 
 
+class Misfit(NotServable):
+    """The model takes the rows, and something else is wrong with it, so no other sample would help."""
+
+
 class WrongInput(Exception):
     """The request is malformed, whatever the model would do with it."""
 

@@ -5,7 +5,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from .errors import NotServable
+from . import versions
+from .errors import Misfit, NotServable
 
 # Feature levels of the cluster.
 REGISTERED_SIGNATURES_SINCE = 13
@@ -13,6 +14,9 @@ TRAINING_TYPES_SINCE = 17
 PACKAGE_LISTS_SINCE = 17
 STEPS_SINCE = 17
 CODE_FOLDERS_SINCE = 18
+MORE_STEPS_SINCE = 18
+OPTIONAL_KEYS_SINCE = 18
+TRAINING_PREDICTIONS_SINCE = 18
 # The node writes this file beside the model's folder.
 VERSION_FILE = "../version.json"
 SAMPLE_NEEDED = (
@@ -50,6 +54,12 @@ class Version:
         if self.lowest_level < level:
             raise NotServable(f"some nodes run a release that cannot serve {subject}; upgrade all nodes first")
 
+    def refuse_or_warn(self, refusal: str, warning: str) -> None:
+        """For a fault that earlier releases have accepted, so that stored versions may have it."""
+        if self.registered is None:
+            raise Misfit(refusal)
+        versions.warn(warning)
+
     def may_add(self, output: str) -> bool:
         """Whether the model gets an output that earlier releases did not give it."""
         if self.registered is None:
@@ -75,6 +85,12 @@ class Call:
     is_through_mlflow: bool = False
     # Whether it gets its only column as a list of texts, and not as a table.
     takes_texts: bool = False
+    # Whether it gets a dict for each row.
+    takes_records: bool = False
+    # The library of its last step, if that is a booster's own file.
+    library: str | None = None
+    # The `Ending` with the steps that follow the model, if there are any.
+    ending: Any = None
 
 
 @dataclass(frozen=True)
@@ -130,6 +146,10 @@ class Loaded:
     takes_probes: bool = True
     # Outputs that are computed only on request, by their names. Each function takes rows like `predict`.
     scores: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
+    # For a model of records, the value of each input in a row that leaves it out; see `Substitute` in missing.rs.
+    absent_as: dict[str, Any] = field(default_factory=dict)
+    # Whether Starling has joined it from several saved objects.
+    is_joined: bool = False
 
     @property
     def is_stateless(self) -> bool:

@@ -1,6 +1,6 @@
 //! Joins requests of one row into a request of many, and takes rows out of such a request and its response. Pure.
 //!
-//! All contents are raw. The positions of missing strings follow their rows, and any other parameter of a tensor holds
+//! All contents are raw. The positions of gaps follow their rows, and any other parameter of a tensor holds
 //! for each row.
 
 use std::collections::{BTreeSet, HashMap};
@@ -10,10 +10,10 @@ use starling_domain::models::DataType;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
 use starling_proto::inference::{InferParameter, InferTensorContents, ModelInferRequest, ModelInferResponse};
-use starling_tensors::missing::MISSING_PARAMETER;
+use starling_tensors::missing::{ABSENT_PARAMETER, MISSING_PARAMETER};
 use starling_tensors::{bytes_elements, element_count};
 
-use crate::tensor::input_rules::{missing_parameter, missing_positions};
+use crate::tensor::input_rules::{missing_parameter, missing_positions, positions_parameter};
 use crate::tensor::respond::{EXTRA_PARAMETER, typed};
 use crate::{InferError, message_tensors};
 
@@ -25,11 +25,12 @@ struct Column {
     /// The offset of each row, and the end of the last.
     starts: Vec<usize>,
     row_elements: usize,
-    missing: BTreeSet<usize>,
+    /// The parameters that list positions, by their names.
+    positions: Vec<(&'static str, BTreeSet<usize>)>,
 }
 
 impl Column {
-    /// Takes the positions of missing strings out of `parameters`. `None` unless the tensor has exactly these rows.
+    /// Takes the positions of gaps out of `parameters`. `None` unless the tensor has exactly these rows.
     fn new(
         datatype: &str,
         shape: &[i64],
@@ -48,24 +49,23 @@ impl Column {
             DataType::Bytes => bytes_elements::starts(&raw).into_iter().step_by(row_elements).collect(),
             _ => (0..=rows).map(|row| raw.len() / rows.max(1) * row).collect(),
         };
-        let missing = parameters
-            .remove(MISSING_PARAMETER)
-            .map_or(Some(BTreeSet::new()), |it| missing_positions(&it))?;
-        Some(Self { raw, starts, row_elements, missing })
+        let listed = [MISSING_PARAMETER, ABSENT_PARAMETER].map(|name| Some((name, parameters.remove(name)?)));
+        let positions = listed.into_iter().flatten().map(|(name, it)| Some((name, missing_positions(&it)?)));
+        Some(Self { raw, starts, row_elements, positions: positions.collect::<Option<_>>()? })
     }
 
     /// Returns the contents of these rows, and fits the shape and the parameters of the tensor to them.
     fn take(&self, rows: &[usize], shape: &mut [i64], parameters: &mut Parameters) -> Bytes {
         shape[0] = rows.len() as i64;
-        if !self.missing.is_empty() {
+        for (name, listed) in &self.positions {
             let width = self.row_elements;
             let of_row = |(new, old): (usize, &usize)| {
-                self.missing
+                listed
                     .range(old * width..(old + 1) * width)
                     .map(move |position| new * width + position % width)
             };
             let positions: Vec<usize> = rows.iter().enumerate().flat_map(of_row).collect();
-            parameters.extend((!positions.is_empty()).then(|| missing_parameter(&positions)));
+            parameters.extend((!positions.is_empty()).then(|| positions_parameter(name, &positions)));
         }
         let span = |run: &[usize]| self.starts[run[0]]..self.starts[run[run.len() - 1] + 1];
         let mut runs = rows.chunk_by(|row, next| row + 1 == *next);

@@ -45,7 +45,7 @@ pub(crate) use python_files::{FolderKind, python_files};
 pub use python_form::unused_code;
 pub(crate) use python_form::{Library, PythonForm};
 pub(crate) use safetensors::SafeTensors;
-pub use steps::{FORM_STEPS, STEPS_OPTION, split_step};
+pub use steps::{STEPS_OPTION, is_word_step, split_step};
 pub(crate) use text_files::{
     ADAPTER_CONFIG, ADDED_TOKENS, CONFIG, MODULES, OPTIONS, PIPELINE_CONFIG, SETFIT_FILES, SPECIAL_TOKENS,
     TOKENIZER, TOKENIZER_CONFIG, TRANSFORMER_CONFIG, TextFiles, VOCABULARY, WEIGHTS,

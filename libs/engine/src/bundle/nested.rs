@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::python_form::is_pickle;
+use super::python_form::library_of_any;
 use super::{BundleError, FolderKind, IgnoreRules, ModelFiles, ModelKind, python_files};
 
 /// A file in a subfolder that may be the model.
@@ -27,7 +27,7 @@ pub fn nested_files(path: &Path) -> Result<Vec<NestedFile>, BundleError> {
     }
     let mut found = Vec::new();
     for (name, file) in python_files(path, FolderKind::Project(&IgnoreRules::of(path)?))?.files {
-        if !name.split('/').any(|part| part.starts_with('.')) && is_pickle(&file)? {
+        if !name.split('/').any(|part| part.starts_with('.')) && library_of_any(&file)?.is_some() {
             let size_bytes = file.metadata().map_err(|error| BundleError::io(&file, error))?.len();
             found.push(NestedFile {
                 name,

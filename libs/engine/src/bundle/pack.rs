@@ -10,11 +10,11 @@ use super::python_form::is_compressed_pickle;
 use super::text_files::has_text_config;
 use super::{
     BundleError, CODE, FolderKind, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX, IGNORE_FILE, IgnoreRules, LeftOut,
-    MODEL, ModelFiles, ModelKind, TextFiles, golden_in, golden_samples, python_files,
+    MODEL, ModelFiles, ModelKind, PythonForm, TextFiles, golden_in, golden_samples, python_files,
 };
 use crate::named_columns::naming;
 use crate::output_map::OutputMap;
-use crate::{SAMPLE_TABLES, native, text};
+use crate::{SAMPLE_TABLES, native, prediction_tables, text};
 
 /// Files that are sent as one artifact.
 #[derive(Debug, Clone)]
@@ -23,6 +23,7 @@ pub struct Contents {
     /// Files by their names in the bundle.
     members: BTreeMap<String, PathBuf>,
     left_out: BTreeMap<String, LeftOut>,
+    is_saved_by_python: bool,
 }
 
 impl Contents {
@@ -45,7 +46,7 @@ impl Contents {
 
     /// Like [`Self::of`], for pickles whose order an option will state.
     pub fn of_steps(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
-        Self::of_kind(ModelKind::Python, path, golden)
+        Ok(Self { is_saved_by_python: true, ..Self::of_kind(ModelKind::Python, path, golden)? })
     }
 
     fn of_kind(kind: ModelKind, path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
@@ -105,7 +106,9 @@ impl Contents {
         if own_golden.len() + golden.len() > GOLDEN_SAMPLES_MAX {
             return Err(BundleError::TooMany { what: "golden samples", limit: GOLDEN_SAMPLES_MAX });
         }
-        Ok(Self { model, members, left_out })
+        let is_saved_by_python =
+            kind == ModelKind::Python && !matches!(PythonForm::of(path), Ok(Some(PythonForm::Code)));
+        Ok(Self { model, members, left_out, is_saved_by_python })
     }
 
     /// Adds a file under this name, which replaces one of the same name.
@@ -137,6 +140,22 @@ impl Contents {
     pub fn add_sample(&mut self, name: &str, file: &Path) {
         self.members.retain(|known, _| known != "sample.json" && !SAMPLE_TABLES.contains(&known.as_str()));
         self.members.insert(name.to_owned(), file.to_owned());
+    }
+
+    /// Adds the predictions that the training has made for the sample, in the place of those that the folder has. The
+    /// name is one of [`prediction_tables`].
+    pub fn add_sample_predictions(&mut self, name: &str, file: &Path) {
+        prediction_tables().for_each(|known| drop(self.members.remove(&known)));
+        self.members.insert(name.to_owned(), file.to_owned());
+    }
+
+    /// Whether the model is a file of a Python library, steps, or an MLflow model, and no `model.py`.
+    pub fn is_saved_by_python(&self) -> bool {
+        self.is_saved_by_python
+    }
+
+    pub fn has_sample_predictions(&self) -> bool {
+        prediction_tables().any(|name| self.members.contains_key(&name))
     }
 
     /// Returns the model if there is no other file. It is sent as it is, without a tar.

@@ -33,6 +33,18 @@ pub(crate) enum Library {
     CatBoost,
 }
 
+impl Library {
+    /// As the runner knows it.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Joblib => "joblib",
+            Self::XgBoost => "xgboost",
+            Self::LightGbm => "lightgbm",
+            Self::CatBoost => "catboost",
+        }
+    }
+}
+
 impl PythonForm {
     /// Returns `None` if the file or folder is no model of Python. Blocking.
     pub(crate) fn of(path: &Path) -> Result<Option<Self>, BundleError> {
@@ -130,12 +142,8 @@ fn is_skops(file: &Path) -> bool {
     read().unwrap_or(false)
 }
 
-pub(super) fn is_pickle(file: &Path) -> Result<bool, BundleError> {
-    Ok(library_of_any(file)? == Some(Library::Joblib))
-}
-
 /// Like [`library_of`], and also knows the pickles that their first bytes do not show.
-fn library_of_any(file: &Path) -> Result<Option<Library>, BundleError> {
+pub(super) fn library_of_any(file: &Path) -> Result<Option<Library>, BundleError> {
     Ok(library_of(file)?
         .or_else(|| (is_compressed_pickle(file) || is_skops(file)).then_some(Library::Joblib)))
 }

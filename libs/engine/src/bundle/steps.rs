@@ -1,32 +1,48 @@
-//! The option `steps`: pickles, or entries of a pickled dict or tuple, that run one after the other as a pipeline.
+//! The option `steps`: saved objects, or entries of a pickled dict or tuple, that run one after the other as a pipeline.
 
 use std::path::{Component, Path};
 
 use serde::Serialize;
 use serde_json::Value;
 
-use super::python_form::{PythonForm, is_pickle, saved_files};
+use super::python_form::{PythonForm, library_of_any, saved_files};
 use super::{BundleError, IgnoreRules, Library, OPTIONS_FILE};
 
 pub const STEPS_OPTION: &str = "steps";
 /// Steps without a file, which say in which form the next step was trained.
-pub const FORM_STEPS: [&str; 2] = ["dense", "sparse"];
+const FORM_STEPS: [&str; 2] = ["dense", "sparse"];
+/// Begins the step that turns a score into a label.
+const THRESHOLD: &str = "threshold=";
 const STEPS_MAX: usize = 64;
 /// Most files that a refusal lists.
 const LISTED_MAX: usize = 12;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Step {
-    /// Its name in the model's folder. Empty for one of [`FORM_STEPS`], which is the key then.
+    /// Its name in the model's folder. Empty for a word such as `dense`, which is the key then.
     file: String,
-    /// The key or the index of the estimator, if the file holds a dict or a tuple.
+    /// The key or the index of the estimator, if the file holds a dict or a tuple. Only the runner can tell whether an
+    /// `@` is part of it.
     key: Option<String>,
+    /// The columns that it replaces, with `+` between them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    columns: Option<String>,
+    /// Set for a booster's own file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    library: Option<&'static str>,
 }
 
-/// Splits `FILE#KEY`. The name of a file may have `#` too, so `is_file` decides; `None` if it accepts no beginning.
-pub fn split_step(step: &str, is_file: impl Fn(&str) -> bool) -> Option<(&str, Option<&str>)> {
-    let with_keys = step.match_indices('#').map(|(at, _)| (&step[..at], Some(&step[at + 1..])));
-    [(step, None)].into_iter().chain(with_keys).find(|(file, _)| is_file(file))
+/// Whether the step needs no file.
+pub fn is_word_step(step: &str) -> bool {
+    FORM_STEPS.contains(&step) || step.starts_with(THRESHOLD)
+}
+
+/// Splits `FILE#KEY` or `FILE@COLUMNS` before the sign. The name of a file may have both signs too, so `is_file` decides;
+/// `None` if it accepts no beginning.
+pub fn split_step(step: &str, is_file: impl Fn(&str) -> bool) -> Option<(&str, &str)> {
+    let at_signs =
+        ['#', '@'].into_iter().flat_map(|sign| step.match_indices(sign)).map(|(at, _)| step.split_at(at));
+    [(step, "")].into_iter().chain(at_signs).find(|(file, _)| is_file(file))
 }
 
 /// Returns the steps that the folder's options list, if they have any. Blocking.
@@ -50,39 +66,60 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<Step, Bundle
             && folder.join(file).is_file()
             && ignored.keeps(folder, &folder.join(file))
     };
-    let (file, key) = match (split_step(step, is_inside), step.strip_prefix('#')) {
-        (Some((file, key)), _) => (file.to_owned(), key),
-        (None, Some(key)) => match &names_of_pickles(&saved_files(folder)?)[..] {
-            [only] => (only.clone(), Some(key)),
-            _ => return Err(refuse("needs the name of its file, because the model has no single pickle")),
-        },
-        (None, None) if FORM_STEPS.contains(&step) => {
-            return Ok(Step { file: String::new(), key: Some(step.to_owned()) });
+    let (file, rest) = match split_step(step, is_inside) {
+        Some((file, rest)) => (file.to_owned(), rest),
+        None if step.starts_with('#') => {
+            match &names_of(&saved_files(folder)?, |it| it == Library::Joblib)[..] {
+                [only] => (only.clone(), step),
+                _ => {
+                    return Err(refuse("needs the name of its file, because the model has no single pickle"));
+                }
+            }
         }
-        (None, None) => return Err(refuse("names no file in the model's folder")),
+        None if is_word_step(step) => {
+            return Ok(Step {
+                file: String::new(),
+                key: Some(step.to_owned()),
+                columns: None,
+                library: None,
+            });
+        }
+        None => return Err(refuse("names no file in the model's folder")),
     };
-    if !is_pickle(&folder.join(&file))? {
-        return Err(refuse("is no pickle, joblib or skops file; a model.py can combine other files"));
-    }
-    Ok(Step { file, key: key.map(str::to_owned) })
+    let library = match library_of_any(&folder.join(&file))? {
+        Some(Library::Joblib) => None,
+        Some(booster) if rest.is_empty() => Some(booster.name()),
+        Some(_) => return Err(refuse("is a booster's own file, which has no entries and takes all columns")),
+        None => {
+            return Err(refuse(
+                "is no pickle, joblib or skops file, and no booster's own file; a model.py can combine other files",
+            ));
+        }
+    };
+    let after = |sign: char| rest.strip_prefix(sign).map(str::to_owned);
+    Ok(Step { file, key: after('#'), columns: after('@'), library })
 }
 
-fn names_of_pickles(found: &[PythonForm]) -> Vec<String> {
+fn names_of(found: &[PythonForm], is_wanted: impl Fn(Library) -> bool) -> Vec<String> {
     let name = |form: &PythonForm| match form {
-        PythonForm::File(Library::Joblib, file) => Some(file.file_name()?.to_string_lossy().into_owned()),
+        PythonForm::File(library, file) if is_wanted(*library) => {
+            Some((*library != Library::Joblib, file.file_name()?.to_string_lossy().into_owned()))
+        }
         _ => None,
     };
-    let mut names: Vec<String> = found.iter().filter_map(name).collect();
+    // A booster can only follow the other steps.
+    let mut names = Vec::from_iter(found.iter().filter_map(name));
     names.sort();
-    names
+    names.into_iter().map(|(_, name)| name).collect()
 }
 
 /// The refusal of a folder that has several saved models and no `steps`.
 pub(super) fn order_is_needed(found: &[PythonForm]) -> BundleError {
-    let (count, names) = (found.len(), names_of_pickles(found));
+    let (count, names) = (found.len(), names_of(found, |_| true));
+    let has_pickle = !names_of(found, |library| library == Library::Joblib).is_empty();
     let of_code = "a model.py beside them says how they work together";
     BundleError::NoModel(match names.len() {
-        2..=LISTED_MAX => format!(
+        2..=LISTED_MAX if has_pickle => format!(
             "the folder has {count} files that may be the model. If they are the steps of a pipeline, name them in the order in which they run, by `--steps {}` or by `{STEPS_OPTION}` in {OPTIONS_FILE}; this list is only alphabetical. Otherwise {of_code}",
             names.join(",")
         ),
@@ -101,7 +138,11 @@ mod tests {
         let folder = outer.path().join("model");
         std::fs::create_dir(&folder).unwrap();
         for file in files {
-            let contents: &[u8] = if file.ends_with(".pkl") { b"\x80\x04." } else { b"text" };
+            let contents: &[u8] = match file.rsplit('.').next() {
+                Some("pkl") => b"\x80\x04.",
+                Some("cbm") => b"CBM1",
+                _ => b"text",
+            };
             std::fs::write(folder.join(file), contents).unwrap();
         }
         let options = steps.map_or_else(|| json!({}), |steps| json!({ "steps": steps }));
@@ -120,6 +161,17 @@ mod tests {
         ]);
         assert_eq!(found, Ok(expected));
         assert_eq!(form(&["all.pkl"], Some(json!(["#0"]))), Ok(json!([{ "file": "all.pkl", "key": "0" }])));
+    }
+
+    #[test]
+    fn a_step_may_name_columns_or_be_a_booster_or_a_threshold() {
+        let steps = json!(["a@1.pkl@age+e#mail", "a@1.pkl#x@y", "m.cbm", "threshold=0.3"]);
+        let expected = json!([
+            { "file": "a@1.pkl", "key": null, "columns": "age+e#mail" }, { "file": "a@1.pkl", "key": "x@y" },
+            { "file": "m.cbm", "key": null, "library": "catboost" }, { "file": "", "key": "threshold=0.3" },
+        ]);
+        assert_eq!(form(&["a@1.pkl", "m.cbm"], Some(steps)), Ok(expected));
+        assert!(form(&["z.pkl", "m.cbm"], None).unwrap_err().contains("`--steps z.pkl,m.cbm`"));
     }
 
     #[test]

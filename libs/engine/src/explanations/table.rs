@@ -36,6 +36,8 @@ impl Background {
     ) -> Result<Self, ExplainerError> {
         let ModelInferRequest { inputs, raw_input_contents, .. } = super::fit_gaps(rows, signature, rules);
         let (mut given, mut table) = (signature.clone(), Vec::new());
+        // The key of a record has a value also where a row leaves it out.
+        given.inputs.iter_mut().for_each(|spec| spec.optional &= !rules.absent_as.contains_key(&spec.name));
         let specs = signature.input_finder();
         for (input, raw) in inputs.into_iter().zip(raw_input_contents) {
             let spec = specs.position(&input.name).map(|index| &mut given.inputs[index]);

@@ -8,7 +8,7 @@ use serde_json::Value;
 use starling_domain::models::DataType;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_tensors::coercion::{self, Coercion};
-use starling_tensors::missing::MISSING_PARAMETER;
+use starling_tensors::missing::{ABSENT_PARAMETER, MISSING_PARAMETER};
 use starling_tensors::{Contents, Scalar, TensorBuilder, element_count, python_json};
 
 use super::GoldenError;
@@ -106,9 +106,11 @@ impl GoldenSample {
                 .last_mut()
                 .into_iter()
                 .for_each(|added| added.parameters.extend(parameters.clone()));
-            let missing = input.parameters.get(MISSING_PARAMETER).and_then(Value::as_str);
-            if let Some((positions, added)) = missing.zip(request.inputs.last_mut()) {
-                added.parameters.insert(MISSING_PARAMETER.to_owned(), InferParameter::text(positions));
+            for name in [MISSING_PARAMETER, ABSENT_PARAMETER] {
+                let listed = input.parameters.get(name).and_then(Value::as_str);
+                if let Some((positions, added)) = listed.zip(request.inputs.last_mut()) {
+                    added.parameters.insert(name.to_owned(), InferParameter::text(positions));
+                }
             }
         }
         let mut expected = Vec::with_capacity(document.response.outputs.len());

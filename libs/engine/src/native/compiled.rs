@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::Signature;
+use starling_domain::models::TensorSpec;
 use starling_reason::Reason;
 use starling_trees::plan::PlanFile;
 
@@ -102,8 +103,10 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     accepted.push(python.whole_sample());
     let reference = test_rows::of_reference(&declared.inputs, reference_rows);
     accepted.extend(reference.ok_or("its reference rows are damaged")?);
+    let substitutes = &python.description.input_rules.absent_as;
+    let may_be_absent = |spec: &TensorSpec| spec.optional && !substitutes.contains_key(&spec.name);
     for index in
-        (0..declared.inputs.len()).filter(|index| declared.inputs[*index].optional).take(ABSENT_INPUTS_MAX)
+        (0..declared.inputs.len()).filter(|at| may_be_absent(&declared.inputs[*at])).take(ABSENT_INPUTS_MAX)
     {
         let mut request = python.sample();
         request.inputs[index] = CheckedInput::absent();

@@ -79,6 +79,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         Ok::<_, TreeError>(file.slice_ref(taken))
     };
     let description = Description::read(take(description_bytes)?).map_err(|reason| damaged(&reason))?;
+    let trained = description.trained_note();
     let Description {
         declared,
         input_rules,
@@ -103,8 +104,10 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
     }
     let shapes = declared.inputs.iter().map(|spec| spec.shape.iter().map(|length| length.abs()).collect());
     let sample = Arc::new(request(shapes.zip(sample).collect()));
-    let note =
-        bounded(format!("native engine (equal to {library} on {} test rows)", with_commas(check.test_rows)));
+    let note = bounded(format!(
+        "native engine (equal to {library} on {} test rows){trained}",
+        with_commas(check.test_rows)
+    ));
     let needs_rows = check.needs_rows;
     let further_scores = plan_scoring::further_scores(&plan, &input_rules);
     let is_lacking = |name: &&String| further_scores.iter().all(|spec| spec.name != **name);

@@ -26,11 +26,8 @@ pub(super) fn command(
     let (kind, file) = match form {
         PythonForm::Code => ("code", None),
         PythonForm::MlFlow => ("mlflow", None),
-        PythonForm::File(Library::Joblib, file) => ("joblib", Some(file)),
-        PythonForm::Steps(_) => ("joblib", None),
-        PythonForm::File(Library::XgBoost, file) => ("xgboost", Some(file)),
-        PythonForm::File(Library::LightGbm, file) => ("lightgbm", Some(file)),
-        PythonForm::File(Library::CatBoost, file) => ("catboost", Some(file)),
+        PythonForm::File(library, file) => (library.name(), Some(file)),
+        PythonForm::Steps(_) => (Library::Joblib.name(), None),
     };
     let text =
         |path: &PathBuf| absolute(path).unwrap_or_else(|_| path.clone()).to_string_lossy().into_owned();

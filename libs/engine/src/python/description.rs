@@ -14,6 +14,8 @@ use crate::error::bounded;
 use crate::tensor::input_rules::InputRules;
 
 const WARNINGS_MAX: usize = 16;
+/// Words in the note about the engine.
+pub const EQUALS_TRAINING: &str = "equal to the training predictions";
 
 pub(crate) struct Description {
     /// As the runner sent it.
@@ -41,6 +43,8 @@ pub(crate) struct Description {
     pub is_stateless: bool,
     /// Whether its `model.py` has switched health probes off.
     pub refuses_probes: bool,
+    /// Number of rows for which it has given the predictions of its training; 0 if it has none.
+    pub trained_rows: u16,
     /// `None` if no export was tried.
     pub(super) plan: Option<DescribedPlan>,
 }
@@ -72,6 +76,8 @@ struct Described {
     is_stateless: bool,
     #[serde(default)]
     refuses_probes: bool,
+    #[serde(default)]
+    trained_rows: u16,
     plan: Option<DescribedPlan>,
 }
 
@@ -107,8 +113,18 @@ impl Description {
             has_own_threads: read.has_own_threads,
             is_stateless: read.is_stateless,
             refuses_probes: read.refuses_probes,
+            trained_rows: read.trained_rows,
             plan: read.plan,
         })
+    }
+
+    /// The end of the note about the engine; empty without training predictions.
+    pub(crate) fn trained_note(&self) -> String {
+        match self.trained_rows {
+            0 => String::new(),
+            1 => format!("; {EQUALS_TRAINING} on 1 row"),
+            rows => format!("; {EQUALS_TRAINING} on {rows} rows"),
+        }
     }
 }
 

@@ -18,6 +18,7 @@ mod variables;
 mod wire;
 
 pub(super) use description::Description;
+pub use description::EQUALS_TRAINING;
 pub(super) use model_process::ModelProcess;
 pub(super) use python_session::PythonSession;
 pub(super) use starting::{Export, OpenError, PLAN_BYTES_MAX, Starting};

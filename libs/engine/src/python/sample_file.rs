@@ -3,6 +3,9 @@
 use std::path::Path;
 use std::sync::OnceLock;
 
+use serde_json::json;
+use starling_domain::FeatureLevel;
+
 use super::run_folder::RunFolder;
 
 /// Tables that may be the sample, in order of preference. The runner itself reads `sample.json`.
@@ -10,6 +13,17 @@ pub const SAMPLE_TABLES: [&str; 6] =
     ["sample.csv", "sample.tsv", "sample.parquet", "sample.ndjson", "sample.jsonl", "sample.xlsx"];
 /// File beside the model's folder, which `starling_runner/loaders/samples.py` reads.
 const CONVERTED: &str = "sample-columns.json";
+
+/// A table with the predictions that the training has made for the sample has this name, and an ending of a sample.
+const PREDICTIONS_STEM: &str = "sample-predictions";
+const CONVERTED_PREDICTIONS: &str = "sample-predictions.json";
+/// Feature level from which nodes compare a version with its training predictions.
+pub const SAMPLE_PREDICTIONS_SINCE: FeatureLevel = FeatureLevel::new(18);
+
+/// The names that the table of training predictions may have, in order of preference.
+pub fn prediction_tables() -> impl Iterator<Item = String> {
+    SAMPLE_TABLES.into_iter().map(|name| name.replacen("sample", PREDICTIONS_STEM, 1))
+}
 
 /// Converts a table to the JSON of `starling_runner/loaders/samples.py`. Blocking.
 pub type SampleReader = fn(&Path) -> Result<serde_json::Value, String>;
@@ -28,12 +42,23 @@ pub(crate) fn read_table(model: &Path) -> Option<(&'static str, Result<serde_jso
     Some((name, READER.get()?(&model.join(name))))
 }
 
-/// Writes the columns of the model's sample for the runner, or the reason why they cannot be read.
+/// Writes the columns of the model's sample and of its training predictions for the runner, or the reason why they cannot
+/// be read.
 pub(super) fn convert(folder: &RunFolder) -> Result<(), String> {
-    let converted = match read_table(&folder.model()) {
-        None => return Ok(()),
-        Some((name, Ok(columns))) => serde_json::json!({ "file": name, "columns": columns }),
-        Some((name, Err(reason))) => serde_json::json!({ "file": name, "error": reason }),
-    };
-    folder.write(CONVERTED, &converted)
+    let model = folder.model();
+    let sample = read_table(&model).map(|(name, read)| (name.to_owned(), read));
+    let predictions = prediction_tables().find(|name| model.join(name).is_file());
+    let predictions = predictions.and_then(|name| Some((name.clone(), READER.get()?(&model.join(name)))));
+    for (converted, table) in [(CONVERTED, sample), (CONVERTED_PREDICTIONS, predictions)] {
+        match table {
+            None => {}
+            Some((name, Ok(columns))) => {
+                folder.write(converted, &json!({ "file": name, "columns": columns }))?
+            }
+            Some((name, Err(reason))) => {
+                folder.write(converted, &json!({ "file": name, "error": reason }))?
+            }
+        }
+    }
+    Ok(())
 }

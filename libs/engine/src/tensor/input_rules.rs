@@ -20,6 +20,7 @@ use starling_tensors::missing::{
 };
 use starling_tensors::{bytes_elements, cast};
 
+use super::absent_keys::{self, Substitutes};
 use super::check::{CheckedInput, CheckedRequest, InputData, check};
 use super::feast_times::{self, FEAST_PARAMETER};
 use super::{packed_inputs, scores, written_parameters};
@@ -69,6 +70,9 @@ pub struct InputRules {
     pub times: Vec<String>,
     /// Places of the optional inputs that the model never reads. A request may have anything there.
     pub ignored: BTreeSet<usize>,
+    /// Empty unless the model takes records.
+    #[serde(default)]
+    pub absent_as: Substitutes,
 }
 
 impl InputRules {
@@ -89,6 +93,9 @@ impl InputRules {
     ) -> Result<CheckedRequest, InferError> {
         let cells = self.inputs_with_cells(signature, &request);
         let is_raw = request.inputs.iter().all(|input| input.contents.is_none());
+        if !self.absent_as.is_empty() {
+            absent_keys::fill(&self.absent_as, &mut request)?;
+        }
         self.remove_ignored(signature, &mut request);
         if let Some(error) =
             request.inputs.iter().find_map(|it| it.parameters.get(UNREAD_PARAMETER)?.as_text())
@@ -352,8 +359,13 @@ pub fn model_parameters(signature: &Signature, request: &CheckedRequest) -> Vec<
 
 /// Returns [`MISSING_PARAMETER`] for these positions.
 pub fn missing_parameter(positions: &[usize]) -> (String, InferParameter) {
+    positions_parameter(MISSING_PARAMETER, positions)
+}
+
+/// Returns a parameter in the form of [`MISSING_PARAMETER`].
+pub fn positions_parameter(name: &str, positions: &[usize]) -> (String, InferParameter) {
     let listed: Vec<String> = positions.iter().map(usize::to_string).collect();
-    (MISSING_PARAMETER.to_owned(), InferParameter::text(listed.join(",")))
+    (name.to_owned(), InferParameter::text(listed.join(",")))
 }
 
 /// Parameters of an input that had nulls. The version that answers decides whether it takes them.

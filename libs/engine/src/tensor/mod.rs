@@ -5,6 +5,7 @@
 //! request → check → (queue) → columns_in → session → columns_out → responses
 //! ```
 
+pub mod absent_keys;
 pub mod classification;
 pub mod data_type;
 

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use datafusion::arrow::datatypes::{DataType, FieldRef};
 use starling_reason::Reason;
+use starling_tensors::missing::Substitute;
 use starling_tensors::names::NameIndex;
 
 use crate::RowsError;
@@ -34,7 +35,7 @@ pub enum InputColumns {
     Column(String),
     /// Several columns, side by side in each row.
     Columns(Vec<String>),
-    /// No column, because the model has a default.
+    /// No column, because the model has a default, or takes records that may leave the key out.
     Default,
 }
 
@@ -51,6 +52,7 @@ impl Mapping {
     /// Describes for people which columns feed each input.
     pub fn describe(&self, inputs: &[ColumnSpec]) -> String {
         let words = |(input, feed): (&ColumnSpec, &InputColumns)| match feed {
+            InputColumns::Default if input.absent_as.is_some() => format!("{} from no column", input.name),
             InputColumns::Default => format!("{} from its default", input.name),
             _ => format!("{} from {}", input.name, listed(feed.columns().iter().map(String::as_str))),
         };
@@ -68,6 +70,15 @@ impl Mapping {
             }
         };
         same.into_iter().chain(others.into_iter().map(words)).collect::<Vec<_>>().join("; ")
+    }
+
+    /// Names the keys of a model of records for which the table has no column.
+    pub fn warning(&self, inputs: &[ColumnSpec]) -> Option<String> {
+        let fed = inputs.iter().zip(&self.feeds);
+        let lacking =
+            fed.filter(|(input, feed)| input.absent_as.is_some() && **feed == InputColumns::Default);
+        let names = listed(lacking.map(|(input, _)| input.name.as_str()));
+        (!names.is_empty()).then(|| format!("no column is called {names}, so every row leaves that key out"))
     }
 
     /// Like [`Self::describe`], for a text that is stored. A column of text that feeds an input of another name is not
@@ -96,7 +107,11 @@ impl Mapping {
                 let place = *places.entry(name.as_str()).or_insert(fed.len());
                 match fed.get_mut(place) {
                     Some(known) => known.is_text |= is_text,
-                    None => fed.push(UsedColumn { name: name.clone(), is_text }),
+                    None => {
+                        let absent_as =
+                            input.absent_as.as_ref().and_then(Substitute::cell).map(str::to_owned);
+                        fed.push(UsedColumn { absent_as, ..UsedColumn::new(name, is_text) });
+                    }
                 }
             }
         }
@@ -109,6 +124,14 @@ pub struct UsedColumn {
     pub name: String,
     /// At least one input takes the values as text.
     pub is_text: bool,
+    /// The cell for a row of JSON that leaves the key out, if that is not a null.
+    pub absent_as: Option<String>,
+}
+
+impl UsedColumn {
+    pub fn new(name: &str, is_text: bool) -> Self {
+        Self { name: name.to_owned(), is_text, absent_as: None }
+    }
 }
 
 impl InputColumns {
@@ -169,8 +192,13 @@ pub fn plan(columns: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -
         feeds[input] = by_own_name.or_else(|| by_column_names(spec, &names));
     }
     feed_images(columns, inputs, &mut feeds);
+    let has_a_key =
+        inputs.iter().zip(&feeds).any(|(input, feed)| input.absent_as.is_some() && feed.is_some());
+    let may_lack = |input: &ColumnSpec| {
+        input.optional || has_a_key && input.absent_as.as_ref().is_some_and(|it| *it != Substitute::Nothing)
+    };
     let missing: Vec<usize> =
-        (0..inputs.len()).filter(|place| feeds[*place].is_none() && !inputs[*place].optional).collect();
+        (0..inputs.len()).filter(|place| feeds[*place].is_none() && !may_lack(&inputs[*place])).collect();
     let is_only = inputs.iter().filter(|input| !input.optional).count() == 1;
     match missing[..] {
         [] => {}

@@ -70,7 +70,17 @@ pub fn convert<'a>(
 ) -> Result<Result<Vec<InputValues<'a>>, WrongRows>, RowsError> {
     let mut wrong = WrongRows::new();
     let mut converted = Vec::new();
-    for (spec, feed) in inputs.iter().zip(feeds).filter(|(_, feed)| **feed != InputColumns::Default) {
+    for (spec, feed) in inputs.iter().zip(feeds) {
+        let of_absent = match (feed, &spec.absent_as) {
+            (InputColumns::Default, None) => continue,
+            (InputColumns::Default, Some(substitute)) => {
+                let cells = StringArray::from_iter(std::iter::repeat_n(substitute.cell(), batch.num_rows()));
+                let column = RecordBatch::try_from_iter([(&spec.name, Arc::new(cells) as ArrayRef)])?;
+                Some((column, InputColumns::Column(spec.name.clone())))
+            }
+            _ => None,
+        };
+        let (batch, feed) = of_absent.as_ref().map_or((batch, feed), |(column, feed)| (column, feed));
         let (mut columns, mut unfit) = input_values(batch, spec, feed.columns(), missing)?;
         let fields = feed.columns().iter().filter_map(|name| batch.schema_ref().field_with_name(name).ok());
         let resolve =

@@ -313,6 +313,8 @@ impl Source {
 
     /// Reads only the columns that feed the model and those that are copied to the output.
     pub async fn read(self, fed: &[UsedColumn], kept: &[String]) -> Result<RowStream, RowsError> {
+        let absent_cells = fed.iter().filter_map(|fed| Some((fed.name.clone(), fed.absent_as.clone()?)));
+        let absent_cells = Arc::new(json::absent_keys::AbsentCells(absent_cells.collect()));
         let finder = self.finder();
         let fed =
             fed.iter().map(|fed| finder.place(&fed.name, Some(hidden_columns::fed(&fed.name, fed.is_text))));
@@ -322,7 +324,9 @@ impl Source {
         let origins: Vec<usize> =
             RowOrigins::columns().into_iter().filter_map(|name| finder.0.get(name).copied()).collect();
         let layout = Arc::new(Layout { fed: self.fields_at(&fed), kept: self.fields_at(&kept) });
-        let stream = picked::read(self.rows, &[fed, kept].concat(), &origins).await?;
+        let (mut state, plan) = self.rows.into_parts();
+        state.config_mut().set_extension(absent_cells);
+        let stream = picked::read(DataFrame::new(state, plan), &[fed, kept].concat(), &origins).await?;
         Ok(RowStream {
             stream,
             layout,

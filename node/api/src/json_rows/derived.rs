@@ -113,14 +113,15 @@ fn add_field(
     request: &mut ModelInferRequest,
 ) -> Option<()> {
     let mut column = JsonColumn::new(field.data_type?, &field.shape, false);
-    let mut values = values.iter().peekable();
+    let (mut values, mut absent) = (values.iter().peekable(), Vec::new());
     for row in 0..rows {
         match values.next_if(|(own, _)| *own == row) {
             Some((_, value)) => column.push_row(*value).ok()?,
-            None => column.push_gap(field.presence == Presence::Optional).then_some(())?,
+            None => column.push_gap(field.presence == Presence::Optional).then(|| absent.push(row))?,
         }
     }
     let (name, described, column) = (field.name.as_str(), Some(field), Some(column));
-    let mut sent = SentField { name, described, column, values: Vec::new(), rows, shape: None, unread: None };
+    let mut sent =
+        SentField { name, described, column, values: Vec::new(), rows, absent, shape: None, unread: None };
     sent.add_to(request, dialect).ok()
 }

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use starling_domain::models::DataType;
-use starling_engine::tensor::input_rules::missing_parameter;
+use starling_engine::tensor::input_rules::{missing_parameter, positions_parameter};
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
@@ -11,7 +11,7 @@ use starling_serving::request_schema::{Presence, RequestField};
 use starling_tensors::Contents;
 use starling_tensors::json_column::{self, ColumnError, JsonColumn};
 use starling_tensors::json_text::Json;
-use starling_tensors::missing::{FRACTION_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER};
+use starling_tensors::missing::{ABSENT_PARAMETER, FRACTION_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER};
 use starling_tensors::packed::PACKED_PARAMETER;
 
 use super::{Dialect, shortened, untyped};
@@ -25,6 +25,8 @@ pub(super) struct SentField<'s, 'j> {
     /// The value of each row, if the field is kept or has no column.
     pub values: Vec<Json<'j>>,
     pub rows: usize,
+    /// The rows that have left the field out, from 0.
+    pub absent: Vec<usize>,
     /// Set if the field came as a whole tensor.
     pub shape: Option<Vec<i64>>,
     /// The first error of a field that the version which answers may ignore. Its further values are skipped.
@@ -94,6 +96,9 @@ impl<'s, 'j> SentField<'s, 'j> {
         {
             data_type.name().clone_into(&mut tensor.datatype);
             tensor.parameters.extend((!missing.is_empty()).then(|| missing_parameter(&missing)));
+            tensor.parameters.extend(
+                (!self.absent.is_empty()).then(|| positions_parameter(ABSENT_PARAMETER, &self.absent)),
+            );
             let packing = packing.map(|packing| InferParameter::text(packing.to_parameter()));
             tensor.parameters.extend(packing.map(|packing| (PACKED_PARAMETER.to_owned(), packing)));
             request.inputs.push(tensor);

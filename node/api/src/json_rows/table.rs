@@ -324,6 +324,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         }
         let field = self.field_at(index);
         while field.rows < rows {
+            field.absent.push(field.rows);
             field.rows += 1;
             let has_default =
                 field.described.is_some_and(|it| it.presence == Presence::Optional && it.looked_up.is_none());
@@ -443,7 +444,16 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let described = schema.fields.get(index);
         let column =
             type_in(schema, index).map(|(data_type, shape)| JsonColumn::new(data_type, shape, is_lenient));
-        SentField { name, described, column, values: Vec::new(), rows: 0, shape: None, unread: None }
+        SentField {
+            name,
+            described,
+            column,
+            values: Vec::new(),
+            rows: 0,
+            absent: Vec::new(),
+            shape: None,
+            unread: None,
+        }
     }
 
     fn index_of(&self, name: &str, row: Option<usize>) -> Result<usize, String> {

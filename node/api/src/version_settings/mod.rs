@@ -49,6 +49,10 @@ pub struct VersionSpec {
     /// Example input rows as Parquet, CSV or JSON, for a Python model that has no signature, or a remote version
     #[arg(long, value_name = "FILE")]
     pub sample: Option<PathBuf>,
+    /// The predictions that the training has made for the rows of the sample, as a table with a column `prediction`. A
+    /// version that gives others is refused
+    #[arg(long, value_name = "FILE")]
+    pub sample_predictions: Option<PathBuf>,
     /// How the model's files are interpreted
     #[command(flatten)]
     #[serde(default)]
@@ -227,7 +231,10 @@ impl VersionSpec {
 
     /// Whether the version consists of more than the model's own files.
     pub fn adds_files(&self) -> bool {
-        self.golden.is_some() || self.sample.is_some() || !self.all_options().is_empty()
+        self.golden.is_some()
+            || self.sample.is_some()
+            || self.sample_predictions.is_some()
+            || !self.all_options().is_empty()
     }
 }
 

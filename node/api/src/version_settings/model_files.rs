@@ -7,8 +7,8 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
-use starling_engine::SAMPLE_TABLES;
 use starling_engine::bundle::{GOLDEN_FOLDER, OPTIONS_FILE, is_bundle};
+use starling_engine::{SAMPLE_TABLES, prediction_tables};
 
 const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
@@ -45,7 +45,7 @@ impl ModelFiles {
                 } else {
                     files.typed_sample = has_types.then(|| digest(member)).transpose()?;
                 }
-            } else if member.header().entry_type().is_file() && !Path::new(&name).starts_with(GOLDEN_FOLDER) {
+            } else if member.header().entry_type().is_file() && !is_check(&name) {
                 files.digests.insert(name, digest(member)?);
             }
         }
@@ -63,6 +63,11 @@ impl ModelFiles {
 
 pub fn is_sample(name: &str) -> bool {
     name == "sample.json" || SAMPLE_TABLES.contains(&name)
+}
+
+/// Such a file only tests the model.
+fn is_check(name: &str) -> bool {
+    Path::new(name).starts_with(GOLDEN_FOLDER) || prediction_tables().any(|table| table == name)
 }
 
 fn digest(mut file: impl Read) -> io::Result<Vec<u8>> {

@@ -41,7 +41,7 @@ pub struct ModelOptions {
     #[serde(skip)]
     pub(super) engine: Option<Word<Engine>>,
     /// For preprocessing and a model that were pickled separately: their files in the model's folder, in the order in
-    /// which they run, such as scaler.pkl,model.pkl. FILE#KEY names an entry of a dict or tuple
+    /// which they run, such as scaler.pkl,model.pkl. FILE#KEY names an entry of a dict or tuple, FILE@A+B the columns of a step, and threshold=0.3 a threshold
     #[arg(long, value_name = "FILES", value_delimiter = ',', value_parser = column)]
     steps: Option<Vec<String>>,
     /// For a model that takes one matrix: names for its columns, in order, such as age,income,tenure

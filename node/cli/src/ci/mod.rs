@@ -78,6 +78,9 @@ pub struct CiArgs {
     /// Example input rows as Parquet, CSV or JSON, for a Python model that has no sample of its own
     #[arg(long, value_name = "FILE")]
     sample: Option<PathBuf>,
+    /// The predictions that the training has made for the rows of the sample, as for `starling model push`
+    #[arg(long, value_name = "FILE")]
+    sample_predictions: Option<PathBuf>,
     /// Replay the logged requests of this deployed model through its live version and the new one: churn, or
     /// https://HOST:PORT/churn
     #[arg(long, value_name = "MODEL")]
@@ -143,7 +146,7 @@ pub fn run(server: &str, args: CiArgs) -> Result<(), CliError> {
         return Err(CliError::Local(reason.to_owned()));
     }
     let is_source = push_from::source_in(args.model())?.is_some();
-    let given = args.golden.iter().chain(&args.sample).map(PathBuf::as_path);
+    let given = args.golden.iter().chain(&args.sample).chain(&args.sample_predictions).map(PathBuf::as_path);
     let mut files = (!is_source).then(|| args.model()).into_iter().chain(given);
     if let Some(missing) = files.find(|file| !file.exists()) {
         return Err(CliError::Local(format!("{} does not exist", missing.display())));
@@ -351,7 +354,8 @@ async fn open(
     report: &mut Report,
 ) -> Result<Arc<LocalScorer>, CliError> {
     let artifact =
-        LocalArtifact::read_with_options(model, &args.golden, args.sample.as_deref(), &args.options)?;
+        LocalArtifact::read_with_options(model, &args.golden, args.sample.as_deref(), &args.options)?
+            .with_sample_predictions(args.sample_predictions.as_deref())?;
     report.digest.clone_from(&artifact.sha256);
     artifact.save(pushed)?;
     let (pushed, typed) = (pushed.display().to_string(), model.display().to_string());

@@ -295,6 +295,7 @@ impl Maker<'_> {
             LocalArtifact::read_as(&copy.path, &version.golden.clone().unwrap_or_default(), sample, declared);
         let mut artifact = read
             .and_then(|read| read.with_options_over(&flags, heritage.options.as_ref()))
+            .and_then(|read| read.with_sample_predictions(version.sample_predictions.as_deref()))
             .map_err(|error| copy.name_source(error))?;
         let has_additions = version.adds_files() || sample.is_some() || heritage.options.is_some();
         artifact.origin = copy.source.as_ref().map(|source| model_sources::origin(source, has_additions));

@@ -107,6 +107,10 @@ pub(super) async fn run_to_the_end(
     );
     let begun = Instant::now();
     let fed = scorer.mapping.describe(scorer.model.inputs());
+    scorer
+        .mapping
+        .warning(scorer.model.inputs())
+        .inspect(|lacking| output::remark(&format!("warning: {lacking}")));
     let mut answers = Answers { target, kept: scorer.mapping.kept.len(), sink: None, progress, rows: 0 };
     let outcome = score(source, scorer, threads(), &mut answers).await;
     let Answers { sink, progress, rows, .. } = answers;

@@ -311,7 +311,10 @@ fn open(
     let input = |declared: ColumnSpec| {
         let is_it = |place: &usize| native.inputs.get(*place).is_some_and(|it| it.name == declared.name);
         let known = model.input_rules().categories.iter().find(|(place, _)| is_it(place));
+        let absent_as = model.input_rules().absent_as.get(&declared.name).cloned();
         ColumnSpec {
+            optional: declared.optional && absent_as.is_none(),
+            absent_as,
             takes_gaps: model.takes_gaps(),
             is_ignored: model.input_rules().ignored.iter().any(is_it),
             categories: known.map(|(_, it)| Arc::clone(it)),

@@ -14,8 +14,9 @@ from typing import Any
 
 import numpy
 
+from .. import versions
 from ..loaders.independence import predicting_steps
-from ..serving import arrays
+from ..serving import answers, arrays
 from ..serving.wire import MISSING_TEXT
 from . import (
     export_bayes,
@@ -29,6 +30,7 @@ from . import (
 )
 from .export_calibration import export_calibrated
 from .export_columns import through_steps
+from .export_endings import ended
 from .export_inputs import Inputs
 from .export_mlflow import add_signature
 from .export_rows import Exporter, Rows
@@ -39,6 +41,11 @@ from .plan_file import Exported, Output, Prevented, exact_class, other_class, pa
 PLAN_FILE = "model.plan"
 REFERENCE_FILE = "reference-rows.json"
 SEARCHES = {f"sklearn.{name}SearchCV" for name in ("Grid", "Randomized", "HalvingGrid", "HalvingRandom")}
+
+TIES_AT_THRESHOLDS = (
+    "Histogram boosting splits at values of its training rows, and the native engine rounds a projection otherwise than "
+    "scikit-learn. For a row that equals a training row, rounding may decide a tie; `--engine python` rounds as the library."
+)
 
 # By the class of a pickled object.
 EXPORTERS: dict[str, Exporter] = {
@@ -108,10 +115,21 @@ def plan_of(runs: Any, kind: str) -> dict[str, Any]:
     for label in runs.loaded.misread:
         raise Prevented(f"its input '{label}' does not reach the categories that it has learned")
     inputs = Inputs(runs, call)
-    exported = FILE_EXPORTERS.get(kind, export_estimator)(call.model, Rows.of(inputs))
+    library = call.library or (kind if kind in FILE_EXPORTERS else None)
+    exported = export_estimator(call.model, Rows.of(inputs), library)
     if call.is_through_mlflow:
         add_signature(runs, inputs)
-    methods = {} if kind in FILE_EXPORTERS else METHODS | {"output": call.method}
+    methods = {} if library else METHODS | {"output": call.method}
+    outputs = exported.outputs | {
+        name: exported.outputs[one] for name, one in methods.items() if one in exported.outputs
+    }
+    if call.ending:
+        answer = runs.named(answers.fields_of(runs.predict(runs.as_request(runs.loaded.samples[0][:1])[1])))
+        if not library and "probabilities" not in outputs:
+            del outputs["label"]
+        outputs = ended(call.ending, outputs, answer)
+    for warning in inputs.warnings:
+        versions.warn(warning)
     ignored = [place for place, spec in enumerate(runs.inputs) if spec["name"] in runs.loaded.ignored]
     further = {
         name: typed(exported.outputs[name], spec) for name, spec in runs.scores.items() if name in exported.outputs
@@ -120,13 +138,16 @@ def plan_of(runs: Any, kind: str) -> dict[str, Any]:
         "library": exported.library,
         **inputs.shared_parts(),
         "members": exported.members,
-        "outputs": [typed(exported.outputs[methods.get(spec["name"], spec["name"])], spec) for spec in runs.outputs],
+        "outputs": [typed(outputs[spec["name"]], spec) for spec in runs.outputs],
         "further_scores": further,
         **({"ignored_inputs": ignored} if ignored else {}),
     }
 
 
-def export_estimator(model: Any, rows: Rows) -> Exported:
+def export_estimator(model: Any, rows: Rows, library: str | None = None) -> Exported:
+    """`library` is set if the model, or its last step, is a booster's own file."""
+    if library and type(model).__name__ != "Pipeline":
+        return FILE_EXPORTERS[library](model, rows)
     name = exact_class(model)
     if name in SEARCHES:
         with part("its best estimator"):
@@ -135,13 +156,15 @@ def export_estimator(model: Any, rows: Rows) -> Exported:
         *steps, (last_name, last) = predicting_steps(model)
         rows = through_steps(steps, rows)
         with part(f"its step '{last_name}'"):
-            return export_estimator(last, rows)
+            return export_estimator(last, rows, library)
     if name in WRAPPERS:
         return WRAPPERS[name](model, rows, export_estimator)
     if name == "sklearn.FrozenEstimator":
         return export_estimator(model.estimator, rows)
     if name not in EXPORTERS:
         raise other_class(model)
+    if name.startswith("sklearn.HistGradientBoosting") and rows.is_projected:
+        rows.inputs.warnings.append(TIES_AT_THRESHOLDS)
     return EXPORTERS[name](model, rows)
 
 

@@ -60,9 +60,7 @@ def export_xgboost_estimator(model: Any, rows: Rows) -> Exported:
     booster = model.get_booster()
     with part("its booster"):
         exact_class(booster)
-    # A sparse matrix does not store zeros, and XGBoost takes what is not stored for missing.
-    zeros: list[Step] = [{"gap_if": 0.0}] if rows.is_sparse else []
-    exported = xgboost_trees(booster, rows, best_rounds(booster), *zeros, "to_single", *gaps_for(model.missing))
+    exported = xgboost_trees(booster, rows, best_rounds(booster), "to_single", *gaps_for(model.missing))
     if not hasattr(model, "predict_proba"):
         return exported
     output = exported.outputs["predict"]
@@ -88,6 +86,10 @@ def xgboost_trees(booster: Any, rows: Rows, rounds: int | None, *ops: Step) -> E
     has_quantiles = objective == "reg:quantileerror" and int(learner["learner_model_param"]["num_target"]) > 1
     if has_quantiles and installed_xgboost() >= XGBOOST_3_4:
         raise Prevented(SORTS_QUANTILES)
+    if rows.is_sparse:
+        # XGBoost takes what a sparse matrix does not store for missing.
+        gap: Step = {"gap_if": 0.0}
+        rows = replace(rows, values=[value if value.stores_zero else value.then(gap) for value in rows.values])
     features = rows.for_booster().features(booster.num_features(), *ops)
     # A slice is a copy. Without names, the engine does not look for the categories in it.
     used = booster[: rounds or booster.num_boosted_rounds()]

@@ -1,6 +1,7 @@
 """Exports the steps that prepare the columns in a pipeline of scikit-learn."""
 
 import copy
+import functools
 import itertools
 import math
 import numbers
@@ -10,6 +11,7 @@ from typing import Any
 
 import numpy
 
+from ..loaders.column_steps import ForColumns, Part
 from ..loaders.independence import predicting_steps
 from ..loaders.matrix_forms import is_form
 from ..serving.wire import is_missing
@@ -27,6 +29,8 @@ def transformed(step: Any, rows: Rows) -> Rows:
     """The rows after a step of a pipeline or a branch of a ColumnTransformer."""
     if step is None or isinstance(step, str) and step == "passthrough":
         return rows
+    if isinstance(step, ForColumns):
+        return rows.after(step.transform, for_columns(step, rows))
     name = exact_class(step)
     if name == "sklearn.Pipeline":
         return through_steps(predicting_steps(step), rows)
@@ -43,6 +47,44 @@ def through_steps(steps: Sequence[tuple[str, Any]], rows: Rows) -> Rows:
         with part(f"its step '{name}'"):
             rows = transformed(step, rows)
     return rows
+
+
+def for_columns(steps: ForColumns, rows: Rows) -> Sequence[Value]:
+    known = list(rows.values)
+
+    def make(one: Part, values: Sequence[Value]) -> Sequence[Value]:
+        given = rows.after(functools.partial(steps.given_to, one), values)
+        made = through_steps([(one.name, one.step)], given).values
+        known.extend(made)
+        return made
+
+    kept = steps.route(rows.values, make)
+    for place in sorted(set(range(len(known))).difference(steps.order, *(one.places for one in steps.parts))):
+        rows.inputs.drop(known[place])
+    return kept
+
+
+def of_records(vectorizer: Any, rows: Rows) -> Sequence[Value]:
+    """A key with numbers is its column, and one with texts is a lookup."""
+    if not isinstance(rows.example, list):
+        raise Prevented("it gets records that other code has made")
+    known, values, read = vectorizer.vocabulary_, {}, []
+    rounding: list[Step] = ["to_single"] if numpy.dtype(vectorizer.dtype) == "float32" else []
+    if numpy.dtype(vectorizer.dtype) not in ("float32", "float64"):
+        raise Prevented(f"it computes in {numpy.dtype(vectorizer.dtype)}")
+    for place, value in enumerate(rows.values):
+        key = str(rows.inputs.columns[value.column].label)
+        prefix = key + vectorizer.separator
+        if rows.inputs.is_text(value.column):
+            texts = {name.removeprefix(prefix): at for name, at in known.items() if str(name).startswith(prefix)}
+            read.append((place, list(texts), [*texts.values(), *([known[key]] if key in known else [])]))
+        elif key in known:
+            values[known[key]] = replace(value.then(*rounding), stores_zero=True)
+    for (_, _, span), made in zip(read, rows.encoded(read, vectorizer.transform), strict=True):
+        values |= dict(zip(span, made, strict=True))
+    if len(values) != len(known):
+        raise Prevented("it has a key with both numbers and texts, or one that the sample lacks")
+    return [values[place] for place in range(len(known))]
 
 
 def branches(transformer: Any, rows: Rows) -> Sequence[Value]:
@@ -149,6 +191,7 @@ def encoded(encoder: Any, rows: Rows) -> Sequence[Value]:
 
 TRANSFORMERS: dict[str, Callable[[Any, Rows], Sequence[Value]]] = {
     "sklearn.ColumnTransformer": branches,
+    "sklearn.DictVectorizer": of_records,
     "sklearn.FeatureUnion": united,
     "sklearn.FunctionTransformer": mapped,
     "sklearn.SimpleImputer": imputed,

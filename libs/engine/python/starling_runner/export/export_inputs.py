@@ -50,10 +50,13 @@ class Value:
     may_be_text: bool = False
     # The vectorizer and the index of a term of a text.
     term: tuple[Vectorizer, int] | None = None
+    # Whether a sparse matrix stores it also if it is zero, as that of a DictVectorizer does.
+    stores_zero: bool = False
 
     def then(self, *ops: Step) -> "Value":
         """A large vocabulary would spend seconds in `dataclasses.replace`."""
-        return Value(self.column, self.table, self.ops + ops, self.markers, self.fills, self.may_be_text, self.term)
+        others = self.markers, self.fills, self.may_be_text, self.term, self.stores_zero
+        return Value(self.column, self.table, self.ops + ops, *others)
 
 
 class Inputs:
@@ -67,6 +70,8 @@ class Inputs:
         self.projections: list[dict[str, Any]] = []
         # Values that a step has checked and then dropped.
         self.checked: list[Value] = []
+        # For the user, if the export succeeds.
+        self.warnings: list[str] = []
         # Empty if the model takes one matrix.
         self.columns = getattr(runs.form, "columns", ())
         tensors = list(runs.sample.values())

@@ -34,7 +34,7 @@ class Encoding:
     value: Value
     categories: Any
     # The columns of the encoder's result that are made from it.
-    span: range
+    span: Sequence[int]
 
 
 def encoded(inputs: Inputs, encodings: Sequence[Encoding], encode: Encode) -> list[list[Value]]:

@@ -40,6 +40,8 @@ def neighbours(model: Any, rows: Rows, targets: dict[str, Any], outputs: dict[st
         raise Prevented("it has a function as its `weights`")
     if model._fit_method not in SEARCHES:
         raise Prevented("it searches a ball tree")
+    if rows.is_projected and has_ties(model):
+        raise Prevented("it gets projected features, whose rounding decides between rows at the same distance")
     predictor = targets | {
         "search": SEARCHES[model._fit_method](model),
         "measure": MEASURES[metric],
@@ -65,7 +67,7 @@ def kd_tree(model: Any) -> dict[str, Any]:
 
 def brute_force(model: Any) -> dict[str, Any]:
     """Rounding and threads decide between rows at the same distance, so no other program can repeat the choice."""
-    stored, count, rows = model._fit_X, model.n_neighbors, model.n_samples_fit_
+    stored = model._fit_X
     is_sparse = hasattr(stored, "toarray")
     if is_sparse and MEASURES[model.effective_metric_] == "manhattan":
         raise Prevented("it has the Manhattan metric for a sparse matrix")
@@ -73,11 +75,18 @@ def brute_force(model: Any) -> dict[str, Any]:
         raise Prevented("it searches by brute force, and rounding decides the weight of a very near row")
     if stored.size > SEARCHED_NUMBERS_MAX:
         raise Prevented(f"it compares each row with more than {SEARCHED_NUMBERS_MAX:,} numbers")
-    if count < rows:
-        distances, _ = model.kneighbors(stored[:: -(-rows // TRIED_ROWS)], count + 1)
-        if numpy.isclose(distances[:, -2], distances[:, -1], rtol=ROUNDING, atol=ROUNDING).any():
-            raise Prevented("it searches by brute force, and rounding decides between rows at the same distance")
+    if has_ties(model):
+        raise Prevented("it searches by brute force, and rounding decides between rows at the same distance")
     return {"brute_force": stored_rows(stored)}
+
+
+def has_ties(model: Any) -> bool:
+    """Whether some training row is as far from its last neighbour as from the next row."""
+    count, rows = model.n_neighbors, model.n_samples_fit_
+    if count >= rows:
+        return False
+    distances, _ = model.kneighbors(model._fit_X[:: -(-rows // TRIED_ROWS)], count + 1)
+    return bool(numpy.isclose(distances[:, -2], distances[:, -1], rtol=ROUNDING, atol=ROUNDING).any())
 
 
 SEARCHES = {"kd_tree": kd_tree, "brute": brute_force}

@@ -31,6 +31,8 @@ class Rows:
     @classmethod
     def of(cls, inputs: Inputs) -> "Rows":
         rows = cls(inputs, inputs.values())
+        if inputs.call.takes_records:
+            return rows.after(lambda given: given.to_dict("records"), rows.values)
         return rows.as_series() if inputs.call.takes_texts else rows
 
     def given(self, varied: Varied) -> Any:
@@ -51,6 +53,11 @@ class Rows:
     @property
     def is_sparse(self) -> bool:
         return hasattr(self.example, "toarray")
+
+    @property
+    def is_projected(self) -> bool:
+        """Whether some value is a sum, which the engine may round otherwise than the library."""
+        return any(self.inputs.is_computed(value) and not value.term for value in self.values)
 
     def after(self, transform: Callable[[Any], Any], values: Sequence[Value]) -> "Rows":
         rows = Rows(self.inputs, values, lambda varied: transform(self.given(varied)))
@@ -115,7 +122,9 @@ class Rows:
         if numpy.result_type(dtype_of(self.example), learned.dtype) == "float32":
             raise Prevented("it computes in float32")
 
-    def encoded(self, read: Sequence[tuple[int, Any, range]], encode: Callable[[Any], Any]) -> list[list[Value]]:
+    def encoded(
+        self, read: Sequence[tuple[int, Any, Sequence[int]]], encode: Callable[[Any], Any]
+    ) -> list[list[Value]]:
         """The values that an encoder makes of some columns. `read` has the place of each, its categories, and its
         columns in the result of `encode`."""
         encodings = [Encoding(self.values[at], self.categories(at, known), span) for at, known, span in read]

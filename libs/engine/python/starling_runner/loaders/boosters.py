@@ -489,3 +489,6 @@ def catboost_features(model: Any) -> list[Feature]:
         else Feature(None if names[0] == "0" else name, is_text=False)
         for place, name in enumerate(names)
     ]
+
+
+LOADERS = {"xgboost": load_xgboost, "lightgbm": load_lightgbm, "catboost": load_catboost}

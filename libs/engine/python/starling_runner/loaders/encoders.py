@@ -15,6 +15,7 @@ from ..errors import NotServable
 from ..serving.wire import is_missing
 from . import boosters, training_types
 from .categories import all_request_values
+from .column_steps import ForColumns, Part
 from .features import Feature, Reading
 from .independence import LIBRARIES, package_of
 from .matrix_forms import is_form
@@ -100,6 +101,8 @@ def follow(model: Any, sources: Sources, features: list[Feature]) -> Sources:
 
 def follow_step(step: Any, sources: Sources, features: list[Feature]) -> Sources:
     kind, is_of_sklearn = type(step).__name__, package_of(type(step)) == "sklearn"
+    if isinstance(step, ForColumns) and len(sources) == step.n_features_in_:
+        return step.route(sources, lambda part, given: follow_part(part, given, features))
     if members := members_of(step):
         given = [follow(member, sources, features) for member in members]
         if hasattr(step, "final_estimator_") and not training_types.is_linear(step.final_estimator_):
@@ -166,6 +169,14 @@ def follow_branches(transformer: Any, sources: Sources, features: list[Feature])
             kept = [None] * (span.stop - span.start)
         given += kept
     return given
+
+
+def follow_part(part: Part, sources: Sources, features: list[Feature]) -> Sources:
+    kept = follow(part.step, sources, features)
+    if len(kept) == part.width:
+        return kept
+    note_all(kept, Feature(None), features)
+    return [None] * part.width
 
 
 def follow_imputer(imputer: Any, read: Feature, sources: Sources, features: list[Feature]) -> Sources:

@@ -10,6 +10,8 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
+from ..loaded import Version
+from .column_steps import ForColumns
 from .matrix_forms import is_form
 
 # Modules in which every estimator treats rows independently.
@@ -121,7 +123,7 @@ def is_row_wise(part: Any) -> bool:
     if isinstance(part, type):
         # A type of numbers, as in `dtype=numpy.float32`.
         return part in (bool, int, float, str, object, list, dict) or issubclass(part, numpy_scalar())
-    if kind is functools.partial or is_sampling_pipeline(part) or is_form(part):
+    if kind in (functools.partial, ForColumns, Version) or is_sampling_pipeline(part) or is_form(part):
         return True
     if kind.__name__ == "ufunc":
         # Functions such as numpy.log1p work element by element. `frompyfunc` makes others from any code.
@@ -150,6 +152,8 @@ def parts_of(part: Any) -> Iterable[object]:
         yield from part
     elif isinstance(part, functools.partial):
         yield from (part.func, part.args, part.keywords)
+    elif isinstance(part, ForColumns):
+        yield from (one.step for one in part.parts)
     elif is_sampling_pipeline(part):
         yield from predicting_steps(part)
     elif package_of(type(part)) == "numpy":

@@ -9,10 +9,10 @@ from typing import Any
 import numpy
 
 from ..errors import NotServable
-from ..loaded import Call, Loaded, Version
+from ..loaded import OPTIONAL_KEYS_SINCE, Call, Loaded, Version
 from ..serving import answers, arrays
 from ..serving.forms import Alone
-from . import precision_trial, samples
+from . import absent_keys, precision_trial, samples
 from .categories import translation
 from .features import Estimator, Feature, feature_order, listed, narrowed_matrix, preparation, same_name
 from .independence import package_of
@@ -57,6 +57,7 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     flags = [column.label for column in Table.of(sample).columns if column.stored == numpy.dtype(bool)]
     if estimator.takes == "records":
         base, match = calling(base, lambda rows: rows.to_dict("records")), match_keys(estimator, sample)
+        sample = absent_keys.filled(sample, absent_keys.proposed(estimator.model, sample, match.order))
     else:
         match = match_columns(base.predict, estimator, version, sample)
     sample = sample[match.inputs]
@@ -86,6 +87,12 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     if any(feature.is_narrow for feature in by_label.values()):
         wide = {label: replace(feature, dtype=None) for label, feature in by_label.items()}
         base = with_output_types_of(calling(unprepared, arranged(wide)), base, sample)
+    absent_as = {}
+    if estimator.takes == "records":
+        proposed = absent_keys.proposed(estimator.model, sample, [label for label in order if label not in unread])
+        absent_as = absent_keys.checked(proposed, estimator.predict, prepare(sample.copy()))
+        if version.lowest_level >= OPTIONAL_KEYS_SINCE:
+            optional |= {label for label, substitute in absent_as.items() if substitute != absent_keys.NOTHING}
     if version.registered is not None:
         names = {spec["name"] for spec in version.registered["inputs"] if spec["optional"]}
         optional = {label for label in sample if str(label) in names}
@@ -106,11 +113,14 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         correction = correction or "a missing value now has the form that it had in training"
     if any(translation(one.categories) for one in by_label.values() if one.categories is not None):
         correction = correction or "its categories now reach it as the objects that it has learned"
+    if absent_as and optional.isdisjoint(absent_as):
+        correction = correction or "a key that a row leaves out is no longer a null"
     loaded = replace(
         base,
         samples=[sample],
         form=Table(columns),
-        call=Call(estimator.model, order, by_label) if is_table else None,
+        call=Call(estimator.model, order, by_label, takes_records=not is_table),
+        absent_as={str(label): substitute for label, substitute in absent_as.items()},
         feature_names=[str(label) for label in order],
         categories={str(label): feature.known_texts() for label, feature in by_label.items()},
         ignored=[str(label) for label in unread if label in optional],

@@ -19,21 +19,14 @@ def ways_to_call(kind, file, steps, version):
     from . import boosters, estimators, features
 
     if kind == "joblib":
-        from .steps import assembled, refuse_collection
+        from . import steps as of_steps
 
-        model = assembled(steps, version) if steps else estimators.read_object(file)
-        refuse_collection(model, steps[0]["file"] if steps else "")
-        if estimators.is_time_series(model):
-            from . import forecasters
-
-            return forecasters.ways_to_call(model, version)
-        return features.ways_to_call(estimators.described(model), version)
-    load = {
-        "xgboost": boosters.load_xgboost,
-        "lightgbm": boosters.load_lightgbm,
-        "catboost": boosters.load_catboost,
-    }[kind]
-    return features.ways_to_call(load(file, version), version)
+        if steps:
+            return of_steps.ways_to_call(steps, version)
+        model = estimators.read_object(file)
+        of_steps.refuse_collection(model, "")
+        return of_steps.ways_of_object(model, version)
+    return features.ways_to_call(boosters.LOADERS[kind](file, version), version)
 
 
 def load_code():

@@ -4,7 +4,6 @@ may load without an error, and still hold numbers that now mean something else."
 from typing import Any
 
 from .. import versions
-from ..errors import NotServable
 from ..loaded import Version
 from ..serving import answers
 
@@ -35,6 +34,4 @@ def answer_to_sample(runs: Any) -> Any:
 def refuse(fault: str) -> None:
     cures = [versions.cure(library, *both) for library, both in versions.differing.items()]
     cure = ". ".join(cures) or "If these are scores and not probabilities, return them from a model.py"
-    if Version.read().registered is None:
-        raise NotServable(f"its {fault}{versions.writers()}. {cure}")
-    versions.warn(f"The model's {fault}. {cure}.")
+    Version.read().refuse_or_warn(f"its {fault}{versions.writers()}. {cure}", f"The model's {fault}. {cure}.")

@@ -43,6 +43,26 @@ def read(is_text: IsText) -> Any:
     return pandas.DataFrame({label: values_of(column, is_text(label, place)) for place, (label, column) in named})
 
 
+def row_count() -> int | None:
+    """Also counts the rows that `read` leaves out. None if there is no sample."""
+    if os.path.exists(CONVERTED_FILE):
+        with open(CONVERTED_FILE, "rb") as file:
+            converted = json.load(file)
+        if converted.get("columns") and (converted["file"] == "sample.csv" or not os.path.exists("sample.json")):
+            return int(converted["columns"][0]["rows"])
+    sample = read_with_pandas()
+    return None if sample is None else len(sample)
+
+
+def records() -> list[dict[str, Any]]:
+    """The rows of a sample in JSON as they are written, so that a key which is left out differs from a null."""
+    if not os.path.exists("sample.json") or os.path.exists("sample.csv"):
+        return []
+    with open("sample.json", "rb") as file:
+        rows = json.load(file)
+    return rows if isinstance(rows, list) and all(isinstance(row, dict) for row in rows) else []
+
+
 def declared_types() -> dict[str, str]:
     """The type of each column in pandas, by its name. Empty unless the sample is a Parquet file."""
     if not os.path.exists(CONVERTED_FILE) or os.path.exists("sample.json"):

@@ -1,100 +1,247 @@
-"""Makes one pipeline of estimators that were saved separately, in the order that the user has stated."""
+"""Makes one model of objects that were saved separately, in the order that the user has stated."""
 
-import contextlib
 import functools
 import itertools
-import re
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
+from .. import versions
 from ..errors import NotServable
-from ..loaded import STEPS_SINCE, Version
-from . import encoders, estimators, matrix_forms
-from .features import LISTED_MAX, listed, same_name
-from .independence import package_of
+from ..loaded import MORE_STEPS_SINCE, STEPS_SINCE, Loaded, Version
+from . import boosters, column_plan, endings, estimators, features, independence, matrix_forms, step_links
+from .features import LISTED_MAX, Estimator, listed
+from .step_links import USE_CODE
 
-# The libraries make up such names for the columns of a matrix.
-MADE_UP_NAME = re.compile(r"(x|f|Column_)?\d+")
 OF_LABELS = ("LabelEncoder", "LabelBinarizer", "MultiLabelBinarizer")
-ONLY_DENSE = (
-    "GaussianNB",
-    "HistGradientBoostingClassifier",
-    "HistGradientBoostingRegressor",
-    "LinearDiscriminantAnalysis",
-)
-USE_CODE = "combine them in a model.py"
+NOW_DENSE = "a step that gives other values for a sparse matrix now gets a dense one"
+Ways = Iterator[Callable[[], Loaded]]
 
 
-def assembled(steps: Sequence[dict[str, Any]], version: Version) -> Any:
-    """Each step has a `file`, and a `key` that may be None. One without a file is `dense` or `sparse`."""
+@dataclass(frozen=True)
+class Step:
+    name: str
+    saved: Any
+    # As the user wrote them, if it is for some columns only.
+    columns: str | None = None
+    # `dense` or `sparse`, if the user has put that before it.
+    form: str | None = None
+    # For a booster's own file: its library, and how it is called alone.
+    library: str | None = None
+    alone: Estimator | None = None
+
+    @property
+    def is_booster(self) -> bool:
+        """Whether it is one that no pipeline of scikit-learn can call."""
+        return self.alone is not None or type(self.saved).__name__ == "Booster" and not hasattr(self.saved, "fit")
+
+
+def ways_of_object(model: Any, version: Version) -> Ways:
+    if estimators.is_time_series(model):
+        from . import forecasters
+
+        return forecasters.ways_to_call(model, version)
+    return features.ways_to_call(estimators.described(model), version)
+
+
+def ways_to_call(stated: Sequence[dict[str, Any]], version: Version) -> Ways:
+    """`stated` is as `Step` in libs/engine/src/bundle/steps.rs has it."""
     version.require_level(STEPS_SINCE, "a model with `steps`")
-    read = functools.cache(estimators.read_object)
-    named = [estimator_in(read(step["file"]), step["file"], step["key"]) for step in steps if step["file"]]
-    if not (steps[0]["file"] and steps[-1]["file"]) or any(
-        not (a["file"] or b["file"]) for a, b in itertools.pairwise(steps)
-    ):
-        raise NotServable("`dense` and `sparse` must each stand between two saved steps")
-    forms = [None, *(None if a["file"] else a["key"] for a, b in itertools.pairwise(steps) if b["file"])]
-    for name, step in named:
-        if type(step).__name__ in OF_LABELS:
-            raise NotServable(
-                f"the step '{name}' is a {type(step).__name__}, which converts labels or a single column, and not rows; "
-                f"leave it out, or {USE_CODE}"
-            )
-    if len(named) == 1:
-        return named[0][1]
-    for name, step in named[:-1]:
-        if not hasattr(step, "transform"):
-            raise NotServable(
-                f"the step '{name}' has no `transform`, so it can only be the last; name the steps in the order in "
-                "which they run"
-            )
-    for name, step in named:
-        if not hasattr(step, "fit"):
-            raise NotServable(f"the step '{name}' is a {type(step).__name__}, which no pipeline can hold; {USE_CODE}")
-    for before, after in itertools.pairwise(named):
-        connect(*before, *after)
-    from sklearn.pipeline import Pipeline
-    from sklearn.preprocessing import FunctionTransformer
+    steps, has_unused = read_steps(stated, version)
+    body, tail = split(steps)
+    *earlier, last = body
+    if tail or last.alone or earlier and last.is_booster or any(step.columns for step in body):
+        version.require_level(MORE_STEPS_SINCE, "boosters, named columns, calibrators, thresholds or names as `steps`")
+    ending = None
+    if len(steps) == 1 and not last.alone:
+        ways = ways_of_object(last.saved, version)
+    else:
+        model = joined(body, version)
+        ending = endings.Ending.of([(one.name, one.saved) for one in tail], model, bool(last.alone)) if tail else None
+        ways = features.ways_to_call(ending.after(model) if ending else model, version)
 
-    pipeline: list[tuple[str, Any]] = []
-    for (name, step), form in zip(named, forms, strict=True):
-        function = matrix_forms.BY_NAME[form] if form else form_for(step, [earlier for _, earlier in pipeline])
-        if function:
-            pipeline.append((f"before {name}", FunctionTransformer(function)))
-        pipeline.append((name, step))
-    return Pipeline(pipeline)
+    def prepare(way: Callable[[], Loaded]) -> Loaded:
+        loaded = way()
+        return replace(
+            loaded,
+            call=loaded.call and replace(loaded.call, library=last.library, ending=ending),
+            doubt=loaded.doubt or independence.doubt_about(ending and ending.calibrator),
+            is_joined=len(steps) > 1 or has_unused,
+        )
+
+    return (functools.partial(prepare, way) for way in ways)
 
 
-def form_for(step: Any, earlier: list[Any]) -> Callable[[Any], Any] | None:
-    """The function before a step for which the user has stated no form."""
-    flags = ("sparse", "sparse_output", "sparse_output_")
-    if not any(
-        encoders.reads_texts(part) or any(getattr(part, flag, False) is True for flag in flags)
-        for part in encoders.objects_within(earlier)
-    ):
-        return None
-    if any(package_of(type(part)) == "xgboost" for part in encoders.objects_within(step)):
-        return matrix_forms.undeclared
-    first = encoders.first_step(estimators.best_of_search(step))
-    # A support vector machine notes the form in which it was trained.
-    takes_dense = getattr(first, "_sparse", True) is False or type(first).__name__ in ONLY_DENSE
-    return matrix_forms.dense if takes_dense else None
+def read_steps(stated: Sequence[dict[str, Any]], version: Version) -> tuple[list[Step], bool]:
+    """Also says whether their files have estimators that are no steps."""
+    read, steps, form = functools.cache(estimators.read_object), [], None
+    for place, one in enumerate(stated):
+        file, key = one["file"], one["key"]
+        if not file and key in matrix_forms.BY_NAME:
+            if form or place in (0, len(stated) - 1):
+                raise NotServable("`dense` and `sparse` must each stand between two saved steps")
+            form = key
+            continue
+        if not file:
+            step = Step(key, threshold_of(key))
+        elif library := one.get("library"):
+            alone = boosters.LOADERS[library](file, version)
+            step = Step(file, alone.model, library=library, alone=alone)
+        else:
+            step = step_in(read(file), file, key, one.get("columns"))
+        steps.append(replace(step, form=form))
+        form = None
+    used = {id(step.saved) for step in steps}
+    files = dict.fromkeys(one["file"] for one in stated if one["file"] and one["key"] is not None)
+    unused = [
+        f"{file}#{key}"
+        for file in files
+        for key, it in entries_of(read(file)).items()
+        if is_estimator(it) and id(it) not in used
+    ]
+    if unused:
+        versions.warn(f"No step is {versions.some_of(unused)}. If the model needs it, add it to --steps.")
+    return steps, bool(unused)
 
 
-def estimator_in(saved: Any, file: str, key: str | None) -> tuple[str, Any]:
-    """Also returns the name of the step."""
+def threshold_of(word: str) -> float:
+    try:
+        return float(word.partition("=")[2])
+    except ValueError:
+        raise NotServable(f"the step '{word}' needs a number, as in threshold=0.3") from None
+
+
+def step_in(saved: Any, file: str, key: str | None, columns: str | None) -> Step:
     if key is None:
         refuse_collection(saved, file)
-        return file, saved
-    entries = entries_of(saved)
+        return Step(file + (f"@{columns}" if columns else ""), saved, columns)
+    entries, name = entries_of(saved), f"{file}#{key}"
+    if key not in entries and "@" in key:
+        key, _, columns = key.partition("@")
     if key not in entries:
         known = f"it has the estimators {listed(list(map(repr, candidates(saved))))}" if candidates(saved) else None
         raise NotServable(f"{file} has no entry '{key}'; {known or f'it holds a {type(saved).__name__}'}")
-    if key not in candidates(saved):
-        raise NotServable(f"the step '{file}#{key}' is a {type(entries[key]).__name__}, and no estimator")
-    return f"{file}#{key}", entries[key]
+    if not is_estimator(entries[key]) and not endings.kind_of(entries[key]):
+        raise NotServable(f"the step '{name}' is a {type(entries[key]).__name__}, and no estimator")
+    return Step(name, entries[key], columns)
+
+
+def split(steps: Sequence[Step]) -> tuple[Sequence[Step], Sequence[Step]]:
+    """The steps up to the model, and those that follow it."""
+
+    def transforms(step: Step) -> bool:
+        return is_estimator(step.saved) and hasattr(step.saved, "transform")
+
+    end = len(steps)
+    while end > 1 and not steps[end - 1].columns and (kind := endings.kind_of(steps[end - 1].saved)):
+        # Behind a transformer, a classifier of one feature is the model itself.
+        if kind == "calibrator" and transforms(steps[end - 2]):
+            break
+        end -= 1
+    body = steps[:end]
+    for step in body:
+        kind = type(step.saved).__name__
+        if kind in OF_LABELS and not (step.columns and kind == "LabelEncoder"):
+            cure = (
+                f"name its column, as in `{step.name}@COLUMN`, or put it after the model"
+                if kind == OF_LABELS[0]
+                else ""
+            )
+            raise NotServable(
+                f"the step '{step.name}' is a {kind}, which converts labels or a single column, and not rows; "
+                f"{cure or f'leave it out, or {USE_CODE}'}"
+            )
+        if len(steps) > 1 and not is_estimator(step.saved):
+            raise NotServable(
+                f"the step '{step.name}' is a {kind}, and no estimator; a threshold or names follow the model"
+            )
+    for step in itertools.filterfalse(transforms, body[:-1]):
+        raise NotServable(
+            f"the step '{step.name}' has no `transform`, so it can only be the last; name the steps in the order in "
+            "which they run"
+        )
+    if body[-1].columns is not None or end < len(steps) and not hasattr(body[-1].saved, "predict"):
+        raise NotServable(f"the step '{body[-1].name}' needs a model after it, which takes all columns")
+    for step in body if len(body) > 1 else ():
+        if not hasattr(step.saved, "fit") and not step.is_booster and not step.columns:
+            kind = type(step.saved).__name__
+            raise NotServable(f"the step '{step.name}' is a {kind}, which no pipeline can hold; {USE_CODE}")
+    return body, steps[end:]
+
+
+def joined(body: Sequence[Step], version: Version) -> Estimator:
+    last = body[-1]
+    if len(body) == 1:
+        return last.alone or estimators.described(last.saved)
+    from sklearn.pipeline import Pipeline
+
+    linked, is_corrected = with_links(with_column_steps(body), version)
+    # For a booster it only describes the steps, and is never called.
+    model = replace(estimators.described(Pipeline(linked)), correction=NOW_DENSE if is_corrected else None)
+    if not last.is_booster:
+        return model
+    alone = last.alone or estimators.described(last.saved)
+    categories = {at: one.categories for at, one in enumerate(alone.described()) if one.is_categorical}
+
+    def predict(rows: Any) -> Any:
+        for _, step in linked[:-1]:
+            rows = step.transform(rows)
+        return alone.predict(as_trained(rows, alone.names, categories))
+
+    return replace(model, predict=predict, classes=alone.classes, warnings=alone.warnings, scores={})
+
+
+def as_trained(rows: Any, names: Sequence[str | None], categories: dict[int, Any]) -> Any:
+    """XGBoost insists on the names that it was trained with. `connect` has compared them."""
+    if not all(names) or hasattr(rows, "toarray") or rows.shape[1] != len(names):
+        return rows
+    import pandas
+
+    table = pandas.DataFrame(rows).set_axis(list(names), axis=1)
+    for place, known in categories.items():
+        if table.dtypes.iloc[place].name == "category":
+            table[names[place]] = table[names[place]].cat.set_categories(known)
+    return table.infer_objects()
+
+
+def with_column_steps(body: Sequence[Step]) -> list[Step]:
+    """Neighbouring steps for named columns become one."""
+    steps: list[Step] = []
+    pending: list[Step] = []
+    for step in body:
+        if step.columns is not None:
+            pending.append(step)
+            continue
+        if pending:
+            before = step_links.names_out(steps[-1].saved) if steps else []
+            stated = [(one.name, one.saved, str(one.columns)) for one in pending]
+            steps.append(Step(pending[-1].name, column_plan.for_columns(stated, before, (step.name, step.saved))))
+            # These give no sparse matrix.
+            step, pending = replace(step, form=step.form or "dense"), []
+        steps.append(step)
+    return steps
+
+
+def with_links(steps: Sequence[Step], version: Version) -> tuple[list[tuple[str, Any]], bool]:
+    """The steps of the pipeline. Also says whether a step gets another form than earlier releases gave it."""
+    from sklearn.preprocessing import FunctionTransformer
+
+    for before, after in itertools.pairwise(steps):
+        step_links.connect(before.name, before.saved, after.name, after.saved)
+    linked: list[tuple[str, Any]] = []
+    is_corrected = False
+    for step in steps:
+        form = matrix_forms.BY_NAME.get(step.form or "")
+        if form is None and step_links.may_be_sparse([saved for _, saved in linked]):
+            form, differs = step_links.form_for(step.saved)
+            is_corrected |= differs
+        if form:
+            linked.append((f"before {step.name}", FunctionTransformer(form)))
+        if linked and (check := step_links.category_check(step.name, step.saved, version)):
+            linked.append((f"check for {step.name}", FunctionTransformer(matrix_forms.with_categories, kw_args=check)))
+        linked.append((step.name, step.saved))
+    return linked, is_corrected
 
 
 def entries_of(saved: Any) -> dict[str, Any]:
@@ -116,45 +263,15 @@ def refuse_collection(saved: Any, file: str) -> None:
     """`file` is empty for the only pickle of a model."""
     if is_estimator(saved) or not (keys := candidates(saved)[:LISTED_MAX]):
         return
-    option = shlex.quote(",".join(f"{file}#{key}" for key in keys))
+    kinds = {key: type(entries_of(saved)[key]).__name__ for key in keys}
+    option = shlex.quote(",".join(f"{file}#{key}" for key in keys if kinds[key] not in OF_LABELS))
+    encoder = next((f"{file}#{key}" for key in keys if kinds[key] == "LabelEncoder"), None)
     raise NotServable(
         f"{file or 'it'} holds a {type(saved).__name__} of estimators; name those that predict, in the order in which "
         f"they run, such as by `--steps {option}`, which only lists them as they were saved"
-    )
-
-
-def connect(name: str, step: Any, next_name: str, next_step: Any) -> None:
-    """Refuses neighbours that do not fit each other. A step that was trained with the names of its columns gets them."""
-    given, taken = names_out(step), estimators.feature_names(next_step, estimators.best_of_search(next_step))
-    if encoders.reads_texts(encoders.first_step(next_step)) or not given or not taken:
-        return
-    if len(given) != len(taken):
-        raise NotServable(
-            f"the step '{name}' gives {len(given)} features, and '{next_name}' takes {len(taken)}; check their order. "
-            f"If a step is for only some of the columns, {USE_CODE}"
+        + (
+            f". A LabelEncoder takes its column, as in `{encoder}@COLUMN`, or names the classes at the end"
+            if encoder
+            else ""
         )
-    if not all(taken) or any(all(MADE_UP_NAME.fullmatch(str(one)) for one in names) for names in (given, taken)):
-        return
-    for place, (ours, theirs) in enumerate(zip(given, taken, strict=True), start=1):
-        # A ColumnTransformer puts the name of a branch before that of a column.
-        if same_name(theirs) not in (same_name(ours), same_name(ours).partition("__")[2]):
-            raise NotServable(
-                f"feature {place} of the step '{name}' is '{ours}', and '{next_name}' takes '{theirs}' there; check "
-                f"that they were trained together. If the columns were renamed or reordered between them, {USE_CODE}"
-            )
-    if given == list(taken) and not gives_sparse(step):
-        with contextlib.suppress(AttributeError, ValueError):
-            step.set_output(transform="pandas")
-
-
-def names_out(step: Any) -> list[str]:
-    """Empty if the step does not tell."""
-    try:
-        return [str(name) for name in step.get_feature_names_out()]
-    except (AttributeError, TypeError, ValueError):
-        return []
-
-
-def gives_sparse(step: Any) -> bool:
-    """Whether any part of it does. Such a part cannot give a table."""
-    return any(getattr(part, "sparse_output", False) is True for part in encoders.objects_within(step))
+    )

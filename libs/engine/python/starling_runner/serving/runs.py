@@ -53,6 +53,7 @@ class Runs:
         # Outputs that have one JSON text for each row, and those that a record may lack.
         self.nested, self.sparse = set(), set()
         self.unregistered = set()
+        self.trained_rows = 0
         # A row alone shows which lengths of the answer depend on the number of rows.
         self.outputs = self.specify_outputs([*samples, form.first_rows(samples[0], 1)], registered)
         self.scores = self.specify_scores(samples[0])
@@ -131,6 +132,7 @@ class Runs:
         times = (one.label for one in getattr(self.form, "columns", ()) if one.kind in ("date", "datetime"))
         rules["times"] = list(map(str, times))
         rules["categories"] = self.categories()
+        rules["absent_as"] = self.loaded.absent_as
         ignored = set(self.loaded.ignored)
         rules["ignored"] = [at for at, spec in enumerate(self.inputs) if spec["optional"] and spec["name"] in ignored]
         facts = {"input_rules": rules, "may_mix_rows": self.loaded.doubt, "correction": self.correction}
@@ -142,6 +144,7 @@ class Runs:
         facts["has_own_threads"] = self.loaded.has_own_threads
         facts["is_stateless"] = self.loaded.is_stateless
         facts["refuses_probes"] = not self.loaded.takes_probes
+        facts["trained_rows"] = self.trained_rows
         facts["plan"] = plan
         self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **facts}).encode())
         self.wire.send(ANSWER, self.place(self.inputs, self.sample))

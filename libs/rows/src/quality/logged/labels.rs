@@ -122,7 +122,7 @@ impl LabelIndex {
         let used = |setting: &str, name: &str, is_text: bool| {
             let problem = match alike(name, names()).map(|index| &columns[index]) {
                 Some(column) if !column.data_type().is_nested() => {
-                    return Ok(UsedColumn { name: column.name().clone(), is_text });
+                    return Ok(UsedColumn::new(column.name(), is_text));
                 }
                 Some(_) => format!("the column '{name}' has several values in each row"),
                 None => format!("the label table has no column '{name}'; it has {}", listed(names())),

@@ -145,7 +145,7 @@ impl RowReader for CsvReader<'_> {
         let finished =
             |mut column: StringBuilder| Arc::new(column.finish().slice(0, numbers.len())) as ArrayRef;
         let columns = columns.into_iter().map(finished).collect();
-        Ok((!numbers.is_empty()).then_some(RawRows { columns, numbers }))
+        Ok((!numbers.is_empty()).then_some(RawRows { columns, fed: Vec::new(), numbers }))
     }
 }
 

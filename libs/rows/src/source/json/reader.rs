@@ -17,6 +17,7 @@ use serde_json::{Map, Value};
 
 use crate::RowsError;
 use crate::column::Traits;
+use crate::source::json::absent_keys::{self, AbsentCells};
 use crate::source::json::key_order::{self, OrderedColumn};
 use crate::source::text::columns::TextColumn;
 use crate::source::text::opened::ByteSource;
@@ -127,6 +128,8 @@ pub(in crate::source) struct NdjsonReader<'a> {
     lines: BufReader<ByteSource>,
     wanted: &'a [&'a TextColumn],
     observer: Option<LineObserver<'a>>,
+    /// Empty, or for each column its name and its cell for a line that leaves it out.
+    absent_cells: Vec<Option<(&'a str, &'a str)>>,
     schema: SchemaRef,
     line: u64,
 }
@@ -141,7 +144,26 @@ impl<'a> NdjsonReader<'a> {
             Field::new(&column.name, column.nested.clone().unwrap_or(DataType::Utf8), true)
         };
         let schema = Arc::new(Schema::new(wanted.iter().map(field).collect::<Vec<_>>()));
-        Self { lines: BufReader::new(source), wanted, observer, schema, line: 0 }
+        Self { lines: BufReader::new(source), wanted, observer, absent_cells: Vec::new(), schema, line: 0 }
+    }
+
+    pub(in crate::source) fn with_absent_cells(self, cells: &'a AbsentCells) -> Self {
+        let cell =
+            |column: &&'a TextColumn| Some((column.name.as_str(), cells.0.get(&column.name)?.as_str()));
+        Self { absent_cells: self.wanted.iter().map(cell).filter(|_| !cells.0.is_empty()).collect(), ..self }
+    }
+
+    fn raw_rows<'l>(
+        &self,
+        batch: &RecordBatch,
+        numbers: Vec<i64>,
+        lines: impl Iterator<Item = &'l [u8]>,
+    ) -> RawRows {
+        let fed = match self.absent_cells.is_empty() {
+            true => Vec::new(),
+            false => absent_keys::filled(&self.absent_cells, batch.columns(), &Vec::from_iter(lines)),
+        };
+        RawRows { columns: batch.columns().to_vec(), fed, numbers }
     }
 
     /// Rewrites a line that the decoder refuses. A list or an object in a column of text becomes JSON text. In a
@@ -224,15 +246,17 @@ impl RowReader for NdjsonReader<'_> {
                 self.decode(&repaired.collect::<Vec<u8>>(), numbers.len())
             });
             if let Ok(batch) = batch {
-                return Ok(Some(RawRows { columns: batch.columns().to_vec(), numbers }));
+                let each = ends.windows(2).map(|place| &lines[place[0]..place[1]]);
+                return Ok(Some(self.raw_rows(&batch, numbers, each)));
             }
-            let (mut good, mut good_numbers) = (Vec::new(), Vec::new());
+            let (mut good, mut good_numbers, mut good_lines) = (Vec::new(), Vec::new(), Vec::new());
             for (place, number) in ends.windows(2).zip(numbers) {
                 let line = &lines[place[0]..place[1]];
                 match self.decode(&self.repaired(line), 1) {
                     Ok(batch) => {
                         good.push(batch);
                         good_numbers.push(number);
+                        good_lines.push(line);
                     }
                     Err(error) => {
                         let text = shortened(String::from_utf8_lossy(line).trim());
@@ -244,7 +268,7 @@ impl RowReader for NdjsonReader<'_> {
             }
             if !good.is_empty() {
                 let batch = concat_batches(&self.schema, &good)?;
-                return Ok(Some(RawRows { columns: batch.columns().to_vec(), numbers: good_numbers }));
+                return Ok(Some(self.raw_rows(&batch, good_numbers, good_lines.into_iter())));
             }
         }
     }

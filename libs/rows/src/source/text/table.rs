@@ -31,6 +31,7 @@ use crate::quarantine::{BadRow, Quarantine, RowOrigin, values_of};
 use crate::source::csv::{Block, ColumnSelection, CsvBlocks, CsvDialect, CsvForm, CsvReader, agreed_mark};
 use crate::source::files::InputFile;
 use crate::source::json;
+use crate::source::json::absent_keys::AbsentCells;
 use crate::source::json::keys::{self, KeyPaths, LateKeys};
 use crate::source::json::reader::{LineObserver, NdjsonReader};
 use crate::source::parquet::table::TableSummary;
@@ -67,6 +68,8 @@ pub(in crate::source) struct TextOptions {
 /// Rows before type conversion: plain values as text, lists and objects with their types.
 pub(in crate::source) struct RawRows {
     pub columns: Vec<ArrayRef>,
+    /// Empty, or for each column the form in which it feeds a model, if that differs.
+    pub fed: Vec<Option<ArrayRef>>,
     /// Line number of each row.
     pub numbers: Vec<i64>,
 }
@@ -320,7 +323,7 @@ impl TableProvider for TextTable {
 
     async fn scan(
         &self,
-        _state: &dyn Session,
+        state: &dyn Session,
         projection: Option<&Vec<usize>>,
         _filters: &[Expr],
         limit: Option<usize>,
@@ -336,7 +339,8 @@ impl TableProvider for TextTable {
         }
         let schema = Arc::new(self.schema.project(&picked)?);
         let picked = picked.into_iter().map(|place| self.inner.sources[place]).collect();
-        let scan = Scan { inner: Arc::clone(&self.inner), picked, schema: Arc::clone(&schema) };
+        let absent_cells = state.config().get_extension().unwrap_or_default();
+        let scan = Scan { inner: Arc::clone(&self.inner), picked, schema: Arc::clone(&schema), absent_cells };
         let exec = StreamingTableExec::try_new(schema, vec![Arc::new(scan)], None, [], false, limit)?;
         Ok(Arc::new(exec))
     }
@@ -362,6 +366,7 @@ struct Scan {
     inner: Arc<Inner>,
     picked: Vec<ColumnSource>,
     schema: SchemaRef,
+    absent_cells: Arc<AbsentCells>,
 }
 
 impl PartitionStream for Scan {
@@ -448,7 +453,8 @@ impl Scan {
             paths.check(line, &inner.columns, |key| inner.quarantine.passed().lost_key(key))
         });
         let mut reader =
-            NdjsonReader::new(text.read(), &columns, (!inner.has_all_keys).then_some(check_keys));
+            NdjsonReader::new(text.read(), &columns, (!inner.has_all_keys).then_some(check_keys))
+                .with_absent_cells(&self.absent_cells);
         while let Some(batch) = self.next_batch(&mut reader, one)? {
             if batch.num_rows() > 0 && !give(batch) {
                 return Ok(false);
@@ -555,6 +561,8 @@ impl Scan {
     fn batch(&self, one: OneFile<'_>, read: RawRows) -> Result<RecordBatch, RowsError> {
         let inner = &*self.inner;
         let (rows, numbers) = (read.numbers.len(), read.numbers);
+        let fed = one.wanted.keys().zip(read.fed).filter_map(|(place, column)| Some((*place, column?)));
+        let fed: BTreeMap<usize, ArrayRef> = fed.collect();
         let read: BTreeMap<usize, ArrayRef> = one.wanted.keys().copied().zip(read.columns).collect();
         let mut wrong: BTreeMap<usize, (String, String)> = BTreeMap::new();
         let mut columns: Vec<ArrayRef> = Vec::with_capacity(self.picked.len());
@@ -577,6 +585,9 @@ impl Scan {
                         wrong.entry(row).or_insert_with(|| (column.name.clone(), reason));
                     }
                     values
+                }
+                ColumnSource::Fed(place) | ColumnSource::FedText(place) if fed.contains_key(place) => {
+                    Arc::clone(&fed[place])
                 }
                 // Texts are fed exactly as the file has them. Numbers get a decimal point, whatever the
                 // country.

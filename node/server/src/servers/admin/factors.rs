@@ -168,7 +168,7 @@ async fn asked_again(
 ) -> Result<(ModelInferRequest, u32), Status> {
     let inputs = recorded_inputs(state, model.name.as_str(), version);
     let is_recorded = |name: &str| inputs.iter().any(|input| input.name == name);
-    let required = version.signature.inputs.iter().filter(|spec| !spec.optional);
+    let required = version.signature.essential_inputs();
     if let Some(lost) = required.map(|spec| spec.name.as_str()).find(|name| !is_recorded(name)) {
         return Err(Status::failed_precondition(format!(
             "the model needs the input '{lost}', and `capture` keeps it out of the inference log; request `factors` with the prediction"

@@ -228,7 +228,7 @@ async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInf
         model_version: version.ordinal.to_string(),
         ..ModelInferRequest::default()
     };
-    for input in signature.inputs.iter().filter(|input| !input.optional) {
+    for input in signature.essential_inputs() {
         let shape: Vec<i64> =
             input.shape.iter().map(|length| if *length < 0 { 1 } else { *length }).collect();
         let elements = element_count(&shape);

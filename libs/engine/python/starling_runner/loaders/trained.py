@@ -1,0 +1,195 @@
+"""Compares a loaded model with the predictions that its training has made for the sample. Only this shows that the files
+are whole, in the right order, and read as they were written."""
+
+import json
+import math
+import os
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from .. import versions
+from ..errors import Misfit
+from ..loaded import TRAINING_PREDICTIONS_SINCE, Version
+from ..serving import answers
+
+# The node has read the table as it reads a sample, unless it was built without tables.
+CONVERTED_FILE = "../sample-predictions.json"
+CSV_FILE = "sample-predictions.csv"
+ROWS_MAX = 256
+# Relative to the largest number of a column. It allows sums in float32.
+TOLERANCE = 1e-4
+FLAGS = {"true": 1.0, "false": 0.0}
+HOW_TO_GIVE = (
+    'In the training, save `pandas.DataFrame({"prediction": PREDICTIONS}).to_csv("sample-predictions.csv", index=False)` '
+    "for some rows, and push both by `--sample ROWS --sample-predictions sample-predictions.csv`"
+)
+
+
+class Unusable(Misfit):
+    """The table cannot be compared with the model."""
+
+
+@dataclass(frozen=True)
+class Predictions:
+    file: str
+    # The first cells of each column: as they are written if they are single values, and else as lists.
+    columns: dict[str, list[Any]]
+    rows: int
+
+
+def is_given() -> bool:
+    return os.path.exists(CONVERTED_FILE) or os.path.exists(CSV_FILE)
+
+
+def rows_compared(runs: Any, kind: str, version: Version) -> int:
+    """Raises an error unless the model gives the training's predictions. 0 if there are none."""
+    if not is_given():
+        return 0
+    if kind == "code":
+        versions.warn(f"{CSV_FILE} is not compared with a model.py, which takes golden samples instead.")
+        return 0
+    try:
+        version.require_level(TRAINING_PREDICTIONS_SINCE, "a model with training predictions")
+        return compare(runs, read(), kind)
+    except Unusable as error:
+        if version.registered is None:
+            raise
+        # Its push would have been refused, so it is from a release to which the name of the file meant nothing.
+        versions.warn(f"The model is not compared with its training, because {error}.")
+        return 0
+
+
+def ask_for_them(is_in_doubt: bool, version: Version) -> None:
+    if version.registered is None and not is_given() and (is_in_doubt or versions.differing):
+        versions.warn(f"Nothing shows that this equals the model that was trained. {HOW_TO_GIVE}.")
+
+
+def read() -> Predictions:
+    if not os.path.exists(CONVERTED_FILE):
+        import pandas
+
+        table = pandas.read_csv(CSV_FILE, dtype=str, keep_default_na=False, skip_blank_lines=False)
+        return Predictions(CSV_FILE, table.head(ROWS_MAX).to_dict("list"), len(table))
+    with open(CONVERTED_FILE, "rb") as file:
+        converted = json.load(file)
+    if not converted.get("columns"):
+        text = f"{converted['file']} cannot be read"
+        raise Unusable(f"{text}: {converted.get('error', 'it has no columns')}", text)
+    columns = converted["columns"]
+    return Predictions(converted["file"], {column["name"]: column["written"] for column in columns}, columns[0]["rows"])
+
+
+def compare(runs: Any, expected: Predictions, kind: str) -> int:
+    from . import samples
+
+    count = samples.row_count()
+    if count is None and (kind != "mlflow" or runs.loaded.advice):
+        raise Unusable(f"{expected.file} needs the rows that were predicted; give them by `--sample FILE`")
+    outputs = outputs_for_sample(runs)
+    answered = len(next(iter(outputs.values())))
+    if expected.rows != (count or answered) and (count or min(expected.rows, answered) < ROWS_MAX):
+        raise Unusable(f"{expected.file} has {expected.rows} rows, and the sample {count or answered}")
+    known, rows = dict(columns_of(outputs, runs.outputs)), min(answered, expected.rows)
+    for column, cells in expected.columns.items():
+        if column not in known:
+            text = f"{expected.file} has a column that is no output of the model"
+            advice = f"it may have {versions.some_of(list(known))}, and needs a header, but no index"
+            raise Unusable(f"{text}, '{column}'; {advice}", f"{text}; {advice}")
+        name, found = known[column]
+        if wrong := wrong_rows(found[:rows], cells[:rows]):
+            cures = "".join(f". {versions.cure(library, *both)}" for library, both in versions.differing.items())
+            raise Misfit(
+                f"its output '{name}' differs from the training predictions in {len(wrong)} of {rows} rows, first in row "
+                f"{wrong[0] + 1}; check that no step is missing or out of order, and that the sample has the rows as "
+                f"they were before any step{versions.writers()}{cures}"
+            )
+    return rows
+
+
+def outputs_for_sample(runs: Any) -> dict[str, list[Any]]:
+    """The rows take the way of a request."""
+    outputs: dict[str, list[Any]] = {}
+    for part in runs.form.split(runs.form.first_rows(runs.loaded.samples[0], ROWS_MAX)):
+        fields = answers.fields_of(runs.predict(request_for(runs, part)), runs.sparse)
+        fields |= {name: runs.loaded.scores[name](request_for(runs, part)) for name in runs.scores}
+        for name, tensor in runs.named(fields).items():
+            outputs.setdefault(name, []).extend(tensor.tolist())
+    return outputs
+
+
+def request_for(runs: Any, sample: Any) -> Any:
+    """Integers and booleans with gaps travel as floats. `Runs.as_request` would fill those gaps."""
+    tensors, specs, floats = runs.form.parts(sample), list(runs.inputs), []
+    for place, column in enumerate(getattr(runs.form, "columns", ())):
+        is_whole = column.kind == "number" and not column.depth and column.stored.kind in "biu"
+        if is_whole and column.label in sample and sample[column.label].hasnans:
+            tensors[specs[place]["name"]] = sample[column.label].to_numpy(float, na_value=math.nan)
+            specs[place] = {**specs[place], "datatype": "FP64"}
+            floats.append(place)
+    absent = [place for place, name in enumerate(tensors) if name in runs.form.optional and not len(tensors[name])]
+    return runs.read(runs.place(specs, tensors), {"absent": absent, "floats": floats})[1]
+
+
+def columns_of(
+    outputs: dict[str, list[Any]], specs: list[dict[str, Any]]
+) -> Iterator[tuple[str, tuple[str, list[Any]]]]:
+    """The columns that the table may have, each with the name of its output and its values."""
+    if main := next((name for name in ("label", "output") if name in outputs), None):
+        yield "prediction", (main, outputs[main])
+    for spec in specs:
+        for place, one in enumerate(spec.get("classes", ())):
+            spellings = [str(one), *([] if isinstance(one, str) else [json.dumps(one)])]
+            spellings += [str(int(one))] if isinstance(one, float) and one.is_integer() else []
+            values = [row[place] for row in outputs[spec["name"]]]
+            yield from ((f"{spec['name']}_{spelling}", (spec["name"], values)) for spelling in spellings)
+    yield from ((name, (name, values)) for name, values in outputs.items())
+
+
+def wrong_rows(found: list[Any], cells: list[Any]) -> list[int]:
+    ours = [flat(row) for row in found]
+    theirs = [
+        elements_of(cell) if isinstance(row, list) and not is_text(own) else flat(cell)
+        for row, own, cell in zip(found, ours, cells, strict=True)
+    ]
+    numbers = (number_of(cell) for row in theirs for cell in row)
+    margin = TOLERANCE * max((abs(one) for one in numbers if one is not None and math.isfinite(one)), default=0)
+    return [
+        place
+        for place, (one, other) in enumerate(zip(ours, theirs, strict=True))
+        if len(one) != len(other) or not all(is_same(*both, margin) for both in zip(one, other, strict=True))
+    ]
+
+
+def flat(value: Any) -> list[Any]:
+    return [inner for one in value for inner in flat(one)] if isinstance(value, list) else [value]
+
+
+def is_text(values: list[Any]) -> bool:
+    return any(isinstance(value, (str, bytes)) for value in values)
+
+
+def elements_of(cell: Any) -> list[Any]:
+    """pandas writes a list into a text file with commas, and an array without."""
+    return re.findall(r"[^\s,\[\]]+", cell) if isinstance(cell, str) and cell.strip() else flat(cell)
+
+
+def number_of(cell: Any) -> float | None:
+    """NaN for an empty cell, and None for any other that is no number."""
+    if cell is None or cell == "":
+        return math.nan
+    try:
+        return float(FLAGS.get(str(cell).lower(), cell))
+    except (TypeError, ValueError):
+        return None
+
+
+def is_same(found: Any, cell: Any, margin: float) -> bool:
+    if isinstance(found, (str, bytes)) or found is None:
+        text = found.decode(errors="replace") if isinstance(found, bytes) else found
+        return (text or "") == ("" if cell is None else str(cell))
+    number = number_of(cell)
+    if number is None or not isinstance(found, float):
+        return bool(found == number) or str(found) == str(cell)
+    return found == number or abs(found - number) <= margin or math.isnan(found) and math.isnan(number)

@@ -1,0 +1,180 @@
+"""A model equals the one that was trained, or the push says why it may not."""
+
+import copy
+import gzip
+import io
+import pickle
+import unittest
+import warnings
+from unittest import mock
+
+import joblib
+import lightgbm
+import numpy as np
+import pandas as pd
+import scipy.sparse
+import skops.io
+from fake_node import Refused, RunnerTest
+from sklearn import linear_model, preprocessing
+from sklearn.feature_extraction.text import CountVectorizer, TfidfVectorizer
+from sklearn.pipeline import make_pipeline
+from sklearn.utils import all_estimators
+from starling_runner.loaded import Version
+from starling_runner.loaders import steps
+
+RANDOM = np.random.default_rng(0)
+ROWS = pd.DataFrame({"age": RANDOM.uniform(18, 80, 300), "income": RANDOM.lognormal(10, 0.5, 300)})
+NAMES = np.where(ROWS.age > 50, "007", np.where(ROWS.age > 30, "1.0", "young"))
+SCALER = preprocessing.StandardScaler().set_output(transform="pandas").fit(ROWS)
+MODEL = linear_model.LogisticRegression().fit(SCALER.transform(ROWS), NAMES)
+LABELS, SHARES = MODEL.predict(SCALER.transform(ROWS)), MODEL.predict_proba(SCALER.transform(ROWS))
+STEPS = {"scaler.pkl": SCALER, "model.pkl": MODEL}
+TEXTS = [" ".join(RANDOM.choice(list("abcdefgh"), RANDOM.integers(3, 12)) + "x") for _ in range(60)]
+ASKS = "Nothing shows that this equals the model that was trained"
+
+
+def saved_by(version, model):
+    with mock.patch("sklearn.base.__version__", version):
+        return pickle.dumps(model)
+
+
+class Predictions(RunnerTest):
+    libraries = ("pandas", "sklearn.linear_model", "sklearn.pipeline")
+
+    def with_table(self, columns, order=tuple(STEPS), files=None, **options):
+        table = {"sample.csv": ROWS, "sample-predictions.csv": pd.DataFrame(columns)}
+        return self.load(STEPS | table | (files or {}), steps=order, **options)
+
+    def test_each_form_of_the_table_is_compared(self):
+        by_class = {f"probabilities_{name}": SHARES[:, place] for place, name in enumerate(MODEL.classes_)}
+        for right, wrong in [
+            ({"prediction": LABELS}, {"prediction": np.where(LABELS == "007", "7", LABELS)}),
+            ({"label": LABELS, **by_class}, {"label": LABELS, "probabilities_young": SHARES[:, 2] + 0.001}),
+            ({"probabilities": SHARES.astype("f4").tolist()}, {"probabilities": SHARES[:, ::-1].tolist()}),
+            ({"probabilities": list(SHARES)}, {"probabilities": list(SHARES[:, :2])}),
+        ]:
+            model = self.with_table(right)
+            self.assertEqual((model.description["trained_rows"], model.warnings), (256, ""))
+            self.assertRaisesRegex(
+                Refused, r"differs from the training predictions in \d+ of 256", self.with_table, wrong
+            )
+
+    def test_a_whole_number_is_one_label_however_it_is_written(self):
+        flags = (ROWS.age > 50).to_numpy()
+        for trained_on, written in [(flags.astype(int), flags.astype(float)), (flags, flags.astype(int))]:
+            files = {"model.pkl": linear_model.LogisticRegression(C=1e6).fit(SCALER.transform(ROWS), trained_on)}
+            self.with_table({"prediction": written}, files=files)
+            self.assertRaises(Refused, self.with_table, {"prediction": 1 - written}, files=files)
+
+    def test_a_dropped_step_is_refused_also_in_a_stored_version_and_no_value_is_quoted(self):
+        registered = self.with_table({"prediction": LABELS}).signature()
+        for version in [{}, {"registered": registered}]:
+            with self.assertRaisesRegex(Refused, "output 'label' differs .* first in row") as raised:
+                self.with_table({"prediction": LABELS}, ["model.pkl"], version=version)
+            self.assertNotIn("young", str(raised.exception))
+
+    def test_a_table_that_does_not_fit_stops_a_push_and_no_version_from_before(self):
+        stored = {"registered": self.with_table({"prediction": LABELS}).signature()}
+        for columns, words in [
+            ({"prediction": LABELS[1:]}, "has 299 rows, and the sample 300"),
+            ({"y": LABELS}, "'y'"),
+        ]:
+            self.assertRaisesRegex(Refused, words, self.with_table, columns)
+            self.assertIn("not compared with its training", self.with_table(columns, version=stored).warnings)
+        files = STEPS | {"sample-predictions.csv": pd.DataFrame({"prediction": LABELS})}
+        self.assertIn("give them by `--sample FILE`", self.refusal(files, steps=list(STEPS)))
+
+    def test_the_push_asks_for_them_where_it_has_reason_to_doubt(self):
+        whole = make_pipeline(SCALER, MODEL)
+        self.assertEqual(self.load({"m.pkl": whole}, file="m.pkl").warnings, "")
+        self.assertIn(ASKS, self.load(STEPS, steps=list(STEPS)).warnings)
+        self.assertIn(ASKS, self.load({"m.pkl": saved_by("1.5.2", whole)}, file="m.pkl").warnings)
+
+
+class UnusedObjects(RunnerTest):
+    libraries = Predictions.libraries
+
+    def test_each_is_named_whatever_its_form(self):
+        def written(write):
+            write(buffer := io.BytesIO())
+            return buffer.getvalue()
+
+        booster = lightgbm.train({"verbose": -1}, lightgbm.Dataset(ROWS, ROWS.age), 1).model_to_string()
+        for forms in [
+            {
+                f"old/{one}": written(lambda file, one=one: joblib.dump(SCALER, file, (one, 3)))
+                for one in ("gzip", "xz")
+            },
+            {"a": pickle.dumps(SCALER, 0), "b.dat": skops.io.dumps(SCALER), "c": gzip.compress(booster.encode())},
+            {
+                "means": written(lambda file: np.save(file, SCALER.mean_)),
+                "z": written(lambda it: joblib.dump(1, it, 3)),
+            },
+        ]:
+            others = {"rows.csv.gz": gzip.compress(b"a\n1\n"), "features.py": "import sklearn.base", "empty": b""}
+            warnings = self.load({"model.pkl": MODEL, **forms, **others}, file="model.pkl").warnings
+            self.assertIn(f"Starling does not load {'; '.join(sorted(forms))}. ", warnings)
+            self.assertIn(ASKS, warnings)
+
+    def test_an_entry_that_is_no_step_is_named(self):
+        model = self.load({"all.pkl": {"scaler": SCALER, "model": MODEL, "rows": 3}}, steps=["all.pkl#model"])
+        self.assertIn("No step is all.pkl#scaler.", model.warnings)
+
+
+class Misreads(RunnerTest):
+    libraries = (*Predictions.libraries, "sklearn.feature_extraction.text")
+
+    def test_lost_weights_refuse_a_push_and_warn_of_a_stored_version_or_code(self):
+        model = make_pipeline(TfidfVectorizer(), linear_model.LogisticRegression()).fit(TEXTS, NAMES[:60])
+        stored = {"registered": self.load({"m.pkl": model}, file="m.pkl").signature()}
+        model[0]._tfidf._idf_diag = scipy.sparse.diags(vars(model[0]._tfidf).pop("idf_"), format="csr")
+        files = {"m.pkl": saved_by("1.4.2", model)}
+        self.assertRegex(self.refusal(files, file="m.pkl"), "weights of its TF-IDF.* pin scikit-learn==1.4.2")
+        self.assertIn("weights of its TF-IDF", self.load(files, file="m.pkl", version=stored).warnings)
+        files["model.py"] = "import joblib\nsample = ['ax']\npredict = joblib.load('m.pkl').predict"
+        self.assertIn("weights of its TF-IDF", self.load(files).warnings)
+
+    def test_a_logistic_regression_is_refused_if_its_probabilities_have_changed(self):
+        binary = linear_model.LogisticRegression().fit(SCALER.transform(ROWS), ROWS.age > 50)
+        for fitted, chosen, solver, fault in [
+            (MODEL, "ovr", "lbfgs", "one-versus-rest"),
+            (MODEL, "auto", "liblinear", "one-versus-rest"),
+            (MODEL, "auto", "lbfgs", None),
+            (MODEL, "deprecated", "newton-cholesky", None),
+            (binary, "multinomial", "lbfgs", "with a softmax"),
+            (binary, "auto", "liblinear", None),
+        ]:
+            model = copy.copy(fitted)
+            model.multi_class, model.solver = chosen, solver
+            if fault:
+                self.assertIn(f"was fitted {fault}", self.refusal({"m.pkl": model}, file="m.pkl"))
+            else:
+                self.load({"m.pkl": model}, file="m.pkl")
+
+    def test_each_transformer_that_was_fitted_on_a_dense_matrix_gives_its_values_behind_a_sparse_step(self):
+        self.enterContext(warnings.catch_warnings(action="ignore"))
+        counter, tried = CountVectorizer().fit(TEXTS), 0
+        matrix, target = counter.transform(TEXTS).toarray(), np.arange(60) % 2
+        for name, kind in all_estimators("transformer"):
+            try:
+                step = kind().fit(matrix.copy(), target)
+                model = linear_model.Ridge().fit(made := step.transform(matrix.copy()), target)
+                is_steady = step.n_features_in_ == 8 and np.allclose(
+                    model.predict(step.transform(matrix[:1])), model.predict(made)[:1]
+                )
+            except Exception:  # noqa: BLE001, S112 - it takes other data
+                continue
+            if is_steady:
+                joined = steps.joined(
+                    [steps.Step(str(at), one) for at, one in enumerate([counter, step, model])], Version()
+                )
+                for count in (1, 60):
+                    np.testing.assert_allclose(
+                        joined.predict(TEXTS[:count]), model.predict(made)[:count], 0, 1e-4, err_msg=name
+                    )
+                tried += 1
+        self.assertGreater(tried, 30)
+
+
+if __name__ == "__main__":
+    unittest.main()
