@@ -30,7 +30,7 @@ class OtherPandas(unittest.TestCase):
         folders = [os.environ["PANDAS_3"], os.environ["PYTHONPATH"], os.path.dirname(__file__)]
         variables = os.environ | {"PYTHONPATH": os.pathsep.join(folders)}
         script = "import pandas, unittest; assert pandas.__version__[0] == '3'; unittest.main(None)"
-        command = [sys.executable, "-c", script, "test_training_types", "test_random_pipelines.Drawn"]
+        command = [sys.executable, "-c", script, "test_training_types", "test_random_pipelines.Drawn", "test_client"]
         done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
         self.assertEqual(done.returncode, 0, done.stderr)
 

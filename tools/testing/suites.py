@@ -23,6 +23,7 @@ SAMPLED = {
     "test_native": [],
     "test_native_kinds": [],
     "test_classes": ["follows_its_class"],
+    "test_client": ["usual_dtypes"],
     "test_contacts": ["thousands_are_declared", "tried_by_a_command"],
     "test_handover": ["a_shared_place", "a_long_handover"],
     "test_hints": ["each_hint"],

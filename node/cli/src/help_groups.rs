@@ -10,7 +10,7 @@ pub const GROUPS: &[(&str, &[&str])] = &[
     ("Monitor", &["status", "ui", "alert", "contact", "events", "logs"]),
     ("Analyze predictions", &["query", "feedback", "quality", "drift", "explain", "factors", "forget"]),
     ("Operate the cluster", &["serve", "node", "cluster", "login", "token", "secret"]),
-    ("Set up your tools", &["schema", "completions"]),
+    ("Set up your tools", &["schema", "connection", "completions"]),
 ];
 
 /// Replaces the list of commands in the help by the groups.

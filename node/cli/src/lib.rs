@@ -19,6 +19,7 @@ mod compare;
 #[cfg(feature = "tables")]
 mod compile;
 mod completions;
+mod connection;
 mod contact;
 mod decisions;
 mod describe;
@@ -45,6 +46,7 @@ mod login;
 mod logs;
 mod lookup;
 mod model;
+mod monitor;
 mod nested_model;
 mod node;
 mod other_tools;
@@ -225,6 +227,8 @@ enum CliCommand {
     Secret(secret::SecretCommand),
     /// Print the JSON Schema of manifests, for editors
     Schema(schema::SchemaArgs),
+    /// Print the REST addresses and credentials for a program, such as the Python client
+    Connection(connection::ConnectionArgs),
     /// Print a shell completion script
     Completions(completions::CompletionsArgs),
 }
@@ -278,6 +282,7 @@ impl Cli {
             CliCommand::Login(args) => on_runtime(login::run(args)),
             CliCommand::Token(command) => on_runtime(token::run(&server, command)),
             CliCommand::Secret(command) => secret::run(command),
+            CliCommand::Connection(args) => on_runtime(connection::run(&server, &args)),
             CliCommand::Schema(args) => schema::run(&args),
             CliCommand::Feedback(args) => on_runtime(feedback::run(&server, args)),
             CliCommand::Release(args) => on_runtime(release::run(&server, *args)),

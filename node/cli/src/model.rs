@@ -33,11 +33,12 @@ use super::export_onnx::{self, ExportOnnxArgs};
 use super::golden::{self, GoldenArgs};
 use super::import_triton::{self, ImportTritonArgs};
 use super::interruption::unless_interrupted;
+use super::output::{OutputFormat, ProgressFormat};
 use super::pull::{self, PullArgs};
 use super::push_from::{self, LocalCopy};
 use super::step_files::StepFiles;
 use super::wait_ready::wait_until_ready;
-use super::{CliError, CompileArgs, duration, output};
+use super::{CliError, CompileArgs, duration, monitor, output};
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_IN_FLIGHT: usize = 4;
@@ -107,6 +108,13 @@ pub struct PushArgs {
     /// How long to wait for the version to become ready
     #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = duration::wait)]
     timeout: Duration,
+    /// Turn on the inference log, and store a summary of this table, such as the training data, as the version's drift
+    /// reference
+    #[arg(long, value_name = "TABLE", conflicts_with = "no_wait")]
+    monitor: Option<String>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: ProgressFormat,
 }
 
 #[derive(Debug, Args)]
@@ -134,6 +142,8 @@ pub async fn run(server: &str, command: ModelSubcommand) -> Result<(), CliError>
 }
 
 async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
+    args.output.begin();
+    monitor::check(server, &args.model, args.monitor.as_deref()).await?;
     if args.remote.is_some() {
         return push_file(server, args, &LocalCopy::at(Path::new(""))).await;
     }
@@ -164,7 +174,7 @@ async fn push_source(server: &str, args: &PushArgs, source: &ModelSource) -> Res
     if let Some(Version { ordinal, label, .. }) = existing.filter(|_| !args.version.adds_files()) {
         let model = &args.model;
         output::print_done(&format!("{model} {label} (ordinal {ordinal}) is {} already", resolved.source))?;
-        return wait_and_say(&mut client, args, label).await;
+        return wait_and_say(server, &mut client, args, label).await;
     }
     let fetched = push_from::fetch(source, resolved, args.trust_code).await?;
     push_file(server, args, &fetched).await.map_err(|error| fetched.name_source(error))
@@ -218,21 +228,42 @@ async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(
             ),
         });
     }
-    wait_and_say(&mut client, args, &label).await
+    wait_and_say(server, &mut client, args, &label).await
 }
 
 async fn wait_and_say(
+    server: &str,
     client: &mut AdminClient<Channel>,
     args: &PushArgs,
     label: &str,
 ) -> Result<(), CliError> {
     let model = &args.model;
     if args.no_wait {
-        return output::print_done(&format!("see it become ready: starling get versions {model}"));
+        output::print_done(&format!("see it become ready: starling get versions {model}"))?;
+    } else {
+        print_ready(&wait_until_ready(client, model, label, args.timeout).await?)?;
+        monitor::begin(server, model, label, args.monitor.as_deref()).await?;
+        print_traffic_hint(client, model, label).await?;
     }
-    let ready = wait_until_ready(client, model, label, args.timeout).await?;
-    print_ready(&ready)?;
-    print_traffic_hint(client, model, label).await
+    print_result(server, args.output, model, Some(label), None).await
+}
+
+/// Ends a push or a release with its document, if one is asked for. A dry run has no version.
+pub async fn print_result(
+    server: &str,
+    format: ProgressFormat,
+    model: &str,
+    label: Option<&str>,
+    rollout: Option<&str>,
+) -> Result<(), CliError> {
+    if format != ProgressFormat::Json {
+        return Ok(());
+    }
+    let versions = versions(&mut admin(server).await?, model).await?;
+    let Version { engine, warnings, .. } =
+        versions.into_iter().find(|it| Some(&*it.label) == label).unwrap_or_default();
+    let result = serde_json::json!({ "model": model, "label": label, "engine": engine, "warnings": warnings, "rollout": rollout });
+    output::print_document(OutputFormat::Json, &result)
 }
 
 pub fn print_ready(Version { model, label, engine, .. }: &Version) -> Result<(), CliError> {

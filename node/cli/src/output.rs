@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
@@ -32,6 +33,26 @@ pub enum OutputFormat {
     Yaml,
 }
 
+/// Set while a command works towards one document.
+static IS_STDOUT_RESERVED: AtomicBool = AtomicBool::new(false);
+
+/// The output of a command that reports its progress.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum ProgressFormat {
+    /// Lines for people
+    #[default]
+    Text,
+    /// One JSON document at the end. The lines go to stderr
+    Json,
+}
+
+impl ProgressFormat {
+    /// For JSON, sends all lines to stderr until [`print_document`] is called.
+    pub fn begin(self) {
+        IS_STDOUT_RESERVED.store(self == Self::Json, Ordering::Relaxed);
+    }
+}
+
 /// Prints rows as a table, or the whole answer as a document.
 pub fn print<T: Serialize>(
     format: OutputFormat,
@@ -54,6 +75,7 @@ pub fn print_document<T: Serialize>(format: OutputFormat, answer: &T) -> Result<
         }
     };
     let text = text.map_err(|reason| CliError::Local(format!("the answer cannot be written: {reason}")))?;
+    IS_STDOUT_RESERVED.store(false, Ordering::Relaxed);
     print_line(text.trim_end())
 }
 
@@ -140,6 +162,10 @@ pub fn print_line(line: &str) -> Result<(), CliError> {
 
 /// Like [`print_line`], for a text that already has its line ends.
 pub fn print_text(text: &str) -> Result<(), CliError> {
+    if IS_STDOUT_RESERVED.load(Ordering::Relaxed) {
+        remark(text.trim_end_matches('\n'));
+        return Ok(());
+    }
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(CliError::NobodyReads),

@@ -35,6 +35,14 @@ pub fn record_work() -> Result<(), CliError> {
     output::print_line(&serde_json::json!(reply).to_string())
 }
 
+pub async fn check_reference(_: &str) -> Result<(), CliError> {
+    Err(left_out())
+}
+
+pub async fn set_reference(_: &str, _: &str, _: &str, _: &str) -> Result<(), CliError> {
+    Err(left_out())
+}
+
 pub fn is_table(path: &Path) -> bool {
     let mut head = Vec::new();
     let read = File::open(path).and_then(|file| file.take(HEAD_BYTES_MAX).read_to_end(&mut head));

@@ -185,9 +185,59 @@ pub(super) fn model_section(log: &LogData, model: &str, view: &PageContext) -> M
     html! { @if !log.lines.is_empty() {
         section {
             (heading("Warnings", &format!("starling logs --all-nodes --model {model}")))
-            (lines(log, true, view))
+            @for (node_id, why) in &log.silent { p.wait { "Node " (node_id) " is missing: " (why) } }
+            ul { @for line in &log.lines {
+                @let (message, fields) = message_and_fields(&line.text);
+                li.after.long id=(format!("line-{}-{}", line.node_id, line.at.as_microsecond())) {
+                    p { (sentence(message, fields)) }
+                    p.small.soft {
+                        @if let Some(version) = version_in(fields) { "Version " (version) ", " }
+                        "node " (line.node_id) ", " (view.exact_time(line.at))
+                    }
+                    @if !fields.is_empty() { details.small { summary.soft { "Details" } code { (fields) } } }
+                }
+            } }
         }
     } }
+}
+
+/// Leaves out the spans and the module before the message. The fields begin with the first word such as `model=eta`.
+fn message_and_fields(text: &str) -> (&str, &str) {
+    let text = text
+        .match_indices("starling_")
+        .find_map(|(at, _)| {
+            let (module, message) = text[at..].split_once(": ")?;
+            (!module.contains(' ') && (at == 0 || text[..at].ends_with(": "))).then_some(message)
+        })
+        .unwrap_or(text);
+    let is_field = |word: &str| {
+        let is_name =
+            |name: &str| !name.is_empty() && name.chars().all(|it| it.is_ascii_lowercase() || it == '_');
+        word.split_once('=').is_some_and(|(name, value)| is_name(name) && !value.starts_with('='))
+    };
+    let end = text
+        .match_indices(' ')
+        .map(|(at, _)| at)
+        .find(|at| text[at + 1..].split(' ').next().is_some_and(is_field));
+    let (message, fields) = text.split_at(end.unwrap_or(text.len()));
+    (message, fields.trim_start())
+}
+
+/// The message, with the reason if a field has one.
+fn sentence(message: &str, fields: &str) -> String {
+    let reason = ["reason=", "error=", "notice="]
+        .into_iter()
+        .find_map(|name| Some(message_and_fields(fields.split_once(name)?.1).0));
+    let text = reason
+        .map_or_else(|| message.to_owned(), |reason| format!("{message}: {}", reason.trim_matches('"')));
+    let mut letters = text.chars();
+    let first = letters.next().into_iter().flat_map(char::to_uppercase);
+    first.chain(letters).chain((!text.ends_with(['.', '…'])).then_some('.')).collect()
+}
+
+fn version_in(fields: &str) -> Option<&str> {
+    let value_of = |name| fields.split(' ').find_map(|word| word.strip_prefix(name));
+    ["label=", "version=", "ordinal="].into_iter().find_map(value_of).map(|value| value.trim_matches('"'))
 }
 
 /// The form that chooses lines, and the lines. Those of all nodes say whose they are.
@@ -357,6 +407,20 @@ mod tests {
         }
         let wrong = self::view("/ui/logs?from=noon");
         assert!(moment(&wrong, "from").unwrap_err().message().starts_with("from: is 'noon'"));
+    }
+
+    #[test]
+    fn a_models_warnings_are_sentences_with_their_fields_apart() {
+        let line = "2026-12-22T14:32:00Z  WARN load{a=1}: starling_serving::versions: not loaded reason=\"pin <numpy>==1\" version=v2";
+        let page = model_section(&LogData::from(vec![answer(1, 1, line)]), "eta", &view("/ui/models/eta"))
+            .into_string();
+        for part in [
+            "<p>Not loaded: pin &lt;numpy&gt;==1.</p>",
+            "Version v2, node 1, <time",
+            " version=v2</code></details>",
+        ] {
+            assert!(page.contains(part), "{part}: {page}");
+        }
     }
 
     #[test]

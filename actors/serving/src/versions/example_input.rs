@@ -8,6 +8,7 @@ use starling_domain::models::{DataType, TensorSpec};
 use starling_engine::batching::oversize::SplitRequest;
 use starling_engine::probe_request::is_small;
 use starling_engine::tensor::check::{CheckedInput, CheckedRequest, InputData};
+use starling_engine::tensor::input_rules::InputRules;
 use starling_proto::admin::ModelSampleResponse;
 use starling_proto::admin::model_sample_response::Input;
 use starling_tensors::media::binary_elements;
@@ -50,9 +51,13 @@ impl ExampleInput {
         }
     }
 
-    /// `declared` names the inputs that are binary whatever the sample has.
-    pub(crate) fn response(&self, declared: &[String]) -> ModelSampleResponse {
-        let binary_inputs = self.binary.get().into_iter().flatten().chain(declared).cloned().collect();
-        ModelSampleResponse { inputs: self.first_row.get().cloned().unwrap_or_default(), binary_inputs }
+    /// The rules name the inputs that are binary whatever the sample has.
+    pub(crate) fn response(&self, rules: &InputRules) -> ModelSampleResponse {
+        ModelSampleResponse {
+            inputs: self.first_row.get().cloned().unwrap_or_default(),
+            binary_inputs: self.binary.get().into_iter().flatten().chain(&rules.binary).cloned().collect(),
+            // A compiled model has replaced them by typical values.
+            has_placeholders: rules.is_sample_made_up && !rules.is_compiled,
+        }
     }
 }

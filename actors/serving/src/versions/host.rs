@@ -105,7 +105,7 @@ impl LoadedVersion {
 
     /// The sample that was pushed with the version.
     pub(crate) fn example_input(&self) -> ModelSampleResponse {
-        self.version.example_input.response(&self.version.plan.input_rules.binary)
+        self.version.example_input.response(&self.version.plan.input_rules)
     }
 
     pub(crate) fn categories(&self) -> ModelCategoriesResponse {

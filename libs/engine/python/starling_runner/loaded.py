@@ -17,6 +17,7 @@ CODE_FOLDERS_SINCE = 18
 MORE_STEPS_SINCE = 18
 OPTIONAL_KEYS_SINCE = 18
 TRAINING_PREDICTIONS_SINCE = 18
+TYPED_SAMPLES_SINCE = 18
 # The node writes this file beside the model's folder.
 VERSION_FILE = "../version.json"
 SAMPLE_NEEDED = (
@@ -148,6 +149,8 @@ class Loaded:
     scores: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
     # For a model of records, the value of each input in a row that leaves it out; see `Substitute` in missing.rs.
     absent_as: dict[str, Any] = field(default_factory=dict)
+    # Whether the sample only has the right types, and no values like those of the training.
+    is_sample_made_up: bool = False
     # Whether Starling has joined it from several saved objects.
     is_joined: bool = False
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use starling_domain::Signature;
 use starling_domain::models::TensorSpec;
 use starling_reason::Reason;
@@ -13,7 +14,7 @@ use starling_trees::plan::PlanFile;
 use super::compiled_file::{self, Check};
 use super::plan_cache::PlanCache;
 use super::test_rows::{self, TestRows};
-use super::{TreeSession, agree, check_is_wanted, plan_scoring};
+use super::{TreeSession, agree, check_is_wanted, plan_scoring, typical_row};
 use crate::EngineContext;
 use crate::bundle::PythonForm;
 use crate::python::{Export, OpenError, PythonSession, Starting};
@@ -96,7 +97,19 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     let sample: Option<Vec<_>> = python.sample().inputs.into_iter().map(raw).collect();
     let sample = sample.filter(|_| plan_scoring::fits(&read.plan, &declared));
     let sample = sample.ok_or("it has inputs, outputs or parameters that only Python handles")?;
-    let drawn = test_rows::draw(&declared.inputs, &read.probes(), is_table);
+    let probes = read.probes();
+    let typical = python
+        .description
+        .input_rules
+        .is_sample_made_up
+        .then(|| typical_row::of(&declared.inputs, &sample, &probes));
+    let is_accepted = |row: &Vec<Bytes>| {
+        let mut request = python.sample();
+        request.inputs.iter_mut().zip(row).for_each(|(input, raw)| input.data = InputData::Raw(raw.clone()));
+        python.try_rows(&Arc::new(request), stop).is_ok()
+    };
+    let sample = typical.filter(is_accepted).unwrap_or(sample);
+    let drawn = test_rows::draw(&declared.inputs, &probes, is_table);
     let TestRows { mut accepted, mut refused } = drawn.ok_or("no test rows can be made for it")?;
     let test_rows = accepted.iter().map(|request| request.rows).sum::<usize>().try_into().unwrap_or(u16::MAX);
     let drawn = accepted.len();

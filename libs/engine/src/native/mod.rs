@@ -12,6 +12,7 @@ mod plan_scoring;
 mod session;
 mod test_rows;
 mod test_texts;
+mod typical_row;
 
 use std::path::Path;
 

@@ -70,6 +70,9 @@ pub struct InputRules {
     pub times: Vec<String>,
     /// Places of the optional inputs that the model never reads. A request may have anything there.
     pub ignored: BTreeSet<usize>,
+    /// Whether the sample of a Python model only has the right types, because none was pushed.
+    #[serde(default)]
+    pub is_sample_made_up: bool,
     /// Empty unless the model takes records.
     #[serde(default)]
     pub absent_as: Substitutes,

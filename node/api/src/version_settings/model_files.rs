@@ -10,6 +10,8 @@ use sha2::{Digest, Sha256};
 use starling_engine::bundle::{GOLDEN_FOLDER, OPTIONS_FILE, is_bundle};
 use starling_engine::{SAMPLE_TABLES, prediction_tables};
 
+/// The Python client begins its sample like this.
+const TYPED_JSON: &[u8] = br#"{"dtypes":"#;
 const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -36,8 +38,13 @@ impl ModelFiles {
                 let text = io::read_to_string(member.take(OPTIONS_BYTES_MAX))?;
                 files.options = serde_json::from_str(text.trim_start_matches('\u{feff}'))?;
             } else if is_sample(&name) {
-                let has_types =
-                    [".parquet", ".arrow", ".feather"].iter().any(|ending| name.ends_with(ending));
+                let mut start = Vec::new();
+                if name.ends_with(".json") {
+                    member.by_ref().take(TYPED_JSON.len() as u64).read_to_end(&mut start)?;
+                }
+                let has_types = start.starts_with(TYPED_JSON)
+                    || [".parquet", ".arrow", ".feather"].iter().any(|ending| name.ends_with(ending));
+                let mut member = start.as_slice().chain(member);
                 if let Some(copy) = samples.map(|folder| folder.join(&name)) {
                     io::copy(&mut member, &mut File::create(&copy)?)?;
                     files.typed_sample = has_types.then(|| digest(File::open(copy)?)).transpose()?;

@@ -18,6 +18,7 @@ use starling_worker::drift_comparison::{LoggedRows, SqlPeriod, default_reach};
 use tonic::Code;
 
 use self::reference::TableArgs;
+pub use self::reference::{check_reference, set_reference};
 use crate::compare::recorded;
 use crate::interruption::unless_interrupted;
 use crate::output;

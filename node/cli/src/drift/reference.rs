@@ -41,7 +41,7 @@ const BINS_MIN: usize = 4;
 const NOTE_BYTES: usize = 1_024;
 
 /// Options for reading the table, as `starling run` has them.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(super) struct TableArgs {
     /// Map one or more columns of --reference to a model input
     #[arg(long, value_name = "COLUMN,…=INPUT", value_parser = map_of, requires = "reference")]
@@ -114,6 +114,37 @@ pub(super) async fn summarize(
         )));
     }
     Ok(reference)
+}
+
+/// Refuses a table that cannot be read, or that has too few rows.
+pub async fn check_reference(table: &str) -> Result<(), CliError> {
+    if table == "-" {
+        return Err(CliError::Local("--monitor reads its table twice, so it needs a file".to_owned()));
+    }
+    starling_rows::database::configure(databases()?);
+    let selection =
+        Selection { from: vec![table.to_owned()], limit: Some(ROWS_MIN as usize), ..Selection::default() };
+    let source = Source::open(&selection, Arc::new(Quarantine::new(None, u64::MAX))).await?;
+    let names = Vec::from_iter(source.columns().first().map(|column| column.name().clone()));
+    let (mut batches, mut rows) = (source.read(&[], &names).await?, 0);
+    while let Some(batch) = batches.next().await {
+        rows += batch?.len();
+    }
+    match rows < ROWS_MIN as usize {
+        true => Err(CliError::Local(format!(
+            "--monitor needs a table of at least {ROWS_MIN} rows, and has {rows}"
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// Stores the summary of a table whose columns need no options.
+pub async fn set_reference(server: &str, model: &str, label: &str, table: &str) -> Result<(), CliError> {
+    store(
+        server,
+        &summarize(server, model, label, table, &TableArgs::default(), &DeclaredColumns::default()).await?,
+    )
+    .await
 }
 
 pub(super) async fn store(server: &str, reference: &DriftReference) -> Result<(), CliError> {

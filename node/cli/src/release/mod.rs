@@ -22,8 +22,9 @@ use tonic::{Code, Status};
 use self::candidate::Candidate;
 use self::plan::ReleasePlan;
 use super::interruption::unless_interrupted;
+use super::output::ProgressFormat;
 use super::wait_ready::wait_until_ready;
-use super::{CliError, apply, duration, model, output, push_from, rollout};
+use super::{CliError, apply, duration, model, monitor, output, push_from, rollout};
 
 /// Stands for the label that the cluster will choose.
 const NEW: &str = "new";
@@ -80,6 +81,13 @@ pub struct ReleaseArgs {
     /// Allow a Python model from Hugging Face or a web server to run its code on the nodes
     #[arg(long)]
     trust_code: bool,
+    /// Turn on the inference log, and store a summary of this table, such as the training data, as the version's drift
+    /// reference
+    #[arg(long, value_name = "TABLE")]
+    monitor: Option<String>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    output: ProgressFormat,
     #[command(flatten)]
     version: VersionSpec,
 }
@@ -170,7 +178,9 @@ impl Known {
 pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
     // Dropping the work deletes the fetched files.
     let left = "a rollout that has started goes on; run the command again to continue the release";
+    args.output.begin();
     unless_interrupted(left, async {
+        monitor::check(server, &args.model, args.monitor.as_deref()).await?;
         let mut begun = Box::pin(begin(server, &args)).await;
         for _ in 1..TRIES_MAX {
             let is_overtaken = |status: &Status| {
@@ -180,17 +190,40 @@ pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
                 begun = Box::pin(begin(server, &args)).await;
             }
         }
-        match begun? {
-            Some(name) if args.wait => rollout::follow(server, name, args.timeout).await,
-            Some(name) => output::print_done(&format!("`starling rollout watch {name}` shows the rollout")),
-            None => Ok(()),
+        let Begun { label, rollout } = begun?;
+        match &rollout {
+            Some(name) if args.wait => rollout::follow(server, name.clone(), args.timeout).await?,
+            Some(name) => output::print_done(&format!("`starling rollout watch {name}` shows the rollout"))?,
+            None => {}
         }
+        model::print_result(server, args.output, &args.model, label.as_deref(), rollout.as_deref()).await
     })
     .await
 }
 
-/// Returns the name of the rollout to follow, if there is one.
-async fn begin(server: &str, args: &ReleaseArgs) -> Result<Option<String>, CliError> {
+/// The default is that of a dry run.
+#[derive(Default)]
+struct Begun {
+    label: Option<String>,
+    /// The rollout to follow, if there is one.
+    rollout: Option<String>,
+}
+
+/// Also an unchanged model renews its drift reference.
+async fn monitored(
+    server: &str,
+    args: &ReleaseArgs,
+    label: &str,
+    rollout: Option<String>,
+) -> Result<Begun, CliError> {
+    if args.dry_run {
+        return Ok(Begun::default());
+    }
+    monitor::begin(server, &args.model, label, args.monitor.as_deref()).await?;
+    Ok(Begun { label: Some(label.to_owned()), rollout })
+}
+
+async fn begin(server: &str, args: &ReleaseArgs) -> Result<Begun, CliError> {
     let (model, template) = (&args.model, plan::template(server, args.template.as_deref()).await?);
     let before = Known::fetch(server, model).await?;
     let candidate = Box::pin(Candidate::new(server, args, before.live()?)).await?;
@@ -204,7 +237,7 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Option<String>, CliEr
         .into());
     }
     let Some(live) = live else {
-        return release_first(server, args, &known, &candidate).await.map(|()| None);
+        return release_first(server, args, &known, &candidate).await;
     };
     let of_version =
         |version: &Version| Some((version.label.clone(), known.last_rollout_of(&version.label)?));
@@ -230,11 +263,12 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Option<String>, CliEr
         ReleaseStep::Follow => {
             let name = last.map(|last| last.name.clone()).unwrap_or_default();
             output::print_done(&format!("{model} {label} has the rollout {name} already"))?;
-            Ok((!args.dry_run).then_some(name))
+            monitored(server, args, &label, Some(name)).await
         }
         ReleaseStep::Nothing => {
             let other = known.under_way().map(|other| format!("; rollout {} goes on", other.name)).unwrap_or_default();
-            output::print_done(&format!("{model} {} is this model already, so nothing changes{other}", live.label)).map(|()| None)
+            output::print_done(&format!("{model} {} is this model already, so nothing changes{other}", live.label))?;
+            monitored(server, args, &live.label, None).await
         }
         ReleaseStep::Refuse => Err(CliError::WentBack(refusal.unwrap_or_default())),
         ReleaseStep::WaitFor(other) => Err(Status::failed_precondition(format!(
@@ -257,10 +291,13 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Option<String>, CliEr
                 warned = check(server, &rollout_name(model, &label), &plan_for(&label)?, &candidate).await?;
             }
             if args.dry_run {
-                return Ok(None);
+                return Ok(Begun::default());
             }
             let label = push(server, args, &known, &candidate).await?;
-            start(server, rollout_name(model, &label), &plan_for(&label)?, &warned).await.map(Some)
+            let begun = monitored(server, args, &label, None).await?;
+            monitor::warn_of_lost_reference(server, model, &live.label, &label).await?;
+            let name = start(server, rollout_name(model, &label), &plan_for(&label)?, &warned).await?;
+            Ok(Begun { rollout: Some(name), ..begun })
         }
     }
 }
@@ -270,14 +307,14 @@ async fn release_first(
     args: &ReleaseArgs,
     known: &Known,
     candidate: &Candidate,
-) -> Result<(), CliError> {
+) -> Result<Begun, CliError> {
     let model = &args.model;
     output::print_done(&format!(
         "{model} has no live version, so {} gets all traffic at once",
         candidate.copy
     ))?;
     if args.dry_run {
-        return Ok(());
+        return Ok(Begun::default());
     }
     let label = push(server, args, known, candidate).await?;
     match Known::fetch(server, model).await?.live()? {
@@ -286,7 +323,7 @@ async fn release_first(
             live.label
         ))
         .into()),
-        _ => Ok(()),
+        _ => monitored(server, args, &label, None).await,
     }
 }
 

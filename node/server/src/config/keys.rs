@@ -93,6 +93,8 @@ pub(crate) const KEYS: &[ConfigKey] = &[
         "File with the cluster secret, as created by `starling secret new`. Without it, the first node of a cluster that other machines can reach creates the file `secret` in `data_dir`. The file is reloaded when it changes."),
     key(SECURITY, "trust_loopback", Field::Flag(|s| &mut s.trust_loopback), "true",
         "Let clients on this machine connect over loopback without a token. Set it to `false` if remote clients also arrive over loopback, as with `kubectl port-forward` and some container networks. Ignored if `insecure` is set."),
+    key(SECURITY, "cors_origins", Field::List(|s| &mut s.cors_origins), "",
+        "Origins of [web pages that may send predictions and feedback](../guides/operate/security.md#calls-from-web-pages), such as https://shop.example.com. Can be repeated. There are no wildcards."),
     key(SECURITY, "declared_addresses_only", Field::Flag(|s| &mut s.declared_addresses_only), "false",
         "Let only admins give a rollout a webhook that no contact has. Set it on all nodes."),
     key(SECURITY, "peer_tls", Field::Choice(&["require", "prefer"], |s| &mut s.peer_tls), "require",

@@ -18,6 +18,7 @@ pub struct Settings {
     pub ready_file: Option<PathBuf>,
     pub insecure: bool,
     pub trust_loopback: bool,
+    pub cors_origins: Vec<String>,
     pub declared_addresses_only: bool,
     pub secret_file: Option<PathBuf>,
     pub peer_tls: String,

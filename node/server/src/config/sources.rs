@@ -201,6 +201,10 @@ fn check_together(settings: &Settings) -> Result<(), ConfigError> {
     if let Some(wrong) = settings.tls_names.iter().find(|name| !is_name(name)) {
         return bad("tls_names", format!("has '{wrong}', must be a name or an address without a port"));
     }
+    if let Some(wrong) = settings.cors_origins.iter().find(|origin| !is_origin(origin)) {
+        let form = "must be such as https://shop.example.com, without a path, a wildcard or a default port";
+        return bad("cors_origins", format!("has '{wrong}', {form}"));
+    }
     if let Some(wrong) = settings.python_env.iter().find(|name| name.contains('=')) {
         return bad(
             "python_env",
@@ -246,6 +250,15 @@ fn check_together(settings: &Settings) -> Result<(), ConfigError> {
 
 fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Whether a browser can send this text as its origin.
+fn is_origin(text: &str) -> bool {
+    let host = ["https://", "http://"].into_iter().find_map(|scheme| text.strip_prefix(scheme));
+    let has_usual_port = text.starts_with("https") && text.ends_with(":443")
+        || text.starts_with("http:") && text.ends_with(":80");
+    host.is_some_and(|host| host.parse::<http::uri::Authority>().is_ok() && !host.contains(['*', '@']))
+        && !has_usual_port
 }
 
 #[cfg(test)]
@@ -417,5 +430,22 @@ mod tests {
     fn a_file_that_is_not_there_is_named() {
         let given = RawSettings { file: Some("/does/not/exist.toml".into()), ..RawSettings::default() };
         assert!(resolve(&given).unwrap_err().to_string().contains("/does/not/exist.toml cannot be read"));
+    }
+
+    #[test]
+    fn only_what_a_browser_can_send_is_an_origin() {
+        for right in ["http://localhost:3000", "https://shop.example.com", "http://[::1]:8080"] {
+            assert!(is_origin(right), "{right}");
+        }
+        for wrong in [
+            "*",
+            "null",
+            "shop.example.com",
+            "https://*.example.com",
+            "https://a.example/",
+            "https://a.example:443",
+        ] {
+            assert!(!is_origin(wrong), "{wrong}");
+        }
     }
 }

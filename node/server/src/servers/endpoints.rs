@@ -340,6 +340,11 @@ impl Endpoint {
         self.name == GRPC_INFER || PREDICTIONS.contains(&self.name)
     }
 
+    /// Whether the web pages of `cors_origins` may call it: it takes predictions or feedback over REST.
+    pub(super) fn is_for_other_sites(&self) -> bool {
+        self.least == Predictor && self.name.starts_with("/v") && !self.name.contains("sharedmemory")
+    }
+
     /// Whether refusals have to be objects as well.
     pub(super) fn has_errors_in_objects(&self) -> bool {
         WITH_ERRORS_IN_OBJECTS.contains(&self.name)

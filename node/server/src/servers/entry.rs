@@ -20,6 +20,7 @@ use tracing::{Instrument, Level, Span};
 
 use super::answer_body::ResponseBody;
 use super::auth_context::AuthContext;
+use super::cors::ListedOrigin;
 use super::endpoints::{Endpoint, Endpoints, PREDICTIONS};
 use super::large_messages::LargeMessageThreads;
 use super::request_body::RequestBody;
@@ -162,6 +163,16 @@ impl PortEntry {
         let is_page = endpoint.is_some_and(|endpoint| endpoint.is_page);
         let is_signed = endpoint.is_some_and(|endpoint| endpoint.accepts_signature)
             && webhook::has_signature(request.headers());
+        let listed = &self.node.settings.cors_origins;
+        let may_be_listed = !listed.is_empty() && endpoint.is_some_and(Endpoint::is_for_other_sites);
+        let origin = may_be_listed.then(|| ListedOrigin::of(request.headers(), listed)).flatten();
+        if let Some(origin) = &origin {
+            if let Some(mut preflight) = ListedOrigin::answer_preflight(&request) {
+                origin.clone().allow(preflight.headers_mut());
+                return preflight;
+            }
+            request.extensions_mut().insert(origin.clone());
+        }
         let admitted = match (is_page, is_signed) {
             (true, _) => self.admit_to_page(peer, &mut request, least),
             (false, true) => self.node.security.admit_signed(peer),
@@ -186,6 +197,9 @@ impl PortEntry {
         tracing::debug!(parent: &span, %code, elapsed_us = began.elapsed().as_micros() as u64, "answered");
         let headers = response.headers_mut();
         headers.insert(REQUEST_ID, request_id.0);
+        if let Some(origin) = origin {
+            origin.allow(headers);
+        }
         if version <= Version::HTTP_11 && self.node.stopping.is_cancelled() {
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
         }

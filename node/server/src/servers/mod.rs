@@ -7,6 +7,7 @@ mod auth_context;
 mod body_buffer;
 mod claims;
 mod code_permission;
+mod cors;
 mod endpoints;
 mod entry;
 mod errors;

@@ -20,6 +20,7 @@ use tonic::{Code, Status};
 use super::UnsentResponses;
 use super::auth_context::AuthContext;
 use super::code_permission::{self, CodePermission, RequestOrigin};
+use super::cors::ListedOrigin;
 use super::endpoints::is_page;
 use super::errors::try_again;
 use super::jwt::{Provider, role_called};
@@ -108,7 +109,7 @@ pub enum AuthError {
     /// The request comes from a web page of another site, which could misuse the rights of the person who
     /// visits it.
     #[error(
-        "this comes from a web page that is not of this node; give the page a token of its own, or ask by the address localhost"
+        "this comes from a web page that is not of this node; to let it send predictions, list its origin in the config key `cors_origins`; for the web UI, use the address localhost"
     )]
     OtherSite,
     /// The caller is known, but its role is too small.
@@ -347,6 +348,9 @@ impl Security {
             true if self.insecure => Principal::local(),
             false if self.insecure => Principal::anonymous(),
             true if !self.trusts_loopback => return Err(AuthError::Nobody),
+            true if request.extensions().get::<ListedOrigin>().is_some() && is_own_name(asked(request)) => {
+                return Ok((AuthContext::everywhere(Principal::local()), Role::Predictor));
+            }
             true if is_of_other_site(request) => return Err(AuthError::OtherSite),
             true => Principal::local(),
             false => return Err(AuthError::Nobody),

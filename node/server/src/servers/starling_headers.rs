@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use starling_engine::InferError;
+use starling_engine::tensor::respond::CLASSES_PARAMETER;
 use starling_proto::inference::ModelInferRequest;
+use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_serving::context::AsSent;
 use starling_serving::{ParameterMap, RequestContext, RoutingKey};
@@ -19,6 +21,8 @@ const KEY: HeaderName = HeaderName::from_static("x-starling-key");
 const MIN_EPOCH: HeaderName = HeaderName::from_static("x-starling-min-epoch");
 const QUIET: HeaderName = HeaderName::from_static("x-starling-quiet");
 const METADATA: HeaderName = HeaderName::from_static("x-starling-metadata");
+const CLASSES: HeaderName = HeaderName::from_static("x-starling-classes");
+const CLASSES_BYTES_MAX: usize = 8 << 10;
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// Parameters with this prefix are repeated as headers.
 pub(super) const PARAMETER_PREFIX: &str = "starling_";
@@ -156,6 +160,24 @@ fn response_header(key: &str, choice: &ParameterChoice) -> Option<(HeaderName, H
     // would push out all the others.
     value.set_sensitive(key == "starling_decision");
     Some((name, value))
+}
+
+/// Repeats the classes of the outputs as a JSON object, if the request asks for it and they fit into a header.
+pub(super) fn add_classes(asked: &HeaderMap, answer: &ModelInferResponse, headers: &mut HeaderMap) {
+    if asked.get(CLASSES).is_none_or(|value| value != "true") {
+        return;
+    }
+    let classes = answer.outputs.iter().filter_map(|output| {
+        let listed = output.parameters.get(CLASSES_PARAMETER)?.as_text()?;
+        Some((output.name.clone(), serde_json::from_str(listed).ok()?))
+    });
+    let json = serde_json::Value::Object(classes.collect()).to_string();
+    let in_ascii = json.encode_utf16().map(|unit| match u8::try_from(unit) {
+        Ok(letter @ b' '..=b'~') => char::from(letter).to_string(),
+        _ => format!("\\u{unit:04x}"),
+    });
+    let value = HeaderValue::try_from(String::from_iter(in_ascii)).ok();
+    headers.extend(value.filter(|value| value.len() <= CLASSES_BYTES_MAX).map(|value| (CLASSES, value)));
 }
 
 #[cfg(test)]

@@ -207,7 +207,12 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
         section #try {
             header { h2 { "Try it" } }
             div.halves {
-                div { (try_it::form(model, &page.trial.inputs, &page.trial.fields, view)) }
+                div {
+                    (try_it::form(model, &page.trial.inputs, &page.trial.fields, view))
+                    @if page.trial.has_placeholders {
+                        p.more.soft { "These values are placeholders. Push the model with " code { "--sample" } " to get a real row." }
+                    }
+                }
                 div { (try_it::code(&page.trial.snippets, name, view)) }
             }
         }

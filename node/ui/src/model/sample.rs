@@ -28,6 +28,8 @@ pub(super) struct Trial {
     pub snippets: Snippets,
     /// Sent for the inputs for which no file is chosen.
     pub sample: Vec<Input>,
+    /// Whether the sample only has the right types.
+    pub has_placeholders: bool,
 }
 
 pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) -> Trial {
@@ -37,7 +39,8 @@ pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) ->
     };
     let request = ModelSampleRequest { model: model.name.clone(), ordinal: schema.ordinal.get() };
     let sample = tokio::time::timeout(TIMEOUT, api.model_sample(request)).await;
-    let example = Example::of_response(&schema, sample.ok().and_then(Result::ok).unwrap_or_default());
+    let sample = sample.ok().and_then(Result::ok).unwrap_or_default();
+    let (has_placeholders, example) = (sample.has_placeholders, Example::of_response(&schema, sample));
     let sample = example.sample();
     let tensor = |field: &RequestField| match tensor(field) {
         input if example.is_binary(field) => Tensor { datatype: FILE.to_owned(), ..input },
@@ -60,6 +63,7 @@ pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) ->
         fields: if sample.is_empty() { Vec::new() } else { fields(&filled, sample) },
         snippets: Snippets::new(&example, &target),
         sample: sample.to_vec(),
+        has_placeholders,
     }
 }
 

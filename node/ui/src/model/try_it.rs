@@ -90,6 +90,16 @@ fn is_float(tensor: &Tensor) -> bool {
     ["FP16", "BF16", "FP32", "FP64"].contains(&tensor.datatype.as_str())
 }
 
+fn type_in_words(tensor: &Tensor) -> &str {
+    match tensor.datatype.as_str() {
+        FILE => FILE,
+        "BYTES" => "text",
+        "BOOL" => "yes or no",
+        _ if is_float(tensor) => "number",
+        _ => "whole number",
+    }
+}
+
 fn example(tensor: &Tensor) -> String {
     let (count, is_text) = (elements(tensor) as usize, tensor.datatype == "BYTES");
     let one = match tensor.datatype.as_str() {
@@ -168,7 +178,7 @@ fn input(tensor: &Tensor, fields: &Fields) -> Markup {
     };
     html! {
         label {
-            (tensor.name) " " span.small { (tensor.datatype) @if !is_single { " " (format!("{:?}", tensor.shape)) } }
+            (tensor.name) " " span.small title=(tensor.datatype) { (type_in_words(tensor)) @if !is_single { " " (format!("{:?}", tensor.shape)) } }
             @if tensor.datatype == FILE {
                 input type="file" name=(name) multiple[!is_single];
                 span.small { "Up to " (FORM_BYTES_MAX >> 20) " MiB. Without a file, the model's sample is sent." }

@@ -77,7 +77,7 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     notes, optional = [*base.warnings, *filter(None, [match.warning])], set(unread)
 
     unknown = [label for label in order if label not in unread and is_unknown(by_label.get(label, Feature(None)))]
-    if tries and unknown:
+    if tries and unknown and not samples.listed_types():
         from .type_trial import Trial
 
         trial = Trial([base.predict, *base.scores.values()], sample, samples.read(lambda *_: True), estimator.hints())

@@ -2,12 +2,14 @@
 
 import json
 import os
+import re
 from collections.abc import Callable
 from typing import Any
 
 import numpy
 
 from ..errors import NotServable
+from ..loaded import TYPED_SAMPLES_SINCE, Version
 
 # The node has read the sample as `starling run` reads a table, and has written its columns here.
 CONVERTED_FILE = "../sample-columns.json"
@@ -54,17 +56,35 @@ def row_count() -> int | None:
     return None if sample is None else len(sample)
 
 
+def written() -> Any:
+    """The contents of `sample.json`; None unless that is the sample."""
+    if not os.path.exists("sample.json") or os.path.exists("sample.csv"):
+        return None
+    with open("sample.json", "rb") as file:
+        return json.load(file)
+
+
 def records() -> list[dict[str, Any]]:
     """The rows of a sample in JSON as they are written, so that a key which is left out differs from a null."""
-    if not os.path.exists("sample.json") or os.path.exists("sample.csv"):
-        return []
-    with open("sample.json", "rb") as file:
-        rows = json.load(file)
+    rows = written()
     return rows if isinstance(rows, list) and all(isinstance(row, dict) for row in rows) else []
 
 
+def listed_types() -> dict[str, Any]:
+    """The `dtypes` of a sample in JSON; empty if it has none."""
+    rows = written()
+    return dict(rows["dtypes"]) if is_typed(rows) else {}
+
+
+def is_typed(rows: Any) -> bool:
+    return isinstance(rows, dict) and rows.keys() == {"columns", "data", "dtypes"} and isinstance(rows["dtypes"], dict)
+
+
 def declared_types() -> dict[str, str]:
-    """The type of each column in pandas, by its name. Empty unless the sample is a Parquet file."""
+    """The type of each column in pandas, by its name. Empty unless the sample is a Parquet file, or lists them."""
+    if listed := listed_types():
+        kept = re.compile(r"(?i)(u?int|float)\d+|bool(ean)?")
+        return {name: one["dtype"] if kept.fullmatch(one["dtype"]) else "object" for name, one in listed.items()}
     if not os.path.exists(CONVERTED_FILE) or os.path.exists("sample.json"):
         return {}
     with open(CONVERTED_FILE, "rb") as file:
@@ -138,6 +158,11 @@ def read_with_pandas() -> Any:
         return matrix.astype(float) if has_nulls else matrix
     import pandas
 
+    if is_typed(rows):
+        from .typed_samples import table_of
+
+        Version.read().require_level(TYPED_SAMPLES_SINCE, "a sample with `dtypes`")
+        return table_of(rows)
     if isinstance(rows, dict):
         # MLflow's scoring server takes a table under one of these keys.
         rows = rows.get("dataframe_split", rows.get("dataframe_records", rows))

@@ -1,6 +1,7 @@
 """Compares a loaded model with the predictions that its training has made for the sample. Only this shows that the files
 are whole, in the right order, and read as they were written."""
 
+import csv
 import json
 import math
 import os
@@ -17,6 +18,7 @@ from ..serving import answers
 # The node has read the table as it reads a sample, unless it was built without tables.
 CONVERTED_FILE = "../sample-predictions.json"
 CSV_FILE = "sample-predictions.csv"
+FILES = [f"sample-predictions.{ending}" for ending in ("csv", "tsv", "parquet", "ndjson", "jsonl", "xlsx")]
 ROWS_MAX = 256
 # Relative to the largest number of a column. It allows sums in float32.
 TOLERANCE = 1e-4
@@ -40,7 +42,7 @@ class Predictions:
 
 
 def is_given() -> bool:
-    return os.path.exists(CONVERTED_FILE) or os.path.exists(CSV_FILE)
+    return any(map(os.path.isfile, FILES))
 
 
 def rows_compared(runs: Any, kind: str, version: Version) -> int:
@@ -68,10 +70,7 @@ def ask_for_them(is_in_doubt: bool, version: Version) -> None:
 
 def read() -> Predictions:
     if not os.path.exists(CONVERTED_FILE):
-        import pandas
-
-        table = pandas.read_csv(CSV_FILE, dtype=str, keep_default_na=False, skip_blank_lines=False)
-        return Predictions(CSV_FILE, table.head(ROWS_MAX).to_dict("list"), len(table))
+        return read_without_node(next(filter(os.path.isfile, FILES)))
     with open(CONVERTED_FILE, "rb") as file:
         converted = json.load(file)
     if not converted.get("columns"):
@@ -79,6 +78,18 @@ def read() -> Predictions:
         raise Unusable(f"{text}: {converted.get('error', 'it has no columns')}", text)
     columns = converted["columns"]
     return Predictions(converted["file"], {column["name"]: column["written"] for column in columns}, columns[0]["rows"])
+
+
+def read_without_node(name: str) -> Predictions:
+    with open(name, encoding="utf-8-sig", errors="replace", newline="") as file:
+        if name == CSV_FILE:
+            rows = list(csv.DictReader(file))
+        elif name.endswith(("ndjson", "jsonl")):
+            rows = [json.loads(line) for line in file if line.strip()]
+        else:
+            raise Unusable(f"this build of Starling cannot read {name}; give it as {CSV_FILE}")
+    names = dict.fromkeys(name for row in rows for name in row)
+    return Predictions(name, {one: [row.get(one) for row in rows[:ROWS_MAX]] for one in names}, len(rows))
 
 
 def compare(runs: Any, expected: Predictions, kind: str) -> int:

@@ -60,7 +60,7 @@ def new_ways(
             raise NotServable(f"it does not say how many features it takes; {SAMPLE_NEEDED}")
         if version.has_older_nodes and version.registered is None:
             features = [replace(feature, is_dropped=False) for feature in features]
-        advised = replace(base, advice=f"it takes more than numbers; {SAMPLE_NEEDED}")
+        advised = replace(base, advice=f"it takes more than numbers; {SAMPLE_NEEDED}", is_sample_made_up=True)
         return for_rows(advised, one, version, made_up_rows(features), tries)
 
     if estimator.takes == "texts":
@@ -68,6 +68,10 @@ def new_ways(
         yield lambda: for_one_column(with_call, text_sample(), as_list=begins_with_vectorizer(estimator.model))
         return
     yield lambda: for_sample(estimator)
+    if listed_types := samples.listed_types():
+        from .typed_samples import with_categories
+
+        yield lambda: for_sample(estimator, partial(with_categories, dtypes=listed_types))
     yield lambda: for_sample(estimator, with_dates)
     if estimator.inner_features:
         yield lambda: for_sample(replace(estimator, features=lambda _: estimator.inner_features))

@@ -132,6 +132,7 @@ class Runs:
         times = (one.label for one in getattr(self.form, "columns", ()) if one.kind in ("date", "datetime"))
         rules["times"] = list(map(str, times))
         rules["categories"] = self.categories()
+        rules["is_sample_made_up"] = self.loaded.is_sample_made_up
         rules["absent_as"] = self.loaded.absent_as
         ignored = set(self.loaded.ignored)
         rules["ignored"] = [at for at, spec in enumerate(self.inputs) if spec["optional"] and spec["name"] in ignored]

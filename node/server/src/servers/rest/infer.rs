@@ -184,6 +184,7 @@ pub(super) async fn run_inference(
         starling_headers::choices(&answer.parameters).filter(|(name, _)| ![FACTORS, MISSING].contains(name));
     let mut answer_headers = HeaderMap::with_capacity(ANSWER_HEADERS);
     starling_headers::response_headers(notes, &mut answer_headers);
+    starling_headers::add_classes(headers, &answer, &mut answer_headers);
     let finish_headers = |answer_headers: &mut HeaderMap| {
         starling_headers::response_headers(
             decided.iter().map(|(name, choice)| (*name, choice)),

@@ -1,0 +1,252 @@
+"""The calls that a user makes."""
+
+import io
+import json
+import os
+import tempfile
+import warnings
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote, urlencode
+
+from . import frames
+from .binary import Binary, flags
+from .errors import InvalidRequest, NotFound
+from .transport import Transport, check_url
+
+if TYPE_CHECKING:
+    import pandas
+
+ROWS_MAX = 1000
+REJECTED = {"invalid": InvalidRequest, "out_of_range": InvalidRequest, "unknown": NotFound}
+
+
+@dataclass(frozen=True)
+class Version:
+    model: str
+    label: str
+    # The engine that runs it, and what it was compared with.
+    engine: str
+    warnings: Sequence[str]
+    # The name of its rollout, if a release has one.
+    rollout: str | None
+
+
+def connect(
+    server: str | None = None,
+    *,
+    url: str | None = None,
+    token: str | None = None,
+    ca: "str | os.PathLike[str] | None" = None,
+    binary: "str | os.PathLike[str] | None" = None,
+    timeout: float = 300.0,
+) -> "Cluster":
+    """Finds the cluster and the token as the command line does. `server` is a gRPC address, as for `--server`.
+
+    `url` is the address of the REST port. Given alone, it needs no program, and allows only `predict`, `feedback` and
+    `query`. `ca` is a file with the authorities to trust, and `timeout` the seconds that a request may take.
+    """
+    given = {"STARLING_TOKEN": token, "STARLING_CA": ca and os.fspath(ca)}
+    program = Binary(binary, server, {name: str(value) for name, value in given.items() if value})
+    if url and not server:
+        token, ca = token or os.environ.get("STARLING_TOKEN"), ca or os.environ.get("STARLING_CA")
+        authorities = Path(ca).read_text("utf-8") if ca else ""
+        return Cluster(Transport([check_url(url, bool(token))], token, authorities, True, timeout), None)
+    found = json.loads(program.run(["connection", "-o", "json"], shows_messages=False))
+    urls = [check_url(url, bool(token))] if url else found["rest"]
+    if not urls:
+        raise InvalidRequest(
+            f"{found['server']} is not the node's own address, so its REST port is unknown; give both, as in "
+            f"connect({found['server']!r}, url='http://localhost:8000')"
+        )
+    return Cluster(Transport(urls, found["token"], found["authorities"], found["trusts_system"], timeout), program)
+
+
+class Cluster:
+    """`connect` makes one."""
+
+    def __init__(self, transport: Transport, binary: Binary | None) -> None:
+        self._transport = transport
+        self._binary = binary
+
+    def __repr__(self) -> str:
+        return f"<Starling at {self._transport.urls[0]}>"
+
+    def push(
+        self,
+        name: str,
+        model: Any,
+        *,
+        sample: Any = None,
+        monitor: Any = False,
+        requirements: Iterable[str] | None = None,
+        code: "Iterable[str | os.PathLike[str]] | None" = None,
+        **options: Any,
+    ) -> Version:
+        """Uploads an object, or a path or source as `starling model push` takes it, and waits until it is ready.
+
+        An object needs `sample`, such as its training rows, of which 100 are uploaded. `monitor=True` turns on the
+        inference log, and sets the drift reference from `sample`; it may also be another table. `requirements` and
+        `code` replace the packages and the modules that are found. Further keywords are flags of the command.
+        """
+        return self._upload(["model", "push"], name, model, sample, monitor, requirements, code, options)
+
+    def release(
+        self,
+        name: str,
+        model: Any,
+        *,
+        sample: Any = None,
+        monitor: Any = False,
+        requirements: Iterable[str] | None = None,
+        code: "Iterable[str | os.PathLike[str]] | None" = None,
+        **options: Any,
+    ) -> Version:
+        """Like `push`, and rolls the version out as `starling release` does. With `wait=True` it may raise `RolledBack`."""
+        return self._upload(["release"], name, model, sample, monitor, requirements, code, options)
+
+    def predict(
+        self,
+        name: str,
+        rows: Any,
+        *,
+        version: str | None = None,
+        key: str | None = None,
+        params: dict[str, Any] | None = None,
+    ) -> "pandas.DataFrame":
+        """`rows` are a DataFrame, a Series, an array, a list of rows, or a dict as in a request of plain JSON.
+
+        Returns the outputs with the index of `rows`, and the columns that `feedback` needs. `key` is the routing key.
+        """
+        import pandas
+
+        path = f"/v1/models/{quote(name, safe='')}" + (f"/versions/{quote(str(version), safe='')}" if version else "")
+        written = {
+            one: value if isinstance(value, str) else json.dumps(frames.plain(value))
+            for one, value in (params or {}).items()
+        }
+        query = urlencode(written | ({} if key is None else {"routing_key": key}))
+        path += f":predict?{query}" if query else ":predict"
+        if isinstance(rows, dict):
+            return self._predict(path, rows, None)
+        count = frames.count(rows)
+        index = rows.index if hasattr(rows, "iloc") else pandas.RangeIndex(count)
+        spans = (range(start, min(start + ROWS_MAX, count)) for start in range(0, count, ROWS_MAX))
+        parts = [self._predict(path, frames.taken(rows, span), index[span.start : span.stop], count) for span in spans]
+        return pandas.concat(parts) if parts else pandas.DataFrame(index=index)
+
+    def feedback(
+        self, predictions: "pandas.DataFrame", *, labels: Any = None, rewards: Any = None, **fields: Any
+    ) -> int:
+        """Sends the true outcomes or the rewards for rows that `predict` has returned, and returns their number.
+
+        A Series is matched by its index. Rows without a value are left for later. Further keywords are fields of each
+        item, such as `metric`. A reward belongs to a whole request, so predict each unit's rows in a call of their own.
+        """
+        if (labels is None) == (rewards is None):
+            raise InvalidRequest("give either `labels` or `rewards`")
+        values = aligned(rewards if labels is None else labels, predictions.index)
+        items = []
+        for decision, row, value in zip(predictions.starling_decision, predictions.starling_row, values, strict=True):
+            kind = "flag" if isinstance(value, bool) else "label" if isinstance(value, str) else "value"
+            place = {} if labels is None else {"row": int(row)}
+            items += [] if value is None else [{"decision": decision, **place, kind: value, **frames.plain(fields)}]
+        if labels is None and len({item["decision"] for item in items}) < len(items):
+            raise InvalidRequest("several rows are from one request, which has only one reward")
+        for start in range(0, len(items), ROWS_MAX):
+            results = json.loads(self._transport.post("/v1/feedback", items[start : start + ROWS_MAX])[0])["results"]
+            if rejected := [one for one in results if one["verdict"] in REJECTED]:
+                verdict, reason = rejected[0]["verdict"], rejected[0].get("reason")
+                raise REJECTED[verdict](f"{len(rejected)} of {len(results)} items are rejected: {reason or verdict}")
+            if labels is None and (lost := [one for one in results if one["verdict"] in ("late", "duplicate")]):
+                warnings.warn(
+                    f"{len(lost)} rewards do not count: {lost[0].get('reason') or lost[0]['verdict']}", stacklevel=2
+                )
+        return len(items)
+
+    def query(self, sql: str) -> "pandas.DataFrame":
+        """Runs SQL on the inference log. Nested columns become flat, such as `inputs.age`. It needs pyarrow."""
+        import pyarrow.parquet
+
+        answer, headers = self._transport.post("/v1/query", {"sql": sql, "format": "parquet"})
+        if notes := headers["x-starling-notes"]:
+            warnings.warn(notes, stacklevel=2)
+        table = pyarrow.parquet.read_table(io.BytesIO(answer))
+        while any(pyarrow.types.is_struct(field.type) for field in table.schema):
+            table = table.flatten()
+        return table.to_pandas()
+
+    def quality(self, name: str, **options: Any) -> Any:
+        """The report of `starling quality`, as its JSON. Keywords are its flags."""
+        return json.loads(self.command("quality", name, output="json", **options))
+
+    def command(self, *arguments: object, **options: Any) -> str:
+        """Runs any command of `starling` on this cluster, and returns what it prints."""
+        if self._binary is None:
+            raise InvalidRequest("this call runs `starling`, which needs the gRPC address: connect(SERVER, url=...)")
+        return self._binary.run([*arguments, *flags(options)])
+
+    def _predict(self, path: str, rows: Any, index: Any, all_rows: int = 0) -> "pandas.DataFrame":
+        answer, headers = self._transport.post(path, frames.encoded(rows), {"x-starling-classes": "true"})
+        answered = json.loads(answer)
+        answered = answered if isinstance(answered, list) else [answered]
+        ranked = headers["x-starling-ranked-rows"]
+        if ranked is not None and all_rows > ROWS_MAX:
+            raise InvalidRequest(f"the model ranks its rows, so one call takes at most {ROWS_MAX}")
+        places = list(range(len(answered))) if ranked is None else [int(one) for one in ranked.split(",") if one]
+        frame = frames.as_frame(answered, json.loads(headers["x-starling-classes"] or "{}"))
+        frame["starling_decision"] = headers["x-starling-decision"]
+        frame["starling_row"] = places
+        frame["starling_version"] = headers["x-starling-version"]
+        frame.index = places if index is None else index[places]
+        return frame
+
+    def _upload(
+        self,
+        command: list[str],
+        name: str,
+        model: Any,
+        sample: Any,
+        monitor: Any,
+        requirements: Any,
+        code: Any,
+        options: dict[str, Any],
+    ) -> Version:
+        from . import saving
+
+        is_path = lambda given: isinstance(given, (str, os.PathLike))
+        if sample is None and (monitor is True or not is_path(model)):
+            raise InvalidRequest("an object, and `monitor=True`, need `sample`: rows like those of the training")
+        with tempfile.TemporaryDirectory(prefix="starling-") as temporary:
+            folder, table = Path(temporary, "model"), sample if monitor is True else monitor
+            folder.mkdir()
+            if not is_path(model):
+                saving.save(model, sample, folder, requirements, code)
+                model = folder
+            elif requirements is not None or code is not None:
+                raise InvalidRequest(
+                    "`requirements` and `code` are for an object; put such files into the model's folder"
+                )
+            elif sample is not None:
+                options = {"sample": sample if is_path(sample) else folder / "sample.json", **options}
+                if not is_path(sample):
+                    saving.write_sample(sample, folder / "sample.json")
+            if table is not False and table is not None and not is_path(table):
+                saving.write_reference(table, table := Path(temporary, "training-rows.jsonl"))
+            said = json.loads(self.command(*command, name, os.fspath(model), monitor=table, output="json", **options))
+        return Version(name, said["label"], said["engine"], said["warnings"], said["rollout"])
+
+
+def aligned(values: Any, index: Any) -> list[Any]:
+    """A value for each entry of the index, with None for those that a Series lacks."""
+    if hasattr(values, "iloc") and not values.index.equals(index):
+        if not values.index.is_unique or not index.isin(values.index).any():
+            raise InvalidRequest("the index of the values does not match that of the predictions; give a list instead")
+        by_label = dict(zip(values.index, values.tolist(), strict=True))
+        values = [by_label.get(label) for label in index]
+    values = frames.plain(values)
+    if not isinstance(values, list) or len(values) != len(index):
+        raise InvalidRequest(f"there must be a value for each of the {len(index)} predictions")
+    return values

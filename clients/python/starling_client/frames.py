@@ -1,0 +1,106 @@
+"""Writes rows as JSON, and reads predictions into a DataFrame. The node converts each value by the model's signature."""
+
+import base64
+import datetime
+import decimal
+import random
+from collections.abc import Sequence
+from typing import Any
+
+SEED = 0
+
+
+def is_frame(rows: Any) -> bool:
+    return hasattr(rows, "columns") and hasattr(rows, "iloc")
+
+
+def plain(value: Any) -> Any:
+    if value is None or type(value) in (bool, int, str):
+        return value
+    if isinstance(value, float):
+        return None if value != value else float(value)  # noqa: PLR0124 - only NaN differs from itself
+    if type(value).__name__ in ("NAType", "NaTType"):
+        return None
+    if isinstance(value, bytes):
+        return {"b64": base64.b64encode(value).decode()}
+    if isinstance(value, dict):
+        return {str(key): plain(one) for key, one in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [plain(one) for one in value]
+    if isinstance(value, datetime.timedelta) or getattr(getattr(value, "dtype", None), "kind", "") in ("M", "m"):
+        import pandas
+
+        if getattr(value, "ndim", 0):
+            return [plain(one) for one in value]
+        time = pandas.Series([value]).iloc[0]
+        return None if time is pandas.NaT else time.isoformat()
+    if hasattr(value, "isoformat"):
+        return value.isoformat()
+    if isinstance(value, decimal.Decimal):
+        return plain(float(value))
+    if hasattr(value, "tolist") or hasattr(value, "toarray"):
+        return plain(value.tolist() if hasattr(value, "tolist") else value.toarray())
+    if isinstance(value, (int, str)):
+        return value
+    raise TypeError(f"a {type(value).__name__} cannot be sent; convert it to a number, a text or a date")
+
+
+def encoded(rows: Any) -> Any:
+    """A table goes by columns, because a matrix of all would turn large integers into floats."""
+    if not is_frame(rows):
+        return plain(rows)
+    columns = [plain(column.tolist()) for _, column in rows.items()]
+    return {"columns": [str(label) for label in rows.columns], "data": list(zip(*columns, strict=True))}
+
+
+def count(rows: Any) -> int:
+    return int(rows.shape[0]) if hasattr(rows, "shape") else len(rows)
+
+
+def taken(rows: Any, places: Sequence[int]) -> Any:
+    if hasattr(rows, "iloc"):
+        return rows.iloc[list(places)]
+    return rows[list(places)] if hasattr(rows, "shape") else [rows[place] for place in places]
+
+
+def drawn(rows: Any, most: int, with_gaps: bool = False) -> Any:
+    """The same rows give the same draw. `with_gaps` adds a gap and a value of each column that has some."""
+    places = random.Random(SEED).sample(range(count(rows)), min(most, count(rows)))
+    if with_gaps and is_frame(rows):
+        kinds = (found for column in rows.isna().to_numpy().T for found in (column, ~column) if found.any())
+        needed = [next((place for place in places if found[place]), int(found.argmax())) for found in kinds]
+        places = list(dict.fromkeys([*needed, *places]))[:most]
+    return taken(rows, sorted(places))
+
+
+def dtypes(frame: Any) -> dict[str, Any]:
+    """What JSON does not show of each column, as `typed_samples.py` of the runner reads it."""
+
+    def of(column: Any) -> dict[str, Any]:
+        dtype = column.dtype
+        if dtype.name == "category":
+            known = dtype.categories.to_series()
+            return {**of(known), "categories": plain(known.tolist()), "ordered": bool(dtype.ordered)}
+        if dtype.name != "object":
+            return {"dtype": str(dtype)}
+        kinds = {type(cell) for cell in column.dropna()}
+        objects = {"date": datetime.date, "bytes": bytes, "decimal": decimal.Decimal}
+        held = next((name for name, kind in objects.items() if kinds == {kind}), None)
+        return {"dtype": "object", "holds": held, "has_none": any(cell is None for cell in column)}
+
+    return {str(label): of(column) for label, column in frame.items()}
+
+
+def as_frame(answered: list[dict[str, Any]], classes: dict[str, list[Any]]) -> Any:
+    """An output with classes becomes a column for each, as in `starling run`."""
+    import pandas
+
+    columns: dict[str, list[Any]] = {}
+    for name in dict.fromkeys(name for row in answered for name in row):
+        values = [row.get(name) for row in answered]
+        if name not in classes:
+            columns[name] = values
+        for place, one in enumerate(classes.get(name, ())):
+            spelled = str(one).lower() if isinstance(one, bool) else one
+            columns[f"{name}_{spelled}"] = [row and row[place] for row in values]
+    return pandas.DataFrame(columns)

@@ -1,0 +1,82 @@
+"""Loads a pickle in a fresh process, calls it, and prints what that has needed. The notebook's other modules stay out.
+
+It is run as a script, and imports nothing of this package.
+"""
+
+import builtins
+import json
+import os
+import pickle
+import sys
+from typing import Any
+
+METHODS = ("predict", "transform", "decision_function", "score_samples")
+
+
+def answers_of(model: Any, rows: Any) -> dict[str, Any]:
+    """The object's results by the columns of the training predictions. Each call gets its own copy of the rows."""
+
+    def copied() -> Any:
+        if type(model).__module__.startswith("xgboost") and hasattr(model, "inplace_predict"):
+            return sys.modules["xgboost"].DMatrix(rows, enable_categorical=True)
+        return pickle.loads(pickle.dumps(rows))
+
+    method = next((name for name in METHODS if hasattr(model, name)), None)
+    if method is None:
+        raise TypeError(f"a {type(model).__name__} has no `predict` or `transform`")
+    found = getattr(model, method)(copied())
+    if isinstance(found, list) and found and all(isinstance(row, dict) for row in found):
+        found = {name: [row.get(name) for row in found] for name in found[0]}
+    is_named = isinstance(found, dict) or hasattr(found, "columns")
+    answers = {str(name): values for name, values in found.items()} if is_named else {"prediction": found}
+    if method == "predict" and hasattr(model, "predict_proba"):
+        shares = model.predict_proba(copied())
+        answers |= {"probabilities": shares} if getattr(shares, "ndim", 0) == 2 else {}
+    return answers
+
+
+def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
+    sys.path[:] = json.loads(path)
+    # The file of each module that has imported others, or "" for the pickle, with their top-level names.
+    imported: dict[str, set[str]] = {"": set()}
+    opened: set[str] = set()
+    plain_import = builtins.__import__
+
+    def noting(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
+        module, caller = plain_import(name, globals, locals, fromlist, level), sys._getframe(1)
+        # cloudpickle restores the modules that a function of a notebook uses by `subimport`.
+        owner = caller.f_globals.get("__name__")
+        is_pickled = owner == "__main__" or owner not in sys.modules or caller.f_code.co_name == "subimport"
+        if level == 0:
+            imported.setdefault("" if is_pickled else str(caller.f_globals.get("__file__")), set()).add(
+                name.partition(".")[0]
+            )
+        return module
+
+    class Noting(pickle.Unpickler):
+        def find_class(self, module: str, name: str) -> Any:
+            imported[""].add(module.partition(".")[0])
+            return super().find_class(module, name)
+
+    with open(rows_file, "rb") as file:
+        rows = pickle.load(file)
+    builtins.__import__ = noting
+    sys.addaudithook(
+        lambda event, given: opened.add(given[0]) if event == "open" and isinstance(given[0], str) else None
+    )
+    with open(model_file, "rb") as file:
+        model = Noting(file).load()
+    answers_of(model, rows)
+    builtins.__import__ = plain_import
+    places = {}
+    for name, module in sys.modules.copy().items():
+        known = getattr(module, "__dict__", {})
+        if "." not in name and name != "__main__" and ("__path__" in known or known.get("__file__")):
+            places[name] = list(map(os.path.abspath, known["__path__"] if "__path__" in known else [known["__file__"]]))
+    result = {"places": places, "imported": imported, "opened": list(map(os.path.abspath, list(opened)))}
+    with open(result_file, "w", encoding="utf-8") as written:
+        json.dump(result, written, default=sorted)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,193 @@
+"""Saves an object as a model's folder: its pickle, the project's modules, the versions of its libraries, a few rows, and
+its own predictions for them."""
+
+import contextlib
+import importlib.metadata
+import json
+import numbers
+import pickle
+import shutil
+import subprocess
+import sys
+import tempfile
+import types
+import warnings
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+
+from . import frames, inspection
+from .errors import InvalidRequest
+
+SAMPLE_ROWS = 100
+REFERENCE_ROWS = 100_000
+PICKLE = "model.pkl"
+# The node loads a pickle with these.
+FOR_LOADING = ("joblib", "pandas")
+STANDARD_LIBRARY = Path(types.__file__).parent
+# A global with fewer values is taken for constants, such as weights.
+DATA_VALUES_MIN = 100
+
+
+class Saver(cloudpickle.Pickler):  # type: ignore[misc]
+    """Warns of data that a function takes along. cloudpickle stores the whole of each variable that the function uses."""
+
+    def reducer_override(self, saved: Any) -> Any:
+        reduced = super().reducer_override(saved)
+        if isinstance(saved, types.FunctionType) and reduced is not NotImplemented:
+            used = {name: saved.__globals__.get(name) for name in names_in(saved.__code__)}
+            for name, cell in zip(saved.__code__.co_freevars, saved.__closure__ or (), strict=True):
+                with contextlib.suppress(ValueError):
+                    used[name] = cell.cell_contents
+            for name, value in used.items():
+                if isinstance(size := getattr(value, "size", None), numbers.Integral) and int(size) >= DATA_VALUES_MIN:
+                    warnings.warn(f"`{saved.__name__}` uses `{name}`, so all of its data is uploaded", stacklevel=1)
+        return reduced
+
+
+def names_in(code: types.CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for inner in code.co_consts:
+        yield from names_in(inner) if isinstance(inner, types.CodeType) else ()
+
+
+def save(model: Any, sample: Any, folder: Path, requirements: Iterable[str] | None, code: Iterable[Any] | None) -> None:
+    if callable(model) and not any(hasattr(model, name) for name in inspection.METHODS):
+        model = types.SimpleNamespace(predict=model)
+    rows = write_sample(sample, folder / "sample.json")
+    with open(folder / PICKLE, "wb") as file:
+        Saver(file).dump(model)
+    write_predictions(model, rows, folder / "sample-predictions.jsonl")
+    found = needs_of(folder / PICKLE, rows)
+    releases, own_places, named = follow(found["places"], found["imported"])
+    for place in own_places if code is None else (Path(one).absolute() for one in code):
+        copy(place, folder, None if code is not None else set(map(Path, found["opened"])))
+    if requirements is None:
+        pins = sorted({f"{one.name}=={one.version}" for one in releases}, key=str.lower)
+        requirements = [*pins, *(name for name in FOR_LOADING if name not in named)]
+    (folder / "requirements.txt").write_text("".join(f"{line}\n" for line in requirements), "utf-8")
+    (folder / ".python-version").write_text("{}.{}\n".format(*sys.version_info))
+    if (folder / "model.py").exists():
+        # Otherwise that module would be taken for the model.
+        (folder / "starling.json").write_text(json.dumps({"steps": [PICKLE]}))
+
+
+def write_sample(sample: Any, file: Path) -> Any:
+    """Returns the rows that it has drawn."""
+    if isinstance(sample, (str, Path, dict)) or not frames.count(sample):
+        raise InvalidRequest("`sample` must have rows: a DataFrame, a Series, an array or a list")
+    rows = frames.drawn(sample, SAMPLE_ROWS, with_gaps=True)
+    written = frames.encoded(rows)
+    if frames.is_frame(rows):
+        # A release sees by the first key that the sample decides the types.
+        written = {"dtypes": frames.dtypes(rows), **written}
+    elif not isinstance(written[0], (list, dict)):
+        written = {"columns": [name_of(rows)], "data": [[value] for value in written]}
+    file.write_text(json.dumps(written))
+    return rows
+
+
+def name_of(values: Any) -> str:
+    return str(getattr(values, "name", None) or "text")
+
+
+def write_reference(sample: Any, file: Path) -> None:
+    """The binary reads this file on this machine, and sends only a summary."""
+    rows = frames.encoded(frames.drawn(sample, REFERENCE_ROWS))
+    if frames.is_frame(sample):
+        rows = [dict(zip(rows["columns"], row, strict=True)) for row in rows["data"]]
+    name = "input" if rows and isinstance(rows[0], list) else name_of(sample)
+    write_lines((row if isinstance(row, dict) else {name: row} for row in rows), file)
+
+
+def write_predictions(model: Any, rows: Any, file: Path) -> None:
+    first, second = (
+        {name: frames.plain(values) for name, values in inspection.answers_of(model, rows).items()} for _ in range(2)
+    )
+    if not is_close(first, second):
+        warnings.warn("two calls give different predictions, so the nodes cannot be compared with them", stacklevel=1)
+        return
+    write_lines((dict(zip(first, row, strict=True)) for row in zip(*first.values(), strict=True)), file)
+
+
+def is_close(one: Any, other: Any) -> bool:
+    """Threads may add numbers up in another order."""
+    if isinstance(one, dict) and isinstance(other, dict):
+        return list(one) == list(other) and is_close(list(one.values()), list(other.values()))
+    if isinstance(one, list) and isinstance(other, list):
+        return len(one) == len(other) and all(map(is_close, one, other))
+    are_floats = isinstance(one, float) and isinstance(other, float)
+    return bool(one == other or are_floats and abs(one - other) <= 1e-6 * abs(one))
+
+
+def write_lines(records: Iterable[dict[str, Any]], file: Path) -> None:
+    with open(file, "w", encoding="utf-8") as written:
+        written.writelines(json.dumps(record) + "\n" for record in records)
+
+
+def needs_of(model: Path, rows: Any) -> Any:
+    with tempfile.TemporaryDirectory() as folder:
+        rows_file, result = Path(folder, "rows.pkl"), Path(folder, "needs.json")
+        rows_file.write_bytes(pickle.dumps(rows))
+        command: Sequence[Any] = [
+            sys.executable,
+            inspection.__file__,
+            model,
+            rows_file,
+            json.dumps(list(map(str, sys.path))),
+            result,
+        ]
+        done = subprocess.run(command, check=False, capture_output=True, text=True, errors="replace")
+        if done.returncode:
+            raise InvalidRequest(f"the saved model does not work in a fresh process:\n{done.stderr[-4000:]}")
+        return json.loads(result.read_text("utf-8"))
+
+
+def follow(places: dict[str, list[str]], imported: dict[str, list[str]]) -> tuple[list[Any], list[Path], list[str]]:
+    """Follows the imports of the pickle through the project's own modules. Returns the releases at which they end, the
+    places of those modules, and all names. What a library imports by itself may be optional, so it gets no pin."""
+    providers, releases, own = importlib.metadata.packages_distributions(), [], []
+    named = list(imported[""])
+    for name in named:
+        at = [Path(place) for place in places.get(name, ())]
+        if all(place.is_relative_to(STANDARD_LIBRARY) and "site-packages" not in place.parts for place in at):
+            continue
+        found = [importlib.metadata.distribution(one) for one in dict.fromkeys(providers.get(name, ()))]
+        found = [
+            one
+            for one in found
+            if is_release(one) and Path(str(one.locate_file(name))).absolute().parent in (place.parent for place in at)
+        ]
+        releases += found
+        if not found:
+            own += at
+            inner = (
+                names for file, names in imported.items() if any(map(Path(file).absolute().is_relative_to, at)) and file
+            )
+            named += [one for one in dict.fromkeys(one for names in inner for one in names) if one not in named]
+    return releases, own, named
+
+
+def is_release(distribution: Any) -> bool:
+    """No index has what was installed from a working tree. conda's packages only keep the note of their build folder."""
+    installer = distribution.read_text("INSTALLER")
+    if '"dir_info"' in (distribution.read_text("direct_url.json") or ""):
+        return bool(installer and installer.startswith("conda"))
+    return installer is not None or str(distribution.locate_file("")).endswith("-packages")
+
+
+def copy(place: Path, folder: Path, opened: set[Path] | None) -> None:
+    """Copies a module or a package to the top. Of a package that was found, only code and the files that it has opened."""
+    if place.is_file():
+        shutil.copy(place, folder)
+        return
+    if not place.is_dir() and opened is None:
+        raise InvalidRequest(f"`code` names {place}, which does not exist")
+    for file in place.rglob("*"):
+        is_needed = opened is None or file.suffix in (".py", ".so") or file in opened
+        if is_needed and file.is_file() and "__pycache__" not in file.relative_to(place).parts:
+            copied = folder / file.relative_to(place.parent)
+            copied.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, copied)

@@ -1,0 +1,36 @@
+//! Makes a row like those of the training for a model that was pushed without a sample. People see it as an example.
+
+use bytes::Bytes;
+use starling_domain::models::{DataType, TensorSpec};
+use starling_tensors::cast;
+use starling_trees::plan::Probes;
+
+/// Gives each float column of `row` the median of the numbers that the plan knows for it. Categories stay as they are.
+pub(super) fn of(inputs: &[TensorSpec], row: &[Bytes], probes: &[Probes<'_>]) -> Vec<Bytes> {
+    let mut columns = probes.iter();
+    let typical = |(spec, raw): (&TensorSpec, &Bytes)| {
+        let count = spec.data_type.element_bytes().map_or(1, |size| raw.len() / size);
+        let own = Vec::from_iter(columns.by_ref().take(count));
+        let numbers = cast(spec.data_type, raw, DataType::Fp64).filter(|_| spec.data_type.is_float());
+        let replaced = numbers.and_then(|numbers| {
+            let chosen = numbers
+                .as_chunks()
+                .0
+                .iter()
+                .zip(own)
+                .map(|(was, probes)| median(probes).map_or(*was, f64::to_le_bytes));
+            cast(DataType::Fp64, &Vec::from_iter(chosen).concat(), spec.data_type)
+        });
+        replaced.filter(|replaced| replaced.len() == raw.len()).map_or_else(|| raw.clone(), Bytes::from)
+    };
+    inputs.iter().zip(row).map(typical).collect()
+}
+
+/// Rounded to three digits.
+fn median(probes: &Probes<'_>) -> Option<f64> {
+    let known = if probes.typical.is_empty() { &probes.numbers } else { &probes.typical };
+    let mut numbers = Vec::from_iter(known.iter().copied().filter(|number| number.is_finite()));
+    numbers.sort_by(f64::total_cmp);
+    let middle = numbers.get(numbers.len() / 2).filter(|_| probes.categories.is_empty())?;
+    format!("{middle:.2e}").parse().ok()
+}

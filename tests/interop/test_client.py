@@ -1,0 +1,282 @@
+"""The Python client, from an object in a notebook to labels for its predictions."""
+
+import datetime
+import importlib
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import textwrap
+import unittest
+import warnings
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+import pandas as pd
+import warm_python
+from native_cases import MIXED, NAMES, NUMBER
+from sampling import sampled
+from sklearn.compose import make_column_transformer
+from sklearn.feature_extraction import DictVectorizer
+from sklearn.feature_extraction.text import TfidfVectorizer
+from sklearn.impute import SimpleImputer
+from sklearn.linear_model import LogisticRegression, Ridge
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder
+
+from node import BINARY, ROOT, Node, eventually
+
+CLIENT = ROOT / "clients/python"
+sys.path.append(str(CLIENT))
+starling = importlib.import_module("starling_client")
+
+ROWS = MIXED.set_axis([f"c{place // 2}" for place in range(len(MIXED))])
+COLUMNS = make_column_transformer(
+    (SimpleImputer(), ["age", "net income"]), (OneHotEncoder(handle_unknown="ignore"), ["plan", "member"])
+)
+PIPELINE = make_pipeline(COLUMNS, LogisticRegression()).fit(ROWS, NAMES)
+# Each column is used in a way that only its own type allows.
+BY_TYPE = """
+import numpy as np, pandas as pd
+
+def by_type(rows):
+    results = {}
+    for name, column in rows.items():
+        kind = name.rpartition(" ")[0]
+        if kind in ("naive", "zoned"):
+            values = column.dt.hour * 60 + column.dt.minute + column.dt.microsecond / 1e6
+        elif kind == "duration":
+            values = column.dt.total_seconds()
+        elif kind == "date":
+            values = column.map(datetime.date.toordinal, na_action="ignore")
+        elif kind == "ordered":
+            values = column.cat.codes * (column > "small")
+        elif kind in ("text", "string", "bytes"):
+            values = column.map(len, na_action="ignore")
+        elif kind == "large":
+            values = column % 1000
+        elif kind == "float32":
+            values = (column == np.float32(0.1)) + column.fillna(-1)
+        elif kind in ("bool", "boolean"):
+            values = column.map({True: 3, False: 5})
+        else:
+            values = column * 2
+        results[f"of {name}"] = pd.to_numeric(values.astype(object).where(values.notna(), -7.5)).astype(float).to_numpy()
+    return results
+"""
+exec(f"import datetime\n{BY_TYPE}", notebook := {"__name__": "__main__"})  # noqa: S102 - as a cell of a notebook
+
+
+def drawn_frame(seed, count=400):
+    draw = np.random.default_rng(seed)
+    whole, minutes = draw.integers(0, 50, count), pd.to_timedelta(draw.integers(0, 4e10, count), "us")
+    words = draw.choice(["", "a", "größe", "007", "NA", "two words"], count)
+    columns = {
+        **{kind: pd.Series(whole).astype(kind) for kind in ("int8", "uint16", "Int16", "Int64", "Float32")},
+        "large": pd.Series(2**60 + whole),
+        "float32": pd.Series(whole / 10, dtype="float32"),
+        "float64": pd.Series(draw.normal(size=count) * 1e-12),
+        "bool": pd.Series(whole > 20),
+        "boolean": pd.Series(whole > 20, dtype="boolean"),
+        "text": pd.Series(words.tolist()),
+        "string": pd.Series(words, dtype="string"),
+        "bytes": pd.Series([b"\xff" * int(length + 1) for length in whole]),
+        "ordered": pd.Series(pd.Categorical.from_codes(whole % 3, ["small", "medium", "large"], ordered=True)),
+        "date": pd.Series([datetime.date(2026, 1, 1) + datetime.timedelta(int(days)) for days in whole]),
+        "naive": pd.Series(pd.Timestamp("2026-10-24 20:00") + minutes),
+        # The clocks go back in this night.
+        "zoned": pd.Series(pd.Timestamp("2026-10-24 20:00", tz="Europe/Berlin") + minutes),
+        "duration": pd.Series(minutes - pd.Timedelta(hours=2)),
+    }
+    frame = pd.DataFrame(index=range(count))
+    for place, kind in enumerate(draw.permutation(list(columns))[:12]):
+        has_gaps = kind not in ("int8", "uint16", "large", "bool") and draw.random() < 0.6
+        frame[f"{kind} {place}"] = columns[kind].mask(draw.random(count) < has_gaps * draw.choice([0.005, 0.2]))
+    return frame.set_axis(draw.integers(0, 50, count))
+
+
+def setUpModule():
+    global node, cluster, folder
+    folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-client-")))
+    python = unittest.enterModuleContext(
+        warm_python.interpreter(folder, ["pandas", "sklearn.ensemble", "sklearn.compose"])
+    )
+    # The node finds the versions of the tests' packages there.
+    variables = {"STARLING_PYTHON": str(python), "STARLING_PYTHON_ENV": "PYTHONPATH", "XDG_CONFIG_HOME": str(folder)}
+    unittest.enterModuleContext(mock.patch.dict(os.environ, variables))
+    node = Node()
+    unittest.addModuleCleanup(node.stop)
+    eventually("the newest features are on", lambda: node.attempt("get", "envelopes").returncode == 0)
+    cluster = starling.connect(node.grpc, binary=BINARY)
+
+
+def pulled(model):
+    node.run("model", "pull", model, "--to", file := folder / f"{model}.tar")
+    return file
+
+
+class Client(unittest.TestCase):
+    def test_three_lines_give_a_monitored_model_whose_predictions_take_labels(self):
+        version = cluster.push("churn", PIPELINE, sample=ROWS, monitor=True, max_batch=32)
+        self.assertRegex(version.engine, "^native engine .*; equal to the training predictions on 100 rows")
+        self.assertEqual((version.label, version.warnings), ("v1", []))
+        many = pd.concat([ROWS] * 4)
+        found = cluster.predict("churn", many, key="someone")
+        self.assertEqual(
+            (found.index.tolist(), found.label.tolist()), (many.index.tolist(), list(PIPELINE.predict(many)))
+        )
+        np.testing.assert_allclose(
+            found[[f"probabilities_{name}" for name in PIPELINE.classes_]], PIPELINE.predict_proba(many)
+        )
+        self.assertEqual(found.starling_decision.nunique(), 2)
+        self.assertFalse(json.loads(cluster.command("drift", "churn", output="json"))["drifted"])
+
+        found = found.reset_index(drop=True)
+        self.assertEqual(cluster.feedback(found[found.index >= 900], labels=found.label[:1100][::-1]), 200)
+        node.apply("Quality", "churn", {"labels": "feedback", "after": "0s"})
+        self.assertIn('"labeled": 200', json.dumps(cluster.quality("churn")))
+        logged = cluster.query("SELECT * FROM churn ORDER BY time, row")
+        self.assertEqual(logged["inputs.plan"].isna().tolist(), many.plan.isna().tolist())
+        self.assertRaisesRegex(starling.InvalidRequest, "only one reward", cluster.feedback, found, rewards=[1] * 1200)
+        self.assertRaises(
+            starling.StarlingError, cluster.feedback, found[:1].assign(starling_decision="x"), labels=["a"]
+        )
+
+    def test_a_release_renews_the_reference_or_warns(self):
+        models = [make_pipeline(COLUMNS, Ridge(alpha)).fit(ROWS, NUMBER) for alpha in (1, 2, 3)]
+        references = lambda: [
+            it["metadata"]["name"] for it in json.loads(node.run("get", "driftreferences", "-o", "json"))
+        ]
+        self.assertIsNone(cluster.release("price", models[0], sample=ROWS, monitor=True).rollout)
+        version = cluster.release("price", models[1], sample=ROWS, monitor=True)
+        self.assertIn("price.v2", references())
+        node.run("rollout", "abort", version.rollout)
+        self.assertRaisesRegex(starling.RolledBack, "--again", cluster.release, "price", models[1], sample=ROWS)
+        with mock.patch("sys.stderr") as messages:
+            cluster.release("price", models[2], sample=ROWS)
+        self.assertIn("price v1 has a drift reference, and v3 has none", str(messages.write.call_args_list))
+        self.assertRaisesRegex(
+            starling.InvalidRequest, "at least 50", cluster.push, "few", models[0], sample=ROWS[:9], monitor=True
+        )
+        self.assertNotIn("few", node.run("get", "models"))
+
+    def test_arrays_texts_and_records(self):
+        texts, records = (
+            pd.Series([f"{name} words" for name in NAMES], name="note"),
+            [{name: 1.0, "n": 2} for name in NAMES.tolist()],
+        )
+        for name, rows, steps in [
+            ("matrix", ROWS[["net income", "visits"]].to_numpy(), []),
+            ("texts", texts, [TfidfVectorizer()]),
+            ("records", records, [DictVectorizer()]),
+        ]:
+            model = make_pipeline(*steps, Ridge()).fit(rows, NUMBER)
+            self.assertIn("training predictions", cluster.push(name, model, sample=rows, monitor=True).engine)
+            np.testing.assert_allclose(cluster.predict(name, rows).output, model.predict(rows))
+        np.testing.assert_allclose(cluster.predict("records", records[0]).output, model.predict(records[:1]))
+
+    def test_a_notebooks_code_and_the_projects_modules_go_along_and_nothing_else(self):
+        project = folder / "project"
+        for name, text in {
+            "src/acme/__init__.py": "",
+            "src/acme/rules.py": "import pathlib\ndef factor():\n    import yaml, model\n"
+            "    return model.BASE * yaml.safe_load((pathlib.Path(__file__).parent / 'factor.yaml').read_text())\n",
+            "src/acme/factor.yaml": "3",
+            "src/acme/passwords.txt": "",
+            "src/acme.egg-info/PKG-INFO": "Name: acme\nVersion: 1\n",
+            "src/acme.egg-info/top_level.txt": "acme\n",
+            "model.py": "BASE = 2",
+            "unrelated.py": "",
+        }.items():
+            (project / name).parent.mkdir(parents=True, exist_ok=True)
+            (project / name).write_text(text)
+        cell = f"""
+            import sys; sys.path += ["src", {str(CLIENT)!r}]
+            import pandas, requests, unrelated, starling_client as starling
+            from acme import rules
+            from sklearn.pipeline import make_pipeline
+            from sklearn.preprocessing import FunctionTransformer
+
+            train = pandas.DataFrame({{"x": [float(x) for x in range(200)]}})
+            class Scaler:
+                def fit(self, rows, _): self.fitted_ = True
+                def predict(self, rows): return rows.x * rules.factor()
+                def __sklearn_tags__(self): return FunctionTransformer().__sklearn_tags__()
+            model = make_pipeline(FunctionTransformer(lambda rows: rows - train.x.min() + 1), Scaler()).fit(train)
+            starling.connect({node.grpc!r}, binary={str(BINARY)!r}).push("own", model, sample=train)
+        """
+        done = subprocess.run(
+            [sys.executable, "-c", textwrap.dedent(cell)], cwd=project, capture_output=True, text=True, check=False
+        )
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertIn("`<lambda>` uses `train`", done.stderr)
+        self.assertEqual(cluster.predict("own", {"x": 4}).output.tolist(), [30])
+        listed = subprocess.check_output(["tar", "tf", pulled("own")], text=True).split()
+        self.assertEqual(
+            [name for name in listed if name.endswith((".py", ".yaml", "s.txt"))],
+            ["acme/__init__.py", "acme/factor.yaml", "acme/rules.py", "model.py", "requirements.txt"],
+        )
+        pins = subprocess.check_output(["tar", "xOf", pulled("own"), "requirements.txt"], text=True).lower().split()
+        self.assertEqual(
+            [pin.partition("==")[0] for pin in pins],
+            ["cloudpickle", "numpy", "pandas", "pyyaml", "scikit-learn", "joblib"],
+        )
+
+    def test_frames_of_all_usual_dtypes_get_the_objects_own_answers(self):
+        for seed in sampled(range(15)):
+            with self.subTest(seed=seed):
+                frame, name = drawn_frame(seed), f"typed{seed}"
+                marked = frame.assign(**{"text mark": [f"mark{place}k" for place in range(len(frame))]})
+                self.assertIn(
+                    "training predictions on 100 rows",
+                    cluster.push(name, notebook["by_type"], sample=marked, max_batch=500).engine,
+                )
+                self.assertEqual(len(re.findall(rb"mark\d+k", pulled(name).read_bytes())), 100)
+                expected = pd.DataFrame(notebook["by_type"](marked), marked.index)
+                pd.testing.assert_frame_equal(
+                    cluster.predict(name, marked)[expected.columns], expected, check_exact=True
+                )
+                node.run("model", "delete", name)
+
+    def test_a_model_that_answers_by_chance_is_pushed_with_a_warning(self):
+        exec("import numpy\nby_chance = lambda rows: numpy.random.random(len(rows))", notebook)  # noqa: S102
+        with warnings.catch_warnings(record=True) as warned:
+            warnings.simplefilter("always")
+            self.assertNotIn("training", cluster.push("chance", notebook["by_chance"], sample=ROWS).engine)
+        self.assertIn("two calls give different predictions", str([it.message for it in warned]))
+
+    def test_errors_have_their_kinds_and_the_servers_reasons(self):
+        cluster.push("sums", ROOT / "tests/models/testdata/classifier_text.onnx")
+        alone = starling.connect(url=f"http://{node.rest}")
+        self.assertRaisesRegex(starling.NotFound, "nothing", alone.predict, "nothing", ROWS)
+        self.assertRaisesRegex(starling.InvalidRequest, "age", alone.predict, "sums", ROWS)
+        self.assertRaisesRegex(starling.InvalidRequest, "gRPC address", alone.push, "sums", "model.onnx")
+        self.assertRaisesRegex(starling.InvalidRequest, "--no-such", cluster.push, "sums", "model.onnx", no_such=1)
+        self.assertRaisesRegex(
+            starling.InvalidRequest, "only over TLS", starling.connect, url="http://a.invalid", token="t"
+        )
+        self.assertRaisesRegex(starling.BinaryNotFound, "starling-serve", starling.connect, binary=folder / "none")
+
+    def test_a_login_under_tls_is_used_for_every_call(self):
+        subprocess.run([BINARY, "secret", "new", secret := folder / "secret"], check=True, capture_output=True)
+        sealed = Node("--secret-file", secret, "--trust-loopback=false")
+        self.addCleanup(sealed.stop)
+        sealed.server = f"https://{sealed.grpc}"
+        self.enterContext(mock.patch.dict(os.environ, XDG_CONFIG_HOME=str(folder / "login")))
+        with mock.patch.dict(os.environ, STARLING_SECRET_FILE=str(secret)):
+            sealed.run("login", sealed.server)
+        own = starling.connect(binary=BINARY)
+        own.push("sums", ROOT / "tests/models/testdata/classifier_text.onnx")
+        self.assertEqual(own.predict("sums", np.ones((2, 2))).output_label.tolist(), ["ham", "ham"])
+        viewer = starling.connect(binary=BINARY, token=own.command("token", "create", "eyes", role="viewer").strip())
+        self.assertRaisesRegex(starling.PermissionDenied, "role predictor", viewer.predict, "sums", np.ones((2, 2)))
+        self.assertRaises(starling.PermissionDenied, viewer.command, "model", "delete", "sums")
+        sealed.stop()
+        self.assertRaises(starling.Unavailable, own.predict, "sums", np.ones((2, 2)))
+
+
+if __name__ == "__main__":
+    unittest.main()
