@@ -225,6 +225,11 @@ impl ClusterNode {
         Box::pin(start::start(config, log, peer_services, on_listening))
     }
 
+    /// See [`Gossip::left_out`].
+    pub fn left_out_of_gossip(&self) -> usize {
+        self.gossip.left_out()
+    }
+
     /// Resolves with the reason when the node must end at once.
     pub async fn fatal(&self) -> Fatal {
         self.watchdog.fatal().await

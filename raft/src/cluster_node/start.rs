@@ -30,7 +30,7 @@ use crate::consensus::raft_types::TypeConfig;
 use crate::consensus::stale_disk::{Acknowledgements, StaleDiskState};
 use crate::consensus::state_machine::{Applied, StateMachine};
 use crate::consensus::{Consensus, Core, heartbeats};
-use crate::gossip::{Gossip, GossipConfig, GossipEnd};
+use crate::gossip::{COMPRESSED_SINCE, Gossip, GossipConfig, GossipEnd};
 use crate::health::monitor::HealthMonitor;
 use crate::log::log_store::LogStoreOptions;
 use crate::membership::admission::LogAdmission;
@@ -286,6 +286,7 @@ fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, seat: &Membership
         let members = members.state.members.iter().map(|member| member.addresses.peer.clone());
         members.filter(|address| *address != own).collect()
     };
+    let applied = storage.applied.clone();
     let gossip = GossipConfig {
         cluster_id: seat.cluster_id,
         node_id: seat.node_id,
@@ -294,6 +295,7 @@ fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, seat: &Membership
         addresses: config.addresses.clone(),
         seeds: known.into_iter().filter(|address| *address != config.addresses.peer).collect(),
         members: Arc::new(by_the_log),
+        may_compress: Arc::new(move || applied.state().state.cluster.feature_level >= COMPRESSED_SINCE),
         interval: config.gossip_interval,
         tls: config.tls.clone(),
     };

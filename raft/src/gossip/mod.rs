@@ -1,6 +1,7 @@
 //! Finds out which nodes are alive, by chitchat over the peer connections. The result is only a hint and
 //! never decides a vote.
 
+mod admission;
 mod live;
 #[cfg(test)]
 mod nodes_tests;
@@ -10,6 +11,7 @@ mod transport;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -20,7 +22,12 @@ use self::session::{GossipSession, SessionIdentity};
 pub use self::transport::GossipInlet;
 use self::transport::PeerTransport;
 use crate::peers::tls::PeerTls;
-use starling_domain::{Addresses, ClusterId, NodeId, NodeUuid};
+use starling_domain::{Addresses, ClusterId, FeatureLevel, NodeId, NodeUuid};
+
+/// A digest has room for three starts of each of this many nodes.
+pub const RUNNING_NODES_DESIGNED_FOR: usize = 256;
+/// From this level on, all nodes accept compressed packets.
+pub(crate) const COMPRESSED_SINCE: FeatureLevel = FeatureLevel::new(18);
 
 /// The gossip about one live member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -41,6 +48,9 @@ pub type LivePeers = BTreeMap<NodeId, LivePeer>;
 /// Returns the peer addresses of all other members, as `host:port`.
 pub type MemberAddresses = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 
+/// Returns whether the cluster has reached the feature level at which packets are compressed.
+pub type MayCompress = Arc<dyn Fn() -> bool + Send + Sync>;
+
 #[derive(Clone)]
 pub struct GossipConfig {
     /// Packets of other clusters are refused.
@@ -56,6 +66,7 @@ pub struct GossipConfig {
     pub seeds: Vec<String>,
     /// Current addresses of the other members, according to the log.
     pub members: MemberAddresses,
+    pub may_compress: MayCompress,
     /// Time between two rounds of gossip.
     pub interval: Duration,
     /// Keys for the connections to peers.
@@ -81,6 +92,7 @@ pub enum GossipEnd {
 pub struct Gossip {
     inlet: GossipInlet,
     live: watch::Receiver<LivePeers>,
+    left_out: Arc<AtomicUsize>,
     vitals: watch::Sender<Vitals>,
     fatal: watch::Receiver<Option<GossipEnd>>,
     task: JoinHandle<()>,
@@ -93,7 +105,9 @@ impl Gossip {
     }
 
     fn start_among(surroundings: Arc<dyn HostNetwork>, config: GossipConfig) -> Self {
-        let (transport, inlet) = PeerTransport::new(config.cluster_id, config.tls.clone());
+        let (transport, inlet) =
+            PeerTransport::new(config.cluster_id, config.tls.clone(), Arc::clone(&config.may_compress));
+        let left_out = Arc::clone(&transport.left_out);
         let (vitals, vitals_seen) = watch::channel(Vitals::default());
         let own = LivePeer { addresses: config.addresses.clone(), ..LivePeer::default() };
         let (live_tx, live) = watch::channel(LivePeers::from([(config.node_id, own)]));
@@ -102,7 +116,7 @@ impl Gossip {
             let reason = run(&config, &transport, &surroundings, &vitals_seen, &live_tx).await;
             fatal_tx.send_replace(Some(reason));
         });
-        Self { inlet, live, vitals, fatal, task }
+        Self { inlet, live, left_out, vitals, fatal, task }
     }
 
     /// The entry for packets from other nodes.
@@ -113,6 +127,11 @@ impl Gossip {
     /// The live members, with this node from the start.
     pub fn live(&self) -> watch::Receiver<LivePeers> {
         self.live.clone()
+    }
+
+    /// Number of running nodes that this node does not hear, because its digest is full.
+    pub fn left_out(&self) -> usize {
+        self.left_out.load(Ordering::Relaxed)
     }
 
     /// Publishes this node's values. Cheap; other nodes receive them within about a second.

@@ -71,6 +71,7 @@ fn config(node_id: u64, generation: u64, address: String, seeds: &[&str]) -> Gos
         addresses: Addresses { peer: address, grpc: format!("g{node_id}"), ..Addresses::default() },
         seeds: seeds.iter().map(|seed| (*seed).to_owned()).collect(),
         members: Arc::new(Vec::new),
+        may_compress: Arc::new(|| true),
         interval: INTERVAL,
         tls: PeerTls::default(),
     }
@@ -265,5 +266,31 @@ async fn a_packet_of_another_cluster_is_refused_and_garbage_changes_nothing() {
     let second = start(1001, 1, &[&node.address]).await;
     node.sees(are(&[1000, 1001])).await;
     node.stop().await;
+    second.stop().await;
+}
+
+#[tokio::test]
+async fn thousands_of_identities_end_no_node_and_cost_it_no_peer() {
+    let first = start(1000, 1, &[]).await;
+    let second = start(1001, 1, &[&first.address]).await;
+    first.sees(are(&[1000, 1001])).await;
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (at, cluster_id) = (silent.local_addr().unwrap(), cluster(1).to_string());
+    let mut client = MembershipClient::new(dial(&first.address, &PeerTls::default()).unwrap());
+    // Five thousand are dead. Then the heartbeats of as many others rise.
+    for (thousand, heartbeat) in (2..12).flat_map(|it| [(it, 1), (it, if it < 7 { 1 } else { 2 })]) {
+        let id = |node: u64| chitchat::ChitchatId::new((thousand * 1_000 + node).to_string(), 1, at);
+        let payload = admission::tests::syn(&cluster_id, (0..1_000).map(|node| (id(node), heartbeat)));
+        let packet =
+            GossipPacket { from: at.to_string(), payload: payload.into(), cluster_id: cluster_id.clone() };
+        client.gossip(packet).await.unwrap();
+    }
+    for (from, to, index) in [(&first, &second, 77), (&second, &first, 78), (&first, &second, 79)] {
+        from.gossip.publish(index, 0, true);
+        to.sees(|live| live.values().any(|peer| peer.applied_index == index)).await;
+    }
+    assert!(first.gossip.left_out() > 3_000, "{}", first.gossip.left_out());
+    assert!(first.gossip.fatal().now_or_never().is_none() && second.gossip.fatal().now_or_never().is_none());
+    first.stop().await;
     second.stop().await;
 }

@@ -18,8 +18,8 @@ use super::{GossipConfig, GossipEnd, LivePeer, LivePeers, Vitals};
 
 /// Interval at which load and applied index are published.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which dead nodes remain in the packets of all nodes.
-const DEAD_NODE_GRACE: Duration = Duration::from_secs(12 * 60);
+/// Time for which dead nodes are remembered. They remain in the packets for half of it. `seek` finds members after that.
+const DEAD_NODE_GRACE: Duration = Duration::from_mins(2);
 /// Pauses before the names of silent nodes are looked up again.
 const SEEK_PAUSE_MIN: Duration = Duration::from_secs(1);
 const SEEK_PAUSE_MAX: Duration = Duration::from_secs(30);

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -19,8 +20,11 @@ use starling_proto::peer::membership_client::MembershipClient;
 use tokio::sync::{OwnedMutexGuard, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tonic::Status;
+use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
 
+use super::MayCompress;
+use super::admission::Admission;
 use crate::peers::dial::dial;
 use crate::peers::tls::PeerTls;
 use starling_domain::ClusterId;
@@ -32,6 +36,8 @@ const IN_FLIGHT_MAX: usize = 64;
 const IN_FLIGHT_PER_PEER_MAX: usize = 2;
 const INBOX_PACKETS: usize = 256;
 const CHANNELS_MAX: usize = 256;
+/// Shorter packets gain too little from gzip.
+const COMPRESSED_FROM_BYTES: usize = 256;
 
 /// The entry for packets from other nodes, used by the Membership service. Cheap to clone.
 #[derive(Clone)]
@@ -67,13 +73,17 @@ type Inbox = mpsc::Receiver<(SocketAddr, Bytes)>;
 pub(super) struct PeerTransport {
     cluster_id: ClusterId,
     tls: PeerTls,
+    may_compress: MayCompress,
     inbox: Arc<tokio::sync::Mutex<Inbox>>,
+    /// See [`Admission::left_out`].
+    pub(super) left_out: Arc<AtomicUsize>,
 }
 
 impl PeerTransport {
-    pub(super) fn new(cluster_id: ClusterId, tls: PeerTls) -> (Self, GossipInlet) {
+    pub(super) fn new(cluster_id: ClusterId, tls: PeerTls, may_compress: MayCompress) -> (Self, GossipInlet) {
         let (sender, receiver) = mpsc::channel(INBOX_PACKETS);
-        let transport = Self { cluster_id, tls, inbox: Arc::new(tokio::sync::Mutex::new(receiver)) };
+        let inbox = Arc::new(tokio::sync::Mutex::new(receiver));
+        let transport = Self { cluster_id, tls, may_compress, inbox, left_out: Arc::default() };
         (transport, GossipInlet { inbox: sender })
     }
 }
@@ -86,7 +96,10 @@ impl Transport for PeerTransport {
             cluster_id: self.cluster_id.to_string(),
             own_address: own_address.to_string(),
             tls: self.tls.clone(),
+            may_compress: Arc::clone(&self.may_compress),
             inbox,
+            admission: Admission::default(),
+            left_out: Arc::clone(&self.left_out),
             peers: HashMap::new(),
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
             calls: JoinSet::new(),
@@ -98,7 +111,10 @@ struct PeerSocket {
     cluster_id: String,
     own_address: String,
     tls: PeerTls,
+    may_compress: MayCompress,
     inbox: OwnedMutexGuard<Inbox>,
+    admission: Admission,
+    left_out: Arc<AtomicUsize>,
     peers: HashMap<SocketAddr, Peer>,
     in_flight: Arc<Semaphore>,
     /// The calls end when the socket is dropped.
@@ -137,6 +153,9 @@ impl Socket for PeerSocket {
             payload: message.serialize_to_vec().into(),
             cluster_id: self.cluster_id.clone(),
         };
+        self.admission.sent(&packet.payload, Instant::now());
+        self.left_out.store(self.admission.left_out(), Ordering::Relaxed);
+        let is_compressed = packet.payload.len() >= COMPRESSED_FROM_BYTES && (self.may_compress)();
         let all = self.in_flight.clone();
         let peer = self.peer(to)?;
         peer.last_used = Instant::now();
@@ -146,6 +165,9 @@ impl Socket for PeerSocket {
             return Ok(());
         };
         let mut client = peer.client.clone();
+        if is_compressed {
+            client = client.send_compressed(CompressionEncoding::Gzip);
+        }
         self.calls.spawn(async move {
             match tokio::time::timeout(SEND_DEADLINE, client.gossip(packet)).await {
                 Ok(Ok(_)) => {}
@@ -162,7 +184,7 @@ impl Socket for PeerSocket {
             let Some((from, payload)) = self.inbox.recv().await else {
                 anyhow::bail!("nothing can come in any more");
             };
-            match decode(&payload) {
+            match decode(&mut self.admission, from, &payload) {
                 Some(message) => return Ok((from, message)),
                 None => tracing::warn!(%from, bytes = payload.len(), "unreadable gossip packet dropped"),
             }
@@ -172,8 +194,10 @@ impl Socket for PeerSocket {
 
 /// Returns `None` if the payload is no valid packet. Bytes that anybody can send must not end this node, even
 /// if chitchat's decoder panics.
-fn decode(payload: &[u8]) -> Option<ChitchatMessage> {
-    catch_unwind(AssertUnwindSafe(|| ChitchatMessage::deserialize(&mut &payload[..]).ok())).ok().flatten()
+fn decode(admission: &mut Admission, from: SocketAddr, payload: &[u8]) -> Option<ChitchatMessage> {
+    let read =
+        || ChitchatMessage::deserialize(&mut &admission.filter(from, payload, Instant::now())?[..]).ok();
+    catch_unwind(AssertUnwindSafe(read)).ok().flatten()
 }
 
 #[cfg(test)]
@@ -182,6 +206,10 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+
+    fn decode(payload: &[u8]) -> Option<ChitchatMessage> {
+        super::decode(&mut Admission::default(), ([127, 0, 0, 1], 2).into(), payload)
+    }
 
     proptest! {
         #[test]
@@ -199,7 +227,8 @@ mod tests {
 
     #[tokio::test]
     async fn packets_that_are_too_long_too_many_or_from_nowhere_are_refused() {
-        let (_transport, inlet) = PeerTransport::new(ClusterId::new(Uuid::from_u128(1)), PeerTls::default());
+        let (_transport, inlet) =
+            PeerTransport::new(ClusterId::new(Uuid::from_u128(1)), PeerTls::default(), Arc::new(|| true));
         let packet = |from: &str, bytes: usize| GossipPacket {
             from: from.to_owned(),
             payload: vec![0; bytes].into(),

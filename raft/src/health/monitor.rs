@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -31,6 +32,8 @@ use starling_domain::NodeId;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A member that is catching up is judged this often, because a starting node waits to be called healthy.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
+/// Answers that arrive within this time after a verdict are judged together.
+const JUDGE_PAUSE: Duration = Duration::from_millis(20);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest time for which a member may be silent, behind or unable to connect. It is also the time for which a
@@ -211,16 +214,21 @@ impl HealthMonitor {
             (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
         let (mut last, mut clocks) = (HealthVerdict::default(), BTreeMap::new());
         loop {
+            let (mut answers, mut pause) = (Vec::new(), pin!(sleep(JUDGE_PAUSE)));
             tokio::select! {
                 _ = clock.tick() => called.clear(),
                 () = self.changed.notified() => {}
                 () = sleep(CATCH_UP_INTERVAL), if last.problems.values().any(|problem| *problem == NodeProblem::Behind) => {}
-                Some((node, answer)) = calls.next() => {
-                    calling.remove(&node);
-                    if let Some((report, clock)) = answer {
-                        observations.answered(node, report);
-                        clocks.insert(node, clock);
-                    }
+                Some(answer) = calls.next() => {
+                    answers.push(answer);
+                    answers.extend((&mut calls).take_until(&mut pause).collect::<Vec<_>>().await);
+                }
+            }
+            for (node, answer) in answers {
+                calling.remove(&node);
+                if let Some((report, clock)) = answer {
+                    observations.answered(node, report);
+                    clocks.insert(node, clock);
                 }
             }
             let Some(verdict) = self.judge_members(&mut observations) else { continue };

@@ -11,6 +11,7 @@ use starling_proto::peer::membership_server::{Membership, MembershipServer};
 use starling_proto::peer::{
     GossipPacket, GrantRequest, GrantResponse, JoinRequest, JoinResponse, ProbeRequest, ProbeResponse,
 };
+use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status};
 
 use super::bootstrap::{decision, update_identity};
@@ -80,6 +81,7 @@ impl MembershipService {
     /// Returns the server for the peer port.
     pub fn server(&self) -> MembershipServer<Self> {
         MembershipServer::new(self.clone())
+            .accept_compressed(CompressionEncoding::Gzip)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }

@@ -79,7 +79,8 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
     findings.extend(memory::findings(context));
     let of_versions = of_versions::findings(context.state, &Vec::from_iter(context.live_reports()));
     let of_nodes = context.live_reports().flat_map(of_nodes::findings);
-    let others = of_versions.into_iter().chain(of_nodes).chain(limits::findings(context.state));
+    let others =
+        of_versions.into_iter().chain(of_nodes).chain(limits::findings(context.state, context.live.len()));
     findings.extend(others.filter(|finding| (context.is_wanted)(&finding.about)));
     findings
 }

@@ -5,6 +5,7 @@ use starling_domain::members::MEMBERS_MAX;
 use starling_domain::models::{MODELS_MAX, VERSIONS_PER_MODEL_MAX};
 use starling_domain::resources::{DETAILS_FOR_STARTS_MAX, DOCUMENTS_BYTES_MAX, RESOURCES_MAX};
 use starling_proto::admin::Finding;
+use starling_raft::gossip::RUNNING_NODES_DESIGNED_FOR;
 
 use super::found;
 
@@ -28,7 +29,8 @@ impl Limit {
     }
 }
 
-pub(super) fn findings(state: &State) -> Vec<Finding> {
+/// `running` is the number of members that are not down.
+pub(super) fn findings(state: &State, running: usize) -> Vec<Finding> {
     let resources = &state.resources;
     let of_cluster = [
         (
@@ -46,6 +48,15 @@ pub(super) fn findings(state: &State) -> Vec<Finding> {
                 max: MEMBERS_MAX,
                 what: "members",
                 advice: "more cannot join, so remove replaced ones with `starling node remove`, or shorten `forget_after`",
+            },
+            "starling get nodes",
+        ),
+        (
+            Limit {
+                used: running,
+                max: RUNNING_NODES_DESIGNED_FOR,
+                what: "running nodes that gossip is designed for",
+                advice: "gossip may leave out further ones, so use larger machines, or a second cluster",
             },
             "starling get nodes",
         ),
@@ -96,17 +107,26 @@ mod tests {
     use crate::test_states::TestState;
 
     #[test]
+    fn running_nodes_have_a_limit_of_their_own() {
+        assert_eq!(findings(&State::default(), 204), []);
+        let found = findings(&State::default(), 205);
+        assert!(found[0].why.starts_with("it has 205 of at most 256 running nodes"), "{found:?}");
+    }
+
+    #[test]
     fn a_limit_is_shown_with_its_remedy_from_four_fifths_on() {
         let mut cluster = TestState::default();
         for _ in 0..799 {
             cluster.register("hourly");
             cluster.join();
         }
-        assert_eq!(findings(&cluster.state), []);
+        assert_eq!(findings(&cluster.state, 3), []);
         cluster.register("hourly");
         cluster.join();
         let found = Vec::from_iter(
-            findings(&cluster.state).into_iter().map(|it| format!("{} {}: {}", it.signal, it.about, it.why)),
+            findings(&cluster.state, 3)
+                .into_iter()
+                .map(|it| format!("{} {}: {}", it.signal, it.about, it.why)),
         );
         let [members, versions] = &found[..] else { panic!("{found:?}") };
         assert!(members.starts_with("limitNear cluster: it has 800 of at most 1000 members;"), "{members}");

@@ -29,6 +29,10 @@ pub(crate) fn observe(node: &Node) {
         let members = running.consensus.applied().state.members.iter().count();
         let live = running.peers.live().borrow().len();
         node.metrics.observe_cluster(&running.consensus.status(), live, members);
+        // The lock is taken only to shut the node down.
+        if let Ok(Some(cluster)) = running.cluster.try_read().as_deref() {
+            node.metrics.observe_left_out_of_gossip(cluster.left_out_of_gossip());
+        }
     }
     node.metrics.ready.set(i64::from(node.ready()));
 }

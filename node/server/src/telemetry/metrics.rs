@@ -46,6 +46,7 @@ struct RaftMetrics {
     learners: IntGauge,
     snapshots_installed: IntGauge,
     live_nodes: IntGauge,
+    left_out_nodes: IntGauge,
     members: IntGauge,
 }
 
@@ -111,6 +112,10 @@ impl Metrics {
         raft.members.set(as_gauge(members as u64));
     }
 
+    pub(crate) fn observe_left_out_of_gossip(&self, nodes: usize) {
+        self.raft.left_out_nodes.set(as_gauge(nodes as u64));
+    }
+
     /// Writes all metrics in Prometheus' text format.
     pub(crate) fn render(
         &self,
@@ -151,6 +156,10 @@ impl RaftMetrics {
             live_nodes: gauge(
                 "starling_gossip_live_nodes",
                 "Nodes that gossip at this node believes alive, itself included.",
+            )?,
+            left_out_nodes: gauge(
+                "starling_gossip_left_out_nodes",
+                "Running nodes that gossip at this node has no room for.",
             )?,
             members: gauge("starling_members", "Members of the cluster, as this node has applied the log.")?,
         })
