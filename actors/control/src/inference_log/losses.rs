@@ -18,8 +18,6 @@ use crate::resources::document::spec_of;
 /// The cluster notices the silence of a node within this time.
 const NOTICED_WITHIN: Duration = Duration::from_mins(1);
 const NAMED_MAX: usize = 3;
-/// SQL tables that have rows of all models.
-const SHARED_TABLES: [&str; 4] = ["predictions", "labels", "feedback", "shadows"];
 
 /// Times in microseconds since 1970.
 pub(super) type Period = Range<i64>;
@@ -64,18 +62,6 @@ impl InferenceLogInner {
         };
         (!gaps.is_empty()).then(|| note(&gaps, &Vec::from_iter(models.iter().map(read))))?
     }
-}
-
-/// Returns the models whose rows a query may read.
-pub(super) fn models_in<'a>(sql: &str, models: impl Iterator<Item = &'a String>) -> Vec<&'a str> {
-    let sql = sql.to_lowercase();
-    let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
-    let has = |name: &str| {
-        let mut found = sql.match_indices(name);
-        found.any(|(at, _)| !sql[..at].ends_with(is_word) && !sql[at + name.len()..].starts_with(is_word))
-    };
-    let reads_all = SHARED_TABLES.into_iter().any(has);
-    models.map(String::as_str).filter(|model| reads_all || has(&model.to_lowercase())).collect()
 }
 
 pub(super) fn micros(span: Duration) -> i64 {
@@ -186,18 +172,5 @@ mod tests {
             note(&gaps, &read(0..1, 5)).unwrap(),
             "rows that were logged before 1970-01-01T00:30:00Z may be missing, because nodes 3, 2, 1 and 4 more were removed without handing over their inference logs"
         );
-    }
-
-    #[test]
-    fn a_query_reads_the_models_that_it_names_or_all_of_them() {
-        let models = ["m", "churn-eu"].map(str::to_owned);
-        for (sql, expected) in [
-            ("SELECT 1 FROM M", vec!["m"]),
-            ("SELECT time FROM \"churn-eu\"", vec!["churn-eu"]),
-            ("SELECT kind FROM events", vec![]),
-            ("SELECT * FROM labels", vec!["m", "churn-eu"]),
-        ] {
-            assert_eq!(models_in(sql, models.iter()), expected, "{sql}");
-        }
     }
 }

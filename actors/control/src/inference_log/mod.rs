@@ -25,6 +25,7 @@ pub mod journal;
 mod labels;
 mod list_rows;
 mod losses;
+mod named_tables;
 pub mod names;
 pub mod node_log;
 mod omissions;

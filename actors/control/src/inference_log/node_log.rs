@@ -24,7 +24,8 @@ use super::batch_logs::{self, AttemptOutcomeOf};
 use super::drift;
 use super::entry::Hasher;
 use super::journal::Journal;
-use super::losses::{ALL_TIME, models_in};
+use super::losses::ALL_TIME;
+use super::named_tables::{models_in, to_open};
 use super::peers::PeerRecordService;
 use super::table_writer::WriterState;
 use super::upkeep::Upkeep;
@@ -329,9 +330,11 @@ impl InferenceLogInner {
         let mut places = vec![self.place()];
         places.extend(copies);
         let tables = |name: &str| places.iter().map(|place| table(place, name)).collect::<Vec<_>>();
-        let models = self.recorded_models(&places)?.into_iter().filter(|model| is_allowed(model));
+        let mut models = self.recorded_models(&places)?;
+        models.retain(|model| is_allowed(model));
         let tables = TablePaths {
-            predictions: models.map(|model| (model.clone(), tables(&model))).collect(),
+            predictions: models.iter().map(|model| (model.clone(), tables(model))).collect(),
+            named: to_open(&sql, models.iter()),
             rewards: tables(REWARDS),
             shadows: tables(SHADOWS),
             is_limited: !sees_all,

@@ -231,6 +231,8 @@ impl MatchedDecisions {
 pub struct TablePaths {
     /// Tables by model.
     pub predictions: BTreeMap<String, Vec<String>>,
+    /// The models whose tables the query needs; `None` for all.
+    pub named: Option<Vec<String>>,
     pub rewards: Vec<String>,
     pub shadows: Vec<String>,
     /// Whether the caller may see rewards and shadows only of the models in `predictions`.

@@ -1,7 +1,7 @@
 //! Answers SQL queries over the record. Each model has a table, and `predictions` has the columns that all
 //! models share.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -86,6 +86,8 @@ pub struct ExtraTables {
     pub events: Option<PathBuf>,
     /// Whether `feedback` and `shadows` have only the rows of the models that have a [`Recording`].
     pub is_limited: bool,
+    /// The models whose tables the query needs. `None` opens all tables.
+    pub named: Option<Vec<String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,15 +106,17 @@ pub async fn answer(
     format: Option<SinkFormat>,
     out: &Path,
 ) -> Result<QuerySummary, RowsError> {
-    let (context, mut schemas, for_labels) = with_tables(recordings).await?;
+    let (context, mut schemas, for_labels) = with_tables(recordings, beside.named.as_deref()).await?;
     let others = [
         ("feedback", &beside.rewards, InferenceLogRows::Rewards(Vec::new()), &[][..]),
         ("shadows", &beside.shadows, InferenceLogRows::Shadows(Vec::new()), &["outputs"][..]),
     ];
     for (name, tables, nothing, named) in others {
         let Some(tables) = tables else { continue };
-        let mut table = joined_or_empty(&context, tables, &nothing, named).await?;
-        if beside.is_limited {
+        let is_needed = beside.named.is_none() || sql.contains(name);
+        let mut table =
+            joined_or_empty(&context, if is_needed { tables } else { &[] }, &nothing, named).await?;
+        if beside.is_limited && is_needed {
             table = labels::of_models(context.read_table(table)?, recordings)?.into_view();
         }
         schemas.insert(name.to_owned(), table.schema());
@@ -148,10 +152,17 @@ pub async fn answer(
         }
         wildcards::write_out(statement.as_mut(), &schemas, &spoiled);
     }
-    let plan = state.statement_to_plan(statement).await.map_err(|error| {
-        let missing = unknown_names::table(&context, sql);
-        missing.map_or_else(|| no_column(error, &schemas), |name| no_table(&name, &context))
-    })?;
+    let plan = match state.statement_to_plan(statement).await {
+        Ok(plan) => plan,
+        Err(error) => {
+            let Some(name) = unknown_names::table(&context, sql) else {
+                return Err(no_column(error, &schemas));
+            };
+            // Only an open table tells whether its model has rows.
+            let (with_all, ..) = Box::pin(with_tables(recordings, None)).await?;
+            return Err(no_table(&name, [&context, &with_all]));
+        }
+    };
     let reading = SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false);
     reading.verify_plan(&plan)?;
     let rows = context.execute_logical_plan(plan).await?;
@@ -179,13 +190,9 @@ fn type_name(data_type: &DataType) -> &'static str {
     }
 }
 
-fn no_table(name: &str, context: &SessionContext) -> RowsError {
-    let mut known = context
-        .catalog("datafusion")
-        .and_then(|catalog| catalog.schema("public"))
-        .map(|schema| schema.table_names())
-        .unwrap_or_default();
-    known.sort();
+fn no_table(name: &str, contexts: [&SessionContext; 2]) -> RowsError {
+    let schemas = contexts.into_iter().filter_map(|context| context.catalog("datafusion")?.schema("public"));
+    let known = Vec::from_iter(BTreeSet::from_iter(schemas.flat_map(|schema| schema.table_names())));
     RowsError::Refused(format!(
         "table '{name}' is not found; there are {}. A model has a table once its predictions are logged; `capture: {{}}` in its spec turns logging on",
         known.join(", ")
@@ -207,13 +214,20 @@ fn no_column(error: DataFusionError, schemas: &HashMap<String, SchemaRef>) -> Ro
     }
 }
 
-/// Also returns the predictions in the form that `labels` needs.
+/// Opens the tables of the `named` models, or of all. Also returns the predictions in the form that `labels` needs.
 async fn with_tables(
     recordings: &[Recording],
+    named: Option<&[String]>,
 ) -> Result<(SessionContext, HashMap<String, SchemaRef>, DataFrame), RowsError> {
     let (mut context, mut schemas) = (None, HashMap::new());
     let mut common = None;
-    for Recording { model, tables } in recordings {
+    let is_named = |model: &String| named.is_none_or(|named| named.contains(model));
+    let (first, others): (Vec<_>, Vec<_>) = recordings.iter().partition(|it| is_named(&it.model));
+    for Recording { model, tables } in first.into_iter().chain(others) {
+        // Other tables are opened only to find out whether anything is logged at all.
+        if common.is_some() && !is_named(model) {
+            break;
+        }
         if let (None, Some(address)) = (&context, tables.first()) {
             context = Some(self::context(InferenceLogTable::at(address)?.folder())?);
         }
