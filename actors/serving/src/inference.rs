@@ -49,6 +49,7 @@ use crate::task_supervisor::TaskSupervisor;
 use crate::traffic::history::store::TrafficStore;
 use crate::traffic::request_metrics::RequestMetrics;
 use crate::traffic::route_traffic::routes_with_traffic;
+use crate::traffic::series_end::SWEEP_EVERY;
 use crate::traffic::traffic_section::{QueueTimes, TrafficSection};
 use crate::versions::host::{LoadedVersion, VersionHost};
 use crate::versions::local_versions::LocalVersions;
@@ -242,10 +243,11 @@ impl Inference {
         model: &str,
         timeout: Duration,
     ) -> Result<Vec<Route>, InferError> {
-        if !model.is_empty() {
-            find_model(&self.inner.routing.table(), model)?;
-        }
-        let reports = self.inner.reports.fetch_from_leader(timeout).await?;
+        let model_id = match model {
+            "" => None,
+            name => Some(find_model(&self.inner.routing.table(), name)?.model.id),
+        };
+        let reports = self.inner.reports.fetch(&[], model_id, timeout).await?;
         Ok(routes_with_traffic(&self.inner.routing.table(), model, &reports))
     }
 
@@ -407,17 +409,21 @@ fn queue_times(local: &Arc<LocalVersions>) -> QueueTimes {
     Box::new(move || local.all().into_iter().map(of_version).collect())
 }
 
-/// Keeps the routing table up to date with the log, for ever.
+/// Keeps the routing table up to date with the log, and ends the series of unused versions, for ever.
 async fn follow_log(consensus: Consensus, routing: Arc<RoutingFeed>, metrics: Arc<RequestMetrics>) {
     let mut applied = consensus.watch_applied();
+    let sweep = || metrics.retain(&routing.table(), std::time::Instant::now());
+    let mut sweeps = tokio::time::interval(starling_raft::test_speedup::shortened(SWEEP_EVERY));
+    sweeps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         let newest = applied.borrow_and_update().clone();
         if routing.apply(&newest) {
-            metrics.retain(&routing.table());
+            sweep();
         }
         metrics.routed_index.set(i64::try_from(newest.index.get()).unwrap_or(i64::MAX));
-        if applied.changed().await.is_err() {
-            return;
+        tokio::select! {
+            changed = applied.changed() => if changed.is_err() { return },
+            _ = sweeps.tick() => sweep(),
         }
     }
 }

@@ -25,6 +25,7 @@ pub mod request_counts;
 pub mod request_metrics;
 pub mod route_traffic;
 pub(super) mod run_statistics;
+pub(crate) mod series_end;
 pub mod shadow_cells;
 pub mod stage_traffic;
 mod tiers;

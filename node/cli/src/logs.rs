@@ -18,7 +18,7 @@ pub struct LogsArgs {
     /// Merge the lines of all nodes by time, each with the id of its node
     #[arg(long, conflicts_with = "node")]
     all_nodes: bool,
-    /// Only lines that name this model
+    /// Only lines about this model
     #[arg(long, default_value = "", hide_default_value = true)]
     model: String,
     /// Only lines of this level or a more severe one, such as warn
@@ -50,14 +50,15 @@ pub async fn run(server: &str, args: LogsArgs) -> Result<(), CliError> {
     let since = since.and_then(|since| since.duration_since(SystemTime::UNIX_EPOCH).ok());
     let request = LogsRequest {
         lines: args.lines,
-        about: args.model,
+        // Older nodes know only `about`.
+        about: args.model.clone(),
         since_unix_us: since.map_or(0, starling_timing::as_micros),
         follow: args.follow,
         node_id: 0,
         all_nodes: args.all_nodes,
         level: args.level,
         until_unix_us: 0,
-        model: String::new(),
+        model: args.model,
     };
     let mut lines = client.logs(request).await?.into_inner();
     while let Some(LogsResponse { line, node_id, problem, .. }) = lines.message().await? {

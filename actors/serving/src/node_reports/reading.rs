@@ -74,14 +74,18 @@ impl NodeReports {
         leads
     }
 
-    /// Reports of all nodes with their counts. For the next few seconds, these windows are counted too. Fails until
-    /// this node leads and has taken over the counts.
-    pub(crate) fn all(&self, windows: &[Duration]) -> Result<Vec<NodeReport>, InferError> {
-        self.traffic.request_windows(windows);
+    /// Reports of all nodes with their counts. For the next few seconds, the requested windows are counted too. Fails
+    /// until this node leads and has taken over the counts.
+    pub(crate) fn answer(&self, request: &NodeReportsRequest) -> Result<Vec<NodeReport>, InferError> {
+        let windows = request.windows_ms.iter().copied().map(Duration::from_millis);
+        self.traffic.request_windows(&Vec::from_iter(windows));
         if self.traffic.leads_in().is_none() {
             return Err(InferError::Unavailable("this node does not lead yet; ask the leader".to_owned()));
         }
         self.report_here();
+        if let Some(model_id) = request.counts_of_model {
+            return Ok(self.traffic.with_counts_of(model_id));
+        }
         let without_counts =
             |node_id: NodeId| Some(self.latest.lock().get(&node_id)?.whole.as_ref()?.1.clone());
         Ok(self.with_cluster_windows(self.traffic.with_counts(without_counts)))
@@ -114,6 +118,18 @@ impl NodeReports {
         windows: &[Duration],
         timeout: Duration,
     ) -> Result<Vec<NodeReport>, InferError> {
+        self.fetch(windows, None, timeout).await
+    }
+
+    /// With `counts_of_model`, the reports may have only the counts of the model with this id.
+    pub(crate) async fn fetch(
+        &self,
+        windows: &[Duration],
+        counts_of_model: Option<u64>,
+        timeout: Duration,
+    ) -> Result<Vec<NodeReport>, InferError> {
+        let windows_ms = windows.iter().map(|over| over.as_secs() * 1_000).collect();
+        let request = NodeReportsRequest { windows_ms, counts_of_model };
         let deadline = Instant::now() + timeout;
         let mut reason = "there is no leader".to_owned();
         let mut known = None;
@@ -127,7 +143,7 @@ impl NodeReports {
                 });
             }
             if let Some(leader) = self.consensus.status().leader {
-                match self.ask(leader, windows, remaining).await {
+                match self.ask(leader, request.clone(), remaining).await {
                     Ok(reports) if self.have_counted(&reports, windows) => return Ok(reports),
                     Ok(reports) => known = Some(reports),
                     Err(error) => reason = error,
@@ -151,17 +167,15 @@ impl NodeReports {
     async fn ask(
         &self,
         leader: NodeId,
-        windows: &[Duration],
+        request: NodeReportsRequest,
         timeout: Duration,
     ) -> Result<Vec<NodeReport>, String> {
         if leader == self.consensus.node_id() {
-            return self.all(windows).map_err(|error| error.to_string());
+            return self.answer(&request).map_err(|error| error.to_string());
         }
         let channel = self.peers.channel(leader).map_err(|error| error.to_string())?;
         let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(REPORT_BYTES_MAX);
         let timeout = timeout.min(REPORT_TIMEOUT);
-        let request =
-            NodeReportsRequest { windows_ms: windows.iter().map(|over| over.as_secs() * 1_000).collect() };
         match tokio::time::timeout(timeout, client.cluster_traffic(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner().nodes),
             Ok(Err(status)) => Err(status.to_string()),

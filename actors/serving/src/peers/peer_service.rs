@@ -288,9 +288,7 @@ impl PeerInference for PeerInferenceService {
         request: Request<NodeReportsRequest>,
     ) -> Result<Response<NodeReportsResponse>, Status> {
         let reports = &self.backend()?.reports;
-        let windows: Vec<Duration> =
-            request.get_ref().windows_ms.iter().copied().map(Duration::from_millis).collect();
-        let nodes = reports.all(&windows).map_err(|error| to_status(&error))?;
+        let nodes = reports.answer(request.get_ref()).map_err(|error| to_status(&error))?;
         Ok(Response::new(NodeReportsResponse { nodes }))
     }
 

@@ -3,14 +3,17 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::{Bucket, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 
 use crate::routing::routing_feed::RoutingFeed;
+use crate::routing::routing_table::VersionId;
 use crate::traffic::Counts;
 use crate::traffic::latency_sketch::LatencySketch;
+use crate::traffic::series_end::LastChange;
 use crate::traffic::shadow_cells::{ShadowCell, ShadowRecorder};
 
 /// Upper bounds in seconds: 100 µs to 10 s.
@@ -40,6 +43,7 @@ pub(super) struct ShadowCollector {
     recorder: Arc<ShadowRecorder>,
     routing: Arc<RoutingFeed>,
     descriptions: Vec<Desc>,
+    last_changes: Mutex<HashMap<VersionId, LastChange>>,
 }
 
 impl ShadowCollector {
@@ -60,22 +64,32 @@ impl ShadowCollector {
             describe(DROPPED, &["model", "version", "reason"])?,
             describe(SECONDS, &of_version)?,
         ];
-        Ok(Self { recorder: Arc::clone(recorder), routing: Arc::clone(routing), descriptions })
+        Ok(Self {
+            recorder: Arc::clone(recorder),
+            routing: Arc::clone(routing),
+            descriptions,
+            last_changes: Mutex::default(),
+        })
     }
 
-    /// Counts over all epochs of a version, by the names of model and version.
+    /// Counts over all epochs of a version, by the names of model and version. Leaves out series that have ended.
     fn by_version(&self) -> BTreeMap<(String, String), ShadowCell> {
         let table = self.routing.table();
         let models: HashMap<u64, _> = table.models().map(|model| (model.model.id, model)).collect();
         let ledger = self.recorder.read();
-        let mut by_version: BTreeMap<(String, String), ShadowCell> = BTreeMap::new();
+        let mut cells: BTreeMap<VersionId, ShadowCell> = BTreeMap::new();
         for (key, cell) in ledger.cells() {
-            let Some(model) = models.get(&key.version.model_id) else { continue };
-            let Some(version) = model.version(key.version.ordinal) else { continue };
-            let name = (model.model.name.to_string(), version.version.label.to_string());
-            by_version.entry(name).or_default().merge(cell);
+            cells.entry(key.version).or_default().merge(cell);
         }
-        by_version
+        let (mut last_changes, now) = (self.last_changes.lock(), Instant::now());
+        last_changes.retain(|id, _| cells.contains_key(id));
+        let named = |(id, cell): (VersionId, ShadowCell)| {
+            let model = models.get(&id.model_id)?;
+            let name = (model.model.name.to_string(), model.version(id.ordinal)?.version.label.to_string());
+            let last_change = last_changes.entry(id).or_insert_with(|| LastChange::new(now));
+            (!last_change.has_ended(cell.copies, model, id.ordinal, now)).then_some((name, cell))
+        };
+        cells.into_iter().filter_map(named).collect()
     }
 }
 

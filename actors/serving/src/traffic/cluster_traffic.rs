@@ -236,6 +236,15 @@ impl ClusterTraffic {
         directed
     }
 
+    /// Like [`Self::to_wire`], with only the counts of one model.
+    pub(super) fn model_to_wire(&self, model_id: u64) -> Vec<NodeReport> {
+        let part = |(node_id, known): (&NodeId, &RunningBoot)| {
+            (*node_id, RunningBoot { ledgers: known.ledgers.of_model(model_id), ..*known })
+        };
+        let (by_node, ended) = (self.by_node.iter().map(part).collect(), self.ended.of_model(model_id));
+        Self { by_node, ended, ..Self::default() }.to_wire(|_| None)
+    }
+
     /// One report per node. The first also has the counts of ended boots, since readers of every release add up all
     /// reports. `without_counts` returns the other sections.
     pub fn to_wire(&self, without_counts: impl Fn(NodeId) -> Option<NodeReport>) -> Vec<NodeReport> {
@@ -328,6 +337,26 @@ mod tests {
         assert_eq!(requests(&traffic), 7);
         let cells = merged(&traffic.to_wire(|_| None));
         assert_eq!(cells.values().next().unwrap().latency.count(), 7);
+    }
+
+    #[test]
+    fn the_counts_of_one_model_are_its_part_of_all_counts() {
+        let mut traffic = ClusterTraffic::default();
+        // Node 1 restarts, and node 3 has only requests of the other model.
+        for (node_id, boot, models) in [(1, 1, &[1, 2][..]), (1, 2, &[2]), (2, 1, &[1, 2]), (3, 1, &[1])] {
+            let mut sent = report(node_id, boot, 1, node_id);
+            let cell = sent.cells.remove(0);
+            for model_id in models {
+                sent.cells
+                    .push(starling_proto::peer::node_report::Cell { model_id: *model_id, ..cell.clone() });
+            }
+            sent.directed = sent.cells.clone();
+            traffic.accept(&sent);
+        }
+        let (mut all, part) = (merged(&traffic.to_wire(|_| None)), traffic.model_to_wire(2));
+        all.retain(|key, _| key.version.model_id == 2);
+        assert_eq!(all.values().map(|cell| cell.requests).sum::<u64>(), 8);
+        assert_eq!((merged(&part), part.len()), (all, 3));
     }
 
     #[test]

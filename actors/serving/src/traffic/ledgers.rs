@@ -33,6 +33,21 @@ impl Ledgers {
         (report.shadows, report.queues) = (self.shadows.to_wire(), queue_cells::to_wire(&self.queues));
     }
 
+    /// The requests and copies of one model.
+    pub(crate) fn of_model(&self, model_id: u64) -> Self {
+        fn part<C: Counts>(all: &Ledger<C>, model_id: u64) -> Ledger<C> {
+            let mut part = Ledger::default();
+            part.absorb(all.cells_of(model_id).map(|(key, cell)| (*key, cell.clone())));
+            part
+        }
+        Self {
+            drawn: part(&self.drawn, model_id),
+            directed: part(&self.directed, model_id),
+            shadows: part(&self.shadows, model_id),
+            queues: Ledger::default(),
+        }
+    }
+
     /// See [`Ledger::changes_since`].
     pub(crate) fn changes_since(&self, older: &Self) -> Self {
         Self {

@@ -3,11 +3,14 @@
 //! Only existing models and versions become label values. An unknown name from a client is counted under
 //! empty labels.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use imbl::HashMap;
+use parking_lot::Mutex;
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry};
 use starling_domain::routes::fence::WhenCutOff;
 use starling_engine::InferError;
@@ -17,6 +20,7 @@ use crate::fault::grpc_code;
 use crate::register_metrics::RegisterMetrics;
 use crate::routing::routing_table::{RoutedVersion, RoutingTable, VersionId};
 use crate::traffic::RequestOutcome;
+use crate::traffic::series_end::LastChange;
 
 const CODES: [&str; 9] = [
     "OK",
@@ -41,6 +45,8 @@ struct VersionMetrics {
     label: String,
     answered: IntCounter,
     duration: Histogram,
+    failed: AtomicU64,
+    last_change: Mutex<LastChange>,
 }
 
 /// Series of predictions that this node answered as the entry node.
@@ -51,6 +57,8 @@ pub struct RequestMetrics {
     retried: IntCounterVec,
     cut_off: IntCounterVec,
     by_version: ArcSwap<HashMap<VersionId, Arc<VersionMetrics>>>,
+    /// Held while series are added or removed, so that no cached handle belongs to a removed series.
+    changing: Mutex<()>,
     /// Number of requests inside this node.
     pub in_flight: IntGauge,
     /// Requests sent to peers, by outcome.
@@ -117,6 +125,7 @@ impl RequestMetrics {
             routed_index: registry
                 .gauge("starling_routing_applied_index", "Log index that this node routes by")?,
             by_version: ArcSwap::default(),
+            changing: Mutex::default(),
         })
     }
 
@@ -141,9 +150,8 @@ impl RequestMetrics {
     }
 
     fn failed(&self, version: &RoutedVersion, code: &'static str) {
-        if !self.by_version.load().contains_key(&version.id) {
-            self.add(version);
-        }
+        let known = self.by_version.load().get(&version.id).cloned();
+        known.unwrap_or_else(|| self.add(version)).failed.fetch_add(1, Ordering::Relaxed);
         let labels = [version.key.model.as_str(), version.version.label.as_str(), code];
         self.requests.with_label_values(&labels).inc();
     }
@@ -164,44 +172,46 @@ impl RequestMetrics {
         self.requests.with_label_values(&["", "", code_of(error)]).inc();
     }
 
-    /// Removes the series of versions that no longer exist.
-    pub fn retain(&self, table: &RoutingTable) {
-        let is_there = |metrics: &VersionMetrics| {
-            table.model(&metrics.model).is_some_and(|model| model.version_named(&metrics.label).is_some())
+    /// Removes the series of versions that no longer exist, or [are no longer used](LastChange::has_ended).
+    pub fn retain(&self, table: &RoutingTable, now: Instant) {
+        let has_ended = |id: &VersionId, metrics: &VersionMetrics| {
+            let model = table.model(&metrics.model).filter(|model| model.model.id == id.model_id);
+            let count = metrics.answered.get() + metrics.failed.load(Ordering::Relaxed);
+            model.is_none_or(|model| {
+                model.version(id.ordinal).is_none()
+                    || metrics.last_change.lock().has_ended(count, model, id.ordinal, now)
+            })
         };
-        let gone: Vec<_> = self
-            .by_version
-            .load()
-            .iter()
-            .filter(|(_, metrics)| !is_there(metrics))
-            .map(|(id, metrics)| (*id, Arc::clone(metrics)))
-            .collect();
-        if gone.is_empty() {
+        let known = self.by_version.load_full();
+        let ended = known.iter().filter(|(id, metrics)| has_ended(id, metrics));
+        let ended = BTreeSet::from_iter(ended.map(|(_, metrics)| [metrics.model.as_str(), &metrics.label]));
+        if ended.is_empty() {
             return;
         }
-        self.by_version.rcu(|by_version| {
-            let mut by_version = HashMap::clone(by_version);
-            for (id, _) in &gone {
-                by_version.remove(id);
-            }
-            by_version
-        });
-        for (_, metrics) in &gone {
+        let _changing = self.changing.lock();
+        // A newer version with the same names shares the series.
+        let mut kept = HashMap::clone(&self.by_version.load());
+        kept.retain(|_, metrics| !ended.contains(&[metrics.model.as_str(), &metrics.label]));
+        self.by_version.store(Arc::new(kept));
+        for [model, label] in ended {
             for code in CODES {
                 // Not every code has occurred. Removing a missing series is harmless.
-                let _ = self.requests.remove_label_values(&[&metrics.model, &metrics.label, code]);
+                let _ = self.requests.remove_label_values(&[model, label, code]);
             }
-            let _ = self.durations.remove_label_values(&[&metrics.model, &metrics.label]);
-            let _ = self.retried.remove_label_values(&[&metrics.model, &metrics.label]);
+            let _ = self.durations.remove_label_values(&[model, label]);
+            let _ = self.retried.remove_label_values(&[model, label]);
         }
     }
 
     fn add(&self, version: &RoutedVersion) -> Arc<VersionMetrics> {
+        let _changing = self.changing.lock();
         let model = version.key.model.to_string();
         let label = version.version.label.to_string();
         let metrics = Arc::new(VersionMetrics {
             answered: self.requests.with_label_values(&[model.as_str(), label.as_str(), "OK"]),
             duration: self.durations.with_label_values(&[model.as_str(), label.as_str()]),
+            failed: AtomicU64::default(),
+            last_change: Mutex::new(LastChange::new(Instant::now())),
             model,
             label,
         });
@@ -213,9 +223,11 @@ impl RequestMetrics {
 #[cfg(test)]
 mod tests {
     use prometheus::TextEncoder;
+    use starling_raft::test_speedup::shortened;
 
     use super::*;
     use crate::routing::test_states::TestState;
+    use crate::traffic::series_end::KEPT_FOR;
 
     fn shown(registry: &Registry) -> String {
         TextEncoder::new().encode_to_string(&registry.gather()).unwrap()
@@ -254,7 +266,33 @@ mod tests {
         let version = table.model("digits").unwrap().representative().unwrap();
         metrics.answered(version, Duration::from_micros(400));
         cluster.delete("digits");
-        metrics.retain(&table.updated(&cluster.state).unwrap());
+        metrics.retain(&table.updated(&cluster.state).unwrap(), Instant::now());
         assert!(!shown(&registry).contains("digits"));
+    }
+
+    #[test]
+    fn series_end_ten_minutes_after_the_last_request_unless_the_route_names_the_version() {
+        let registry = Registry::new();
+        let metrics = RequestMetrics::register(&registry).unwrap();
+        let mut cluster = TestState::with_ready_versions("digits", 3);
+        cluster.route("digits", &[("v3", 1_000_000)]);
+        let table = RoutingTable::default().updated(&cluster.state).unwrap();
+        let version = |label: &str| table.model("digits").unwrap().version_named(label).unwrap();
+        for label in ["v1", "v2", "v3"] {
+            metrics.answered(version(label), Duration::from_micros(400));
+        }
+        let began = Instant::now();
+        let left_after = |tenths: u32| {
+            metrics.retain(&table, began + shortened(KEPT_FOR) * tenths / 10);
+            let text = shown(&registry);
+            ["v1", "v2", "v3"].map(|label| text.contains(&format!("version=\"{label}\"")))
+        };
+        assert_eq!(left_after(0), [true; 3]);
+        metrics.failed(version("v2"), "INTERNAL");
+        assert_eq!(left_after(9), [true; 3]);
+        assert_eq!(left_after(10), [false, true, true]);
+        assert_eq!(left_after(19), [false, false, true]);
+        metrics.answered(version("v1"), Duration::from_micros(400));
+        assert!(shown(&registry).contains(r#"_total{code="OK",model="digits",version="v1"} 1"#));
     }
 }

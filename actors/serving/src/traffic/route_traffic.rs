@@ -18,14 +18,8 @@ pub fn routes_with_traffic(table: &RoutingTable, model: &str, reports: &[NodeRep
     let copies = shadow_cells(reports);
     let mut reported_by: Vec<u64> = reports.iter().map(|report| report.node_id).collect();
     reported_by.sort_unstable();
-    let wanted =
-        |routed: &&&std::sync::Arc<RoutedModel>| model.is_empty() || routed.model.name.as_str() == model;
-    let models = table.models_by_name();
-    models
-        .iter()
-        .filter(wanted)
-        .filter_map(|routed| route_of(routed, &cells, &copies, &reported_by))
-        .collect()
+    let models = if model.is_empty() { table.models_by_name() } else { Vec::from_iter(table.model(model)) };
+    models.iter().filter_map(|routed| route_of(routed, &cells, &copies, &reported_by)).collect()
 }
 
 fn route_of(

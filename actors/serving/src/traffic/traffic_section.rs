@@ -189,6 +189,11 @@ impl TrafficSection {
         traffic.to_wire(without_counts)
     }
 
+    /// A report for each node, with only its counts of one model.
+    pub(crate) fn with_counts_of(&self, model_id: u64) -> Vec<NodeReport> {
+        self.holder.lock().traffic().model_to_wire(model_id)
+    }
+
     /// Sets the windows that are counted once this node leads. The shortest is always included.
     pub fn want_windows(&self, windows: impl IntoIterator<Item = Duration>) {
         let windows: HashSet<Duration> = windows.into_iter().collect();

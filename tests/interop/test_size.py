@@ -1,0 +1,99 @@
+"""A question about one model is not affected by other models, and past releases leave nothing in the metrics."""
+
+import os
+import tempfile
+import unittest
+from pathlib import Path
+from unittest import mock
+
+from sum_model import sum_of
+
+from node import Node, eventually
+
+FAILS = """
+class {fault}(Exception): pass
+sample = {{"x": [1.0]}}
+def predict(rows):
+    if rows["x"][0] == 2: raise {fault}()
+    return rows["x"]
+"""
+
+
+class Size(unittest.TestCase):
+    def setUp(self):
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-size-")))
+        self.file = self.folder / "sum.onnx"
+        self.file.write_bytes(sum_of("x"))
+
+    def start(self, *flags, **options):
+        node = Node(*flags, **options)
+        self.addCleanup(node.stop)
+        return node
+
+    def predict(self, node, model, x=1.0, status=200):
+        got, headers, text = node.post(f"/v1/models/{model}:predict", {"x": x})
+        self.assertEqual(got, status, text)
+        return headers
+
+    def test_a_query_opens_only_the_tables_that_it_names_and_gives_the_same_answer(self):
+        node = self.start(data=self.folder / "data")
+        for rows, name in enumerate(["idle", "churn", "churn-eu", "eu", "shadows"]):
+            node.apply("Model", name, {"versions": {"v1": {"artifact": self.file}}, "capture": {}})
+            node.wait_until_ready(name, "v1")
+            for _ in range(rows):
+                decision = self.predict(node, name)["x-starling-decision"]
+                node.run("feedback", decision, "--value", "1")
+        count = "SELECT count(*) AS n FROM"
+        for sql, expected in [
+            (f"{count} churn", '"n":1'),
+            (f'{count} "churn-eu"', '"n":2'),
+            (f"{count} public.eu a, churn b", '"n":3'),
+            (f'{count} "shadows"', '"n":4'),
+            (f"{count} shadows", '"n":0'),
+            (f"{count} feedback", '"n":10'),
+            (f"{count} eu JOIN feedback USING (decision)", '"n":3'),
+            (f"{count} idle", "there are churn, churn-eu, eu, feedback"),
+            (f"{count} Churn", "there are churn, churn-eu, eu, feedback"),
+            ("SELECT x FROM eu", "it is called inputs.x"),
+        ]:
+            with self.subTest(sql):
+                # The word in the comment makes the node open all tables.
+                both = [node.attempt("query", text, "-o", "json") for text in (sql, f"{sql} /* predictions */")]
+                named, everything = [(done.returncode, done.stdout + done.stderr) for done in both]
+                self.assertEqual(named, everything)
+                self.assertIn(expected, named[1])
+        for commit in (self.folder / "data/record/tables/eu/_delta_log").glob("*.json"):
+            commit.write_text("damaged")
+        self.assertEqual(node.query(f"{count} churn"), [{"n": 1}])
+        self.assertNotEqual(node.attempt("query", f"{count} eu").returncode, 0)
+
+    def test_the_errors_of_a_model_with_a_longer_name_hide_no_traceback(self):
+        node = self.start()
+        for name, fault in (("churn", "OwnFault"), ("churn-eu", "OtherFault")):
+            (self.folder / name).mkdir()
+            (self.folder / name / "model.py").write_text(FAILS.format(fault=fault))
+            node.serve(name, "v1", self.folder / name)
+        for name in ["churn"] + ["churn-eu"] * 250:
+            self.predict(node, name, x=2.0, status=500)
+        lines = node.run("logs", "--model", "churn")
+        self.assertIn("OwnFault", lines)
+        self.assertNotIn("OtherFault", lines)
+        self.assertIn(b"Traceback", node.ask("GET", "/ui/models/churn")[2])
+
+    def test_no_series_of_a_past_release_stays(self):
+        with mock.patch.dict(os.environ, STARLING_TEST_SPEEDUP="360"):
+            node = self.start()
+
+        def series_of(label):
+            lines = node.ask("GET", "/metrics", port="metrics")[2].decode().splitlines()
+            return [line for line in lines if f'version="{label}"' in line]
+
+        spec = {"versions": {"v1": {"artifact": self.file}, "v2": {"artifact": self.file, "threads": 2}}}
+        node.apply("Model", "sum", {**spec, "route": {"v1": "100%"}, "shadows": [{"version": "v2"}]})
+        eventually("a copy", lambda: self.predict(node, "sum") and "starling_shadow" in "".join(series_of("v2")))
+        node.apply("Model", "sum", {**spec, "shadows": []})
+        for label in ("v3", "v4"):
+            node.serve("sum", label, self.file)
+            self.predict(node, "sum")
+        eventually("old series end", lambda: not (series_of("v1") or series_of("v2") or series_of("v3")))
+        self.assertIn("starling_inference_requests_total", "".join(series_of("v4")))
