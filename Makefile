@@ -151,7 +151,7 @@ check: $(ORT_DYLIB_PATH) $(if $(IS_OUTSIDE),test-outside-setup) ## Test one crat
 	    $(if $(IS_OUTSIDE),--outside) --part='$(P)' --filter='$(T)'
 
 .PHONY: test-setup
-test-setup: programs test-quick-setup $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(REDIS) $(CHROMIUM)
+test-setup: programs test-quick-setup packages-stored-mlflow $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(REDIS) $(CHROMIUM)
 	@tests/interop/kafka.sh fetch
 
 .PHONY: test-quick-setup
@@ -290,6 +290,8 @@ clean-shared: clean ## Also remove the dependencies and downloads that all clone
 
 # `packages-NAME` installs the Python packages in PACKAGES_NAME, and links them as .cache/NAME.
 PACKAGES_interop := --requirement tests/interop/requirements.txt
+# The versions in tests/released/python pin this release.
+PACKAGES_stored-mlflow := --no-deps mlflow-skinny==3.18.2
 PACKAGES_uv := uv==0.13.8
 PACKAGES_outside := --requirement tests/outside/requirements.txt
 # The last three are for the generated Python client.

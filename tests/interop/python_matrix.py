@@ -266,10 +266,11 @@ class WarmNode(unittest.TestCase):
         cls.node = Node("--job-places", cls.folder)
         cls.addClassCleanup(cls.node.stop)
 
-    def push(self, name, model, *options):
-        self.node.run("model", "push", name, model, *options)
-        eventually(f"{name} is ready", lambda: self.node.ask("GET", f"/v2/models/{name}/ready")[0] == 200)
-        return json.loads(self.node.ask("GET", f"/v2/models/{name}")[2])
+    def push(self, name, model, *options, node=None):
+        node = node or self.node
+        node.run("model", "push", name, model, *options)
+        eventually(f"{name} is ready", lambda: node.ask("GET", f"/v2/models/{name}/ready")[0] == 200)
+        return json.loads(node.ask("GET", f"/v2/models/{name}")[2])
 
     def served(self, name, inputs, **parameters):
         status, answer = self.node.infer(name, {"inputs": inputs, "parameters": parameters})

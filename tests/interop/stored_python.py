@@ -8,6 +8,7 @@ import os
 import tarfile
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import joblib
 import numpy as np
@@ -81,6 +82,9 @@ def check(test, archive):
     folder = test.folder / archive
     with tarfile.open(ARCHIVES / archive) as packed:
         packed.extractall(folder, filter="tar")
+    # A stored version pins the MLflow that saved it.
+    path = f"{ROOT / '.cache/stored-mlflow'}:{os.environ['PYTHONPATH']}"
+    test.enterContext(mock.patch.dict(os.environ, PYTHONPATH=path))
     node = Node(data=folder / "data")
     test.addCleanup(node.stop)
     for name, stored in json.loads((folder / "expected.json").read_text()).items():
@@ -96,7 +100,7 @@ def check(test, archive):
             )
             rows = pd.DataFrame({one["name"]: one["data"] for one in stored["inputs"]})
             python_matrix.assert_same(test.scored(name, rows, "--trust-code", node=node), stored["outputs"])
-            pushed = test.push(f"new-{name}", folder / name)
+            pushed = test.push(f"new-{name}", folder / name, node=node)
             for side in ("inputs", "outputs"):
                 test.assertEqual(pushed[side][: len(stored["metadata"][side])], stored["metadata"][side])
 

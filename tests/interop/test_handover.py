@@ -195,7 +195,8 @@ class Losses(Cluster):
         self.assertEqual(self.ask(first, "SELECT count(*) FROM later")[1], "")
 
     def test_a_node_that_the_cluster_removes_is_a_loss_unless_it_has_handed_over(self):
-        first, stopped = self.begin(2, "--forget-after", "1s")
+        # A new node counts as silent until it is first heard, which may take a second.
+        first, stopped = self.begin(2, "--forget-after", "5s")
         is_alone = lambda: len(json.loads(first.run("get", "nodes", "-o", "json"))) == 1
         self.log_on(stopped)
         stopped.end()

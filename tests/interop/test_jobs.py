@@ -210,7 +210,7 @@ class Databases(unittest.TestCase):
         fractions = ["--query", "SELECT *, id::float / 2 AS half FROM customers", "--keep", "id,half", "--write", "append"]
         postgres.ask("ALTER TABLE dated ADD half INTEGER")
         self.assertIn("would round", try_to(first, *run[:3], "db://warehouse", *fractions, "--to", "db://warehouse/dated"))
-        self.assertEqual(len(first.run(*run[:3], "db://warehouse/customers/id=7", "--to", "-").splitlines()), 2)
+        self.assertEqual(len(first.run(*run[:3], "db://warehouse/customers/id=7", "--keep", "id", "--to", "-").splitlines()), 2)
 
     def test_a_file_goes_into_an_sqlite_database_from_this_machine_without_a_cluster(self):
         described = folder / "lite.toml"

@@ -117,6 +117,7 @@ GUIDES_NOT_RUN = {
     "deploy/mlflow": "needs an MLflow server",
     "deploy/pgvector": "needs PostgreSQL and the Hugging Face Hub; tests/outside/test_pgvector.py follows it",
     "deploy/plain-json": "PlainJsonGuideTest follows the whole page",
+    "deploy/python-client": "shows Python without commands; test_client.py makes its calls",
     "monitor/notifications": "needs Slack",
     "monitor/quality": "needs a table of outcomes in S3",
     "operate/containers-and-systemd": "needs Docker",

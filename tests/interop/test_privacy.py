@@ -281,6 +281,7 @@ def predict(rows):
 
     def declare_the_rest(self):
         self.apply("Ranking", "unused", items="item", top=3)
+        self.apply("Envelope", "unused", request="data")
         self.apply("VersionRetention", "unused", keep=2)
         self.apply("Remote", "unused", model="clinic", url="http://127.0.0.1:1/score", format="row")
         self.apply("Factors", "risk", background="SELECT * FROM risk")

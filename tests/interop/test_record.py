@@ -572,7 +572,7 @@ class TypesAndNames(unittest.TestCase):
     def test_drift_says_what_it_leaves_out(self):
         self.capture("wide", {})
         self.node.serve("wide", "v1", onnx_file.identity([("x", "y", "FP32", [-1, 257]), ("id", "same", "BYTES", [-1, 1])]))
-        numbers = {"name": "x", "datatype": "FP32", "shape": [1001, 257], "data": [0] * 1001 * 257}
+        numbers = {"name": "x", "datatype": "FP32", "shape": [1001, 257], "data": list(range(1001 * 257))}
         names = {"name": "id", "datatype": "BYTES", "shape": [1001, 1], "data": [f"c-{number}" for number in range(1001)]}
         self.assertEqual(self.node.infer("wide", {"inputs": [numbers, names]})[0], 200)
         self.node.run("query", "SELECT 1 FROM wide")
@@ -581,6 +581,16 @@ class TypesAndNames(unittest.TestCase):
         self.assertEqual([column["column"] for column in found["left_out"]], ["id", "same"])
         self.assertEqual([column["column"] for column in found["columns"]], ["x", "y"])
         self.assertIn("left out: id: it has more than 1000 different texts", self.node.run("drift", "wide"))
+
+    def test_a_long_list_that_never_changes_is_compared_by_its_elements(self):
+        self.capture("flat", {})
+        self.node.serve("flat", "v1", onnx_file.identity([("x", "y", "FP32", [-1, 257])]))
+        numbers = {"name": "x", "datatype": "FP32", "shape": [200, 257], "data": [0] * 200 * 257}
+        self.assertEqual(self.node.infer("flat", {"inputs": [numbers]})[0], 200)
+        self.node.run("query", "SELECT 1 FROM flat")
+        repeat_three_days_earlier(self.node.data / "record/tables/flat")
+        found = json.loads(self.node.run("drift", "flat", "-o", "json"))
+        self.assertIn(("x[0]", False), [(column["column"], column["drifted"]) for column in found["columns"]])
 
 
 if __name__ == "__main__":
