@@ -84,6 +84,7 @@ class WebPages(unittest.TestCase):
         self.assertIn("--sample", page.get_by_text("These values are placeholders").inner_text())
         warning = page.locator("li p:text-matches('^The model was saved with scikit-learn 1.5.2')")
         self.assertNotIn("model=net", warning.inner_text())
+        self.assertIn("index=False", warning.inner_text())
         self.assertGreater(warning.bounding_box()["width"], 300)
 
 

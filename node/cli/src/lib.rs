@@ -227,7 +227,7 @@ enum CliCommand {
     Secret(secret::SecretCommand),
     /// Print the JSON Schema of manifests, for editors
     Schema(schema::SchemaArgs),
-    /// Print the REST addresses and credentials for a client program
+    /// Print the REST addresses and credentials for a client
     Connection(connection::ConnectionArgs),
     /// Print a shell completion script
     Completions(completions::CompletionsArgs),

@@ -215,17 +215,17 @@ fn message_and_fields(text: &str) -> (&str, &str) {
             |name: &str| !name.is_empty() && name.chars().all(|it| it.is_ascii_lowercase() || it == '_');
         word.split_once('=').is_some_and(|(name, value)| is_name(name) && !value.starts_with('='))
     };
-    let end = text
-        .match_indices(' ')
-        .map(|(at, _)| at)
-        .find(|at| text[at + 1..].split(' ').next().is_some_and(is_field));
+    let is_in_code = |before: &str, after: &str| before.matches('`').count() % 2 == 1 && after.contains('`');
+    let end = text.match_indices(' ').map(|(at, _)| at).find(|at| {
+        text[at + 1..].split(' ').next().is_some_and(is_field) && !is_in_code(&text[..*at], &text[*at..])
+    });
     let (message, fields) = text.split_at(end.unwrap_or(text.len()));
     (message, fields.trim_start())
 }
 
 /// The message, with the reason if a field has one.
 fn sentence(message: &str, fields: &str) -> String {
-    let reason = ["reason=", "error=", "notice="]
+    let reason = ["reason=", "error="]
         .into_iter()
         .find_map(|name| Some(message_and_fields(fields.split_once(name)?.1).0));
     let text = reason

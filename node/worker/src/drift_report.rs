@@ -158,11 +158,11 @@ impl DriftReport {
         current: &Feature,
     ) -> Result<(), ScoringError> {
         let present = current.count();
+        let is_same_kind =
+            current.measured.as_ref().is_some_and(|it| kind_of(baseline).as_ref() == Some(&it.kind));
         let found = match (baseline.kind, &current.measured) {
             (None, None) => Vec::from_iter(compare(column, column.to_owned(), baseline, &current.values)?),
-            (Some(_), Some(measured)) if kind_of(baseline).as_ref() == Some(&measured.kind) => {
-                compare_measurements(column, baseline, measured)?
-            }
+            (Some(_), Some(measured)) if is_same_kind => compare_measurements(column, baseline, measured)?,
             (None, Some(_)) => {
                 self.leave_out(
                     column,
@@ -174,6 +174,7 @@ impl DriftReport {
         };
         if found.is_empty() && present > 0 {
             let reason = match baseline.summary() {
+                _ if is_same_kind => "the reference has too few different values",
                 _ if baseline.kind.is_some() => {
                     "the reference and the inference log have different kinds of values"
                 }

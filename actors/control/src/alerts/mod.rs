@@ -143,7 +143,7 @@ impl Kind for Alert {
                 | Signal::R2,
             ) => FeatureLevel::new(16),
             Ok(Signal::Ndcg | Signal::Mrr | Signal::HitRate) => starling_domain::rollouts::CLICKS_SINCE,
-            Ok(Signal::JobDatesMissing) => crate::jobs::PARTITIONS_SINCE,
+            Ok(Signal::JobDatesMissing) => FeatureLevel::new(18),
             Ok(Signal::AutomationFailing) => FeatureLevel::new(13),
             Ok(signal) if signal.per() == [Per::Lookup] => FeatureLevel::new(14),
             Ok(signal) if signal.is_of_labels() || signal == Signal::QualityFailing => QUALITY_SINCE,

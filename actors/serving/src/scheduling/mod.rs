@@ -4,6 +4,7 @@
 pub mod admission;
 pub(super) mod batch_size;
 pub(super) mod batcher;
+pub(crate) mod for_service;
 pub mod load_gate;
 pub mod local;
 pub mod queue;

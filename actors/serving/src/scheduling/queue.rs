@@ -27,8 +27,8 @@ use super::local::core;
 use super::run_cost::TimingScope;
 use super::wait_estimator::{Backlog, Parallelism, WaitEstimator};
 use crate::queue_policy::QueuePolicy;
+use crate::scheduling::for_service::ForService;
 use crate::timed_response::TimedResponse;
-use crate::versions::for_service::ForService;
 
 /// Every 16th batch begins with the request that has waited longest, whatever its class, so that the least
 /// urgent requests never starve. Copies may starve.

@@ -1,21 +1,14 @@
-//! The data that a request of a remote version takes through the queue, besides its tensors.
+//! Takes from a request what the service of a remote version needs besides the tensors.
 
 use std::sync::Arc;
 
 use starling_domain::models::{DataType, TensorSpec};
-use starling_engine::remote::CallerParts;
 use starling_proto::inference::ModelInferRequest;
 use starling_tensors::missing::NULL_PARAMETER;
 
 use super::served_version::ServedVersion;
 use crate::context::RunContext;
-use crate::traceparent::Traceparent;
-
-#[derive(Debug, Clone)]
-pub(crate) struct ForService {
-    pub trace: Option<Traceparent>,
-    pub parts: Arc<CallerParts>,
-}
+use crate::scheduling::for_service::ForService;
 
 impl ForService {
     /// `None` for a local version. Takes the requested outputs that only the service can check.
@@ -43,10 +36,5 @@ impl ForService {
             parts.lacks_inputs = !version.effective.inputs.iter().all(|spec| spec.optional || fits(spec));
         }
         Some(Box::new(Self { trace: run.traceparent(), parts: Arc::new(parts) }))
-    }
-
-    /// Whether two requests can share a call.
-    pub(crate) fn are_alike(one: Option<&Self>, other: Option<&Self>) -> bool {
-        one.map(|it| &it.parts) == other.map(|it| &it.parts)
     }
 }

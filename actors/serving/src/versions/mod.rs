@@ -3,7 +3,7 @@
 pub mod crashes;
 pub(super) mod example_input;
 pub(super) mod extra_instances;
-pub(crate) mod for_service;
+mod for_service;
 pub(crate) mod freed_memory;
 pub(super) mod golden_requests;
 pub(super) mod health_monitor;

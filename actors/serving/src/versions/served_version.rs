@@ -33,12 +33,12 @@ use starling_proto::peer::RunNotes;
 use super::crashes::CrashSuspect;
 use super::example_input::ExampleInput;
 use super::extra_instances::ExtraInstances;
-use super::for_service::ForService;
 use super::in_flight_ages::AgeBucket;
 use super::instance_thread::ThreadStarter;
 use super::restore::OverflowRequest;
 use super::version_liveness::VersionLiveness;
 use crate::queue_policy::QueuePolicy;
+use crate::scheduling::for_service::ForService;
 use crate::scheduling::local::UsualSize;
 use crate::scheduling::queue::{
     Arrival, ArrivalKind, BatchLimits, COPY_CLASS, QueueDefaults, QueueRules, QueuedRequest, RequestQueue,

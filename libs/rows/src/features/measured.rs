@@ -7,6 +7,7 @@ use datafusion::arrow::array::{Array, ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
 use starling_statistics::drift::mean_vector::VectorSum;
+use starling_statistics::drift::summary::GROUP_ROWS_MIN;
 use starling_statistics::drift::{ColumnValues, embedding};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -19,6 +20,8 @@ use crate::RowsError;
 pub const UNKNOWN_WORDS: &str = "unknown words";
 /// Unit vectors with fewer dimensions are compared element by element.
 const DIMENSIONS_MIN: usize = 32;
+/// So are lists that repeat fewer vectors than this. Their measurements would not fill two bins.
+const DIFFERENT_VECTORS_MIN: u64 = 2 * GROUP_ROWS_MIN;
 /// The vocabularies of all columns must fit into a reference.
 const VOCABULARIES_BYTES_MAX: usize = 24 << 10;
 
@@ -61,6 +64,8 @@ pub(super) struct Survey {
 struct VectorSurvey {
     count: u64,
     with_unit_norm: u64,
+    /// Hashes of the first [`DIFFERENT_VECTORS_MIN`] different vectors.
+    different: HashSet<u64>,
     /// The least and the most.
     lengths: Option<(usize, usize)>,
 }
@@ -80,6 +85,10 @@ fn for_each_vector(column: &ArrayRef, mut take: impl FnMut(Option<&[f64]>)) -> R
         take(vector.filter(|it| !it.is_empty() && it.iter().all(|number| number.is_finite())));
     }
     Ok(())
+}
+
+fn bytes_of(vector: &[f64]) -> Vec<u8> {
+    vector.iter().flat_map(|number| number.to_le_bytes()).collect()
 }
 
 /// An empty text is missing.
@@ -107,6 +116,9 @@ impl Survey {
             let (least, most) = survey.lengths.unwrap_or((usize::MAX, 0));
             survey.lengths = Some((least.min(vector.len()), most.max(vector.len())));
             survey.count += 1;
+            if (survey.different.len() as u64) < DIFFERENT_VECTORS_MIN {
+                survey.different.insert(xxh3_64(&bytes_of(vector)));
+            }
             survey.with_unit_norm += u64::from(embedding::norm(vector) == 1.0);
         })
     }
@@ -133,7 +145,8 @@ impl Survey {
                 survey.lengths.filter(|(least, most)| least == most).map_or(0, |(least, _)| least);
             let are_unit_vectors = 2 * survey.with_unit_norm > survey.count;
             let is_recognized = dimensions > ELEMENTS_MAX || dimensions >= DIMENSIONS_MIN && are_unit_vectors;
-            embeddings.contains(name) || is_recognized && !tables.contains(&name.as_str())
+            let is_varied = survey.different.len() as u64 >= survey.count.min(DIFFERENT_VECTORS_MIN);
+            embeddings.contains(name) || is_recognized && is_varied && !tables.contains(&name.as_str())
         };
         let vectors =
             self.vectors.iter().filter(is_embedding).map(|(name, _)| (name.clone(), Kind::Embedding));
@@ -183,8 +196,7 @@ impl Feature {
                 let names: [String; embedding::MEASUREMENTS] = std::array::from_fn(name);
                 for_each_vector(column, |vector| {
                     let Some(vector) = vector else { return };
-                    let bytes = Vec::from_iter(vector.iter().flat_map(|number| number.to_le_bytes()));
-                    let Some(hash) = measured.count_new(&bytes) else { return };
+                    let Some(hash) = measured.count_new(&bytes_of(vector)) else { return };
                     measured.vectors.add(hash, vector);
                     names
                         .iter()

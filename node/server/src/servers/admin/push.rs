@@ -100,7 +100,7 @@ pub(super) async fn push(
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
         let label = announced.label.as_ref().map(ToString::to_string);
-        tracing::warn!(model = %announced.model, label, notice, "check the batching and the settings of the pushed version");
+        tracing::warn!(model = %announced.model, label, "{notice}");
     }
     let (digest, size_bytes) =
         upload.keep(announced.digest).await.map_err(|error| artifact_status(&error))?;

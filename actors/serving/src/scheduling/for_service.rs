@@ -1,0 +1,20 @@
+//! The data that a request of a remote version takes through the queue, besides its tensors.
+
+use std::sync::Arc;
+
+use starling_engine::remote::CallerParts;
+
+use crate::traceparent::Traceparent;
+
+#[derive(Debug, Clone)]
+pub(crate) struct ForService {
+    pub trace: Option<Traceparent>,
+    pub parts: Arc<CallerParts>,
+}
+
+impl ForService {
+    /// Whether two requests can share a call.
+    pub(crate) fn are_alike(one: Option<&Self>, other: Option<&Self>) -> bool {
+        one.map(|it| &it.parts) == other.map(|it| &it.parts)
+    }
+}
