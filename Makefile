@@ -22,7 +22,7 @@ HELM := $(or $(shell command -v helm),$(SHARED)/kubernetes-helm/bin/helm)
 COMPOSE := $(or $(shell command -v docker-compose),$(SHARED)/docker-compose/bin/docker-compose)
 KUBERNETES := $(SHARED)/kubernetes
 TEST_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop STARLING_BIN=$(CURDIR)/target/debug/starling STARLING_TEST_SPEEDUP=3 \
-    PROMETHEUS=$(PROMETHEUS) ALERTMANAGER=$(ALERTMANAGER) NGINX=$(NGINX) REDIS=$(REDIS) CHROMIUM=$(CHROMIUM)
+    STARLING_TEST_DISK_FREE=0.5 PROMETHEUS=$(PROMETHEUS) ALERTMANAGER=$(ALERTMANAGER) NGINX=$(NGINX) REDIS=$(REDIS) CHROMIUM=$(CHROMIUM)
 
 ONNXRUNTIME_VERSION := 1.32.0
 ONNXRUNTIME := $(CACHE)/onnxruntime/$(ONNXRUNTIME_VERSION)/libonnxruntime.so

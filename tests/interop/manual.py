@@ -127,6 +127,7 @@ class PageTest(unittest.TestCase):
             python.write_text(f'#!/bin/sh\nexec {interpreter} "$@"\n')
             python.chmod(0o755)
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("STARLING_")}
+        self.environment["STARLING_TEST_DISK_FREE"] = "0.5"
         self.environment["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
         self.environment["PYTHONPATH"] = packages
 

@@ -91,6 +91,10 @@ pub(crate) fn compare_clocks(report: &mut NodeReport) {
 
 /// Free share of the disk, without the space reserved for root.
 fn disk_free(folder: &Path) -> Option<f64> {
+    // Tests that expect a clean status must not depend on how full the machine's disk is.
+    if let Ok(share) = std::env::var("STARLING_TEST_DISK_FREE") {
+        return share.parse().ok();
+    }
     let disk = rustix::fs::statvfs(folder).ok()?;
     (disk.f_blocks > 0).then(|| disk.f_bavail as f64 / disk.f_blocks as f64)
 }
