@@ -62,10 +62,16 @@ async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
                 AnswerFormat::Csv => Some(sink::SinkFormat::Csv),
                 AnswerFormat::Parquet => Some(sink::SinkFormat::Parquet),
             };
-            let TablePaths { predictions, named, rewards, shadows, is_limited, events } = tables;
+            let TablePaths { predictions, named, elsewhere, rewards, shadows, is_limited, events } = tables;
             let recordings = predictions.into_iter().map(|(model, tables)| Recording { model, tables });
-            let extra_tables =
-                ExtraTables { rewards: Some(rewards), shadows: Some(shadows), events, is_limited, named };
+            let extra_tables = ExtraTables {
+                rewards: Some(rewards),
+                shadows: Some(shadows),
+                events,
+                is_limited,
+                named,
+                elsewhere,
+            };
             let recordings: Vec<_> = recordings.collect();
             let QuerySummary { rows, columns } =
                 answer(&sql, &recordings, &extra_tables, format, &out).await?;

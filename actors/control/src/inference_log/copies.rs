@@ -1,7 +1,7 @@
-//! This node's copies of other nodes' tables. A query updates the copy of each running node from that node, and takes
-//! the newest copy of every other node from whichever member has it. So all nodes give the same answer.
+//! This node's copies of other nodes' tables. A query updates the tables that it reads: from each running node itself,
+//! and for every other node from whichever member has them newest. So all nodes give the same answer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -11,18 +11,23 @@ use futures::future::join_all;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use starling_domain::{CopyStamp, NodeId, WallTime};
 use starling_proto::peer::record_files_response::File;
-use starling_proto::peer::{self, RecordFilesResponse, TablesCopy};
+use starling_proto::peer::{RecordFilesResponse, TablesCopy};
 use starling_raft::test_speedup::shortened;
 
-use super::node_log::{InferenceLogError, InferenceLogInner};
+use super::copy_stamps::{
+    Stamps, TableStamps, of_absent_nodes, stamp_to_wire, stamps_from_wire, stamps_to_wire,
+};
+use super::node_log::{InferenceLogError, InferenceLogInner, add_models_with_tables};
+use super::table_choice::{TableChoice, table_of};
 use super::transfer::{CopyError, Existing, fetch_tables, is_data, listed};
+use super::worker_protocol::labels_table;
 
 /// Subfolders of the record: a copy for each node, and copies that are still being fetched.
 const COPIES: &str = "copies";
 const INCOMING: &str = "incoming";
-/// File that marks a copy as different from the tables of its node.
+/// File that marks a copy as different from the tables of its node. It lists the tables that were fetched again since.
 const CHANGED: &str = "_changed";
-/// File with the boot and the time of a copy's stamp, as two numbers.
+/// File with a copy's [`TableStamps`].
 const STAMP: &str = "_stamp";
 /// File that marks the copy of a removed node as having no rows. Queries and other nodes no longer get to see it.
 const EMPTY: &str = "_empty";
@@ -32,15 +37,22 @@ const EMPTY_KEPT: Duration = Duration::from_hours(24);
 /// A copy that was taken for a handover is kept for this long, until the Raft log says that its node is leaving.
 const CUSTODY: Duration = Duration::from_mins(10);
 
-pub(super) type Stamps = BTreeMap<NodeId, CopyStamp>;
+/// The result of bringing the copies up to date.
+#[derive(Default)]
+pub(super) struct Copied {
+    pub places: Vec<String>,
+    /// The number of predictions that the other nodes could not log.
+    pub missing: u64,
+    /// Models with a table on another node. It was copied only if it was chosen.
+    pub models: BTreeSet<String>,
+}
 
 impl InferenceLogInner {
-    /// Brings all copies up to date. Returns their paths, and the number of predictions that the other nodes could not
-    /// log.
-    pub(super) async fn copy_others(&self, notes: &mut Vec<String>) -> (Vec<String>, u64) {
+    /// Brings the chosen tables of all copies up to date.
+    pub(super) async fn copy_others(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Copied {
         let (heard, silent) = self.others();
         notes.extend(silent.values().map(|problem| format!("{problem}: what is new there is missing")));
-        let copy = |node: NodeId| async move { (node, self.update_copy(node).await) };
+        let copy = |node: NodeId| async move { (node, self.update_copy(node, choice).await) };
         // Non-voting nodes have no files to copy, but the call makes them pass on their journals. This node
         // may be the receiver, so it must hold no lock meanwhile.
         let (non_voting, ordinary) = self.non_voting_first(heard);
@@ -49,21 +61,29 @@ impl InferenceLogInner {
         let copying = self.copying.lock().await;
         results.extend(join_all(ordinary.into_iter().map(copy)).await);
         drop(copying);
-        let (mut missing, mut offers) = (0, BTreeMap::new());
-        for (node, copied) in results {
-            match copied {
+        let (mut copied, mut offers) = (Copied::default(), BTreeMap::new());
+        for (node, listing) in results {
+            match listing {
                 Ok(listing) => {
-                    missing += listing.missing;
+                    copied.missing += listing.missing;
+                    copied.models.extend(listing.models);
                     offers.insert(node, stamps_from_wire(&listing.copies));
                 }
                 Err(error) => notes.push(format!("what is new on node {node} is missing: {error}")),
             }
         }
         if self.config.place.is_some() {
-            return (Vec::new(), missing);
+            return copied;
         }
-        for (node, (stamp, holder)) in newest(&offers) {
-            if let Err(error) = self.adopt(holder, node, stamp).await {
+        let mut failures = Vec::new();
+        for (holder, node, offered) in of_absent_nodes(&offers) {
+            if let Err(error) = self.adopt(holder, node, offered, choice).await {
+                failures.push((holder, node, offered, error));
+            }
+        }
+        for (holder, node, offered, error) in failures {
+            // Another member may have had the same tables.
+            if offered.newer_than(&self.stamps_of(node).unwrap_or_default(), choice).is_some() {
                 notes.push(format!("rows of node {node} are missing, because they cannot be copied from node {holder}: {error}"));
             }
         }
@@ -71,42 +91,65 @@ impl InferenceLogInner {
             notes.push(format!("the rows of other nodes are missing: {error}"));
             Vec::new()
         });
-        (copies.iter().map(|copy| copy.display().to_string()).collect(), missing)
+        Copied { places: copies.iter().map(|copy| copy.display().to_string()).collect(), ..copied }
     }
 
-    /// Updates the copy of a node from that node. For an ordinary node, the caller must hold `transferring` and
-    /// `copying`.
-    pub(super) async fn update_copy(&self, node: NodeId) -> Result<RecordFilesResponse, CopyError> {
-        let copy = self.copy_of(node);
-        if copy.join(CHANGED).exists() {
+    /// Updates the chosen tables in the copy of a node from that node. For an ordinary node, the caller must hold
+    /// `transferring` and `copying`.
+    pub(super) async fn update_copy(
+        &self,
+        node: NodeId,
+        choice: &TableChoice,
+    ) -> Result<RecordFilesResponse, CopyError> {
+        let (copy, mut stamps) = (self.copy_of(node), self.stamps_of(node).unwrap_or_default());
+        let listing = if let Some(fetched_again) = changed_among(&copy, choice) {
             self.upkeep.release_copies().await;
-            let (incoming, listing) = self.fetch_aside(node, node).await?;
-            replace(&copy, &incoming)?;
-            return Ok(listing);
+            let (incoming, listing) = self.fetch_aside(node, node, choice).await?;
+            replace_tables(&copy, &incoming, choice, |_| true)?;
+            match choice {
+                TableChoice::All => fs::remove_file(copy.join(CHANGED))?,
+                TableChoice::Only(tables) => {
+                    let all = Vec::from_iter(fetched_again.union(tables).map(String::as_str));
+                    write_whole(&copy.join(CHANGED), &all.join("\n"))?;
+                }
+            }
+            listing
+        } else {
+            fetch_tables(&self.peers, (node, node), &copy, choice, Existing::Earlier, &[STAMP, CHANGED])
+                .await?
+        };
+        if let Some(listed) = TableStamps::of_listing(&listing) {
+            // Otherwise the names of deleted models would stay for ever.
+            stamps.retain(|table| copy.join(table).exists());
+            stamps.merge(&listed.part(choice));
+            write_whole(&copy.join(STAMP), &stamps.to_text())?;
         }
-        let listing = fetch_tables(&self.peers, (node, node), &copy, Existing::Earlier, STAMP).await?;
-        write_stamp(&copy, &listing)?;
         Ok(listing)
     }
 
-    /// Replaces the copy of `node` by that of `holder`, if that is newer. The caller must hold `transferring` alone:
-    /// the holder may be doing the same in the other direction.
+    /// Takes those chosen tables of `node` from `holder` that are newer there. The caller must hold `transferring`
+    /// alone: the holder may be doing the same in the other direction.
     pub(super) async fn adopt(
         &self,
         holder: NodeId,
         node: NodeId,
-        offered: CopyStamp,
+        offered: &TableStamps,
+        choice: &TableChoice,
     ) -> Result<(), CopyError> {
-        if node == self.consensus.node_id() || self.stamp_of(node) >= Some(offered) {
-            return Ok(());
-        }
-        let (incoming, listing) = self.fetch_aside(holder, node).await?;
-        if self.stamp_of(node) < listing.stamp.map(stamp_from_wire) {
-            let (_writing, _copying) = (self.writing.lock().await, self.copying.lock().await);
-            self.upkeep.release_copies().await;
-            return Ok(replace(&self.copy_of(node), &incoming)?);
-        }
-        Ok(fs::remove_dir_all(incoming)?)
+        let wanted = offered.newer_than(&self.stamps_of(node).unwrap_or_default(), choice);
+        let Some(choice) = wanted.filter(|_| node != self.consensus.node_id()) else { return Ok(()) };
+        let (incoming, listing) = self.fetch_aside(holder, node, &choice).await?;
+        let fetched = TableStamps::of_listing(&listing).unwrap_or_default().part(&choice);
+        let (_writing, _copying) = (self.writing.lock().await, self.copying.lock().await);
+        self.upkeep.release_copies().await;
+        let (copy, mut stamps) = (self.copy_of(node), self.stamps_of(node).unwrap_or_default());
+        fs::create_dir_all(&copy)?;
+        // The holder's retention and erasures may have changed these tables.
+        mark_changed(&copy)?;
+        replace_tables(&copy, &incoming, &choice, |table| fetched.of(table) > stamps.of(table))?;
+        unless_missing(fs::remove_file(copy.join(EMPTY)))?;
+        stamps.merge(&fetched);
+        Ok(write_whole(&copy.join(STAMP), &stamps.to_text())?)
     }
 
     /// Fetches tables into a folder beside the copies, and syncs it. Data files that the present copy has are linked.
@@ -114,45 +157,57 @@ impl InferenceLogInner {
         &self,
         holder: NodeId,
         node: NodeId,
+        choice: &TableChoice,
     ) -> Result<(PathBuf, RecordFilesResponse), CopyError> {
         let (copy, incoming) = (self.copy_of(node), self.folder.join(INCOMING).join(node.to_string()));
         fs::create_dir_all(&incoming)?;
-        for path in listed(&copy)?.into_keys().filter(|path| is_data(path)) {
+        for path in listed(&copy, choice)?.into_keys().filter(|path| is_data(path)) {
             let link = incoming.join(&path);
             fs::create_dir_all(link.parent().unwrap_or(&incoming))?;
             // A file that cannot be linked is fetched.
             let _ = fs::hard_link(copy.join(path), link);
         }
-        let listing = fetch_tables(&self.peers, (holder, node), &incoming, Existing::Diverged, "").await?;
-        write_stamp(&incoming, &listing)?;
+        let listing =
+            fetch_tables(&self.peers, (holder, node), &incoming, choice, Existing::Diverged, &[]).await?;
         sync_all(incoming.clone()).await?;
         Ok((incoming, listing))
     }
 
-    /// Lists this node's tables, with everything that it has answered until now.
-    pub(super) async fn list_own_tables(&self) -> Result<RecordFilesResponse, InferenceLogError> {
+    /// Lists this node's chosen tables, with everything that it has answered until now.
+    pub(super) async fn list_own_tables(
+        &self,
+        choice: &TableChoice,
+    ) -> Result<RecordFilesResponse, InferenceLogError> {
         let stamp = self.next_stamp();
         self.write().await?;
         let _writing = self.writing.lock().await;
-        let tables = self.own_tables();
+        let (tables, mut copies) = (self.own_tables(), self.kept_copies()?);
+        copies.values_mut().for_each(|stamps| stamps.retain(|table| choice.has(table)));
+        let places = tables.iter().cloned().chain(copies.keys().map(|node| self.copy_of(*node)));
+        let places = places.filter(|_| *choice != TableChoice::All);
         Ok(RecordFilesResponse {
-            files: tables.as_deref().map(files_of).transpose()?.unwrap_or_default(),
+            files: tables.as_deref().map(|it| files_of(it, choice)).transpose()?.unwrap_or_default(),
+            models: Vec::from_iter(add_models_with_tables(BTreeSet::new(), places)?),
             missing: self.missing(),
             stamp: tables.filter(|_| !self.forwards_journal()).map(|_| stamp_to_wire(stamp)),
-            copies: stamps_to_wire(&self.kept_copies()?),
+            copies: stamps_to_wire(&copies),
+            ..RecordFilesResponse::default()
         })
     }
 
-    pub(super) async fn list_copy(&self, node: NodeId) -> Result<RecordFilesResponse, InferenceLogError> {
+    pub(super) async fn list_copy(
+        &self,
+        node: NodeId,
+        choice: &TableChoice,
+    ) -> Result<RecordFilesResponse, InferenceLogError> {
         let _writing = self.writing.lock().await;
         self.upkeep.release_copies().await;
         let gone = || InferenceLogError::Failed(format!("its copy of node {node} is gone"));
-        let stamp = Some(stamp_to_wire(self.stamp_of(node).ok_or_else(gone)?));
-        Ok(RecordFilesResponse {
-            files: files_of(&self.copy_of(node))?,
-            stamp,
-            ..RecordFilesResponse::default()
-        })
+        let mut stamps = self.stamps_of(node).ok_or_else(gone)?;
+        stamps.retain(|table| choice.has(table));
+        let TablesCopy { stamp, newer_tables, .. } = stamps.to_wire(node);
+        let files = files_of(&self.copy_of(node), choice)?;
+        Ok(RecordFilesResponse { files, stamp, newer_tables, ..RecordFilesResponse::default() })
     }
 
     /// Returns a stamp for this moment. It is later than all earlier ones, even if the clock goes back.
@@ -168,10 +223,10 @@ impl InferenceLogInner {
         self.folder.join(COPIES).join(node.to_string())
     }
 
-    /// `None` if there is no copy of the node. A copy without a stamp is the oldest.
-    pub(super) fn stamp_of(&self, node: NodeId) -> Option<CopyStamp> {
+    /// `None` if there is no copy of the node.
+    pub(super) fn stamps_of(&self, node: NodeId) -> Option<TableStamps> {
         let copy = self.copy_of(node);
-        copy.exists().then(|| read_stamp(&copy).unwrap_or_default())
+        copy.exists().then(|| read_stamps(&copy))
     }
 
     /// Returns the copies of other nodes' tables on this node.
@@ -190,7 +245,7 @@ impl InferenceLogInner {
                 Ok(since) if now.saturating_sub(since) >= shortened(EMPTY_KEPT).as_secs() => {
                     fs::remove_dir_all(copy)?
                 }
-                Err(_) if !listed(&copy)?.keys().any(|path| is_data(path)) => {
+                Err(_) if !listed(&copy, &TableChoice::All)?.keys().any(|path| is_data(path)) => {
                     fs::write(copy.join(EMPTY), now.to_string())?
                 }
                 _ => {}
@@ -206,14 +261,17 @@ impl InferenceLogInner {
         }
     }
 
-    /// Returns the copies that no query keeps current: those of removed nodes, and those that were last updated
-    /// longer ago than `age`.
+    /// Returns the copies that no query keeps current: those of removed nodes, and those with a table that was last
+    /// updated longer ago than `age`.
     pub(super) fn unused_copies(&self, age: Duration) -> io::Result<Vec<PathBuf>> {
         let state = &self.consensus.applied().state;
         let is_member = |copy: &Path| node_of(copy).is_some_and(|node| state.members.get(node).is_some());
         let (now, age) = (starling_timing::unix_micros(), starling_timing::as_micros(age));
-        let is_recent =
-            |copy: &Path| read_stamp(copy).is_some_and(|stamp| stamp.at.as_unix_micros().abs_diff(now) < age);
+        let is_recent = |copy: &Path| {
+            let stamps = read_stamps(copy);
+            let is_recent = |table: &String| stamps.of(table).at.as_unix_micros().abs_diff(now) < age;
+            tables_in(copy, &TableChoice::All).is_ok_and(|tables| tables.iter().all(is_recent))
+        };
         Ok(self.copies()?.into_iter().filter(|copy| !(is_member(copy) && is_recent(copy))).collect())
     }
 
@@ -231,7 +289,7 @@ impl InferenceLogInner {
                 || state.members.get(*node).is_some_and(|member| member.draining)
         };
         let nodes = self.copies()?.into_iter().filter_map(|copy| node_of(&copy)).filter(is_kept);
-        Ok(nodes.filter_map(|node| Some((node, self.stamp_of(node)?))).collect())
+        Ok(nodes.filter_map(|node| Some((node, self.stamps_of(node)?))).collect())
     }
 
     pub(super) fn keep_copy_of(&self, node: NodeId) {
@@ -252,10 +310,7 @@ impl InferenceLogInner {
 
     /// Deletes the files of interrupted transfers. The caller must hold `transferring`.
     pub(super) fn drop_incoming(&self) -> io::Result<()> {
-        match fs::remove_dir_all(self.folder.join(INCOMING)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        unless_missing(fs::remove_dir_all(self.folder.join(INCOMING)))
     }
 }
 
@@ -264,18 +319,24 @@ pub(super) fn mark_changed(copy: &Path) -> io::Result<()> {
     fs::write(copy.join(CHANGED), [])
 }
 
-/// For each node that has not answered itself: the newest stamp that is offered, and its holder.
-fn newest(offers: &BTreeMap<NodeId, Stamps>) -> BTreeMap<NodeId, (CopyStamp, NodeId)> {
-    let mut newest = BTreeMap::new();
-    for (holder, stamps) in offers {
-        for (node, stamp) in stamps.iter().filter(|(node, _)| !offers.contains_key(node)) {
-            let best = newest.entry(*node).or_insert((*stamp, *holder));
-            if *stamp > best.0 {
-                *best = (*stamp, *holder);
-            }
-        }
+/// `None` unless a chosen table may differ from that of the copy's node. Otherwise returns the tables that do not.
+fn changed_among(copy: &Path, choice: &TableChoice) -> Option<BTreeSet<String>> {
+    let marker = copy.join(CHANGED);
+    let text = marker.exists().then(|| fs::read_to_string(marker).unwrap_or_default())?;
+    let fetched_again = BTreeSet::from_iter(text.lines().map(str::to_owned));
+    let is_unchanged = matches!(choice, TableChoice::Only(tables) if tables.is_subset(&fetched_again));
+    (!is_unchanged).then_some(fetched_again)
+}
+
+fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
-    newest
+}
+
+fn tables_in(folder: &Path, choice: &TableChoice) -> io::Result<BTreeSet<String>> {
+    Ok(listed(folder, choice)?.keys().filter_map(|path| table_of(path)).map(str::to_owned).collect())
 }
 
 fn node_of(copy: &Path) -> Option<NodeId> {
@@ -284,13 +345,34 @@ fn node_of(copy: &Path) -> Option<NodeId> {
 
 /// Retention may commit meanwhile. So data files are listed after the commits that name them, and unfinished files not
 /// at all.
-fn files_of(tables: &Path) -> io::Result<Vec<File>> {
-    let is_whole = |path: &str| path != STAMP && !path.contains('#') && !path.ends_with(".tmp");
-    let mut files = listed(tables)?;
+fn files_of(tables: &Path, choice: &TableChoice) -> io::Result<Vec<File>> {
+    let is_whole = |path: &str| table_of(path).is_some() && !path.contains('#') && !path.ends_with(".tmp");
+    let mut files = listed(tables, choice)?;
     files.retain(|path, _| !is_data(path));
-    files.extend(listed(tables)?.into_iter().filter(|(path, _)| is_data(path)));
+    files.extend(listed(tables, choice)?.into_iter().filter(|(path, _)| is_data(path)));
     let files = files.into_iter().filter(|(path, _)| is_whole(path));
     Ok(files.map(|(path, size_bytes)| File { path, size_bytes }).collect())
+}
+
+/// Makes the chosen tables of `copy` equal to those of `incoming` where that `is_newer`, and deletes `incoming`.
+fn replace_tables(
+    copy: &Path,
+    incoming: &Path,
+    choice: &TableChoice,
+    is_newer: impl Fn(&str) -> bool,
+) -> io::Result<()> {
+    let fetched = tables_in(incoming, choice)?;
+    for table in fetched.union(&tables_in(copy, choice)?).filter(|table| is_newer(table)) {
+        match fetched.contains(table) {
+            true => replace(&copy.join(table), &incoming.join(table))?,
+            false => fs::remove_dir_all(copy.join(table))?,
+        }
+    }
+    // The stamps that are written next must not be durable before the tables are.
+    for folder in [copy.join(labels_table("")), copy.to_owned()] {
+        unless_missing(fs::File::open(folder).and_then(|folder| folder.sync_all()))?;
+    }
+    fs::remove_dir_all(incoming)
 }
 
 /// Puts `new` in the place of `copy`. Queries that are running never find the folder missing, unless the file system
@@ -307,7 +389,7 @@ fn replace(copy: &Path, new: &Path) -> io::Result<()> {
 /// Makes a folder durable, with all that is below it and with its own name.
 pub(super) async fn sync_all(folder: PathBuf) -> io::Result<()> {
     let sync = move || {
-        let files = listed(&folder)?;
+        let files = listed(&folder, &TableChoice::All)?;
         let below = files.keys().flat_map(|path| Path::new(path).ancestors()).map(|path| folder.join(path));
         let above = folder.ancestors().skip(1).take(2).map(Path::to_owned);
         let paths = std::collections::BTreeSet::from_iter(below.chain(above));
@@ -320,39 +402,19 @@ pub(super) async fn sync_all(folder: PathBuf) -> io::Result<()> {
     tokio::task::spawn_blocking(sync).await.map_err(io::Error::other)?
 }
 
-fn write_stamp(copy: &Path, listing: &RecordFilesResponse) -> io::Result<()> {
-    let Some(peer::CopyStamp { boot, unix_us }) = listing.stamp else { return Ok(()) };
-    let aside = copy.join(STAMP).with_extension("part");
-    fs::create_dir_all(copy)?;
-    fs::write(&aside, format!("{boot} {unix_us}"))?;
-    fs::rename(aside, copy.join(STAMP))
+/// Readers find the old text or the new one.
+fn write_whole(file: &Path, text: &str) -> io::Result<()> {
+    let aside = file.with_extension("part");
+    fs::create_dir_all(file.parent().unwrap_or(file))?;
+    fs::write(&aside, text)?;
+    fs::rename(aside, file)
 }
 
-fn read_stamp(copy: &Path) -> Option<CopyStamp> {
-    let text = fs::read_to_string(copy.join(STAMP)).ok()?;
-    let (boot, unix_us) = text.split_once(' ')?;
-    Some(stamp_from_wire(peer::CopyStamp { boot: boot.parse().ok()?, unix_us: unix_us.parse().ok()? }))
-}
-
-fn stamp_to_wire(stamp: CopyStamp) -> peer::CopyStamp {
-    peer::CopyStamp { boot: stamp.boot, unix_us: stamp.at.as_unix_micros() }
-}
-
-fn stamp_from_wire(stamp: peer::CopyStamp) -> CopyStamp {
-    CopyStamp { boot: stamp.boot, at: WallTime::from_unix_micros(stamp.unix_us) }
-}
-
-pub(super) fn stamps_to_wire(stamps: &Stamps) -> Vec<TablesCopy> {
-    stamps
-        .iter()
-        .map(|(node, stamp)| TablesCopy { node_id: node.get(), stamp: Some(stamp_to_wire(*stamp)) })
-        .collect()
-}
-
-pub(super) fn stamps_from_wire(copies: &[TablesCopy]) -> Stamps {
-    let read =
-        |copy: &TablesCopy| (NodeId::new(copy.node_id), stamp_from_wire(copy.stamp.unwrap_or_default()));
-    copies.iter().map(read).collect()
+fn read_stamps(copy: &Path) -> TableStamps {
+    fs::read_to_string(copy.join(STAMP))
+        .ok()
+        .and_then(|text| TableStamps::from_text(&text))
+        .unwrap_or_else(TableStamps::unstamped)
 }
 
 #[cfg(test)]
@@ -360,31 +422,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_boot_is_newer_than_a_later_time_and_running_nodes_are_not_taken_from_others() {
-        let stamp = |boot, at| CopyStamp { boot, at: WallTime::from_unix_micros(at) };
-        let [a, b, gone, old] = [1, 2, 8, 9].map(NodeId::new);
-        let offers = BTreeMap::from([
-            (a, Stamps::from([(gone, stamp(1, 900)), (old, CopyStamp::default()), (b, stamp(7, 7))])),
-            (b, Stamps::from([(gone, stamp(2, 100))])),
-        ]);
-        assert_eq!(
-            newest(&offers),
-            BTreeMap::from([(gone, (stamp(2, 100), b)), (old, (CopyStamp::default(), a))])
-        );
-    }
-
-    #[test]
-    fn a_copy_is_replaced_as_a_whole() {
+    fn only_chosen_and_newer_tables_are_replaced_and_each_as_a_whole() {
         let folder = tempfile::tempdir().unwrap();
-        let (copy, new) = (folder.path().join("copies/7"), folder.path().join("new"));
-        for name in ["first", "second"] {
-            fs::create_dir(&new).unwrap();
-            fs::write(new.join(name), []).unwrap();
-            replace(&copy, &new).unwrap();
-            assert_eq!(
-                Vec::from_iter(listed(folder.path()).unwrap().into_keys()),
-                [format!("copies/7/{name}")]
-            );
+        let (copy, incoming) = (folder.path().join("copy"), folder.path().join("incoming"));
+        for (place, name, tables) in [
+            (&copy, "old", &["churn", "gone", "later", "other"][..]),
+            (&incoming, "new", &["churn", "_labels/churn", "later", "other"]),
+        ] {
+            for table in tables {
+                write_whole(&place.join(table).join(name), "").unwrap();
+            }
         }
+        let choice = TableChoice::only(["churn", "_labels/churn", "gone", "later"]);
+        replace_tables(&copy, &incoming, &choice, |table| table != "later").unwrap();
+        assert_eq!(
+            Vec::from_iter(listed(folder.path(), &TableChoice::All).unwrap().into_keys()),
+            ["copy/_labels/churn/new", "copy/churn/new", "copy/later/old", "copy/other/old"]
+        );
     }
 }

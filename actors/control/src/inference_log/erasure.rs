@@ -10,7 +10,8 @@ use starling_domain::{ModelName, NodeId};
 use starling_serving::erasure::{ErasedRow, Erasure};
 use uuid::Uuid;
 
-use super::copies::{Stamps, mark_changed};
+use super::copies::mark_changed;
+use super::copy_stamps::Stamps;
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, hash_key, table, work};
 use super::stores::{ErasedCounts, Origin, Store};
 use super::worker_protocol::{MatchedDecisions, RecordRequest, RowFilter};
@@ -408,14 +409,15 @@ impl InferenceLogInner {
 
 #[cfg(test)]
 mod tests {
-    use starling_domain::CopyStamp;
-
+    use super::super::copy_stamps::TableStamps;
     use super::*;
 
     #[test]
     fn an_erasure_is_repeated_where_a_copy_has_arrived_or_may_have() {
         let [same, newer, new, silent, removed] = [1, 2, 3, 4, 9].map(NodeId::new);
-        let copy = |boot| Some(Stamps::from([(removed, CopyStamp { boot, ..CopyStamp::default() })]));
+        let copy = |boot: u32| {
+            Some(Stamps::from([(removed, TableStamps::from_text(&format!("{boot} 0")).unwrap())]))
+        };
         let before = KeptCopies::from([
             (same, copy(1)),
             (newer, copy(1)),

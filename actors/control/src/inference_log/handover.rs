@@ -16,8 +16,10 @@ use starling_raft::membership::is_non_voting;
 use tonic::Code;
 use uuid::Uuid;
 
-use super::copies::{stamps_from_wire, sync_all};
+use super::copies::sync_all;
+use super::copy_stamps::stamps_from_wire;
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, captures};
+use super::table_choice::TableChoice;
 use super::transfer::{CopyError, client};
 use super::{journal, peers};
 use crate::peer_health::{staying, while_healthy};
@@ -108,13 +110,13 @@ impl InferenceLog {
             record.config.place.is_none() && !state.members.get(member).is_some_and(|it| is_non_voting(it));
         let ask = |holder: NodeId| async move {
             match holder == me {
-                true => record.stamp_of(member),
+                true => record.stamps_of(member),
                 false => peers::list_copies(&record.peers, holder).await.ok()?.remove(&member),
             }
         };
         let holders =
             staying(&state, &health, me, member).into_iter().filter(|_| needs_copy && handed_over.is_some());
-        let newest_copy = join_all(holders.map(ask)).await.into_iter().flatten().max();
+        let newest_copy = join_all(holders.map(ask)).await.into_iter().flatten().map(|it| it.all).max();
         Ok(LogHoldings { models, handed_over, needs_copy, newest_copy })
     }
 }
@@ -193,12 +195,12 @@ impl InferenceLogInner {
             // A non-voting node may send its journal here during the call.
             let is_ordinary = self.non_voting_first(vec![leaving]).0.is_empty();
             let _copying = if is_ordinary { Some(self.copying.lock().await) } else { None };
-            self.update_copy(leaving).await?
+            self.update_copy(leaving, &TableChoice::All).await?
         };
         let offered = stamps_from_wire(&listing.copies);
-        for (node, stamp) in &offered {
+        for (node, stamps) in &offered {
             self.keep_copy_of(*node);
-            self.adopt(leaving, *node, *stamp).await?;
+            self.adopt(leaving, *node, stamps, &TableChoice::All).await?;
         }
         for node in offered.into_keys().chain([leaving]) {
             self.keep_copy_of(node);

@@ -11,6 +11,7 @@ use starling_domain::handover::Loss;
 use starling_domain::{CopyStamp, LogIndex, NodeId};
 
 use super::Capture;
+use super::copy_stamps::UNSTAMPED;
 use super::node_log::InferenceLogInner;
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
@@ -47,7 +48,10 @@ impl InferenceLogInner {
         let journal_lasts = self.config.interval * 2 + NOTICED_WITHIN;
         let gap = |loss: &Loss| match self.config.place.is_some() || loss.is_non_voting {
             true => gap_of_journal(loss, journal_lasts),
-            false => gap_of_tables(loss, self.stamp_of(loss.node_id)),
+            false => {
+                let stamps = self.stamps_of(loss.node_id).unwrap_or_default();
+                gap_of_tables(loss, models.iter().map(|model| stamps.of(model)).min())
+            }
         };
         let gaps = Vec::from_iter(state.members.handovers.losses().map(gap));
         let now = Timestamp::now().as_microsecond();
@@ -70,7 +74,7 @@ pub(super) fn micros(span: Duration) -> i64 {
 
 /// For a node that kept tables: everything after its newest copy is lost.
 fn gap_of_tables(loss: &Loss, copy: Option<CopyStamp>) -> Gap {
-    let copied = copy.filter(|stamp| *stamp != CopyStamp::default());
+    let copied = copy.filter(|stamp| *stamp > UNSTAMPED);
     gap(loss, copied.map_or(i64::MIN, |stamp| stamp.at.as_unix_micros().cast_signed()))
 }
 
@@ -166,8 +170,7 @@ mod tests {
     #[test]
     fn losses_share_a_note_and_those_without_a_known_start_reach_back_without_end() {
         let merged = gap_of_journal(&Loss { merged: 4, ..loss(1) }, NOTICED_WITHIN);
-        let gaps =
-            [merged, gap_of_tables(&loss(2), None), gap_of_tables(&loss(3), Some(CopyStamp::default()))];
+        let gaps = [merged, gap_of_tables(&loss(2), None), gap_of_tables(&loss(3), Some(UNSTAMPED))];
         assert_eq!(
             note(&gaps, &read(0..1, 5)).unwrap(),
             "rows that were logged before 1970-01-01T00:30:00Z may be missing, because nodes 3, 2, 1 and 4 more were removed without handing over their inference logs"

@@ -1,6 +1,9 @@
 //! Finds the models that a query is about, by the words in its text. That may find too many, but never too few, and
 //! the node needs no SQL parser. Pure.
 
+use super::table_choice::TableChoice;
+use super::worker_protocol::{REWARDS, SHADOWS};
+
 /// A query with one of these words needs the tables of all models.
 const OF_ALL_MODELS: [&str; 5] = ["predictions", "labels", "_labels", "information_schema", "show"];
 /// SQL tables that have rows of all models.
@@ -11,6 +14,15 @@ pub(super) fn to_open<'a>(sql: &str, models: impl Iterator<Item = &'a String>) -
     let sql = sql.to_lowercase();
     let needs_all = OF_ALL_MODELS.into_iter().any(|word| has_word(&sql, word));
     (!needs_all).then(|| models.filter(|model| has_word(&sql, model)).cloned().collect())
+}
+
+/// Returns the tables that must be up to date. `models` is the result of [`to_open`].
+pub(super) fn to_copy(sql: &str, models: Option<&[String]>) -> TableChoice {
+    let Some(models) = models else { return TableChoice::All };
+    let sql = sql.to_lowercase();
+    let shared =
+        [("feedback", REWARDS), ("shadows", SHADOWS)].into_iter().filter(|(word, _)| has_word(&sql, word));
+    TableChoice::only(models.iter().map(String::as_str).chain(shared.map(|(_, table)| table)))
 }
 
 /// Returns the models whose rows a query may read.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
@@ -21,13 +21,16 @@ use tokio::sync::Mutex;
 
 use super::Capture;
 use super::batch_logs::{self, AttemptOutcomeOf};
+use super::copies::Copied;
 use super::drift;
 use super::entry::Hasher;
 use super::journal::Journal;
 use super::losses::ALL_TIME;
-use super::named_tables::{models_in, to_open};
+use super::named_tables::{models_in, to_copy, to_open};
 use super::peers::PeerRecordService;
+use super::table_choice::{TableChoice, is_of_model};
 use super::table_writer::WriterState;
+use super::transfer::DELTA_LOG;
 use super::upkeep::Upkeep;
 use super::worker_protocol::{REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths};
 use crate::feedback::FeedbackHandle;
@@ -318,23 +321,28 @@ impl InferenceLogInner {
         is_allowed: impl Fn(&str) -> bool,
     ) -> Result<QueryInfo, InferenceLogError> {
         let InferenceLogQuery { sql, format, out, sees_all, may_quote, events } = question;
-        let mut notes = Vec::new();
-        if let Err(error) = self.write().await {
-            notes.push(format!("the newest predictions of this node are missing: {error}"));
-        }
-        let (copies, missing_elsewhere) = self.copy_others(&mut notes).await;
-        let missing = self.missing() + missing_elsewhere;
+        let mut models = self.recorded_models(&[])?;
+        models.retain(|model| is_allowed(model));
+        let (copied, mut notes, named) = loop {
+            let (named, mut notes) = (to_open(&sql, models.iter()), Vec::new());
+            let copied = self.bring_up_to_date(&to_copy(&sql, named.as_deref()), &mut notes).await;
+            let here = self.recorded_models(&copied.places)?;
+            models.extend(here.iter().chain(&copied.models).filter(|model| is_allowed(model)).cloned());
+            // A model that does not log any more is known only to the nodes that have its table.
+            if to_open(&sql, models.iter()) == named {
+                break (copied, notes, named);
+            }
+        };
+        let missing = self.missing() + copied.missing;
         if missing > 0 {
             notes.push(format!("{missing} predictions could not be recorded since their nodes started"));
         }
-        let mut places = vec![self.place()];
-        places.extend(copies);
-        let tables = |name: &str| places.iter().map(|place| table(place, name)).collect::<Vec<_>>();
-        let mut models = self.recorded_models(&places)?;
-        models.retain(|model| is_allowed(model));
+        let tables = |name: &str| copied.places.iter().map(|place| table(place, name)).collect::<Vec<_>>();
+        let is_copied = |model: &String| named.as_ref().is_none_or(|named| named.contains(model));
         let tables = TablePaths {
             predictions: models.iter().map(|model| (model.clone(), tables(model))).collect(),
-            named: to_open(&sql, models.iter()),
+            elsewhere: copied.models.intersection(&models).filter(|it| !is_copied(it)).cloned().collect(),
+            named: named.clone(),
             rewards: tables(REWARDS),
             shadows: tables(SHADOWS),
             is_limited: !sees_all,
@@ -361,17 +369,26 @@ impl InferenceLogInner {
 
     /// Returns the paths of a model's tables on all nodes, and adds notes about the rows that they lack.
     pub(super) async fn tables_of(&self, model: &str, notes: &mut Vec<String>) -> Vec<String> {
-        self.places(notes).await.iter().map(|place| table(place, model)).collect()
+        self.places(&TableChoice::only([model]), notes)
+            .await
+            .iter()
+            .map(|place| table(place, model))
+            .collect()
     }
 
-    /// Like [`Self::tables_of`], for the folders that hold the tables of all models.
-    pub(super) async fn places(&self, notes: &mut Vec<String>) -> Vec<String> {
+    /// Like [`Self::tables_of`], for the folders that hold the tables. Only the chosen ones are up to date.
+    pub(super) async fn places(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Vec<String> {
+        self.bring_up_to_date(choice, notes).await.places
+    }
+
+    /// Writes this node's journal, and copies the chosen tables of the others. This node's place comes first.
+    async fn bring_up_to_date(&self, choice: &TableChoice, notes: &mut Vec<String>) -> Copied {
         if let Err(error) = self.write().await {
             notes.push(format!("the newest predictions of this node are missing: {error}"));
         }
-        let mut places = vec![self.place()];
-        places.extend(self.copy_others(notes).await.0);
-        places
+        let mut copied = self.copy_others(choice, notes).await;
+        copied.places.insert(0, self.place());
+        copied
     }
 
     pub(super) fn place(&self) -> String {
@@ -382,22 +399,32 @@ impl InferenceLogInner {
     /// Includes models that are not captured any more, as far as this node can see them.
     pub(super) fn recorded_models(&self, places: &[String]) -> io::Result<BTreeSet<String>> {
         let state = &self.consensus.applied().state;
-        let mut models: BTreeSet<String> = captures(state).map(|(model, _)| model).collect();
-        for place in places.iter().filter(|_| self.config.place.is_none()) {
-            match fs::read_dir(place) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(error),
-                Ok(tables) => {
-                    for table in tables {
-                        models.extend(table?.file_name().into_string());
-                    }
-                }
-            }
-        }
-        // These tables hold rewards, labels, answers of shadows, and marks.
-        models.retain(|model| !model.starts_with('_'));
-        Ok(models)
+        let logging = all_of::<Capture>(state).map(|capture| capture.key.name.to_string());
+        add_models_with_tables(logging.collect(), places.iter().filter(|_| self.config.place.is_none()))
     }
+}
+
+pub(super) fn add_models_with_tables(
+    mut models: BTreeSet<String>,
+    places: impl Iterator<Item = impl AsRef<Path>>,
+) -> io::Result<BTreeSet<String>> {
+    for place in places {
+        let tables = match fs::read_dir(place) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            tables => tables?,
+        };
+        for table in tables {
+            let table = table?;
+            let name = table
+                .file_name()
+                .into_string()
+                .ok()
+                .filter(|name| is_of_model(name) && !models.contains(name));
+            // Looking for a table that does not exist leaves an empty folder.
+            models.extend(name.filter(|_| table.path().join(DELTA_LOG).exists()));
+        }
+    }
+    Ok(models)
 }
 
 pub(super) fn table(place: &str, name: &str) -> String {

@@ -22,9 +22,10 @@ use tokio::io::AsyncReadExt;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backgrounds::BACKGROUNDS;
-use super::copies::{Stamps, stamps_from_wire, stamps_to_wire};
+use super::copy_stamps::{Stamps, stamps_from_wire, stamps_to_wire};
 use super::node_log::{InferenceLogError, InferenceLogInner};
 use super::stores::{ErasedCounts, Origin};
+use super::table_choice::TableChoice;
 use super::transfer::{CopyError, LIST_BYTES_MAX, client, is_below};
 use super::worker_protocol::{MatchedDecisions, MatchedRequest};
 use crate::peer_health::while_healthy;
@@ -67,9 +68,11 @@ impl PeerRecord for PeerRecordService {
         request: Request<RecordFilesRequest>,
     ) -> Result<Response<RecordFilesResponse>, Status> {
         let record = self.record()?;
-        let listing = match request.into_inner().copy_of {
-            0 => record.list_own_tables().await,
-            node => record.list_copy(NodeId::new(node)).await,
+        let RecordFilesRequest { copy_of, only } = request.into_inner();
+        let choice = TableChoice::from_wire(only);
+        let listing = match copy_of {
+            0 => record.list_own_tables(&choice).await,
+            node => record.list_copy(NodeId::new(node), &choice).await,
         };
         listing.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }

@@ -11,6 +11,7 @@ use starling_statistics::quality::{QualityQuery, QualityReport};
 use super::losses::micros;
 use super::names;
 use super::node_log::{InferenceLog, InferenceLogError, captures, hash_key, table, work};
+use super::table_choice::TableChoice;
 use super::worker_protocol::{RecordRequest, SHADOWS};
 use crate::remotes::through_node::RemoteAccess;
 
@@ -98,9 +99,9 @@ impl InferenceLog {
     /// are a [`InferenceLogError::Mistake`].
     pub async fn quality(&self, request: QualityRequest) -> Result<QualityReport, InferenceLogError> {
         let (record, mut notes) = (&self.record, Vec::new());
-        let predictions = record.tables_of(&request.model, &mut notes).await;
-        let places = predictions.iter().filter_map(|predictions| predictions.rsplit_once('/'));
-        let shadows = places.map(|(place, _)| table(place, SHADOWS)).collect();
+        let places = record.places(&TableChoice::for_quality_of(&request.model), &mut notes).await;
+        let tables = |name: &str| places.iter().map(|place| table(place, name)).collect();
+        let (predictions, shadows) = (tables(&request.model), tables(SHADOWS));
         let state = record.consensus.applied().state;
         let capture = captures(&state).find(|(model, _)| *model == request.model);
         let (hashed, dropped) = capture.map(|(_, capture)| (capture.hash, capture.drop)).unwrap_or_default();

@@ -2,7 +2,7 @@
 //!
 //! Data files come before the Delta log that names them, so an interrupted transfer leaves older, readable tables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
@@ -17,6 +17,7 @@ use tokio::io::AsyncWriteExt;
 use tonic::{Code, Status};
 
 use super::backgrounds::BACKGROUNDS;
+use super::table_choice::{TableChoice, is_of_model, table_of};
 use crate::peer_health::while_healthy;
 
 /// Enough for the names of some hundred thousand files.
@@ -27,7 +28,7 @@ const LISTED_WITHIN: Duration = Duration::from_secs(30);
 const CHUNK_WITHIN: Duration = Duration::from_secs(30);
 /// A transfer starts again if the tables are tidied or erased from meanwhile. It keeps the data files that it has.
 const TRIES_MAX: usize = 3;
-const DELTA_LOG: &str = "_delta_log";
+pub(super) const DELTA_LOG: &str = "_delta_log";
 /// The content of this file changes while its name stays the same.
 const LAST_CHECKPOINT: &str = "_last_checkpoint";
 
@@ -71,23 +72,24 @@ pub(super) fn client(peers: &Peers, node: NodeId) -> Result<PeerRecordClient<Pee
     Ok(PeerRecordClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX))
 }
 
-/// Makes `folder` equal to the tables of `node` as `holder` has them, apart from the file `kept`. If `holder` is that
-/// node, they include everything that it has answered until now. Returns their listing.
+/// Makes the chosen tables in `folder` equal to those of `node` as `holder` has them. The files `kept` stay. If `holder`
+/// is that node, they include everything that it has answered until now. Returns their listing.
 pub(super) async fn fetch_tables(
     peers: &Peers,
     (holder, node): (NodeId, NodeId),
     folder: &Path,
+    choice: &TableChoice,
     existing: Existing,
-    kept: &str,
+    kept: &[&str],
 ) -> Result<RecordFilesResponse, CopyError> {
     let copy_of = if holder == node { 0 } else { node.get() };
     let mut source = Source { client: client(peers, holder)?, copy_of };
     let transfer = async {
         for _ in 0..TRIES_MAX {
-            let listing = source.list().await?;
-            let is_whole = source.fetch_all(&listing.files, folder, existing, kept).await?;
+            let listing = source.list(choice).await?;
+            let is_whole = source.fetch_all(&listing.files, folder, choice, existing, kept).await?;
             // The holder may have replaced its copy by that of another node.
-            if is_whole && (copy_of == 0 || source.list().await? == listing) {
+            if is_whole && (copy_of == 0 || source.list(choice).await? == listing) {
                 return Ok(listing);
             }
         }
@@ -115,10 +117,15 @@ struct Source {
 }
 
 impl Source {
-    async fn list(&mut self) -> Result<RecordFilesResponse, CopyError> {
-        let listing = self.client.files(RecordFilesRequest { copy_of: self.copy_of });
+    async fn list(&mut self, choice: &TableChoice) -> Result<RecordFilesResponse, CopyError> {
+        let listing = self.client.files(RecordFilesRequest { copy_of: self.copy_of, only: choice.to_wire() });
         let listing = tokio::time::timeout(LISTED_WITHIN, listing).await;
-        Ok(listing.map_err(|_| format!("no answer within {LISTED_WITHIN:?}"))??.into_inner())
+        let mut listing = listing.map_err(|_| format!("no answer within {LISTED_WITHIN:?}"))??.into_inner();
+        // An earlier release lists all tables, and names no models.
+        let tables = BTreeSet::from_iter(listing.files.iter().filter_map(|file| table_of(&file.path)));
+        listing.models.extend(tables.into_iter().filter(|table| is_of_model(table)).map(str::to_owned));
+        listing.files.retain(|file| choice.has_file(&file.path));
+        Ok(listing)
     }
 
     /// Returns false if a file was deleted after it was listed.
@@ -126,10 +133,11 @@ impl Source {
         &mut self,
         files: &[File],
         folder: &Path,
+        choice: &TableChoice,
         existing: Existing,
-        kept: &str,
+        kept: &[&str],
     ) -> Result<bool, CopyError> {
-        let mut known = listed(folder)?;
+        let mut known = listed(folder, choice)?;
         for File { path, size_bytes } in in_order(files) {
             let is_known = known.remove(path).is_some_and(|bytes| bytes == *size_bytes);
             let is_unchanged = match existing {
@@ -145,7 +153,7 @@ impl Source {
                 return Ok(false);
             }
         }
-        for gone in known.into_keys().filter(|path| path != kept) {
+        for gone in known.into_keys().filter(|path| !kept.contains(&path.as_str())) {
             match fs::remove_file(folder.join(gone)) {
                 // An unfinished file of an earlier transfer, which this one has completed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -198,9 +206,15 @@ pub(super) fn is_below(path: &str) -> bool {
     !path.is_empty() && Path::new(path).components().all(|part| matches!(part, Component::Normal(_)))
 }
 
-/// Returns every file below a folder, with its size.
-pub(super) fn listed(folder: &Path) -> io::Result<BTreeMap<String, u64>> {
-    let (mut files, mut folders) = (BTreeMap::new(), vec![PathBuf::new()]);
+/// Returns the files of the chosen tables below a folder, with their sizes.
+pub(super) fn listed(folder: &Path, choice: &TableChoice) -> io::Result<BTreeMap<String, u64>> {
+    let mut files = BTreeMap::new();
+    let mut folders = match choice {
+        TableChoice::All => vec![PathBuf::new()],
+        TableChoice::Only(tables) => {
+            tables.iter().filter(|table| is_below(table)).map(PathBuf::from).collect()
+        }
+    };
     while let Some(below) = folders.pop() {
         let entries = match fs::read_dir(folder.join(&below)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

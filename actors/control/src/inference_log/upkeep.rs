@@ -15,6 +15,7 @@ use super::copies::mark_changed;
 use super::journal;
 use super::node_log::{InferenceLogError, InferenceLogInner, captures, table, work};
 use super::stores::Cutoffs;
+use super::table_choice::TableChoice;
 use super::worker_protocol::{ExpiredRows, OutcomeRetention, REWARDS, RecordRequest, labels_table};
 use crate::duration::Lasting;
 
@@ -170,7 +171,7 @@ impl InferenceLogInner {
         if !copy.exists() {
             return Ok(());
         }
-        // From now on, an update replaces the copy as a whole.
+        // From now on, an update replaces each table as a whole.
         mark_changed(copy)?;
         drop(copying);
         self.upkeep.while_copies_stay(stay, order).await
@@ -205,7 +206,8 @@ impl InferenceLogInner {
             return OutcomeRetention::default();
         }
         let mut notes = Vec::new();
-        let places = self.places(&mut notes).await;
+        let choice = TableChoice::only(retained.iter().map(|(model, _)| *model));
+        let places = self.places(&choice, &mut notes).await;
         if let Some(note) = notes.first() {
             tracing::warn!(note, "feedback and labels whose predictions cannot be found are kept for now");
         }

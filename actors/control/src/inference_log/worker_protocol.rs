@@ -233,6 +233,8 @@ pub struct TablePaths {
     pub predictions: BTreeMap<String, Vec<String>>,
     /// The models whose tables the query needs; `None` for all.
     pub named: Option<Vec<String>>,
+    /// The other models that have a table on another node. It is not copied for this query.
+    pub elsewhere: Vec<String>,
     pub rewards: Vec<String>,
     pub shadows: Vec<String>,
     /// Whether the caller may see rewards and shadows only of the models in `predictions`.

@@ -88,6 +88,8 @@ pub struct ExtraTables {
     pub is_limited: bool,
     /// The models whose tables the query needs. `None` opens all tables.
     pub named: Option<Vec<String>>,
+    /// The other models that have a table on another node. It is not copied for this query.
+    pub elsewhere: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,6 +109,9 @@ pub async fn answer(
     out: &Path,
 ) -> Result<QuerySummary, RowsError> {
     let (context, mut schemas, for_labels) = with_tables(recordings, beside.named.as_deref()).await?;
+    if for_labels.is_none() && beside.elsewhere.is_empty() {
+        return Err(RowsError::NothingRecorded);
+    }
     let others = [
         ("feedback", &beside.rewards, InferenceLogRows::Rewards(Vec::new()), &[][..]),
         ("shadows", &beside.shadows, InferenceLogRows::Shadows(Vec::new()), &["outputs"][..]),
@@ -125,9 +130,9 @@ pub async fn answer(
     let has_namesake = recordings.iter().any(|recording| recording.model == LABELS);
     let labels_name = if has_namesake { LABELS_BESIDE_MODEL } else { LABELS };
     // Opening the stored labels takes time, so other queries get only their columns.
-    let labels = match sql.contains(labels_name) {
-        true => labels::table(&context, recordings, for_labels).await?,
-        false => labels::empty()?,
+    let labels = match for_labels.filter(|_| sql.contains(labels_name)) {
+        Some(for_labels) => labels::table(&context, recordings, for_labels).await?,
+        None => labels::empty()?,
     };
     add(&context, labels_name, labels)?;
     if let Some(events) = &beside.events {
@@ -160,7 +165,7 @@ pub async fn answer(
             };
             // Only an open table tells whether its model has rows.
             let (with_all, ..) = Box::pin(with_tables(recordings, None)).await?;
-            return Err(no_table(&name, [&context, &with_all]));
+            return Err(no_table(&name, [&context, &with_all], &beside.elsewhere));
         }
     };
     let reading = SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false);
@@ -190,9 +195,10 @@ fn type_name(data_type: &DataType) -> &'static str {
     }
 }
 
-fn no_table(name: &str, contexts: [&SessionContext; 2]) -> RowsError {
+fn no_table(name: &str, contexts: [&SessionContext; 2], elsewhere: &[String]) -> RowsError {
     let schemas = contexts.into_iter().filter_map(|context| context.catalog("datafusion")?.schema("public"));
-    let known = Vec::from_iter(BTreeSet::from_iter(schemas.flat_map(|schema| schema.table_names())));
+    let known = schemas.flat_map(|schema| schema.table_names()).chain(elsewhere.iter().cloned());
+    let known = Vec::from_iter(BTreeSet::from_iter(known));
     RowsError::Refused(format!(
         "table '{name}' is not found; there are {}. A model has a table once its predictions are logged; `capture: {{}}` in its spec turns logging on",
         known.join(", ")
@@ -218,7 +224,7 @@ fn no_column(error: DataFusionError, schemas: &HashMap<String, SchemaRef>) -> Ro
 async fn with_tables(
     recordings: &[Recording],
     named: Option<&[String]>,
-) -> Result<(SessionContext, HashMap<String, SchemaRef>, DataFrame), RowsError> {
+) -> Result<(SessionContext, HashMap<String, SchemaRef>, Option<DataFrame>), RowsError> {
     let (mut context, mut schemas) = (None, HashMap::new());
     let mut common = None;
     let is_named = |model: &String| named.is_none_or(|named| named.contains(model));
@@ -249,10 +255,11 @@ async fn with_tables(
         context.register_table(quoted(model), table)?;
         schemas.insert(model.clone(), schema);
     }
-    let (Some(context), Some((common, for_labels))) = (context, common) else {
-        return Err(RowsError::NothingRecorded);
-    };
-    add(&context, PREDICTIONS, common.into_view())?;
+    let context = context.ok_or(RowsError::NothingRecorded)?;
+    let (common, for_labels) = common.unzip();
+    if let Some(common) = common {
+        add(&context, PREDICTIONS, common.into_view())?;
+    }
     Ok((context, schemas, for_labels))
 }
 
