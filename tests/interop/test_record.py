@@ -590,7 +590,7 @@ class TypesAndNames(unittest.TestCase):
         self.node.run("query", "SELECT 1 FROM flat")
         repeat_three_days_earlier(self.node.data / "record/tables/flat")
         found = json.loads(self.node.run("drift", "flat", "-o", "json"))
-        self.assertIn(("x[0]", False), [(column["column"], column["drifted"]) for column in found["columns"]])
+        self.assertIn(("x[1]", False), [(column["column"], column["drifted"]) for column in found["columns"]])
 
 
 if __name__ == "__main__":

@@ -67,6 +67,52 @@ class Size(unittest.TestCase):
         self.assertEqual(node.query(f"{count} churn"), [{"n": 1}])
         self.assertNotEqual(node.attempt("query", f"{count} eu").returncode, 0)
 
+    def test_a_query_copies_only_the_tables_that_it_names_and_a_lost_node_leaves_each_at_its_newest(self):
+        first = self.start(data=self.folder / "first")
+        second, lost = (self.start("--join", first.peer) for _ in range(2))
+        lost_id, spec = lost.node_id(), {"versions": {"v1": {"artifact": self.file}}}
+        for name in ("churn", "churn-eu", "former"):
+            first.apply("Model", name, {**spec, "capture": {}})
+            lost.wait_until_ready(name, "v1")
+            lost.run("get", "captures")
+            self.predict(lost, name)
+        first.apply("Model", "idle", {**spec, "capture": {}})
+        first.run("delete", "capture", "former")
+        count = lambda node, name: node.query(f'SELECT count(*) AS n FROM "{name}"')[0]["n"]
+        copied = lambda: {file.parent.name for file in (first.data / f"record/copies/{lost_id}").glob("*/*.parquet")}
+
+        for node in (lost, first):
+            refusal = node.attempt("query", "FROM chrun").stderr
+            self.assertIn("there are churn, churn-eu, feedback, former, labels", refusal)
+        self.assertEqual((count(first, "churn"), copied()), (1, {"churn"}))
+        self.assertEqual((count(first, "former"), copied()), (1, {"churn", "former"}))
+        self.assertEqual(second.query("SELECT count(*) AS n FROM predictions"), [{"n": 3}])
+        self.predict(lost, "churn")
+        self.assertEqual(count(first, "churn"), 2)
+        lost.kill()
+        eventually("the node is down", lambda: "nodeDown" in first.attempt("status").stdout)
+        self.assertEqual(second.query("SELECT count(*) AS n FROM predictions"), [{"n": 4}])
+        self.assertEqual((count(first, "churn-eu"), count(first, "churn")), (1, 2))
+
+    def test_the_page_and_the_signals_of_a_model_agree_with_those_of_the_cluster(self):
+        first = self.start()
+        second = self.start("--join", first.peer)
+        (self.folder / "model").mkdir()
+        (self.folder / "model/model.py").write_text(FAILS.format(fault="Fault"))
+        for name, answered in (("churn", 1), ("churn-eu", 3), ("sound", 0)):
+            first.serve(name, "v1", self.folder / "model")
+            for _ in range(answered):
+                self.predict(first, name)
+            if answered:
+                self.predict(first, name, x=2.0, status=500)
+        findings = ("errorRatio is 50%", "errorRatio is 25%")
+        eventually("both findings", lambda: all(it in second.attempt("status").stdout for it in findings))
+        for name, shown in (("churn", [True, False]), ("churn-eu", [False, True]), ("sound", [False, False])):
+            page = second.ask("GET", f"/ui/models/{name}")[2].decode()
+            self.assertEqual([it in page for it in findings], shown, name)
+            described = second.run("describe", "model", name)
+            self.assertEqual([it in described for it in findings], shown, described)
+
     def test_the_errors_of_a_model_with_a_longer_name_hide_no_traceback(self):
         node = self.start()
         for name, fault in (("churn", "OwnFault"), ("churn-eu", "OtherFault")):

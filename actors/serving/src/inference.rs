@@ -247,7 +247,9 @@ impl Inference {
             "" => None,
             name => Some(find_model(&self.inner.routing.table(), name)?.model.id),
         };
-        let reports = self.inner.reports.fetch(&[], model_id, timeout).await?;
+        let request =
+            starling_proto::peer::NodeReportsRequest { counts_of_model: model_id, ..Default::default() };
+        let reports = self.inner.reports.fetch(&[], request, timeout).await?;
         Ok(routes_with_traffic(&self.inner.routing.table(), model, &reports))
     }
 

@@ -23,7 +23,7 @@ fn id(cluster: &TestCluster, index: usize) -> u64 {
 async fn reports(cluster: &TestCluster, index: usize, finding: &str, reason: &str) -> Result<()> {
     let client = AdminClient::new(starling_chaos::admin::channel(&cluster.nodes()[index].grpc())?);
     wait::until(&format!("status to report {finding}: {reason}"), START_LIMIT, || async {
-        let found = client.clone().overview(OverviewRequest {}).await?.into_inner().findings;
+        let found = client.clone().overview(OverviewRequest::default()).await?.into_inner().findings;
         let mut matching = found.iter().filter(|one| format!("{} {}", one.signal, one.about) == finding);
         ensure!(matching.any(|one| one.why.contains(reason)), "{found:?}");
         Ok(())

@@ -15,7 +15,7 @@ async fn findings(cluster: &TestCluster, index: usize) -> Result<Vec<Finding>> {
     let node = &cluster.nodes()[index];
     let address = std::net::SocketAddr::from((node.spec().host, node.ports().grpc));
     let mut client = AdminClient::new(starling_chaos::admin::channel(&address)?);
-    Ok(client.overview(OverviewRequest {}).await?.into_inner().findings)
+    Ok(client.overview(OverviewRequest::default()).await?.into_inner().findings)
 }
 
 async fn found(cluster: &TestCluster, index: usize, expected: &[(&str, &str)]) -> Result<()> {

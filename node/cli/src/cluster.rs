@@ -124,7 +124,8 @@ async fn status(server: &str, format: OutputFormat) -> Result<(), CliError> {
 
 /// Summarises the problems that `starling status` finds. Called if the connected node itself has none.
 async fn other_problems(server: &str) -> String {
-    let overview = async { admin(server).await?.overview(OverviewRequest {}).await.map_err(CliError::from) };
+    let overview =
+        async { admin(server).await?.overview(OverviewRequest::default()).await.map_err(CliError::from) };
     match overview.await.map(|answer| answer.into_inner().findings.len()) {
         Ok(0) => "none".to_owned(),
         Ok(1) => "one thing is wrong: see `starling status`".to_owned(),

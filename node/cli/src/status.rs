@@ -48,7 +48,7 @@ pub async fn run(server: &str, args: StatusArgs) -> Result<(), CliError> {
 }
 
 async fn ask(server: &str) -> Result<OverviewResponse, CliError> {
-    Ok(admin(server).await?.overview(OverviewRequest {}).await?.into_inner())
+    Ok(admin(server).await?.overview(OverviewRequest::default()).await?.into_inner())
 }
 
 /// Present time by the leader's clock, which judges alerts and ends silences.

@@ -121,8 +121,22 @@ impl AdminApi {
     /// Findings about the cluster.
     pub(crate) async fn overview(&self) -> Result<Arc<OverviewResponse>, Status> {
         self.check("Overview")?;
-        let asked = Admin::overview(&self.service, self.shared(OverviewRequest {}));
+        let asked = Admin::overview(&self.service, self.shared(OverviewRequest::default()));
         self.leader.overview.newest(LEADER_ANSWER_LASTS, asked).await
+    }
+
+    /// Only the findings about a model and its versions.
+    pub(crate) async fn overview_of(&self, model: &str) -> Result<OverviewResponse, Status> {
+        self.check("Overview")?;
+        let question = self.shared(OverviewRequest { model: model.to_owned() });
+        Admin::overview(&self.service, question).await.map(Response::into_inner)
+    }
+
+    /// A model's route with its traffic; `None` if it has none, or the leader does not answer.
+    pub(crate) async fn route_of(&self, model: &str) -> Option<starling_proto::admin::Route> {
+        self.check("ListRoutes").ok().filter(|()| !self.is_cut_off)?;
+        let question = self.shared(ListRequest { model: model.to_owned(), stale: false });
+        Admin::list_routes(&self.service, question).await.ok()?.into_inner().routes.pop()
     }
 
     /// Present time by the leader's clock, which judges alerts and ends silences. `None` if it is not known.

@@ -25,7 +25,9 @@ pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over
     let measured: BTreeMap<u64, &MeasuredQuality> = measured.map(|one| (one.model_id, one)).collect();
     let (state, mut readings) = (cluster.state, Readings { all: Vec::new(), is_complete: true });
     let mut open_segments = None;
-    for model in all_named(state, KIND).filter_map(|quality| state.models.get(quality.key.name.as_str())) {
+    let names = all_named(state, KIND).map(|quality| quality.key.name.as_str());
+    let names = names.filter(|name| cluster.only_model.is_none_or(|only| only.name.as_str() == *name));
+    for model in names.filter_map(|name| state.models.get(name)) {
         let measured = measured.get(&model.id);
         let is_incomplete = measured.is_some_and(|one| one.incomplete || !one.failure.is_empty());
         let why = match measured {

@@ -36,6 +36,7 @@ pub struct EvaluationContext<'a> {
     pub absences: &'a dyn Fn(&Model) -> VersionAbsences,
     /// Chooses the subjects, such as `model digits`, that there are readings of.
     pub(super) is_wanted: &'a dyn Fn(&str) -> bool,
+    only_model: Option<&'a Model>,
     seen: HashMap<(Signal, Per, Duration), Rc<Readings>>,
     counted: HashMap<(Per, Duration), Rc<Counted>>,
 }
@@ -65,6 +66,7 @@ impl<'a> EvaluationContext<'a> {
             reports,
             absences,
             is_wanted: &|_| true,
+            only_model: None,
             seen,
             counted,
         }
@@ -88,6 +90,12 @@ impl<'a> EvaluationContext<'a> {
     #[must_use]
     pub fn only(self, is_wanted: &'a dyn Fn(&str) -> bool) -> Self {
         Self { is_wanted, ..self }
+    }
+
+    /// Saves the work for other models. [`Self::only`] must leave out all subjects that are not of this model.
+    #[must_use]
+    pub fn for_model(self, only_model: Option<&'a Model>) -> Self {
+        Self { only_model, ..self }
     }
 
     /// `over` is the window for signals that are counted from requests or labels.
@@ -151,7 +159,13 @@ impl<'a> EvaluationContext<'a> {
     }
 
     pub(super) fn cluster(&self) -> ClusterView<'_> {
-        ClusterView { state: self.state, live: self.live, reports: self.reports, now: Timestamp::now() }
+        ClusterView {
+            state: self.state,
+            live: self.live,
+            reports: self.reports,
+            now: Timestamp::now(),
+            only_model: self.only_model,
+        }
     }
 
     fn of_machines(&self, signal: Signal) -> Vec<Reading> {
@@ -181,7 +195,7 @@ impl<'a> EvaluationContext<'a> {
             Signal::NodeDown => unhealthy_nodes(self),
             Signal::VersionNotServed => {
                 let of_model = |model: &Model| missing_versions(model, self.live, (self.absences)(model));
-                self.state.models.iter().flat_map(|model| of_model(model)).collect()
+                self.cluster().models().flat_map(of_model).collect()
             }
             Signal::RolloutHeld => waiting_rollouts(self.state, self.reports),
             Signal::NodesWanted => vec![nodes_wanted(self.live_reports())],

@@ -36,7 +36,7 @@ impl Counted {
             by_id.insert(id, counted.by_subject.len());
             counted.by_subject.push((about.into(), WindowCounts::default(), 0.0));
         };
-        let (members, models) = (cluster.state.members.iter(), cluster.state.models.iter());
+        let (members, models) = (cluster.state.members.iter(), cluster.models());
         match per {
             Per::Node => {
                 members.for_each(|member| add((member.node_id.get(), 0), format!("node {}", member.node_id)))

@@ -124,7 +124,7 @@ fn readings(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let value = Some(f64::from(drift.drifted) / f64::from(drift.columns));
         Reading { requests: drift.rows, why, is_incomplete, ..Reading::amount(about, value) }
     };
-    state.models.iter().map(|model| reading(model)).collect()
+    cluster.models().map(reading).collect()
 }
 
 /// Runs forever.

@@ -216,7 +216,13 @@ impl RolloutController {
     fn failing_lookups(&self, state: &State, live: &BTreeSet<NodeId>) -> BTreeMap<String, String> {
         let is_needed = state.rollouts.active().next().is_some() && all_of::<Lookup>(state).next().is_some();
         let reports = if is_needed { self.reports.latest(self.heard_within) } else { Vec::new() };
-        outages(&ClusterView { state, live, reports: &reports, now: jiff::Timestamp::now() })
+        outages(&ClusterView {
+            state,
+            live,
+            reports: &reports,
+            now: jiff::Timestamp::now(),
+            only_model: None,
+        })
     }
 
     /// Healthy members whose last report is too old.

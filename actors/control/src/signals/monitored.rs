@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use jiff::Timestamp;
-use starling_domain::{NodeId, State};
+use starling_domain::{Model, NodeId, State};
 use starling_proto::peer::NodeReport;
 
 use super::{Signal, Unit};
@@ -31,9 +31,17 @@ pub struct ClusterView<'a> {
     /// The latest report of each node.
     pub reports: &'a [NodeReport],
     pub now: Timestamp,
+    /// If set, readings of other models are not needed, and the reports may lack their data.
+    pub only_model: Option<&'a Model>,
 }
 
 impl<'a> ClusterView<'a> {
+    /// The models whose readings are needed.
+    pub fn models(self) -> impl Iterator<Item = &'a Model> {
+        let all = self.only_model.is_none().then(|| self.state.models.iter().map(|model| &**model));
+        self.only_model.into_iter().chain(all.into_iter().flatten())
+    }
+
     /// The reports of the reachable members.
     pub fn live_reports(self) -> impl Iterator<Item = &'a NodeReport> {
         self.reports.iter().filter(move |report| self.live.contains(&NodeId::new(report.node_id)))

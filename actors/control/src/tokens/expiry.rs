@@ -105,7 +105,13 @@ mod tests {
             ),
         ] {
             let now: Timestamp = now.parse().unwrap();
-            let view = ClusterView { state: &cluster.state, live: &BTreeSet::new(), reports: &[], now };
+            let view = ClusterView {
+                state: &cluster.state,
+                live: &BTreeSet::new(),
+                reports: &[],
+                now,
+                only_model: None,
+            };
             let since = (now >= expiry(ci).unwrap()).then(|| "2026-12-24T08:00:00Z".parse().unwrap());
             let fact = |why: &str| Reading { since, ..Reading::fact("token ci".to_owned(), why.to_owned()) };
             assert_eq!(expiring(&view), Vec::from_iter(why.map(fact)), "{now}");

@@ -1,10 +1,12 @@
 //! Gives controllers and clients the reports of all nodes, on the leader or from it. No reader frees or changes a count.
 
+use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::NodeId;
 use starling_engine::InferError;
+use starling_proto::peer::node_report::Window;
 use starling_proto::peer::peer_inference_client::PeerInferenceClient;
 use starling_proto::peer::{NodeReport, NodeReportsRequest};
 use tokio::time::Instant;
@@ -36,11 +38,11 @@ impl NodeReports {
 
     /// Like [`Self::latest`], with the windows that alerts read. `None` until this node has taken over the counts.
     pub fn latest_with_windows(&self, within: Duration) -> Option<Vec<NodeReport>> {
-        self.traffic.leads_in().map(|_| self.with_cluster_windows(self.latest(within)))
+        self.traffic.leads_in().map(|_| self.with_cluster_windows(self.latest(within), None))
     }
 
     /// Adds the windows of the cluster to this node's report.
-    fn with_cluster_windows(&self, mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
+    fn with_cluster_windows(&self, mut reports: Vec<NodeReport>, of_model: Option<u64>) -> Vec<NodeReport> {
         if !self.traffic.has_cluster_windows() {
             return reports;
         }
@@ -50,7 +52,7 @@ impl NodeReports {
         let is_unreported = |node: &NodeId| {
             members.state.members.get(*node).is_some() && !self.reported_within(*node, within)
         };
-        let mut windows = self.traffic.cluster_windows();
+        let mut windows = self.traffic.cluster_windows(of_model);
         if let Some(node) = healthy.into_iter().find(is_unreported) {
             windows
                 .iter_mut()
@@ -82,13 +84,20 @@ impl NodeReports {
         if self.traffic.leads_in().is_none() {
             return Err(InferError::Unavailable("this node does not lead yet; ask the leader".to_owned()));
         }
+        if let Some(model_id) = request.sections_of_model {
+            let mut latest = self.latest.lock();
+            let whole = latest.values_mut().filter_map(|known| known.whole.as_mut());
+            let parts = whole.map(|(_, report)| sections_of_model(report, model_id)).collect();
+            drop(latest);
+            return Ok(self.with_cluster_windows(parts, Some(model_id)));
+        }
         self.report_here();
         if let Some(model_id) = request.counts_of_model {
             return Ok(self.traffic.with_counts_of(model_id));
         }
         let without_counts =
             |node_id: NodeId| Some(self.latest.lock().get(&node_id)?.whole.as_ref()?.1.clone());
-        Ok(self.with_cluster_windows(self.traffic.with_counts(without_counts)))
+        Ok(self.with_cluster_windows(self.traffic.with_counts(without_counts), None))
     }
 
     /// Reports of all nodes, from the leader. Retries during an election, until `timeout`.
@@ -118,18 +127,28 @@ impl NodeReports {
         windows: &[Duration],
         timeout: Duration,
     ) -> Result<Vec<NodeReport>, InferError> {
-        self.fetch(windows, None, timeout).await
+        self.fetch(windows, NodeReportsRequest::default(), timeout).await
     }
 
-    /// With `counts_of_model`, the reports may have only the counts of the model with this id.
+    /// Like [`Self::fetch_from_leader`], but the reports may lack the counts, and what is about other models.
+    pub async fn fetch_for_model(
+        &self,
+        model_id: u64,
+        timeout: Duration,
+    ) -> Result<Vec<NodeReport>, InferError> {
+        let request =
+            NodeReportsRequest { sections_of_model: Some(model_id), ..NodeReportsRequest::default() };
+        self.fetch(&[], request, timeout).await
+    }
+
     pub(crate) async fn fetch(
         &self,
         windows: &[Duration],
-        counts_of_model: Option<u64>,
+        request: NodeReportsRequest,
         timeout: Duration,
     ) -> Result<Vec<NodeReport>, InferError> {
         let windows_ms = windows.iter().map(|over| over.as_secs() * 1_000).collect();
-        let request = NodeReportsRequest { windows_ms, counts_of_model };
+        let request = NodeReportsRequest { windows_ms, ..request };
         let deadline = Instant::now() + timeout;
         let mut reason = "there is no leader".to_owned();
         let mut known = None;
@@ -182,4 +201,22 @@ impl NodeReports {
             Err(_) => Err(format!("no answer within {timeout:?}")),
         }
     }
+}
+
+/// Copies a report without the entries of other models in its long lists. The report is the same afterwards.
+fn sections_of_model(report: &mut NodeReport, model_id: u64) -> NodeReport {
+    let (windows, drifts, qualities) =
+        (take(&mut report.windows), take(&mut report.drifts), take(&mut report.qualities));
+    let of_window = |window: &Window| Window {
+        counts: window.counts.iter().filter(|it| it.model_id == model_id).cloned().collect(),
+        ..*window
+    };
+    let part = NodeReport {
+        windows: windows.iter().map(of_window).collect(),
+        drifts: drifts.iter().filter(|it| it.model_id == model_id).cloned().collect(),
+        qualities: qualities.iter().filter(|it| it.model_id == model_id).cloned().collect(),
+        ..report.clone()
+    };
+    (report.windows, report.drifts, report.qualities) = (windows, drifts, qualities);
+    part
 }

@@ -188,10 +188,10 @@ impl ClusterTraffic {
     }
 
     /// The requests of a recent period.
-    pub(super) fn window(&self, now: Duration, over: Duration) -> ClusterWindow {
+    pub(super) fn window(&self, now: Duration, over: Duration, of_model: Option<u64>) -> ClusterWindow {
         let members =
             Vec::from_iter(self.by_node.iter().map(|(node_id, known)| (*node_id, known.known_since)));
-        self.windows.read(now, over, &members)
+        self.windows.read(now, over, &members, of_model)
     }
 
     /// Whether any node has counted a request that is still needed.
@@ -411,7 +411,11 @@ mod tests {
                 traffic.apply(&update);
             }
             assert_eq!(traffic.drops(now), Drops { through_index, are_continuing }, "after {second} s");
-            assert_eq!(traffic.window(now, WINDOWS[0]).missing.is_empty(), !is_missing, "after {second} s");
+            assert_eq!(
+                traffic.window(now, WINDOWS[0], None).missing.is_empty(),
+                !is_missing,
+                "after {second} s"
+            );
         }
     }
 

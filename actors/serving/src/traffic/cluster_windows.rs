@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use starling_domain::NodeId;
+use starling_domain::{NodeId, Ordinal};
 use starling_proto::peer::counts_part::Interval;
 use starling_proto::peer::node_report::ClusterWindow;
 use starling_proto::peer::node_report::cluster_window::Node;
@@ -37,14 +37,19 @@ impl ClusterWindows {
         self.by_node.add(at, now, &BTreeMap::from([(node, of_node)]));
     }
 
-    /// One window. `members` has the nodes that are listed, each with the time since which it is known.
+    /// One window. `members` has the nodes that are listed, each with the time since which it is known. With
+    /// `of_model`, the versions of other models are left out.
     pub(super) fn read(
         &self,
         now: Duration,
         over: Duration,
         members: &[(NodeId, Duration)],
+        of_model: Option<u64>,
     ) -> ClusterWindow {
-        let (by_version, by_node) = (self.by_version.counts_in(now, over), self.by_node.counts_in(now, over));
+        let first = VersionId { model_id: of_model.unwrap_or(0), ordinal: Ordinal::new(0) };
+        let last = VersionId { model_id: of_model.unwrap_or(u64::MAX), ordinal: Ordinal::new(u64::MAX) };
+        let by_version = self.by_version.counts_of(first..=last, now, over);
+        let by_node = self.by_node.counts_in(now, over);
         let start = by_version.start.max(self.started.unwrap_or(now));
         let of_node = |(node, since): &(NodeId, Duration)| Node {
             node_id: node.get(),

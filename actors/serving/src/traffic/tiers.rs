@@ -2,6 +2,7 @@
 //! counted from any fixed moment. Pure.
 
 use std::collections::BTreeMap;
+use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,13 +59,22 @@ impl<K: Ord + Copy> Tiers<K> {
     }
 
     pub(super) fn counts_in(&self, now: Duration, over: Duration) -> Summed<K> {
+        self.counts_of(.., now, over)
+    }
+
+    pub(super) fn counts_of(
+        &self,
+        keys: impl RangeBounds<K> + Clone,
+        now: Duration,
+        over: Duration,
+    ) -> Summed<K> {
         let [.., coarsest] = &self.0;
         let tier = self.0.iter().find(|tier| tier.kept >= over).unwrap_or(coarsest);
         let start = tier.start_of(now.saturating_sub(over));
         let mut summed = Summed { start, first: None, counts: BTreeMap::new() };
         for (_, piece) in tier.pieces.range(start..) {
             summed.first.get_or_insert(piece.first);
-            for (key, came) in &piece.counts {
+            for (key, came) in piece.counts.range(keys.clone()) {
                 summed.counts.entry(*key).or_default().merge(came);
             }
         }

@@ -140,11 +140,11 @@ impl TrafficSection {
     }
 
     /// The windows of the whole cluster that are wanted now.
-    pub(crate) fn cluster_windows(&self) -> Vec<ClusterWindow> {
+    pub(crate) fn cluster_windows(&self, of_model: Option<u64>) -> Vec<ClusterWindow> {
         let holder = self.holder.lock();
         let (traffic, now) = (holder.traffic().clone(), holder.time(Instant::now()));
         drop(holder);
-        self.wanted_windows().into_iter().map(|over| traffic.window(now, over)).collect()
+        self.wanted_windows().into_iter().map(|over| traffic.window(now, over, of_model)).collect()
     }
 
     fn due_windows(&self, ledgers: &mut Ledgers) -> Vec<Window> {

@@ -49,6 +49,7 @@ const NAME_LABELS: &[&str] = &[
     "result",
     "rollout",
     "severity",
+    "side",
     "signal",
     "state",
     "step",

@@ -88,9 +88,9 @@ async fn find(api: &AdminApi, name: &str) -> Result<admin::Model, Status> {
 async fn gather(api: &AdminApi, name: &str, span: &TimeRange, view: &PageContext) -> Result<Model, Status> {
     let model = find(api, name).await?;
     let errors = ListErrorsRequest { model: name.to_owned(), limit: ERRORS_MAX };
-    let (overview, routes, series, past, errors, alerts, is_recorded, has_factors, trial, log, signals) = tokio::join!(
-        api.overview(),
-        api.list_routes(),
+    let (overview, route, series, past, errors, alerts, is_recorded, has_factors, trial, log, signals) = tokio::join!(
+        api.overview_of(name),
+        api.route_of(name),
         api.series(plots::question(name, span)),
         history::gather(api, &model),
         api.list_errors(errors),
@@ -102,14 +102,13 @@ async fn gather(api: &AdminApi, name: &str, span: &TimeRange, view: &PageContext
         latest::gather(api, name),
     );
     let overview = overview.unwrap_or_default();
-    let routes = routes.unwrap_or_default();
-    let route = routes.routes.iter().find(|route| route.model == name);
+    let route = route.unwrap_or_default();
     Ok(Model {
-        findings: overview.findings.iter().filter(|finding| is_about(finding, name)).cloned().collect(),
+        findings: overview.findings,
         leaders_time: overview.leader_unix_us.and_then(moment),
         limits: alerts.unwrap_or_default().iter().filter_map(|alert| AlertLimit::of(alert, name)).collect(),
-        copies: route.map(|route| route.shadow_traffic.clone()).unwrap_or_default(),
-        traffic: route.map(|route| route.traffic.clone()).unwrap_or_default(),
+        copies: route.shadow_traffic,
+        traffic: route.traffic,
         trial,
         model,
         series,
@@ -125,11 +124,6 @@ async fn gather(api: &AdminApi, name: &str, span: &TimeRange, view: &PageContext
 async fn is_recorded(api: &AdminApi, name: &str) -> bool {
     let capture = GetResourceRequest { kind: Capture::NAME.to_owned(), name: name.to_owned(), stale: true };
     api.get_resource(capture).await.is_ok()
-}
-
-fn is_about(finding: &Finding, model: &str) -> bool {
-    subject::subjects(finding).contains(&format!("model {model}"))
-        || !subject::versions(finding, model).is_empty()
 }
 
 fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
@@ -387,19 +381,5 @@ mod tests {
         let page = shown(&model, Role::Viewer);
         assert_eq!(page.matches("&lt;b&gt;no leader").count(), 3, "{page}");
         assert!(page.contains("id=\"version-v5\"") && page.contains("firing</span>"), "{page}");
-    }
-
-    #[test]
-    fn what_is_wrong_with_a_version_concerns_its_model() {
-        let finding =
-            |kind: &str, name: &str| Finding { kind: kind.into(), name: name.into(), ..Finding::default() };
-        for (finding, expected) in [
-            (finding("model", "eta"), true),
-            (finding("version", "eta v5"), true),
-            (finding("version", "eta-2 v5"), false),
-            (finding("node", "eta"), false),
-        ] {
-            assert_eq!(is_about(&finding, "eta"), expected, "{finding:?}");
-        }
     }
 }

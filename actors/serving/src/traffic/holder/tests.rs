@@ -149,7 +149,7 @@ pub(in crate::traffic) fn of_gates(holder: &Holder) -> (u64, u64) {
 
 /// Requests and errors that alerts see.
 pub(in crate::traffic) fn of_alerts(holder: &Holder, now: Instant, over: Duration) -> (u64, u64) {
-    let counts = holder.traffic().window(holder.time(now), over).by_version.unwrap().counts;
+    let counts = holder.traffic().window(holder.time(now), over, None).by_version.unwrap().counts;
     counts.iter().fold((0, 0), |sum, counts| (sum.0 + counts.requests, sum.1 + counts.errors))
 }
 
@@ -198,7 +198,7 @@ fn a_leader_without_any_copy_says_that_its_windows_lack_the_past() {
     let leader = &world.holders[1];
     assert_eq!((of_gates(leader), of_alerts(leader, world.now, WINDOWS[0])), ((4, 2), (2, 1)));
     let is_missing =
-        |after| !leader.traffic().window(leader.time(world.now + after), WINDOWS[0]).missing.is_empty();
+        |after| !leader.traffic().window(leader.time(world.now + after), WINDOWS[0], None).missing.is_empty();
     assert_eq!([is_missing(SECOND * 50), is_missing(SECOND * 70)], [true, false]);
 }
 

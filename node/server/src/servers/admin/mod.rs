@@ -401,9 +401,8 @@ impl AdminService {
         self.on_control(caller.timeout, cluster::status(self.node.clone())).await
     }
 
-    async fn overview(&self, caller: Caller, _: OverviewRequest) -> Result<OverviewResponse> {
-        self.on_control(caller.timeout, overview::overview(self.node.clone(), caller.models, caller.timeout))
-            .await
+    async fn overview(&self, caller: Caller, request: OverviewRequest) -> Result<OverviewResponse> {
+        self.on_control(caller.timeout, overview::overview(self.node.clone(), request, caller)).await
     }
 
     async fn signals(&self, caller: Caller, request: SignalsRequest) -> Result<SignalsResponse> {

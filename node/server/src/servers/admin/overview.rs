@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_control::alerts::readings::EvaluationContext;
-use starling_control::alerts::{findings, found};
+use starling_control::alerts::{Signal, findings, found, version_of};
 use starling_control::catalog::KINDS;
-use starling_domain::{NodeId, State};
-use starling_proto::admin::{Finding, OverviewResponse, SignalsRequest, SignalsResponse};
+use starling_domain::{Model, NodeId, State};
+use starling_engine::InferError;
+use starling_proto::admin::{Finding, OverviewRequest, OverviewResponse, SignalsRequest, SignalsResponse};
 use starling_proto::peer::NodeReport;
 use starling_serving::placement::absence::absences;
 use starling_serving::placement::availability::Outlook;
@@ -32,27 +33,57 @@ const EVERYBODY_HEARD_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) async fn overview(
     node: Arc<Node>,
-    models: ModelPatterns,
+    request: OverviewRequest,
+    Caller { timeout, models, .. }: Caller,
+) -> Result<OverviewResponse, Status> {
+    let only = Some(request.model.as_str()).filter(|name| !name.is_empty());
+    let mut overview = look(&node, only, &models, timeout).await?;
+    if let Some(model) = only {
+        overview.findings.retain(|finding| {
+            let own = format!("{} {}", finding.kind, finding.name);
+            finding.subjects.iter().chain([&own]).any(|subject| is_of_model(subject, model))
+        });
+    }
+    Ok(overview)
+}
+
+/// With `only`, findings about other things than this model may be missing or wrong.
+async fn look(
+    node: &Node,
+    only: Option<&str>,
+    models: &ModelPatterns,
     timeout: Duration,
 ) -> Result<OverviewResponse, Status> {
     let running = node.running()?;
     let raft = running.consensus.status();
     if !raft.has_quorum || raft.leader.is_none() {
         let way_out = missing_voters(running.consensus.node_id(), &raft, &live(running));
-        return Ok(without_quorum(running, &models, &way_out));
+        return Ok(without_quorum(running, models, &way_out));
     }
     let state = match running.consensus.linearize(READ_TIMEOUT.min(timeout / 2)).await {
         Ok(applied) => applied.state,
-        Err(error) => return Ok(without_quorum(running, &models, &format!("The last read failed: {error}"))),
+        Err(error) => return Ok(without_quorum(running, models, &format!("The last read failed: {error}"))),
     };
     hear_everybody(running, &state).await;
-    let reports = running.inference.reports().cached(LEADER_TIMEOUT.min(timeout / 2)).await;
-    let live = live(running);
+    let only = only
+        .map(|name| lists::selected(&state, name, models))
+        .transpose()?
+        .and_then(|it| it.first().map(|model| &***model));
+    let (live, timeout) = (live(running), LEADER_TIMEOUT.min(timeout / 2));
+    let evaluate = |reports: &[NodeReport]| {
+        with_context_of(running, &state, &live, reports, (models, only), |mut context| findings(&mut context))
+    };
+    let mut reports = reports_for(running, only, timeout).await;
+    let mut findings = evaluate(reports.as_ref().map_or(&[], |reports| reports));
+    // The advice on rejected requests depends on the load of all models.
+    let is_rejection = |it: &Finding| Signal::TurnedAwayRatio.former_name() == Some(&it.signal);
+    if only.is_some() && findings.iter().any(is_rejection) {
+        reports = reports_for(running, None, timeout).await;
+        findings = evaluate(reports.as_ref().map_or(&[], |reports| reports));
+    }
     let known = reports.as_ref().ok().map(|reports| reports.as_slice());
     let heard = known.unwrap_or_default();
-    let mut findings =
-        with_context(running, &state, &live, heard, &models, |mut context| findings(&mut context));
-    findings.extend(lost_targets(running, &state, heard, &models));
+    findings.extend(lost_targets(running, &state, heard, (models, only)));
     findings.extend(broken_links(running));
     recent_changes::add(&node.change_cache, running, &state, &mut findings).await;
     if let Err(error) = &reports {
@@ -60,8 +91,33 @@ pub(super) async fn overview(
         findings.push(found("requestRate", "traffic".to_owned(), why, command));
     }
     let leader_unix_us = running.consensus.status().leader.and_then(|leader| clock_of(leader, heard));
-    let counted = counted(&state, &live, known, &models);
+    let counted = counted(&state, &live, known, (models, only));
     Ok(OverviewResponse { findings, leader_unix_us, ..counted })
+}
+
+/// The models that a caller may see, and the one that it asks about, if any.
+type Wanted<'a> = (&'a ModelPatterns, Option<&'a Model>);
+
+fn wanted_models<'a>(state: &'a State, (theirs, only): Wanted<'a>) -> Vec<&'a Model> {
+    let all =
+        || state.models.iter().map(|model| &**model).filter(|it| theirs.have(it.name.as_str())).collect();
+    only.map_or_else(all, |model| vec![model])
+}
+
+fn is_of_model(subject: &str, model: &str) -> bool {
+    subject.strip_prefix("model ").or_else(|| Some(version_of(subject)?.0)) == Some(model)
+}
+
+async fn reports_for(
+    running: &RunningNode,
+    only: Option<&Model>,
+    timeout: Duration,
+) -> Result<Arc<Vec<NodeReport>>, InferError> {
+    let reports = running.inference.reports();
+    match only {
+        Some(model) => reports.fetch_for_model(model.id, timeout).await.map(Arc::new),
+        None => reports.cached(timeout).await,
+    }
 }
 
 /// Shows what this node knows by itself, which may be out of date.
@@ -69,19 +125,18 @@ fn without_quorum(running: &RunningNode, models: &ModelPatterns, way_out: &str) 
     let (state, live) = (running.consensus.applied().state, live(running));
     let mut all = vec![cut_off(way_out)];
     all.extend(with_context(running, &state, &live, &[], models, |mut context| findings(&mut context)));
-    OverviewResponse { findings: all, ..counted(&state, &live, None, models) }
+    OverviewResponse { findings: all, ..counted(&state, &live, None, (models, None)) }
 }
 
 fn lost_targets(
     running: &RunningNode,
     state: &State,
     reports: &[NodeReport],
-    models: &ModelPatterns,
+    wanted: Wanted<'_>,
 ) -> Vec<Finding> {
     let (live, view) = (rollback::live_nodes(running), running.inference.readiness_view());
     let outlook = Outlook::new(state, &live, &view).with_reports(reports);
-    let visible = state.models.iter().filter(|model| models.have(model.name.as_str()));
-    visible.filter_map(|model| rollback::finding(&outlook, model)).collect()
+    wanted_models(state, wanted).into_iter().filter_map(|model| rollback::finding(&outlook, model)).collect()
 }
 
 fn broken_links(running: &RunningNode) -> Vec<Finding> {
@@ -108,11 +163,13 @@ pub(super) async fn signals(
 ) -> Result<SignalsResponse, Status> {
     let running = node.running()?;
     let state = lists::state(running, false, timeout / 2).await?.state;
-    let reports = running.inference.reports().cached(LEADER_TIMEOUT.min(timeout / 2)).await;
+    let only = request.about.strip_prefix("model/").and_then(|name| state.models.get(name)).map(|it| &**it);
+    let reports = reports_for(running, only, LEADER_TIMEOUT.min(timeout / 2)).await;
     let reports = reports.map_err(|error| Status::unavailable(error.to_string()))?;
-    let signals = with_context(running, &state, &live(running), &reports, &models, |mut context| {
-        starling_control::alerts::values(&mut context, &request.about)
-    });
+    let signals =
+        with_context_of(running, &state, &live(running), &reports, (&models, only), |mut context| {
+            starling_control::alerts::values(&mut context, &request.about)
+        });
     Ok(SignalsResponse { signals })
 }
 
@@ -142,13 +199,26 @@ pub(super) fn with_context<T>(
     models: &ModelPatterns,
     look: impl FnOnce(EvaluationContext<'_>) -> T,
 ) -> T {
+    with_context_of(running, state, live, reports, (models, None), look)
+}
+
+fn with_context_of<T>(
+    running: &RunningNode,
+    state: &State,
+    live: &BTreeSet<NodeId>,
+    reports: &[NodeReport],
+    (models, only): Wanted<'_>,
+    look: impl FnOnce(EvaluationContext<'_>) -> T,
+) -> T {
     let health = running.peers.health().borrow().clone();
     let view = running.inference.readiness_view();
     let absences = absences(state, &health.healthy, &view);
-    let is_visible = |thing: &str| Scope { state, models }.shows(thing);
-    look(
-        EvaluationContext::new(KINDS, state, live, reports, &absences).with_health(&health).only(&is_visible),
-    )
+    let is_wanted = |thing: &str| {
+        only.is_none_or(|model| is_of_model(thing, model.name.as_str()))
+            && Scope { state, models }.shows(thing)
+    };
+    let context = EvaluationContext::new(KINDS, state, live, reports, &absences);
+    look(context.with_health(&health).only(&is_wanted).for_model(only))
 }
 
 /// Finding for a node without a quorum.
@@ -170,12 +240,11 @@ fn counted(
     state: &State,
     live: &BTreeSet<NodeId>,
     reports: Option<&[NodeReport]>,
-    theirs: &ModelPatterns,
+    (theirs, only): Wanted<'_>,
 ) -> OverviewResponse {
-    let models: BTreeSet<u64> =
-        state.models.iter().filter(|model| theirs.have(model.name.as_str())).map(|model| model.id).collect();
+    let models: BTreeSet<u64> = wanted_models(state, (theirs, only)).iter().map(|model| model.id).collect();
     // Requests to models that were just deleted count only for callers who may see all models.
-    let is_meant = |model_id: u64| theirs.are_all() || models.contains(&model_id);
+    let is_meant = |model_id: u64| theirs.are_all() && only.is_none() || models.contains(&model_id);
     let of_live = |reports: &[NodeReport]| {
         let is_live = |report: &&NodeReport| live.contains(&NodeId::new(report.node_id));
         reports.iter().filter(is_live).map(|report| per_second(report, is_meant)).sum()
@@ -199,6 +268,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_version_belongs_to_the_model_with_exactly_its_name() {
+        let subjects = ["model eta", "version eta v5", "version eta-2 v5", "node eta"];
+        assert_eq!(subjects.map(|subject| is_of_model(subject, "eta")), [true, true, false, false]);
+    }
+
+    #[test]
     fn the_last_minute_of_live_nodes_counts_and_that_of_dead_ones_does_not() {
         let live = BTreeSet::from([NodeId::new(1), NodeId::new(2)]);
         let report = |node_id, requests| {
@@ -208,7 +283,7 @@ mod tests {
         };
         let reports = [report(1, 60), report(2, 60), report(3, 600)];
         let per_second = |reports: Option<&[NodeReport]>, theirs: &ModelPatterns| {
-            counted(&State::default(), &live, reports, theirs).requests_per_second
+            counted(&State::default(), &live, reports, (theirs, None)).requests_per_second
         };
         assert_eq!(per_second(Some(&reports), &ModelPatterns::default()), Some(2.0));
         assert_eq!(per_second(None, &ModelPatterns::default()), None);
