@@ -1,10 +1,12 @@
 """A date can be scored again, and no table is harmed. The oracles are deltalake, pandas, DuckDB and sqlite3."""
 
+import fcntl
 import json
 import os
 import random
 import tempfile
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
@@ -164,6 +166,54 @@ class Destinations(unittest.TestCase):
         self.assertIn("the partition is there", score(rows, f"{root}/dt={DAYS[0]}/", "--write", "fail").stderr)
         self.assertEqual(sorted(root.rglob("*")), before)
 
+    def test_rows_in_another_programs_layout_are_neither_doubled_nor_hidden(self):
+        rows = rows_file("layouts.csv", "a\n1\n")
+        for place, (written, to, flags, is_refused) in enumerate(
+            [
+                ({"year": 2026, "month": 1}, "year=2026/month=01", [], True),
+                ({"city": "New York"}, "city=New York", [], True),
+                ({"dt": "x", "region": "eu"}, "region=eu/dt=x", [], True),
+                ({"dt": "x"}, "DT=x", [], True),
+                ({"dt": "x"}, "dt=x/region=eu", [], True),
+                ({"dt": "x"}, "dt=y", ["--partition-by", "dt"], True),
+                ({"city": "New York"}, "city=New%20York", [], False),
+                ({"month": 1, "day": 1}, "month=01/day=02", [], False),
+            ]
+        ):
+            with self.subTest(to):
+                root = lake / f"layout-{place}"
+                pd.DataFrame([{"a": 5.0, **written}]).to_parquet(root, partition_cols=list(written))
+                before = sorted(root.rglob("*"))
+                done = score(rows, f"{root}/{to}/", "--write", "replace", *flags)
+                outcome = (done.returncode != 0, sorted(root.rglob("*")) == before)
+                self.assertEqual(outcome, (is_refused, is_refused), done.stderr)
+
+    def test_a_replacement_waits_for_another_one_and_removes_its_files(self):
+        rows, folder = rows_file("raced.csv", "a\n1\n"), rows_file("raced/_SUCCESS", "").parent
+        lock = os.open(folder, os.O_RDONLY)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with ThreadPoolExecutor() as pool:
+            runs = [pool.submit(score, rows, f"{folder}/", "--write", "replace") for _ in range(2)]
+            eventually("both have written", lambda: len(list(folder.glob(".*"))) == 2, 60)
+            os.close(lock)
+            self.assertEqual([run.result().returncode for run in runs], [0, 0])
+        self.assertEqual(len(pd.read_parquet(folder)), 1)
+
+    def test_the_files_of_an_iceberg_table_are_read_only_while_all_their_rows_count(self):
+        (folder := lake / "berg/data/dt=1").mkdir(parents=True)
+        pd.DataFrame({"a": [1.0]}).to_parquet(folder / "0.parquet")
+        snapshots = []
+        for number, operation in (9, "append"), (10, "overwrite"):
+            snapshots += [
+                {"snapshot-id": number, "parent-snapshot-id": number - 1, "summary": {"operation": operation}}
+            ]
+            metadata = {"current-snapshot-id": number, "snapshots": snapshots}
+            rows_file(f"berg/metadata/v{number}.metadata.json", json.dumps(metadata))
+            for source in ("data/", "data/*/*.parquet", "data/dt=1/"):
+                said = score(f"{lake}/berg/{source}", "-").stderr
+                self.assertEqual("Iceberg table" in said, operation == "overwrite", said)
+        self.assertEqual(score(folder / "0.parquet", "-").returncode, 0)
+
     def test_only_replacing_a_whole_table_changes_its_columns(self):
         root, rows = table("whole"), rows_file("whole.csv", f"id,a,dt,more\nc,3.5,{DAYS[2]},x\n")
         before = deltalake.DeltaTable(root).metadata()
@@ -216,6 +266,17 @@ class Runs(unittest.TestCase):
         self.assertEqual(pd.read_parquet(lake / "gaps-out").dt.tolist(), DAYS[1:])
         node.run("job", "cancel", "gaps", "--run-id", DAYS[0])
         self.assertNotIn("gaps", node.attempt("status").stdout)
+
+    def test_a_run_whose_model_cannot_load_shows_before_its_last_try(self):
+        code = f"import os\nassert not os.path.exists('{lake}/broken')\nsample = {{'a': [1.0]}}\npredict = lambda rows: rows['a']\n"
+        node.serve("fragile", "v1", rows_file("fragile/model.py", code).parent)
+        rows_file("broken", "")
+        node.apply(
+            "Job", "stuck", {"model": "fragile", "from": rows_file("stuck.csv", "a\n1\n"), "to": f"{lake}/stuck/"}
+        )
+        self.addCleanup(node.run, "delete", "job", "stuck")
+        node.attempt("job", "run", "stuck")
+        eventually("the finding", lambda: "jobRetrying" in node.attempt("status").stdout, 60)
 
     def test_a_date_filter_that_selects_nothing_removes_no_rows(self):
         root, rows = table("filtered"), rows_file("filtered.csv", f"id,a,dt\nc,3.5,{DAYS[0]}\n")

@@ -1,11 +1,11 @@
 //! Files and folders, used in the same way on this machine and in buckets.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
@@ -28,6 +28,8 @@ use crate::RowsError;
 use crate::error::is_transient;
 use crate::quarantine::beside;
 
+const LOCK_WAIT_MAX: Duration = Duration::from_mins(1);
+const LOCK_PAUSE: Duration = Duration::from_millis(20);
 /// Bytes that are read from a bucket or written to it in one request.
 const CHUNK_BYTES: u64 = 8 << 20;
 const UPLOADS_AT_ONCE: usize = 4;
@@ -448,10 +450,10 @@ impl Folder {
         Ok(names.filter(|name| !name.is_empty() && !name.starts_with(['_', '.'])).collect())
     }
 
-    /// One of the folders such as `dt=2026-12-26` in this one.
-    pub(crate) async fn partition_folder(&self) -> Result<Option<String>, RowsError> {
+    /// The folders such as `dt=2026-12-26` in this one.
+    pub(crate) async fn partition_folders(&self) -> Result<Vec<String>, RowsError> {
         let found = self.store.list_with_delimiter(None).await.map_err(|error| self.wrong("", &error))?;
-        Ok(found.common_prefixes.iter().map(ToString::to_string).find(|name| name.contains('=')))
+        Ok(found.common_prefixes.iter().map(ToString::to_string).filter(|name| name.contains('=')).collect())
     }
 
     /// One of the Parquet files that readers find, at any depth.
@@ -476,6 +478,23 @@ impl Folder {
             }
         }
         Ok(false)
+    }
+
+    /// Waits until no other process replaces the files of this folder, and keeps others from it until the result is
+    /// dropped. `None` where there are no locks: in a bucket, and on some network file systems.
+    pub(crate) async fn lock(&self) -> Result<Option<File>, RowsError> {
+        let Some(folder) = &self.local else { return Ok(None) };
+        let (folder, began) = (File::open(folder).map_err(|error| self.wrong("", &error))?, Instant::now());
+        loop {
+            match folder.try_lock() {
+                Ok(()) => return Ok(Some(folder)),
+                Err(TryLockError::Error(_)) => return Ok(None),
+                Err(TryLockError::WouldBlock) if began.elapsed() > LOCK_WAIT_MAX => {
+                    return Err(self.wrong("", &"another run is still putting its files into this folder"));
+                }
+                Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_PAUSE).await,
+            }
+        }
     }
 
     /// Syncs the folder, so that renamed files survive a loss of power.

@@ -16,7 +16,7 @@ use crate::resources::all_of;
 use crate::resources::document::spec_of;
 use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
 
-/// A stream is blocked after this many failures. After the first one it restarts at once.
+/// A stream or a run is blocked after this many failures. The first one is often that of a node.
 const FAILURES_MIN: u32 = 2;
 const FAILED_DATE_SHOWN: jiff::SignedDuration = jiff::SignedDuration::from_hours(24);
 
@@ -28,6 +28,7 @@ impl Monitored for Job {
         (Signal::StreamLag, stream_lags),
         (Signal::StreamErrors, stream_errors),
     ];
+    const FINDINGS: &'static [(&'static str, Probe)] = &[("jobRetrying", retrying_jobs)];
 }
 
 fn subject(job: &Resource) -> String {
@@ -51,6 +52,20 @@ fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
         Some(Reading { since: run.ended.parse().ok(), ..Reading::fact(subject(job), run.why.clone()) })
     };
     all_of::<Job>(cluster.state).filter_map(failed).collect()
+}
+
+/// A run fails only after its last try, which takes minutes.
+fn retrying_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let retrying = |job: &Arc<Resource>| {
+        let runs = runs_of(job);
+        let stored = active_run(&runs).filter(|_| spec_of::<Job>(job).is_some_and(|it| !it.is_stream()))?;
+        let open = stored.parts.values().map(|it| &it.part).filter(|part| part.pieces.is_empty());
+        let mut failures =
+            [(stored.run.tries, &stored.run.why)].into_iter().chain(open.map(|it| (it.tries, &it.why)));
+        let (tries, why) = failures.find(|(tries, why)| *tries >= FAILURES_MIN && !why.is_empty())?;
+        Some(Reading::fact(subject(job), format!("its run is tried again after {tries} failures: {why}")))
+    };
+    all_of::<Job>(cluster.state).filter_map(retrying).collect()
 }
 
 fn missing_dates(cluster: &ClusterView<'_>) -> Vec<Reading> {

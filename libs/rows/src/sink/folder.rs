@@ -128,6 +128,7 @@ impl FolderSink {
         if let Some(current) = self.current.take() {
             self.whole.push(tokio::task::block_in_place(|| current.end())?);
         }
+        let _locked = self.folder.lock().await?;
         // Another run may have written files in the meantime.
         let empty = require_empty(&self.folder, self.existing, "").await?;
         self.is_new = false;

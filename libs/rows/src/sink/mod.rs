@@ -10,6 +10,7 @@ mod existing_rows;
 mod file;
 mod float_widths;
 mod folder;
+mod other_layouts;
 mod overwrite_check;
 mod parquet_file;
 mod partition;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::existing_rows::parquet_footer;
 use super::partition::{PartitionBinding, other_values_warning};
 use super::target::Placement;
-use super::{Destination, IfExists, SinkFormat, SinkTarget};
+use super::{Destination, IfExists, SinkFormat, SinkTarget, other_layouts};
 use crate::RowsError;
 use crate::address::{EnclosingTable, Partition, TableKind, partition_value};
 use crate::source::Source;
@@ -37,7 +37,7 @@ impl SinkTarget {
         match EnclosingTable::of(&name, TableKind::ALL).await?.filter(holds_rows) {
             Some(table) => self.enter(&name, table, is_folder)?,
             None if !is_folder => {}
-            None if self.format == Some(SinkFormat::Delta) => self.place_new_table(&name),
+            None if self.format == Some(SinkFormat::Delta) => self.place_new_table(&name).await?,
             None => self.place_files(&name, kept).await?,
         }
         if self.placement.is_shared_with_older_nodes && !self.partition().is_whole() {
@@ -70,20 +70,28 @@ impl SinkTarget {
         Ok(())
     }
 
-    fn place_new_table(&mut self, name: &str) {
+    async fn place_new_table(&mut self, name: &str) -> Result<(), RowsError> {
         let (root, partition) =
             Partition::at_end_of(name, |column| self.partition_by.iter().any(|it| it == column));
+        let replaces_all = partition.is_whole() && self.existing == Some(IfExists::Replace);
+        if !replaces_all && let Some(file) = other_layouts::outside_new_table(root).await? {
+            let reason = format!(
+                "it has files such as {file}, which a new Delta table would hide; convert the folder first, as with `deltalake.convert_to_deltalake`, or write to another one"
+            );
+            return Err(RowsError::file(root, reason));
+        }
         let (_, unused) = Partition::at_end_of(root, |_| true);
         self.placement.warning = unused.columns().last().map(|column| {
             format!("this folder becomes a Delta table of its own; with `partitionBy: [{column}]` or --partition-by, it becomes a partition of one table")
         });
         (self.destination, self.placement.partition) = (Destination::Folder(root.to_owned()), partition);
+        Ok(())
     }
 
     async fn place_files(&mut self, name: &str, kept: &[String]) -> Result<(), RowsError> {
         let folder = Folder::existing(name)?;
         if let Some(folder) = &folder
-            && let Some(below) = folder.partition_folder().await?
+            && let Some(below) = folder.partition_folders().await?.first()
         {
             let reason = format!(
                 "it has partitions such as {below}/, and files beside them would belong to none; name one in the address"
@@ -92,6 +100,14 @@ impl SinkTarget {
         }
         let (root, mut partition) = Partition::at_end_of(name, |_| true);
         let format = *self.format.get_or_insert(SinkFormat::Parquet);
+        if self.existing != Some(IfExists::Append)
+            && let Some(other) = other_layouts::same_partition(name, format).await
+        {
+            let reason = format!(
+                "{other} has rows of the same partition, which would stay; write to that folder, move its files here, or keep both with --write append"
+            );
+            return Err(RowsError::file(name, reason));
+        }
         if format != SinkFormat::Parquet || partition.is_whole() || self.placement.is_shared_with_older_nodes
         {
             return Ok(());

@@ -336,6 +336,7 @@ async fn commit_files(
     pieces: &[String],
 ) -> Result<(), RowsError> {
     let ours = format!("part-{run}-");
+    let _locked = folder.lock().await?;
     remove_half_shown(folder, run).await?;
     let mut replaced = require_empty(folder, target.existing, &ours).await?;
     if target.existing == Some(IfExists::Replace) {

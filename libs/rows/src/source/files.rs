@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use glob::{MatchOptions, Pattern};
 use object_store::path::Path as StorePath;
 
-use super::{delta_files, images};
+use super::{delta_files, images, other_tables};
 use crate::RowsError;
 use crate::address::{self, DELTA_LOG, EnclosingTable, PartitionValue, TableKind};
 use crate::storage::{self, FileHandle, ObjectBucket, is_in_bucket};
@@ -81,6 +81,7 @@ pub(super) async fn find(addresses: &[String]) -> Result<Vec<InputFile>, RowsErr
                 found.push(InputFile::local(path)?);
             }
         }
+        other_tables::refuse_among(address, &found[before..]).await?;
         for (table, wanted) in tables {
             found.extend(delta_files::of(&table, &wanted).await?);
         }

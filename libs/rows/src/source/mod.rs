@@ -8,6 +8,7 @@ mod format;
 mod images;
 mod json;
 mod json_rows;
+mod other_tables;
 mod parquet;
 mod partition;
 mod picked;

@@ -1,0 +1,59 @@
+//! Finds rows that another program has laid out differently, and that an output would double or hide.
+
+use super::SinkFormat;
+use super::existing_rows::parquet_footer;
+use crate::RowsError;
+use crate::address::{EnclosingTable, Partition, PartitionValue, TableKind, partition_value};
+use crate::storage::Folder;
+
+/// Returns another folder than `name` whose files readers count to the same partition. A folder that cannot be listed
+/// is taken to have none, because a process may have access only to its partition.
+pub(super) async fn same_partition(name: &str, format: SinkFormat) -> Option<String> {
+    let (root, Partition(wanted)) = Partition::at_end_of(name, |_| true);
+    let own = Vec::from_iter(name.trim_end_matches('/').rsplit('/').take(wanted.len()));
+    let mut paths = vec![Vec::<String>::new()];
+    while let Some(path) = paths.pop().filter(|_| !wanted.is_empty()) {
+        let address = format!("{root}/{}", path.join("/"));
+        let Some(folder) = Folder::existing(&address).ok().flatten() else { continue };
+        let below = folder.partition_folders().await.unwrap_or_default();
+        if path.len() < wanted.len() {
+            let is_wanted = |it: &PartitionValue| wanted.iter().any(|wanted| read_alike(it, wanted));
+            let matching = below.iter().filter(|it| partition_value(it).as_ref().is_some_and(is_wanted));
+            paths.extend(matching.map(|segment| [&path[..], std::slice::from_ref(segment)].concat()));
+        }
+        if path.is_empty() || path.iter().rev().eq(&own) {
+            continue;
+        }
+        let files = folder.answers().await.unwrap_or_default();
+        let has_files = files.iter().any(|file| file.ends_with(format.ending()));
+        if has_files || path.len() == wanted.len() && !below.is_empty() {
+            return Some(address);
+        }
+    }
+    None
+}
+
+/// Readers ignore the case of a column, and infer integers.
+fn read_alike((column, value): &PartitionValue, (other_column, other): &PartitionValue) -> bool {
+    let number = |value: &Option<String>| value.as_ref()?.parse::<i64>().ok();
+    column.eq_ignore_ascii_case(other_column)
+        && (value == other || number(value).is_some_and(|it| Some(it) == number(other)))
+}
+
+/// Returns a Parquet file that a new Delta table in `root` would leave out. The files of another run that is creating
+/// the same table do not count.
+pub(super) async fn outside_new_table(root: &str) -> Result<Option<String>, RowsError> {
+    let Some(folder) = Folder::existing(root)? else { return Ok(None) };
+    let Some(file) = folder.any_parquet_file().await? else { return Ok(None) };
+    let is_foreign = match EnclosingTable::of(&format!("{root}/{file}"), TableKind::ALL).await? {
+        Some(table) => table.inside.len() < file.split('/').count(),
+        // Spark gives its files the same names as the library for Delta tables does.
+        None if file.contains("-c000.") => {
+            let footer = parquet_footer(&folder, &file).await.ok().flatten();
+            footer
+                .is_some_and(|it| it.file_metadata().created_by().is_some_and(|by| by.contains("parquet-mr")))
+        }
+        None => true,
+    };
+    Ok(is_foreign.then_some(file))
+}
