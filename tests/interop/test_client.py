@@ -12,8 +12,10 @@ import textwrap
 import unittest
 import warnings
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
+import cloudpickle
 import numpy as np
 import pandas as pd
 import warm_python
@@ -178,6 +180,39 @@ class Client(unittest.TestCase):
             np.testing.assert_allclose(cluster.predict(name, rows).output, model.predict(rows))
         np.testing.assert_allclose(cluster.predict("records", records[0]).output, model.predict(records[:1]))
 
+    def test_a_function_gets_the_form_and_the_precision_of_its_sample(self):
+        cases = {
+            "narrow": ("(rows[:, 0] > 0.3) * 1", np.float32([[0.3, 1], [0.9, 1]])),
+            "numbered": ("rows[1] - rows[0]", pd.DataFrame([[1.0, 2.0], [3.0, 7.0]])),
+            "dicts": ("[row['a'] * len(row['b']) for row in rows]", [{"a": 1, "b": "x"}, {"a": 2, "b": "yy"}]),
+            "series": ("rows * len(rows.name)", pd.Series([1.0, 2.0], name="fee")),
+            "list": ("[len(text) for text in rows + []]", ["a", "bb"]),
+        }
+        for name, (code, sample) in cases.items():
+            with self.subTest(name):
+                exec(f"function = lambda rows: {code}", notebook)  # noqa: S102
+                cluster.push(name, notebook["function"], sample=sample)
+                self.assertEqual(cluster.predict(name, sample).output.tolist(), list(notebook["function"](sample)))
+
+    def test_a_push_names_the_data_that_goes_along_and_the_files_that_do_not(self):
+        (rate := folder / "rate.txt").write_text("2")
+        cell = {"__name__": "__main__", "splits": {"train": ROWS}, "age": ROWS, "rate": str(rate)}
+        exec("use = lambda rows, fixed=age: rows.age * len(splits) * float(open(rate).read())", cell)  # noqa: S102
+        with warnings.catch_warnings(record=True) as warned:
+            warnings.simplefilter("always")
+            version = cluster.push("uses", cell["use"], sample=ROWS[["age"]].dropna())
+        self.assertEqual(set(re.findall(r"uses `(\w+)`", str([it.message for it in warned]))), {"fixed", "splits"})
+        self.assertIn(f"The model reads {rate}, which", str(version.warnings))
+
+    def test_a_release_of_a_folder_inherits_the_example_rows(self):
+        (project := folder / "inherits").mkdir()
+        ROWS[["visits"]].to_csv(rows := folder / "visits.csv", index=False)
+        for factor, flags in (0.5, ["--sample", rows]), (2.0, []):
+            exec(f"predict = lambda rows: rows.visits * {factor}", notebook)  # noqa: S102
+            (project / "model.pkl").write_bytes(cloudpickle.dumps(SimpleNamespace(predict=notebook["predict"])))
+            node.run("release", "inherits", project, *flags)
+        self.assertEqual(cluster.predict("inherits", {"visits": 3}, version="v2").output.tolist(), [6])
+
     def test_a_notebooks_code_and_the_projects_modules_go_along_and_nothing_else(self):
         project = folder / "project"
         for name, text in {
@@ -186,6 +221,8 @@ class Client(unittest.TestCase):
             "    return model.BASE * yaml.safe_load((pathlib.Path(__file__).parent / 'factor.yaml').read_text())\n",
             "src/acme/factor.yaml": "3",
             "src/acme/passwords.txt": "",
+            "src/acme/secret.py": "",
+            ".starlingignore": "/src/acme/secret.py\n*.pkl\n",
             "src/acme.egg-info/PKG-INFO": "Name: acme\nVersion: 1\n",
             "src/acme.egg-info/top_level.txt": "acme\n",
             "model.py": "BASE = 2",
@@ -213,6 +250,7 @@ class Client(unittest.TestCase):
         )
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertIn("`<lambda>` uses `train`", done.stderr)
+        self.assertIn("did not open acme/passwords.txt", done.stderr)
         self.assertEqual(cluster.predict("own", {"x": 4}).output.tolist(), [30])
         listed = subprocess.check_output(["tar", "tf", pulled("own")], text=True).split()
         self.assertEqual(

@@ -53,6 +53,36 @@ def encoded(rows: Any) -> Any:
     return {"columns": [str(label) for label in rows.columns], "data": list(zip(*columns, strict=True))}
 
 
+def name_of(values: Any) -> str:
+    return str(getattr(values, "name", None) or "text")
+
+
+def for_tables(function: Any, sample: Any) -> tuple[Any, Any]:
+    """A node hands a function an array, or a DataFrame whose labels are texts. For a sample of another form, this returns
+    a function that restores that form, and the sample as such a DataFrame. The lambdas are pickled without this module."""
+    import pandas
+
+    if is_frame(sample):
+        labels = {str(label): label for label in sample.columns if not isinstance(label, str)}
+        if labels:
+            return lambda rows: function(rows.rename(columns=labels)), sample.rename(columns=str)
+    elif hasattr(sample, "iloc"):
+        name = sample.name
+        return lambda rows: function(rows.iloc[:, 0].rename(name)), sample.to_frame(name_of(sample))
+    elif getattr(sample, "ndim", 0) == 1:
+        return lambda rows: function(rows.iloc[:, 0].to_numpy()), pandas.DataFrame({name_of(sample): sample})
+    elif isinstance(sample, list) and all(isinstance(row, (str, int, float)) for row in sample):
+        return lambda rows: function(rows.iloc[:, 0].tolist()), pandas.DataFrame({name_of(sample): sample})
+    elif isinstance(sample, list) and all(is_whole_record(row, sample[0]) for row in sample):
+        return lambda rows: function(rows.to_dict("records")), pandas.DataFrame(sample)
+    return function, sample
+
+
+def is_whole_record(row: Any, first: Any) -> bool:
+    """pandas would hand on NaN for None, and for a key that is left out."""
+    return isinstance(row, dict) and row.keys() == first.keys() and all(value is not None for value in row.values())
+
+
 def count(rows: Any) -> int:
     return int(rows.shape[0]) if hasattr(rows, "shape") else len(rows)
 

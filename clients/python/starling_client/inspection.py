@@ -53,6 +53,10 @@ def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
             )
         return module
 
+    def note_file(event: str, given: tuple[Any, ...]) -> None:
+        if event in ("open", "sqlite3.connect") and isinstance(given[0], (str, bytes, os.PathLike)):
+            opened.add(os.fsdecode(given[0]))
+
     class Noting(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
             imported[""].add(module.partition(".")[0])
@@ -61,9 +65,7 @@ def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
     with open(rows_file, "rb") as file:
         rows = pickle.load(file)
     builtins.__import__ = noting
-    sys.addaudithook(
-        lambda event, given: opened.add(given[0]) if event == "open" and isinstance(given[0], str) else None
-    )
+    sys.addaudithook(note_file)
     with open(model_file, "rb") as file:
         model = Noting(file).load()
     answers_of(model, rows)

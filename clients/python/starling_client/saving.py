@@ -2,7 +2,11 @@
 its own predictions for them."""
 
 import contextlib
+import dis
+import fnmatch
+import functools
 import importlib.metadata
+import itertools
 import json
 import numbers
 import pickle
@@ -24,6 +28,11 @@ from .errors import InvalidRequest
 SAMPLE_ROWS = 100
 REFERENCE_ROWS = 100_000
 PICKLE = "model.pkl"
+IGNORE_FILE = ".starlingignore"
+WRITTEN = (PICKLE, "sample.json", "sample-predictions.jsonl", "requirements.txt", ".python-version", "starling.json")
+# Files of a package that no prediction needs.
+NO_DATA = (".pyc", ".pyi", ".typed", ".md", ".rst", ".ipynb")
+NAMED_MAX = 5
 # The node loads a pickle with these.
 FOR_LOADING = ("joblib", "pandas")
 STANDARD_LIBRARY = Path(types.__file__).parent
@@ -37,24 +46,44 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, saved: Any) -> Any:
         reduced = super().reducer_override(saved)
         if isinstance(saved, types.FunctionType) and reduced is not NotImplemented:
-            used = {name: saved.__globals__.get(name) for name in names_in(saved.__code__)}
-            for name, cell in zip(saved.__code__.co_freevars, saved.__closure__ or (), strict=True):
+            code = saved.__code__
+            used = {name: saved.__globals__.get(name) for name in globals_in(code)}
+            used |= zip(code.co_varnames[: code.co_argcount][::-1], (saved.__defaults__ or ())[::-1], strict=False)
+            used |= saved.__kwdefaults__ or {}
+            for name, cell in zip(code.co_freevars, saved.__closure__ or (), strict=True):
                 with contextlib.suppress(ValueError):
                     used[name] = cell.cell_contents
-            for name, value in used.items():
-                if isinstance(size := getattr(value, "size", None), numbers.Integral) and int(size) >= DATA_VALUES_MIN:
-                    warnings.warn(f"`{saved.__name__}` uses `{name}`, so all of its data is uploaded", stacklevel=1)
+            for name in (name for name, value in used.items() if is_data(value)):
+                warnings.warn(f"`{saved.__name__}` uses `{name}`, so all of its data is uploaded", stacklevel=1)
         return reduced
 
 
-def names_in(code: types.CodeType) -> Iterator[str]:
-    yield from code.co_names
+def globals_in(code: types.CodeType) -> Iterator[str]:
+    yield from (one.argval for one in dis.get_instructions(code) if one.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
     for inner in code.co_consts:
-        yield from names_in(inner) if isinstance(inner, types.CodeType) else ()
+        yield from globals_in(inner) if isinstance(inner, types.CodeType) else ()
+
+
+def is_data(value: Any) -> bool:
+    """Whether it has many values, also inside of lists, dicts and partial functions."""
+    found, count = [value], 0
+    for one in found:
+        size = getattr(one, "size", None)
+        count += int(size) if isinstance(size, numbers.Integral) else 1
+        if count >= DATA_VALUES_MIN:
+            return True
+        if isinstance(one, functools.partial):
+            found += [one.args, one.keywords]
+        elif isinstance(one, (dict, list, tuple, set, frozenset)):
+            found += itertools.islice(one.values() if isinstance(one, dict) else one, DATA_VALUES_MIN)
+    return False
 
 
 def save(model: Any, sample: Any, folder: Path, requirements: Iterable[str] | None, code: Iterable[Any] | None) -> None:
     if callable(model) and not any(hasattr(model, name) for name in inspection.METHODS):
+        if isinstance(model, functools.partial) and is_data(model):
+            warnings.warn("all of the data in the function's arguments is uploaded", stacklevel=1)
+        model, sample = frames.for_tables(model, checked(sample))
         model = types.SimpleNamespace(predict=model)
     rows = write_sample(sample, folder / "sample.json")
     with open(folder / PICKLE, "wb") as file:
@@ -62,8 +91,11 @@ def save(model: Any, sample: Any, folder: Path, requirements: Iterable[str] | No
     write_predictions(model, rows, folder / "sample-predictions.jsonl")
     found = needs_of(folder / PICKLE, rows)
     releases, own_places, named = follow(found["places"], found["imported"])
-    for place in own_places if code is None else (Path(one).absolute() for one in code):
+    places = own_places if code is None else [Path(one).absolute() for one in code]
+    for place in places:
         copy(place, folder, None if code is not None else set(map(Path, found["opened"])))
+    rules = [rule for place in places for rule in ignore_rules(place)]
+    (folder / IGNORE_FILE).write_text("\n".join([*rules, *(f"!/{name}" for name in WRITTEN)]), "utf-8")
     if requirements is None:
         pins = sorted({f"{one.name}=={one.version}" for one in releases}, key=str.lower)
         requirements = [*pins, *(name for name in FOR_LOADING if name not in named)]
@@ -74,23 +106,25 @@ def save(model: Any, sample: Any, folder: Path, requirements: Iterable[str] | No
         (folder / "starling.json").write_text(json.dumps({"steps": [PICKLE]}))
 
 
-def write_sample(sample: Any, file: Path) -> Any:
-    """Returns the rows that it has drawn."""
+def checked(sample: Any) -> Any:
     if isinstance(sample, (str, Path, dict)) or not frames.count(sample):
         raise InvalidRequest("`sample` must have rows: a DataFrame, a Series, an array or a list")
-    rows = frames.drawn(sample, SAMPLE_ROWS, with_gaps=True)
+    return sample
+
+
+def write_sample(sample: Any, file: Path) -> Any:
+    """Returns the rows that it has drawn."""
+    rows = frames.drawn(checked(sample), SAMPLE_ROWS, with_gaps=True)
     written = frames.encoded(rows)
     if frames.is_frame(rows):
         # A release sees by the first key that the sample decides the types.
         written = {"dtypes": frames.dtypes(rows), **written}
+    elif getattr(rows, "ndim", 0) > 1 and rows.dtype.kind in "iuf" and rows.dtype.itemsize < 8:
+        written = {"dtypes": rows.dtype.name, "array": written}
     elif not isinstance(written[0], (list, dict)):
-        written = {"columns": [name_of(rows)], "data": [[value] for value in written]}
+        written = {"columns": [frames.name_of(rows)], "data": [[value] for value in written]}
     file.write_text(json.dumps(written))
     return rows
-
-
-def name_of(values: Any) -> str:
-    return str(getattr(values, "name", None) or "text")
 
 
 def write_reference(sample: Any, file: Path) -> None:
@@ -98,7 +132,7 @@ def write_reference(sample: Any, file: Path) -> None:
     rows = frames.encoded(frames.drawn(sample, REFERENCE_ROWS))
     if frames.is_frame(sample):
         rows = [dict(zip(rows["columns"], row, strict=True)) for row in rows["data"]]
-    name = "input" if rows and isinstance(rows[0], list) else name_of(sample)
+    name = "input" if rows and isinstance(rows[0], list) else frames.name_of(sample)
     write_lines((row if isinstance(row, dict) else {name: row} for row in rows), file)
 
 
@@ -185,9 +219,39 @@ def copy(place: Path, folder: Path, opened: set[Path] | None) -> None:
         return
     if not place.is_dir() and opened is None:
         raise InvalidRequest(f"`code` names {place}, which does not exist")
-    for file in place.rglob("*"):
-        is_needed = opened is None or file.suffix in (".py", ".so") or file in opened
-        if is_needed and file.is_file() and "__pycache__" not in file.relative_to(place).parts:
-            copied = folder / file.relative_to(place.parent)
-            copied.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(file, copied)
+    left_out = []
+    for file in sorted(file for file in place.rglob("*") if file.is_file()):
+        name = file.relative_to(place.parent)
+        if "__pycache__" in name.parts:
+            continue
+        if opened is None or file.suffix in (".py", ".so") or file in opened:
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, folder / name)
+        elif file.suffix not in NO_DATA and not any(part.startswith(".") for part in name.parts):
+            left_out.append(str(name))
+    if left_out:
+        more = f" and {len(left_out) - NAMED_MAX} more" if len(left_out) > NAMED_MAX else ""
+        warnings.warn(
+            f"the sample's predictions did not open {', '.join(left_out[:NAMED_MAX])}{more}, so the push leaves that "
+            f"out; if other rows need it, name the package in `code=`",
+            stacklevel=1,
+        )
+
+
+def ignore_rules(place: Path) -> Iterator[str]:
+    """The rules of the nearest `.starlingignore` above a module or a package, for its copy at the top of a folder."""
+    project = next((folder for folder in place.parents if (folder / IGNORE_FILE).is_file()), None)
+    if project is None:
+        return
+    between = place.parent.relative_to(project).parts
+    for rule in (project / IGNORE_FILE).read_text("utf-8-sig").splitlines():
+        sign, pattern = ("!", rule[1:]) if rule.startswith("!") else ("", rule)
+        if rule.startswith("#") or "/" not in pattern.rstrip("/ "):
+            yield rule
+            continue
+        parts = pattern.removeprefix("/").split("/")
+        for name in between:
+            if parts[:1] != ["**"]:
+                parts = parts[1:] if parts and fnmatch.fnmatchcase(name, parts[0]) else []
+        if any(parts):
+            yield f"{sign}/{'/'.join(parts)}"

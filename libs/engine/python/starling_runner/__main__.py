@@ -8,7 +8,7 @@ import sys
 
 from . import byte_code, errors, process, versions
 from .environments import packages, writers
-from .loaders import imports, misreads, models, probabilities, trained, unused_files
+from .loaders import imports, misreads, models, outside_files, probabilities, trained, unused_files
 from .fingerprint import fingerprint
 from .loaded import Version
 from .serving.runs import Runs
@@ -40,6 +40,7 @@ def main():
         versions.heed_warnings()
         step_files = [step["file"] for step in order["steps"] if step["file"]]
         own_code = imports.prefer_own(step_files)
+        read_files = outside_files.OutsideFiles()
         writers.check(order["file"], step_files)
         thresholds = gc.get_threshold()
         # The user's own code may leave large garbage, or set a threshold itself.
@@ -52,6 +53,7 @@ def main():
         versions.stop_heeding()
         probabilities.check(runs)
         own_code.report(Version.read())
+        read_files.report()
         has_unused = is_saved and unused_files.warn(order["file"], step_files)
         if order["kind"] != "code":
             trained.ask_for_them(has_unused or runs.loaded.is_joined, Version.read())

@@ -42,8 +42,8 @@ pub use left_out::LeftOut;
 pub use nested::{NestedFile, nested_files};
 pub use pack::Contents;
 pub(crate) use python_files::{FolderKind, python_files};
-pub use python_form::unused_code;
 pub(crate) use python_form::{Library, PythonForm};
+pub use python_form::{has_saved_model, unused_code};
 pub(crate) use safetensors::SafeTensors;
 pub use steps::{STEPS_OPTION, is_word_step, split_step};
 pub(crate) use text_files::{

@@ -74,6 +74,11 @@ impl PythonForm {
     }
 }
 
+/// Whether the model of a folder is one saved file, or several as steps. Blocking.
+pub fn has_saved_model(folder: &Path) -> bool {
+    matches!(PythonForm::of(folder), Ok(Some(PythonForm::File(..) | PythonForm::Steps(_))))
+}
+
 /// Tells of a `model.py` in the folder that looks like a model, and is none. `None` if there is none. Blocking.
 pub fn unused_code(folder: &Path) -> Option<&'static str> {
     let code = folder.join(CODE);

@@ -11,8 +11,8 @@ use starling_api::version_settings::option_keys::{Inheritance, OptionKey, inheri
 use starling_api::version_settings::picked_classes;
 use starling_api::version_settings::{self, LiveOptions};
 use starling_control::sources::identity::is_unmodified;
-use starling_engine::bundle::{ModelKind, is_bundle};
-use starling_engine::output_classes;
+use starling_engine::bundle::{ModelKind, has_saved_model, is_bundle};
+use starling_engine::{SAMPLE_TABLES, output_classes};
 use starling_proto::admin::{InspectVersionResponse, Version, VersionSettings};
 use tempfile::TempDir;
 use tonic::{Code, Status};
@@ -160,8 +160,11 @@ impl Maker<'_> {
         if args.default_settings || copy.path.is_file() && is_bundle(&copy.path).unwrap_or(false) {
             return Ok((files, Heritage::default()));
         }
+        let has_own_sample =
+            || SAMPLE_TABLES.iter().chain(&["sample.json"]).any(|it| copy.path.join(it).exists());
         let is_pickle = copy.steps.is_some()
-            || copy.path.is_file() && matches!(ModelKind::of(&copy.path), Ok(ModelKind::Python));
+            || matches!(ModelKind::of(&copy.path), Ok(ModelKind::Python))
+                && (copy.path.is_file() || has_saved_model(&copy.path) && !has_own_sample());
         let sample =
             sample.filter(|_| is_pickle && args.version.sample.is_none()).map(|name| self.folder.join(name));
         let own_file_wins =

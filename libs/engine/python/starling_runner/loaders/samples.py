@@ -80,6 +80,10 @@ def is_typed(rows: Any) -> bool:
     return isinstance(rows, dict) and rows.keys() == {"columns", "data", "dtypes"} and isinstance(rows["dtypes"], dict)
 
 
+def is_typed_array(rows: Any) -> bool:
+    return isinstance(rows, dict) and rows.keys() == {"array", "dtypes"} and isinstance(rows["dtypes"], str)
+
+
 def declared_types() -> dict[str, str]:
     """The type of each column in pandas, by its name. Empty unless the sample is a Parquet file, or lists them."""
     if listed := listed_types():
@@ -156,6 +160,9 @@ def read_with_pandas() -> Any:
         matrix = numpy.asarray(rows)
         has_nulls = matrix.dtype.kind == "O" and not any(isinstance(cell, str) for cell in matrix.flat)
         return matrix.astype(float) if has_nulls else matrix
+    if is_typed_array(rows):
+        Version.read().require_level(TYPED_SAMPLES_SINCE, "a sample with `dtypes`")
+        return numpy.asarray(rows["array"], dtype=rows["dtypes"])
     import pandas
 
     if is_typed(rows):
