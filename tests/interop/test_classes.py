@@ -23,6 +23,7 @@ from deltalake import DeltaTable
 from sampling import ALL_CASES
 from skl2onnx import to_onnx
 from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import recall_score, roc_auc_score
 
 from node import Node, eventually
 
@@ -190,6 +191,56 @@ class Releases(unittest.TestCase):
         node.wait_until_ready("remote", "v2")
         with self.assertRaisesRegex(AssertionError, "is the class 'ok' in v1, and 'fraud' in v2"):
             node.apply("Rollout", "away", {"model": "remote", "to": "v2"} | AT_ONCE)
+
+
+class OwnScores(unittest.TestCase):
+    """Models of plain code, whose outputs name no classes. scikit-learn measures the responses."""
+
+    DRAW = numpy.random.default_rng(3)
+    X = DRAW.random(60).round(1)
+    TRUTH = (DRAW.random(60) < X) * 1
+
+    def serve(self, model, label, outputs, truth=TRUTH):
+        code = folder / f"{model}-{label}/model.py"
+        code.parent.mkdir()
+        code.write_text(
+            f"import numpy\nsample = {{'x': numpy.array([0.1, 0.9])}}\ndef predict(rows):\n    x = rows['x']\n    return {outputs}\n"
+        )
+        node.serve(model, label, code.parent)
+        node.apply("Capture", model, {})
+        answers, labels = [], []
+        for x, value in zip(self.X.tolist(), truth.tolist(), strict=True):
+            _, headers, text = node.post(f"/v1/models/{model}:predict", {"x": x})
+            answers.append(json.loads(text))
+            labels.append({"decision": headers["x-starling-decision"], "label": str(value)})
+        self.assertEqual(node.post("/v1/feedback", labels)[0], 200)
+        return pandas.DataFrame(answers)
+
+    def measured(self, model, metric, **settings):
+        node.apply("Quality", model, {"labels": "feedback", **settings})
+        versions = json.loads(node.run("quality", model, "-o", "json"))["versions"]
+        return {it["version"]: next(one["value"] for one in it["metrics"] if one["name"] == metric) for it in versions}
+
+    def test_a_version_that_turns_its_score_round_is_not_excused(self):
+        self.serve("turned", "v1", "{'label': (x > 0.55) * 1, 'probability': x}")
+        self.serve("turned", "v2", "{'label': (x > 0.55) * 1, 'probability': 1 - x}")
+        found, auc = self.measured("turned", "auc", score="probability", positive=1), roc_auc_score(self.TRUTH, self.X)
+        numpy.testing.assert_allclose([found["v1"], found["v2"]], [auc, 1 - auc])
+        self.assertIn("read as in v1", node.attempt("quality", "turned", "v1", "v2").stderr)
+
+    def test_a_threshold_is_met_as_callers_see_it_and_is_not_guessed(self):
+        answers = self.serve("narrow", "v1", "{'probability': x.astype('f4')}")
+        recall = recall_score(self.TRUTH, answers.probability >= 0.7)
+        self.assertAlmostEqual(self.measured("narrow", "recall", threshold=0.7)["v1"], recall)
+        self.serve("overshoot", "v1", "{'probability': x - 0.11}")
+        self.assertIsNone(self.measured("overshoot", "accuracy")["v1"])
+
+    def test_classes_that_are_equal_as_numbers_are_not_merged(self):
+        self.serve(
+            "codes", "v1", "{'label': numpy.where(x > 0.5, '1.1', '1.10')}", numpy.where(self.X > 0.5, "1.10", "1.1")
+        )
+        with self.assertRaisesRegex(AssertionError, "equal as numbers"):
+            self.measured("codes", "accuracy")
 
 
 class Readers(unittest.TestCase):

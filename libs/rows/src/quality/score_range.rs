@@ -4,6 +4,8 @@
 const SUM_TOLERANCE: f64 = 1e-2;
 /// A probability that was computed as 1 minus another may be below 0 by this much.
 const ROUNDING: f64 = 2e-3;
+/// A regression on 0 and 1 may leave that range by this much. Its threshold is not 0.
+const OVERSHOOT: f64 = 0.25;
 
 #[derive(Debug, Default)]
 pub(super) struct ScoreRange {
@@ -37,7 +39,10 @@ impl ScoreRange {
 
     /// Whether single values can be cut at 0.
     pub(super) fn are_logits(&self) -> bool {
-        self.range.is_some_and(|(low, _)| low < -ROUNDING) || self.is_named_logit()
+        let is_near_probabilities =
+            |low: f64, high: f64| low > -OVERSHOOT && (0.5..1.0 + OVERSHOOT).contains(&high);
+        self.range.is_some_and(|(low, high)| low < -ROUNDING && !is_near_probabilities(low, high))
+            || self.is_named_logit()
     }
 
     /// Whether single values are the numbers of classes.
@@ -55,6 +60,11 @@ impl ScoreRange {
     fn is_named_logit(&self) -> bool {
         self.name.to_lowercase().contains("logit")
     }
+}
+
+/// A score in single precision that is printed as the threshold has reached it, although it may be slightly smaller.
+pub(super) fn reaches(score: f64, threshold: f64) -> bool {
+    score >= threshold || score == f64::from(threshold as f32)
 }
 
 /// The index of the largest value. Of equal values the first wins, as in NumPy.

@@ -11,7 +11,7 @@ use starling_statistics::quality::{
 use super::codes::{NONE, VALUES_MAX};
 use super::join::{BY_CLASS, GroupKey, JoinCounts, JoinedRows, LabelledRow, VersionRows};
 use super::keys::FastMap;
-use super::reading::{QueryReader, VersionReader};
+use super::reading::{QueryReader, ScoreDirection, VersionReader};
 use super::{NO_LABELS, Periods, add_unusable};
 use crate::{RowsError, cores};
 
@@ -29,10 +29,19 @@ pub(super) fn add_to(
     mut joined: JoinedRows,
 ) -> Result<(), RowsError> {
     let segments = joined.segments.len();
-    let versions = std::mem::take(&mut joined.labelled).into_iter().zip(0..).collect();
+    let versions: Vec<(VersionRows, u16)> =
+        std::mem::take(&mut joined.labelled).into_iter().zip(0..).collect();
+    let label = |number: u16| joined.versions.text(number).unwrap_or_default();
+    let largest = versions.iter().max_by_key(|(rows, number)| (rows.rows.len(), Reverse(label(*number))));
+    let usual = largest.and_then(|(rows, number)| reader.direction(label(*number), &rows.predictions));
     let versions: Vec<Version> = cores::on_all(versions, |(rows, number)| {
-        let name = joined.versions.text(number).unwrap_or_default();
-        Version::new((number, name), rows, reader, segments, query.has_segments_by_period)
+        Version::new(
+            (number, label(number)),
+            rows,
+            (reader, usual.as_ref()),
+            segments,
+            query.has_segments_by_period,
+        )
     });
     let name = |version: &Version| joined.versions.text(version.number).unwrap_or_default();
     let mut by_name: Vec<&Version> = versions.iter().collect();
@@ -164,11 +173,11 @@ impl Version {
     fn new(
         (number, name): (u16, &str),
         mut rows: VersionRows,
-        reader: &QueryReader<'_>,
+        (reader, usual): (&QueryReader<'_>, Option<&ScoreDirection>),
         segments: usize,
         has_segments_by_period: bool,
     ) -> Self {
-        let reading = (!rows.rows.is_empty()).then(|| reader.reading(name, &rows.predictions));
+        let reading = (!rows.rows.is_empty()).then(|| reader.reading(name, &rows.predictions, usual));
         let (before, mut members) = (rows.rows.len(), FastMap::<GroupKey, Vec<u32>>::default());
         let Some(Ok(read)) = &reading else { return Self { number, rows, reading, unusable: 0, members } };
         rows.rows.retain(|row| reader.is_usable(read, &rows.predictions, row));

@@ -17,7 +17,7 @@ use super::{Budget, HashFunction, Periods, integers};
 use crate::RowsError;
 use crate::inference_log::reruns::Superseded;
 use crate::inference_log::scan::{LogBatch, LogField, RowGroup, for_each_batch};
-use crate::quality::score_range::largest;
+use crate::quality::score_range::{largest, reaches};
 
 /// Most counters, which bounds the size of the report too.
 const COUNTERS_MAX: usize = 50_000;
@@ -264,7 +264,7 @@ impl Join<'_> {
             kept.extend(label.map(|label| (at, row, label)));
             let class = match classes[at] {
                 NONE => match outputs.score(row).1 {
-                    [score] => FIRST_COLUMN + u16::from(*score >= threshold),
+                    [score] => FIRST_COLUMN + u16::from(reaches(*score, threshold)),
                     scores => FIRST_COLUMN + largest(scores).min(VALUES_MAX) as u16,
                 },
                 class => class,

@@ -1,6 +1,6 @@
 //! Decides how the outputs of a version are read, and turns its labelled rows into samples for the metrics.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use starling_statistics::quality::{ClassSample, LabelledSample, NumberSample, QualityQuery, Task};
@@ -13,7 +13,7 @@ use super::labels::Value;
 use super::outputs::Predictions;
 use super::own_classes::OwnClasses;
 use crate::quality::plain;
-use crate::quality::score_range::{ScoreRange, largest};
+use crate::quality::score_range::{ScoreRange, largest, reaches};
 use crate::quality::single_score::contradiction;
 
 /// Most classes that a message names.
@@ -28,6 +28,8 @@ pub(super) struct QueryReader<'a> {
     values: &'a [Value],
     /// The name of each predicted class, by its number.
     classes: Vec<String>,
+    /// The same, as the model has written them.
+    written_classes: Vec<String>,
     /// The different labels of the joined rows, the most frequent first; `None` if there are too many for classes.
     labels: Option<Vec<String>>,
     /// For each value, its index in `labels`.
@@ -62,6 +64,14 @@ enum Predicted {
     AtLeast(f64),
     AboveZero,
     Largest,
+}
+
+/// The class that high values of a single score stand for, as one version's predictions show it. Callers read the score
+/// of every version in the same way, so a version that turns it round is not given a reading of its own.
+pub(super) struct ScoreDirection {
+    version: String,
+    score_name: String,
+    model: ModelClasses,
 }
 
 /// How the rows of one version are read.
@@ -124,12 +134,57 @@ impl<'a> QueryReader<'a> {
             label_of_value = vec![NONE; values.len()];
             used().for_each(|(index, (value, _))| label_of_value[index] = indexes[value.name().as_str()]);
         }
+        let written_classes = classes.texts().map(str::to_owned).collect();
         let classes = classes.texts().map(plain).collect();
-        Self { query, column, names, values, classes, labels, label_of_value, are_quantities }
+        Self {
+            query,
+            column,
+            names,
+            values,
+            classes,
+            written_classes,
+            labels,
+            label_of_value,
+            are_quantities,
+        }
     }
 
-    /// Fails if the labels do not fit the outputs. The message says which setting helps.
-    pub(super) fn reading(&self, version: &str, predictions: &Predictions) -> Result<VersionReader, String> {
+    /// `None` unless the version has a single score whose direction follows from its predicted classes alone.
+    pub(super) fn direction(&self, version: &str, predictions: &Predictions) -> Option<ScoreDirection> {
+        let labels = self.labels.as_deref().unwrap_or_default();
+        let is_stated = !self.query.classes.is_empty()
+            || OwnClasses::of(self.query, version, predictions, &self.classes, labels).is_some();
+        if predictions.width != 1 || is_stated || predictions.score_contradicts_classes() {
+            return None;
+        }
+        let model = ModelClasses::of(predictions, &self.classes, Vec::new()).ok()?;
+        let (version, score_name) = (version.to_owned(), predictions.score_name.clone());
+        model.columns.iter().all(Option::is_some).then_some(ScoreDirection { version, score_name, model })
+    }
+
+    /// Labels are matched by their numbers, so two such classes would count as one.
+    fn refuse_equal_numbers(&self, predictions: &Predictions) -> Result<(), String> {
+        let used = BTreeSet::from_iter(predictions.classes.iter().filter(|class| **class != NONE));
+        let mut first_of = HashMap::new();
+        for class in used.into_iter().map(|class| usize::from(*class)) {
+            let (name, written) = (&self.classes[class], self.written_classes[class].trim());
+            if written.parse::<f64>().is_ok() && *first_of.entry(name).or_insert(written) != written {
+                return Err(
+                    "the model has classes that are equal as numbers, such as 1.1 and 1.10, and labels cannot be matched with them; put a letter before the names of the classes".to_owned(),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the labels do not fit the outputs. The message says which setting helps. `usual` is the direction of the
+    /// version that this one is measured beside.
+    pub(super) fn reading(
+        &self,
+        version: &str,
+        predictions: &Predictions,
+        usual: Option<&ScoreDirection>,
+    ) -> Result<VersionReader, String> {
         let (query, name, width) = (self.query, &predictions.score_name, predictions.width);
         if let Some(column) = self.column.filter(|column| *column >= width) {
             return Err(format!("score: there are {width} values in each row, and no column {}", column + 1));
@@ -168,6 +223,7 @@ impl<'a> QueryReader<'a> {
                 "there are more than {VALUES_MAX} different labels, which are too many for classes; if they are quantities, set `task: regression`"
             ));
         };
+        self.refuse_equal_numbers(predictions)?;
         // An unknown score must not decide the positive class either.
         let is_picked = own.as_ref().is_some_and(|own| own.picked.is_some());
         if query.score.is_none()
@@ -177,7 +233,7 @@ impl<'a> QueryReader<'a> {
             && predictions.score_contradicts_classes()
         {
             let (mut reading, reason) =
-                (self.reading(version, &predictions.without_scores())?, contradiction(name, "`score`"));
+                (self.reading(version, &predictions.without_scores(), None)?, contradiction(name, "`score`"));
             if let Some(classifier) = &mut reading.classifier {
                 classifier.predicted = classifier.predicted.clone().map_err(|_| reason.clone());
                 classifier.no_scores = Some(reason);
@@ -192,6 +248,16 @@ impl<'a> QueryReader<'a> {
                 query.classes.iter().map(|class| plain(class)).collect(),
             )?,
         };
+        let is_inferred = own.is_none() && query.classes.is_empty() && width == 1;
+        let overruling = usual.filter(|usual| {
+            is_inferred
+                && usual.score_name == *name
+                && usual.model.known == model.known
+                && usual.model.columns != model.columns
+        });
+        if let Some(usual) = overruling {
+            model.columns.clone_from(&usual.model.columns);
+        }
         let labels = respelled(labels, &model.known);
         let is_one_of_many = own.as_ref().is_some_and(OwnClasses::is_one_of_many);
         let has_many = is_one_of_many
@@ -234,6 +300,15 @@ impl<'a> QueryReader<'a> {
             true => self.multiclass(&version)?,
             false => self.binary(&version)?,
         };
+        if let Some(ScoreDirection { version: other, .. }) = overruling {
+            reading.notes.push(format!(
+                "High values of '{name}' go with another predicted class than in {other}. The score is read as in {other}."
+            ));
+        } else if is_inferred && matches!(reading.score, Some(Score::Complement(_))) {
+            reading.notes.push(format!(
+                "High values of '{name}' go with the negative class, so the score is reversed; `classes` sets this."
+            ));
+        }
         if width > 0 && !version.range.are_probabilities() {
             let reason = version.range.no_probability();
             reading
@@ -450,7 +525,7 @@ impl<'a> QueryReader<'a> {
                 .get(usize::from(predictions.classes[row.index as usize]))
                 .copied()
                 .unwrap_or(0),
-            Predicted::AtLeast(threshold) => u16::from(score(row) >= threshold),
+            Predicted::AtLeast(threshold) => u16::from(reaches(score(row), threshold)),
             Predicted::AboveZero => u16::from(score(row) > 0.0),
             Predicted::Largest => classifier.of_column[largest(predictions.scores(row.index))],
         };
