@@ -178,6 +178,23 @@ class Bodies(unittest.TestCase):
             (logged,) = eventually("it is logged", lambda it=model: self.node.query(f"SELECT inputs FROM {it}"))
             self.assertEqual(logged["inputs"], body)
 
+    def test_a_failed_apply_leaves_the_answers_and_the_documents_as_they_were(self):
+        self.declare(
+            "kept",
+            [{"x": 1.5}],
+            lambda path, _: (500, "application/json", b"{}") if path == "/bad" else {"y": len(path)},
+        )
+        documents = lambda: [
+            self.node.run("get", kind, "-o", "json").count('"kept') for kind in ("remotes", "envelopes")
+        ]
+        before = self.predict("kept", {"x": 2}), documents()
+        sample = self.folder / "kept.json"
+        at = lambda path: {"remote": {"url": self.service.url + path, "format": "json"}, "sample": sample}
+        with self.assertRaisesRegex(AssertionError, "was not applied"):
+            versions = {"legacy": at("/elsewhere"), "new": at("/bad")}
+            self.node.apply("Model", "kept", {"versions": versions, "envelope": {"response": "y"}})
+        eventually("all is as before", lambda: (self.predict("kept", {"x": 2}), documents()) == before)
+
     def test_a_secret_address_reaches_no_caller_and_no_log(self):
         self.declare("secret", {"x": 1.5}, {"score": 0.5}, url={"env": "HOOK"})
         for status in (200, 400, 404, 500):

@@ -106,9 +106,13 @@ pub fn secrets_in_path(url: &Url) -> Vec<String> {
     segments.chain(whole).flat_map(|text| [text.to_owned(), decoded(text)]).collect()
 }
 
+/// A shorter value, such as the `1` of a version header, protects nothing, and is part of ordinary words and numbers.
+const SECRET_BYTES_MIN: usize = 4;
+
 /// Replaces each secret with an ellipsis. Long ones go first, because one secret may contain another.
 pub fn scrubbed(text: &str, secrets: &[String]) -> String {
-    let mut secrets: Vec<&String> = secrets.iter().filter(|secret| !secret.is_empty()).collect();
+    let mut secrets: Vec<&String> =
+        secrets.iter().filter(|secret| secret.len() >= SECRET_BYTES_MIN).collect();
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
     secrets.into_iter().fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), "…"))
 }

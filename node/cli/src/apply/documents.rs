@@ -24,6 +24,10 @@ pub async fn apply(server: &str, documents: &[Document], dry_run: bool) -> Resul
     send(server, documents, dry_run, output::print_done).await
 }
 
+pub async fn apply_quietly(server: &str, documents: &[Document]) -> Result<(), CliError> {
+    send(server, documents, false, |_| Ok(())).await
+}
+
 /// Fails if the node would refuse a document now, for example because the user may not write it.
 pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError> {
     send(server, documents, true, |_| Ok(())).await

@@ -5,6 +5,7 @@ mod captured_names;
 mod declared_route;
 mod diff;
 mod documents;
+mod early_writes;
 mod execute;
 mod lines;
 mod lookups;
@@ -37,6 +38,7 @@ use starling_control::manifest::{comparison, conditions, envelope, fence, reader
 use starling_control::resources::{Document, Kind};
 use starling_proto::admin::{ListRequest, Model, Version};
 
+use self::early_writes::EarlierDocuments;
 use self::manifest::{ModelManifest, ParsedManifest};
 use self::model::ModelForm;
 use self::order::Step;
@@ -239,12 +241,16 @@ async fn apply(
     }
     check_steps(server, &steps).await?;
     unknown_lookup.map_or(Ok(()), |why| Err(tonic::Status::failed_precondition(why)))?;
+    let earlier = EarlierDocuments::read(server, &declared).await?;
     for step in &steps {
         match step {
             Step::Write(documents) => documents::apply(server, documents, false).await?,
             Step::Model(index) => {
                 let (manifest, current, plan) = &plans[*index];
-                execute::execute(&mut client, manifest, plan, &args).await?;
+                if let Err(error) = execute::execute(&mut client, manifest, plan, &args).await {
+                    earlier.restore(server, &declared, &plans[*index..]).await;
+                    return Err(error);
+                }
                 if let Some(route) = &routes[*index] {
                     declared_route::record(&mut client, &manifest.name, route, current.as_ref()).await?;
                 }

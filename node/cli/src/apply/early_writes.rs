@@ -1,0 +1,81 @@
+//! Takes back the documents that were written ahead of a model's pushes, if these fail. They decide what callers get.
+
+use std::collections::BTreeMap;
+
+use starling_api::client::connection::{admin, new_request_id};
+use starling_control::catalog::KINDS;
+use starling_control::envelope::Envelope;
+use starling_control::remotes::Remote;
+use starling_control::resources::{Document, Kind};
+use starling_domain::resources::name_for_version;
+use starling_proto::admin::{DeleteResourceRequest, Model};
+
+use super::super::resource::resources;
+use super::super::{CliError, output};
+use super::{PlannedModel, current_model, documents};
+
+/// The cluster's documents before the first write, by name.
+pub(super) struct EarlierDocuments {
+    remotes: BTreeMap<String, String>,
+    envelopes: BTreeMap<String, String>,
+}
+
+impl EarlierDocuments {
+    pub(super) async fn read(server: &str, declared: &[Document]) -> Result<Self, CliError> {
+        let remotes = documents::stored(server, declared, Remote::NAME).await?;
+        Ok(Self { remotes, envelopes: documents::stored(server, declared, Envelope::NAME).await? })
+    }
+
+    /// `unfinished` are the model whose step has failed, and those after it.
+    pub(super) async fn restore(&self, server: &str, declared: &[Document], unfinished: &[PlannedModel]) {
+        for planned in unfinished {
+            if let Err(error) = self.restore_model(server, declared, planned).await {
+                let name = &planned.0.name;
+                output::remark(&format!("warning: {name} may keep its new `remote` and `envelope`: {error}"));
+            }
+        }
+    }
+
+    async fn restore_model(
+        &self,
+        server: &str,
+        declared: &[Document],
+        (manifest, before, _): &PlannedModel,
+    ) -> Result<(), CliError> {
+        let now = current_model(&mut admin(server).await?, &manifest.name).await?;
+        let weights = |model: &Option<Model>| Some(model.as_ref()?.route.as_ref()?.weights.clone());
+        // Traffic that has moved needs the new documents.
+        if weights(&now) != weights(before) {
+            return Ok(());
+        }
+        let has = |model: &Option<Model>, label: &str| {
+            model.iter().flat_map(|it| &it.versions).any(|it| it.label == label)
+        };
+        let not_pushed =
+            manifest.versions.iter().filter(|it| has(before, &it.label) || !has(&now, &it.label));
+        let remotes =
+            not_pushed.map(|it| (Remote::NAME, name_for_version(&manifest.name, &it.label), &self.remotes));
+        for (kind, name, earlier) in remotes.chain([(Envelope::NAME, manifest.name.clone(), &self.envelopes)])
+        {
+            let written =
+                declared.iter().find(|it| it.key.kind.as_str() == kind && it.key.name.as_str() == name);
+            match (written, earlier.get(&name)) {
+                (Some(written), Some(text)) if *written.text != **text => {
+                    let value =
+                        serde_json::from_str(text).map_err(|error| CliError::Local(error.to_string()))?;
+                    let document =
+                        Document::read(value, KINDS).map_err(|error| CliError::Local(error.to_string()))?;
+                    documents::apply_quietly(server, &[document]).await?;
+                }
+                (Some(_), None) => {
+                    let (kind, name, request_id) = (kind.to_owned(), name.clone(), new_request_id());
+                    let request = DeleteResourceRequest { kind, name, request_id, ..Default::default() };
+                    resources(server).await?.delete_resource(request).await?;
+                }
+                _ => continue,
+            }
+            output::print_done(&format!("{} {name}: taken back", kind.to_lowercase()))?;
+        }
+        Ok(())
+    }
+}
