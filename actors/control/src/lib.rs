@@ -1,4 +1,4 @@
-//! The work of a node besides predictions: rollouts, alerts, jobs, contacts, automations, feedback, factors, the record
+//! The work of a node besides predictions: rollouts, alerts, jobs, contacts, automations, feedback, factors, the inference log
 //! and sources of models, each in a folder.
 
 pub mod alerts;

@@ -109,9 +109,9 @@ impl Inference {
         let underived = Arc::new(Underived::register(registry).map_err(internal)?);
         let reported = Arc::clone(&underived);
         reports.add_section(move |report| report.unlogged_fields.extend(reported.recent()));
-        let capturing = Arc::new(InferenceLogger::default());
+        let inference_logger = Arc::new(InferenceLogger::default());
         let site = ShadowDeps {
-            capturing: Arc::clone(&capturing),
+            inference_logger: Arc::clone(&inference_logger),
             recorder: Arc::clone(&reports.traffic.shadows),
             local: Arc::clone(&local),
             routing: Arc::clone(&routing),
@@ -145,7 +145,7 @@ impl Inference {
             reports,
             leases,
             shadowing,
-            capturing,
+            inference_logger,
             explaining: Arc::default(),
             feature_stores: Arc::default(),
             error_texts: ErrorTexts::default(),
@@ -185,7 +185,7 @@ impl Inference {
         let counts = &self.inner.reports.traffic.requests;
         // Checked first, because a group that is logged and then fails would be logged twice.
         counts.check_held(group)?;
-        self.inner.capturing.record_held(group).await?;
+        self.inner.inference_logger.record_held(group).await?;
         // A node that is leaving may have handed over its inference log without these predictions.
         if self.inner.admission.is_closed() {
             return Err(InferError::Unavailable("this node is leaving the cluster".to_owned()));
@@ -304,8 +304,8 @@ impl Inference {
     }
 
     /// Access for the component that records predictions.
-    pub fn capturing(&self) -> &InferenceLogger {
-        &self.inner.capturing
+    pub fn inference_logger(&self) -> &InferenceLogger {
+        &self.inner.inference_logger
     }
 
     /// Access for the component that keeps backgrounds.

@@ -155,7 +155,7 @@ impl CaptureEntry {
     }
 }
 
-/// Stores the record. Called while requests are served, so it must not block.
+/// Stores the inference log. Called while requests are served, so it must not block.
 pub trait CaptureSink: Send + Sync {
     /// Stores an entry, or drops it and counts that.
     fn take(&self, noted: CaptureEntry);
@@ -200,7 +200,7 @@ impl InferenceLogger {
         let _ = self.sink.set(sink);
     }
 
-    /// Copies what the record needs from a request. `None` if it is not recorded. If the result is dropped
+    /// Copies what the inference log needs from a request. `None` if it is not recorded. If the result is dropped
     /// before the request has ended, the request is recorded as cancelled.
     pub(super) fn begin<'a>(
         &'a self,
@@ -307,7 +307,7 @@ impl PendingLogEntry<'_> {
         let why = match recorded {
             Ok(Ok(Ok(()))) => return Ok(()),
             Ok(Ok(Err(why))) => why,
-            Ok(Err(_)) => "the record is closed".to_owned(),
+            Ok(Err(_)) => "the inference log is closed".to_owned(),
             Err(_) => format!("the disk has not taken it within {RECORDED_WITHIN:?}"),
         };
         // If the request has already failed, the caller gets that error, which says more.
@@ -418,7 +418,7 @@ mod tests {
         let asked =
             RouteRequest { model: "digits", version: "", key: None, attributes: Attributes::default() };
         let routed = route(&table, asked, || ids.next()).unwrap();
-        let (capturing, sink) = (InferenceLogger::default(), Arc::new(Sink::default()));
+        let (inference_logger, sink) = (InferenceLogger::default(), Arc::new(Sink::default()));
         let rules = CaptureRules {
             sample: PartsPerMillion::WHOLE,
             is_required: false,
@@ -426,21 +426,21 @@ mod tests {
             hash: Vec::new(),
             key: KeyCapture::Nothing,
         };
-        capturing.set_rules([(routed.decision.model_id, Arc::new(rules))].into());
-        capturing.set_sink(Arc::clone(&sink) as _);
+        inference_logger.set_rules([(routed.decision.model_id, Arc::new(rules))].into());
+        inference_logger.set_sink(Arc::clone(&sink) as _);
         let ask = |id: &str, group: Option<&str>| {
             let request = ModelInferRequest { id: id.to_owned(), ..ModelInferRequest::default() };
             let context = RequestContext {
                 group: group.map(Arc::from),
                 ..RequestContext::new(Principal::named("ada"))
             };
-            drop(capturing.begin(&request, &context, &routed, context.arrived, Vec::new()));
+            drop(inference_logger.begin(&request, &context, &routed, context.arrived, Vec::new()));
         };
         // The first transaction fails, and the second repeats its message.
         ask("in vain", Some("first"));
         ask("again", Some("second"));
         assert!(sink.0.lock().is_empty());
-        capturing.record_held("second").await.unwrap();
+        inference_logger.record_held("second").await.unwrap();
         ask("by itself", None);
         assert_eq!(*sink.0.lock(), ["again", "by itself"]);
     }

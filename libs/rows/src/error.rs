@@ -89,7 +89,7 @@ pub enum RowsError {
     /// The model fails for all rows.
     #[error("the model failed: {0}")]
     Model(String),
-    /// The record has no tables yet.
+    /// The inference log has no tables yet.
     #[error("the inference log is empty; `capture: {{}}` in a Model's spec turns logging on")]
     NothingRecorded,
     /// The reader of the output is gone.

@@ -22,7 +22,7 @@ use crate::run::open_model::{self, ClusterModelOptions};
 use crate::run::runtime_options;
 use crate::{CliError, output, query};
 
-/// Longest time for an answer from the record.
+/// Longest time for an answer from the inference log.
 const RECORD_TIMEOUT: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Args)]
@@ -93,7 +93,7 @@ pub(super) async fn dropped_names(
     versions: &[Arc<LocalScorer>],
 ) -> Result<Option<Vec<String>>, CliError> {
     let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale: false };
-    // Requests may still be in the record after their capture was deleted.
+    // Requests may still be in the inference log after their capture was deleted.
     let Ok(capture) = resources(server).await?.get_resource(request).await else { return Ok(None) };
     let document: serde_json::Value =
         serde_json::from_str(&capture.into_inner().document).unwrap_or_default();

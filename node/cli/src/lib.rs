@@ -144,7 +144,7 @@ enum CliCommand {
     /// Do what a node asks for, for a job
     #[command(hide = true)]
     Work,
-    /// The same, for the record of predictions
+    /// The same, for the inference log
     #[command(hide = true)]
     RecordWork,
     /// The same, to explain recorded answers

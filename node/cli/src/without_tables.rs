@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 use clap::Args;
-use starling_control::inference_log::worker_protocol::RecordReply;
+use starling_control::inference_log::worker_protocol::LogWorkReply;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_metadata_response::TensorMetadata;
 use starling_serving::request_schema::RequestSchema;
@@ -31,7 +31,7 @@ pub fn left_out() -> CliError {
 /// Replies to the node as a worker that has failed through no fault of the request. If the process only exited, users
 /// would see an exit status, and the node would quarantine the journal's files.
 pub fn record_work() -> Result<(), CliError> {
-    let reply = RecordReply::Failed { why: left_out().to_string(), is_mistake: false };
+    let reply = LogWorkReply::Failed { why: left_out().to_string(), is_mistake: false };
     output::print_line(&serde_json::json!(reply).to_string())
 }
 

@@ -277,19 +277,22 @@ async fn join(
     let config = feedback_config(&node.settings);
     let feedback = FeedbackHandle::start(&cluster, &feedback_service, counts, config, registry)
         .map_err(|error| error.to_string());
-    let record = feedback.clone().and_then(|feedback| {
+    let inference_log = feedback.clone().and_then(|feedback| {
         let config = record_config(&node.settings);
         InferenceLog::start(&cluster, &inference, &feedback, &record_service, config, registry)
             .map_err(|error| error.to_string())
     });
-    match (resources, rollouts, feedback, record) {
-        (Ok(resources), Ok(rollouts), Ok(feedback), Ok(record)) => {
-            let running = node.set_running(cluster, inference, resources, rollouts, feedback, record);
+    match (resources, rollouts, feedback, inference_log) {
+        (Ok(resources), Ok(rollouts), Ok(feedback), Ok(inference_log)) => {
+            let running = node.set_running(cluster, inference, resources, rollouts, feedback, inference_log);
             starling_server::servers::start_quality_monitor(node, running);
             Ok(())
         }
         (Err(error), ..) | (_, Err(error), ..) | (.., Err(error), _) | (.., Err(error)) => {
-            tracing::error!(error, "resources, rollouts, feedback or the record cannot be looked after");
+            tracing::error!(
+                error,
+                "resources, rollouts, feedback or the inference log cannot be looked after"
+            );
             inference.shutdown(grace(&node.settings)).await;
             cluster.shutdown(grace(&node.settings)).await;
             Err(Ok(exit::FAILED))
@@ -358,7 +361,7 @@ async fn end(node: &Node, Fatal { reason, kind }: &Fatal, exports: &ExportTasks)
     }
     telemetry::write_stderr(&format!("starling: {reason}"));
     if let Ok(running) = node.running() {
-        running.record.stop().await;
+        running.inference_log.stop().await;
     }
     answer_own_removal(node).await;
     exports.clone().finish().await;

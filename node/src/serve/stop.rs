@@ -116,7 +116,7 @@ pub(super) async fn stop(
         None => {}
     }
     running.feedback.shutdown().await;
-    running.record.stop().await;
+    running.inference_log.stop().await;
     // Streams of the event history hold this lock for short moments only.
     let cluster = running.cluster.write().await.take();
     if let Some(cluster) = cluster {

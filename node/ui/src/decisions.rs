@@ -16,8 +16,8 @@ use super::admin_client::AdminApi;
 use super::factors::{self, are_declared};
 use super::formatting::{count, latency, moment};
 use super::frame::{Page, PageRequest};
+use super::logged::{LoggedRow, quoted, rows};
 use super::parts::{self, Tone, heading, state};
-use super::recorded::{RecordedRow, quoted, rows};
 use super::section::or_error;
 use super::view::PageContext;
 use super::{layout, query};
@@ -38,7 +38,7 @@ struct Decided {
     /// Empty if the node has forgotten it.
     records: Result<Vec<DecisionRecord>, Status>,
     /// `None` if the person may not read the inference log, or has come from another site.
-    recorded: Option<Result<Vec<RecordedRow>, Status>>,
+    recorded: Option<Result<Vec<LoggedRow>, Status>>,
     /// `None` also if the model declares no factors.
     factors: Option<Result<DecisionFactorsResponse, Status>>,
 }
@@ -56,7 +56,7 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
         ..ListDecisionsRequest::default()
     };
     let records = api.list_decisions(question).await.map(|answer| answer.records);
-    // The history may not reach back to the decision, and the record does.
+    // The history may not reach back to the decision, and the inference log does.
     let noted = records.as_ref().ok().and_then(|records| records.first());
     let model =
         if model.is_empty() { noted.map_or("", |noted| noted.model.as_str()) } else { model.as_str() };
@@ -86,7 +86,7 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decide
     Ok(Decided { id, why, records, recorded, factors })
 }
 
-/// With the time of the request, the search leaves out most of the record.
+/// With the time of the request, the search leaves out most of the inference log.
 fn question_of(columns: &str, model: &str, decision: &Decision, arrived_unix_us: Option<u64>) -> String {
     let time = arrived_unix_us.map(|arrived| {
         let (from, until) = (arrived.saturating_sub(AROUND_US), arrived.saturating_add(AROUND_US));
@@ -226,7 +226,7 @@ fn logged_value(value: &Value) -> Markup {
 }
 
 /// Inputs, outputs and parameters of a row, each with its value.
-fn recorded_row(row: &RecordedRow) -> Markup {
+fn recorded_row(row: &LoggedRow) -> Markup {
     let groups = [
         ("inputs", "Inputs"),
         ("outputs", "Outputs"),
@@ -235,7 +235,7 @@ fn recorded_row(row: &RecordedRow) -> Markup {
     ];
     let groups = groups.map(|(column, title)| {
         let values = row.get(column).and_then(Value::as_object).into_iter().flatten();
-        // The record has a column for each parameter that any request had.
+        // The inference log has a column for each parameter that any request had.
         let given = values.filter(|(_, value)| column != "parameters" || !value.is_null());
         (title, given.collect::<Vec<_>>())
     });

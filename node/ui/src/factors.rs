@@ -7,7 +7,7 @@ use starling_control::resources::Kind;
 use starling_proto::admin::{AnswerFactors, GetResourceRequest, RowFactors};
 
 use super::admin_client::AdminApi;
-use super::recorded::RecordedRow;
+use super::logged::LoggedRow;
 
 /// Whether the model declares how its answers are explained.
 pub(super) async fn are_declared(api: &AdminApi, model: &str) -> bool {
@@ -16,7 +16,7 @@ pub(super) async fn are_declared(api: &AdminApi, model: &str) -> bool {
 }
 
 /// `recorded` has the values of the inputs, row by row.
-pub(super) fn show(factors: &AnswerFactors, recorded: &[RecordedRow]) -> Markup {
+pub(super) fn show(factors: &AnswerFactors, recorded: &[LoggedRow]) -> Markup {
     html! {
         @for (place, row) in factors.rows.iter().enumerate() { (of_row(row, recorded.get(place))) }
         @if !factors.without.is_empty() {
@@ -28,7 +28,7 @@ pub(super) fn show(factors: &AnswerFactors, recorded: &[RecordedRow]) -> Markup 
     }
 }
 
-fn of_row(row: &RowFactors, recorded: Option<&RecordedRow>) -> Markup {
+fn of_row(row: &RowFactors, recorded: Option<&LoggedRow>) -> Markup {
     let RowFactors { output, scale, base, factors, others, error, class, direction } = row;
     let sum = base + others + factors.iter().map(|factor| factor.value).sum::<f64>();
     let largest = factors.iter().map(|factor| factor.value.abs()).fold(f64::MIN_POSITIVE, f64::max);
@@ -68,7 +68,7 @@ fn of_row(row: &RowFactors, recorded: Option<&RecordedRow>) -> Markup {
 }
 
 /// The value of an input, or of one of its elements, such as `x[3]`.
-fn given(row: &RecordedRow, input: &str) -> Option<String> {
+fn given(row: &LoggedRow, input: &str) -> Option<String> {
     let inputs = row.get("inputs")?;
     let element = || {
         let (name, place) = input.strip_suffix(']')?.rsplit_once('[')?;

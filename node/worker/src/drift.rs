@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use prost::Message;
 use starling_control::inference_log::drift_reference::DriftReference;
-use starling_control::inference_log::worker_protocol::{Baseline, DriftQuestion, DriftResult, RecordReply};
+use starling_control::inference_log::worker_protocol::{Baseline, DriftQuestion, DriftResult, LogWorkReply};
 use starling_proto::admin::{DriftResponse, DriftVerdict};
 use starling_rows::RowsError;
 use starling_rows::features::DeclaredColumns;
-use starling_rows::inference_log::query::{ExtraTables, Recording, answer};
+use starling_rows::inference_log::query::{ExtraTables, LoggedTables, answer};
 use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 
@@ -22,7 +22,7 @@ const ALERT_LAST: Duration = Duration::from_hours(24);
 /// Returns the columns that have drifted enough for an alert. The reference decides about its columns. The others,
 /// such as the outputs, are compared with the earlier period, so that storing a reference hides no drift.
 pub(super) async fn for_alerts(
-    recording: Recording,
+    recording: LoggedTables,
     reference: Option<&str>,
 ) -> Result<DriftResult, RowsError> {
     let query = async |sql| run_query(&recording, sql).await;
@@ -45,10 +45,10 @@ pub(super) async fn for_alerts(
 
 /// Writes a `DriftResponse` to the file.
 pub(super) async fn compare(
-    recording: Recording,
+    recording: LoggedTables,
     question: DriftQuestion,
     out: &Path,
-) -> Result<RecordReply, RowsError> {
+) -> Result<LogWorkReply, RowsError> {
     let DriftQuestion { last, until_unix_us, baseline, condition, parts } = question;
     let query = async |sql| run_query(&recording, sql).await;
     let logged = LoggedRows { model: &recording.model, condition: condition.as_deref(), query };
@@ -75,11 +75,11 @@ pub(super) async fn compare(
                 }
             }
         }
-        (Err(ScoringError::TooFewRows(why)), _) => return Ok(RecordReply::NothingRecorded { why }),
+        (Err(ScoringError::TooFewRows(why)), _) => return Ok(LogWorkReply::NothingRecorded { why }),
         (Err(error), _) => return Err(RowsError::Refused(error.to_string())),
     };
     std::fs::write(out, response.encode_to_vec())?;
-    Ok(RecordReply::Done { rows: 0, columns: Vec::new() })
+    Ok(LogWorkReply::Done { rows: 0, columns: Vec::new() })
 }
 
 fn parse(reference: &str) -> Result<DriftReference, RowsError> {
@@ -87,7 +87,7 @@ fn parse(reference: &str) -> Result<DriftReference, RowsError> {
         .map_err(|error| RowsError::Refused(format!("the reference cannot be read: {error}")))
 }
 
-async fn run_query(recording: &Recording, sql: String) -> Result<NamedTempFile, ScoringError> {
+async fn run_query(recording: &LoggedTables, sql: String) -> Result<NamedTempFile, ScoringError> {
     let file = tempfile::Builder::new().suffix(".parquet").tempfile();
     let file = file.map_err(|error| ScoringError::Setup(error.to_string()))?;
     let (recordings, extra_tables) = (std::slice::from_ref(recording), ExtraTables::default());

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use starling_control::inference_log::journal;
 use starling_control::inference_log::worker_protocol::{
-    ExpiredRows, OutcomeRetention, REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths, labels_table,
+    ExpiredRows, LogWork, LogWorkReply, OutcomeRetention, REWARDS, SHADOWS, TablePaths, labels_table,
 };
 use starling_proto::admin::AnswerFormat;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -17,10 +17,10 @@ use starling_proto::record::{JoinedPredictions, Prediction, Tensor};
 use starling_raft::test_speedup::speedup;
 use starling_rows::RowsError;
 use starling_rows::inference_log::outcomes::RetainedLog;
-use starling_rows::inference_log::query::{ExtraTables, QuerySummary, Recording, answer};
+use starling_rows::inference_log::query::{ExtraTables, LoggedTables, QuerySummary, answer};
 use starling_rows::inference_log::table::{Expired, InferenceLogTable, Writers};
 use starling_rows::inference_log::{
-    InferenceLogRows, LoggedRequest, RankedRow, RecordedLabel, RecordedReward, RecordedValue, RowCondition,
+    InferenceLogRows, LoggedLabel, LoggedRequest, LoggedReward, LoggedValue, RankedRow, RowCondition,
     ShadowOutput,
 };
 use starling_rows::model::Element;
@@ -36,15 +36,15 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 pub fn run() -> Result<(), ScoringError> {
     // Only a replay needs the locale, so other work goes on without it.
     let _ = crate::prepare_locale();
-    let request: RecordRequest = read_request(RecordRequest::is_waited_for)?;
+    let request: LogWork = read_request(LogWork::is_waited_for)?;
     let may_quote = request.may_quote();
     crate::limit_memory();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(ScoringError::setup)?;
     emit(&match runtime.block_on(execute(request)) {
         Ok(reply) => reply,
-        Err(error @ RowsError::NothingRecorded) => RecordReply::NothingRecorded { why: error.to_string() },
-        Err(error) => RecordReply::Failed {
+        Err(error @ RowsError::NothingRecorded) => LogWorkReply::NothingRecorded { why: error.to_string() },
+        Err(error) => LogWorkReply::Failed {
             why: if may_quote { error.to_string() } else { logged(&error.reason()) },
             is_mistake: !matches!(error, RowsError::Storage { .. }),
         },
@@ -53,9 +53,9 @@ pub fn run() -> Result<(), ScoringError> {
     Ok(())
 }
 
-async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
+async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
     let rows = match request {
-        RecordRequest::Query { sql, tables, format, out, .. } => {
+        LogWork::Query { sql, tables, format, out, .. } => {
             let format = match format {
                 AnswerFormat::Table => None,
                 AnswerFormat::Json => Some(sink::SinkFormat::Ndjson),
@@ -63,7 +63,7 @@ async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
                 AnswerFormat::Parquet => Some(sink::SinkFormat::Parquet),
             };
             let TablePaths { predictions, named, elsewhere, rewards, shadows, is_limited, events } = tables;
-            let recordings = predictions.into_iter().map(|(model, tables)| Recording { model, tables });
+            let recordings = predictions.into_iter().map(|(model, tables)| LoggedTables { model, tables });
             let extra_tables = ExtraTables {
                 rewards: Some(rewards),
                 shadows: Some(shadows),
@@ -75,28 +75,29 @@ async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
             let recordings: Vec<_> = recordings.collect();
             let QuerySummary { rows, columns } =
                 answer(&sql, &recordings, &extra_tables, format, &out).await?;
-            return Ok(RecordReply::Done { rows, columns });
+            return Ok(LogWorkReply::Done { rows, columns });
         }
-        RecordRequest::Drift { model, tables, reference } => {
-            let found = Box::pin(drift::for_alerts(Recording { model, tables }, reference.as_deref())).await;
-            return found.map(RecordReply::Looked);
+        LogWork::Drift { model, tables, reference } => {
+            let found =
+                Box::pin(drift::for_alerts(LoggedTables { model, tables }, reference.as_deref())).await;
+            return found.map(LogWorkReply::Looked);
         }
-        RecordRequest::CompareDrift { model, tables, question, out } => {
-            return Box::pin(drift::compare(Recording { model, tables }, question, &out)).await;
+        LogWork::CompareDrift { model, tables, question, out } => {
+            return Box::pin(drift::compare(LoggedTables { model, tables }, question, &out)).await;
         }
-        RecordRequest::Quality(task) => Box::pin(quality::measure(*task)).await.map(|()| 0)?,
-        RecordRequest::Find { name, tables, pieces, which, out } => {
+        LogWork::Quality(task) => Box::pin(quality::measure(*task)).await.map(|()| 0)?,
+        LogWork::Find { name, tables, pieces, which, out } => {
             forget::find(&name, &tables, &pieces, which, &out).await?
         }
-        RecordRequest::TakeCases { rows, left_out, inputs, out } => {
+        LogWork::TakeCases { rows, left_out, inputs, out } => {
             cases::take(&rows, left_out, &inputs, &out).await?
         }
-        RecordRequest::Forget { table, is_shared, is_clock_trusted, which } => {
+        LogWork::Forget { table, is_shared, is_clock_trusted, which } => {
             let writers = if is_shared { Writers::AllNodes { is_clock_trusted } } else { Writers::ThisNode };
             InferenceLogTable::at(&table)?.forget(&forget::condition(which)?, writers).await?
         }
-        RecordRequest::ForgetPiece { piece, name, which } => forget::take_out(&piece, &name, which).await?,
-        RecordRequest::Write { pieces, writer, place, .. } => {
+        LogWork::ForgetPiece { piece, name, which } => forget::take_out(&piece, &name, which).await?,
+        LogWork::Write { pieces, writer, place, .. } => {
             let mut rows = 0;
             for piece in &pieces {
                 for (model, found) in read(piece)? {
@@ -113,7 +114,7 @@ async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
             }
             rows
         }
-        RecordRequest::Tidy { place, tables, outcomes, .. } => {
+        LogWork::Tidy { place, tables, outcomes, .. } => {
             let mut outcome = Box::pin(expire_outcomes(&place, outcomes)).await;
             for (name, expired) in tables {
                 // A damaged table must not delay the deletion of old rows in the other tables.
@@ -123,7 +124,7 @@ async fn execute(request: RecordRequest) -> Result<RecordReply, RowsError> {
             0
         }
     };
-    Ok(RecordReply::Done { rows, columns: Vec::new() })
+    Ok(LogWorkReply::Done { rows, columns: Vec::new() })
 }
 
 fn table(place: &str, name: &str) -> Result<InferenceLogTable, RowsError> {
@@ -136,7 +137,7 @@ fn report_progress() {
     let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
     if reported.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY) {
         *reported = Some(Instant::now());
-        emit(&RecordReply::Working);
+        emit(&LogWorkReply::Working);
     }
 }
 
@@ -179,7 +180,7 @@ pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, InferenceLogRows>, R
     let content = std::fs::read(piece)?.into();
     let (mut by_model, mut shadows, mut rewards) =
         (BTreeMap::<_, Vec<LoggedRequest>>::new(), Vec::new(), Vec::new());
-    let mut labels = BTreeMap::<_, Vec<RecordedLabel>>::new();
+    let mut labels = BTreeMap::<_, Vec<LoggedLabel>>::new();
     for entry in journal::read(&content).filter_map(|entry| entry.entry) {
         match entry {
             Entry::Prediction(one) => by_model.entry(one.model.clone()).or_default().push(recorded(one)),
@@ -202,7 +203,7 @@ pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, InferenceLogRows>, R
                 rows: one.rows as usize,
                 outputs: one.outputs.into_iter().filter_map(value).collect(),
             }),
-            Entry::Reward(one) => rewards.push(RecordedReward {
+            Entry::Reward(one) => rewards.push(LoggedReward {
                 time: one.unix_us.cast_signed(),
                 decision: one.decision,
                 model: one.model,
@@ -212,7 +213,7 @@ pub(super) fn read(piece: &Path) -> Result<BTreeMap<String, InferenceLogRows>, R
                 retracted: one.retracted,
                 verdict: one.verdict,
             }),
-            Entry::Label(one) => labels.entry(labels_table(&one.model)).or_default().push(RecordedLabel {
+            Entry::Label(one) => labels.entry(labels_table(&one.model)).or_default().push(LoggedLabel {
                 time: one.arrived_unix_us.cast_signed(),
                 decision: given(one.decision),
                 request_id: given(one.request_id),
@@ -251,7 +252,7 @@ fn recorded(mut prediction: Prediction) -> LoggedRequest {
         item_key: given(item_key),
     };
     let ranks = (0..).zip(prediction.ranks.into_iter().zip(prediction.item_keys)).map(ranked).collect();
-    let mut parameters: Vec<RecordedValue> = prediction
+    let mut parameters: Vec<LoggedValue> = prediction
         .parameters
         .into_iter()
         .filter_map(|(name, value)| parameter(name, value.parameter_choice?))
@@ -283,10 +284,10 @@ fn recorded(mut prediction: Prediction) -> LoggedRequest {
     }
 }
 
-fn value(tensor: Tensor) -> Option<RecordedValue> {
+fn value(tensor: Tensor) -> Option<LoggedValue> {
     let Tensor { name, datatype, shape, depth, raw, missing, lengths } = tensor;
     let shape = shape.into_iter().map(|length| length as usize).collect();
-    Some(RecordedValue {
+    Some(LoggedValue {
         name,
         element: Element::from_name(datatype.strip_suffix("[]").unwrap_or(&datatype))?,
         depth: depth as usize,
@@ -298,7 +299,7 @@ fn value(tensor: Tensor) -> Option<RecordedValue> {
 }
 
 /// A parameter has one value for all rows of its request.
-fn parameter(name: String, choice: ParameterChoice) -> Option<RecordedValue> {
+fn parameter(name: String, choice: ParameterChoice) -> Option<LoggedValue> {
     let (element, raw) = match choice {
         ParameterChoice::BoolParam(value) => (Element::Bool, vec![value.into()]),
         ParameterChoice::Int64Param(value) => (Element::Int64, value.to_le_bytes().to_vec()),
@@ -309,7 +310,7 @@ fn parameter(name: String, choice: ParameterChoice) -> Option<RecordedValue> {
         ParameterChoice::DoubleParam(value) => (Element::Fp64, value.to_le_bytes().to_vec()),
         ParameterChoice::StringParam(text) => (Element::Bytes, bytes_elements::single(text)),
     };
-    Some(RecordedValue {
+    Some(LoggedValue {
         name,
         element,
         depth: 0,

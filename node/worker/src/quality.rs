@@ -9,7 +9,7 @@ use starling_control::inference_log::quality::{ComparisonRequest, QualityWork, w
 use starling_domain::Signature;
 use starling_engine::score::{is_label, is_probability, score_rank};
 use starling_engine::{EngineOptions, preload};
-use starling_rows::inference_log::query::Recording;
+use starling_rows::inference_log::query::LoggedTables;
 use starling_rows::inference_log::replay::ReplayedModel;
 use starling_rows::inference_log::scan::LogFiles;
 use starling_rows::quality::logged::{Draw, ModelLoader, OutputNames, Pair, QualityMeasurement};
@@ -42,7 +42,7 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         Hasher::new(&hash_key).ok_or_else(|| RowsError::Refused("the cluster's id is no key".to_owned()))?;
     let measurement = QualityMeasurement {
         query: &request.query,
-        recording: &Recording { model: request.model, tables: predictions },
+        recording: &LoggedTables { model: request.model, tables: predictions },
         log,
         hash: Box::new(move |value| hasher.hash(value)),
         names: OutputNames { is_label, is_probability, score_rank },

@@ -1,7 +1,7 @@
 //! `kind: Factors`: which inputs moved an answer. The resource is called like its model.
 //!
 //! ```text
-//! SQL on the record ──► background of each version, on every node ──► serving computes the factors
+//! SQL on the inference log ──► background of each version, on every node ──► serving computes the factors
 //! ```
 
 pub mod frozen;

@@ -22,7 +22,7 @@ use crate::resources::controller::{propose, set_statuses, status_update};
 const ROWS: usize = 50;
 /// Fewest rows of a background.
 const ROWS_MIN: u64 = 20;
-/// Longest pause between two tries, as a multiple of the interval in which the record is written.
+/// Longest pause between two tries, as a multiple of the interval in which the inference log is written.
 const PAUSE_MAX: u32 = 60;
 
 /// A model whose rows did not suffice. A new version or declaration is tried at once.

@@ -31,7 +31,7 @@ use crate::resources::all_of;
 use crate::resources::controller::propose;
 use crate::resources::document::spec_of;
 
-/// Subfolder of the record, and of the paths by which peers ask. No model has such a name.
+/// Subfolder of the inference log, and of the paths by which peers ask. No model has such a name.
 pub(super) const BACKGROUNDS: &str = "_backgrounds";
 /// Pause before a file that no peer had is asked for again.
 const TRY_AGAIN: Duration = Duration::from_secs(5);
@@ -310,7 +310,7 @@ fn digest(content: &[u8]) -> String {
     Sha256::digest(content).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The inputs without those that the record must not keep any more.
+/// The inputs without those that the inference log must not keep any more.
 fn allowed(cases: Cases, kept_out: &HashSet<&str>) -> ModelInferRequest {
     let ModelInferRequest { inputs, raw_input_contents, .. } = cases.inputs.unwrap_or_default();
     let both = inputs.into_iter().zip(raw_input_contents);

@@ -1,4 +1,4 @@
-//! Takes whole rows out of the record, with the inputs that a version is asked again.
+//! Takes whole rows out of the inference log, with the inputs that a version is asked again.
 
 use std::collections::HashSet;
 use std::fs::Permissions;
@@ -16,23 +16,23 @@ use super::names;
 use super::node_log::{
     InferenceLog, InferenceLogError, InferenceLogInner, InferenceLogQuery, captures, work,
 };
-use super::worker_protocol::{RecordRequest, RowFilter};
+use super::worker_protocol::{LogWork, RowFilter};
 
 /// Whole rows of a model's record. Dropping them deletes the file.
-pub struct RecordedRows {
+pub struct LoggedCases {
     file: PathBuf,
     _folder: TempDir,
 }
 
 impl InferenceLog {
     /// Returns the rows of this model that the query gives. It must begin with `SELECT *`.
-    pub async fn rows(&self, model: &str, sql: String) -> Result<RecordedRows, InferenceLogError> {
+    pub async fn rows(&self, model: &str, sql: String) -> Result<LoggedCases, InferenceLogError> {
         self.record.rows(model, sql).await
     }
 }
 
 impl InferenceLogInner {
-    pub(super) async fn rows(&self, model: &str, sql: String) -> Result<RecordedRows, InferenceLogError> {
+    pub(super) async fn rows(&self, model: &str, sql: String) -> Result<LoggedCases, InferenceLogError> {
         // Other users of this machine must not read the predictions.
         let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let out = folder.path().join("rows");
@@ -46,11 +46,11 @@ impl InferenceLogInner {
             events: None,
         };
         self.query(question, |name| name == model).await?;
-        Ok(RecordedRows { file: out, _folder: folder })
+        Ok(LoggedCases { file: out, _folder: folder })
     }
 }
 
-impl RecordedRows {
+impl LoggedCases {
     /// Returns the rows that fit these inputs, which may be none.
     pub async fn cases(&self, inputs: Vec<TensorSpec>) -> Result<Cases, InferenceLogError> {
         take(&self.file, None, inputs).await
@@ -65,12 +65,12 @@ pub(super) async fn take(
 ) -> Result<Cases, InferenceLogError> {
     let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
     let out = folder.path().join("cases");
-    work(&RecordRequest::TakeCases { rows: rows.to_owned(), left_out, inputs, out: out.clone() }).await?;
+    work(&LogWork::TakeCases { rows: rows.to_owned(), left_out, inputs, out: out.clone() }).await?;
     let cases = tokio::fs::read(out).await?;
     Cases::decode(&*cases).map_err(|error| InferenceLogError::Failed(error.to_string()))
 }
 
-/// Inputs of a version whose values the record has.
+/// Inputs of a version whose values the inference log has.
 pub fn recorded_inputs(state: &State, model: &str, version: &Version) -> Vec<TensorSpec> {
     let kept_out = redacted_inputs(state, model, version);
     let specs = version.signature.inputs.iter().filter(|spec| !kept_out.contains(spec.name.as_str()));

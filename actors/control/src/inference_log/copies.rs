@@ -22,7 +22,7 @@ use super::table_choice::{TableChoice, table_of};
 use super::transfer::{CopyError, Existing, fetch_tables, is_data, listed};
 use super::worker_protocol::labels_table;
 
-/// Subfolders of the record: a copy for each node, and copies that are still being fetched.
+/// Subfolders of the inference log: a copy for each node, and copies that are still being fetched.
 const COPIES: &str = "copies";
 const INCOMING: &str = "incoming";
 /// File that marks a copy as different from the tables of its node. It lists the tables that were fetched again since.

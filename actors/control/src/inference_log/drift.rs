@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::drift_reference::{DriftReference, orphans};
 use super::losses::micros;
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, call_worker, captures, work};
-use super::worker_protocol::{Baseline, DriftQuestion, DriftResult, RecordReply, RecordRequest};
+use super::worker_protocol::{Baseline, DriftQuestion, DriftResult, LogWork, LogWorkReply};
 use super::{Capture, INTERVALS_AFTER_FAILURE};
 use crate::alerts::Alert;
 use crate::resources::all_of;
@@ -27,7 +27,7 @@ use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
 use starling_serving::node_reports::NodeReports;
 use starling_serving::task_supervisor::TaskSupervisor;
 
-/// Each check reads a month of the record, so it runs only once in this many intervals of the journal.
+/// Each check reads a month of the inference log, so it runs only once in this many intervals of the journal.
 const INTERVALS_BETWEEN: u32 = 60;
 const NAMED_MAX: usize = 3;
 
@@ -60,7 +60,7 @@ impl InferenceLog {
         let earlier = if let Baseline::Earlier(length) = question.baseline { micros(length) } else { 0 };
         let from = until.saturating_sub(micros(question.last)).saturating_sub(earlier);
         notes.extend(self.record.note_on_losses(&[&model], &(from..until)));
-        work(&RecordRequest::CompareDrift { model, tables, question, out: out.clone() }).await?;
+        work(&LogWork::CompareDrift { model, tables, question, out: out.clone() }).await?;
         let found = DriftResponse::decode(&*tokio::fs::read(out).await?);
         let mut found: DriftResponse = found.map_err(|error| InferenceLogError::Failed(error.to_string()))?;
         found.notes.extend(notes);
@@ -153,11 +153,10 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
             }
             let mut gaps = Vec::new();
             let tables = record.tables_of(&model, &mut gaps).await;
-            let reply =
-                call_worker(&RecordRequest::Drift { model: model.clone(), tables, reference: spec }).await;
+            let reply = call_worker(&LogWork::Drift { model: model.clone(), tables, reference: spec }).await;
             let is_incomplete = !gaps.is_empty() || reply.is_err();
             let found = match reply {
-                Ok(RecordReply::Looked(found)) => found,
+                Ok(LogWorkReply::Looked(found)) => found,
                 Ok(_) => DriftResult::default(),
                 Err(error) => {
                     tracing::warn!(model, %error, "whether it has drifted is not known");

@@ -1,4 +1,4 @@
-//! `starling forget`: deletes rows from every part of the record, on all members of the cluster.
+//! `starling forget`: deletes rows from every part of the inference log, on all members of the cluster.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,10 +14,10 @@ use super::copies::mark_changed;
 use super::copy_stamps::Stamps;
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, hash_key, table, work};
 use super::stores::{ErasedCounts, Origin, Store};
-use super::worker_protocol::{MatchedDecisions, RecordRequest, RowFilter};
+use super::worker_protocol::{LogWork, MatchedDecisions, RowFilter};
 use super::{erased_rows, peers};
 
-/// Subfolder of the record with the erasures that other nodes still have to carry out.
+/// Subfolder of the inference log with the erasures that other nodes still have to carry out.
 const PENDING_FOLDER: &str = "owed";
 /// Most repetitions of an erasure because of copies that were made during it.
 const ROUNDS_MAX: usize = 2;
@@ -325,7 +325,9 @@ impl InferenceLogInner {
                 Ok(of_piece) => found.add(of_piece),
                 Err(mistake @ InferenceLogError::Mistake(_)) => return Err(mistake),
                 // `forget` meets the same piece, and reports the error.
-                Err(error) => tracing::warn!(%error, "a piece of the record's journal cannot be searched"),
+                Err(error) => {
+                    tracing::warn!(%error, "a piece of the inference log's journal cannot be searched")
+                }
             }
         }
         Ok(found)
@@ -341,7 +343,7 @@ impl InferenceLogInner {
         let folder = tempfile::tempdir()?;
         let out = folder.path().join("found");
         let (name, which) = (model.to_owned(), which.clone());
-        work(&RecordRequest::Find { name, tables, pieces, which, out: out.clone() }).await?;
+        work(&LogWork::Find { name, tables, pieces, which, out: out.clone() }).await?;
         let found = serde_json::from_slice(&tokio::fs::read(out).await?);
         found.map_err(|error| InferenceLogError::Failed(error.to_string()))
     }
@@ -359,9 +361,7 @@ impl InferenceLogInner {
         let (mut forgotten, mut outcome) = (0, Ok(()));
         for piece in self.unwritten()? {
             let path = piece.display().to_string();
-            match work(&RecordRequest::ForgetPiece { piece, name: name.to_owned(), which: which.clone() })
-                .await
-            {
+            match work(&LogWork::ForgetPiece { piece, name: name.to_owned(), which: which.clone() }).await {
                 Ok(rows) => forgotten += rows,
                 Err(InferenceLogError::Mistake(why)) => {
                     outcome = outcome.and(Err(InferenceLogError::Failed(why)))
@@ -376,24 +376,16 @@ impl InferenceLogInner {
             // The copy may be all that is left of its node, so it is changed instead of deleted.
             mark_changed(&copy)?;
             let table = table(&copy.display().to_string(), name);
-            let done = work(&RecordRequest::Forget {
-                table,
-                is_shared: false,
-                is_clock_trusted,
-                which: which.clone(),
-            })
-            .await;
+            let done =
+                work(&LogWork::Forget { table, is_shared: false, is_clock_trusted, which: which.clone() })
+                    .await;
             if outcome.is_ok() {
                 outcome = done.map(drop);
             }
         }
-        let done = work(&RecordRequest::Forget {
-            table: table(&self.place(), name),
-            is_shared,
-            is_clock_trusted,
-            which,
-        })
-        .await;
+        let done =
+            work(&LogWork::Forget { table: table(&self.place(), name), is_shared, is_clock_trusted, which })
+                .await;
         outcome.and(done).map(|rows| forgotten + rows)
     }
 

@@ -110,11 +110,10 @@ impl Journal {
                 fs::rename(&left, whole)?;
             }
         }
-        let help =
-            "Predictions, answers of shadows and rewards that this node has written down for the record";
+        let help = "Predictions, answers of shadows and rewards that this node has written down for the inference log";
         let recorded =
             registry.counter("starling_recorded_predictions_total", help).map_err(io::Error::other)?;
-        let help = "Predictions that should be in the record and are not, by reason";
+        let help = "Predictions that should be in the inference log and are not, by reason";
         let dropped = registry.counters("starling_unrecorded_predictions_total", &["reason"], help);
         let dropped = dropped.map_err(io::Error::other)?;
         // An alert on a rise needs the zero before it.
@@ -236,7 +235,7 @@ impl Journal {
         self.seal().await;
     }
 
-    /// Number of predictions that are missing in the record since this node started.
+    /// Number of predictions that are missing in the inference log since this node started.
     pub(super) fn dropped(&self) -> u64 {
         REASONS.iter().map(|reason| self.dropped.with_label_values(&[reason]).get()).sum()
     }
@@ -339,7 +338,7 @@ impl Writer {
             match &written {
                 Ok(()) => self.journal.recorded.inc_by(count),
                 Err(error) => {
-                    tracing::warn!(error, count, "predictions are missing in the record");
+                    tracing::warn!(error, count, "predictions are missing in the inference log");
                     self.journal.dropped.with_label_values(&["disk"]).inc_by(count);
                 }
             }
@@ -465,7 +464,7 @@ impl Writer {
         let sealed = piece.file.sync_data().and_then(|()| fs::rename(&piece.path, &whole));
         if let Err(error) = sealed {
             // The next start finishes the file.
-            tracing::warn!(path = %piece.path.display(), %error, "a piece of the record waits for a restart");
+            tracing::warn!(path = %piece.path.display(), %error, "a piece of the inference log waits for a restart");
         }
     }
 }

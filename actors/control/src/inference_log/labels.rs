@@ -27,12 +27,12 @@ impl FeedbackEntries {
     pub fn prepare(
         items: Vec<Result<ParsedFeedback, Receipt>>,
         state: &State,
-        (capturing, hasher): (&InferenceLogger, Option<&Hasher>),
+        (inference_logger, hasher): (&InferenceLogger, Option<&Hasher>),
         is_allowed: Option<&dyn Fn(&str) -> bool>,
     ) -> (Self, Vec<Result<Feedback, Receipt>>) {
         let visible = state.models.iter().filter(|model| is_allowed.is_none_or(|is| is(model.name.as_str())));
         let names = visible.map(|model| (model.id, model.name.as_str())).collect();
-        let models = Models { names, is_limited: is_allowed.is_some(), state, capturing, hasher };
+        let models = Models { names, is_limited: is_allowed.is_some(), state, inference_logger, hasher };
         let mut entries = Vec::new();
         let judged = items.into_iter().enumerate().map(|(index, item)| {
             let mut add = |entry| entries.push((index, entry));
@@ -78,7 +78,7 @@ struct Models<'a> {
     /// Whether the caller's token is limited to some models.
     is_limited: bool,
     state: &'a State,
-    capturing: &'a InferenceLogger,
+    inference_logger: &'a InferenceLogger,
     hasher: Option<&'a Hasher>,
 }
 
@@ -87,7 +87,7 @@ impl Models<'_> {
         let Some(model) = self.names.get(&feedback.decision.model_id) else {
             return if self.is_limited { Err(foreign_decision()) } else { Ok(()) };
         };
-        if self.capturing.rules_for(&feedback.decision).is_none() {
+        if self.inference_logger.rules_for(&feedback.decision).is_none() {
             return Ok(());
         }
         let (value, label) = value_and_label(&feedback.said);
@@ -138,13 +138,13 @@ impl Models<'_> {
                 format!("model '{model}' has no `rank`, so it has no items; name the 'row' instead"),
             );
         }
-        if !self.capturing.is_logged(*id) {
+        if !self.inference_logger.is_logged(*id) {
             let reason = format!(
                 "model '{model}' has no inference log to store labels in; `capture: {{}}` in its spec turns it on"
             );
             return Receipt::because(Disposition::Invalid, reason);
         }
-        if decision.is_some_and(|decision| self.capturing.rules_for(decision).is_none()) {
+        if decision.is_some_and(|decision| self.inference_logger.rules_for(decision).is_none()) {
             return Receipt::because(
                 Disposition::NotInExperiment,
                 "the prediction is not in the logged sample",

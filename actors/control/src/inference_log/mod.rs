@@ -1,8 +1,8 @@
-//! The record of predictions. A `Capture` declares what is kept. The predictions are written to a journal
+//! The inference log. A `Capture` declares what is kept. The predictions are written to a journal
 //! after the answer, and a separate process writes them to tables.
 //!
 //! ```text
-//! request ──► capturing ──► journal ──► pieces ──► starling record-work ──► Delta tables ──► SQL
+//! request ──► logger ──► journal ──► pieces ──► starling record-work ──► Delta tables ──► SQL
 //! ```
 
 mod background_sampler;
@@ -53,7 +53,7 @@ use crate::signals::Unit;
 use starling_serving::inference_log::{CaptureRules, KeyCapture};
 
 pub use backgrounds::VersionBackground;
-pub use cases::{RecordedRows, recorded_inputs, redacted_names};
+pub use cases::{LoggedCases, recorded_inputs, redacted_names};
 pub use entry::Hasher;
 pub use handover::{HandoverError, LogHoldings};
 pub use labels::FeedbackEntries;

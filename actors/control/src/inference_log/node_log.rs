@@ -1,4 +1,4 @@
-//! Keeps the record on one node: sets what is captured, has the journal written to the tables, and has
+//! Keeps the inference log on one node: sets what is captured, has the journal written to the tables, and has
 //! queries answered.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -32,7 +32,7 @@ use super::table_choice::{TableChoice, is_of_model};
 use super::table_writer::WriterState;
 use super::transfer::DELTA_LOG;
 use super::upkeep::Upkeep;
-use super::worker_protocol::{REWARDS, RecordReply, RecordRequest, SHADOWS, TablePaths};
+use super::worker_protocol::{LogWork, LogWorkReply, REWARDS, SHADOWS, TablePaths};
 use crate::feedback::FeedbackHandle;
 use crate::peer_health::obstacle;
 use crate::resources::all_of;
@@ -41,12 +41,12 @@ use crate::worker_process::{self, ProcessError};
 use starling_serving::Inference;
 use starling_serving::task_supervisor::TaskSupervisor;
 
-/// Argument that starts this program as the process that works on the record.
+/// Argument that starts this program as the process that works on the inference log.
 pub const COMMAND: &str = "record-work";
 const SILENT_MAX: Duration = Duration::from_mins(10);
 /// Longest time that the end of a node waits for its journal.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Subfolder of the record with the node's own tables.
+/// Subfolder of the inference log with the node's own tables.
 const TABLES: &str = "tables";
 
 #[derive(Debug, Clone)]
@@ -82,7 +82,7 @@ pub struct QueryInfo {
     pub notes: Vec<String>,
 }
 
-/// Keeps the record until the last clone is dropped. Cheap to clone.
+/// Keeps the inference log until the last clone is dropped. Cheap to clone.
 #[derive(Clone)]
 pub struct InferenceLog {
     pub(super) record: Arc<InferenceLogInner>,
@@ -125,7 +125,7 @@ pub enum InferenceLogError {
     /// The query is wrong.
     #[error("{0}")]
     Mistake(String),
-    /// There is no record that could be queried.
+    /// There is no inference log that could be queried.
     #[error("{0}")]
     NothingRecorded(String),
     /// The disk, the bucket or the process failed.
@@ -171,7 +171,7 @@ impl InferenceLog {
         let hasher = Hasher::new(&hash_key(&consensus))
             .ok_or_else(|| io::Error::other("the cluster's id is no key"))?;
         let journal = Journal::start(folder.join("journal"), consensus.boot(), hasher, registry)?;
-        inference.capturing().set_sink(Arc::clone(&journal) as _);
+        inference.inference_logger().set_sink(Arc::clone(&journal) as _);
         let upkeep = Arc::new(Upkeep::default());
         let (missing, failing) = (Arc::clone(&journal), Arc::clone(&upkeep));
         let reports = inference.reports();
@@ -269,7 +269,7 @@ async fn follow(record: Arc<InferenceLogInner>) {
         journal.set_feature_level(state.cluster.feature_level);
         let rules = captures(&state)
             .filter_map(|(model, capture)| Some((state.models.get(&model)?.id, Arc::new(capture.rules()))));
-        inference.capturing().set_rules(rules.collect::<HashMap<_, _>>());
+        inference.inference_logger().set_rules(rules.collect::<HashMap<_, _>>());
         let is_other = |applied: &starling_raft::consensus::AppliedState| {
             let id = |state: &State, name: &str| state.models.get(name).map(|model| model.id);
             let mut changed = applied.state.models.changed_since(&state.models);
@@ -350,8 +350,8 @@ impl InferenceLogInner {
         };
         notes.extend(self.note_on_losses(&models_in(&sql, tables.predictions.keys()), &ALL_TIME));
         let (rows, columns) =
-            match call_worker(&RecordRequest::Query { sql, tables, format, out, may_quote }).await? {
-                RecordReply::Done { rows, columns } => (rows, columns),
+            match call_worker(&LogWork::Query { sql, tables, format, out, may_quote }).await? {
+                LogWorkReply::Done { rows, columns } => (rows, columns),
                 _ => (0, Vec::new()),
             };
         Ok(QueryInfo { rows, columns, notes })
@@ -362,7 +362,7 @@ impl InferenceLogInner {
         self.config.place.is_none().then(|| self.folder.join(TABLES))
     }
 
-    /// Number of predictions that are missing in the record since this node started.
+    /// Number of predictions that are missing in the inference log since this node started.
     pub(super) fn missing(&self) -> u64 {
         self.journal.dropped()
     }
@@ -431,22 +431,22 @@ pub(super) fn table(place: &str, name: &str) -> String {
     format!("{}/{name}", place.trim_end_matches('/'))
 }
 
-pub(super) async fn work(order: &RecordRequest) -> Result<u64, InferenceLogError> {
+pub(super) async fn work(order: &LogWork) -> Result<u64, InferenceLogError> {
     match call_worker(order).await? {
-        RecordReply::Done { rows, .. } => Ok(rows),
+        LogWorkReply::Done { rows, .. } => Ok(rows),
         _ => Ok(0),
     }
 }
 
-pub(super) async fn call_worker(order: &RecordRequest) -> Result<RecordReply, InferenceLogError> {
+pub(super) async fn call_worker(order: &LogWork) -> Result<LogWorkReply, InferenceLogError> {
     let mut said = None;
     let hear = |line: &str| said = serde_json::from_str(line).ok();
     worker_process::run(COMMAND, order.model(), order, order.secret_file(), SILENT_MAX, hear).await?;
     match said {
-        Some(RecordReply::NothingRecorded { why }) => Err(InferenceLogError::NothingRecorded(why)),
-        Some(RecordReply::Failed { why, is_mistake: true }) => Err(InferenceLogError::Mistake(why)),
-        Some(RecordReply::Failed { why, is_mistake: false }) => Err(InferenceLogError::Failed(why)),
-        Some(RecordReply::Working) | None => {
+        Some(LogWorkReply::NothingRecorded { why }) => Err(InferenceLogError::NothingRecorded(why)),
+        Some(LogWorkReply::Failed { why, is_mistake: true }) => Err(InferenceLogError::Mistake(why)),
+        Some(LogWorkReply::Failed { why, is_mistake: false }) => Err(InferenceLogError::Failed(why)),
+        Some(LogWorkReply::Working) | None => {
             Err(InferenceLogError::Failed("the process ended without a word".to_owned()))
         }
         Some(said) => Ok(said),

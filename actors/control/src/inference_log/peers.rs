@@ -37,7 +37,7 @@ const FORGOTTEN_WITHIN: Duration = Duration::from_mins(5);
 const DECISIONS_AT_ONCE: usize = 10_000;
 const OLDER_RELEASE: &str = "it runs an older release; upgrade it";
 
-/// The peer service `PeerRecord`. It is passed to `ClusterNode::start` before there is a record, and answers
+/// The peer service `PeerRecord`. It is passed to `ClusterNode::start` before there is an inference log, and answers
 /// UNAVAILABLE until then.
 #[derive(Clone, Default)]
 pub struct PeerRecordService {
@@ -57,7 +57,7 @@ impl PeerRecordService {
 
     fn record(&self) -> Result<Arc<InferenceLogInner>, Status> {
         let record = self.record.get().and_then(Weak::upgrade);
-        record.ok_or_else(|| Status::unavailable("the record has not started on this node yet"))
+        record.ok_or_else(|| Status::unavailable("the inference log has not started on this node yet"))
     }
 }
 

@@ -12,7 +12,7 @@ use super::losses::micros;
 use super::names;
 use super::node_log::{InferenceLog, InferenceLogError, captures, hash_key, table, work};
 use super::table_choice::TableChoice;
-use super::worker_protocol::{RecordRequest, SHADOWS};
+use super::worker_protocol::{LogWork, SHADOWS};
 use crate::remotes::through_node::RemoteAccess;
 
 /// The input of [`InferenceLog::quality`].
@@ -121,7 +121,7 @@ impl InferenceLog {
             dropped,
             out: file.path().to_owned(),
         };
-        let mut report: QualityReport = match work(&RecordRequest::Quality(Box::new(task))).await {
+        let mut report: QualityReport = match work(&LogWork::Quality(Box::new(task))).await {
             Err(InferenceLogError::NothingRecorded(_)) => QualityReport::default(),
             Err(error) => return Err(error),
             Ok(_) => serde_json::from_slice(&tokio::fs::read(file.path()).await?)

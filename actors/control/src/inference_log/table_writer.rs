@@ -7,7 +7,7 @@ use std::sync::Arc;
 use starling_domain::NodeId;
 
 use super::node_log::{InferenceLogError, InferenceLogInner, work};
-use super::worker_protocol::RecordRequest;
+use super::worker_protocol::LogWork;
 
 /// Most pieces for one process. If a process fails, only its own pieces are repeated.
 const PIECES_AT_ONCE: usize = 16;
@@ -115,7 +115,7 @@ impl InferenceLogInner {
     ) -> Result<(), InferenceLogError> {
         let cluster = self.consensus.cluster_id().uuid().simple().to_string();
         let writer = format!("starling-{}-{node}", &cluster[..8]);
-        work(&RecordRequest::Write { pieces, writer, place: self.place(), is_waited_for }).await.map(drop)
+        work(&LogWork::Write { pieces, writer, place: self.place(), is_waited_for }).await.map(drop)
     }
 }
 

@@ -16,7 +16,7 @@ use super::journal;
 use super::node_log::{InferenceLogError, InferenceLogInner, captures, table, work};
 use super::stores::Cutoffs;
 use super::table_choice::TableChoice;
-use super::worker_protocol::{ExpiredRows, OutcomeRetention, REWARDS, RecordRequest, labels_table};
+use super::worker_protocol::{ExpiredRows, LogWork, OutcomeRetention, REWARDS, labels_table};
 use crate::duration::Lasting;
 
 const TIDY_EVERY: Duration = Duration::from_hours(1);
@@ -56,7 +56,7 @@ impl Upkeep {
     async fn while_copies_stay(
         &self,
         stay: &CancellationToken,
-        order: &RecordRequest,
+        order: &LogWork,
     ) -> Result<(), InferenceLogError> {
         let _using = self.using_copies.lock().await;
         tokio::select! {
@@ -114,7 +114,7 @@ impl InferenceLogInner {
     async fn tidy(&self, state: &State, now: WallTime, is_overdue: bool) -> Result<(), InferenceLogError> {
         let cutoffs = cutoffs(state, now);
         let tables = self.expire(&cutoffs);
-        let order = |place: &str, tables: &[(String, Option<ExpiredRows>)], outcomes| RecordRequest::Tidy {
+        let order = |place: &str, tables: &[(String, Option<ExpiredRows>)], outcomes| LogWork::Tidy {
             place: place.to_owned(),
             tables: tables.to_vec(),
             outcomes,
@@ -165,7 +165,7 @@ impl InferenceLogInner {
         &self,
         copy: &Path,
         stay: &CancellationToken,
-        order: &RecordRequest,
+        order: &LogWork,
     ) -> Result<(), InferenceLogError> {
         let copying = self.copying.lock().await;
         if !copy.exists() {

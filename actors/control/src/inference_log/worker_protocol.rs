@@ -12,7 +12,7 @@ use super::quality::QualityWork;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum RecordRequest {
+pub enum LogWork {
     /// Write pieces of the journal to tables.
     Write {
         /// Files of the journal, the oldest first.
@@ -104,7 +104,7 @@ pub enum RecordRequest {
     },
 }
 
-impl RecordRequest {
+impl LogWork {
     /// The model that the process's lines in the node's log are about, if that is a single one.
     pub fn model(&self) -> Option<&str> {
         match self {
@@ -289,7 +289,7 @@ pub struct DriftResult {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum RecordReply {
+pub enum LogWorkReply {
     /// The work is done.
     Done {
         /// Number of rows that were found or deleted, or of pieces that were written.

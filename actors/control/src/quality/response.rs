@@ -1,4 +1,4 @@
-//! Converts the report of the record worker to the response of the admin API, with confidence intervals.
+//! Converts the report of the worker for the inference log to the response of the admin API, with confidence intervals.
 
 use std::cmp::Ordering;
 

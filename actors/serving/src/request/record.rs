@@ -56,7 +56,7 @@ impl InferenceInner {
         OpenRecord {
             count: count.after_lookups(lookups.outcome).hold_with(context.group.as_deref()),
             decision: self.recent_decisions.begin(request, context, routed, run.arrived, &lookups.defaults),
-            log_entry: self.capturing.begin(request, context, routed, run.arrived, lookups.defaults),
+            log_entry: self.inference_logger.begin(request, context, routed, run.arrived, lookups.defaults),
             lists: &self.served_lists,
             facts,
             is_directed: !request.model_version.is_empty() || routed.decision.rule.is_some(),

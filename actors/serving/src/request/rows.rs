@@ -254,7 +254,7 @@ impl Batch<'_> {
             self.rows.iter().zip(self.range.clone()).enumerate()
         {
             // Only the inference log needs the values of a row.
-            let rules = inner.capturing.rules_for(&routed.decision);
+            let rules = inner.inference_logger.rules_for(&routed.decision);
             let own_request = rules.as_ref().map(|_| self.alike.request.take(&[among_alike]));
             let own_answer = rules
                 .as_ref()

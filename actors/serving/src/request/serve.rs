@@ -131,7 +131,7 @@ pub(crate) struct InferenceInner {
     pub(crate) leases: Arc<LeaseManager>,
     pub(crate) metrics: Arc<RequestMetrics>,
     pub(crate) shadowing: Shadowing,
-    pub(crate) capturing: Arc<InferenceLogger>,
+    pub(crate) inference_logger: Arc<InferenceLogger>,
     pub(crate) explaining: Arc<Explaining>,
     pub(crate) feature_stores: Arc<FeatureStores>,
     pub(crate) error_texts: ErrorTexts,

@@ -44,7 +44,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(2);
 const FORWARDED_ONE_IN: usize = 4;
 
 pub(super) struct Copier {
-    pub(super) capturing: Arc<InferenceLogger>,
+    pub(super) inference_logger: Arc<InferenceLogger>,
     pub(super) inbox: Arc<Inbox<PendingCopy>>,
     pub(super) recorder: Arc<ShadowRecorder>,
     pub(super) examples: Arc<ShadowExamples>,
@@ -227,14 +227,14 @@ impl Copier {
         let outputs: Vec<_> =
             verdicts.iter().map(|verdict| (verdict.output.as_str(), agrees(verdict))).collect();
         self.recorder.count(key_of(copy), |cell| cell.compared(&outputs, latency, original.latency));
-        if let Some(rules) = self.capturing.rules_for(&original.decision) {
+        if let Some(rules) = self.inference_logger.rules_for(&original.decision) {
             let joined = |describe: fn(&OutputMismatch) -> String| {
                 let of = |it: &OutputVerdict| {
                     Some(format!("{}: {}", it.output, describe(it.difference.as_ref()?)))
                 };
                 verdicts.iter().filter_map(of).collect::<Vec<_>>().join("; ")
             };
-            self.capturing.record(CaptureEntry::Shadow(Box::new(CapturedShadow {
+            self.inference_logger.record(CaptureEntry::Shadow(Box::new(CapturedShadow {
                 rules,
                 decision: original.decision,
                 shadow: Arc::clone(&copy.shadow.version),

@@ -71,7 +71,7 @@ impl Default for ShadowLimits {
 }
 
 pub(super) struct ShadowDeps {
-    pub(super) capturing: Arc<InferenceLogger>,
+    pub(super) inference_logger: Arc<InferenceLogger>,
     pub(super) recorder: Arc<ShadowRecorder>,
     pub(super) local: Arc<LocalVersions>,
     pub(super) routing: Arc<RoutingFeed>,
@@ -99,7 +99,7 @@ impl Shadowing {
         let cannot = |error: &dyn std::fmt::Display| {
             InferError::Internal(format!("copies for shadows cannot be made: {error}"))
         };
-        let ShadowDeps { capturing, recorder, local, routing, forwarder, cores } = site;
+        let ShadowDeps { inference_logger, recorder, local, routing, forwarder, cores } = site;
         let collector = ShadowCollector::new(&recorder, &routing).map_err(|error| cannot(&error))?;
         registry.register(Box::new(collector)).map_err(|error| cannot(&error))?;
         let inbox = Arc::new(Inbox::new(limits.queue_max, limits.queue_bytes_max));
@@ -108,7 +108,7 @@ impl Shadowing {
         let stop = CancellationToken::new();
         let copier = Copier {
             inbox: Arc::clone(&inbox),
-            capturing,
+            inference_logger,
             recorder: Arc::clone(&recorder),
             examples: Arc::clone(&examples),
             local,

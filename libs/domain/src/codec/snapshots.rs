@@ -27,7 +27,7 @@ impl Numbered for State {
     fn store(&self) -> Stored {
         let members: Vec<_> = self.members.iter().collect();
         let removed: Vec<_> = self.members.removed().collect();
-        let retired_names: Vec<_> = self.models.retired().collect();
+        let deleted_names: Vec<_> = self.models.deleted_names().collect();
         let routes: Vec<_> = self.routes.iter().collect();
         let requests: Vec<_> = self.requests.iter().collect();
 
@@ -42,7 +42,7 @@ impl Numbered for State {
             1 => freeze(&models(self, version_v1)),
             _ => freeze(&models(self, Arc::clone)),
         });
-        payload.append(&mut freeze(&(retired_names, routes, requests)));
+        payload.append(&mut freeze(&(deleted_names, routes, requests)));
         for (_, _, mut part) in later.into_iter().filter(|(since, ..)| *since <= version) {
             payload.append(&mut part);
         }
@@ -68,7 +68,7 @@ impl Numbered for State {
                 .for_each(|model| state.models.insert(restored_model(model, |version| version)));
         }
         for (name, next) in found.next_of_state::<Vec<_>>()? {
-            state.models.retire(name, next);
+            state.models.remember_deleted(name, next);
         }
         for (model, route) in found.next_of_state::<Vec<_>>()? {
             state.routes.insert(model, route);

@@ -36,7 +36,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 standing: None,
                 packages: None,
             };
-            state.models.retired.remove(model);
+            state.models.deleted_names.remove(model);
             state.models.update(model, |model| {
                 model.next_ordinal = Ordinal::new(ordinal.get() + 1);
                 model.versions.insert(*ordinal, Arc::new(version));
@@ -64,7 +64,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         }
         ModelEvent::ModelDeleted { model } => {
             if let Some(deleted) = state.models.by_name.remove(model) {
-                state.models.retire(model.clone(), deleted.next_ordinal);
+                state.models.remember_deleted(model.clone(), deleted.next_ordinal);
             }
             state.routes.remove(model);
             state.rollouts.forget_model(model);

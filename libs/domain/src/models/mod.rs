@@ -41,7 +41,7 @@ use super::{ArtifactDigest, ModelName, Ordinal, VersionLabel, VersionRef};
 
 pub const MODELS_MAX: usize = 10_000;
 /// Most deleted model names whose ordinals are remembered.
-pub const RETIRED_MAX: usize = 10_000;
+pub const DELETED_NAMES_MAX: usize = 10_000;
 pub const VERSIONS_PER_MODEL_MAX: usize = 1_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -125,7 +125,7 @@ pub struct Models {
     by_name: OrdMap<ModelName, Arc<Model>>,
     /// Next ordinal of each deleted model. If a new model with the same name counted from 1 again, a late
     /// report about the old version 1 would be taken for the new one.
-    retired: OrdMap<ModelName, Ordinal>,
+    deleted_names: OrdMap<ModelName, Ordinal>,
 }
 
 impl Models {
@@ -149,16 +149,16 @@ impl Models {
     }
 
     /// Deleted names with their next ordinals, for snapshots.
-    pub fn retired(&self) -> impl Iterator<Item = (&ModelName, Ordinal)> {
-        self.retired.iter().map(|(name, next)| (name, *next))
+    pub fn deleted_names(&self) -> impl Iterator<Item = (&ModelName, Ordinal)> {
+        self.deleted_names.iter().map(|(name, next)| (name, *next))
     }
 
-    /// Remembers the next ordinal of a deleted name. Beyond [`RETIRED_MAX`] the first name in order is
+    /// Remembers the next ordinal of a deleted name. Beyond [`DELETED_NAMES_MAX`] the first name in order is
     /// forgotten.
-    pub(crate) fn retire(&mut self, name: ModelName, next_ordinal: Ordinal) {
-        self.retired.insert(name, next_ordinal);
-        if self.retired.len() > RETIRED_MAX {
-            self.retired = self.retired.without_min().1;
+    pub(crate) fn remember_deleted(&mut self, name: ModelName, next_ordinal: Ordinal) {
+        self.deleted_names.insert(name, next_ordinal);
+        if self.deleted_names.len() > DELETED_NAMES_MAX {
+            self.deleted_names = self.deleted_names.without_min().1;
         }
     }
 
@@ -174,7 +174,7 @@ impl Models {
 
     fn next_ordinal(&self, name: &ModelName) -> Ordinal {
         let living = self.by_name.get(name).map(|model| model.next_ordinal);
-        living.or_else(|| self.retired.get(name).copied()).unwrap_or(Ordinal::new(1))
+        living.or_else(|| self.deleted_names.get(name).copied()).unwrap_or(Ordinal::new(1))
     }
 
     /// Marks a version as retired, for snapshots and folding.

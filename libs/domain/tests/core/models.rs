@@ -158,7 +158,7 @@ fn a_deleted_model_takes_versions_and_route_along_but_its_ordinals_go_on() {
     assert_eq!(version_of(&log.state, "digits", "v1").ordinal, Ordinal::new(3));
     let late_report = log.refuse(mark_ready("digits", 1));
     assert!(matches!(late_report, Rejection::UnknownVersion { .. }));
-    assert_eq!(log.state.models.retired().count(), 0);
+    assert_eq!(log.state.models.deleted_names().count(), 0);
 }
 
 #[test]

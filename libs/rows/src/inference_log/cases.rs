@@ -1,4 +1,4 @@
-//! Takes whole rows of the record out of an answer, so that a model can be asked about them again.
+//! Takes whole rows of the inference log out of an answer, so that a model can be asked about them again.
 
 use std::collections::HashSet;
 use std::fs::File;

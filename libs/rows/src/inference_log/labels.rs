@@ -13,7 +13,7 @@ use datafusion::logical_expr::{Expr, JoinType, cast, ident, lit};
 use datafusion::prelude::{DataFrame, SessionContext};
 use datafusion::scalar::ScalarValue;
 
-use super::query::{Recording, files_table, joined_or_empty};
+use super::query::{LoggedTables, files_table, joined_or_empty};
 use super::requests::InferenceLogRows;
 use crate::RowsError;
 
@@ -29,7 +29,7 @@ const ALL_ROWS: usize = 1 << 48;
 /// result may contain labels whose prediction is not logged.
 pub async fn of_model(
     context: &SessionContext,
-    recording: &Recording,
+    recording: &LoggedTables,
     predictions: Arc<dyn TableProvider>,
 ) -> Result<DataFrame, RowsError> {
     select(context, recording, predictions, NEWEST).await
@@ -38,7 +38,7 @@ pub async fn of_model(
 /// Counts the labels of items that the requests of this period have not returned.
 pub(super) async fn not_served(
     context: &SessionContext,
-    recording: &Recording,
+    recording: &LoggedTables,
     predictions: Arc<dyn TableProvider>,
     period: &Range<i64>,
 ) -> Result<u64, RowsError> {
@@ -49,7 +49,7 @@ pub(super) async fn not_served(
 
 async fn select(
     context: &SessionContext,
-    recording: &Recording,
+    recording: &LoggedTables,
     predictions: Arc<dyn TableProvider>,
     wanted: &str,
 ) -> Result<DataFrame, RowsError> {
@@ -76,7 +76,7 @@ pub(super) fn or_null(rows: &DataFrame, name: &str, data_type: DataType) -> Expr
 /// prediction.
 pub(super) async fn table(
     context: &SessionContext,
-    recordings: &[Recording],
+    recordings: &[LoggedTables],
     predictions: DataFrame,
 ) -> Result<Arc<dyn TableProvider>, RowsError> {
     let keys = vec![ident("decision").alias("logged_decision"), ident("row").alias("logged_row")];
@@ -103,12 +103,12 @@ pub(super) fn empty() -> Result<Arc<dyn TableProvider>, RowsError> {
 /// `wanted` is a SELECT from the [`DEFINITIONS`].
 async fn planned(
     context: &SessionContext,
-    recordings: &[Recording],
+    recordings: &[LoggedTables],
     predictions: DataFrame,
     wanted: &str,
 ) -> Result<DataFrame, RowsError> {
     let (mut labels, mut feedback) = (Vec::new(), BTreeSet::new());
-    for Recording { model, tables } in recordings {
+    for LoggedTables { model, tables } in recordings {
         for (place, _) in tables.iter().filter_map(|table| table.rsplit_once('/')) {
             labels.push(format!("{place}/{LABELS_FOLDER}/{model}"));
             feedback.insert(format!("{place}/{FEEDBACK_TABLE}"));
@@ -145,7 +145,7 @@ async fn planned(
 }
 
 /// Keeps the rows of these models, in a table that all models share.
-pub(super) fn of_models(rows: DataFrame, recordings: &[Recording]) -> Result<DataFrame, RowsError> {
+pub(super) fn of_models(rows: DataFrame, recordings: &[LoggedTables]) -> Result<DataFrame, RowsError> {
     let models = recordings.iter().map(|recording| lit(recording.model.as_str())).collect();
     // The limit keeps a caller's conditions away from the rows of other models, which their errors could quote.
     Ok(rows.filter(ident("model").in_list(models, false))?.limit(0, Some(ALL_ROWS))?)

@@ -1,4 +1,4 @@
-//! The record of predictions: one typed table for each model with its requests and answers, and SQL over all
+//! The inference log: one typed table for each model with its requests and answers, and SQL over all
 //! of them.
 
 mod auc;
@@ -26,7 +26,7 @@ mod wildcards;
 
 pub use condition::RowCondition;
 pub use requests::{
-    InferenceLogRows, LoggedRequest, RankedRow, RecordedLabel, RecordedReward, RecordedValue, ShadowOutput,
+    InferenceLogRows, LoggedLabel, LoggedRequest, LoggedReward, LoggedValue, RankedRow, ShadowOutput,
 };
 pub use search::{FoundRequest, SearchResult, find, matches_in};
 
@@ -34,10 +34,10 @@ pub use search::{FoundRequest, SearchResult, find, matches_in};
 mod tests {
     use std::path::Path;
 
-    use super::query::{ExtraTables, Recording, answer};
+    use super::query::{ExtraTables, LoggedTables, answer};
     use super::requests::tests::{one, singles, text};
     use super::table::{Expired, InferenceLogTable, Writers};
-    use super::{InferenceLogRows, LoggedRequest, RecordedValue, RowCondition, SearchResult, find};
+    use super::{InferenceLogRows, LoggedRequest, LoggedValue, RowCondition, SearchResult, find};
     use crate::model::Element;
     use crate::sink::{RunKey, SinkFormat};
 
@@ -50,7 +50,7 @@ mod tests {
     }
 
     async fn asked(folder: &Path, sql: &str) -> String {
-        let recording = Recording { model: "churn".into(), tables: vec![folder.display().to_string()] };
+        let recording = LoggedTables { model: "churn".into(), tables: vec![folder.display().to_string()] };
         let out = folder.with_extension("csv");
         answer(sql, &[recording], &ExtraTables::default(), Some(SinkFormat::Csv), &out).await.unwrap();
         std::fs::read_to_string(out).unwrap()
@@ -132,7 +132,7 @@ mod tests {
         let folder = folder.path().join("churn");
         let table = InferenceLogTable::at(folder.to_str().unwrap()).unwrap();
         let raw = 2.0_f64.to_le_bytes().to_vec().into();
-        let wide = RecordedValue { element: Element::Fp64, raw, ..singles("Monthly Fee", 0, &[1], &[]) };
+        let wide = LoggedValue { element: Element::Fp64, raw, ..singles("Monthly Fee", 0, &[1], &[]) };
         for (number, fee) in (1..).zip([singles("monthly_fee", 0, &[1], &[1.0]), wide]) {
             let request = one(&number.to_string(), 1, vec![fee]);
             table.append(&piece(number), InferenceLogRows::Predictions(vec![request])).await.unwrap();
@@ -232,7 +232,7 @@ mod tests {
             )
             .await
             .unwrap();
-        let recordings = [Recording { model: "churn".into(), tables: vec![address] }];
+        let recordings = [LoggedTables { model: "churn".into(), tables: vec![address] }];
         let out = folder.path().join("out");
         for (sql, expected) in [
             ("DROP TABLE churn", "DDL not supported"),

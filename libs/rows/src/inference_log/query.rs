@@ -1,4 +1,4 @@
-//! Answers SQL queries over the record. Each model has a table, and `predictions` has the columns that all
+//! Answers SQL queries over the inference log. Each model has a table, and `predictions` has the columns that all
 //! models share.
 
 use std::collections::{BTreeSet, HashMap};
@@ -70,7 +70,7 @@ const NAMED: [&str; 4] = ["parameters", "inputs", "outputs", "kept"];
 const SHOWN_MAX: usize = 1_000;
 
 /// The recorded tables of one model, one for each node that keeps its own.
-pub struct Recording {
+pub struct LoggedTables {
     pub model: String,
     pub tables: Vec<String>,
 }
@@ -84,7 +84,7 @@ pub struct ExtraTables {
     pub shadows: Option<Vec<String>>,
     /// A file with the events of the cluster, one JSON object on each line, as `events`.
     pub events: Option<PathBuf>,
-    /// Whether `feedback` and `shadows` have only the rows of the models that have a [`Recording`].
+    /// Whether `feedback` and `shadows` have only the rows of the models that have a [`LoggedTables`].
     pub is_limited: bool,
     /// The models whose tables the query needs. `None` opens all tables.
     pub named: Option<Vec<String>>,
@@ -103,7 +103,7 @@ pub struct QuerySummary {
 /// array.
 pub async fn answer(
     sql: &str,
-    recordings: &[Recording],
+    recordings: &[LoggedTables],
     beside: &ExtraTables,
     format: Option<SinkFormat>,
     out: &Path,
@@ -222,14 +222,14 @@ fn no_column(error: DataFusionError, schemas: &HashMap<String, SchemaRef>) -> Ro
 
 /// Opens the tables of the `named` models, or of all. Also returns the predictions in the form that `labels` needs.
 async fn with_tables(
-    recordings: &[Recording],
+    recordings: &[LoggedTables],
     named: Option<&[String]>,
 ) -> Result<(SessionContext, HashMap<String, SchemaRef>, Option<DataFrame>), RowsError> {
     let (mut context, mut schemas) = (None, HashMap::new());
     let mut common = None;
     let is_named = |model: &String| named.is_none_or(|named| named.contains(model));
     let (first, others): (Vec<_>, Vec<_>) = recordings.iter().partition(|it| is_named(&it.model));
-    for Recording { model, tables } in first.into_iter().chain(others) {
+    for LoggedTables { model, tables } in first.into_iter().chain(others) {
         // Other tables are opened only to find out whether anything is logged at all.
         if common.is_some() && !is_named(model) {
             break;
@@ -463,14 +463,14 @@ fn as_array(path: &Path) -> Result<(), RowsError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::inference_log::RecordedValue;
+    use crate::inference_log::LoggedValue;
     use crate::inference_log::requests::tests::{one, singles, text};
     use crate::model::Element;
     use crate::sink::RunKey;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn nodes_that_were_told_another_type_first_are_asked_together() {
-        let whole = |name: &str, shape: &[usize], number: i64| RecordedValue {
+        let whole = |name: &str, shape: &[usize], number: i64| LoggedValue {
             element: Element::Int64,
             raw: number.to_le_bytes().to_vec().into(),
             ..singles(name, 0, shape, &[])
@@ -493,7 +493,7 @@ mod tests {
         let out = folder.path().join("out.csv");
         for _ in 0..2 {
             tables.reverse();
-            let recordings = [Recording { model: "churn".into(), tables: tables.clone() }];
+            let recordings = [LoggedTables { model: "churn".into(), tables: tables.clone() }];
             for (sql, expected) in [
                 (
                     "SELECT decision, parameters.account, parameters.account_text FROM churn ORDER BY decision",

@@ -53,11 +53,11 @@ pub struct LoggedRequest {
     pub rows: usize,
     /// Number of requests after this one whose rows are also in its inputs, outputs and pass-through fields.
     pub joined: usize,
-    pub parameters: Vec<RecordedValue>,
-    pub inputs: Vec<RecordedValue>,
-    pub outputs: Vec<RecordedValue>,
+    pub parameters: Vec<LoggedValue>,
+    pub inputs: Vec<LoggedValue>,
+    pub outputs: Vec<LoggedValue>,
     /// Pass-through fields and lookup keys.
-    pub kept: Vec<RecordedValue>,
+    pub kept: Vec<LoggedValue>,
     /// One for each row if the request was ranked, and otherwise none.
     pub ranks: Vec<RankedRow>,
 }
@@ -72,7 +72,7 @@ pub struct RankedRow {
 
 /// A tensor, or a single value for all rows of a request.
 #[derive(Debug, Clone, PartialEq)]
-pub struct RecordedValue {
+pub struct LoggedValue {
     /// Name that the model or the client uses.
     pub name: String,
     pub element: Element,
@@ -100,11 +100,11 @@ pub struct ShadowOutput {
     /// Difference from the live answer; `None` if both agree.
     pub difference: Option<String>,
     pub rows: usize,
-    pub outputs: Vec<RecordedValue>,
+    pub outputs: Vec<LoggedValue>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct RecordedReward {
+pub struct LoggedReward {
     /// Microseconds since 1970.
     pub time: i64,
     pub decision: String,
@@ -118,7 +118,7 @@ pub struct RecordedReward {
 
 /// A label as it was sent. It has either a decision or a request id.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct RecordedLabel {
+pub struct LoggedLabel {
     /// Time of arrival, in microseconds since 1970. Retention counts from it.
     pub time: i64,
     pub decision: Option<String>,
@@ -141,9 +141,9 @@ pub enum InferenceLogRows {
     /// Answers of the shadows of all models.
     Shadows(Vec<ShadowOutput>),
     /// Feedback on the decisions of all models.
-    Rewards(Vec<RecordedReward>),
+    Rewards(Vec<LoggedReward>),
     /// Labels for the predictions of a single model.
-    Labels(Vec<RecordedLabel>),
+    Labels(Vec<LoggedLabel>),
 }
 
 impl InferenceLogRows {
@@ -160,7 +160,7 @@ impl InferenceLogRows {
             fields.iter().map(|field| field.name().to_ascii_lowercase()).collect();
         let mut left_out = 0;
         for request in requests {
-            request.parameters.retain(|RecordedValue { name, .. }| {
+            request.parameters.retain(|LoggedValue { name, .. }| {
                 let has_room = known.len() < PARAMETERS_MAX && name.len() <= PARAMETER_NAME_BYTES_MAX;
                 let stays = known.contains(&columns[name]) || has_room && known.insert(columns[name].clone());
                 left_out += usize::from(!stays);
@@ -174,7 +174,7 @@ impl InferenceLogRows {
     /// make the column of their neighbours binary.
     pub(super) fn leave_out_stray_bytes(&mut self, table: &Schema) {
         let Self::Predictions(requests) = self else { return };
-        let is_binary = |value: &RecordedValue| {
+        let is_binary = |value: &LoggedValue| {
             value.element == Element::Bytes
                 && bytes_elements::slices(&value.raw).any(|it| str::from_utf8(it).is_err())
         };
@@ -239,13 +239,13 @@ impl HasRows for ShadowOutput {
     }
 }
 
-impl HasRows for RecordedReward {
+impl HasRows for LoggedReward {
     fn rows(&self) -> usize {
         1
     }
 }
 
-impl HasRows for RecordedLabel {
+impl HasRows for LoggedLabel {
     fn rows(&self) -> usize {
         1
     }
@@ -313,7 +313,7 @@ fn shadows(answers: &[ShadowOutput], table: &Schema) -> Result<RecordBatch, Rows
     gathered(columns)
 }
 
-fn rewards_columns(rewards: &[RecordedReward]) -> Columns<'static> {
+fn rewards_columns(rewards: &[LoggedReward]) -> Columns<'static> {
     vec![
         ("time", times(rewards, |one| one.time)),
         ("decision", texts(rewards, |one| Some(&one.decision))),
@@ -326,7 +326,7 @@ fn rewards_columns(rewards: &[RecordedReward]) -> Columns<'static> {
     ]
 }
 
-fn labels_columns(labels: &[RecordedLabel]) -> Columns<'static> {
+fn labels_columns(labels: &[LoggedLabel]) -> Columns<'static> {
     let observed_at = TimestampMicrosecondArray::from_iter(repeated(labels, |one| one.observed_at));
     vec![
         ("time", times(labels, |one| one.time)),
@@ -374,7 +374,7 @@ fn add_named<T: HasRows>(
     columns: &mut Columns<'_>,
     name: &'static str,
     all: &[T],
-    values: fn(&T) -> &[RecordedValue],
+    values: fn(&T) -> &[LoggedValue],
     table: &Schema,
 ) -> Result<(), RowsError> {
     let known = fields_of(table, name).to_vec();
@@ -394,7 +394,7 @@ pub(super) fn fields_of<'a>(table: &'a Schema, column: &str) -> &'a [FieldRef] {
 /// different types, a later type gets a field of its own, such as `age_text`.
 fn named_values<T: HasRows>(
     all: &[T],
-    values: fn(&T) -> &[RecordedValue],
+    values: fn(&T) -> &[LoggedValue],
     mut fields: Vec<FieldRef>,
 ) -> Result<Option<ArrayRef>, RowsError> {
     // Most requests have the names of the one before, so these are looked up once for all of them.
@@ -452,7 +452,7 @@ fn named_values<T: HasRows>(
     Ok(Some(Arc::new(StructArray::try_new(fields.into(), filled, None)?)))
 }
 
-fn has_same_names(values: &[RecordedValue], others: &[RecordedValue]) -> bool {
+fn has_same_names(values: &[LoggedValue], others: &[LoggedValue]) -> bool {
     values.iter().map(|value| &value.name).eq(others.iter().map(|value| &value.name))
 }
 
@@ -465,7 +465,7 @@ pub(super) fn type_name(data_type: &DataType) -> String {
 }
 
 /// Lengths of the lists in one row, the outermost first. `None` if the value does not match its shape.
-fn lengths(value: &RecordedValue, rows: usize) -> Option<Vec<usize>> {
+fn lengths(value: &LoggedValue, rows: usize) -> Option<Vec<usize>> {
     if !value.lengths.is_empty() {
         // The value has the lengths, so only the depth counts.
         return (value.lengths.len() == rows).then(|| vec![0]);
@@ -503,7 +503,7 @@ struct Gathered {
 }
 
 impl Gathered {
-    fn add(&mut self, before: usize, rows: usize, value: &RecordedValue, lengths: &[usize]) {
+    fn add(&mut self, before: usize, rows: usize, value: &LoggedValue, lengths: &[usize]) {
         let is_of_all = value.shape.is_empty();
         let own = if is_of_all { 1 } else { rows as u32 };
         self.lengths.resize(lengths.len(), Vec::new());
@@ -565,9 +565,9 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub fn singles(name: &str, depth: usize, shape: &[usize], values: &[f32]) -> RecordedValue {
+    pub fn singles(name: &str, depth: usize, shape: &[usize], values: &[f32]) -> LoggedValue {
         let raw = values.iter().flat_map(|value| value.to_le_bytes()).collect::<Vec<u8>>().into();
-        RecordedValue {
+        LoggedValue {
             name: name.into(),
             element: Element::Fp32,
             depth,
@@ -578,12 +578,12 @@ pub(super) mod tests {
         }
     }
 
-    pub fn text(name: &str, shape: &[usize], text: &str) -> RecordedValue {
+    pub fn text(name: &str, shape: &[usize], text: &str) -> LoggedValue {
         let raw = [&(text.len() as u32).to_le_bytes()[..], text.as_bytes()].concat().into();
-        RecordedValue { element: Element::Bytes, raw, ..singles(name, 0, shape, &[]) }
+        LoggedValue { element: Element::Bytes, raw, ..singles(name, 0, shape, &[]) }
     }
 
-    pub fn one(decision: &str, rows: usize, inputs: Vec<RecordedValue>) -> LoggedRequest {
+    pub fn one(decision: &str, rows: usize, inputs: Vec<LoggedValue>) -> LoggedRequest {
         LoggedRequest {
             decision: decision.into(),
             outcome: "OK".into(),
@@ -595,7 +595,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_gap_in_a_list_is_a_null_element_and_leaves_the_other_rows_alone() {
-        let lists = RecordedValue { missing: vec![1], ..singles("x", 1, &[2, 2], &[1.0, 0.0, 3.0, 4.0]) };
+        let lists = LoggedValue { missing: vec![1], ..singles("x", 1, &[2, 2], &[1.0, 0.0, 3.0, 4.0]) };
         let table = shown(&[one("A", 2, vec![lists])], &Schema::empty(), &["inputs"]);
         assert!(table.contains("{x: [1.0, ]}") && table.contains("{x: [3.0, 4.0]}"), "{table}");
     }
@@ -603,7 +603,7 @@ pub(super) mod tests {
     #[test]
     fn lists_keep_their_own_lengths() {
         let lengths = vec![Some(2), None, Some(0), Some(1)];
-        let lists = RecordedValue { lengths, ..singles("x", 1, &[4], &[1.0, 2.0, 3.0]) };
+        let lists = LoggedValue { lengths, ..singles("x", 1, &[4], &[1.0, 2.0, 3.0]) };
         let table = shown(&[one("A", 4, vec![lists])], &Schema::empty(), &["inputs"]);
         let rows: Vec<&str> =
             table.lines().skip(3).take(4).map(|line| line.trim_matches(['|', ' '])).collect();

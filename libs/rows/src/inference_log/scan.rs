@@ -28,7 +28,7 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use url::Url;
 
 use super::column_names::{ColumnIndex, Holding, holding, own_name};
-use super::query::{self, Recording};
+use super::query::{self, LoggedTables};
 use super::requests::fields_of;
 use super::table::InferenceLogTable;
 use super::{labels, layout};
@@ -383,7 +383,7 @@ pub(crate) fn for_each_batch(
 /// The labels that were sent as feedback for a model, with the columns of the SQL table `labels`. Also counts those of
 /// items that the requests of the period have not returned.
 pub(crate) async fn feedback_labels(
-    recording: &Recording,
+    recording: &LoggedTables,
     period: &Range<i64>,
 ) -> Result<(DataFrame, u64), RowsError> {
     let address = recording.tables.first().ok_or(RowsError::NothingRecorded)?;

@@ -1,4 +1,4 @@
-//! A Delta table of the record. Each piece of the journal is added only once, small files are merged, and old
+//! A Delta table of the inference log. Each piece of the journal is added only once, small files are merged, and old
 //! rows are removed.
 
 use std::collections::HashSet;

@@ -63,11 +63,11 @@ pub(super) async fn record(
         FeedbackEntries::prepare(
             items,
             &running.consensus.applied().state,
-            (running.inference.capturing(), running.record.hasher().as_ref()),
+            (running.inference.inference_logger(), running.inference_log.hasher().as_ref()),
             is_allowed,
         )
     };
-    let log = running.record.clone();
+    let log = running.inference_log.clone();
     on_control(node, async move {
         let answers = feedback.record(items, wait_counted, deadline).await?;
         match tokio::time::timeout(timeout, log.store(entries.finish(&answers))).await {

@@ -37,10 +37,10 @@ impl Departure {
         let can_announce = running.consensus.applied().state.cluster.feature_level >= HANDOVER_SINCE;
         let has_custodian = !custodians(running).is_empty();
         match self {
-            Self::Stop => can_announce && has_custodian && running.record.has_data(),
+            Self::Stop => can_announce && has_custodian && running.inference_log.has_data(),
             Self::Leave => true,
             // Other nodes may have tables, and cannot tell that this one has none.
-            Self::Removal => has_custodian || running.record.has_data(),
+            Self::Removal => has_custodian || running.inference_log.has_data(),
         }
     }
 }
@@ -59,8 +59,8 @@ pub async fn prepare(running: &RunningNode, departure: Departure) -> Result<(), 
     let copies = running.cluster.read().await.as_ref().map(|cluster| cluster.last_copies());
     let copies = copies.ok_or("the node has stopped")?;
     let log = async {
-        if departure.includes_log(running) && running.record.has_data() {
-            running.record.copy_ahead().await.map_err(|error| error.to_string())?;
+        if departure.includes_log(running) && running.inference_log.has_data() {
+            running.inference_log.copy_ahead().await.map_err(|error| error.to_string())?;
         }
         Ok(())
     };
@@ -112,9 +112,9 @@ pub async fn finish(node: &Node, departure: Departure, limit: Duration) -> Resul
             return Ok(());
         }
         // A shared `record_place` can be written without a quorum.
-        let stamp = time.repeat(|| running.record.hand_over()).await?;
+        let stamp = time.repeat(|| running.inference_log.hand_over()).await?;
         if departure != Departure::Leave {
-            let announce = || time.with_quorum(running.record.announce_handover(stamp));
+            let announce = || time.with_quorum(running.inference_log.announce_handover(stamp));
             time.repeat(|| async { announce().await.map_err(HandoverError::Failed) }).await?;
         }
         Ok::<_, String>(())

@@ -78,7 +78,7 @@ pub struct RunningNode {
     pub resources: ResourceControllers,
     pub feedback: FeedbackHandle,
     /// Records requests and answers.
-    pub record: InferenceLog,
+    pub inference_log: InferenceLog,
     pub(crate) joined_at: Instant,
     /// `None` once the node is shutting down.
     pub cluster: RwLock<Option<ClusterNode>>,
@@ -92,7 +92,7 @@ impl RunningNode {
             health.is_confirmed && health.healthy.contains(&self.consensus.node_id())
         };
         self.joined_at.elapsed() < HEALTH_AWAITED_MAX
-            && (!is_healthy(&self.peers.health().borrow()) || self.record.has_outdated_handover())
+            && (!is_healthy(&self.peers.health().borrow()) || self.inference_log.has_outdated_handover())
     }
 
     /// Whether a new node is still within the time in which it should become a voter. Tools that replace
@@ -148,7 +148,7 @@ impl Node {
         resources: ResourceControllers,
         rollouts: RolloutTasks,
         feedback: FeedbackHandle,
-        record: InferenceLog,
+        inference_log: InferenceLog,
     ) -> &RunningNode {
         self.running.get_or_init(|| RunningNode {
             consensus: cluster.consensus.clone(),
@@ -158,7 +158,7 @@ impl Node {
             resources,
             rollouts,
             feedback,
-            record,
+            inference_log,
             joined_at: Instant::now(),
             cluster: RwLock::new(Some(cluster)),
         })

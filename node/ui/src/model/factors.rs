@@ -1,4 +1,4 @@
-//! `/ui/models/{model}/factors`: which inputs matter most to the newest version, beside the one before. The record is
+//! `/ui/models/{model}/factors`: which inputs matter most to the newest version, beside the one before. The inference log is
 //! read only when somebody asks.
 
 use axum::extract::Path;

@@ -1,4 +1,4 @@
-//! `/ui/query?sql=…`: asks the record of predictions, and shows the answer as a table, and as lines if its first
+//! `/ui/query?sql=…`: asks the inference log, and shows the answer as a table, and as lines if its first
 //! column is a time. The question stands in the address, so that people can send it to each other.
 
 mod answer;

@@ -42,7 +42,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         ),
         Figure::new(
             NAME,
-            "of them, missing in the record",
+            "of them, missing in the inference log",
             Goal::AtMost(0.0),
             vec![missing(&starling.metrics(0)?)?],
         ),

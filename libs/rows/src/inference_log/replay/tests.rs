@@ -11,10 +11,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::inference_log::query::{ExtraTables, Recording, answer};
+use crate::inference_log::query::{ExtraTables, LoggedTables, answer};
 use crate::inference_log::requests::tests::{one, singles};
 use crate::inference_log::table::{InferenceLogTable, Writers};
-use crate::inference_log::{InferenceLogRows, LoggedRequest, RecordedValue, RowCondition};
+use crate::inference_log::{InferenceLogRows, LoggedRequest, LoggedValue, RowCondition};
 use crate::model::{Element, RunFailure, Tensor, spec};
 use crate::sink::{RunKey, SinkFormat};
 
@@ -87,7 +87,7 @@ impl RowReceiver for Found {
     }
 }
 
-fn request(id: &str, inputs: Vec<RecordedValue>) -> LoggedRequest {
+fn request(id: &str, inputs: Vec<LoggedValue>) -> LoggedRequest {
     let time = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros() as i64;
     LoggedRequest { time, ..one(id, inputs[0].shape[0], inputs) }
 }
@@ -103,7 +103,7 @@ async fn append(table: &InferenceLogTable, number: i64, requests: Vec<LoggedRequ
 async fn replayed(folder: &Path, condition: &str, limit: usize) -> (BTreeMap<String, Vec<f64>>, Skipped) {
     let (model, files) = (totals_model(), ["whole", "cut"].map(|ending| folder.with_extension(ending)));
     let sql = FetchedLog::query(&model, "m", Duration::from_hours(1), Some(condition), limit);
-    let recording = Recording { model: "m".into(), tables: vec![folder.display().to_string()] };
+    let recording = LoggedTables { model: "m".into(), tables: vec![folder.display().to_string()] };
     answer(&sql, &[recording], &ExtraTables::default(), Some(SinkFormat::Parquet), &files[0]).await.unwrap();
     let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(&files[0]).unwrap()).unwrap();
     let mut writer =
@@ -136,7 +136,7 @@ async fn a_chosen_row_is_replayed_beside_all_rows_of_its_request() {
                 _ => (Element::Int64, values.flat_map(|x| (*x as i64).to_le_bytes()).collect()),
             };
             let mut inputs =
-                vec![RecordedValue { element, raw: raw.into(), ..singles(name, 0, &[count], &[]) }];
+                vec![LoggedValue { element, raw: raw.into(), ..singles(name, 0, &[count], &[]) }];
             let bonus = if random.random_bool(0.3) { 0.5 } else { 0.0 };
             inputs.extend((bonus > 0.0).then(|| singles("bonus", 0, &[count], &vec![0.5; count])));
             requests.push(request(&id, inputs));

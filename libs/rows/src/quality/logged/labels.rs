@@ -17,7 +17,7 @@ use super::label_entries::{DAY_US, Entry, LabelEntries};
 use super::label_times::{LabelTime, TimeReader};
 use super::{Budget, integers};
 use crate::RowsError;
-use crate::inference_log::query::Recording;
+use crate::inference_log::query::LoggedTables;
 use crate::inference_log::scan::feedback_labels;
 use crate::mapping::UsedColumn;
 use crate::mapping::plan::{alike, listed};
@@ -176,7 +176,7 @@ impl LabelIndex {
 
     /// Feedback belongs to its prediction however late it was sent, so its time is not read.
     pub(super) async fn of_feedback(
-        recording: &Recording,
+        recording: &LoggedTables,
         rules: JoinRules,
         budget: &Budget,
     ) -> Result<Self, RowsError> {

@@ -47,7 +47,7 @@ use self::join::{Join, JoinedRows};
 use self::labels::{JoinRules, LabelIndex};
 use self::outputs::ChosenOutputs;
 use self::reading::QueryReader;
-use crate::inference_log::query::Recording;
+use crate::inference_log::query::LoggedTables;
 use crate::inference_log::reruns::Superseded;
 use crate::inference_log::scan::{LogField, LogFiles};
 use crate::{RowsError, memory};
@@ -70,7 +70,7 @@ pub struct OutputNames {
 /// One quality query on one model.
 pub struct QualityMeasurement<'a> {
     pub query: &'a QualityQuery,
-    pub recording: &'a Recording,
+    pub recording: &'a LoggedTables,
     /// The files of the recording.
     pub log: LogFiles,
     pub hash: HashFunction,

@@ -65,10 +65,11 @@ pub(super) async fn compare(
         },
         condition: Some(request.condition).filter(|condition| !condition.is_empty()),
     };
-    let found = running.record.compare_drift(request.model, question).await.map_err(|error| match error {
-        InferenceLogError::NothingRecorded(why) => Status::failed_precondition(why),
-        other => other.into(),
-    })?;
+    let found =
+        running.inference_log.compare_drift(request.model, question).await.map_err(|error| match error {
+            InferenceLogError::NothingRecorded(why) => Status::failed_precondition(why),
+            other => other.into(),
+        })?;
     let (version, reference) =
         reference.map(|reference| (reference.version, reference.from)).unwrap_or_default();
     Ok(DriftResponse { version, reference, ..found })

@@ -1,4 +1,4 @@
-//! `DecisionFactors`, `ModelFactors` and `FactorBackground`: which inputs moved the answers of a model. The record
+//! `DecisionFactors`, `ModelFactors` and `FactorBackground`: which inputs moved the answers of a model. The inference log
 //! says what was asked, and a process of its own asks it again.
 
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use starling_control::explanations::worker_protocol::{ExplainTask, explain};
-use starling_control::inference_log::{RecordedRows, VersionBackground, recorded_inputs};
+use starling_control::inference_log::{LoggedCases, VersionBackground, recorded_inputs};
 use starling_domain::decision::Decision;
 use starling_domain::{Model, State, Version, VersionRef};
 use starling_engine::PythonSettings;
@@ -48,7 +48,7 @@ pub(super) async fn of_decision(
         "SELECT * FROM \"{}\" WHERE decision = '{decision}' AND outcome = 'OK' ORDER BY \"row\"",
         model.name
     );
-    let rows = running.record.rows(model.name.as_str(), sql).await?;
+    let rows = running.inference_log.rows(model.name.as_str(), sql).await?;
     let answered_by = rows.cases(Vec::new()).await?.versions.into_iter().next();
     let label = answered_by.ok_or_else(|| {
         Status::not_found(
@@ -99,7 +99,7 @@ pub(super) async fn of_model(
         "SELECT * FROM (SELECT * FROM \"{}\" WHERE outcome = 'OK' ORDER BY time DESC LIMIT {NEWEST_ROWS}) ORDER BY random() LIMIT {SAMPLE_ROWS}",
         model.name
     );
-    let rows = running.record.rows(model.name.as_str(), sql).await?;
+    let rows = running.inference_log.rows(model.name.as_str(), sql).await?;
     let mut answer = ModelFactorsResponse::default();
     for (version, background) in compared {
         let (asked, count) = asked_again(&rows, &state, model, &version).await?;
@@ -156,12 +156,12 @@ async fn background_of(
     model: &Model,
     version: &Version,
 ) -> Result<VersionBackground, Status> {
-    running.record.background(state, model, version).await.map_err(Status::failed_precondition)
+    running.inference_log.background(state, model, version).await.map_err(Status::failed_precondition)
 }
 
 /// Returns the recorded request, with the number of its rows.
 async fn asked_again(
-    rows: &RecordedRows,
+    rows: &LoggedCases,
     state: &State,
     model: &Model,
     version: &Version,

@@ -373,7 +373,7 @@ impl AdminService {
         caller: Caller,
         request: DecisionFactorsRequest,
     ) -> Result<DecisionFactorsResponse> {
-        // The record is read, and the version is loaded.
+        // The inference log is read, and the version is loaded.
         let timeout = self.node.settings.load_timeout;
         self.on_control(timeout, factors::of_decision(self.node.clone(), request, caller)).await
     }

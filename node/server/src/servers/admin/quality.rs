@@ -236,7 +236,7 @@ async fn measure_with(
     let versions = model.versions.values().map(|version| known(version)).collect();
     let ranking = quality.ranking(state, model.name.as_str());
     let measurement = Measurement { request, confidence, places, databases, comparison, versions, ranking };
-    quality.measure(&node.running()?.record, measurement).await.map_err(status)
+    quality.measure(&node.running()?.inference_log, measurement).await.map_err(status)
 }
 
 fn new_inputs(

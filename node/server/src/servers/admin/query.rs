@@ -1,4 +1,4 @@
-//! `Query` and `Forget`: the record of predictions over gRPC.
+//! `Query` and `Forget`: the inference log over gRPC.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +21,8 @@ use uuid::Uuid;
 use super::{Caller, ResponseStream, streams};
 use crate::servers::Node;
 use crate::servers::auth_context::ModelPatterns;
+use crate::servers::inference_log::{self, QueryFile};
 use crate::servers::node::RunningNode;
-use crate::servers::record::{self, QueryFile};
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
@@ -37,7 +37,7 @@ pub(super) fn stream(
 ) -> Result<ResponseStream<QueryResponse>, Status> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
         let format = request.format();
-        let answered = record::query(node.running()?, &models, request.sql, format, timeout).await;
+        let answered = inference_log::query(node.running()?, &models, request.sql, format, timeout).await;
         send(answered?, &sender).await
     })
 }
@@ -66,7 +66,7 @@ pub(super) async fn forget(
     caller: Caller,
 ) -> Result<ForgetResponse, Status> {
     let running = node.running()?;
-    let mut erased = running.record.forget(&model, condition).await?;
+    let mut erased = running.inference_log.forget(&model, condition).await?;
     let model = model.as_str();
     let rows = erased.remove(&Store::Predictions).unwrap_or_default();
     let wire =

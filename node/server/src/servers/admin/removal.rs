@@ -98,7 +98,8 @@ async fn carry_out(
     }
     let handed_over = hand_over(&node, member, if_safe).await;
     let state = running.consensus.linearize(caller.timeout).await.map_err(|error| read_status(&error))?.state;
-    let mut holdings = Holdings { log: running.record.holdings_of(member).await?, ..Holdings::default() };
+    let mut holdings =
+        Holdings { log: running.inference_log.holdings_of(member).await?, ..Holdings::default() };
     if !events.is_empty() {
         holdings.events = events.to_string();
     }

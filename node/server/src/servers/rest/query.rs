@@ -1,4 +1,4 @@
-//! `POST /v1/query` runs SQL over the record of predictions.
+//! `POST /v1/query` runs SQL over the inference log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio_util::io::ReaderStream;
 use super::error::RestError;
 use crate::servers::auth_context::AuthContext;
 use crate::servers::limits::BodyLimit;
-use crate::servers::{Node, limits, record};
+use crate::servers::{Node, inference_log, limits};
 
 const BODY_MAX: BodyLimit = BodyLimit::Fixed(1024 * 1024);
 
@@ -55,7 +55,9 @@ pub(super) async fn answer(
     let (control, node) = (node.control.clone(), Arc::clone(&node));
     // The query ends when its caller disconnects.
     let answered = tokio_util::task::AbortOnDropHandle::new(control.spawn(async move {
-        record::query(node.running()?, &auth.models, asked.sql, asked.format, timeout).await.map_err(refused)
+        inference_log::query(node.running()?, &auth.models, asked.sql, asked.format, timeout)
+            .await
+            .map_err(refused)
     }));
     let answered = answered
         .await

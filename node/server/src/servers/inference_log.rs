@@ -1,4 +1,4 @@
-//! Runs queries on the record of predictions, for REST and gRPC.
+//! Runs queries on the inference log, for REST and gRPC.
 
 use std::fs::Permissions;
 use std::io::{BufWriter, Write};
@@ -56,7 +56,7 @@ pub(super) async fn query(
         }
         let question = InferenceLogQuery { sql, format, out: out.clone(), sees_all, may_quote: true, events };
         let may_see = |model: &str| models.have(model);
-        let QueryInfo { rows, columns, mut notes } = running.record.query(question, may_see).await?;
+        let QueryInfo { rows, columns, mut notes } = running.inference_log.query(question, may_see).await?;
         notes.extend(lost);
         Ok(QueryFile { file: File::open(out).await?, rows, columns, notes, _folder: folder })
     };

@@ -1,4 +1,4 @@
-//! Asks the record of predictions for pages.
+//! Asks the inference log for pages.
 
 use futures::StreamExt;
 use serde_json::{Map, Value};
@@ -11,10 +11,10 @@ use super::admin_client::AdminApi;
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// A row by the names of its columns.
-pub(super) type RecordedRow = Map<String, Value>;
+pub(super) type LoggedRow = Map<String, Value>;
 
 /// Takes a process of its own and seconds, so it is done only when a person wants it.
-pub(super) async fn rows(api: &AdminApi, sql: String) -> Result<Vec<RecordedRow>, Status> {
+pub(super) async fn rows(api: &AdminApi, sql: String) -> Result<Vec<LoggedRow>, Status> {
     let mut parts = api.query(QueryRequest { sql, format: AnswerFormat::Json.into() }).await?;
     let mut answer = Vec::new();
     while let Some(part) = parts.next().await {
