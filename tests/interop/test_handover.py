@@ -81,7 +81,8 @@ class Replacements(Cluster):
 
     def test_rows_and_labels_outlive_all_machines_and_are_erased_from_every_copy(self):
         self.replace_all()
-        self.nodes[0].run("forget", "m", "--where", f"kept.who = '{self.logged.pop(0)}'")
+        said = self.nodes[0].run("forget", "m", "--where", f"kept.who = '{self.logged.pop(0)}'")
+        self.assertIn("1 row", said)
         in_copies = set()
         for node in self.nodes:
             tables = map(pyarrow.parquet.read_table, (node.data / "record").glob("*/*/m/*.parquet"))

@@ -1,9 +1,11 @@
 """A date can be scored again, and no table is harmed. The oracles are deltalake, pandas, DuckDB and sqlite3."""
 
+import contextlib
 import fcntl
 import json
 import os
 import random
+import sqlite3
 import tempfile
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -213,6 +215,31 @@ class Destinations(unittest.TestCase):
                 said = score(f"{lake}/berg/{source}", "-").stderr
                 self.assertEqual("Iceberg table" in said, operation == "overwrite", said)
         self.assertEqual(score(folder / "0.parquet", "-").returncode, 0)
+
+    def test_a_partition_column_that_only_some_files_hold_comes_from_the_folders(self):
+        for ending in ("parquet", "csv"):
+            for day, rows in ("d1", {"dt": ["d1"], "a": [1.0]}), ("d2", {"a": [2.0]}):
+                (folder := lake / f"partly-{ending}/dt={day}").mkdir(parents=True)
+                getattr(pd.DataFrame(rows), f"to_{ending}")(folder / f"0.{ending}", index=False)
+            done = score(f"{lake}/partly-{ending}/", "-", "--keep", "dt")
+            self.assertEqual(done.stdout.split(), ["dt,score", "d1,1.0", "d2,2.0"], done.stderr)
+
+    def test_a_file_that_a_stream_of_spark_has_not_committed_is_refused(self):
+        log = rows_file("spark/_spark_metadata/0", f'v1\n{{"path": "file://{lake}/spark/0.parquet"}}\n')
+        for name, is_refused in ("0", False), ("1", True):
+            pd.DataFrame({"a": [1.0]}).to_parquet(log.parent.parent / f"{name}.parquet")
+            self.assertEqual("has not committed" in score(f"{lake}/spark/", "-").stderr, is_refused)
+
+    def test_a_partition_of_sqlite_is_replaced_however_its_value_is_spelled(self):
+        rows = rows_file("spelled.csv", "a\n9\n")
+        cases = [("TEXT", "2026-01-01 03:00:00", "2026-01-01T03:00:00"), ("TEXT", "2026-01-01 00:00:00", "2026-01-01")]
+        for place, (kind, stored, named) in enumerate([*cases, ("", 3, "3"), ("TEXT", "3", "03")]):
+            with contextlib.closing(sqlite3.connect(lake / "lite.db", isolation_level=None)) as database:
+                database.execute(f"CREATE TABLE spelled{place} (at {kind}, score REAL)")
+                database.execute(f"INSERT INTO spelled{place} VALUES (?, 1)", [stored])
+                done = score(rows, f"db://lite/spelled{place}/at={named}", "--write", "replace", "--keep", "")
+                left = [row[0] for row in database.execute(f"SELECT score FROM spelled{place}")]
+                self.assertEqual(left, [1, 9] if named == "03" else [9], done.stderr)
 
     def test_only_replacing_a_whole_table_changes_its_columns(self):
         root, rows = table("whole"), rows_file("whole.csv", f"id,a,dt,more\nc,3.5,{DAYS[2]},x\n")

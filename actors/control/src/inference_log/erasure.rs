@@ -147,6 +147,11 @@ impl InferenceLog {
                 }
             }
         }
+        // Nodes count only their own tables, because several may have a copy of a removed node's.
+        let matched =
+            found.requests.values().map(|request| request.rows.as_ref().map_or(1, |rows| rows.len() as u64));
+        let erased = counts.entry(Store::Predictions).or_default();
+        *erased = matched.sum::<u64>().max(*erased);
         match record.forget_in_new_backgrounds(model, &condition).await {
             Ok(erased) => *counts.entry(Store::Backgrounds).or_default() += erased,
             Err(error) => drop(problems.insert(me, still_has_rows(me, &error))),

@@ -349,11 +349,23 @@ impl InferenceLogInner {
             events,
         };
         notes.extend(self.note_on_losses(&models_in(&sql, tables.predictions.keys()), &ALL_TIME));
-        let (rows, columns) =
-            match call_worker(&LogWork::Query { sql, tables, format, out, may_quote }).await? {
-                LogWorkReply::Done { rows, columns } => (rows, columns),
-                _ => (0, Vec::new()),
-            };
+        // A table may seem not to exist because its rows are missing.
+        let with_notes = |error| match error {
+            InferenceLogError::NothingRecorded(_) if !notes.is_empty() => {
+                InferenceLogError::NothingRecorded(format!("no logged row can be read: {}", notes.join("; ")))
+            }
+            InferenceLogError::Mistake(why) if !notes.is_empty() => {
+                InferenceLogError::Mistake(format!("{why}\nnote: {}", notes.join("; ")))
+            }
+            other => other,
+        };
+        let (rows, columns) = match call_worker(&LogWork::Query { sql, tables, format, out, may_quote })
+            .await
+            .map_err(with_notes)?
+        {
+            LogWorkReply::Done { rows, columns } => (rows, columns),
+            _ => (0, Vec::new()),
+        };
         Ok(QueryInfo { rows, columns, notes })
     }
 

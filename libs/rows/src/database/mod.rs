@@ -20,7 +20,7 @@ use datafusion::arrow::datatypes::{Int64Type, Schema};
 use self::open::{DbSession, Vendor};
 use self::pgvector::VectorType;
 use crate::RowsError;
-use crate::address::{Partition, PartitionValue};
+use crate::address::{Partition, PartitionValue, literal};
 use crate::sink::IfExists;
 
 const SCHEME: &str = "db://";
@@ -94,11 +94,27 @@ impl DatabaseAddress {
     }
 
     /// Follows the name of the table in a statement.
-    fn where_clause(&self) -> String {
-        self.partition
-            .condition(sql::quoted)
-            .map(|condition| format!(" WHERE {condition}"))
-            .unwrap_or_default()
+    fn where_clause(&self, session: &DbSession) -> String {
+        let one = |column: &PartitionValue| {
+            let exact = Partition(vec![column.clone()]).condition(sql::quoted).unwrap_or_default();
+            let (name, text) = (sql::quoted(&column.0), column.1.as_deref().unwrap_or_default());
+            // SQLite has no type for times, and a column without a type equals no text to a number.
+            let is_time = text.get(..10).is_some_and(|day| day.parse::<jiff::civil::Date>().is_ok());
+            match (session.vendor, text.parse::<i64>()) {
+                (Vendor::Sqlite, Ok(number)) => {
+                    format!("({exact} OR (typeof({name}) <> 'text' AND {name} = {number}))")
+                }
+                (Vendor::Sqlite, _) if is_time => {
+                    format!(
+                        "({exact} OR (typeof({name}) = 'text' AND julianday({name}) = julianday({})))",
+                        literal(text)
+                    )
+                }
+                _ => exact,
+            }
+        };
+        let conditions = Vec::from_iter(self.partition.0.iter().map(one));
+        if conditions.is_empty() { String::new() } else { format!(" WHERE {}", conditions.join(" AND ")) }
     }
 
     pub(crate) fn is_table(&self) -> bool {
@@ -134,7 +150,7 @@ impl DatabaseAddress {
             Some(query) if session.vendor == Vendor::PostgreSql => sql::without_end(query).to_owned(),
             Some(query) => query.to_owned(),
             None if self.has_table(&session, &self.table) => {
-                format!("SELECT * FROM {}{}", session.name(&self.table), self.where_clause())
+                format!("SELECT * FROM {}{}", session.name(&self.table), self.where_clause(&session))
             }
             // PostgreSQL reads a name without quotes in lower case, so `Scores` also finds the table
             // `scores`.
@@ -262,7 +278,7 @@ impl DatabaseAddress {
     fn has_rows_in(&self, session: &mut DbSession) -> Result<bool, RowsError> {
         let Ok(columns) = self.schema(session, &self.table) else { return Ok(false) };
         self.require_columns(session, &columns, self.partition.columns())?;
-        let (table, condition) = (session.name(&self.table), self.where_clause());
+        let (table, condition) = (session.name(&self.table), self.where_clause(session));
         let mut statement =
             self.statement(session, &format!("SELECT 1 WHERE EXISTS (SELECT 1 FROM {table}{condition})"))?;
         let rows = statement.execute().map_err(|error| self.wrong(&error))?;

@@ -226,7 +226,7 @@ impl DatabaseAddress {
                 // Otherwise neither of two replacements would delete the rows of the other.
                 statements.push(format!("LOCK TABLE {table} IN SHARE ROW EXCLUSIVE MODE"));
             }
-            statements.push(format!("DELETE FROM {table}{}", self.where_clause()));
+            statements.push(format!("DELETE FROM {table}{}", self.where_clause(session)));
         }
         for (place, piece) in pieces.iter().enumerate() {
             let (columns, from) = (self.schema(session, piece)?, session.name(piece));

@@ -114,7 +114,7 @@ impl Catalog {
         let format =
             if images::select(&mut files, &mut notes) { InputFormat::Images } else { common_format(&files)? };
         let converted = Converted::of(format, &files).await?;
-        let found = match text_format(format) {
+        let mut found = match text_format(format) {
             None if format == InputFormat::Images => images::columns(&files),
             None => {
                 parquet::table::inspect(converted.as_ref().map_or(&files, |converted| &converted.files))
@@ -122,6 +122,7 @@ impl Catalog {
             }
             Some(format) => text::table::inspect(&files, format, said, &mut notes)?,
         };
+        found.schema = partition::without_partly_stored(&found.schema, &files, &mut notes);
         let known: Vec<&str> = found.schema.fields().iter().map(|field| field.name().as_str()).collect();
         let partitions = partition::columns(&files, &known)?;
         Ok(Self { format, files, converted, found, partitions, notes })

@@ -159,7 +159,9 @@ async fn find_in_bucket(
                 .insert(inside.map(str::to_owned).collect());
             continue;
         }
-        let is_hidden = name[meant..].split('/').any(is_hidden);
+        let matched_folder =
+            name[..name.len().min(meant + 1)].rsplit_once('/').map_or("", |(folder, _)| folder);
+        let is_hidden = name[meant..].split('/').any(is_hidden) || has_matched_hidden(path, matched_folder);
         if one.size > 0 && !is_hidden {
             let full = format!("{}{name}", bucket.url);
             let file = FileHandle::Remote { bucket: bucket.clone(), path: one.location, size: one.size };
@@ -182,7 +184,21 @@ fn paths(address: &str) -> Result<Vec<PathBuf>, RowsError> {
         return Ok(vec![PathBuf::from(path)]);
     }
     let matching = glob::glob(path).map_err(|error| RowsError::file(address, error.to_string()))?;
-    matching.collect::<Result<_, _>>().map_err(|error| RowsError::file(address, error.to_string()))
+    let mut paths: Vec<PathBuf> =
+        matching.collect::<Result<_, _>>().map_err(|error| RowsError::file(address, error.to_string()))?;
+    let folder_of =
+        |found: &Path| if found.is_dir() { found } else { found.parent().unwrap_or(found) }.to_owned();
+    paths.retain(|found| !has_matched_hidden(path, &folder_of(found).to_string_lossy()));
+    Ok(paths)
+}
+
+/// Whether a wildcard has matched a hidden folder, such as `_temporary`. A pattern can still name one.
+fn has_matched_hidden(pattern: &str, folder: &str) -> bool {
+    let is_named = |name: &str| {
+        let mut parts = pattern.split('/').filter(|part| part.starts_with(['_', '.']));
+        parts.any(|part| Pattern::new(part).is_ok_and(|part| part.matches(name)))
+    };
+    folder.split('/').any(|name| is_hidden(name) && !is_named(name))
 }
 
 /// Walks through the folders and skips hidden names. A Delta table is added to `tables`, because only its log
@@ -218,9 +234,9 @@ fn walk(
     Ok(())
 }
 
-/// Cameras name photos such as `_DSC0001.JPG`.
+/// Cameras name photos such as `_DSC0001.JPG`. Hadoop marks unfinished copies at the end of their names.
 fn is_hidden(name: &str) -> bool {
-    address::is_hidden(name) && !images::is_camera_name(name)
+    address::is_hidden(name) && !images::is_camera_name(name) || name.ends_with("._COPYING_")
 }
 
 pub(super) fn partitions(file: &Path) -> Vec<PartitionValue> {
@@ -274,6 +290,15 @@ mod tests {
         };
         assert_eq!(names("a?.csv").await, ["a1.csv", "a2.csv"]);
         assert_eq!(names("a[1].csv").await, ["a[1].csv"]);
+    }
+
+    #[tokio::test]
+    async fn unfinished_files_are_read_only_if_a_pattern_names_their_folder() {
+        let folder = folder(&["dt=1/a.csv", "dt=1/a.csv._COPYING_", "_temporary/0/b.csv", ".staging/c.csv"]);
+        for (pattern, expected) in [("**/*.csv", "a.csv"), ("*", "a.csv"), ("_temp*/*/*.csv", "b.csv")] {
+            let found = find(&[folder.path().join(pattern).display().to_string()]).await.unwrap();
+            assert_eq!(Vec::from_iter(found.iter().filter_map(|it| it.name.rsplit('/').next())), [expected]);
+        }
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Refuses the data files of Iceberg and Hudi tables. Only a table's metadata tells which of their rows still count.
+//! Refuses the data files of Iceberg, Hudi and Spark's streams. Only their metadata tells which rows count.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,7 @@ use crate::storage::Folder;
 
 /// Each check lists some folders, which takes long in a bucket.
 const CHECKED_FOLDERS_MAX: usize = 16;
+const SPARK_LOG: &str = "_spark_metadata";
 
 /// A file that the address names by itself is read as it is. So is an Iceberg table that has only been appended to.
 pub(super) async fn refuse_among(address: &str, files: &[InputFile]) -> Result<(), RowsError> {
@@ -18,6 +19,12 @@ pub(super) async fn refuse_among(address: &str, files: &[InputFile]) -> Result<(
     for folder in
         BTreeSet::from_iter(listed.map(|file| above_partitions(&file.name))).iter().take(CHECKED_FOLDERS_MAX)
     {
+        if let Some(file) = uncommitted_by_spark(folder, files).await {
+            let reason = format!(
+                "Spark's stream has not committed it in {folder}/{SPARK_LOG}; read the folder with Spark, or delete the file"
+            );
+            return Err(RowsError::file(&file.name, reason));
+        }
         let Some(EnclosingTable { kind, root, .. }) = EnclosingTable::of(folder, TableKind::ALL).await?
         else {
             continue;
@@ -35,6 +42,28 @@ pub(super) async fn refuse_among(address: &str, files: &[InputFile]) -> Result<(
 fn above_partitions(file: &str) -> &str {
     let mut folders = file.rmatch_indices('/').map(|(end, _)| &file[..end]);
     folders.find(|folder| folder.rsplit('/').next().and_then(partition_value).is_none()).unwrap_or(".")
+}
+
+/// `None` also if the folder has no such log, or it cannot be read.
+async fn uncommitted_by_spark<'a>(folder: &str, files: &'a [InputFile]) -> Option<&'a InputFile> {
+    let log = Folder::existing(&format!("{folder}/{SPARK_LOG}")).ok()??;
+    let last_part = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
+    let batch = |name: &String| name.trim_end_matches(".compact").parse::<u64>().ok();
+    let names = log.answers().await.ok().filter(|names| !names.is_empty())?;
+    // A compacted batch lists the files of all earlier ones.
+    let compacted =
+        names.iter().filter(|name| name.ends_with(".compact")).filter_map(batch).max().unwrap_or(0);
+    let mut committed = BTreeSet::new();
+    for name in names.iter().filter(|name| batch(name) >= Some(compacted)) {
+        let content = log.get(name).await.ok()??;
+        let entries = content
+            .split(|byte| *byte == b'\n')
+            .filter_map(|line| serde_json::from_slice::<Value>(line).ok());
+        committed.extend(entries.filter_map(|entry| entry["path"].as_str().map(last_part)));
+    }
+    files
+        .iter()
+        .find(|file| above_partitions(&file.name) == folder && !committed.contains(&last_part(&file.name)))
 }
 
 /// `None` if the newest metadata cannot be read.

@@ -2,17 +2,39 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::{Field, FieldRef};
+use datafusion::arrow::datatypes::{Field, FieldRef, Schema, SchemaRef};
 use datafusion::scalar::ScalarValue;
 
 use super::files::InputFile;
 use crate::RowsError;
+use crate::column::Traits;
 use crate::typing::ColumnType;
 
 #[derive(Debug, Clone)]
 pub(super) struct PartitionColumn {
     pub name: String,
     kind: ColumnType,
+}
+
+/// Leaves out the partition columns that only some files contain, so that all rows get them from their folders.
+pub(super) fn without_partly_stored(
+    schema: &SchemaRef,
+    files: &[InputFile],
+    notes: &mut Vec<String>,
+) -> SchemaRef {
+    let mut is_kept = |field: &&FieldRef| {
+        let is_in_folders = |file: &InputFile| file.partitions.iter().any(|(name, _)| name == field.name());
+        let Some(file) = Traits::of(field).absent_in.filter(|_| files.iter().all(is_in_folders)) else {
+            return true;
+        };
+        notes.push(format!(
+            "'{}' is taken from the names of the folders, because {file} lacks it",
+            field.name()
+        ));
+        false
+    };
+    let fields = Vec::from_iter(schema.fields().iter().filter(&mut is_kept).cloned());
+    Arc::new(Schema::new_with_metadata(fields, schema.metadata().clone()))
 }
 
 /// The partition columns, which must be the same for every file. Columns in `known` are skipped, because the
