@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use starling_domain::{Model, ModelName, NodeId, Ordinal, Phase, State, Version};
+use parking_lot::Mutex;
+use starling_domain::{Model, ModelName, Models, NodeId, Ordinal, Phase, State, Version};
 
 use super::footprint::{Footprint, Residents, footprint};
 use super::placement_plan::routed_and_newest;
@@ -51,6 +52,18 @@ fn may_be_loaded(model: &Model) -> impl Iterator<Item = &Version> {
 
 /// Whether one node has room for everything. This is quick, and may say no although it has.
 fn surely_fits(state: &State, budget: u64) -> bool {
+    // Every question about one model needs this sum over all of them, so the last result is kept with its inputs.
+    static LAST: Mutex<Option<(Models, Vec<ModelName>, u64)>> = Mutex::new(None);
+    let in_rollouts = Vec::from_iter(state.rollouts.active().map(|rollout| rollout.spec.model.clone()));
+    let known = LAST.lock().clone().filter(|(models, earlier, _)| {
+        *earlier == in_rollouts && state.models.changed_since(models).next().is_none()
+    });
+    let needed = known.map_or_else(|| bytes_for_everything(state), |(.., needed)| needed);
+    *LAST.lock() = Some((state.models.clone(), in_rollouts, needed));
+    needed <= budget
+}
+
+fn bytes_for_everything(state: &State) -> u64 {
     let (mut fixed, mut extra) = (0_u64, 0);
     for model in state.models.iter() {
         let may_stay = model.idle_millis == 0 || state.rollouts.owner_of(&model.name).is_some();
@@ -59,7 +72,7 @@ fn surely_fits(state: &State, budget: u64) -> bool {
             (fixed, extra) = (fixed.saturating_add(stays), extra.max(footprint.while_loading() - stays));
         }
     }
-    fixed.saturating_add(extra) <= budget
+    fixed.saturating_add(extra)
 }
 
 /// A version that is to be placed.

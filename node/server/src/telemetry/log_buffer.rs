@@ -97,10 +97,13 @@ impl LogBuffer {
         self.added.send_replace(number + 1);
     }
 
-    /// Returns the lines from this number on, as far as they are still kept.
-    pub(crate) fn from(&self, number: u64) -> Vec<BufferedLine> {
+    /// Returns the lines from this number on, as far as they are still kept, and the number of the next line. Unless
+    /// `model` is empty, only its lines are returned.
+    pub(crate) fn from(&self, number: u64, model: &str) -> (Vec<BufferedLine>, u64) {
         let ring = self.ring.lock();
-        ring.lines.iter().filter(|line| line.number >= number).cloned().collect()
+        let is_wanted =
+            |line: &&BufferedLine| line.number >= number && (model.is_empty() || line.model == model);
+        (ring.lines.iter().filter(is_wanted).cloned().collect(), ring.next)
     }
 
     /// The watched value changes with each new line.
@@ -142,12 +145,12 @@ mod tests {
         for number in 0..LINES_MAX + 5 {
             kept.add(format!("line {number}\n").as_bytes());
         }
-        let lines = kept.from(0);
+        let lines = kept.from(0, "").0;
         assert_eq!((lines.len(), &*lines[0].line), (LINES_MAX, "line 5"));
-        assert_eq!(kept.from(LINES_MAX as u64 + 4).len(), 1);
+        assert_eq!(kept.from(LINES_MAX as u64 + 4, "").0.len(), 1);
         for _ in 0..1_000 {
             kept.add(&[b'x'; 2 * LINE_BYTES_MAX]);
         }
-        assert_eq!(kept.from(0).len(), BYTES_MAX / LINE_BYTES_MAX);
+        assert_eq!(kept.from(0, "").0.len(), BYTES_MAX / LINE_BYTES_MAX);
     }
 }

@@ -67,8 +67,8 @@ async fn send(
     let mut is_first = true;
     loop {
         added.mark_unchanged();
-        let mut found = lines.from(next);
-        next = found.last().map_or(next, |line| line.number + 1);
+        let mut found;
+        (found, next) = lines.from(next, &request.model);
         found.retain(|line| is_wanted(line, request, level));
         let skipped = match request.lines {
             wanted if is_first && wanted > 0 => found.len().saturating_sub(wanted as usize),
