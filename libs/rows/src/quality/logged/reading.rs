@@ -163,18 +163,13 @@ impl<'a> QueryReader<'a> {
     }
 
     /// Labels are matched by their numbers, so two such classes would count as one.
-    fn refuse_equal_numbers(&self, predictions: &Predictions) -> Result<(), String> {
+    fn has_classes_that_are_equal_numbers(&self, predictions: &Predictions) -> bool {
         let used = BTreeSet::from_iter(predictions.classes.iter().filter(|class| **class != NONE));
         let mut first_of = HashMap::new();
-        for class in used.into_iter().map(|class| usize::from(*class)) {
+        used.into_iter().map(|class| usize::from(*class)).any(|class| {
             let (name, written) = (&self.classes[class], self.written_classes[class].trim());
-            if written.parse::<f64>().is_ok() && *first_of.entry(name).or_insert(written) != written {
-                return Err(
-                    "the model has classes that are equal as numbers, such as 1.1 and 1.10, and labels cannot be matched with them; put a letter before the names of the classes".to_owned(),
-                );
-            }
-        }
-        Ok(())
+            written.parse::<f64>().is_ok() && *first_of.entry(name).or_insert(written) != written
+        })
     }
 
     /// Fails if the labels do not fit the outputs. The message says which setting helps. `usual` is the direction of the
@@ -223,7 +218,9 @@ impl<'a> QueryReader<'a> {
                 "there are more than {VALUES_MAX} different labels, which are too many for classes; if they are quantities, set `task: regression`"
             ));
         };
-        self.refuse_equal_numbers(predictions)?;
+        if self.has_classes_that_are_equal_numbers(predictions) {
+            return Err("the model has classes that are equal as numbers, such as 1.1 and 1.10, and labels cannot be matched with them; put a letter before the names of the classes".to_owned());
+        }
         // An unknown score must not decide the positive class either.
         let is_picked = own.as_ref().is_some_and(|own| own.picked.is_some());
         if query.score.is_none()
