@@ -291,7 +291,7 @@ clean-shared: clean ## Also remove the dependencies and downloads that all clone
 # `packages-NAME` installs the Python packages in PACKAGES_NAME, and links them as .cache/NAME.
 PACKAGES_interop := --requirement tests/interop/requirements.txt
 # The versions in tests/released/python pin this release.
-PACKAGES_stored-mlflow := --no-deps mlflow-skinny==3.18.2
+PACKAGES_stored-mlflow := --no-deps mlflow-skinny==3.18.2 importlib-metadata==8.7.0 zipp==3.23.0
 PACKAGES_uv := uv==0.13.8
 PACKAGES_outside := --requirement tests/outside/requirements.txt
 # The last three are for the generated Python client.

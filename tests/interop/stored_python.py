@@ -5,6 +5,7 @@ To write the archives again: STARLING_BIN=PATH_OF_THAT_RELEASE python3 stored_py
 
 import json
 import os
+import sys
 import tarfile
 import tempfile
 from pathlib import Path
@@ -82,9 +83,10 @@ def check(test, archive):
     folder = test.folder / archive
     with tarfile.open(ARCHIVES / archive) as packed:
         packed.extractall(folder, filter="tar")
-    # A stored version pins the MLflow that saved it.
+    # A stored version pins the MLflow that saved it, and the warm interpreter has imported a newer one.
     path = f"{ROOT / '.cache/stored-mlflow'}:{os.environ['PYTHONPATH']}"
-    test.enterContext(mock.patch.dict(os.environ, PYTHONPATH=path))
+    variables = {"PYTHONPATH": path, "STARLING_PYTHON": sys.executable, "STARLING_PYTHON_ENV": "PYTHONPATH"}
+    test.enterContext(mock.patch.dict(os.environ, variables))
     node = Node(data=folder / "data")
     test.addCleanup(node.stop)
     for name, stored in json.loads((folder / "expected.json").read_text()).items():
