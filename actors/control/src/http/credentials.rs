@@ -107,7 +107,7 @@ pub fn secrets_in_path(url: &Url) -> Vec<String> {
 }
 
 /// A shorter value, such as the `1` of a version header, protects nothing, and is part of ordinary words and numbers.
-const SECRET_BYTES_MIN: usize = 4;
+const SECRET_BYTES_MIN: usize = 3;
 
 /// Replaces each secret with an ellipsis. Long ones go first, because one secret may contain another.
 pub fn scrubbed(text: &str, secrets: &[String]) -> String {
