@@ -74,6 +74,7 @@ class InternalParameters(unittest.TestCase):
         versions = {"v1": {"artifact": folder / "v1.onnx", "batching": {"maxBatch": 16}}}
         spec = {"versions": versions, "capture": {}, "keep": ["id"], "placement": {"replicas": 1}}
         nodes[0].apply("Model", "m", spec)
+        eventually("both know its holder", lambda: all(it.ask("GET", "/v2/models/m/ready")[0] == 200 for it in nodes))
         rows = [{"age": number, "id": number} for number in range(7)]
 
         def counted():
