@@ -57,6 +57,12 @@ bench-models: release ## Measure idle and registered models, and a cold start (O
 	    python3 bench/models/measure.py $(if $(filter-out 0,$(QUICK)),--quick) $(if $(ONLY),--only $(ONLY)) \
 	    $(if $(LOADED),--loaded $(LOADED)) $(if $(REGISTERED),--registered $(REGISTERED))
 
+.PHONY: bench-cluster
+bench-cluster: release ## Measure 20 nodes with 1,000 models, and questions about one model (ONLY=nodes,questions,releases NODES=20 MODELS=1000)
+	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=bench:tests/interop \
+	    python3 bench/cluster/measure.py $(if $(filter-out 0,$(QUICK)),--quick) $(if $(ONLY),--only $(ONLY)) \
+	    $(if $(NODES),--nodes $(NODES)) $(if $(MODELS),--models $(MODELS))
+
 .PHONY: bench-age
 bench-age: release ## Measure a join, a restart and `explain` with three years of history beside one week (needs 4 GB of disk)
 	cargo build --locked --release --package starling-raft --example aged_backup
