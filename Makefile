@@ -73,13 +73,17 @@ release-tools:
 	cargo build --locked --release --package starling-chaos --package starling-bench-harness
 
 # Zig links against an old glibc without a container.
-WHEEL_FLAGS ?= --release --zig --compatibility manylinux_2_28
+WHEEL_FLAGS ?= --profile dist --zig --compatibility manylinux_2_28
+# PyPI accepts 100 MB. This limit shows growth long before that.
+WHEEL_BYTES_MAX := 90000000
 
 .PHONY: wheel
 wheel: packages-maturin ## Build the package for pip: .cache/wheels/starling_serve-….whl
 	python3 tools/third_party_notices.py >NOTICE-THIRD-PARTY.txt
 	rm -rf $(CACHE)/wheels
 	PYTHONPATH=$(CACHE)/maturin PATH=$(CACHE)/maturin/bin:$$PATH maturin build $(WHEEL_FLAGS) --out $(CACHE)/wheels
+	@bytes=$$(cat $(CACHE)/wheels/*.whl | wc -c) && [ $$bytes -le $(WHEEL_BYTES_MAX) ] || \
+	    { echo "The wheel has $$bytes bytes, which is more than WHEEL_BYTES_MAX ($(WHEEL_BYTES_MAX))." >&2; exit 1; }
 
 .PHONY: dist
 dist: wheel $(ONNXRUNTIME) packages-onnxruntime-wheel ## Build a release into dist/: wheel, tarball, licence notices and checksums

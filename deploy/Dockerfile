@@ -11,7 +11,7 @@ WORKDIR /src
 COPY . .
 RUN deploy/fetch-onnxruntime.sh /onnxruntime \
     && cp /onnxruntime/*/libonnxruntime.so /usr/lib/libonnxruntime.so
-RUN cargo build --release --locked --package starling-node
+RUN cargo build --profile dist --locked --package starling-node
 
 FROM debian:bookworm-slim AS base
 # The Compose file's health check and the Helm chart's token Job need curl and openssl.
@@ -23,7 +23,7 @@ RUN apt-get update \
     && useradd --system --uid 10001 --no-create-home starling \
     && install --directory --owner starling --group starling /data
 # Starling looks for ONNX Runtime next to its binary, among other places.
-COPY --from=build /src/target/release/starling /opt/starling/starling
+COPY --from=build /src/target/dist/starling /opt/starling/starling
 COPY --from=build /usr/lib/libonnxruntime.so /opt/starling/libonnxruntime.so
 RUN ln -s /opt/starling/starling /usr/local/bin/starling
 ENV ORT_DYLIB_PATH=/opt/starling/libonnxruntime.so

@@ -18,7 +18,6 @@ for argument; do
     shift
     case "$previous $argument" in
     "-C extra-filename=-"*) hash=${argument#*=-} ;;
-    "-C opt-level=3") is_release=true ;;
     # Raft is optimised for the nodes of other tests. Its own tests would only take longer to compile.
     "-C opt-level=1") case " $* " in *" --test "*) argument=opt-level=0 ;; esac ;;
     "--out-dir "*/deps) folder=${argument%/deps} ;;
@@ -27,6 +26,7 @@ for argument; do
     previous=$argument
     set -- "$@" "$argument"
 done
+case $folder in */release | */dist) is_release=true ;; esac
 
 # The tests start the program thousands of times. At a fixed address, it starts without relocating its tables.
 if ! $is_release && [ "${CARGO_BIN_NAME:-}" = starling ] && [ "$(uname)" = Linux ]; then

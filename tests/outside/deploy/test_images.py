@@ -38,7 +38,7 @@ def run(*command):
     return done.stdout.strip()
 
 
-def make_base_images(folder):
+def make_debian_image(folder):
     run("debootstrap", "--variant=minbase", "bookworm", folder / "debian")
     container = run(*BUILDAH, "from", "scratch")
     run(*BUILDAH, "add", container, folder / "debian", "/")
@@ -46,10 +46,14 @@ def make_base_images(folder):
     run(*BUILDAH, "add", container, Path(ssl.get_default_verify_paths().cafile).resolve(), "/etc/pip.crt")
     path = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
     run(*BUILDAH, "config", "--env", "PIP_CERT=/etc/pip.crt", "--env", path, container)
-    run(*BUILDAH, "commit", container, DEBIAN)
-    (folder / "cargo").write_text("#!/bin/sh\ninstall -D /src/starling /src/target/release/starling\n")
+    run(*BUILDAH, "commit", "--rm", container, DEBIAN)
+
+
+def make_rust_image(folder):
+    container = run(*BUILDAH, "from", "--pull-never", DEBIAN)
+    (folder / "cargo").write_text("#!/bin/sh\ninstall -D /src/starling /src/target/dist/starling\n")
     run(*BUILDAH, "add", "--chmod", "755", container, folder / "cargo", "/usr/local/bin/cargo")
-    run(*BUILDAH, "commit", "--rm", container, RUST)
+    run(*BUILDAH, "commit", "--rm", "--timestamp", "0", container, RUST)
 
 
 class ImagesTest(unittest.TestCase):
@@ -58,8 +62,9 @@ class ImagesTest(unittest.TestCase):
         if os.geteuid() or not all(map(shutil.which, ("buildah", "debootstrap", "ip"))):
             raise AssertionError("run this as root, after `apt-get install buildah debootstrap iproute2`")
         cls.folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-images-")))
-        if RUST not in run(*BUILDAH, "images", "--format", "{{.Name}}:{{.Tag}}"):
-            make_base_images(cls.folder)
+        if DEBIAN not in run(*BUILDAH, "images", "--format", "{{.Name}}:{{.Tag}}"):
+            make_debian_image(cls.folder)
+        make_rust_image(cls.folder)
         cls.addClassCleanup(run, *BUILDAH, "rmi", "--prune")
         shutil.copytree(ROOT / "deploy", cls.folder / "context/deploy")
         run("strip", "-o", cls.folder / "context/starling", BINARY)
