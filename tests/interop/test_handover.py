@@ -4,11 +4,13 @@ import json
 import os
 import pty
 import re
+import shutil
 import subprocess
 import tempfile
 import unittest
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import onnx_file
 import pyarrow.parquet
@@ -212,6 +214,78 @@ class Losses(Cluster):
         self.assertTrue(
             re.search(rf"before \S+ may be missing, because node {killed.node_id()}", " ".join(notes.split())), notes
         )
+
+
+class OlderDisks(Cluster):
+    def snapshot(self, node):
+        node.end()
+        snapshot = Path(self.enterContext(tempfile.TemporaryDirectory())) / "disk"
+        shutil.copytree(node.data, snapshot)
+        node.start_again()
+        return snapshot
+
+    def restore(self, node, snapshot):
+        """Waits until another node knows of the last change, which takes a moment."""
+        marks = [other.data / f"record/marks/{node.node_id()}" for other in self.nodes if other is not node]
+        last = (node.data / "record/mark").read_text()
+        eventually("it has told them", lambda: all(mark.exists() and mark.read_text() == last for mark in marks))
+        node.kill()
+        shutil.rmtree(node.data)
+        shutil.copytree(snapshot, node.data)
+        node.start_again()
+
+    def complete_answer(self, node):
+        sql = "SELECT kept.who AS who FROM m"
+        rows, notes = eventually("all answer", lambda: "what is new" not in (said := self.ask(node, sql))[1] and said)
+        return rows, " ".join(notes.split())
+
+    def test_copied_rows_are_taken_back_and_the_others_get_a_note(self):
+        first, second, restored = self.begin(3)
+        self.log_on(restored)
+        self.log_on(restored)
+        snapshot = self.snapshot(restored)
+        self.assertEqual(self.complete_answer(second), (self.logged, ""), "a restart is no restore")
+        self.log_on(restored)
+        first.run("forget", "m", "--where", f"kept.who = '{self.logged[0]}'")
+        self.assertEqual(self.complete_answer(first), (self.logged[1:], ""))
+        self.restore(restored, snapshot)
+        self.log_on(restored)
+        note = rf"between \S+ and \S+ may be missing, because node {restored.node_id()} was restored from an older disk"
+        for node in (restored, second, first):
+            rows, notes = self.complete_answer(node)
+            self.assertEqual(rows, self.logged[1:])
+            self.assertRegex(notes, note)
+
+        first.run("forget", "m", "--where", f"kept.who = '{self.logged[1]}'")
+        for node in (first, second):
+            shutil.rmtree(node.data / f"record/copies/{restored.node_id()}", ignore_errors=True)
+        self.restore(restored, snapshot)
+        rows, notes = self.complete_answer(restored)
+        self.assertEqual(rows, self.logged[:2])
+        self.assertIn("rows that were forgotten in that time may be back", notes)
+
+    def test_tables_and_copies_that_are_put_back_after_a_restore_count_once(self):
+        old = self.begin(2)
+        for node in old:
+            self.log_on(node)
+        for node in old:
+            self.complete_answer(node)
+        backup = Path(self.enterContext(tempfile.TemporaryDirectory())) / "backup.tar"
+        old[0].run("cluster", "backup", backup)
+        for node in old:
+            node.kill()
+        self.nodes = [Node(*self.flags, "--restore", backup)]
+        self.addCleanup(self.nodes[0].stop)
+        # The new founder gets a copy of the old one, whose id it has.
+        for earlier in reversed(old):
+            node = self.nodes[0] if earlier is old[-1] else self.join()
+            node.end()
+            for folder in ("record/tables", "record/copies"):
+                shutil.copytree(earlier.data / folder, node.data / folder, dirs_exist_ok=True)
+            node.start_again()
+        self.log_on(self.nodes[0])
+        for node in self.nodes:
+            self.assertEqual(self.complete_answer(node), (self.logged, ""))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-//! Which members have handed over their inference logs, and which were removed without doing so.
+//! Which members have handed over their inference logs, and with which members logged rows may have been lost.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,14 +27,18 @@ pub struct CopyStamp {
     pub at: WallTime,
 }
 
-/// The removal of a member whose inference log no other member was known to have.
+/// The removal of a member whose inference log no other member was known to have, or its start from an older disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Loss {
     pub node_id: NodeId,
     pub is_non_voting: bool,
     /// Time of its handover, or else at which the cluster last heard from it.
     pub last_heard: WallTime,
-    /// Index of the log entry that removed the node.
+    /// Time of the last change that the older disk has. `None` for a removal.
+    pub restored_to: Option<WallTime>,
+    /// Time of the latest handover before, whose rows the node may have kept; the default if there was none.
+    pub last_handover: WallTime,
+    /// Index of the log entry that noted the loss.
     pub index: LogIndex,
     /// Number of earlier losses that were merged into this one.
     pub merged: u32,
@@ -44,6 +48,8 @@ pub struct Loss {
 pub struct Handovers {
     /// The members that log nothing more, each with the stamp of its last copy.
     stamps: OrdMap<NodeId, CopyStamp>,
+    /// Time of the latest handover of a member that was removed afterwards.
+    pub(crate) last_inherited: WallTime,
     /// The oldest first.
     losses: Arc<VecDeque<Loss>>,
     /// For each model that has logged at the time of a loss, the index from which it did. Its tables outlive its

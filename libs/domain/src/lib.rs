@@ -74,9 +74,11 @@ impl Command {
         match self {
             Self::Cluster(ClusterCommand::Found { .. }) => FeatureLevel::new(0),
             Self::Member(MemberCommand::SetLabels { .. }) => FeatureLevel::new(2),
-            Self::Member(MemberCommand::SetHandedOver { .. } | MemberCommand::RemoveLost { .. }) => {
-                handover::HANDOVER_SINCE
-            }
+            Self::Member(
+                MemberCommand::SetHandedOver { .. }
+                | MemberCommand::RemoveLost { .. }
+                | MemberCommand::NoteRestoredDisk { .. },
+            ) => handover::HANDOVER_SINCE,
             Self::Model(ModelCommand::RegisterVersion { packages: Some(_), .. }) => models::PACKAGES_SINCE,
             Self::Model(ModelCommand::RegisterVersion { signature, .. }) if signature.matrix.is_some() => {
                 models::NAMED_COLUMNS_SINCE

@@ -106,6 +106,12 @@ pub enum MemberCommand {
         is_non_voting: bool,
         last_heard: WallTime,
     },
+    /// Remembers that a member has started from a disk that lacks the changes to its inference log in this period.
+    NoteRestoredDisk {
+        node_id: NodeId,
+        since: WallTime,
+        until: WallTime,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -152,6 +158,11 @@ pub enum MemberEvent {
         is_non_voting: bool,
         last_heard: WallTime,
     },
+    NodeDiskRestored {
+        node_id: NodeId,
+        since: WallTime,
+        until: WallTime,
+    },
 }
 
 impl MemberEvent {
@@ -166,11 +177,18 @@ impl MemberEvent {
             Self::NodeLabelsSet { .. } => "NodeLabelsSet",
             Self::NodeHandedOver { .. } => "NodeHandedOver",
             Self::NodeLost { .. } => "NodeLost",
+            Self::NodeDiskRestored { .. } => "NodeDiskRestored",
         }
     }
 }
 
 impl Members {
+    /// Time of the latest handover of a removed member, or of a present one that `counts`.
+    fn last_handover(&self, counts: impl Fn(NodeId) -> bool) -> WallTime {
+        let stamps = self.handovers.stamps().filter(|(member, _)| counts(**member));
+        stamps.map(|(_, stamp)| stamp.at).fold(self.handovers.last_inherited, WallTime::max)
+    }
+
     /// All members in order of id.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Member>> {
         self.by_id.values()
@@ -328,6 +346,14 @@ pub(super) fn decide(
             }
             vec![MemberEvent::NodeHandedOver { node_id, stamp }]
         }
+        &MemberCommand::NoteRestoredDisk { node_id, since, until } => {
+            members.get(node_id).ok_or(Rejection::UnknownNode(node_id))?;
+            let is_same = |loss: &Loss| loss.node_id == node_id && loss.last_heard == until;
+            if members.handovers.losses().any(is_same) {
+                return Ok(vec![]);
+            }
+            vec![MemberEvent::NodeDiskRestored { node_id, since, until }]
+        }
     };
     Ok(events.into_iter().map(Event::Member).collect())
 }
@@ -374,11 +400,13 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &MemberEv
         }
         MemberEvent::NodeHandedOver { node_id, stamp } => members.handovers.set_stamp(*node_id, *stamp),
         &MemberEvent::NodeLost { node_id, is_non_voting, last_heard } => {
-            let index = context.log_index;
-            members.handovers.note_logging_models(&state.resources);
-            members.handovers.add_loss(Loss { node_id, is_non_voting, last_heard, index, merged: 0 });
+            add_loss(state, context, node_id, is_non_voting, (None, last_heard));
+        }
+        &MemberEvent::NodeDiskRestored { node_id, since, until } => {
+            add_loss(state, context, node_id, false, (Some(since), until));
         }
         MemberEvent::NodeRemoved { node_id } => {
+            members.handovers.last_inherited = members.last_handover(|member| member == *node_id);
             members.handovers.set_stamp(*node_id, None);
             let removed = members.by_id.remove(node_id);
             let forgotten = removed.and_then(|member| members.remember_removed(*node_id, member.node_uuid));
@@ -389,6 +417,19 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &MemberEv
             }
         }
     }
+}
+
+fn add_loss(
+    state: &mut State,
+    context: &EntryContext,
+    node_id: NodeId,
+    is_non_voting: bool,
+    (restored_to, last_heard): (Option<WallTime>, WallTime),
+) {
+    let (last_handover, index) = (state.members.last_handover(|member| member != node_id), context.log_index);
+    let loss = Loss { node_id, is_non_voting, last_heard, restored_to, last_handover, index, merged: 0 };
+    state.members.handovers.note_logging_models(&state.resources);
+    state.members.handovers.add_loss(loss);
 }
 
 /// Id for a new node. The first member is the founder, whose id Raft knew before any entry.

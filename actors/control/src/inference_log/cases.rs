@@ -1,4 +1,4 @@
-//! Takes whole rows out of the inference log, with the inputs that a version is asked again.
+//! Takes whole rows out of the inference log, with the inputs that a replay needs.
 
 use std::collections::HashSet;
 use std::fs::Permissions;

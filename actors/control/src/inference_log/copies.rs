@@ -17,6 +17,7 @@ use starling_raft::test_speedup::shortened;
 use super::copy_stamps::{
     Stamps, TableStamps, of_absent_nodes, stamp_to_wire, stamps_from_wire, stamps_to_wire,
 };
+use super::disk_mark::OWNER;
 use super::node_log::{InferenceLogError, InferenceLogInner, add_models_with_tables};
 use super::table_choice::{TableChoice, table_of};
 use super::transfer::{CopyError, Existing, fetch_tables, is_data, listed};
@@ -104,7 +105,7 @@ impl InferenceLogInner {
         let (copy, mut stamps) = (self.copy_of(node), self.stamps_of(node).unwrap_or_default());
         let listing = if let Some(fetched_again) = changed_among(&copy, choice) {
             self.upkeep.release_copies().await;
-            let (incoming, listing) = self.fetch_aside(node, node, choice).await?;
+            let (incoming, listing) = self.fetch_aside(node, node, &copy, choice).await?;
             replace_tables(&copy, &incoming, choice, |_| true)?;
             match choice {
                 TableChoice::All => fs::remove_file(copy.join(CHANGED))?,
@@ -115,14 +116,14 @@ impl InferenceLogInner {
             }
             listing
         } else {
-            fetch_tables(&self.peers, (node, node), &copy, choice, Existing::Earlier, &[STAMP, CHANGED])
-                .await?
+            let (existing, kept) = (Existing::Earlier(&stamps), [STAMP, CHANGED, OWNER]);
+            fetch_tables(&self.peers, (node, node), &copy, choice, existing, &kept).await?
         };
         if let Some(listed) = TableStamps::of_listing(&listing) {
             // Otherwise the names of deleted models would stay for ever.
             stamps.retain(|table| copy.join(table).exists());
             stamps.merge(&listed.part(choice));
-            write_whole(&copy.join(STAMP), &stamps.to_text())?;
+            self.stamp_copy(node, &stamps)?;
         }
         Ok(listing)
     }
@@ -138,34 +139,54 @@ impl InferenceLogInner {
     ) -> Result<(), CopyError> {
         let wanted = offered.newer_than(&self.stamps_of(node).unwrap_or_default(), choice);
         let Some(choice) = wanted.filter(|_| node != self.consensus.node_id()) else { return Ok(()) };
-        let (incoming, listing) = self.fetch_aside(holder, node, &choice).await?;
+        let (incoming, listing) = self.fetch_aside(holder, node, &self.copy_of(node), &choice).await?;
         let fetched = TableStamps::of_listing(&listing).unwrap_or_default().part(&choice);
         let (_writing, _copying) = (self.writing.lock().await, self.copying.lock().await);
         self.upkeep.release_copies().await;
+        Ok(self.install(node, &incoming, &choice, &fetched)?)
+    }
+
+    /// Moves those chosen tables of `incoming` into the copy of `node` that are newer, and deletes the others.
+    pub(super) fn install(
+        &self,
+        node: NodeId,
+        incoming: &Path,
+        choice: &TableChoice,
+        fetched: &TableStamps,
+    ) -> io::Result<()> {
         let (copy, mut stamps) = (self.copy_of(node), self.stamps_of(node).unwrap_or_default());
         fs::create_dir_all(&copy)?;
         // The holder's retention and erasures may have changed these tables.
         mark_changed(&copy)?;
-        replace_tables(&copy, &incoming, &choice, |table| fetched.of(table) > stamps.of(table))?;
+        replace_tables(&copy, incoming, choice, |table| fetched.of(table) > stamps.of(table))?;
         unless_missing(fs::remove_file(copy.join(EMPTY)))?;
-        stamps.merge(&fetched);
-        Ok(write_whole(&copy.join(STAMP), &stamps.to_text())?)
+        stamps.merge(fetched);
+        self.stamp_copy(node, &stamps)
     }
 
-    /// Fetches tables into a folder beside the copies, and syncs it. Data files that the present copy has are linked.
-    async fn fetch_aside(
+    fn stamp_copy(&self, node: NodeId, stamps: &TableStamps) -> io::Result<()> {
+        let copy = self.copy_of(node);
+        if !copy.join(OWNER).exists() {
+            self.mark_of(node, CopyStamp::default()).write(&copy.join(OWNER))?;
+        }
+        write_stamps(&copy, stamps)
+    }
+
+    /// Fetches tables into a folder beside the copies, and syncs it. Data files that `present` has are linked.
+    pub(super) async fn fetch_aside(
         &self,
         holder: NodeId,
         node: NodeId,
+        present: &Path,
         choice: &TableChoice,
     ) -> Result<(PathBuf, RecordFilesResponse), CopyError> {
-        let (copy, incoming) = (self.copy_of(node), self.folder.join(INCOMING).join(node.to_string()));
+        let incoming = self.folder.join(INCOMING).join(node.to_string());
         fs::create_dir_all(&incoming)?;
-        for path in listed(&copy, choice)?.into_keys().filter(|path| is_data(path)) {
+        for path in listed(present, choice)?.into_keys().filter(|path| is_data(path)) {
             let link = incoming.join(&path);
             fs::create_dir_all(link.parent().unwrap_or(&incoming))?;
             // A file that cannot be linked is fetched.
-            let _ = fs::hard_link(copy.join(path), link);
+            let _ = fs::hard_link(present.join(path), link);
         }
         let listing =
             fetch_tables(&self.peers, (holder, node), &incoming, choice, Existing::Diverged, &[]).await?;
@@ -231,7 +252,10 @@ impl InferenceLogInner {
 
     /// Returns the copies of other nodes' tables on this node.
     pub(super) fn copies(&self) -> io::Result<Vec<PathBuf>> {
-        Ok(self.folders_of_copies()?.into_iter().filter(|copy| !copy.join(EMPTY).exists()).collect())
+        // Someone may have put another node's folder of copies here, which has this node too.
+        let is_read =
+            |copy: &PathBuf| node_of(copy) != Some(self.consensus.node_id()) && !copy.join(EMPTY).exists();
+        Ok(self.folders_of_copies()?.into_iter().filter(is_read).collect())
     }
 
     /// Marks the copies of removed nodes whose rows have all expired, and deletes them later. The caller must hold
@@ -355,7 +379,7 @@ fn files_of(tables: &Path, choice: &TableChoice) -> io::Result<Vec<File>> {
 }
 
 /// Makes the chosen tables of `copy` equal to those of `incoming` where that `is_newer`, and deletes `incoming`.
-fn replace_tables(
+pub(super) fn replace_tables(
     copy: &Path,
     incoming: &Path,
     choice: &TableChoice,
@@ -410,7 +434,11 @@ fn write_whole(file: &Path, text: &str) -> io::Result<()> {
     fs::rename(aside, file)
 }
 
-fn read_stamps(copy: &Path) -> TableStamps {
+pub(super) fn write_stamps(copy: &Path, stamps: &TableStamps) -> io::Result<()> {
+    write_whole(&copy.join(STAMP), &stamps.to_text())
+}
+
+pub(super) fn read_stamps(copy: &Path) -> TableStamps {
     fs::read_to_string(copy.join(STAMP))
         .ok()
         .and_then(|text| TableStamps::from_text(&text))

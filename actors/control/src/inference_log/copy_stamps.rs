@@ -23,7 +23,11 @@ pub(super) struct TableStamps {
 
 impl TableStamps {
     pub(super) fn unstamped() -> Self {
-        Self { all: UNSTAMPED, ..Self::default() }
+        Self::of_all(UNSTAMPED)
+    }
+
+    pub(super) fn of_all(all: CopyStamp) -> Self {
+        Self { all, ..Self::default() }
     }
 
     pub(super) fn of(&self, table: &str) -> CopyStamp {
@@ -115,7 +119,7 @@ pub(super) fn stamp_to_wire(stamp: CopyStamp) -> peer::CopyStamp {
     peer::CopyStamp { boot: stamp.boot, unix_us: stamp.at.as_unix_micros() }
 }
 
-fn stamp_from_wire(stamp: peer::CopyStamp) -> CopyStamp {
+pub(super) fn stamp_from_wire(stamp: peer::CopyStamp) -> CopyStamp {
     CopyStamp { boot: stamp.boot, at: WallTime::from_unix_micros(stamp.unix_us) }
 }
 

@@ -361,6 +361,7 @@ impl InferenceLogInner {
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
         self.drop_replaceable_copies().await?;
+        self.mark_change().await?;
         let (which, is_shared) = (self.which(condition), self.config.place.is_some());
         let is_clock_trusted = self.peers.trusted_time().is_some();
         let (mut forgotten, mut outcome) = (0, Ok(()));

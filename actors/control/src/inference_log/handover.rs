@@ -206,6 +206,8 @@ impl InferenceLogInner {
             self.keep_copy_of(node);
             sync_all(self.copy_of(node)).await?;
         }
+        let _writing = self.writing.lock().await;
+        self.mark_change().await?;
         // Checked last: if this node is sealed later, its own handover includes these copies.
         Ok(self.check_not_sealed().map_err(|error| error.to_string())?)
     }
@@ -234,10 +236,16 @@ impl InferenceLogInner {
     }
 
     async fn set_handed_over(&self, stamp: Option<CopyStamp>) -> Result<(), ProposeError> {
-        let node_id = self.consensus.node_id();
-        let command = Command::Member(MemberCommand::SetHandedOver { node_id, stamp });
-        let (principal, request_id) = (Principal::node(node_id), RequestId::new(Uuid::now_v7()));
-        self.consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await.map(drop)
+        self.propose(MemberCommand::SetHandedOver { node_id: self.consensus.node_id(), stamp }).await
+    }
+
+    pub(super) async fn propose(&self, command: MemberCommand) -> Result<(), ProposeError> {
+        let (principal, request_id) =
+            (Principal::node(self.consensus.node_id()), RequestId::new(Uuid::now_v7()));
+        self.consensus
+            .propose(&principal, request_id, Command::Member(command), PROPOSE_TIMEOUT)
+            .await
+            .map(drop)
     }
 }
 

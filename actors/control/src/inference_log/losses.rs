@@ -1,4 +1,4 @@
-//! Notes about rows that were lost with removed nodes.
+//! Notes about rows that were lost with removed nodes, or with the disks of nodes that have started from older ones.
 //!
 //! Such a note never makes a measurement incomplete. The rows do not come back, so one killed machine would otherwise
 //! block quality gates, and keep alerts from resolving, for their whole window.
@@ -29,6 +29,7 @@ pub(super) const ALL_TIME: Period = i64::MIN..i64::MAX;
 struct Gap {
     node: NodeId,
     nodes: u64,
+    is_restored: bool,
     period: Period,
     index: LogIndex,
 }
@@ -72,10 +73,12 @@ pub(super) fn micros(span: Duration) -> i64 {
     i64::try_from(span.as_micros()).unwrap_or(i64::MAX)
 }
 
-/// For a node that kept tables: everything after its newest copy is lost.
+/// For a node that kept tables: everything after its newest copy, or after the state of its older disk, is lost.
 fn gap_of_tables(loss: &Loss, copy: Option<CopyStamp>) -> Gap {
-    let copied = copy.filter(|stamp| *stamp > UNSTAMPED);
-    gap(loss, copied.map_or(i64::MIN, |stamp| stamp.at.as_unix_micros().cast_signed()))
+    let copied = copy.filter(|stamp| *stamp > UNSTAMPED).map(|stamp| stamp.at);
+    // Rows that another node has handed over since then may be of any age.
+    let from = loss.restored_to.or(copied).filter(|from| *from >= loss.last_handover.min(loss.last_heard));
+    gap(loss, from.map_or(i64::MIN, |at| at.as_unix_micros().cast_signed()))
 }
 
 /// For a node that wrote its rows elsewhere: only its journal is lost.
@@ -86,7 +89,13 @@ fn gap_of_journal(loss: &Loss, lasts: Duration) -> Gap {
 fn gap(loss: &Loss, from: i64) -> Gap {
     let from = if loss.merged > 0 { i64::MIN } else { from };
     let period = from..loss.last_heard.as_unix_micros().cast_signed();
-    Gap { node: loss.node_id, nodes: u64::from(loss.merged) + 1, period, index: loss.index }
+    Gap {
+        node: loss.node_id,
+        nodes: u64::from(loss.merged) + 1,
+        is_restored: loss.restored_to.is_some(),
+        period,
+        index: loss.index,
+    }
 }
 
 fn note(gaps: &[Gap], reads: &[Read]) -> Option<String> {
@@ -95,7 +104,17 @@ fn note(gaps: &[Gap], reads: &[Read]) -> Option<String> {
             *logs_since < gap.index && gap.period.start.max(period.start) < gap.period.end.min(period.end)
         })
     };
-    let met = Vec::from_iter(gaps.iter().filter(is_met));
+    let (restored, removed): (Vec<_>, Vec<_>) = gaps.iter().filter(is_met).partition(|gap| gap.is_restored);
+    let notes = [
+        sentence(&removed, "removed without handing over", ["its inference log", "their inference logs"]),
+        sentence(&restored, "restored from", ["an older disk", "older disks"]).map(|note| {
+            format!("{note}; rows that were forgotten in that time may be back, so repeat those erasures")
+        }),
+    ];
+    notes.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"))
+}
+
+fn sentence(met: &[&Gap], happened: &str, [of_one, of_several]: [&str; 2]) -> Option<String> {
     let from = met.iter().map(|gap| gap.period.start).min()?;
     let until = time(met.iter().map(|gap| gap.period.end.saturating_add(999_999)).max()?);
     let when = if from == i64::MIN {
@@ -106,14 +125,9 @@ fn note(gaps: &[Gap], reads: &[Read]) -> Option<String> {
     let named = Vec::from_iter(met.iter().rev().take(NAMED_MAX).map(|gap| gap.node.to_string()));
     let more = met.iter().map(|gap| gap.nodes).sum::<u64>() - named.len() as u64;
     let nodes = match (&named[..], more) {
-        ([node], 0) => format!("node {node} was removed without handing over its inference log"),
-        (_, 0) => {
-            format!("nodes {} were removed without handing over their inference logs", named.join(", "))
-        }
-        _ => format!(
-            "nodes {} and {more} more were removed without handing over their inference logs",
-            named.join(", ")
-        ),
+        ([node], 0) => format!("node {node} was {happened} {of_one}"),
+        (_, 0) => format!("nodes {} were {happened} {of_several}", named.join(", ")),
+        _ => format!("nodes {} and {more} more were {happened} {of_several}", named.join(", ")),
     };
     Some(format!("rows that were logged {when} may be missing, because {nodes}"))
 }
@@ -140,6 +154,8 @@ mod tests {
             node_id: NodeId::new(node),
             is_non_voting: false,
             last_heard: at(30),
+            restored_to: None,
+            last_handover: at(10),
             index: LogIndex::new(100),
             merged: 0,
         }
@@ -164,6 +180,15 @@ mod tests {
             ([gap_of_journal(&loss(7), NOTICED_WITHIN)], read(0..29, 5), "the bucket has the period"),
         ] {
             assert_eq!(note(&gaps, &reads), None, "{why}");
+        }
+    }
+
+    #[test]
+    fn a_loss_reaches_back_without_end_if_the_node_may_have_inherited_rows_since() {
+        let copied_at = |minute| gap_of_tables(&loss(7), Some(CopyStamp { boot: 1, at: at(minute) }));
+        let restored_to = |minute| gap_of_tables(&Loss { restored_to: Some(at(minute)), ..loss(7) }, None);
+        for gap in [&copied_at as &dyn Fn(i64) -> Gap, &restored_to] {
+            assert_eq!([9, 11].map(|minute| gap(minute).period.start), [i64::MIN, 11 * MINUTE]);
         }
     }
 

@@ -28,6 +28,7 @@ use super::journal::Journal;
 use super::losses::ALL_TIME;
 use super::named_tables::{models_in, to_copy, to_open};
 use super::peers::PeerRecordService;
+use super::restored_disk::DiskHistory;
 use super::table_choice::{TableChoice, is_of_model};
 use super::table_writer::WriterState;
 use super::transfer::DELTA_LOG;
@@ -100,7 +101,8 @@ pub(super) struct InferenceLogInner {
     pub(super) batches: PathBuf,
     pub(super) config: InferenceLogConfig,
     /// Only one process writes at a time.
-    pub(super) writing: Mutex<WriterState>,
+    pub(super) writing: Arc<Mutex<WriterState>>,
+    pub(super) disk: DiskHistory,
     /// Held while tables are fetched. Two transfers of the same files would damage each other. It is locked before
     /// `writing`, and that before `copying`.
     pub(super) transferring: Mutex<()>,
@@ -190,7 +192,8 @@ impl InferenceLog {
             folder,
             batches: batch_logs::folder(cluster.data_dir()),
             config,
-            writing: Mutex::default(),
+            writing: Arc::default(),
+            disk: DiskHistory::default(),
             transferring: Mutex::default(),
             copying: Mutex::default(),
             upkeep,
@@ -200,8 +203,13 @@ impl InferenceLog {
             fetching: Mutex::default(),
             sampling: Mutex::default(),
         });
+        record.sort_foreign_tables()?;
+        let writing = Arc::clone(&record.writing).try_lock_owned().map_err(io::Error::other)?;
+        tokio::spawn(Arc::clone(&record).check_disk(writing));
         peer_service.attach(&record);
         let tasks = TaskSupervisor::default();
+        let telling = Arc::clone(&record);
+        tasks.supervise("disk marks", move || Arc::clone(&telling).tell_changes());
         let (backgrounds, explaining) = (Arc::clone(&record), inference.clone());
         tasks.supervise("backgrounds", move || {
             Arc::clone(&backgrounds).follow_backgrounds(explaining.clone())

@@ -13,8 +13,8 @@ use starling_proto::peer::peer_record_server::{PeerRecord, PeerRecordServer};
 use starling_proto::peer::{
     EraseHereRequest, EraseHereResponse, FetchRecordFileRequest, FetchRecordFileResponse, FindHereRequest,
     FindHereResponse, ForgetHereRequest, ForgetHereResponse, ListCopiesRequest, ListCopiesResponse,
-    RecordFilesRequest, RecordFilesResponse, StoreSegmentRequest, StoreSegmentResponse, TakeOverRequest,
-    TakeOverResponse,
+    NoteChangeRequest, NoteChangeResponse, RecordFilesRequest, RecordFilesResponse, StoreSegmentRequest,
+    StoreSegmentResponse, TakeOverRequest, TakeOverResponse,
 };
 use starling_raft::peers::Peers;
 use starling_serving::erasure::Erasure;
@@ -22,7 +22,7 @@ use tokio::io::AsyncReadExt;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backgrounds::BACKGROUNDS;
-use super::copy_stamps::{Stamps, stamps_from_wire, stamps_to_wire};
+use super::copy_stamps::{Stamps, stamp_from_wire, stamps_from_wire, stamps_to_wire};
 use super::node_log::{InferenceLogError, InferenceLogInner};
 use super::stores::{ErasedCounts, Origin};
 use super::table_choice::TableChoice;
@@ -94,6 +94,16 @@ impl PeerRecord for PeerRecordService {
             Err(CopyError::DiskFull(full)) => Err(Status::resource_exhausted(full.to_string())),
             Err(CopyError::Failed(why)) => Err(Status::unavailable(why)),
         }
+    }
+
+    async fn note_change(
+        &self,
+        request: Request<NoteChangeRequest>,
+    ) -> Result<Response<NoteChangeResponse>, Status> {
+        let NoteChangeRequest { node_id, change } = request.into_inner();
+        let answer =
+            self.record()?.note_change(NodeId::new(node_id), stamp_from_wire(change.unwrap_or_default()));
+        Ok(Response::new(answer.map_err(InferenceLogError::from)?))
     }
 
     type FetchFileStream = Pin<Box<dyn Stream<Item = Result<FetchRecordFileResponse, Status>> + Send>>;

@@ -113,6 +113,7 @@ impl InferenceLogInner {
         pieces: Vec<PathBuf>,
         is_waited_for: bool,
     ) -> Result<(), InferenceLogError> {
+        self.mark_change().await?;
         let cluster = self.consensus.cluster_id().uuid().simple().to_string();
         let writer = format!("starling-{}-{node}", &cluster[..8]);
         work(&LogWork::Write { pieces, writer, place: self.place(), is_waited_for }).await.map(drop)

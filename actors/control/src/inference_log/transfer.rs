@@ -17,6 +17,7 @@ use tokio::io::AsyncWriteExt;
 use tonic::{Code, Status};
 
 use super::backgrounds::BACKGROUNDS;
+use super::copy_stamps::TableStamps;
 use super::table_choice::{TableChoice, is_of_model, table_of};
 use crate::peer_health::while_healthy;
 
@@ -60,9 +61,9 @@ impl From<String> for CopyError {
 
 /// How the files that a folder already has relate to the tables that are fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Existing {
-    /// They are an earlier state of these tables.
-    Earlier,
+pub(super) enum Existing<'a> {
+    /// They are an earlier state of these tables, unless the node has started since, and perhaps from another disk.
+    Earlier(&'a TableStamps),
     /// Retention and erasure may have changed them separately, so equal names in the Delta log prove nothing.
     Diverged,
 }
@@ -79,7 +80,7 @@ pub(super) async fn fetch_tables(
     (holder, node): (NodeId, NodeId),
     folder: &Path,
     choice: &TableChoice,
-    existing: Existing,
+    existing: Existing<'_>,
     kept: &[&str],
 ) -> Result<RecordFilesResponse, CopyError> {
     let copy_of = if holder == node { 0 } else { node.get() };
@@ -87,7 +88,7 @@ pub(super) async fn fetch_tables(
     let transfer = async {
         for _ in 0..TRIES_MAX {
             let listing = source.list(choice).await?;
-            let is_whole = source.fetch_all(&listing.files, folder, choice, existing, kept).await?;
+            let is_whole = source.fetch_all(&listing, folder, choice, existing, kept).await?;
             // The holder may have replaced its copy by that of another node.
             if is_whole && (copy_of == 0 || source.list(choice).await? == listing) {
                 return Ok(listing);
@@ -131,19 +132,19 @@ impl Source {
     /// Returns false if a file was deleted after it was listed.
     async fn fetch_all(
         &mut self,
-        files: &[File],
+        listing: &RecordFilesResponse,
         folder: &Path,
         choice: &TableChoice,
-        existing: Existing,
+        existing: Existing<'_>,
         kept: &[&str],
     ) -> Result<bool, CopyError> {
         let mut known = listed(folder, choice)?;
-        for File { path, size_bytes } in in_order(files) {
+        let boot = listing.stamp.unwrap_or_default().boot;
+        for File { path, size_bytes } in in_order(&listing.files) {
             let is_known = known.remove(path).is_some_and(|bytes| bytes == *size_bytes);
-            let is_unchanged = match existing {
-                Existing::Earlier => !path.ends_with(LAST_CHECKPOINT),
-                Existing::Diverged => is_data(path),
-            };
+            let is_unchanged = is_data(path)
+                || matches!((existing, table_of(path)), (Existing::Earlier(stamps), Some(table))
+                    if stamps.of(table).boot == boot && !path.ends_with(LAST_CHECKPOINT));
             if is_known && is_unchanged {
                 continue;
             }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::numbers::{Extended, PartReader};
 use super::{CodecError, Decode, Encode, freeze, stored_without};
+use crate::handover::Handovers;
 use crate::models::OutputClasses;
 use crate::models::{NamedMatrix, Origin, Standing};
 use crate::rollouts::commands::StepHeader;
@@ -255,7 +256,11 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (19, !standings.is_empty(), freeze(&standings)),
         (20, !declared.is_empty(), freeze(&declared)),
         (21, !packages.is_empty(), freeze(&packages)),
-        (22, !stamps.is_empty() || !losses.is_empty(), freeze(&(&stamps, &losses, &logging))),
+        (
+            22,
+            *handovers != Handovers::default(),
+            freeze(&((&stamps, &losses, &logging), handovers.last_inherited)),
+        ),
         (23, !classes.is_empty(), freeze(&classes)),
     ]
 }
@@ -385,6 +390,7 @@ pub(super) fn add_parts(state: &mut State, found: &mut PartReader<'_>) -> Result
         for (model, since) in found.next_of_state::<Vec<_>>()? {
             state.members.handovers.note_logging(model, since);
         }
+        state.members.handovers.last_inherited = found.next_of_state()?;
     }
     if found.version >= 23 {
         for (model, ordinal, classes) in

@@ -41,6 +41,7 @@ numbered! {
         0x0205 SetLabels { node_id, labels },
         0x0206 SetHandedOver { node_id, stamp },
         0x0207 RemoveLost { node_id, is_non_voting, last_heard },
+        0x0208 NoteRestoredDisk { node_id, since, until },
     }
 }
 

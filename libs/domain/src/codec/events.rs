@@ -41,6 +41,7 @@ numbered! {
         0x8206 NodeLabelsSet { node_id, labels },
         0x8207 NodeHandedOver { node_id, stamp },
         0x8208 NodeLost { node_id, is_non_voting, last_heard },
+        0x8209 NodeDiskRestored { node_id, since, until },
     }
 }
 

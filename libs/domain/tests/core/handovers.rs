@@ -22,19 +22,34 @@ fn lose(node_id: NodeId, last_heard: u64) -> Command {
     Command::Member(MemberCommand::RemoveLost { node_id, is_non_voting: true, last_heard })
 }
 
+fn restore(node_id: NodeId) -> Command {
+    Command::Member(MemberCommand::NoteRestoredDisk {
+        node_id,
+        since: WallTime::from_unix_micros(77),
+        until: STAMP.at,
+    })
+}
+
 pub fn commands() -> Vec<(String, Command)> {
     vec![
         ("command-0206-v1".to_owned(), set(FOUNDER, Some(STAMP))),
         ("command-0207-v1".to_owned(), lose(FOUNDER, 77)),
+        ("command-0208-v1".to_owned(), restore(FOUNDER)),
     ]
 }
 
 pub fn events() -> Vec<(String, Event)> {
     let handed_over = MemberEvent::NodeHandedOver { node_id: FOUNDER, stamp: Some(STAMP) };
     let lost = MemberEvent::NodeLost { node_id: FOUNDER, is_non_voting: true, last_heard: STAMP.at };
+    let restored = MemberEvent::NodeDiskRestored {
+        node_id: FOUNDER,
+        since: WallTime::from_unix_micros(77),
+        until: STAMP.at,
+    };
     vec![
         ("event-8207-v1".to_owned(), Event::Member(handed_over)),
         ("event-8208-v1".to_owned(), Event::Member(lost)),
+        ("event-8209-v1".to_owned(), Event::Member(restored)),
     ]
 }
 
@@ -58,7 +73,9 @@ pub fn full_state() -> State {
         key.kind = LOGGING_KIND.parse().unwrap();
     }
     log.accept(capture);
+    log.accept(set(lost, Some(STAMP)));
     log.accept(lose(lost, 77));
+    log.accept(restore(FOUNDER));
     assert_eq!(log.state.members.handovers.logging_since().count(), 1);
     log.accept(set(FOUNDER, Some(STAMP)));
     log.state
@@ -73,7 +90,7 @@ fn a_stamp_lasts_until_its_member_starts_again_or_is_removed() {
         log.find_unchanged(set(node, Some(STAMP)));
         assert_eq!(log.state.members.handovers.stamp(node), Some(STAMP));
         log.accept(ending);
-        assert_eq!(log.state.members.handovers, Default::default());
+        assert_eq!(log.state.members.handovers.stamp(node), None);
     }
     assert_eq!(log.refuse(set(node, Some(STAMP))), Rejection::UnknownNode(node));
 }
@@ -90,9 +107,24 @@ fn a_lost_member_is_removed_like_any_other() {
     log.find_unchanged(lose(node_id, 2));
     assert!(log.state.members.was_removed(node_id));
     assert_eq!(log.state.members.handovers.losses().count(), 1);
-    for command in [lose(FOUNDER, 1), set(FOUNDER, None)] {
+    for command in [lose(FOUNDER, 1), set(FOUNDER, None), restore(FOUNDER)] {
         assert!(matches!(log_at(17).refuse(command), Rejection::FeatureNotEnabled { .. }));
     }
+}
+
+#[test]
+fn a_loss_knows_the_latest_handover_of_another_node_and_is_noted_once() {
+    let mut log = log_at(18);
+    let [left, first, second] = [(); 3].map(|()| add_member(&mut log));
+    log.accept(set(left, Some(STAMP)));
+    log.accept(lose(first, 1));
+    log.accept(remove(left.get()));
+    log.accept(restore(second));
+    log.find_unchanged(restore(second));
+    assert_eq!(
+        Vec::from_iter(log.state.members.handovers.losses().map(|loss| loss.last_handover)),
+        [STAMP.at; 2]
+    );
 }
 
 #[test]

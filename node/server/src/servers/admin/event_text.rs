@@ -131,6 +131,10 @@ fn of_member(event: &MemberEvent) -> String {
         MemberEvent::NodeHandedOver { stamp: Some(_), .. } => "has handed over its inference log".to_owned(),
         MemberEvent::NodeHandedOver { stamp: None, .. } => "logs predictions again".to_owned(),
         MemberEvent::NodeLost { .. } => "has not handed over its inference log before its removal".to_owned(),
+        MemberEvent::NodeDiskRestored { .. } => {
+            "has started from an older disk: logged rows may be missing, and forgotten ones may be back"
+                .to_owned()
+        }
     };
     format!("node {} {happened}", node_of(event))
 }
@@ -144,6 +148,7 @@ fn node_of(event: &MemberEvent) -> starling_domain::NodeId {
         | MemberEvent::NodeRemoved { node_id }
         | MemberEvent::NodeHandedOver { node_id, .. }
         | MemberEvent::NodeLost { node_id, .. }
+        | MemberEvent::NodeDiskRestored { node_id, .. }
         | MemberEvent::NodeLabelsSet { node_id, .. } => *node_id,
     }
 }

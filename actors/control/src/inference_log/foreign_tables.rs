@@ -1,0 +1,54 @@
+//! Tables that someone has put here from another node's disk, as after the restore of a backup. They become the copy of
+//! the node that has written them, so that rows which are also in other copies count once.
+
+use std::path::Path;
+use std::{fs, io};
+
+use starling_domain::NodeId;
+use starling_domain::members::FOUNDER_NODE_ID;
+
+use super::copies::{read_stamps, write_stamps};
+use super::copy_stamps::TableStamps;
+use super::disk_mark::{Mark, OWNER};
+use super::node_log::InferenceLogInner;
+use super::table_choice::TableChoice;
+
+impl InferenceLogInner {
+    /// Runs before anything else uses the tables.
+    pub(super) fn sort_foreign_tables(&self) -> io::Result<()> {
+        let Some(tables) = self.own_tables() else { return Ok(()) };
+        let (state, cluster) = (self.consensus.applied().state, self.consensus.cluster_id().uuid());
+        // A copy of a member would be made equal to what that member has now.
+        let is_member = |node| node == self.consensus.node_id() || state.members.get(node).is_some();
+        let of_founder = self.copy_of(FOUNDER_NODE_ID);
+        if let Some(owner) = Mark::read(&of_founder.join(OWNER)).filter(|owner| owner.cluster != cluster) {
+            self.keep_as_copy(&of_founder, id_in_later_clusters(&owner), &read_stamps(&of_founder))?;
+        }
+        let Some(owner) = Mark::read(&tables.join(OWNER)) else { return Ok(()) };
+        let node = if owner.cluster == cluster { owner.node } else { id_in_later_clusters(&owner) };
+        if !is_member(node) {
+            self.keep_as_copy(&tables, node, &TableStamps::of_all(owner.change))?;
+        }
+        Ok(())
+    }
+
+    fn keep_as_copy(&self, folder: &Path, node: NodeId, stamps: &TableStamps) -> io::Result<()> {
+        tracing::info!(folder = %folder.display(), %node, "the tables of an earlier node become its copy");
+        let copy = self.copy_of(node);
+        if !copy.exists() {
+            // One step, so that a crash leaves the tables in one place or the other.
+            write_stamps(folder, stamps)?;
+            fs::create_dir_all(copy.parent().unwrap_or(&copy))?;
+            return fs::rename(folder, copy);
+        }
+        self.install(node, folder, &TableChoice::All, stamps)
+    }
+}
+
+/// Of all ids, only the founder's is given again after a restore.
+fn id_in_later_clusters(owner: &Mark) -> NodeId {
+    match owner.node == FOUNDER_NODE_ID {
+        true => NodeId::new(owner.cluster.as_u64_pair().1 | 1 << 63),
+        false => owner.node,
+    }
+}

@@ -1,0 +1,193 @@
+//! Finds out that this node has started from an older state of its disk, such as a snapshot.
+//!
+//! A node marks each change of its tables on its disk, and tells the voters. If one of them knows of a later change than
+//! the disk does, the node takes back what other members have copied since, and the Raft log gets a note.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use futures::future::join_all;
+use starling_domain::{CopyStamp, MemberCommand, NodeId, WallTime};
+use starling_proto::peer::{NoteChangeRequest, NoteChangeResponse};
+use tokio::sync::{Notify, OwnedMutexGuard};
+
+use super::copies::replace_tables;
+use super::copy_stamps::{
+    Stamps, TableStamps, stamp_from_wire, stamp_to_wire, stamps_from_wire, stamps_to_wire,
+};
+use super::disk_mark::OWNER;
+use super::node_log::InferenceLogInner;
+use super::table_choice::TableChoice;
+use super::table_writer::WriterState;
+use super::transfer::{CopyError, client};
+
+/// The mark of this disk. It stays if someone replaces only the tables, which are then taken as they are.
+const MARK: &str = "mark";
+/// Folder with the marks of other members.
+const MARKS: &str = "marks";
+/// At a start, the tables wait this long for a quorum, and then as long for the other members.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
+/// Shortest time between two messages to the voters.
+const PAUSE: Duration = Duration::from_millis(250);
+
+#[derive(Default)]
+pub(super) struct DiskHistory {
+    state: parking_lot::Mutex<Changes>,
+    has_changed: Notify,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Changes {
+    /// `None` until the disk has a mark.
+    last: Option<CopyStamp>,
+    /// The last change before the start, and the time of the start, until the Raft log has a note about them.
+    before_start: Option<(CopyStamp, WallTime)>,
+    is_older: bool,
+}
+
+impl InferenceLogInner {
+    /// Must precede each change of the rows on this disk, except by retention. The caller must hold `writing`.
+    pub(super) async fn mark_change(&self) -> io::Result<()> {
+        let Some(tables) = self.own_tables().filter(|_| !self.forwards_journal()) else { return Ok(()) };
+        let (mark, file) =
+            (self.mark_of(self.consensus.node_id(), self.next_stamp()), self.folder.join(MARK));
+        let write = move || mark.write(&tables.join(OWNER)).and_then(|_| mark.write(&file))?.sync_data();
+        tokio::task::spawn_blocking(write).await.map_err(io::Error::other)??;
+        self.disk.state.lock().last = Some(mark.change);
+        self.disk.has_changed.notify_one();
+        Ok(())
+    }
+
+    /// Runs once, before the tables are written or listed.
+    pub(super) async fn check_disk(self: Arc<Self>, _writing: OwnedMutexGuard<WriterState>) {
+        let Some(change) = self.change_in(&self.folder.join(MARK), self.consensus.node_id()) else {
+            // A snapshot from before the first row must have a mark too.
+            if let Err(error) = self.mark_change().await {
+                tracing::warn!(%error, "the inference log cannot be written");
+            }
+            return;
+        };
+        let before_start = Some((change, self.next_stamp().at));
+        *self.disk.state.lock() = Changes { last: Some(change), before_start, is_older: false };
+        self.disk.has_changed.notify_one();
+        // An older disk does not know all members.
+        let _ = self.consensus.linearize(ANSWERED_WITHIN).await;
+        let (heard, silent) = self.others();
+        let answers = self.tell(heard.into_iter().chain(silent.into_keys()).collect(), change).await;
+        if !self.disk.state.lock().is_older {
+            return;
+        }
+        let mut own = TableStamps::of_all(change);
+        for (holder, offered) in answers {
+            if let Err(error) = self.take_back(holder, &offered, &mut own).await {
+                tracing::warn!(%holder, %error, "rows that this disk lacks cannot be copied from another node");
+            }
+        }
+        self.report_older_disk().await;
+    }
+
+    /// Replaces those of this node's tables that are newer in the holder's copy.
+    async fn take_back(
+        &self,
+        holder: NodeId,
+        offered: &TableStamps,
+        own: &mut TableStamps,
+    ) -> Result<(), CopyError> {
+        let (Some(tables), Some(choice)) = (self.own_tables(), offered.newer_than(own, &TableChoice::All))
+        else {
+            return Ok(());
+        };
+        let (incoming, listing) =
+            self.fetch_aside(holder, self.consensus.node_id(), &tables, &choice).await?;
+        let fetched = TableStamps::of_listing(&listing).unwrap_or_default().part(&choice);
+        replace_tables(&tables, &incoming, &choice, |table| fetched.of(table) > own.of(table))?;
+        own.merge(&fetched);
+        Ok(())
+    }
+
+    async fn report_older_disk(&self) {
+        let Changes { before_start: Some((change, until)), is_older: true, .. } = *self.disk.state.lock()
+        else {
+            return;
+        };
+        tracing::warn!(
+            "this node has started from an older disk, so logged rows may be missing; repeat each `starling forget` that is newer than the disk"
+        );
+        let note =
+            MemberCommand::NoteRestoredDisk { node_id: self.consensus.node_id(), since: change.at, until };
+        if self.propose(note).await.is_ok() {
+            self.disk.state.lock().before_start = None;
+            // Otherwise the next start would find the same again.
+            let _ = self.mark_change().await;
+        }
+    }
+
+    /// Tells each voter the last change. Runs until the node stops.
+    pub(super) async fn tell_changes(self: Arc<Self>) {
+        let mut told = BTreeMap::new();
+        loop {
+            let _ = tokio::time::timeout(self.config.interval, self.disk.has_changed.notified()).await;
+            let (Some(change), voters) = (self.disk.state.lock().last, self.consensus.status().voters) else {
+                continue;
+            };
+            told.retain(|node, known| voters.contains(node) && *known == change);
+            let (mut untold, _) = self.others();
+            untold.retain(|node| voters.contains(node) && !told.contains_key(node));
+            told.extend(self.tell(untold, change).await.into_iter().map(|(node, _)| (node, change)));
+            // A voter that was away at the start may be the first to know better.
+            if self.disk.state.lock().is_older {
+                let _writing = self.writing.lock().await;
+                self.report_older_disk().await;
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Returns the nodes that have answered, each with the stamps of its copy of this node.
+    async fn tell(&self, nodes: Vec<NodeId>, change: CopyStamp) -> Vec<(NodeId, TableStamps)> {
+        let me = self.consensus.node_id();
+        let tell = |node: NodeId| async move {
+            let request = NoteChangeRequest { node_id: me.get(), change: Some(stamp_to_wire(change)) };
+            let mut client = client(&self.peers, node).ok()?;
+            let answer =
+                tokio::time::timeout(ANSWERED_WITHIN, client.note_change(request)).await.ok()?.ok()?;
+            let NoteChangeResponse { known, copies } = answer.into_inner();
+            let (known, mut state) = (stamp_from_wire(known.unwrap_or_default()), self.disk.state.lock());
+            state.is_older |= known.boot != self.consensus.boot()
+                && state.before_start.is_some_and(|(on_disk, _)| known > on_disk);
+            Some((node, stamps_from_wire(&copies).remove(&me).unwrap_or_default()))
+        };
+        join_all(nodes.into_iter().map(tell)).await.into_iter().flatten().collect()
+    }
+
+    /// The other side of [`Self::tell`].
+    pub(super) fn note_change(&self, node: NodeId, change: CopyStamp) -> io::Result<NoteChangeResponse> {
+        let known = self.change_in(&self.mark_file_of(node), node);
+        if known < Some(change) {
+            self.mark_of(node, change).write(&self.mark_file_of(node))?;
+        }
+        if known.is_none() {
+            self.drop_marks_of_removed_nodes()?;
+        }
+        let copies = stamps_to_wire(&Stamps::from_iter(self.stamps_of(node).map(|stamps| (node, stamps))));
+        Ok(NoteChangeResponse { known: known.map(stamp_to_wire), copies })
+    }
+
+    fn mark_file_of(&self, node: NodeId) -> PathBuf {
+        self.folder.join(MARKS).join(node.to_string())
+    }
+
+    fn drop_marks_of_removed_nodes(&self) -> io::Result<()> {
+        let state = self.consensus.applied().state;
+        for file in fs::read_dir(self.folder.join(MARKS))?.flatten() {
+            let node = file.file_name().to_str().and_then(|name| name.parse().ok()).map(NodeId::new);
+            if node.is_some_and(|node| state.members.was_removed(node)) {
+                fs::remove_file(file.path())?;
+            }
+        }
+        Ok(())
+    }
+}
