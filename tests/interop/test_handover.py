@@ -72,7 +72,7 @@ class Replacements(Cluster):
         for old in (stopped, removed, own_client):
             self.join()
             for node in self.nodes:
-                self.log_on(node)
+                self.log_on(node, rows=2)
             if old is stopped:
                 old.end()
             self.assert_removed_without_loss(self.remove(old, "--if-safe", by=old if old is own_client else None))
@@ -84,7 +84,7 @@ class Replacements(Cluster):
     def test_rows_and_labels_outlive_all_machines_and_are_erased_from_every_copy(self):
         self.replace_all()
         said = self.nodes[0].run("forget", "m", "--where", f"kept.who = '{self.logged.pop(0)}'")
-        self.assertIn("1 row", said)
+        self.assertIn("2 rows", said)
         in_copies = set()
         for node in self.nodes:
             tables = map(pyarrow.parquet.read_table, (node.data / "record").glob("*/*/m/*.parquet"))

@@ -34,7 +34,16 @@ pub(super) async fn find(
     let SearchResult { is_recorded, missing, requests } = find_rows(&tables, &rows, &condition).await?;
     let count = requests.len() as u64;
     let matched = |(decision, FoundRequest { request_id, time, rows, item_keys, has_other_rows })| {
-        (decision, MatchedRequest { request_id, time, rows: has_other_rows.then_some(rows), item_keys })
+        (
+            decision,
+            MatchedRequest {
+                request_id,
+                time,
+                count: rows.len() as u64,
+                rows: has_other_rows.then_some(rows),
+                item_keys,
+            },
+        )
     };
     let requests = requests.into_iter().map(matched).collect();
     let found = MatchedDecisions { is_recorded, missing, requests, ids: condition.ids() };

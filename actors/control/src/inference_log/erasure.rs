@@ -148,8 +148,7 @@ impl InferenceLog {
             }
         }
         // Nodes count only their own tables, because several may have a copy of a removed node's.
-        let matched =
-            found.requests.values().map(|request| request.rows.as_ref().map_or(1, |rows| rows.len() as u64));
+        let matched = found.requests.values().map(|request| request.count.max(1));
         let erased = counts.entry(Store::Predictions).or_default();
         *erased = matched.sum::<u64>().max(*erased);
         match record.forget_in_new_backgrounds(model, &condition).await {

@@ -205,6 +205,9 @@ pub struct MatchedRequest {
     pub time: i64,
     /// The matching rows; `None` if the request has no others.
     pub rows: Option<BTreeSet<u32>>,
+    /// The number of matching rows; 0 from an earlier release.
+    #[serde(default)]
+    pub count: u64,
     /// For those that a ranking has returned, the hash by which labels name them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub item_keys: BTreeMap<u32, String>,
