@@ -215,6 +215,10 @@ class Destinations(unittest.TestCase):
                 said = score(f"{lake}/berg/{source}", "-").stderr
                 self.assertEqual("Iceberg table" in said, operation == "overwrite", said)
         self.assertEqual(score(folder / "0.parquet", "-").returncode, 0)
+        for number in range(20):
+            (before := lake / f"b{number}/data/dt=1").mkdir(parents=True)
+            pd.DataFrame({"a": [1.0]}).to_parquet(before / "0.parquet")
+        self.assertIn("Iceberg table", score(f"{lake}/b*/data/*/*.parquet", "-").stderr)
 
     def test_a_partition_column_that_only_some_files_hold_comes_from_the_folders(self):
         for ending in ("parquet", "csv"):

@@ -1,5 +1,6 @@
 //! Resolves an address into a table and a partition. Reading and writing share these rules.
 
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -87,13 +88,34 @@ pub(crate) struct EnclosingTable {
 impl EnclosingTable {
     /// Follows links, and creates nothing.
     pub(crate) async fn of(address: &str, kinds: &[TableKind]) -> Result<Option<Self>, RowsError> {
+        Self::within_levels(address, kinds, usize::MAX).await
+    }
+
+    /// Like [`Self::of`]. In a bucket it skips the folders that are `checked`, and adds the others at once.
+    pub(crate) fn of_unchecked<'a>(
+        address: &'a str,
+        kinds: &'a [TableKind],
+        checked: &mut BTreeSet<&'a str>,
+    ) -> impl Future<Output = Result<Option<Self>, RowsError>> + use<'a> {
+        let above = address.rmatch_indices('/').map(|(end, _)| &address[..end]);
+        let levels = [address].into_iter().chain(above).take_while(|folder| checked.insert(folder)).count();
+        Self::within_levels(address, kinds, levels)
+    }
+
+    async fn within_levels(
+        address: &str,
+        kinds: &[TableKind],
+        levels: usize,
+    ) -> Result<Option<Self>, RowsError> {
         if !is_in_bucket(address) {
             return Ok(Self::of_path(Path::new(address), kinds));
         }
         let (bucket, path) = ObjectBucket::of(address)?;
         let segments = Vec::from_iter(path.split('/').filter(|segment| !segment.is_empty()));
-        let candidates =
-            (0..=segments.len()).rev().flat_map(|depth| kinds.iter().map(move |kind| (depth, *kind)));
+        let candidates = (0..=segments.len())
+            .rev()
+            .take(levels)
+            .flat_map(|depth| kinds.iter().map(move |kind| (depth, *kind)));
         let asked = candidates.clone().map(|(depth, kind)| kind.is_in(&bucket, &segments[..depth]));
         let found = futures::future::try_join_all(asked).await?;
         Ok(candidates.zip(found).find(|(_, is_table)| *is_table).map(|((depth, kind), _)| Self {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures::future::{join, join_all};
 use serde_json::Value;
 
 use super::files::InputFile;
@@ -10,22 +11,30 @@ use crate::address::{EnclosingTable, TableKind, partition_value};
 use crate::storage::Folder;
 
 /// Each check lists some folders, which takes long in a bucket.
-const CHECKED_FOLDERS_MAX: usize = 16;
+const CHECKS_AT_ONCE: usize = 16;
 const SPARK_LOG: &str = "_spark_metadata";
 
 /// A file that the address names by itself is read as it is. So is an Iceberg table that has only been appended to.
 pub(super) async fn refuse_among(address: &str, files: &[InputFile]) -> Result<(), RowsError> {
     let listed = files.iter().filter(|file| file.name != address && file.name.ends_with(".parquet"));
-    for folder in
-        BTreeSet::from_iter(listed.map(|file| above_partitions(&file.name))).iter().take(CHECKED_FOLDERS_MAX)
-    {
-        if let Some(file) = uncommitted_by_spark(folder, files).await {
+    let folders = Vec::from_iter(BTreeSet::from_iter(listed.map(|file| above_partitions(&file.name))));
+    let (mut checked, mut roots) = (BTreeSet::new(), BTreeSet::new());
+    let mut found = Vec::new();
+    for some in folders.chunks(CHECKS_AT_ONCE) {
+        let check = |folder| {
+            let table = EnclosingTable::of_unchecked(folder, TableKind::ALL, &mut checked);
+            join(uncommitted_by_spark(folder, files), table)
+        };
+        found.extend(join_all(Vec::from_iter(some.iter().copied().map(check))).await);
+    }
+    for (folder, (uncommitted, table)) in folders.into_iter().zip(found) {
+        if let Some(file) = uncommitted {
             let reason = format!(
                 "Spark's stream has not committed it in {folder}/{SPARK_LOG}; read the folder with Spark, or delete the file"
             );
             return Err(RowsError::file(&file.name, reason));
         }
-        let Some(EnclosingTable { kind, root, .. }) = EnclosingTable::of(folder, TableKind::ALL).await?
+        let Some(EnclosingTable { kind, root, .. }) = table?.filter(|table| roots.insert(table.root.clone()))
         else {
             continue;
         };
