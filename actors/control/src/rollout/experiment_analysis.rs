@@ -79,6 +79,14 @@ impl ExperimentAnalysis {
         known.min().filter(|units| *units < AsymptoticSequence::UNITS_MIN)
     }
 
+    /// Whether an arm and the control each have one reward again and again, which shows no variance.
+    pub fn has_constant_rewards(&self) -> bool {
+        self.outcome
+            .arms
+            .iter()
+            .any(|result| matches!(result.comparison, Err(InferenceError::NoVariation { .. })))
+    }
+
     /// Whether every other arm does harm, so that the control has won.
     pub fn control_wins(&self) -> bool {
         match &self.outcome.recommendation {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::distribution::{normal_upper_quantile, normal_upper_tail};
-use crate::{Alpha, Interval};
+use crate::{Alpha, Interval, UNITS_MIN};
 
 /// The normal distribution has no tail beyond this many standard errors that an `f64` can hold.
 const Z_MAX: f64 = 38.0;
@@ -74,6 +74,15 @@ impl Estimate {
         let (slope, units) = (value * (1.0 - value), units as f64);
         let error = (standard_error.powi(2) + slope / (units * units)).sqrt();
         Self { value, spread: if slope > 0.0 { Spread::Logit(error / slope) } else { Spread::Share(units) } }
+    }
+
+    /// A mean over classes with these numbers of `units`. A class without mistakes shows no variance, so each adds that of
+    /// one mistake, which soon vanishes beside the rest.
+    pub(super) fn mean_of_shares(value: f64, standard_error: f64, units: &[usize]) -> Self {
+        let labelled = units.iter().filter(|units| **units > 0);
+        let mistakes: f64 = labelled.clone().map(|units| (*units.max(&UNITS_MIN) as f64).powi(-2)).sum();
+        let variance = standard_error.powi(2) + mistakes / (labelled.count() as f64).powi(2);
+        Self::normal(value, variance.sqrt(), 0.0, 1.0)
     }
 
     /// Widens the interval of a share whose variance is this many times that of independent trials.

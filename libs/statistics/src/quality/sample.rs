@@ -120,7 +120,8 @@ impl LabelledSample {
             (Metric::LogLoss | Metric::Brier | Metric::Mae | Metric::Mape, _) => {
                 Estimate::normal(value, error, 0.0, f64::MAX)
             }
-            _ => Estimate::normal(value, error, 0.0, 1.0),
+            (_, Self::Classes(sample)) => Estimate::mean_of_shares(value, error, &sample.unit_counts(units)),
+            (_, Self::Numbers(_)) => Estimate::normal(value, error, 0.0, 1.0),
         })
     }
 
@@ -248,6 +249,23 @@ mod tests {
                 .map(|it| it.interval(Alpha::FIVE_PERCENT));
             let apart = (one.lower() - other.lower()).abs() + (one.upper() - other.upper()).abs();
             assert!(apart < 1e-9, "{metric:?}: {one:?}, {other:?}");
+        }
+    }
+
+    #[test]
+    fn a_mean_over_classes_without_mistakes_is_about_as_uncertain_as_the_accuracy() {
+        let labels = [0, 1, 2].repeat(21);
+        let sample = ClassSample {
+            classes: ["a", "b", "c"].map(str::to_owned).into(),
+            predicted: Ok(labels.clone()),
+            labels,
+            scores: Err(String::new()),
+            not_probabilities: None,
+        };
+        let metrics = LabelledSample::Classes(sample).metrics(&Units::default());
+        for metric in [Metric::Accuracy, Metric::Precision, Metric::Recall, Metric::F1] {
+            let lower = metrics[&metric].clone().unwrap().interval(Alpha::FIVE_PERCENT).lower();
+            assert!((0.94..0.95).contains(&lower), "{metric:?}: {lower}");
         }
     }
 

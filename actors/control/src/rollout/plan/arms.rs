@@ -104,6 +104,12 @@ pub(super) fn decide_experiment(
     waits_for.extend(look.open_guardrails().map(|guarded| guarded.summary(&input.label(guarded.version))));
     waits_for.extend(only_successes(input, experiment));
     waits_for.extend(too_few_rewards(input, experiment));
+    if look.has_constant_rewards() {
+        waits_for.push(
+            "rewards that differ within an arm (so far each arm has one value, so its variance is unknown)"
+                .to_owned(),
+        );
+    }
     if waits_for.is_empty() {
         let among = look.few_units().map(|units| format!(" among about {units} units (routing keys)"));
         let outlook = among.or_else(|| users_needed(look, input.measures));

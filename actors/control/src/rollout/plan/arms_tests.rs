@@ -54,6 +54,16 @@ fn the_better_arm_of_a_test_wins_and_the_event_says_by_how_much() {
 }
 
 #[test]
+fn a_mean_of_constant_rewards_says_why_it_waits() {
+    let mut experiment = experiment(&[500_000, 500_000]);
+    experiment.metric.kind = starling_domain::rollouts::spec::RewardKind::Unbounded;
+    let mut world = World::start(ab_test(experiment));
+    world.conversions(STABLE, 2_000, 0);
+    world.conversions(CANDIDATE, 2_000, 2_000);
+    assert!(waits(&world.step()).starts_with("rewards that differ within an arm"));
+}
+
+#[test]
 fn a_unit_that_always_converts_makes_no_winner_however_often_it_comes() {
     let mut world = World::start(ab_test(experiment(&[500_000, 500_000])));
     world.returning_units(STABLE, 10, 0);
