@@ -1,6 +1,7 @@
 """The Python client, from an object in a notebook to labels for its predictions."""
 
 import datetime
+import decimal
 import importlib
 import json
 import os
@@ -153,7 +154,9 @@ class Client(unittest.TestCase):
             it["metadata"]["name"] for it in json.loads(node.run("get", "driftreferences", "-o", "json"))
         ]
         self.assertIsNone(cluster.release("price", models[0], sample=ROWS, monitor=True).rollout)
-        version = cluster.release("price", models[1], sample=ROWS, monitor=True)
+        with mock.patch("sys.stderr") as messages:
+            version = cluster.release("price", models[1], sample=ROWS, monitor=True)
+        self.assertNotIn("has none", str(messages.write.call_args_list))
         self.assertIn("price.v2", references())
         node.run("rollout", "abort", version.rollout)
         self.assertRaisesRegex(starling.RolledBack, "--again", cluster.release, "price", models[1], sample=ROWS)
@@ -186,13 +189,56 @@ class Client(unittest.TestCase):
             "numbered": ("rows[1] - rows[0]", pd.DataFrame([[1.0, 2.0], [3.0, 7.0]])),
             "dicts": ("[row['a'] * len(row['b']) for row in rows]", [{"a": 1, "b": "x"}, {"a": 2, "b": "yy"}]),
             "series": ("rows * len(rows.name)", pd.Series([1.0, 2.0], name="fee")),
+            "gaps": ("[f\"{row['a']} {row.get('b', 'left out')}\" for row in rows]", [{"a": 1, "b": 2}, {"a": None}]),
+            "decimal": ("[float(round(cell, 2)) for cell in rows.a]", pd.DataFrame({"a": [decimal.Decimal("2.675")]})),
+            "time": ("[cell.hour for cell in rows.a]", pd.DataFrame({"a": [datetime.time(1, 2)]})),
+            "objects": ("[len(a) * b for a, b in rows]", np.array([["x", 1.5], ["yy", 2.5]], object)),
             "list": ("[len(text) for text in rows + []]", ["a", "bb"]),
         }
         for name, (code, sample) in cases.items():
             with self.subTest(name):
                 exec(f"function = lambda rows: {code}", notebook)  # noqa: S102
                 cluster.push(name, notebook["function"], sample=sample)
-                self.assertEqual(cluster.predict(name, sample).output.tolist(), list(notebook["function"](sample)))
+                rows = pd.DataFrame(sample) if name == "gaps" else sample
+                self.assertEqual(cluster.predict(name, rows).output.tolist(), list(notebook["function"](sample)))
+
+    def test_own_code_gets_the_categories_that_a_request_lacks_if_it_uses_them(self):
+        rows = pd.DataFrame({"plan": pd.Categorical(list("abc"))})
+        exec("codes = lambda rows: rows.plan.astype('category').cat.codes", notebook)  # noqa: S102
+        exec("is_b = lambda rows: rows.plan == 'b'", notebook)  # noqa: S102
+        cluster.push("codes", notebook["codes"], sample=rows)
+        self.assertEqual(cluster.predict("codes", rows[2:]).output.tolist(), [2])
+        cluster.push("lenient", notebook["is_b"], sample=rows)
+        self.assertEqual(cluster.predict("lenient", {"plan": "new"}).output.tolist(), [False])
+
+    def test_answers_in_another_order_get_a_warning_and_rounded_ones_an_error(self):
+        rows = pd.DataFrame({"a": [0, 1]})
+        for name, code, is_warned in [
+            ("sorts", "rows.sort_values('a').a", True),
+            ("looks-up", "rows.a.sort_values().reset_index(drop=True)[rows.a % len(rows)]", False),
+        ]:
+            exec(f"function = lambda rows: {code}", notebook)  # noqa: S102
+            self.assertEqual(
+                "another order" in str(cluster.push(name, notebook["function"], sample=rows).warnings), is_warned
+            )
+        exec("function = lambda rows: rows.a.astype('Int64').mask(rows.a == 0)", notebook)  # noqa: S102
+        cluster.push("ids", notebook["function"], sample=rows)
+        for ids in ([2**60 + 1], [0, 2**60 + 1]):
+            self.assertRaisesRegex(starling.StarlingError, "as text", cluster.predict, "ids", pd.DataFrame({"a": ids}))
+
+    def test_a_push_names_tables_inside_of_objects_and_changed_settings_and_obeys_ignored_parents(self):
+        (project := folder / "project/data/raw").mkdir(parents=True)
+        (project / "people.csv").write_text("name\n")
+        (folder / "project/.starlingignore").write_text("data/\n")
+        (module := folder / "project/limits.py").write_text("CAP, FLOOR = 1000, 0\n")
+        self.enterContext(mock.patch("sys.path", [str(module.parent), *sys.path]))
+        cell = {"__name__": "__main__", "groups": ROWS.groupby("age")}
+        exec("import limits\nlimits.CAP = 500\nuse = lambda rows: rows.a.clip(upper=limits.CAP) * groups.ngroups", cell)  # noqa: S102
+        with warnings.catch_warnings(record=True) as warned:
+            warnings.simplefilter("always")
+            cluster.push("holds", cell["use"], sample=pd.DataFrame({"a": [1.0]}), code=[module, project])
+        self.assertRegex(str([it.message for it in warned]), rf"a table of {len(ROWS)} rows.*so `limits.CAP` will")
+        self.assertNotIn(b"people.csv", pulled("holds").read_bytes())
 
     def test_a_push_names_the_data_that_goes_along_and_the_files_that_do_not(self):
         (rate := folder / "rate.txt").write_text("2")

@@ -189,7 +189,9 @@ class Cluster:
         return self._binary.run([*arguments, *flags(options)])
 
     def _predict(self, path: str, rows: Any, index: Any, all_rows: int = 0) -> "pandas.DataFrame":
-        answer, headers = self._transport.post(path, frames.encoded(rows), {"x-starling-classes": "true"})
+        answer, headers = self._transport.post(
+            path, frames.encoded(frames.as_table(rows)), {"x-starling-classes": "true"}
+        )
         answered = json.loads(answer)
         answered = answered if isinstance(answered, list) else [answered]
         ranked = headers["x-starling-ranked-rows"]

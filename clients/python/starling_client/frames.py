@@ -45,6 +45,18 @@ def plain(value: Any) -> Any:
     raise TypeError(f"a {type(value).__name__} cannot be sent; convert it to a number, a text or a date")
 
 
+def is_mixed_matrix(rows: Any) -> bool:
+    """Such as `frame.values` with numbers and texts. No tensor holds both, so it goes as a table."""
+    is_of_objects = not is_frame(rows) and getattr(rows, "ndim", 0) == 2 and rows.dtype.kind == "O"
+    return is_of_objects and {isinstance(cell, str) for cell in rows.flat if plain(cell) is not None} == {True, False}
+
+
+def as_table(rows: Any) -> Any:
+    import pandas
+
+    return pandas.DataFrame(rows).infer_objects().rename(columns=str) if is_mixed_matrix(rows) else rows
+
+
 def encoded(rows: Any) -> Any:
     """A table goes by columns, because a matrix of all would turn large integers into floats."""
     if not is_frame(rows):
@@ -58,29 +70,65 @@ def name_of(values: Any) -> str:
 
 
 def for_tables(function: Any, sample: Any) -> tuple[Any, Any]:
-    """A node hands a function an array, or a DataFrame whose labels are texts. For a sample of another form, this returns
-    a function that restores that form, and the sample as such a DataFrame. The lambdas are pickled without this module."""
+    """A node hands a function an array of numbers, or a DataFrame whose labels are texts. For a sample of another form, this
+    returns a function that restores that form, and the sample as such a DataFrame. The lambdas are pickled without this
+    module, so they use none of its names."""
     import pandas
 
     if is_frame(sample):
         labels = {str(label): label for label in sample.columns if not isinstance(label, str)}
-        if labels:
-            return lambda rows: function(rows.rename(columns=labels)), sample.rename(columns=str)
+        restore, table = (lambda rows: rows.rename(columns=labels)) if labels else None, sample.rename(columns=str)
     elif hasattr(sample, "iloc"):
         name = sample.name
-        return lambda rows: function(rows.iloc[:, 0].rename(name)), sample.to_frame(name_of(sample))
+        restore, table = lambda rows: rows.iloc[:, 0].rename(name), sample.to_frame(name_of(sample))
     elif getattr(sample, "ndim", 0) == 1:
-        return lambda rows: function(rows.iloc[:, 0].to_numpy()), pandas.DataFrame({name_of(sample): sample})
+        restore, table = lambda rows: rows.iloc[:, 0].to_numpy(), pandas.DataFrame({name_of(sample): sample})
+    elif is_mixed_matrix(sample):
+        restore, table = lambda rows: rows.to_numpy(object), as_table(sample)
     elif isinstance(sample, list) and all(isinstance(row, (str, int, float)) for row in sample):
-        return lambda rows: function(rows.iloc[:, 0].tolist()), pandas.DataFrame({name_of(sample): sample})
-    elif isinstance(sample, list) and all(is_whole_record(row, sample[0]) for row in sample):
-        return lambda rows: function(rows.to_dict("records")), pandas.DataFrame(sample)
-    return function, sample
+        restore, table = lambda rows: rows.iloc[:, 0].tolist(), pandas.DataFrame({name_of(sample): sample})
+    elif isinstance(sample, list) and all(isinstance(row, dict) for row in sample):
+        restore, table = as_records_like(sample), pandas.DataFrame(sample)
+    else:
+        return function, sample
+    called = function if restore is None else lambda rows: function(restore(rows))
+    return with_objects_like(table, called), table
 
 
-def is_whole_record(row: Any, first: Any) -> bool:
-    """pandas would hand on NaN for None, and for a key that is left out."""
-    return isinstance(row, dict) and row.keys() == first.keys() and all(value is not None for value in row.values())
+def with_objects_like(sample: Any, function: Any) -> Any:
+    """A node has no types for decimal numbers and times of day, and hands them on as floats and texts."""
+    import pandas
+
+    readers = {decimal.Decimal: lambda cell: decimal.Decimal(str(cell)), datetime.time: datetime.time.fromisoformat}
+    kinds = {label: set(map(type, column.dropna())) for label, column in sample.items() if column.dtype == object}
+    held = {label: (kind, read) for kind, read in readers.items() for label in kinds if kinds[label] == {kind}}
+
+    def objects(cells: Any, kind: Any, read: Any) -> Any:
+        return [cell if isinstance(cell, kind) else None if pandas.isna(cell) else read(cell) for cell in cells]
+
+    def restoring(rows: Any) -> Any:
+        return function(rows.assign(**{label: objects(rows[label], *how) for label, how in held.items()}))
+
+    return restoring if held else function
+
+
+def as_records_like(sample: list[dict[Any, Any]]) -> Any:
+    """In a DataFrame, every gap is NaN, and turns the integers of its column into floats."""
+    import pandas
+
+    cells = {key: [row[key] for row in sample if key in row] for key in {key for row in sample for key in row}}
+    lacked = {key for key, known in cells.items() if len(known) < len(sample)}
+    gaps = {key: next((cell for cell in known if plain(cell) is None), None) for key, known in cells.items()}
+    whole = {key for key, known in cells.items() if {type(cell) for cell in known if plain(cell) is not None} == {int}}
+
+    def restored(row: dict[Any, Any]) -> Any:
+        for key, cell in row.items():
+            if pandas.isna(cell) is not True:
+                yield key, int(cell) if key in whole and isinstance(cell, float) and cell.is_integer() else cell
+            elif key not in lacked:
+                yield key, gaps[key]
+
+    return lambda rows: [dict(restored(row)) for row in rows.to_dict("records")]
 
 
 def count(rows: Any) -> int:

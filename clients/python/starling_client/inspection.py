@@ -4,6 +4,8 @@ It is run as a script, and imports nothing of this package.
 """
 
 import builtins
+import contextlib
+import hashlib
 import json
 import os
 import pickle
@@ -33,6 +35,16 @@ def answers_of(model: Any, rows: Any) -> dict[str, Any]:
         shares = model.predict_proba(copied())
         answers |= {"probabilities": shares} if getattr(shares, "ndim", 0) == 2 else {}
     return answers
+
+
+def settings_of(variables: dict[str, Any]) -> dict[str, str]:
+    """A hash of each of a module's variables that holds only numbers and texts."""
+    settings = {}
+    for name, value in list(variables.items()):
+        if not name.startswith("__") and type(value) in (type(None), bool, int, float, str, list, tuple, dict):
+            with contextlib.suppress(TypeError, ValueError, RecursionError):
+                settings[name] = hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
+    return settings
 
 
 def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
@@ -70,12 +82,15 @@ def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
         model = Noting(file).load()
     answers_of(model, rows)
     builtins.__import__ = plain_import
-    places = {}
+    places, settings = {}, {}
     for name, module in sys.modules.copy().items():
         known = getattr(module, "__dict__", {})
+        if name != "__main__" and known.get("__file__") and "-packages" not in known["__file__"]:
+            settings[name] = settings_of(known)
         if "." not in name and name != "__main__" and ("__path__" in known or known.get("__file__")):
             places[name] = list(map(os.path.abspath, known["__path__"] if "__path__" in known else [known["__file__"]]))
-    result = {"places": places, "imported": imported, "opened": list(map(os.path.abspath, list(opened)))}
+    files = list(map(os.path.abspath, list(opened)))
+    result = {"places": places, "imported": imported, "opened": files, "settings": settings}
     with open(result_file, "w", encoding="utf-8") as written:
         json.dump(result, written, default=sorted)
 

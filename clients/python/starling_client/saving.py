@@ -41,9 +41,14 @@ DATA_VALUES_MIN = 100
 
 
 class Saver(cloudpickle.Pickler):  # type: ignore[misc]
-    """Warns of data that a function takes along. cloudpickle stores the whole of each variable that the function uses."""
+    """Warns of data that goes along. cloudpickle stores the whole of each variable that a function uses."""
+
+    named: tuple[Any, ...] = ()
 
     def reducer_override(self, saved: Any) -> Any:
+        is_table = type(saved).__name__ in ("DataFrame", "Series") and is_data(saved)
+        if is_table and all(saved is not one for one in self.named):
+            warnings.warn(f"the model holds a table of {len(saved)} rows, so all of them are uploaded", stacklevel=1)
         reduced = super().reducer_override(saved)
         if isinstance(saved, types.FunctionType) and reduced is not NotImplemented:
             code = saved.__code__
@@ -55,6 +60,7 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
                     used[name] = cell.cell_contents
             for name in (name for name, value in used.items() if is_data(value)):
                 warnings.warn(f"`{saved.__name__}` uses `{name}`, so all of its data is uploaded", stacklevel=1)
+                self.named += (used[name],)
         return reduced
 
 
@@ -91,6 +97,7 @@ def save(model: Any, sample: Any, folder: Path, requirements: Iterable[str] | No
     write_predictions(model, rows, folder / "sample-predictions.jsonl")
     found = needs_of(folder / PICKLE, rows)
     releases, own_places, named = follow(found["places"], found["imported"])
+    warn_of_changed_settings(found["settings"], own_places)
     places = own_places if code is None else [Path(one).absolute() for one in code]
     for place in places:
         copy(place, folder, None if code is not None else set(map(Path, found["opened"])))
@@ -104,6 +111,22 @@ def save(model: Any, sample: Any, folder: Path, requirements: Iterable[str] | No
     if (folder / "model.py").exists():
         # Otherwise that module would be taken for the model.
         (folder / "starling.json").write_text(json.dumps({"steps": [PICKLE]}))
+
+
+def warn_of_changed_settings(fresh: dict[str, dict[str, str]], own_places: list[Path]) -> None:
+    """A node imports the project's modules anew, so it does not see what was assigned to their variables since."""
+    changed = []
+    for name, settings in fresh.items():
+        known = getattr(sys.modules.get(name), "__dict__", {})
+        if any(map(Path(known.get("__file__") or "/").absolute().is_relative_to, own_places)):
+            here = inspection.settings_of(known)
+            changed += [f"`{name}.{key}`" for key, value in settings.items() if here.get(key) != value]
+    if changed:
+        warnings.warn(
+            f"the nodes import your modules anew, so {', '.join(changed[:NAMED_MAX])} will have the value from its "
+            "file, and not the one that it has here",
+            stacklevel=1,
+        )
 
 
 def checked(sample: Any) -> Any:
@@ -248,10 +271,16 @@ def ignore_rules(place: Path) -> Iterator[str]:
         sign, pattern = ("!", rule[1:]) if rule.startswith("!") else ("", rule)
         if rule.startswith("#") or "/" not in pattern.rstrip("/ "):
             yield rule
+            if any(fnmatch.fnmatchcase(name, pattern.rstrip("/ ")) for name in between if not sign):
+                yield f"/{place.name}"
             continue
         parts = pattern.removeprefix("/").split("/")
         for name in between:
             if parts[:1] != ["**"]:
-                parts = parts[1:] if parts and fnmatch.fnmatchcase(name, parts[0]) else []
+                # A rule for a folder above the place covers the place.
+                parts = (
+                    (parts[1:] if any(parts[1:]) else ["**"]) if parts and fnmatch.fnmatchcase(name, parts[0]) else []
+                )
+        parts = [place.name] if parts == ["**"] else parts
         if any(parts):
             yield f"{sign}/{'/'.join(parts)}"

@@ -53,5 +53,6 @@ class OutsideFiles:
 
 def is_outside(path: str) -> bool:
     is_installed = SITE_FOLDER.match(path) or is_of_python(path) or any(is_in(path, one) for one in OF_SYSTEM)
+    is_installed = is_installed or os.path.dirname(path).endswith((".dist-info", ".egg-info"))
     # Tracebacks and warnings read source files.
     return os.path.isfile(path) and not (is_installed or is_in(path, RUN_FOLDER) or path.endswith(".py"))

@@ -10,7 +10,11 @@ import numpy
 import pandas
 
 from ..errors import NotServable
+from ..loaded import Loaded
+from .trials import answer_of, are_equal
 
+# Most rows that are tried alone, with and without their categories.
+TRIED_ROWS_MAX = 32
 HELD: dict[str, Callable[[Any], Any]] = {
     "date": datetime.date.fromisoformat,
     "bytes": lambda cell: base64.b64decode(cell["b64"]),
@@ -35,6 +39,24 @@ def with_categories(sample: Any, dtypes: dict[str, Any]) -> Any:
         raise NotServable("the sample has no categories")
     listed = {name: pandas.Index(column_of(one["categories"], one)) for name, one in known.items()}
     return sample.astype({name: pandas.CategoricalDtype(listed[name], one["ordered"]) for name, one in known.items()})
+
+
+def plain_unless_it_differs(plain: Loaded, categorical: Callable[[], Loaded], dtypes: dict[str, Any]) -> Loaded:
+    """Own code may use the categories that a request lacks, as `get_dummies` does. The whole sample has them all, so
+    only a row alone shows that."""
+    sample = plain.samples[0]
+    names = [name for name, one in dtypes.items() if "categories" in one and name in sample]
+    if not plain.doubt or not names:
+        return plain
+    typed = categorical()
+    places = {place for name in names for place in numpy.flatnonzero(~sample[name].duplicated())}
+    for place in sorted(places)[:TRIED_ROWS_MAX]:
+        without, right = (
+            answer_of([one.predict], one.samples[0].iloc[[place]].reset_index(drop=True)) for one in (plain, typed)
+        )
+        if right is not None and not are_equal(without, right):
+            return typed
+    return plain
 
 
 def column_of(cells: list[Any], described: dict[str, Any]) -> Any:

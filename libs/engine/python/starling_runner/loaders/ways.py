@@ -67,11 +67,14 @@ def new_ways(
         with_call = replace(base, call=Call(estimator.model, takes_texts=True))
         yield lambda: for_one_column(with_call, text_sample(), as_list=begins_with_vectorizer(estimator.model))
         return
-    yield lambda: for_sample(estimator)
     if listed_types := samples.listed_types():
-        from .typed_samples import with_categories
+        from .typed_samples import plain_unless_it_differs, with_categories
 
-        yield lambda: for_sample(estimator, partial(with_categories, dtypes=listed_types))
+        categorical = partial(for_sample, estimator, partial(with_categories, dtypes=listed_types))
+        yield lambda: plain_unless_it_differs(for_sample(estimator), categorical, listed_types)
+        yield categorical
+    else:
+        yield lambda: for_sample(estimator)
     yield lambda: for_sample(estimator, with_dates)
     if estimator.inner_features:
         yield lambda: for_sample(replace(estimator, features=lambda _: estimator.inner_features))

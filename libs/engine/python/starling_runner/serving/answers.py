@@ -21,12 +21,28 @@ def fields_of(answer: Any, sparse: Iterable[str] = ()) -> dict[str, Any]:
     if answer is None:
         raise NotServable("predict gave None")
     if is_of_pandas(answer) and hasattr(answer, "columns"):
-        return {str(name): answer[name].to_numpy() for name in answer.columns}
+        return {str(name): values_of(answer[name]) for name in answer.columns}
     if records := records_of(answer):
         names = dict.fromkeys(name for record in records for name in record)
         fields = {str(name): [record.get(name) for record in records] for name in names}
         return fields | {name: [None] * len(records) for name in sparse if name not in fields}
-    return {str(name): values for name, values in answer.items()} if isinstance(answer, dict) else {"output": answer}
+    named = answer if isinstance(answer, dict) else {"output": answer}
+    return {str(name): values_of(one) if has_integer_gaps(one) else one for name, one in named.items()}
+
+
+def has_integer_gaps(values: Any) -> bool:
+    return is_of_pandas(values) and hasattr(values, "hasnans") and values.dtype.kind in "iu" and values.hasnans
+
+
+def values_of(column: Any) -> Any:
+    """pandas would round integers with gaps to floats."""
+    return column.to_numpy(object) if has_integer_gaps(column) else column.to_numpy()
+
+
+def indexes_of(answer: Any) -> list[list[Any]]:
+    """The index of each Series or DataFrame in the answer."""
+    parts = answer.values() if isinstance(answer, dict) else [answer]
+    return [part.index.tolist() for part in parts if is_of_pandas(part) and hasattr(part, "iloc")]
 
 
 def records_of(answer: Any) -> list[dict[Any, Any]]:

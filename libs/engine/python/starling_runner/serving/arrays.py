@@ -68,10 +68,17 @@ def from_objects(array):
         return array
     if all(isinstance(cell, (numbers.Real, numpy.bool_)) or type(cell).__name__ == "Decimal" for cell in given):
         plain = numpy.array([numpy.nan if is_missing(cell) else cell for cell in cells]).reshape(array.shape)
+        if plain.dtype.kind in "fO" and all(isinstance(cell, numbers.Integral) for cell in given):
+            require_exact_floats(given)
         return plain.astype(float) if plain.dtype.kind == "O" else plain
     if all(isinstance(cell, (list, tuple, numpy.ndarray)) for cell in cells):
         return tensor(array.tolist())
     return of_objects([as_text(cell) for cell in cells]).reshape(array.shape)
+
+
+def require_exact_floats(integers):
+    if any(int(float(integer)) != int(integer) for integer in integers):
+        raise TypeError("integers with gaps are sent as floats, which would round those above 2^53; return them as text")
 
 
 def as_json(value):
@@ -122,6 +129,8 @@ def converted(array, datatype):
     wanted = TYPES[datatype]
     if array.dtype.kind == "O" and all(map(is_missing, array.flat)):
         array = numpy.full(array.shape, numpy.nan)
+    if datatype == "FP64" and array.dtype.kind in "iu":
+        require_exact_floats(array[abs(array) > 2**53].tolist())
     if wanted.kind == "f" or array.dtype.kind not in "biuf":
         return array.astype(wanted, casting="same_kind")
     with numpy.errstate(invalid="ignore"):

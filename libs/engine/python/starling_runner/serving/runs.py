@@ -18,6 +18,7 @@ SAMPLE_ROWS_MAX = 64
 CATEGORY_LETTERS_MAX = 1 << 20
 # The end of a longer traceback is logged.
 TRACEBACK_CHARACTERS_MAX = 6000
+UNUSUAL_INDEX = 7_000_000_000
 RAGGED = "lists of different lengths are sent as JSON if the rows of the sample have such lists"
 NOT_AS_REGISTERED = "the file has other inputs or outputs than its registered signature"
 ELEMENT_BYTES = {"BOOL": 1, "UINT8": 1, "INT8": 1, "UINT16": 2, "INT16": 2, "FP16": 2}
@@ -73,6 +74,8 @@ class Runs:
         for sample in samples:
             rows, request = self.as_request(sample)
             answer = self.predict(request)
+            if rows > 1 and answers.indexes_of(answer):
+                self.warn_of_other_order(sample)
             if has_list_of_texts(answer):
                 self.correction = self.correction or "a list of texts or bytes now keeps its zero bytes and its gaps"
             self.sparse |= answers.sparse_fields(answer)
@@ -105,6 +108,18 @@ class Runs:
         # Earlier releases gave some models fewer outputs.
         self.unregistered = {spec["name"] for spec in outputs} - {spec["name"] for spec in registered["outputs"]}
         return registered_outputs(outputs, registered["outputs"])
+
+    def warn_of_other_order(self, sample):
+        """The index cannot put the rows back, because that of a lookup may look the same, and a ranker means its order."""
+        with contextlib.suppress(Exception), process.without_output():
+            for step in (1, -1):
+                request = self.as_request(sample)[1].iloc[::step].copy()
+                request.index = labels = list(range(UNUSUAL_INDEX, UNUSUAL_INDEX + len(request)))
+                if any(index != labels == sorted(index) for index in answers.indexes_of(self.predict(request))):
+                    versions.warn(
+                        "The model returns its rows in another order than it gets them. Answers are matched by position, "
+                        "so rows get each other's. Unless that is meant, end with `.loc[rows.index]`."
+                    )
 
     def as_request(self, sample):
         """Number of rows, and what `predict` gets for a request with the sample."""

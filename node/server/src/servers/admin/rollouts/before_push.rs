@@ -1,7 +1,6 @@
 //! Makes the checks of a rollout's start for a version that `starling release` has only inspected, in a copy of the state.
 
 use starling_api::signature_diff::differences;
-use starling_control::inference_log::drift_reference::DriftReference;
 use starling_domain::models::{CLASSES_SINCE, OutputClasses, VersionSettings};
 use starling_domain::rollouts::{NUMBER_TYPES_SINCE, difference_at};
 use starling_domain::{
@@ -14,7 +13,6 @@ use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
 use super::super::new_inputs::{self, CallerChanges};
-use super::super::signature_compatibility::joined;
 use super::{Caller, commands, invalid, lists, with_findings};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
@@ -38,19 +36,11 @@ pub(super) async fn check(
         signature,
         output_classes::from_wire(&request.classes),
     )?;
-    let mut drift = None;
     if let Some(model) = state.models.get(&sent.model)
         && let Some(live) = model.version(&sent.from.parse().map_err(invalid)?)
         && let Some(new) = model.version(&VersionRef::Label(label))
     {
         check_callers(&state, model, (live, new), &sent.new_inputs)?;
-        let has_reference = |version| DriftReference::of_version(&state, model, version).is_some();
-        drift = (has_reference(live) && !has_reference(new)).then(|| {
-            format!(
-                "{} has a drift reference and {} has none; once it is live, set one with `starling drift {} --reference FILE`",
-                live.label, new.label, model.name
-            )
-        });
     }
     let (name, spec) = commands::resolved_by(&state, &request.name, Some(&sent), request.again)?;
     let start = Command::Rollout(RolloutCommand::Start { name, spec: Box::new(spec), again: request.again });
@@ -60,7 +50,7 @@ pub(super) async fn check(
     })?;
     let notice = with_findings(String::new(), running, &state, &start)?;
     state.after(&start).map_err(|rejection| propose_status(&rejection.into()))?;
-    Ok(joined(notice, drift))
+    Ok(notice)
 }
 
 /// Registers the version unless an earlier run has pushed it.
