@@ -5,6 +5,7 @@ import os
 import pty
 import re
 import shutil
+import signal
 import subprocess
 import tempfile
 import unittest
@@ -224,12 +225,14 @@ class OlderDisks(Cluster):
         node.start_again()
         return snapshot
 
-    def restore(self, node, snapshot):
+    def restore(self, node, snapshot, paused=()):
         """Waits until another node knows of the last change, which takes a moment."""
         marks = [other.data / f"record/marks/{node.node_id()}" for other in self.nodes if other is not node]
         last = (node.data / "record/mark").read_text()
         eventually("it has told them", lambda: all(mark.exists() and mark.read_text() == last for mark in marks))
         node.kill()
+        for other in paused:
+            os.kill(other.pid, signal.SIGSTOP)
         shutil.rmtree(node.data)
         shutil.copytree(snapshot, node.data)
         node.start_again()
@@ -264,14 +267,30 @@ class OlderDisks(Cluster):
         self.assertEqual(rows, self.logged[:2])
         self.assertIn("rows that were forgotten in that time may be back", notes)
 
+    @not_in_sample
+    def test_an_older_disk_that_starts_twice_before_the_others_gets_its_note(self):
+        *others, restored = self.begin(3)
+        snapshot = self.snapshot(restored)
+        self.log_on(restored)
+        self.complete_answer(restored)
+        self.restore(restored, snapshot, paused=others)
+        eventually("it answers", lambda: restored.post("/v1/models/m:predict", {"x": 1, "who": "new"})[0] == 200)
+        self.assertEqual(self.ask(restored)[0], ["new"])
+        restored.kill()
+        restored.start_again()
+        for node in others:
+            os.kill(node.pid, signal.SIGCONT)
+        eventually("it is noted", lambda: "older disk" in self.complete_answer(restored)[1])
+
     def test_tables_and_copies_that_are_put_back_after_a_restore_count_once(self):
-        old = self.begin(2)
+        (founder,) = self.begin(1)
+        backup = Path(self.enterContext(tempfile.TemporaryDirectory())) / "backup.tar"
+        founder.run("cluster", "backup", backup)
+        old = [founder, self.join()]
         for node in old:
             self.log_on(node)
         for node in old:
             self.complete_answer(node)
-        backup = Path(self.enterContext(tempfile.TemporaryDirectory())) / "backup.tar"
-        old[0].run("cluster", "backup", backup)
         for node in old:
             node.kill()
         self.nodes = [Node(*self.flags, "--restore", backup)]
@@ -286,6 +305,10 @@ class OlderDisks(Cluster):
         self.log_on(self.nodes[0])
         for node in self.nodes:
             self.assertEqual(self.complete_answer(node), (self.logged, ""))
+        # The backup does not know the node that has made this prediction.
+        [decision], _ = self.ask(node, f"SELECT decision FROM m WHERE kept.who = '{self.logged[1]}'")
+        node.post("/v1/feedback", {"decision": decision, "label": "late"})
+        self.assertEqual(self.ask(node, "SELECT decision FROM feedback WHERE label = 'late'")[0], [decision])
 
 
 if __name__ == "__main__":

@@ -75,6 +75,10 @@ impl Boots {
         }
     }
 
+    pub(super) fn give_up_earlier_lives(&mut self) {
+        self.first = self.current;
+    }
+
     /// Decisions up to this one may have been credited without being named in the log.
     pub fn last_unnamed(&self) -> DecisionNumber {
         DecisionNumber { boot: self.named_since.saturating_sub(1), sequence: u64::MAX }

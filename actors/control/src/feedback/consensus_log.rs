@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use starling_domain::members::{NODE_ID_OFFSET, REMOVED_MAX};
 use starling_domain::rollouts::{FeedbackDelta, RewardSum, RewardTotals, SUCCESSORS_SINCE};
 use starling_domain::{
     Command, Event, EventClass, LogIndex, NodeId, Principal, Rejection, RequestId, RolloutCommand,
@@ -80,6 +81,14 @@ impl ReplicatedLog for ConsensusLog {
         } else {
             DecisionOwner::Stranger
         }
+    }
+
+    fn may_have_been_member(&self, node: NodeId) -> bool {
+        let Some(joined_at) = node.get().checked_sub(NODE_ID_OFFSET) else { return false };
+        let members = &self.consensus.applied().state.members;
+        self.consensus.cluster_id_at(LogIndex::new(joined_at)) != self.consensus.cluster_id()
+            || members.removed().count() == REMOVED_MAX
+                && members.removed().next().is_some_and(|(oldest, _)| node < oldest)
     }
 
     fn predecessors(&self) -> Vec<Predecessor> {

@@ -107,6 +107,9 @@ impl Intake {
             },
             DecisionOwner::At(judge) => self.send_or_keep(home, judge, items, wait_counted, deadline).await,
             DecisionOwner::Gone => self.park(items, Disposition::Late, &removed_reason(home)).await,
+            DecisionOwner::Stranger if self.replicated.may_have_been_member(home) => {
+                self.park(items, Disposition::Late, &removed_reason(home)).await
+            }
             DecisionOwner::Stranger => {
                 let reason = format!("there never was a node {home} in this cluster");
                 self.park(items, Disposition::Unknown, &reason).await

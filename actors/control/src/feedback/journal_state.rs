@@ -238,7 +238,7 @@ impl JournalState {
         while self.sealed.front().is_some_and(|first| first.number <= number) {
             self.sealed.pop_front();
         }
-        // Only a home that has lost its files is told of numbers that it did not give.
+        // Only a home that has lost its files, or their newest state, is told of numbers that it did not give.
         self.next_delta = self.next_delta.max(number + 1);
     }
 

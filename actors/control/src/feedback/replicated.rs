@@ -80,6 +80,10 @@ pub trait ReplicatedLog: Send + Sync + 'static {
     fn confirmed(&self) -> u64;
     /// Finds the node that judges feedback about the decisions of `node`, according to the applied state.
     fn judge_of(&self, node: NodeId) -> DecisionOwner;
+    /// Whether a stranger may have been a member that the state has forgotten, or that a restored backup did not know.
+    fn may_have_been_member(&self, _node: NodeId) -> bool {
+        false
+    }
     /// Removed nodes that this one answers for, according to the applied state.
     fn predecessors(&self) -> Vec<Predecessor>;
     /// Nodes that this one would answer for if one other node was removed.

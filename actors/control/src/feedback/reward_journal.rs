@@ -99,6 +99,8 @@ pub struct RewardJournal<D> {
     awaits_count: bool,
     /// There are no files, although this is not the node's first start.
     has_lost_its_place: bool,
+    /// The log has no delta with this number or a higher one, unless these files are an older state.
+    unused_at_start: Option<u64>,
     /// The last segment of the journal is full.
     checkpoint_due: bool,
     rolls: Vec<Roll>,
@@ -140,7 +142,8 @@ impl<D: FileStore> RewardJournal<D> {
         }
         disk.replace(BOOTS, &checked(&boots.stored()))?;
         let all = |lane: &Segments| lane.first_segment()..=lane.last_segment();
-        Ok(Self {
+        let mut opened = Self {
+            unused_at_start: Some(journal_state.next_delta),
             rolls: checkpoint.rolls,
             open_since: None,
             unscrubbed: (all(&journal), all(&aside)),
@@ -156,7 +159,12 @@ impl<D: FileStore> RewardJournal<D> {
             awaits_count: false,
             has_lost_its_place,
             checkpoint_due: false,
-        })
+        };
+        // On an older disk the log has these credits already, so new ones must not share their delta.
+        if !opened.journal_state.open.is_empty() {
+            opened.close_delta()?;
+        }
+        Ok(opened)
     }
 
     /// If true, nothing may be taken before [`RewardJournal::resume_after`] has set the number of the next delta.
@@ -164,14 +172,19 @@ impl<D: FileStore> RewardJournal<D> {
         self.has_lost_its_place
     }
 
-    /// Tells the home that the log has this node's deltas up to `number`. Only a home that has lost its files
-    /// goes on from there; others know their own number.
-    pub fn resume_after(&mut self, number: u64) -> Result<(), LaneError> {
-        if self.has_lost_its_place {
+    /// Tells the home that the log has this node's deltas up to `number`. A home whose files are lost, or are an older
+    /// state, goes on from there, and true is returned. It cannot tell which decisions of earlier starts have a reward.
+    pub fn resume_after(&mut self, number: u64) -> Result<bool, LaneError> {
+        let is_behind = self.unused_at_start.take().is_some_and(|unused| unused <= number);
+        if is_behind {
+            self.boots.give_up_earlier_lives();
+            self.disk.replace(BOOTS, &checked(&self.boots.stored()))?;
+        }
+        if is_behind || self.has_lost_its_place {
             self.write(Content::Committed(number))?;
             self.has_lost_its_place = false;
         }
-        Ok(())
+        Ok(is_behind)
     }
 
     /// Whether feedback must be refused until the log has confirmed some deltas.

@@ -411,6 +411,28 @@ fn a_home_that_has_lost_its_files_goes_on_where_the_log_is() {
 }
 
 #[test]
+fn a_home_on_an_older_disk_counts_new_rewards_and_no_old_one_twice() {
+    let (older, disk, mut log) = (MemoryStore::default(), MemoryStore::default(), Log::default());
+    let mut homes = [older.clone(), disk].map(|disk| RewardJournal::open(disk, HOME, 1, LIMITS).unwrap());
+    for home in &mut homes {
+        assert!(!home.resume_after(0).unwrap());
+        take(home, &[feedback(1)]);
+        home.sync().unwrap();
+    }
+    take(&mut homes[1], &[feedback(2)]);
+    drain(&mut homes[1], &mut log);
+
+    let mut home = RewardJournal::open(older.after_crash(0), HOME, 2, LIMITS).unwrap();
+    let mut new = feedback(1);
+    new.decision.boot = 2;
+    assert_eq!(take(&mut home, &[new]), [Disposition::Recorded]);
+    assert!(home.resume_after(1).unwrap());
+    assert_eq!(take(&mut home, &[feedback(2)]), [Disposition::Late]);
+    drain(&mut home, &mut log);
+    assert_eq!(log.sums.values().map(|sums| sums.count).sum::<i64>(), 3);
+}
+
+#[test]
 fn a_folder_is_a_disk_like_the_one_in_memory() {
     let folder = tempfile::tempdir().unwrap();
     let disk = || FolderStore::open(&folder.path().join("feedback"), true).unwrap();

@@ -78,9 +78,24 @@ impl CreditSender {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let confirmed = self.replicated.confirmed();
-        let _ = self.store.resume_after(confirmed).await;
+        if self.store.resume_after(confirmed).await.unwrap_or_default() {
+            tracing::warn!(
+                "the log has rewards that this node's disk lacks, so its earlier predictions take no more"
+            );
+            let _ = self.doubt_inherited_rewards().await;
+        }
         self.confirm(confirmed).await;
         self.has_place.send_replace(true);
+    }
+
+    /// The missing deltas may also have credited the decisions of removed nodes.
+    async fn doubt_inherited_rewards(&self) -> Result<(), FeedbackError> {
+        let answered = self.store.following().await?.answered;
+        for removed in self.replicated.predecessors().into_iter().filter(|it| answered.contains(&it.node)) {
+            self.store.mark_gap(removed.node).await?;
+            self.store.take_over(removed.node, removed.newest).await?;
+        }
+        Ok(())
     }
 
     /// Returns false if there was nothing to send.

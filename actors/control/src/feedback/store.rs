@@ -81,7 +81,7 @@ enum StoreRequest {
     Waiting { reply: oneshot::Sender<Vec<NodeId>> },
     First { home: NodeId, items_max: usize, reply: oneshot::Sender<Option<OutboxBatch>> },
     Delivered { home: NodeId, until: Position },
-    GoOnAfter { number: u64 },
+    GoOnAfter { number: u64, reply: oneshot::Sender<bool> },
     Seal { reply: oneshot::Sender<Option<SealedDelta>> },
     Committed { number: u64 },
     Following { reply: oneshot::Sender<FollowedNodes> },
@@ -172,8 +172,9 @@ impl RewardStore {
         self.tell(StoreRequest::Delivered { home, until }).await
     }
 
-    pub(super) async fn resume_after(&self, number: u64) -> Result<(), FeedbackError> {
-        self.tell(StoreRequest::GoOnAfter { number }).await
+    /// See [`RewardJournal::resume_after`].
+    pub(super) async fn resume_after(&self, number: u64) -> Result<bool, FeedbackError> {
+        self.ask(|reply| StoreRequest::GoOnAfter { number, reply }).await
     }
 
     /// See [`RewardJournal::seal`].
@@ -375,10 +376,7 @@ impl<D: FileStore> Writer<D> {
                 self.outbox.delivered(home, until)?;
                 None
             }
-            StoreRequest::GoOnAfter { number } => {
-                self.home.resume_after(number)?;
-                None
-            }
+            StoreRequest::GoOnAfter { number, reply } => later(reply, self.home.resume_after(number)?),
             StoreRequest::Seal { reply } => {
                 if self.home.awaits_count() {
                     self.count_requests()?;

@@ -3,6 +3,7 @@
 //! Such a note never makes a measurement incomplete. The rows do not come back, so one killed machine would otherwise
 //! block quality gates, and keep alerts from resolving, for their whole window.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -122,8 +123,10 @@ fn sentence(met: &[&Gap], happened: &str, [of_one, of_several]: [&str; 2]) -> Op
     } else {
         format!("between {} and {until}", time(from))
     };
-    let named = Vec::from_iter(met.iter().rev().take(NAMED_MAX).map(|gap| gap.node.to_string()));
-    let more = met.iter().map(|gap| gap.nodes).sum::<u64>() - named.len() as u64;
+    let mut seen = BTreeSet::new();
+    let distinct = Vec::from_iter(met.iter().rev().filter(|gap| seen.insert(gap.node)));
+    let named = Vec::from_iter(distinct.iter().take(NAMED_MAX).map(|gap| gap.node.to_string()));
+    let more = distinct.iter().map(|gap| gap.nodes).sum::<u64>() - named.len() as u64;
     let nodes = match (&named[..], more) {
         ([node], 0) => format!("node {node} was {happened} {of_one}"),
         (_, 0) => format!("nodes {} were {happened} {of_several}", named.join(", ")),

@@ -4,7 +4,7 @@
 //! the disk does, the node takes back what other members have copied since, and the Raft log gets a note.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
@@ -28,6 +28,10 @@ use super::transfer::{CopyError, client};
 const MARK: &str = "mark";
 /// Folder with the marks of other members.
 const MARKS: &str = "marks";
+/// File with the starts about which not all voters have been asked, and their highest number.
+const STARTS: &str = "starts";
+const STARTS_MAX: usize = 16;
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// At a start, the tables wait this long for a quorum, and then as long for the other members.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
 /// Shortest time between two messages to the voters.
@@ -39,13 +43,39 @@ pub(super) struct DiskHistory {
     has_changed: Notify,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Default)]
 struct Changes {
     /// `None` until the disk has a mark.
     last: Option<CopyStamp>,
-    /// The last change before the start, and the time of the start, until the Raft log has a note about them.
-    before_start: Option<(CopyStamp, WallTime)>,
-    is_older: bool,
+    /// The starts about which not all voters have been asked.
+    unchecked: Vec<Start>,
+    /// Those that were from an older disk, until the Raft log has a note about them.
+    older: Vec<Start>,
+}
+
+/// On the newest state of a disk, there is no change between these two.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Start {
+    last_change: CopyStamp,
+    at: CopyStamp,
+}
+
+impl Start {
+    fn read_all(file: &Path) -> Vec<Self> {
+        let stored: Vec<[(u32, u64); 2]> =
+            serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
+        let stamp = |(boot, micros)| CopyStamp { boot, at: WallTime::from_unix_micros(micros) };
+        stored
+            .into_iter()
+            .map(|[last_change, at]| Self { last_change: stamp(last_change), at: stamp(at) })
+            .collect()
+    }
+
+    fn write_all(starts: &[Self], file: &Path) -> io::Result<()> {
+        let numbers =
+            |start: &Self| [start.last_change, start.at].map(|it| (it.boot, it.at.as_unix_micros()));
+        fs::write(file, serde_json::to_vec(&Vec::from_iter(starts.iter().map(numbers)))?)
+    }
 }
 
 impl InferenceLogInner {
@@ -70,17 +100,20 @@ impl InferenceLogInner {
             }
             return;
         };
-        let before_start = Some((change, self.next_stamp().at));
-        *self.disk.state.lock() = Changes { last: Some(change), before_start, is_older: false };
+        let mut unchecked = Start::read_all(&self.folder.join(STARTS));
+        unchecked.drain(..unchecked.len().saturating_sub(STARTS_MAX - 1));
+        unchecked.push(Start { last_change: change, at: self.next_stamp() });
+        if let Err(error) = Start::write_all(&unchecked, &self.folder.join(STARTS)) {
+            tracing::warn!(%error, "the inference log cannot be written");
+        }
+        *self.disk.state.lock() = Changes { last: Some(change), unchecked, older: Vec::new() };
         self.disk.has_changed.notify_one();
         // An older disk does not know all members.
         let _ = self.consensus.linearize(ANSWERED_WITHIN).await;
         let (heard, silent) = self.others();
         let answers = self.tell(heard.into_iter().chain(silent.into_keys()).collect(), change).await;
-        if !self.disk.state.lock().is_older {
-            return;
-        }
-        let mut own = TableStamps::of_all(change);
+        let is_older = self.disk.state.lock().older.iter().any(|start| start.last_change == change);
+        let (mut own, answers) = (TableStamps::of_all(change), answers.into_iter().filter(|_| is_older));
         for (holder, offered) in answers {
             if let Err(error) = self.take_back(holder, &offered, &mut own).await {
                 tracing::warn!(%holder, %error, "rows that this disk lacks cannot be copied from another node");
@@ -109,39 +142,42 @@ impl InferenceLogInner {
     }
 
     async fn report_older_disk(&self) {
-        let Changes { before_start: Some((change, until)), is_older: true, .. } = *self.disk.state.lock()
-        else {
-            return;
-        };
-        tracing::warn!(
-            "this node has started from an older disk, so logged rows may be missing; repeat each `starling forget` that is newer than the disk"
-        );
-        let note =
-            MemberCommand::NoteRestoredDisk { node_id: self.consensus.node_id(), since: change.at, until };
-        if self.propose(note).await.is_ok() {
-            self.disk.state.lock().before_start = None;
-            // Otherwise the next start would find the same again.
-            let _ = self.mark_change().await;
+        let older = self.disk.state.lock().older.clone();
+        for start in older {
+            tracing::warn!(
+                "this node has started from an older disk, so logged rows may be missing; repeat each `starling forget` that is newer than the disk"
+            );
+            let (node_id, since, until) = (self.consensus.node_id(), start.last_change.at, start.at.at);
+            if self.propose(MemberCommand::NoteRestoredDisk { node_id, since, until }).await.is_ok() {
+                self.disk.state.lock().older.retain(|other| *other != start);
+                // Otherwise the next start would find the same again.
+                let _ = self.mark_change().await;
+            }
         }
     }
 
     /// Tells each voter the last change. Runs until the node stops.
     pub(super) async fn tell_changes(self: Arc<Self>) {
-        let mut told = BTreeMap::new();
+        let (mut told, mut pause) = (BTreeMap::new(), self.config.interval);
         loop {
-            let _ = tokio::time::timeout(self.config.interval, self.disk.has_changed.notified()).await;
-            let (Some(change), voters) = (self.disk.state.lock().last, self.consensus.status().voters) else {
-                continue;
-            };
-            told.retain(|node, known| voters.contains(node) && *known == change);
+            let _ = tokio::time::timeout(pause, self.disk.has_changed.notified()).await;
+            let Some(change) = self.disk.state.lock().last else { continue };
+            let mut voters = self.consensus.status().voters;
+            voters.retain(|node| *node != self.consensus.node_id());
+            told.retain(|node, _| voters.contains(node));
             let (mut untold, _) = self.others();
-            untold.retain(|node| voters.contains(node) && !told.contains_key(node));
+            untold.retain(|node| voters.contains(node) && told.get(node) != Some(&change));
             told.extend(self.tell(untold, change).await.into_iter().map(|(node, _)| (node, change)));
             // A voter that was away at the start may be the first to know better.
-            if self.disk.state.lock().is_older {
+            if !self.disk.state.lock().older.is_empty() {
                 let _writing = self.writing.lock().await;
                 self.report_older_disk().await;
             }
+            let is_settled = told.len() == voters.len() && self.disk.state.lock().older.is_empty();
+            if is_settled && !std::mem::take(&mut self.disk.state.lock().unchecked).is_empty() {
+                let _ = fs::remove_file(self.folder.join(STARTS));
+            }
+            pause = if is_settled { self.config.interval } else { RETRY_AFTER };
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -156,8 +192,9 @@ impl InferenceLogInner {
                 tokio::time::timeout(ANSWERED_WITHIN, client.note_change(request)).await.ok()?.ok()?;
             let NoteChangeResponse { known, copies } = answer.into_inner();
             let (known, mut state) = (stamp_from_wire(known.unwrap_or_default()), self.disk.state.lock());
-            state.is_older |= known.boot != self.consensus.boot()
-                && state.before_start.is_some_and(|(on_disk, _)| known > on_disk);
+            let lacks_it = |start: &mut Start| start.last_change < known && known < start.at;
+            let older = Vec::from_iter(state.unchecked.extract_if(.., lacks_it));
+            state.older.extend(older);
             Some((node, stamps_from_wire(&copies).remove(&me).unwrap_or_default()))
         };
         join_all(nodes.into_iter().map(tell)).await.into_iter().flatten().collect()
