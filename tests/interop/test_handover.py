@@ -232,7 +232,7 @@ class OlderDisks(Cluster):
         eventually("it has told them", lambda: all(mark.exists() and mark.read_text() == last for mark in marks))
         node.kill()
         for other in paused:
-            os.kill(other.pid, signal.SIGSTOP)
+            other.signal(signal.SIGSTOP)
         shutil.rmtree(node.data)
         shutil.copytree(snapshot, node.data)
         node.start_again()
@@ -279,7 +279,7 @@ class OlderDisks(Cluster):
         restored.kill()
         restored.start_again()
         for node in others:
-            os.kill(node.pid, signal.SIGCONT)
+            node.signal(signal.SIGCONT)
         eventually("it is noted", lambda: "older disk" in self.complete_answer(restored)[1])
 
     def test_tables_and_copies_that_are_put_back_after_a_restore_count_once(self):

@@ -5,6 +5,7 @@ import os
 import random
 import tempfile
 import unittest
+import urllib.parse
 from pathlib import Path
 from unittest import mock
 
@@ -16,6 +17,7 @@ from sum_model import sum_of
 from node import Node, eventually
 
 SECRET = "s3cr3t-of-the-path"
+TOKEN = "Bearer abC/dEf+12345678xyz=="
 NUMBERS = ["0", "-0.0", "1e3", "2.50", "123456789012345678901234567890", "NaN"]
 TEXTS = ['"02134"', '""', '"\\u00e4\\n"', '"größe"', "null", "true"]
 KEYS = ["x", "zip", "data", "instances", "inputs", "params", "id", "a.b", "X"]
@@ -42,7 +44,9 @@ class Bodies(unittest.TestCase):
         cls.folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-bodies-")))
         cls.service = EchoService(None)
         cls.addClassCleanup(cls.service.stop)
-        cls.enterClassContext(mock.patch.dict(os.environ, HOOK=f"{cls.service.url}/{SECRET}/score?code=own"))
+        cls.enterClassContext(
+            mock.patch.dict(os.environ, TOKEN=TOKEN, HOOK=f"{cls.service.url}/{SECRET}/score?code=own")
+        )
         cls.node = Node()
         cls.addClassCleanup(cls.node.stop)
         eventually("services can be declared", lambda: cls.node.attempt("get", "remotes").returncode == 0)
@@ -102,6 +106,45 @@ class Bodies(unittest.TestCase):
         self.assertEqual(self.predict("nested", body | {"other": 1})[0], 400)
         self.node.run("delete", "remote", "nested.legacy")
         self.assertEqual(self.predict("nested", body), (200, {"score": 4.0}))
+        self.assertIn("field 'user.age'", self.predict("nested", body | {"user": {"age": "old"}})[1]["error"])
+        self.node.apply("Model", "nested", {"passThrough": ["id"]})
+        self.assertEqual(self.predict("nested", body | {"id": "c1"}), (200, {"score": 4.0, "id": "c1"}))
+
+    def test_pass_through_fields_and_empty_requests_leave_the_calls_and_the_log_whole(self):
+        spec = {"passThrough": ["id"], "capture": {}}
+        self.declare("ids", {"user": {"age": 1.5}}, {"score": 0.5, "echo": {"id": "c0"}}, spec=spec)
+        self.service.respond = lambda _, body: {"score": 0.5, "echo": {"id": "c0"}} if json.loads(body) else []
+        for body in ([], {"user": {"age": 2.5}, "id": "c1"}):
+            self.assertEqual((self.predict("ids", body)[0], json.loads(self.service.calls[-1][2])), (200, body))
+        logged = self.node.query("SELECT outputs.score AS score FROM ids WHERE kept.id = 'c1'")
+        self.assertEqual(logged, [{"score": 0.5}])
+        said = self.node.apply("Model", "ids", {"capture": {"drop": ["id"]}}).stderr
+        self.assertIn("does not cover 'echo.id'", said)
+
+    def test_a_successor_that_cannot_answer_as_the_service_does_is_not_promoted(self):
+        self.declare("strict", [{"x": 1.5}], {"score": 1}, format="row")
+        code = 'sample = {"x": [1.5, 2.5]}\npredict = lambda rows: {"score": [1] * len(rows["x"])}'
+        (folder := self.folder / "strict").mkdir()
+        (folder / "model.py").write_text(code)
+        self.node.apply("Model", "strict", {"versions": {"v1": {"artifact": folder}}, "shadows": [{"version": "v1"}]})
+        self.service.respond = lambda *_: {"score": 0.25}
+
+        def compared():
+            self.assertEqual(self.predict("strict", {"x": 1.5}), (200, {"score": 0.25}))
+            traffic = json.loads(self.node.run("get", "routes", "strict", "-o", "json"))[0]["shadow_traffic"]
+            return traffic and traffic[0]["compared"] and traffic[0]
+
+        self.assertEqual(eventually("it is counted", compared)["agreed"], 0)
+        self.node.apply("Model", "strict", {"shadows": []})
+        canary = {"canary": {"steps": [{"weight": "50%", "pause": "1h"}]}}
+        self.node.apply("Rollout", "strict", {"model": "strict", "to": "v1", "interval": "200ms", "strategy": canary})
+
+        def is_held():
+            for _ in range(20):
+                self.predict("strict", {"x": 1.5, "channel": "web"})
+            return "v1 declined" in self.node.run("rollout", "status", "strict")
+
+        eventually("it is held", is_held)
 
     def test_a_local_model_takes_over_the_wrapper_keys_and_nested_rows_of_a_service(self):
         def respond(_, body):
@@ -202,6 +245,12 @@ class Bodies(unittest.TestCase):
             got, answer = self.predict("secret", {"x": 1}, "?code=mine&page=2&routing_key=u")
             self.assertEqual((got, self.service.calls[-1][0]), (status, f"/{SECRET}/score?code=own&page=2"))
             self.assertNotRegex(json.dumps(answer) + self.node.log(), f"{SECRET}|code=own")
+        self.declare("header", {"x": 1.5}, {"score": 0.5}, headers={"authorization": {"env": "TOKEN"}})
+        for status in (200, 400):
+            for echo in (TOKEN, TOKEN.replace("/", "\\/"), urllib.parse.quote(TOKEN, safe="")):
+                answer = (status, JSON, f'{{"at": "{echo}"}}'.encode())
+                self.service.respond = lambda *_, answer=answer: answer
+                self.assertNotIn("12345678", str(self.predict("header", {"x": 1})))
 
     def test_a_tensor_server_gets_parameters_and_outputs_and_may_return_other_rows(self):
         inputs = [tensor("image", [-1, 4]), tensor("mask", [-1, 4])]

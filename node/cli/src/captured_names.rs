@@ -27,11 +27,23 @@ pub fn unknown(capture: &str, model: &Model, fields: &[String]) -> Vec<String> {
         return Vec::new();
     }
     let capture: Value = serde_json::from_str(capture).unwrap_or_default();
+    let declared =
+        |field: &str| capture["spec"][field].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let hidden = Vec::from_iter(declared("drop").chain(declared("hash")).map(str::to_owned));
     let mut lines = Vec::new();
     for field in ["drop", "hash"] {
-        let declared = capture["spec"][field].as_array().into_iter().flatten().filter_map(Value::as_str);
-        for name in declared {
-            if names::matching(&[name.to_owned()], known.iter().copied()).is_empty() {
+        for name in declared(field) {
+            let ends_so = |whole: &&str| {
+                whole.rsplit_once('.').is_some_and(|(_, last)| names::is_match(&[name.to_owned()], last))
+            };
+            if let Some(nested) =
+                known.iter().copied().filter(ends_so).find(|it| !names::is_match(&hidden, it))
+            {
+                lines.push(format!(
+                    "`{field}: [{name}]` does not cover '{nested}' of model {}, which is logged as it is; name it too",
+                    model.name
+                ));
+            } else if names::matching(&[name.to_owned()], known.iter().copied()).is_empty() {
                 let meant = did_you_mean(name, known.iter().copied());
                 lines.push(format!(
                     "`{field}: [{name}]` fits no input or output of model {}, only parameters of that name and what later versions have{meant}",

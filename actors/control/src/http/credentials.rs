@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use percent_encoding::percent_decode_str;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, InvalidHeaderValue};
 use url::{Origin, Url};
 
@@ -66,6 +66,12 @@ impl Credentials {
         (url.origin() == self.origin).then_some(&self.headers)
     }
 
+    /// The secrets that no ordinary answer has by chance.
+    pub fn long_secrets(&self) -> impl Iterator<Item = &String> {
+        const BYTES_MIN: usize = 16;
+        self.secrets.iter().filter(|secret| secret.len() >= BYTES_MIN)
+    }
+
     pub(super) fn secrets(&self) -> &[String] {
         &self.secrets
     }
@@ -108,13 +114,21 @@ pub fn secrets_in_path(url: &Url) -> Vec<String> {
 
 /// A shorter value, such as the `1` of a version header, protects nothing, and is part of ordinary words and numbers.
 const SECRET_BYTES_MIN: usize = 3;
+const ESCAPED_IN_URLS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Replaces each secret with an ellipsis. Long ones go first, because one secret may contain another.
+/// Replaces each secret with an ellipsis, also where it is escaped as in JSON or in a URL. Long ones go first, because one
+/// secret may contain another.
 pub fn scrubbed(text: &str, secrets: &[String]) -> String {
-    let mut secrets: Vec<&String> =
-        secrets.iter().filter(|secret| secret.len() >= SECRET_BYTES_MIN).collect();
+    let spellings = |secret: &String| {
+        let in_json = serde_json::Value::from(secret.as_str()).to_string();
+        let in_json = in_json[1..in_json.len() - 1].to_owned();
+        let in_url = utf8_percent_encode(secret, ESCAPED_IN_URLS).to_string();
+        [in_json.replace('/', "\\/"), in_json, in_url.replace("%2F", "/"), in_url, secret.clone()]
+    };
+    let mut secrets =
+        Vec::from_iter(secrets.iter().filter(|secret| secret.len() >= SECRET_BYTES_MIN).flat_map(spellings));
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-    secrets.into_iter().fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), "…"))
+    secrets.into_iter().fold(text.to_owned(), |text, secret| text.replace(&secret, "…"))
 }
 
 fn decoded(text: &str) -> String {

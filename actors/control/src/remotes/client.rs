@@ -215,7 +215,7 @@ impl ServiceClient {
         let reply = RawReply {
             status: response.status.as_u16().into(),
             content_type: content_type.unwrap_or_default().to_owned(),
-            bytes: endpoint.without_address(response.body.clone()),
+            bytes: endpoint.without_secrets(response.body.clone()),
             underived: String::new(),
         };
         Ok(json_replies::relayed(self.spec.format, self.envelope.as_ref(), reply, body.rows, call))
@@ -229,7 +229,7 @@ impl ServiceClient {
         let post = async |(body, rows): (String, usize)| {
             let body = envelope.wrap_request(body);
             let response = self.call(endpoint, Request::post(&endpoint.url, JSON, body), call).await?;
-            Ok::<_, RunError>((endpoint.without_address(response.body), rows))
+            Ok::<_, RunError>((endpoint.without_secrets(response.body), rows))
         };
         let mut answers = stream::iter(bodies).map(post).buffered(ROWS_AT_ONCE_MAX);
         let (mut values, mut total_bytes) = (Vec::new(), 0);
@@ -358,12 +358,13 @@ impl ServiceClient {
 }
 
 impl Endpoint {
-    /// A success loses only the whole path and query of a secret address, so that no ordinary word is lost.
-    fn without_address(&self, body: Bytes) -> Bytes {
+    /// A success loses only the whole path and query of a secret address, and long secret headers, so that no ordinary word is lost.
+    fn without_secrets(&self, body: Bytes) -> Bytes {
         let path = (!self.path_secrets.is_empty()).then(|| self.url.path().to_owned());
         // Only a secret address can have a query.
+        let query = self.url.query().map(|query| format!("?{query}"));
         let secrets =
-            Vec::from_iter(self.url.query().map(|query| format!("?{query}")).into_iter().chain(path));
+            Vec::from_iter(query.into_iter().chain(path).chain(self.credentials.long_secrets().cloned()));
         match (!secrets.is_empty()).then(|| str::from_utf8(&body).ok()).flatten() {
             Some(text) => scrubbed(text, &secrets).into(),
             None => body,

@@ -67,7 +67,13 @@ fn unwrapped(envelope: Option<&Envelope>, answer: Value) -> Result<Value, &'stat
 /// Without `rows`, the whole answer is that for one row.
 fn by_row(format: Format, mut answer: Value, rows: Option<usize>) -> Result<Vec<Value>, String> {
     let Some(rows) = rows else { return Ok(vec![answer]) };
-    match (format, answer.get_mut(PREDICTIONS)) {
+    if rows == 0 {
+        return Err("its request has no rows".to_owned());
+    }
+    // TensorFlow Serving answers `inputs` with `outputs`.
+    let key =
+        if format == Format::KserveV1 && answer.get(PREDICTIONS).is_none() { "outputs" } else { PREDICTIONS };
+    match (format, answer.get_mut(key)) {
         (Format::Mlflow | Format::KserveV1, Some(predictions)) => answer = predictions.take(),
         (Format::KserveV1, None) => return Err("it lacks `predictions`".to_owned()),
         _ => {}

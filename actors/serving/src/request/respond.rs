@@ -49,7 +49,7 @@ impl InferenceInner {
         let underived = reply.as_ref().map(|reply| reply.underived.as_str()).filter(|why| !why.is_empty());
         if let Some(problem) = underived {
             self.underived.count_reply(model, problem);
-            copies.take().into_iter().for_each(|copies| copies.drop_as_incomparable(&routed.decision));
+            copies.take().into_iter().for_each(|copies| copies.count_as_incomparable(&routed.decision));
         }
         // Like the inference log, the shadows get all rows as the model gave them.
         let copies = copies.map(|copies| copies.answered(&response, version, routed.decision, latency));

@@ -14,7 +14,7 @@ use crate::routing::routed_rules::RoutedShadow;
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 use crate::scheduling::admission::content_bytes;
 use crate::traffic::CellKey;
-use crate::traffic::shadow_cells::{DropReason, ShadowRecorder};
+use crate::traffic::shadow_cells::{DropReason, ShadowCell, ShadowRecorder};
 
 /// A request with its answer.
 pub(super) struct ShadowedRequest {
@@ -63,11 +63,15 @@ pub(crate) struct PendingCopies {
 }
 
 impl PendingCopies {
-    /// Counts the copies of a request whose answer lacks outputs to compare.
-    pub(crate) fn drop_as_incomparable(&self, decision: &Decision) {
+    /// Counts the copies of a request whose answer does not fit the signature. No shadow can give that answer, so they
+    /// disagree, unless the request did not fit either.
+    pub(crate) fn count_as_incomparable(&self, decision: &Decision) {
         for shadow in &self.shadows {
             let key = CellKey { version: shadow.version.id, epoch: decision.epoch.get() };
-            self.sink.recorder.refuse(key, DropReason::InputMissing);
+            match self.facts.body.as_ref().is_some_and(|body| body.is_partial) {
+                true => self.sink.recorder.refuse(key, DropReason::InputMissing),
+                false => self.sink.recorder.count(key, ShadowCell::cannot_agree),
+            }
         }
     }
 

@@ -119,6 +119,12 @@ impl ShadowCell {
         self.live_latency.record(live_latency);
     }
 
+    /// Counts a copy that need not run, because the live answer is none that the shadow can give.
+    pub fn cannot_agree(&mut self) {
+        self.copies += 1;
+        self.compared += 1;
+    }
+
     /// Counts a copy that failed.
     pub fn failed(&mut self) {
         self.copies += 1;

@@ -16,6 +16,7 @@ use starling_domain::models::OutputClasses;
 use starling_domain::models::{DeviceKind, VersionSettings};
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::{self, Device};
+use starling_engine::error::{DeclinedStatus, RunFault};
 use starling_engine::gpu::gpu_options::GpuOptions;
 use starling_engine::remote::RemoteLink;
 use starling_engine::session::ModelSession;
@@ -427,7 +428,11 @@ impl ServedVersion {
             run.facts.body.as_ref().filter(|body| !body.unread.is_empty() && kind != ArrivalKind::Copy);
         let checked = match (for_service.as_ref().and_then(|it| it.parts.stand_in(&request.id)), unread) {
             (Some(stand_in), _) => stand_in,
-            (None, Some(body)) => return Err(InferError::InvalidArgument(body.unread.clone())),
+            // The service may take this body, so a rollout must see that its successor does not.
+            (None, Some(body)) => {
+                let fault = RunFault::Declined(DeclinedStatus::BadRequest);
+                return Err(InferError::Quoted(fault, Box::new(body.unread.clone().into())));
+            }
             (None, None) => self.plan.input_rules.check(self.model(), &self.effective, request)?,
         };
         let (request, check) = (Arc::new(checked), run.arrived.elapsed());

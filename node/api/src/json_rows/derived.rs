@@ -10,8 +10,8 @@ use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use starling_tensors::json_column::JsonColumn;
 use starling_tensors::json_text::{Json, JsonKind};
 
-use super::sent_field::SentField;
-use super::{AnswerForm, Dialect, RowsRequest};
+use super::sent_field::{SentField, located};
+use super::{AnswerForm, Dialect, PassThroughJson, RowsRequest};
 
 /// Most cells that are derived, which counts the fields that rows leave out.
 const CELLS_MAX: usize = 1 << 22;
@@ -21,6 +21,8 @@ pub(super) struct Derived {
     pub read: RowsRequest,
     /// Whether the tensors have every value, and every required field.
     pub is_complete: bool,
+    /// The first field that does not fit, if the body has nested objects. The first reading would blame those.
+    pub nested_problem: Option<String>,
 }
 
 /// The values of each field of the schema, with their rows.
@@ -28,6 +30,8 @@ struct Cells<'s, 'j> {
     schema: &'s RequestSchema,
     by_field: Vec<Vec<(usize, Json<'j>)>>,
     has_others: bool,
+    is_nested: bool,
+    problem: Option<String>,
 }
 
 pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Derived {
@@ -44,7 +48,13 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
     let rows = list.map_or(1, |list| list.elements().count());
     // The other entries of an envelope may be parameters.
     let has_others = form == AnswerForm::Predictions && body.entries().nth(1).is_some();
-    let mut cells = Cells { schema, by_field: vec![Vec::new(); schema.fields.len()], has_others };
+    let mut cells = Cells {
+        schema,
+        by_field: vec![Vec::new(); schema.fields.len()],
+        has_others,
+        is_nested: false,
+        problem: None,
+    };
     let repeats_a_column = BTreeSet::from_iter(&names).len() < names.len();
     if repeats_a_column || rows.saturating_mul(schema.fields.len()) > CELLS_MAX {
         cells.has_others = true;
@@ -53,22 +63,23 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
         all.enumerate().for_each(|(row, value)| cells.add_row(row, value, &names));
     }
     let (mut request, mut is_complete) = (ModelInferRequest::default(), !cells.has_others && rows > 0);
+    let (mut kept, mut problem) = (Vec::new(), cells.problem);
     for (field, values) in schema.fields.iter().zip(&cells.by_field) {
-        is_complete &= match values.is_empty() {
-            true => field.presence != Presence::Required,
-            false => add_field(field, values, rows, dialect, &mut request).is_some(),
+        let added = match values.is_empty() {
+            true if field.presence == Presence::Required => Err(located(None, &field.name, "is missing")),
+            true => Ok(None),
+            false => add_field(field, values, rows, dialect, &mut request),
         };
+        is_complete &= added.is_ok();
+        match added {
+            Ok(as_sent) => kept.extend(as_sent),
+            Err(error) => drop(problem.get_or_insert(error)),
+        }
     }
     Derived {
-        read: RowsRequest {
-            request,
-            form,
-            rows,
-            kept: Vec::new(),
-            as_sent: Default::default(),
-            is_wrapped: false,
-        },
+        read: RowsRequest { request, form, rows, kept, as_sent: Default::default(), is_wrapped: false },
         is_complete,
+        nested_problem: problem.filter(|_| cells.is_nested),
     }
 }
 
@@ -95,33 +106,54 @@ impl<'j> Cells<'_, 'j> {
         match self.schema.position(name).map(|place| &mut self.by_field[place]) {
             Some(values) if values.last().is_none_or(|(last, _)| *last < row) => values.push((row, value)),
             None if value.kind() == JsonKind::Object && depth < DEPTH_MAX => {
+                let is_inside = |field: &RequestField| {
+                    field.name.strip_prefix(name).is_some_and(|it| it.starts_with('.'))
+                };
+                self.is_nested = self.is_nested || self.schema.fields.iter().any(is_inside);
                 value
                     .entries()
                     .for_each(|(inner, value)| self.add(row, &format!("{name}.{inner}"), value, depth + 1));
             }
-            _ => self.has_others = true,
+            known => {
+                let problem =
+                    if known.is_some() { "is in the row twice" } else { "the model has no such field" };
+                self.problem.get_or_insert_with(|| located(Some(row + 1), name, problem));
+                self.has_others = true;
+            }
         }
     }
 }
 
-/// `None` if the values make no tensor for the field.
+/// Returns the values of a pass-through field.
 fn add_field(
     field: &RequestField,
     values: &[(usize, Json<'_>)],
     rows: usize,
     dialect: Dialect,
     request: &mut ModelInferRequest,
-) -> Option<()> {
-    let mut column = JsonColumn::new(field.data_type?, &field.shape, false);
-    let (mut values, mut absent) = (values.iter().peekable(), Vec::new());
+) -> Result<Option<PassThroughJson>, String> {
+    let (name, described) = (field.name.as_str(), Some(field));
+    let column = field.data_type.map(|data_type| JsonColumn::new(data_type, &field.shape, false));
+    let mut sent = SentField {
+        name,
+        described,
+        column,
+        values: Vec::new(),
+        rows: 0,
+        absent: Vec::new(),
+        shape: None,
+        unread: None,
+    };
+    let mut values = values.iter().peekable();
     for row in 0..rows {
-        match values.next_if(|(own, _)| *own == row) {
-            Some((_, value)) => column.push_row(*value).ok()?,
-            None => column.push_gap(field.presence == Presence::Optional).then(|| absent.push(row))?,
-        }
+        let pushed = match values.next_if(|(own, _)| *own == row) {
+            Some((_, value)) => {
+                sent.push(*value, JsonColumn::push_row).map_err(|problem| problem.to_string())
+            }
+            None => sent.push_gap().then_some(()).ok_or_else(|| "is missing".to_owned()),
+        };
+        pushed.map_err(|problem| located(Some(row + 1), name, problem))?;
     }
-    let (name, described, column) = (field.name.as_str(), Some(field), Some(column));
-    let mut sent =
-        SentField { name, described, column, values: Vec::new(), rows, absent, shape: None, unread: None };
-    sent.add_to(request, dialect).ok()
+    sent.add_to(request, dialect)?;
+    Ok(field.is_kept.then(|| PassThroughJson::new(name, &sent.values)).flatten())
 }

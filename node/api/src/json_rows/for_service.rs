@@ -20,7 +20,7 @@ pub fn read_for_service(
     schema: &RequestSchema,
     dialect: Dialect,
 ) -> Result<RowsRequest, RequestError> {
-    if schema.has_extra_fields() || schema.has_lookups() {
+    if schema.ranking.is_some() || schema.has_lookups() {
         let mut read = read(bytes, schema, dialect)?;
         read.as_sent.body = Some(Box::new(sent));
         return Ok(read);
@@ -39,12 +39,20 @@ pub fn read_for_service(
         Ok(read) => {
             // A rebuilt call adds the envelope that the caller has left out.
             let is_bare = schema.envelope.is_some() && unwrapped.is_none();
-            raw.set_form(if is_bare { BodyForm::Translated } else { form_of(body, &read, schema) });
+            // It also leaves out the pass-through fields.
+            let is_only_kept = |name: &str| schema.field(name).is_some_and(|field| !field.is_input());
+            let has_kept = read.request.inputs.iter().any(|input| is_only_kept(&input.name));
+            raw.set_form(if is_bare || has_kept {
+                BodyForm::Translated
+            } else {
+                form_of(body, &read, schema)
+            });
             raw.is_partial = read.request.inputs.iter().any(|input| input.datatype == UNREAD_TYPE);
             read
         }
         Err(error) => {
-            let Derived { mut read, is_complete } = derive(body, schema, dialect);
+            let Derived { mut read, is_complete, nested_problem } = derive(body, schema, dialect);
+            let error = nested_problem.map_or(error, RequestError::from);
             raw.set_form(BodyForm::Unknown);
             if !is_complete || body.kind() == JsonKind::Null {
                 (raw.is_partial, raw.unread) = (true, error.into());

@@ -116,10 +116,13 @@ fn read_rows(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Result
     read_as_written(body, schema, dialect).or_else(|error| {
         // The callers of a service keep their nested objects when a local version has replaced it.
         let may_be_nested = matches!(dialect, Dialect::Predict | Dialect::Mlflow)
-            && !schema.has_extra_fields()
+            && schema.ranking.is_none()
+            && !schema.has_lookups()
             && schema.fields.iter().any(|field| field.name.contains('.'));
-        let derived = may_be_nested.then(|| derived::derive(body, schema, dialect));
-        derived.filter(|it| it.is_complete).map(|it| it.read).ok_or(error)
+        match may_be_nested.then(|| derived::derive(body, schema, dialect)) {
+            Some(derived) if derived.is_complete => Ok(derived.read),
+            derived => Err(derived.and_then(|it| it.nested_problem).map_or(error, RequestError::from)),
+        }
     })
 }
 

@@ -52,6 +52,18 @@ impl<'s, 'j> SentField<'s, 'j> {
         Ok(())
     }
 
+    /// Adds a row that leaves the field out. Returns false if its column cannot have a gap.
+    pub(super) fn push_gap(&mut self) -> bool {
+        self.absent.push(self.rows);
+        self.rows += 1;
+        if self.described.is_some_and(|field| field.is_kept || !field.is_input()) {
+            self.values.push(Json::NULL);
+        }
+        let has_default =
+            self.described.is_some_and(|it| it.presence == Presence::Optional && it.looked_up.is_none());
+        self.column.as_mut().is_none_or(|column| column.push_gap(has_default))
+    }
+
     /// Returns the error, unless it is left to the version that answers. Only that one knows whether it ignores an
     /// optional input. Pass-through fields and lookups do not depend on the version.
     pub(super) fn fail(&mut self, error: String) -> Result<(), String> {

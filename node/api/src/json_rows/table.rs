@@ -324,16 +324,9 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         }
         let field = self.field_at(index);
         while field.rows < rows {
-            field.absent.push(field.rows);
-            field.rows += 1;
-            let has_default =
-                field.described.is_some_and(|it| it.presence == Presence::Optional && it.looked_up.is_none());
-            if field.column.as_mut().is_some_and(|column| !column.push_gap(has_default)) {
+            if !field.push_gap() {
                 let problem = "is missing; a field with several values must be in all rows or in none";
                 field.fail(located(Some(field.rows), field.name, problem))?;
-            }
-            if field.described.is_some_and(|field| field.is_kept || !field.is_input()) {
-                field.values.push(Json::NULL);
             }
         }
         Ok(())
