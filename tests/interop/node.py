@@ -50,12 +50,12 @@ class Node:
         environment.setdefault("STARLING_SHUTDOWN_DELAY", "0s")
         self.start_again()
 
-    def start_again(self):
+    def start_again(self, has_quorum=True):
         """On the same data, and on other ports."""
         self._ready_file.unlink(missing_ok=True)
         self._process = subprocess.Popen(self._command, stdout=self._log, stderr=self._log, env=self._environment)
         try:
-            addresses = self._wait_for_addresses(self._ready_file, self._starts_alone)
+            addresses = self._wait_for_addresses(self._ready_file, self._starts_alone and has_quorum)
         except BaseException:
             self.stop()
             raise

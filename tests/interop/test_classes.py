@@ -228,6 +228,18 @@ class OwnScores(unittest.TestCase):
         numpy.testing.assert_allclose([found["v1"], found["v2"]], [auc, 1 - auc])
         self.assertIn("read as in v1", node.attempt("quality", "turned", "v1", "v2").stderr)
 
+    def test_reordered_columns_and_logits_are_read_as_in_the_stable_version(self):
+        labels = numpy.array(list("abc"))[(self.X > 0.35) * 1 + (self.X > 0.65)]
+        answer = "{'label': numpy.array(list('abc'))[(x > 0.35) * 1 + (x > 0.65)], 'probabilities': numpy.eye(3)[%s]}"
+        for version, order in ("v1", ""), ("v2", "2 - "):
+            self.serve("order", version, answer % f"{order}((x > 0.35) * 1 + (x > 0.65))", labels)
+        found = self.measured("order", "auc")
+        expected = roc_auc_score(labels, pandas.get_dummies(labels).to_numpy(float)[:, ::-1], multi_class="ovr")
+        numpy.testing.assert_allclose([found["v1"], found["v2"]], [1, expected])
+        self.serve("scale", "v1", "{'probability': x}")
+        logits = self.serve("scale", "v2", "{'probability': 2 * x - 1.01}").probability
+        self.assertAlmostEqual(self.measured("scale", "recall")["v2"], recall_score(self.TRUTH, logits >= 0.5))
+
     def test_a_threshold_is_met_as_callers_see_it_and_is_not_guessed(self):
         answers = self.serve("narrow", "v1", "{'probability': x.astype('f4')}")
         recall = recall_score(self.TRUTH, answers.probability >= 0.7)

@@ -235,7 +235,7 @@ class OlderDisks(Cluster):
             other.signal(signal.SIGSTOP)
         shutil.rmtree(node.data)
         shutil.copytree(snapshot, node.data)
-        node.start_again()
+        node.start_again(has_quorum=not paused)
 
     def complete_answer(self, node):
         sql = "SELECT kept.who AS who FROM m"
@@ -274,10 +274,11 @@ class OlderDisks(Cluster):
         self.log_on(restored)
         self.complete_answer(restored)
         self.restore(restored, snapshot, paused=others)
+        eventually("it is ready", lambda: restored.ask("GET", "/readyz", port="metrics")[0] == 200)
         eventually("it answers", lambda: restored.post("/v1/models/m:predict", {"x": 1, "who": "new"})[0] == 200)
         self.assertEqual(self.ask(restored)[0], ["new"])
         restored.kill()
-        restored.start_again()
+        restored.start_again(has_quorum=False)
         for node in others:
             node.signal(signal.SIGCONT)
         eventually("it is noted", lambda: "older disk" in self.complete_answer(restored)[1])

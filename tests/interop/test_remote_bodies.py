@@ -136,7 +136,7 @@ class Bodies(unittest.TestCase):
 
         self.assertEqual(eventually("it is counted", compared)["agreed"], 0)
         self.node.apply("Model", "strict", {"shadows": []})
-        canary = {"canary": {"steps": [{"weight": "50%", "pause": "1h"}]}}
+        canary = {"canary": {"steps": [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]}}
         self.node.apply("Rollout", "strict", {"model": "strict", "to": "v1", "interval": "200ms", "strategy": canary})
 
         def is_held():

@@ -105,6 +105,8 @@ pub struct ScoreCollector {
     pub rows: u64,
     /// Number of rows without one, which are skipped.
     pub unlabelled: u64,
+    /// The words that were taken for a missing label, such as `None`.
+    pub skipped_words: BTreeSet<String>,
     outputs: MeasuredOutputs,
     output_names: Vec<String>,
     class_names: ClassNames,
@@ -115,6 +117,8 @@ pub struct ScoreCollector {
     /// Different predicted classes, at most as many, and the number of rows whose class is right.
     predicted: BTreeSet<String>,
     right: u64,
+    /// The predicted classes as the model has written them, at most as many.
+    written: BTreeSet<String>,
     /// Scores and numbers are the predicted classes if the model has no floating-point output.
     scores: Scores,
     numbers: Scores,
@@ -141,14 +145,20 @@ impl RowReceiver for ScoreCollector {
             self.score_classes.clone()
         };
         let class_names = Arc::clone(&self.class_names);
-        let is_class = |label: &String| {
-            class_names.get().is_some_and(|all| all.iter().flatten().any(|class| class == label))
-        };
+        for class in classes.iter().flat_map(|classes| classes.as_string::<i32>().iter().flatten()) {
+            if self.written.len() < LABELS_MAX && !self.written.contains(class) {
+                self.written.insert(class.to_owned());
+            }
+        }
+        let is_named =
+            |label: &String| class_names.get().is_some_and(|all| all.iter().flatten().any(|it| it == label));
         for (row, label) in truth.as_string::<i32>().iter().enumerate() {
-            let Some(label) = label.map(plain).filter(|label| !is_missing(label) || is_class(label)) else {
+            let label = label.map(plain).unwrap_or_default();
+            if label.is_empty() || is_missing(&label) && !is_named(&label) && !self.written.contains(&label) {
+                self.skipped_words.extend(Some(label).filter(|word| !word.is_empty()));
                 self.unlabelled += 1;
                 continue;
-            };
+            }
             let class = classes.as_ref().map(|classes| plain(classes.as_string::<i32>().value(row)));
             let class_number: Vec<f64> = class.iter().filter_map(|class| class.parse().ok()).collect();
             if let Some((class, scores)) =
@@ -228,6 +238,7 @@ impl ScoreCollector {
         match (measure, self.predicted.first()) {
             (QualityMetric::Rmse, _) => self.numbers.rmse(),
             (QualityMetric::Mae, _) => self.numbers.mae(),
+            _ if have_equal_numbers(self.written.iter().map(String::as_str)) => Err(EQUAL_NUMBERS.to_owned()),
             (QualityMetric::Auc, _)
                 if self.score_classes.is_empty() && self.by_predicted.are_contradictory() =>
             {
@@ -264,6 +275,14 @@ fn plain(label: &str) -> String {
         "false" | "False" => "0".to_owned(),
         text => text.parse().map_or_else(|_| text.to_owned(), |number: f64| number.to_string()),
     }
+}
+
+const EQUAL_NUMBERS: &str = "the model has classes that are equal as numbers, such as 1.1 and 1.10, and labels cannot be matched with them; put a letter before the names of the classes";
+
+/// Labels are matched by their numbers, so two such classes would count as one.
+fn have_equal_numbers<'a>(classes: impl Iterator<Item = &'a str>) -> bool {
+    let numbers = BTreeSet::from_iter(classes.map(str::trim).filter(|class| class.parse::<f64>().is_ok()));
+    BTreeSet::from_iter(numbers.iter().copied().map(plain)).len() < numbers.len()
 }
 
 /// Compares numbers by their value, and other labels as texts.

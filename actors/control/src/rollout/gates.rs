@@ -473,6 +473,10 @@ pub fn number(value: f64) -> String {
     if !value.is_finite() {
         return if value > 0.0 { "any".to_owned() } else { "-any".to_owned() };
     }
+    // Smaller values are errors of rounding.
+    if (1e-10..1e-5).contains(&value.abs()) {
+        return format!("{value:.1e}");
+    }
     let text = format!("{value:.6}");
     match text.trim_end_matches('0').trim_end_matches('.') {
         "-0" => "0".to_owned(),

@@ -53,6 +53,17 @@ fn result(quality: &ScoreCollector, measure: QualityMetric) -> (f64, String) {
 }
 
 #[tokio::test]
+async fn a_predicted_class_is_never_a_missing_label_and_equal_numbers_are_not_merged() {
+    let texts = |all: [&str; 4]| -> ArrayRef { Arc::new(StringArray::from_iter_values(all)) };
+    let of = async |truth, predicted| measured(texts(truth), Some(texts(predicted)), None, &[]).await;
+    let quality = of(["None", "None", "Mild", "NA"], ["Mild", "None", "Mild", "Mild"]).await;
+    assert_eq!(result(&quality, QualityMetric::Accuracy).0, 2.0 / 3.0);
+    assert_eq!(Vec::from_iter(&quality.skipped_words), ["NA"]);
+    let quality = of(["1.1", "1.10", "1.1", "1.10"], ["1.10", "1.1", "1.10", "1.1"]).await;
+    assert_eq!(quality.measure(QualityMetric::Accuracy).err().as_deref(), Some(EQUAL_NUMBERS));
+}
+
+#[tokio::test]
 async fn a_classifier_is_measured_by_its_labels_and_probabilities() {
     let labels: ArrayRef = Arc::new(Int64Array::from(vec![0, 0, 0, 1]));
     let scores = Some((matrix([[0.9, 0.1], [0.6, 0.4], [0.65, 0.35], [0.2, 0.8]]), None));

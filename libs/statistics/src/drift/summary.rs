@@ -23,6 +23,8 @@ pub const CATEGORY_BYTES_MAX: usize = 100;
 const CATEGORIES_PER_BIN: usize = 4;
 /// If the unnamed categories hold at most this share of the rows, the choice of the named ones biases no test.
 const OTHER_SHARE_NEGLIGIBLE: f64 = 0.01;
+/// A category that is too rare to be named hardly ever has more rows among those that are counted.
+const UNNAMED_ROWS_MAX: u64 = 4 * GROUP_ROWS_MIN;
 /// Numbers with a smaller relative difference stay in one bin, because reading a summary from JSON may change the
 /// last digit of an edge.
 const APART_MIN: f64 = 1e-12;
@@ -260,17 +262,37 @@ pub fn scrambled(row: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// The counts of the reference and of the current values, with all unnamed categories as one.
+/// The counts of the reference and of the current values, with the unnamed categories as one. One that is far more
+/// frequent now than an unnamed one can have been stays apart, with the most rows that the reference can have of it.
 pub(super) fn with_other(
     named: &BTreeMap<String, u64>,
-    other: u64,
+    mut other: u64,
     mut current: BTreeMap<String, u64>,
 ) -> (BTreeMap<String, u64>, BTreeMap<String, u64>) {
-    let unnamed = current.extract_if(.., |name, _| !named.contains_key(name)).map(|(_, count)| count).sum();
-    let (mut reference, key) = (named.clone(), "*".repeat(OTHER_BYTES));
+    let (before, now) = (named.values().sum::<u64>() + other, current.values().sum::<u64>());
+    let (mut reference, most) = (named.clone(), unnamed_rows_max(named));
+    for (name, count) in &current {
+        let is_frequent =
+            *count >= UNNAMED_ROWS_MAX && *count as f64 / now as f64 > 2.0 * most as f64 / before as f64;
+        if is_frequent && other > most && name.len() <= CATEGORY_BYTES_MAX && !named.contains_key(name) {
+            reference.insert(name.clone(), most);
+            other -= most;
+        }
+    }
+    let unnamed =
+        current.extract_if(.., |name, _| !reference.contains_key(name)).map(|(_, count)| count).sum();
+    let key = "*".repeat(OTHER_BYTES);
     reference.insert(key.clone(), other);
     current.insert(key, unnamed);
     (reference, current)
+}
+
+/// If the summary may have run out of room, an unnamed category may be nearly as frequent as the named ones.
+fn unnamed_rows_max(named: &BTreeMap<String, u64>) -> u64 {
+    let mut counts = Vec::from_iter(named.values().copied());
+    counts.sort_unstable();
+    let median = counts.get(counts.len() / 2).filter(|_| counts.len() >= 2 * CATEGORIES_PER_BIN);
+    UNNAMED_ROWS_MAX + 2 * median.copied().unwrap_or_default()
 }
 
 /// The chi-squared test needs large expected counts. Beside a large reference, a new category has a small one even
@@ -427,5 +449,20 @@ mod tests {
                 assert_eq!(summary.psi(&current).unwrap() > 1e-6, has_drifted, "{distinct}");
             }
         }
+    }
+
+    #[test]
+    fn one_value_that_takes_over_from_many_rare_ones_is_drift() {
+        let shops = |rows: std::ops::Range<u64>| {
+            let mut counts = BTreeMap::new();
+            rows.for_each(|row| {
+                *counts.entry(format!("shop{}", scrambled(row + 10_000) % 200)).or_default() += 1
+            });
+            ColumnValues::Categories(counts)
+        };
+        let reference = Summary::of(&shops(0..900), 64);
+        let has_drifted = |current| reference.drift(900, &current).unwrap().unwrap().has_drifted;
+        assert!(has_drifted(ColumnValues::Categories([("unknown".to_owned(), 600)].into())));
+        assert!(!has_drifted(shops(900..1_500)));
     }
 }

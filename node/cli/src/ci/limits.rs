@@ -55,9 +55,10 @@ impl Limit {
             true => (found >= self.value, "at least"),
             false => (found <= self.value, "at most"),
         };
+        let words: String = quality.skipped_words.iter().map(|word| format!(" or with '{word}'")).collect();
         let unlabelled = match quality.unlabelled {
             0 => String::new(),
-            count => format!(", and {count} without a label were skipped"),
+            count => format!(", and {count} without a label{words} were skipped"),
         };
         let notes: String = notes.iter().flat_map(|note| ["; ", note.as_str()]).collect();
         Check {

@@ -251,10 +251,10 @@ fn measure(
     found: &[Predictions; 2],
     drawn: [DrawnRequests; 2],
 ) -> Result<u64, String> {
-    let usual = reader.direction(&comparison.baseline.version, &found[0]);
+    let usual = reader.usual_reading(&comparison.baseline.version, &found[0]);
     let readings = [
         reader.reading(&comparison.baseline.version, &found[0], None)?,
-        reader.reading(&comparison.candidate.version, &found[1], usual.as_ref())?,
+        reader.reading(&comparison.candidate.version, &found[1], Some(&usual))?,
     ];
     let row = |case: &Case, side: usize| LabelledRow {
         index: case.predictions[side].map_or(0, |(_, index)| index),

@@ -11,7 +11,7 @@ use starling_statistics::quality::{
 use super::codes::{NONE, VALUES_MAX};
 use super::join::{BY_CLASS, GroupKey, JoinCounts, JoinedRows, LabelledRow, VersionRows};
 use super::keys::FastMap;
-use super::reading::{QueryReader, ScoreDirection, VersionReader};
+use super::reading::{QueryReader, UsualReading, VersionReader};
 use super::{NO_LABELS, Periods, add_unusable};
 use crate::{RowsError, cores};
 
@@ -33,7 +33,7 @@ pub(super) fn add_to(
         std::mem::take(&mut joined.labelled).into_iter().zip(0..).collect();
     let label = |number: u16| joined.versions.text(number).unwrap_or_default();
     let largest = versions.iter().max_by_key(|(rows, number)| (rows.rows.len(), Reverse(label(*number))));
-    let usual = largest.and_then(|(rows, number)| reader.direction(label(*number), &rows.predictions));
+    let usual = largest.map(|(rows, number)| reader.usual_reading(label(*number), &rows.predictions));
     let versions: Vec<Version> = cores::on_all(versions, |(rows, number)| {
         Version::new(
             (number, label(number)),
@@ -173,7 +173,7 @@ impl Version {
     fn new(
         (number, name): (u16, &str),
         mut rows: VersionRows,
-        (reader, usual): (&QueryReader<'_>, Option<&ScoreDirection>),
+        (reader, usual): (&QueryReader<'_>, Option<&UsualReading>),
         segments: usize,
         has_segments_by_period: bool,
     ) -> Self {

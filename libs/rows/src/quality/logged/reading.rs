@@ -12,9 +12,9 @@ use super::join::{FIRST_COLUMN, LabelledRow};
 use super::labels::Value;
 use super::outputs::Predictions;
 use super::own_classes::OwnClasses;
-use crate::quality::plain;
 use crate::quality::score_range::{ScoreRange, largest, reaches};
 use crate::quality::single_score::contradiction;
+use crate::quality::{EQUAL_NUMBERS, have_equal_numbers, plain};
 
 /// Most classes that a message names.
 const NAMED_MAX: usize = 5;
@@ -66,12 +66,15 @@ enum Predicted {
     Largest,
 }
 
-/// The class that high values of a single score stand for, as one version's predictions show it. Callers read the score
-/// of every version in the same way, so a version that turns it round is not given a reading of its own.
-pub(super) struct ScoreDirection {
+/// What the scores mean, as one version's predictions show it. Callers read the scores of every version in the same way,
+/// so a version that turns them round, reorders them or changes their scale is not given a reading of its own.
+pub(super) struct UsualReading {
     version: String,
     score_name: String,
-    model: ModelClasses,
+    width: usize,
+    are_probabilities: bool,
+    /// `None` unless the class of each column follows from the predicted classes alone.
+    model: Option<ModelClasses>,
 }
 
 /// How the rows of one version are read.
@@ -149,36 +152,34 @@ impl<'a> QueryReader<'a> {
         }
     }
 
-    /// `None` unless the version has a single score whose direction follows from its predicted classes alone.
-    pub(super) fn direction(&self, version: &str, predictions: &Predictions) -> Option<ScoreDirection> {
-        let labels = self.labels.as_deref().unwrap_or_default();
-        let is_stated = !self.query.classes.is_empty()
-            || OwnClasses::of(self.query, version, predictions, &self.classes, labels).is_some();
-        if predictions.width != 1 || is_stated || predictions.score_contradicts_classes() {
-            return None;
+    pub(super) fn usual_reading(&self, version: &str, predictions: &Predictions) -> UsualReading {
+        let (labels, width) = (self.labels.as_deref().unwrap_or_default(), predictions.width);
+        let is_inferred = self.query.classes.is_empty()
+            && OwnClasses::of(self.query, version, predictions, &self.classes, labels).is_none()
+            && (width > 1 || width == 1 && !predictions.score_contradicts_classes());
+        let mut model =
+            is_inferred.then(|| ModelClasses::of(predictions, &self.classes, Vec::new()).ok()).flatten();
+        if let Some(model) = model.as_mut().filter(|_| width > 2) {
+            model.complete(&respelled(labels, &model.known));
         }
-        let model = ModelClasses::of(predictions, &self.classes, Vec::new()).ok()?;
-        let (version, score_name) = (version.to_owned(), predictions.score_name.clone());
-        model.columns.iter().all(Option::is_some).then_some(ScoreDirection { version, score_name, model })
+        let mut range = ScoreRange::new(predictions.score_name.clone());
+        predictions.finite().for_each(|(scores, _)| range.add(scores));
+        UsualReading {
+            version: version.to_owned(),
+            score_name: predictions.score_name.clone(),
+            width,
+            are_probabilities: range.are_probabilities(),
+            model: model.filter(|model| model.columns.iter().all(Option::is_some)),
+        }
     }
 
-    /// Labels are matched by their numbers, so two such classes would count as one.
-    fn has_classes_that_are_equal_numbers(&self, predictions: &Predictions) -> bool {
-        let used = BTreeSet::from_iter(predictions.classes.iter().filter(|class| **class != NONE));
-        let mut first_of = HashMap::new();
-        used.into_iter().map(|class| usize::from(*class)).any(|class| {
-            let (name, written) = (&self.classes[class], self.written_classes[class].trim());
-            written.parse::<f64>().is_ok() && *first_of.entry(name).or_insert(written) != written
-        })
-    }
-
-    /// Fails if the labels do not fit the outputs. The message says which setting helps. `usual` is the direction of the
+    /// Fails if the labels do not fit the outputs. The message says which setting helps. `usual` is the reading of the
     /// version that this one is measured beside.
     pub(super) fn reading(
         &self,
         version: &str,
         predictions: &Predictions,
-        usual: Option<&ScoreDirection>,
+        usual: Option<&UsualReading>,
     ) -> Result<VersionReader, String> {
         let (query, name, width) = (self.query, &predictions.score_name, predictions.width);
         if let Some(column) = self.column.filter(|column| *column >= width) {
@@ -218,8 +219,11 @@ impl<'a> QueryReader<'a> {
                 "there are more than {VALUES_MAX} different labels, which are too many for classes; if they are quantities, set `task: regression`"
             ));
         };
-        if self.has_classes_that_are_equal_numbers(predictions) {
-            return Err("the model has classes that are equal as numbers, such as 1.1 and 1.10, and labels cannot be matched with them; put a letter before the names of the classes".to_owned());
+        let used = BTreeSet::from_iter(predictions.classes.iter().filter(|class| **class != NONE));
+        if have_equal_numbers(
+            used.into_iter().map(|class| self.written_classes[usize::from(*class)].as_str()),
+        ) {
+            return Err(EQUAL_NUMBERS.to_owned());
         }
         // An unknown score must not decide the positive class either.
         let is_picked = own.as_ref().is_some_and(|own| own.picked.is_some());
@@ -245,15 +249,24 @@ impl<'a> QueryReader<'a> {
                 query.classes.iter().map(|class| plain(class)).collect(),
             )?,
         };
-        let is_inferred = own.is_none() && query.classes.is_empty() && width == 1;
-        let overruling = usual.filter(|usual| {
-            is_inferred
-                && usual.score_name == *name
-                && usual.model.known == model.known
-                && usual.model.columns != model.columns
-        });
-        if let Some(usual) = overruling {
-            model.columns.clone_from(&usual.model.columns);
+        let is_inferred = own.is_none() && query.classes.is_empty();
+        let usual = usual.filter(|usual| usual.score_name == *name && usual.width == width);
+        let overruling =
+            usual.and_then(|usual| Some((&usual.version, usual.model.as_ref()?))).filter(|(_, other)| {
+                let has_same_classes =
+                    other.known == model.known || width > 2 && model.known.iter().all(|it| other.has(it));
+                is_inferred && has_same_classes && other.columns != model.columns
+            });
+        // Columns that this version has not shown do not differ.
+        let differs = |other: &ModelClasses| {
+            let is_shown = model.columns.iter().any(Option::is_some);
+            !is_shown
+                || model.columns.iter().zip(&other.columns).any(|(own, other)| own.is_some() && own != other)
+        };
+        let overruling = overruling.filter(|(_, other)| differs(other));
+        if let Some((_, other)) = overruling {
+            model.known.clone_from(&other.known);
+            model.columns.clone_from(&other.columns);
         }
         let labels = respelled(labels, &model.known);
         let is_one_of_many = own.as_ref().is_some_and(OwnClasses::is_one_of_many);
@@ -290,6 +303,7 @@ impl<'a> QueryReader<'a> {
             is_picked,
             model,
             labels,
+            is_cut_at_half: range.are_probabilities() || usual.is_some_and(|usual| usual.are_probabilities),
             range,
             column,
         };
@@ -297,11 +311,11 @@ impl<'a> QueryReader<'a> {
             true => self.multiclass(&version)?,
             false => self.binary(&version)?,
         };
-        if let Some(ScoreDirection { version: other, .. }) = overruling {
+        if let Some((other, _)) = overruling {
             reading.notes.push(format!(
                 "High values of '{name}' go with another predicted class than in {other}. The score is read as in {other}."
             ));
-        } else if is_inferred && matches!(reading.score, Some(Score::Complement(_))) {
+        } else if is_inferred && width == 1 && matches!(reading.score, Some(Score::Complement(_))) {
             reading.notes.push(format!(
                 "High values of '{name}' go with the negative class, so the score is reversed; `classes` sets this."
             ));
@@ -435,8 +449,8 @@ impl<'a> QueryReader<'a> {
             (None, _) if version.has_classes => Ok(Predicted::ClassOutput),
             (None, None) => Err(version.unnamed_scores()),
             (None, _) if *has_many && version.column.is_none() => Ok(Predicted::Largest),
-            (None, _) if range.are_probabilities() => Ok(Predicted::AtLeast(0.5)),
             (None, Some(Score::Difference(_))) => Ok(Predicted::AboveZero),
+            (None, _) if version.is_cut_at_half => Ok(Predicted::AtLeast(0.5)),
             (None, _) if range.are_logits() => Ok(Predicted::AboveZero),
             (None, _) => Err(format!("{}; set `threshold`", range.no_probability())),
         };
@@ -550,6 +564,8 @@ struct Version<'a> {
     has_classes: bool,
     /// It has more than two classes.
     has_many: bool,
+    /// Its scores are probabilities, or its callers take them for such.
+    is_cut_at_half: bool,
     model: ModelClasses,
     /// The reader's labels in the model's spelling.
     labels: Vec<String>,
