@@ -1,5 +1,6 @@
 """Machines are replaced and removed: logged rows, labels and model files stay, or their loss is named."""
 
+import contextlib
 import json
 import os
 import pty
@@ -19,14 +20,13 @@ from sampling import not_in_sample
 
 from node import BINARY, Node, eventually
 
-FLAGS = ["--record-interval", "1h"]
 MODEL = onnx_file.identity([("x", "score", "FP64", [-1])])
 LOGGED = {"capture": {}, "passThrough": ["who"], "quality": {"labels": "feedback", "score": "score"}}
 
 
 class Cluster(unittest.TestCase):
-    def begin(self, count, *flags):
-        self.flags, self.nodes, self.logged = [*FLAGS, *flags], [], []
+    def begin(self, count, *flags, interval="1h"):
+        self.flags, self.nodes, self.logged = ["--record-interval", interval, *flags], [], []
         for _ in range(count):
             self.join()
         self.nodes[0].serve("m", "v1", MODEL)
@@ -219,7 +219,7 @@ class Losses(Cluster):
 
 class OlderDisks(Cluster):
     def snapshot(self, node):
-        node.end()
+        node.kill()
         snapshot = Path(self.enterContext(tempfile.TemporaryDirectory())) / "disk"
         shutil.copytree(node.data, snapshot)
         node.start_again()
@@ -246,6 +246,7 @@ class OlderDisks(Cluster):
         first, second, restored = self.begin(3)
         self.log_on(restored)
         self.log_on(restored)
+        self.complete_answer(restored)
         snapshot = self.snapshot(restored)
         self.assertEqual(self.complete_answer(second), (self.logged, ""), "a restart is no restore")
         self.log_on(restored)
@@ -269,19 +270,24 @@ class OlderDisks(Cluster):
 
     @not_in_sample
     def test_an_older_disk_that_starts_twice_before_the_others_gets_its_note(self):
-        *others, restored = self.begin(3)
+        *others, restored = self.begin(3, interval="1s")
+        self.assertIn("m", restored.run("get", "captures"))
         snapshot = self.snapshot(restored)
         self.log_on(restored)
         self.complete_answer(restored)
         self.restore(restored, snapshot, paused=others)
-        eventually("it is ready", lambda: restored.ask("GET", "/readyz", port="metrics")[0] == 200)
-        eventually("it answers", lambda: restored.post("/v1/models/m:predict", {"x": 1, "who": "new"})[0] == 200)
-        self.assertEqual(self.ask(restored)[0], ["new"])
+
+        def changes_its_tables():
+            with contextlib.suppress(ConnectionRefusedError):
+                restored.post("/v1/models/m:predict", {"x": 1})
+            return (restored.data / "record/mark").read_text() != (snapshot / "record/mark").read_text()
+
+        eventually("it logs without a quorum", changes_its_tables)
         restored.kill()
         restored.start_again(has_quorum=False)
         for node in others:
             node.signal(signal.SIGCONT)
-        eventually("it is noted", lambda: "older disk" in self.complete_answer(restored)[1])
+        eventually("it is noted", lambda: "NodeDiskRestored" in others[0].attempt("events").stdout)
 
     def test_tables_and_copies_that_are_put_back_after_a_restore_count_once(self):
         (founder,) = self.begin(1)

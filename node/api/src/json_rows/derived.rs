@@ -12,6 +12,7 @@ use starling_tensors::json_text::{Json, JsonKind};
 
 use super::sent_field::{SentField, located};
 use super::{AnswerForm, Dialect, PassThroughJson, RowsRequest};
+use crate::RequestError;
 
 /// Most cells that are derived, which counts the fields that rows leave out.
 const CELLS_MAX: usize = 1 << 22;
@@ -22,7 +23,7 @@ pub(super) struct Derived {
     /// Whether the tensors have every value, and every required field.
     pub is_complete: bool,
     /// The first field that does not fit, if the body has nested objects. The first reading would blame those.
-    pub nested_problem: Option<String>,
+    pub nested_problem: Option<RequestError>,
 }
 
 /// The values of each field of the schema, with their rows.
@@ -63,10 +64,12 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
         all.enumerate().for_each(|(row, value)| cells.add_row(row, value, &names));
     }
     let (mut request, mut is_complete) = (ModelInferRequest::default(), !cells.has_others && rows > 0);
-    let (mut kept, mut problem) = (Vec::new(), cells.problem);
+    let (mut kept, mut problem) = (Vec::new(), cells.problem.map(RequestError::from));
     for (field, values) in schema.fields.iter().zip(&cells.by_field) {
         let added = match values.is_empty() {
-            true if field.presence == Presence::Required => Err(located(None, &field.name, "is missing")),
+            true if field.presence == Presence::Required => {
+                Err(located(None, &field.name, "is missing").into())
+            }
             true => Ok(None),
             false => add_field(field, values, rows, dialect, &mut request),
         };
@@ -131,7 +134,7 @@ fn add_field(
     rows: usize,
     dialect: Dialect,
     request: &mut ModelInferRequest,
-) -> Result<Option<PassThroughJson>, String> {
+) -> Result<Option<PassThroughJson>, RequestError> {
     let (name, described) = (field.name.as_str(), Some(field));
     let column = field.data_type.map(|data_type| JsonColumn::new(data_type, &field.shape, false));
     let mut sent = SentField {

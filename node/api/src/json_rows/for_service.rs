@@ -52,7 +52,7 @@ pub fn read_for_service(
         }
         Err(error) => {
             let Derived { mut read, is_complete, nested_problem } = derive(body, schema, dialect);
-            let error = nested_problem.map_or(error, RequestError::from);
+            let error = nested_problem.unwrap_or(error);
             raw.set_form(BodyForm::Unknown);
             if !is_complete || body.kind() == JsonKind::Null {
                 (raw.is_partial, raw.unread) = (true, error.into());

@@ -121,7 +121,7 @@ fn read_rows(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Result
             && schema.fields.iter().any(|field| field.name.contains('.'));
         match may_be_nested.then(|| derived::derive(body, schema, dialect)) {
             Some(derived) if derived.is_complete => Ok(derived.read),
-            derived => Err(derived.and_then(|it| it.nested_problem).map_or(error, RequestError::from)),
+            derived => Err(derived.and_then(|it| it.nested_problem).unwrap_or(error)),
         }
     })
 }
