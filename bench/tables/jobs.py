@@ -14,6 +14,7 @@ from pathlib import Path
 
 from compare import HERE, MODEL, write_table
 
+TARGETS = "two nodes at least 1.6 times as fast; p99 beside a job at most 1.2 times that beside a script"
 SCRIPT = HERE / "score.py"
 LOAD_SECONDS = 10
 
@@ -75,6 +76,7 @@ def latency(cluster, *arguments):
 
 
 def main(starling, is_quick):
+    print(f"targets: {TARGETS}", flush=True)
     rounds, rows = (1, 1_000_000) if is_quick else (3, 3_000_000)
     with tempfile.TemporaryDirectory() as folder:
         cluster = Cluster(starling, folder)

@@ -17,6 +17,7 @@ from redis_server import Redis
 from stores import Kafka
 from sum_model import sum_of
 
+TARGETS = "at least 0.7 times the rate of the loop, at most its latency, and at least 0.5 with Redis"
 MODEL = "tests/models/tiny/tiny.onnx"
 PARTITIONS = 4
 MANY_PARTITIONS = 120
@@ -156,6 +157,7 @@ def latency(contestants, who, seconds):
 
 
 def main(starling, is_quick):
+    print(f"targets: {TARGETS}", flush=True)
     rounds, total, seconds = (1, 50_000, 5) if is_quick else (7, 400_000, 5)
     kafka, redis, node = Kafka(), Redis(), None
     try:

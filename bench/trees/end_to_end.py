@@ -21,6 +21,7 @@ from boosters import Model, table, xgboost_model
 
 from node import BINARY, Node
 
+TARGETS = "5 times the rate of the script, and 4 times that of engine: onnxruntime"
 SCRIPT = """
 import sys, numpy, pyarrow, pyarrow.parquet, xgboost
 booster, writer = xgboost.Booster(model_file=sys.argv[1]), None
@@ -85,6 +86,7 @@ def main() -> None:
     parser.add_argument("folder", type=Path, help="keeps the trained models")
     parser.add_argument("--quick", action="store_true", help="a tenth of the rows, and one round")
     arguments = parser.parse_args()
+    print(f"targets: {TARGETS}", flush=True)
     arguments.folder.mkdir(parents=True, exist_ok=True)
     model = xgboost_model(arguments.folder, 500, 6)
     rows, rounds = (200_000, 1) if arguments.quick else (2_000_000, 5)

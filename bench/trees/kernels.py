@@ -19,6 +19,7 @@ import tl2cgen
 import treelite
 from boosters import Model, all_models, table
 
+TARGETS = "6 times the rate of ONNX Runtime in batches, and 2 times that of each other peer"
 ROWS = 20_480
 BATCH_ROWS = 2_048
 # Seconds for all rows.
@@ -76,6 +77,7 @@ def main() -> None:
     parser.add_argument("folder", type=Path, help="keeps the trained and compiled models")
     parser.add_argument("--quick", action="store_true", help="TL2cgen compiles only the models of 100 trees")
     arguments = parser.parse_args()
+    print(f"targets: {TARGETS}", flush=True)
     daal4py.daalinit(1)
     rows, _ = table(ROWS, 2)
     for model in all_models(arguments.folder):

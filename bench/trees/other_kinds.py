@@ -32,6 +32,7 @@ from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, StandardSc
 
 from node import BINARY, Node
 
+TARGETS = "native 1.5 (TF-IDF and logistic regression 5), single texts 4"
 WORDS, WORDS_PER_TEXT, CODES = 30_000, 40, 10_000
 # It scores each row once wherever the probabilities decide the label, which they do not for an SVM.
 SCRIPT = """
@@ -160,6 +161,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="a tenth of the rows, and one round")
     parser.add_argument("--only", nargs="+", choices=CASES, default=list(CASES), help="measure only these models")
     arguments = parser.parse_args()
+    print(f"targets: {TARGETS}", flush=True)
     arguments.folder.mkdir(parents=True, exist_ok=True)
     share, rounds = (10, 1) if arguments.quick else (1, 3)
     with tempfile.TemporaryDirectory() as temporary:

@@ -33,6 +33,7 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from node import BINARY, Node
 
+TARGETS = "native 2 (unlimited depth 1.5, median 4), engine: python 0.8, single rows 0.9 and 10, splits 3"
 TREES = 300
 NUMBERS = [f"f{place}" for place in range(20)]
 CATEGORIES = {"store": 50, "item": 150, "region": 20}
@@ -206,6 +207,7 @@ def main() -> None:
         help=f"measure only `starling run`: `tables` for all models, or file names such as {DEEP_FOREST}",
     )
     arguments = parser.parse_args()
+    print(f"targets: {TARGETS}", flush=True)
     arguments.folder.mkdir(parents=True, exist_ok=True)
     count, rounds = (100_000, 1) if arguments.quick else (1_000_000, 3)
     rows, _ = table(count, 2)
