@@ -173,9 +173,11 @@ class Client(unittest.TestCase):
             pd.Series([f"{name} words" for name in NAMES], name="note"),
             [{name: 1.0, "n": 2} for name in NAMES.tolist()],
         )
+        by_place = make_column_transformer((OneHotEncoder(), [0]), remainder="passthrough")
         for name, rows, steps in [
             ("matrix", ROWS[["net income", "visits"]].to_numpy(), []),
             ("texts", texts, [TfidfVectorizer()]),
+            ("mixed", np.array([[name, 1.5] for name in NAMES.tolist()], object), [by_place]),
             ("records", records, [DictVectorizer()]),
         ]:
             model = make_pipeline(*steps, Ridge()).fit(rows, NUMBER)

@@ -238,8 +238,10 @@ class OlderDisks(Cluster):
         node.start_again(has_quorum=not paused)
 
     def complete_answer(self, node):
+        """A node that has just started on other ports is not reached at once."""
         sql = "SELECT kept.who AS who FROM m"
-        rows, notes = eventually("all answer", lambda: "what is new" not in (said := self.ask(node, sql))[1] and said)
+        eventually("all answer", lambda: "what is new" not in node.attempt("query", sql).stderr)
+        rows, notes = self.ask(node, sql)
         return rows, " ".join(notes.split())
 
     def test_copied_rows_are_taken_back_and_the_others_get_a_note(self):

@@ -25,7 +25,7 @@ SAMPLED = {
     "test_classes": ["follows_its_class"],
     "test_client": ["usual_dtypes"],
     "test_contacts": ["thousands_are_declared", "tried_by_a_command"],
-    "test_handover": ["a_shared_place", "a_long_handover"],
+    "test_handover": ["a_shared_place", "a_long_handover", "starts_twice"],
     "test_hints": ["each_hint"],
     "test_manual": ["operate_tuning", "release_ab_tests", "release_bandits"],
     "test_memory_budget": ["200_idle_models"],

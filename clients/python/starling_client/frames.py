@@ -52,9 +52,11 @@ def is_mixed_matrix(rows: Any) -> bool:
 
 
 def as_table(rows: Any) -> Any:
+    if not is_mixed_matrix(rows):
+        return rows
     import pandas
 
-    return pandas.DataFrame(rows).infer_objects().rename(columns=str) if is_mixed_matrix(rows) else rows
+    return pandas.DataFrame(rows).infer_objects().rename(columns=str)
 
 
 def encoded(rows: Any) -> Any:
@@ -116,15 +118,17 @@ def as_records_like(sample: list[dict[Any, Any]]) -> Any:
     """In a DataFrame, every gap is NaN, and turns the integers of its column into floats."""
     import pandas
 
-    cells = {key: [row[key] for row in sample if key in row] for key in {key for row in sample for key in row}}
-    lacked = {key for key, known in cells.items() if len(known) < len(sample)}
+    # Without sets, the pickle has the same bytes in each process.
+    keys = dict.fromkeys(key for row in sample for key in row)
+    cells = {key: [row[key] for row in sample if key in row] for key in keys}
+    lacked = [key for key, known in cells.items() if len(known) < len(sample)]
     gaps = {key: next((cell for cell in known if plain(cell) is None), None) for key, known in cells.items()}
-    whole = {key for key, known in cells.items() if {type(cell) for cell in known if plain(cell) is not None} == {int}}
+    whole = {key: {type(cell) for cell in known if plain(cell) is not None} == {int} for key, known in cells.items()}
 
     def restored(row: dict[Any, Any]) -> Any:
         for key, cell in row.items():
             if pandas.isna(cell) is not True:
-                yield key, int(cell) if key in whole and isinstance(cell, float) and cell.is_integer() else cell
+                yield key, int(cell) if whole[key] and isinstance(cell, float) and cell.is_integer() else cell
             elif key not in lacked:
                 yield key, gaps[key]
 

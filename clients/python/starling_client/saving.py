@@ -138,10 +138,10 @@ def checked(sample: Any) -> Any:
 def write_sample(sample: Any, file: Path) -> Any:
     """Returns the rows that it has drawn."""
     rows = frames.drawn(checked(sample), SAMPLE_ROWS, with_gaps=True)
-    written = frames.encoded(rows)
-    if frames.is_frame(rows):
+    written = frames.encoded(table := frames.as_table(rows))
+    if frames.is_frame(table):
         # A release sees by the first key that the sample decides the types.
-        written = {"dtypes": frames.dtypes(rows), **written}
+        written = {"dtypes": frames.dtypes(table), **written}
     elif getattr(rows, "ndim", 0) > 1 and rows.dtype.kind in "iuf" and rows.dtype.itemsize < 8:
         written = {"dtypes": rows.dtype.name, "array": written}
     elif not isinstance(written[0], (list, dict)):
@@ -152,8 +152,8 @@ def write_sample(sample: Any, file: Path) -> Any:
 
 def write_reference(sample: Any, file: Path) -> None:
     """The binary reads this file on this machine, and sends only a summary."""
-    rows = frames.encoded(frames.drawn(sample, REFERENCE_ROWS))
-    if frames.is_frame(sample):
+    rows = frames.encoded(table := frames.as_table(frames.drawn(sample, REFERENCE_ROWS)))
+    if frames.is_frame(table):
         rows = [dict(zip(rows["columns"], row, strict=True)) for row in rows["data"]]
     name = "input" if rows and isinstance(rows[0], list) else frames.name_of(sample)
     write_lines((row if isinstance(row, dict) else {name: row} for row in rows), file)
