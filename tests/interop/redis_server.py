@@ -6,15 +6,11 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from ports import free_port
+
 from node import ROOT, eventually
 
 PROGRAM = Path(os.environ.get("REDIS", ROOT / ".cache/debian/usr/bin/redis-server"))
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def packed(*words):

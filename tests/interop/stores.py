@@ -6,7 +6,6 @@ import importlib.util
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
@@ -20,18 +19,13 @@ from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from node import eventually
+from ports import free_port
 
 
 def driver(name):
     """The library in the package that its makers publish."""
     package = importlib.util.find_spec(f"adbc_driver_{name}").submodule_search_locations[0]
     return Path(package) / f"libadbc_driver_{name}.so"
-
-
-def free_port():
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        return free.getsockname()[1]
 
 
 class Moto:

@@ -2,7 +2,6 @@
 
 import json
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -12,14 +11,7 @@ import urllib.request
 from pathlib import Path
 
 from node import BINARY, COMMAND_LIMIT_SECONDS, START_LIMIT_SECONDS, eventually
-
-
-def free_ports(count):
-    bound = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [server.getsockname()[1] for server in bound]
-    for server in bound:
-        server.close()
-    return ports
+from ports import free_port
 
 
 def answers(url):
@@ -31,7 +23,7 @@ def answers(url):
 
 def setUpModule():
     global servers
-    rest, grpc = free_ports(2)
+    rest, grpc = free_port(), free_port()
     command = [sys.executable, Path(__file__).with_name("kserve_server.py"), f"--http_port={rest}", f"--grpc_port={grpc}"]
     log = tempfile.TemporaryFile()
     unittest.addModuleCleanup(log.close)

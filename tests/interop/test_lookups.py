@@ -17,7 +17,8 @@ from unittest import mock
 import numpy as np
 import tritonclient.grpc
 from onnx_file import identity
-from redis_server import Redis, free_port
+from ports import free_port
+from redis_server import Redis
 from sum_model import sum_of
 
 from node import BINARY, COMMAND_LIMIT_SECONDS, Node, eventually, listed

@@ -12,7 +12,8 @@ import numpy as np
 import onnx_file
 import tritonclient.grpc
 from everything_readable import files, grpc_responses, http_responses, places_with, text_of
-from redis_server import Redis, free_port
+from ports import free_port
+from redis_server import Redis
 from stores import Kafka
 from sum_model import sum_of
 from tritonclient.utils import InferenceServerException

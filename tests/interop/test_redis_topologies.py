@@ -5,7 +5,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from redis_server import Redis, RedisCluster, free_port
+from ports import free_port
+from redis_server import Redis, RedisCluster
 from sum_model import sum_of
 
 from node import Node, eventually

@@ -20,8 +20,9 @@ import onnx_file
 from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory, timestamp_pb2
 
 from node import BINARY, FETCHED_RUNTIME, Node, eventually
+from ports import free_port
 from schema_registry import MESSAGES, Registry
-from stores import Kafka, free_port
+from stores import Kafka
 
 AVRO, JSON, PROTOBUF = MESSAGES["Avro, id 1"], MESSAGES["JSON Schema, id 2"], MESSAGES["Protobuf, id 4, message indexes [0]"]
 PAYMENT = {"payment_id": "p-1", "amount": decimal.Decimal("12.34")}

@@ -10,8 +10,9 @@ import boto3
 
 import onnx_file
 from node import BINARY, ROOT, Node
+from ports import free_port
 from recorded_server import JSON, RecordedServer, recorded
-from stores import Moto, free_port
+from stores import Moto
 
 BYTES = "application/octet-stream"
 # Its weights lie in a file beside it.

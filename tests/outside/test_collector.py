@@ -10,25 +10,17 @@ import unittest.mock
 from pathlib import Path
 
 from node import MODELS, Node, eventually
+from ports import free_port
 
 HERE = Path(__file__).resolve().parent
 OTELCOL = os.environ["OTELCOL"]
 IMAGE = {"inputs": [{"name": "pixels", "datatype": "FP32", "shape": [1, 64], "data": [0] * 64}]}
 
 
-def free_ports(count):
-    """Ports that were free a moment ago: the Collector cannot say which ones it was given."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [one.getsockname()[1] for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
-
-
 class Collector:
     def __init__(self, folder):
         self.written = Path(folder) / "written.jsonl"
-        self.grpc_port, self.http_port = free_ports(2)
+        self.grpc_port, self.http_port = free_port(), free_port()
         ports = {"GRPC_PORT": str(self.grpc_port), "HTTP_PORT": str(self.http_port)}
         self._log = open(Path(folder) / "collector.log", "w")
         self._process = subprocess.Popen(

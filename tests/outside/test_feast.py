@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 
 from onnx_file import identity
-from redis_server import free_port
+from ports import free_port
 
 from node import ROOT, Node, eventually
 

@@ -16,7 +16,7 @@ import onnx
 import onnx_file
 from model_server import linear
 from node import BINARY, Node, eventually
-from stores import free_port
+from ports import free_port
 from test_source_identity import AT_ONCE, apply, follow, labels, prediction
 
 

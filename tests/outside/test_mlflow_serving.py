@@ -15,8 +15,8 @@ import numpy as np
 import pandas as pd
 import requests
 from mlflow.models import infer_signature
+from ports import free_port
 from sklearn.linear_model import LinearRegression, LogisticRegression
-from stores import free_port
 
 from node import Node, eventually
 

@@ -21,7 +21,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 import onnx_file
 from node import BINARY, FETCHED_RUNTIME, Node, eventually
-from stores import Kafka, free_port
+from ports import free_port
+from stores import Kafka
 
 VERSION = "3.0.9"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / f"apicurio-{VERSION}"

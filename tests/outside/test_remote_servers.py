@@ -17,8 +17,8 @@ import joblib
 import mlflow
 import pandas as pd
 import requests
+from ports import free_port
 from sklearn.linear_model import LogisticRegression
-from stores import free_port
 from sum_model import sum_of
 
 from node import ROOT, Node, eventually

@@ -7,8 +7,9 @@ import socket
 import ssl
 import subprocess
 import tempfile
-from contextlib import ExitStack
 from pathlib import Path
+
+from ports import free_port
 
 from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME
 
@@ -18,9 +19,7 @@ LOOPBACK = "127.0.0.1"
 
 def free_ports():
     """A port that the system gives for each port of a node."""
-    with ExitStack() as stack:
-        sockets = {port: stack.enter_context(socket.create_server((LOOPBACK, 0))) for port in PORTS.values()}
-        return {port: listener.getsockname()[1] for port, listener in sockets.items()}
+    return {port: free_port() for port in PORTS.values()}
 
 
 def temporary_folder(test):

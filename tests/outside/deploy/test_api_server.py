@@ -7,7 +7,6 @@ import base64
 import json
 import os
 import secrets
-import socket
 import subprocess
 import tempfile
 import unittest
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from chart import CHART
 from containers import LOOPBACK, self_signed_certificate
+from ports import free_port
 
 from node import ROOT, eventually
 
@@ -43,9 +43,7 @@ SERVICE_MONITORS = {
 
 
 def free_url(scheme):
-    with socket.socket() as probe:
-        probe.bind((LOOPBACK, 0))
-        return f"{scheme}://{LOOPBACK}:{probe.getsockname()[1]}"
+    return f"{scheme}://{LOOPBACK}:{free_port()}"
 
 
 class ApiServerTest(unittest.TestCase):
