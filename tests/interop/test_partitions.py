@@ -43,7 +43,9 @@ def setUpModule():
 class Input:
     """A folder for each date, whose files come late and are corrected."""
 
-    def __init__(self, name, draw):
+    def __init__(self, name, draw, layout):
+        # pandas gives a column of only `None` no type. A plain folder keeps that, and its readers refuse mixed types.
+        self.region_type = "string" if layout.kind == "hive" else object
         self.draw, self.files, self.has_date = draw, {}, draw.choice(["in the path", "in the files", None])
         self.address = f"{lake}/{name}-in/" + ("dt={date}/" if self.has_date == "in the path" else "{date}/")
 
@@ -52,8 +54,7 @@ class Input:
         name, draw = f"{self.draw.randrange(3)}.parquet", self.draw
         rows = [(day, f"{name} {n}", draw.choice(REGIONS), draw.randrange(999) / 4) for n in range(draw.randint(1, 9))]
         self.files[day, name] = rows
-        table = pa.table(dict(zip(["dt", "id", "region", "a"], map(list, zip(*rows, strict=True)), strict=True)))
-        frame = table.set_column(2, "region", table["region"].cast(pa.string())).to_pandas()
+        frame = pd.DataFrame(rows, columns=["dt", "id", "region", "a"]).astype({"region": self.region_type})
         folder = Path(filled(self.address, day))
         folder.mkdir(parents=True, exist_ok=True)
         frame.drop(columns=[] if self.has_date == "in the files" else ["dt"]).to_parquet(folder / name)
@@ -91,7 +92,7 @@ class Seeded(unittest.TestCase):
             for number, layout in enumerate(layouts()):
                 with self.subTest(layout, seed=seed):
                     draw = random.Random(name := f"command_{seed}_{number}")
-                    source, (spec, old), by_day = Input(name, draw), layout.create(lake, name), {}
+                    source, (spec, old), by_day = Input(name, draw, layout), layout.create(lake, name), {}
                     flags = ["--write", "replace"] + [f"--partition-by={it}" for it in spec.get("partitionBy", [])]
                     flags += ["--keep", ",".join(source.kept(layout))] if source.kept(layout) else []
                     for day in DAYS[:2] + draw.choices(DAYS, k=2):
@@ -105,7 +106,7 @@ class Seeded(unittest.TestCase):
             draw = random.Random(name := f"job_{seed}")
             layout = layouts()[seed * 4 % len(layouts())]
             with self.subTest(layout, seed=seed):
-                source, (spec, old), by_day = Input(name, draw), layout.create(lake, name), {}
+                source, (spec, old), by_day = Input(name, draw, layout), layout.create(lake, name), {}
                 spec |= {"model": "sum", "from": source.address, "write": "replace", "keep": source.kept(layout)}
                 node.apply("Job", job := f"job-{seed}", spec)
                 for step, fault in enumerate(draw.sample(["cancel", "change", "kill"], 3)):
