@@ -6,7 +6,7 @@ import sys
 import unittest
 
 # With AVX-512, numpy's expm1 and log1p round differently, which rightly keeps some trees in Python. test_native_kinds.py
-# has that case. Here every pipeline must compile.
+# has that case. Here no pipeline may stay in Python for that reason.
 os.environ["NPY_DISABLE_CPU_FEATURES"] = "X86_V4 AVX512_ICL AVX512_SPR"
 
 import random_pipelines
@@ -29,7 +29,9 @@ class Drawn(KindTest):
         for seed in SEEDS:
             model, table = random_pipelines.fitted_kind(seed)
             with self.subTest(seed=seed, model=model):
-                self.assert_equals_library(model, table, compares_python=False)
+                # Neighbours behind a projection stay in Python if their training rows have ties.
+                may_tie = "project" in model.named_steps and hasattr(model[-1], "n_neighbors")
+                self.assert_equals_library(model, table, must_compile=not may_tie, compares_python=False)
 
     def test_vectorizers(self):
         for seed in SEEDS:
