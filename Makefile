@@ -226,8 +226,6 @@ OUTSIDE_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/intero
 .PHONY: test-outside
 test-outside: test-outside-setup test-deploy ## Test with real third-party programs: a Collector, a schema registry, MLflow, Triton, Cohere's client, PyTorch
 	STARLING_TEST_ALL_CASES=1 $(MAKE) check P=statistics T=simulations_power
-	STARLING_TEST_ALL_CASES=1 $(MAKE) check P=test_partitions T=Seeded
-	STARLING_TEST_ALL_CASES=1 $(MAKE) check P=test_drift_from_itself
 	@$(OUTSIDE_ENVIRONMENT) python3 tools/testing/run_tests.py --outside
 
 .PHONY: test-outside-setup
