@@ -5,6 +5,7 @@ import decimal
 import importlib
 import json
 import os
+import pickle
 import re
 import subprocess
 import sys
@@ -306,9 +307,11 @@ class Client(unittest.TestCase):
             ["acme/__init__.py", "acme/factor.yaml", "acme/rules.py", "model.py", "requirements.txt"],
         )
         pins = subprocess.check_output(["tar", "xOf", pulled("own"), "requirements.txt"], text=True).lower().split()
+        # pandas 3 keeps the names of the columns of `train` in an Arrow array.
+        arrow = ["pyarrow"] if b"pyarrow" in pickle.dumps(pd.DataFrame({"x": [0.0]})) else []
         self.assertEqual(
             [pin.partition("==")[0] for pin in pins],
-            ["cloudpickle", "numpy", "pandas", "pyyaml", "scikit-learn", "joblib"],
+            ["cloudpickle", "numpy", "pandas", *arrow, "pyyaml", "scikit-learn", "joblib"],
         )
 
     def test_frames_of_all_usual_dtypes_get_the_objects_own_answers(self):
