@@ -9,6 +9,8 @@ from google.protobuf import descriptor_pool, message_factory, text_format
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 from pyarrow import parquet
 
+from node import paths_under
+
 SERVICES = [f"starling.admin.v1.{name}" for name in ("Admin", "Resources", "Rollouts")]
 # Every other method is called, so a new one is searched without a change here.
 CHANGING = re.compile(
@@ -28,7 +30,7 @@ def text_of(content):
 def files(*folders):
     """The text of each file, by its path."""
     found = {}
-    for path in (path for folder in folders for path in folder.rglob("*")):
+    for path in (path for folder in folders for path in paths_under(folder)):
         try:
             if path.is_file() and not path.is_symlink():
                 found[str(path)] = text_of(path.read_bytes())

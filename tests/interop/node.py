@@ -236,6 +236,22 @@ def kill_with_descendants(process_id):
         os.kill(process_id, signal.SIGKILL)
 
 
+def paths_under(folder):
+    """All files and folders at any depth. `Path.rglob` would fail if a running node removed a folder meanwhile."""
+    return [Path(parent, name) for parent, folders, files in os.walk(folder) for name in folders + files]
+
+
+def contents_under(folder, pattern="*"):
+    """The bytes of each file whose path ends with the pattern, by its path."""
+
+    def read_all():
+        # The rows of a file that has vanished may be in a new file, so the folder is listed again.
+        with contextlib.suppress(FileNotFoundError):
+            return [{path: path.read_bytes() for path in paths_under(folder) if path.match(pattern) and not path.is_dir()}]
+
+    return eventually(f"the files in {folder} are read", read_all)[0]
+
+
 def listed(answer):
     """A list that may stand under a name."""
     if isinstance(answer, list):

@@ -18,7 +18,7 @@ from pathlib import Path
 from redis_server import Redis
 from sum_model import sum_of
 
-from node import Node
+from node import Node, paths_under
 
 CUSTOMERS = 1000
 REQUESTS_PER_ROUND = 50
@@ -31,7 +31,7 @@ ALLOWANCES = {"memory KiB": 0, "threads": 1, "open files": 2, "files": 20, "reco
 
 def sizes(folder):
     found = []
-    for path in folder.rglob("*"):
+    for path in paths_under(folder):
         with suppress(FileNotFoundError):
             found += [path.stat().st_size] if path.is_file() else []
     return found

@@ -18,7 +18,7 @@ import onnx_file
 import pyarrow.parquet
 from sampling import not_in_sample
 
-from node import BINARY, Node, eventually
+from node import BINARY, Node, contents_under, eventually
 
 MODEL = onnx_file.identity([("x", "score", "FP64", [-1])])
 LOGGED = {"capture": {}, "passThrough": ["who"], "quality": {"labels": "feedback", "score": "score"}}
@@ -88,7 +88,8 @@ class Replacements(Cluster):
         self.assertIn("2 rows", said)
         in_copies = set()
         for node in self.nodes:
-            tables = map(pyarrow.parquet.read_table, (node.data / "record").glob("*/*/m/*.parquet"))
+            files = contents_under(node.data / "record", "record/*/*/m/*.parquet")
+            tables = [pyarrow.parquet.read_table(pyarrow.BufferReader(data)) for data in files.values()]
             found = {
                 row["who"] for table in tables if "kept" in table.schema.names for row in table["kept"].to_pylist()
             }

@@ -8,7 +8,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, MODELS, Node, eventually
+from node import BINARY, COMMAND_LIMIT_SECONDS, MODELS, Node, eventually, paths_under
 
 INTERRUPTED = 130
 # More than a command reads at once, so that it writes before it has all.
@@ -31,7 +31,7 @@ class Interrupted(unittest.TestCase):
         return Path(folder.name)
 
     def lying_about(self):
-        return sorted(path for folder in (self.folder, self.temporary) for path in folder.rglob("*"))
+        return sorted(path for folder in (self.folder, self.temporary) for path in paths_under(folder))
 
     def interrupted(self, words, end, stdin=b""):
         """Ends a command as soon as it has begun to write."""

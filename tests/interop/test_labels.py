@@ -13,7 +13,7 @@ import pyarrow
 import pyarrow.parquet
 from onnx_file import identity
 
-from node import BINARY, Node, eventually
+from node import BINARY, Node, contents_under, eventually, paths_under
 
 INPUTS = [("x", "y", "INT64", [-1])]
 CAPTURE_OF_LABELS = "{apiVersion: starling/v1, kind: Capture, metadata: {name: labels}, spec: {}}"
@@ -77,10 +77,9 @@ def labelled(model, join="USING (decision, row)"):
 
 def stored_texts():
     """Everything in the node's tables and journals."""
-    files = [file for file in (node.data / "record").rglob("*") if file.is_file()]
     return "".join(
-        str(pyarrow.parquet.read_table(file).to_pylist() if file.suffix == ".parquet" else file.read_bytes())
-        for file in files
+        str(pyarrow.parquet.read_table(pyarrow.BufferReader(data)).to_pylist() if file.suffix == ".parquet" else data)
+        for file, data in contents_under(node.data / "record").items()
     )
 
 
@@ -317,7 +316,7 @@ class BatchPredictionsTest(unittest.TestCase):
         self.assertEqual(counts[0], "39,39")
         sampled, with_pair = map(int, counts[1].split(","))
         self.assertTrue(0 < sampled < 40 and with_pair == 0, counts)
-        self.assertEqual(list((node.data / "record/batches").glob("*/0*")), [])
+        self.assertEqual([path for path in paths_under(node.data / "record") if path.match("batches/*/0*")], [])
 
 
 if __name__ == "__main__":

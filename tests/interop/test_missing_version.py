@@ -6,7 +6,7 @@ import unittest
 import tritonclient.grpc as grpcclient
 
 import onnx_file
-from node import Node, eventually
+from node import Node, eventually, paths_under
 
 
 class MissingVersion(unittest.TestCase):
@@ -36,7 +36,7 @@ class MissingVersion(unittest.TestCase):
         self.assertEqual(asked, (True, True, False))
 
     def files(self, node):
-        return {file for file in (node.data / "artefacts").rglob("*") if file.is_file()}
+        return {file for file in paths_under(node.data / "artefacts") if file.is_file()}
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ import sys
 import tarfile
 import tempfile
 import unittest
+from contextlib import suppress
 from pathlib import Path
 from unittest import mock
 
@@ -90,7 +91,9 @@ class Packing(unittest.TestCase):
 
     def test_a_real_environment_and_a_real_data_directory_are_left_out(self):
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", self.folder / "tools/py"], check=True)
-        shutil.copytree(node.data, self.folder / "state", symlinks=True, ignore_dangling_symlinks=True)
+        # The running node may remove a file meanwhile. All other files are still copied.
+        with suppress(shutil.Error):
+            shutil.copytree(node.data, self.folder / "state", symlinks=True, ignore_dangling_symlinks=True)
         self.write("src/acme/__init__.py", "pass")
         self.assertEqual(
             self.push("tidy").stderr.splitlines()[1:],

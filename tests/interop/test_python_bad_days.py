@@ -12,7 +12,7 @@ import zipfile
 from pathlib import Path
 from unittest import mock
 
-from node import Node, eventually
+from node import Node, eventually, paths_under
 
 # A negative number has it eat memory, or start a child and hold the interpreter's lock for good.
 MODEL = """
@@ -153,7 +153,7 @@ class BadDays(unittest.TestCase):
     def test_packages_without_byte_code_get_some_that_stays(self):
         node.serve("triple", "v1", written("triple", WITH_PACKAGE.format(package="triple")))
         self.assert_twice("triple", 3)
-        kept = [file.name for file in (node.data / "python/byte-code").rglob("triple/*")]
+        kept = [file.name for file in paths_under(node.data / "python/byte-code") if file.match("triple/*")]
         self.assertEqual(len(kept), 1, kept)
 
 

@@ -1,5 +1,6 @@
 """A ranker returns its best items, learns from clicks, and is compared with another on live traffic."""
 
+import io
 import json
 import os
 import random
@@ -20,7 +21,7 @@ from sklearn.linear_model import LinearRegression
 from sklearn.metrics import ndcg_score
 from sum_model import sum_of
 
-from node import Node, eventually
+from node import Node, contents_under, eventually
 
 ITEMS = [f"i{number}" for number in range(30)]
 STYLES = [float(number * 7 % 10) for number in range(30)]
@@ -168,7 +169,8 @@ class Ranking(unittest.TestCase):
         decision = self.wait_until_logged("shop")
         self.feedback(*({"decision": decision, "item": ITEMS[row], "label": f"of {ITEMS[row]}"} for row in BEST[:2]))
         self.node.run("forget", "shop", "--where", f"kept.item_id = '{ITEMS[BEST[0]]}'")
-        stored = pd.concat(map(pd.read_parquet, self.node.data.glob("**/_labels/shop/**/part*.parquet")))
+        files = contents_under(self.node.data, "part*.parquet").items()
+        stored = pd.concat(pd.read_parquet(io.BytesIO(data)) for path, data in files if "/_labels/shop/" in str(path))
         self.assertEqual(set(stored.label), {f"of {ITEMS[BEST[1]]}"})
 
     def test_a_rows_own_label_wins_over_its_requests(self):

@@ -8,7 +8,7 @@ from unittest import mock
 
 from sum_model import sum_of
 
-from node import Node, eventually
+from node import Node, eventually, paths_under
 
 FAILS = """
 class {fault}(Exception): pass
@@ -79,7 +79,8 @@ class Size(unittest.TestCase):
         first.apply("Model", "idle", {**spec, "capture": {}})
         first.run("delete", "capture", "former")
         count = lambda node, name: node.query(f'SELECT count(*) AS n FROM "{name}"')[0]["n"]
-        copied = lambda: {file.parent.name for file in (first.data / f"record/copies/{lost_id}").glob("*/*.parquet")}
+        pattern = f"copies/{lost_id}/*/*.parquet"
+        copied = lambda: {file.parent.name for file in paths_under(first.data / "record") if file.match(pattern)}
 
         for node in (lost, first):
             refusal = node.attempt("query", "FROM chrun").stderr

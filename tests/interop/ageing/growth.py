@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from node import eventually
+from node import eventually, paths_under
 
 # The months after which all retentions are full. The largest sizes until then are the standard.
 FIRST_MONTHS = 6
@@ -15,7 +15,7 @@ AUDIT = ("history/audit-", "checkpoints/")
 def sizes_of(node):
     """The bytes and the files in each folder of the data directory, and the bytes in memory."""
     sizes = Counter({("memory", "bytes"): node.resident_bytes()})
-    for file in node.data.rglob("*"):
+    for file in paths_under(node.data):
         path = file.relative_to(node.data).as_posix()
         if not path.startswith(AUDIT):
             folder = path.split("/")[0]
