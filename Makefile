@@ -171,7 +171,7 @@ build-programs:
 	@tools/require-programs.sh --build
 
 # The newest commit that counts as released.
-RELEASED := ead581e
+RELEASED := abe87c9
 RELEASED_BIN := $(SHARED)/released/$(RELEASED)-with-tables/starling
 
 .PHONY: test-upgrade
