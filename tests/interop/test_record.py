@@ -195,17 +195,40 @@ class Record(unittest.TestCase):
         left = [file for file in (self.node.data / "record").rglob("*") if file.is_file() and b"grace" in file.read_bytes()]
         self.assertEqual(left, [])
 
-    def test_forgetting_does_not_wait_for_an_idle_core(self):
+    def worker_priorities(self):
+        """The scheduling policy and the added niceness of each worker. It has set them before it starts a thread."""
+        node, found = self.node.process_id(), set()
+        for worker in map(int, subprocess.run(["pgrep", "--parent", str(node)], capture_output=True).stdout.split()):
+            with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+                if len(os.listdir(f"/proc/{worker}/task")) > 1:
+                    niceness = os.getpriority(os.PRIO_PROCESS, worker) - os.getpriority(os.PRIO_PROCESS, node)
+                    found.add((os.sched_getscheduler(worker), niceness))
+        return found
+
+    def test_work_that_a_user_waits_for_has_normal_priority(self):
         self.declare("{}")
-        self.ask(2)
-        command = [BINARY, "--server", self.node.server, "forget", "digits", "--where", "request_id = 'r0'"]
-        policies = set()
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as forget:
-            while forget.poll() is None:
-                workers = subprocess.run(["pgrep", "--parent", str(self.node.process_id())], capture_output=True)
-                with contextlib.suppress(ProcessLookupError):
-                    policies.update(os.sched_getscheduler(int(worker)) for worker in workers.stdout.split())
-        self.assertEqual((forget.returncode, policies), (0, {os.SCHED_OTHER}))
+        priorities = set()
+        for arguments in (["query", "SELECT count(*) FROM digits"], ["forget", "digits", "--where", "request_id = 'r0'"]):
+            self.ask(2)
+            with subprocess.Popen([BINARY, "--server", self.node.server, *arguments], stdout=subprocess.DEVNULL) as command:
+                while command.poll() is None:
+                    priorities |= self.worker_priorities()
+            self.assertEqual(command.returncode, 0)
+        self.assertEqual(priorities, {(os.SCHED_OTHER, 0)})
+
+    def test_periodic_work_is_nice_and_does_not_wait_for_an_idle_core(self):
+        self.node = Node("--record-interval", "1s")
+        self.addCleanup(self.node.stop)
+        self.declare("{}")
+        priorities = set()
+
+        def has_written():
+            self.ask(1)
+            priorities.update(self.worker_priorities())
+            return priorities and any((self.node.data / "record/tables/digits").glob("*.parquet"))
+
+        eventually("the journal is written", has_written)
+        self.assertEqual(priorities, {(os.SCHED_OTHER, min(10, 19 - os.nice(0)))})
 
     def test_recorded_inputs_are_asked_again(self):
         self.declare("{}")

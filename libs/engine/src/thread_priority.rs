@@ -5,17 +5,38 @@
 use std::panic::resume_unwind;
 use std::{io, thread};
 
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 
-/// Niceness of such a thread, added to that of the node. If others want the core too, the thread gets about a
-/// tenth of it. It must not get less, because a node that is never idle has to load versions as well.
+/// Added to the niceness of the node.
 const NICENESS: i32 = 10;
 
-/// Lets the calling thread run only while no other thread wants its core. A thread that wakes up takes the
-/// core at once. From a thread that is merely nice, it would get the core only at the end of a time slice,
-/// milliseconds later.
+/// How work competes with requests for a core. Raising a priority needs a privilege, so work that others may come to
+/// wait for, such as behind a lock, must not start as [`Self::Idle`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Priority {
+    /// For streams, and for work that a user or a gate waits for.
+    Normal,
+    /// For work that must finish on a node that is never idle. It gets about a tenth of a busy core, and can delay a
+    /// request by one time slice.
+    Background,
+    /// For work that may wait or be dropped. Any other thread that wakes up takes the core at once.
+    Idle,
+}
+
+impl Priority {
+    /// Applies to the calling thread, and to the threads and processes that it starts from now on.
+    pub fn apply(self) -> io::Result<()> {
+        match self {
+            Self::Normal => Ok(()),
+            Self::Background => Ok(rustix::process::nice(NICENESS).map(drop)?),
+            Self::Idle => set_idle_priority(),
+        }
+    }
+}
+
 #[cfg(target_os = "linux")]
-pub fn set_idle_priority() -> io::Result<()> {
+fn set_idle_priority() -> io::Result<()> {
     let no_priority = libc::sched_param { sched_priority: 0 };
     // SAFETY: 0 means the calling thread, and the parameter outlives the call.
     match unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const no_priority) } {
@@ -26,13 +47,8 @@ pub fn set_idle_priority() -> io::Result<()> {
 
 /// Sets the highest niceness, because other systems offer nothing stronger.
 #[cfg(not(target_os = "linux"))]
-pub fn set_idle_priority() -> io::Result<()> {
+fn set_idle_priority() -> io::Result<()> {
     Ok(rustix::process::setpriority_process(None, 19)?)
-}
-
-fn be_nice() -> io::Result<()> {
-    rustix::process::nice(NICENESS)?;
-    Ok(())
 }
 
 /// Runs long work that no request waits for on a nice thread. Threads that the work starts are nice as well,
@@ -41,25 +57,25 @@ fn be_nice() -> io::Result<()> {
 pub async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    on_its_own_thread(be_nice, work).await
+    on_its_own_thread(Priority::Background, work).await
 }
 
 /// Runs work like [`in_background`], but on a thread that runs only while no other thread wants its core.
 pub async fn at_low_priority<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    on_its_own_thread(set_idle_priority, work).await
+    on_its_own_thread(Priority::Idle, work).await
 }
 
 async fn on_its_own_thread<T: Send + 'static>(
-    lower_priority: fn() -> io::Result<()>,
+    priority: Priority,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
     // The thread ends with the work, because only the administrator can make a thread less nice again.
     // `spawn_blocking` waits for it, so a node that stops waits for the work as well.
     let on_its_own_thread = move || {
         let giving_way = move || {
-            if let Err(error) = lower_priority() {
+            if let Err(error) = priority.apply() {
                 tracing::warn!(%error, "work beside requests cannot give way to them");
             }
             work()

@@ -1,5 +1,4 @@
-//! `starling explain-work`: a process that a node starts to explain recorded answers. It loads the version by itself,
-//! and leaves the cores to requests.
+//! `starling explain-work`: a process that a node starts to explain recorded answers. It loads the version by itself.
 
 use std::error::Error;
 use std::path::Path;
@@ -12,6 +11,7 @@ use starling_control::explanations::worker_protocol::{
 use starling_engine::devices::Device;
 use starling_engine::explanations::{Background, Explainer, fit_gaps};
 use starling_engine::local_model::LocalModel;
+use starling_engine::thread_priority::Priority;
 use starling_engine::{EngineContext, EngineOptions, preload};
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::explanations::to_wire;
@@ -23,7 +23,7 @@ use crate::scoring::remote_calls;
 /// Reads a task, carries it out and reports the result.
 pub fn run() -> Result<(), ScoringError> {
     crate::prepare_locale().map_err(ScoringError::setup)?;
-    let task: ExplainTask = read_request(|_| false)?;
+    let task: ExplainTask = read_request(|_| Priority::Background)?;
     emit(&match execute(task) {
         Ok(()) => ExplainReply::Explained,
         Err(why) => ExplainReply::Failed(why.to_string()),

@@ -36,7 +36,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 pub fn run() -> Result<(), ScoringError> {
     // Only a replay needs the locale, so other work goes on without it.
     let _ = crate::prepare_locale();
-    let request: LogWork = read_request(LogWork::is_waited_for)?;
+    let request: LogWork = read_request(LogWork::priority)?;
     let may_quote = request.may_quote();
     crate::limit_memory();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -114,7 +114,7 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
             }
             rows
         }
-        LogWork::Tidy { place, tables, outcomes, .. } => {
+        LogWork::Tidy { place, tables, outcomes } => {
             let mut outcome = Box::pin(expire_outcomes(&place, outcomes)).await;
             for (name, expired) in tables {
                 // A damaged table must not delay the deletion of old rows in the other tables.

@@ -17,6 +17,7 @@ use starling_control::lookups::LookedUpColumns;
 use starling_control::remotes::through_node::RemoteAccess;
 use starling_domain::models::DeviceKind;
 use starling_engine::devices::Device;
+use starling_engine::thread_priority::Priority;
 use starling_engine::{EngineOptions, PythonSettings, preload};
 use starling_reason::Reason;
 use starling_rows::mapping::MapOptions;
@@ -51,7 +52,10 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// Reads a request, executes it and reports the result.
 pub fn run() -> Result<(), ScoringError> {
     crate::prepare_locale().map_err(ScoringError::setup)?;
-    let request = read_request(|request: &WorkerRequest| matches!(request.task, WorkerTask::Consume { .. }))?;
+    let request = read_request(|request: &WorkerRequest| match request.task {
+        WorkerTask::Consume { .. } => Priority::Normal,
+        _ => Priority::Idle,
+    })?;
     crate::allow_places(&request.config.places);
     database::configure(request.config.databases.clone());
     crate::limit_memory();

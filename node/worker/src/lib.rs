@@ -8,7 +8,6 @@ pub mod drift_comparison;
 pub mod drift_report;
 pub mod explain;
 mod forget;
-pub mod idle_priority;
 pub mod inference_log;
 mod job_log;
 pub mod jobs;
@@ -24,6 +23,7 @@ use starling_api::client::ClientError;
 use starling_api::process::{exit, scratch};
 use starling_engine::explanations::ExplainerError;
 use starling_engine::onnx::text_locale;
+use starling_engine::thread_priority::Priority;
 use starling_reason::Reason;
 use starling_rows::RowsError;
 
@@ -70,10 +70,10 @@ fn allow_places(places: &[String]) {
     starling_rows::storage::allow_only(&Vec::from_iter(folders.chain([std::env::temp_dir()])));
 }
 
-/// Prepares a process that works for a node: reads its request, and makes it end with the node. The process
-/// leaves the cores to requests, unless somebody waits for its result.
+/// Prepares a process that works for a node: reads its request, sets its priority, and makes it end with the node.
+/// Must be called while the process has a single thread.
 fn read_request<Request: DeserializeOwned>(
-    is_waited_for: impl Fn(&Request) -> bool,
+    priority: impl Fn(&Request) -> Priority,
 ) -> Result<Request, ScoringError> {
     // If memory runs out, the kernel should end this process first.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
@@ -83,8 +83,8 @@ fn read_request<Request: DeserializeOwned>(
     let request: Request = serde_json::from_str(&line).map_err(|error| {
         wrong(&format!("{error}; this command is for nodes, `starling run` is for people"))
     })?;
-    if !is_waited_for(&request) {
-        idle_priority::enter();
+    if let Err(error) = priority(&request).apply() {
+        log(&format!("this work competes with requests, because it cannot lower its priority: {error}"));
     }
     std::thread::spawn(|| {
         let _ = std::io::stdin().lock().read_to_end(&mut Vec::new());

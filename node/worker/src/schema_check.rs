@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use starling_api::schema_check::{CheckedTensor, CheckedVersion, SchemaCheckReply, SchemaCheckRequest};
+use starling_engine::thread_priority::Priority;
 use starling_rows::model::{ColumnSpec, Tensor};
 use starling_rows::stream::{
     OutputRanks, RowOutputs, RowParts, SchemaCheck, Start, Stream, check_output_schemas,
@@ -19,7 +20,7 @@ use crate::scoring::{stream, table_request};
 const GROUP: &str = "starling-schema-check";
 
 pub fn run() -> Result<(), ScoringError> {
-    emit(&match check(read_request(|_: &SchemaCheckRequest| true)?) {
+    emit(&match check(read_request(|_: &SchemaCheckRequest| Priority::Normal)?) {
         Ok(SchemaCheck { refusal, warnings }) => SchemaCheckReply {
             refusal: refusal.unwrap_or_default(),
             warnings: warnings.into_iter().collect(),

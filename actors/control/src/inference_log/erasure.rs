@@ -316,7 +316,7 @@ impl InferenceLogInner {
             tracing::warn!(%error, "an earlier erasure is still incomplete");
         }
         // Entries that cannot be written to the tables are searched in the journal.
-        let _ = self.write_at_once().await;
+        let _ = self.write().await;
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
         self.drop_replaceable_copies().await?;
@@ -356,7 +356,7 @@ impl InferenceLogInner {
     /// first error.
     pub(super) async fn forget(&self, name: &str, condition: String) -> Result<u64, InferenceLogError> {
         // Entries that cannot be written to the tables are deleted from the journal.
-        let _ = self.write_at_once().await;
+        let _ = self.write().await;
         let _writing = self.writing.lock().await;
         let _copying = self.copying.lock().await;
         self.drop_replaceable_copies().await?;

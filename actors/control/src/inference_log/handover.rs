@@ -80,7 +80,7 @@ impl InferenceLog {
         record.is_sealed.store(true, Ordering::SeqCst);
         self.stop_tasks();
         // The rows of batch jobs pass through the journal, so it is closed only afterwards.
-        record.write_at_once().await?;
+        record.write().await?;
         record.journal.close().await;
         let stamp = record.next_stamp();
         record.copy_to_custodian().await?;
@@ -147,7 +147,7 @@ impl InferenceLogInner {
     }
 
     async fn copy_to_custodian(&self) -> Result<(), HandoverError> {
-        self.write_at_once().await?;
+        self.write().await?;
         let (me, state) = (self.consensus.node_id(), self.consensus.applied().state);
         let keeps_tables = self.own_tables().is_some() && !self.forwards_journal();
         if state.cluster.feature_level < HANDOVER_SINCE || !(keeps_tables || self.has_local_tables()?) {

@@ -28,7 +28,7 @@ pub struct QualityRequest {
     pub databases: BTreeMap<String, PathBuf>,
     /// Compare two versions on the same rows, instead of reporting each version on its own.
     pub comparison: Option<ComparisonRequest>,
-    /// Whether a person waits for the report. Otherwise the process runs only on idle cores.
+    /// Whether a user or a gate waits for the report. Otherwise it is for alerts.
     pub is_waited_for: bool,
 }
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use starling_domain::NodeId;
+use starling_engine::thread_priority::Priority;
 
 use super::node_log::{InferenceLogError, InferenceLogInner, work};
 use super::worker_protocol::LogWork;
@@ -52,18 +53,16 @@ impl InferenceLogInner {
         self.bring(Occasion::Read).await
     }
 
-    /// Like [`Self::write`], without waiting for an idle core.
-    pub(super) async fn write_at_once(&self) -> Result<(), InferenceLogError> {
-        self.bring(Occasion::Urgent).await
-    }
-
     async fn bring(&self, occasion: Occasion) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
         self.journal.seal().await;
         let mut at_once = if self.forwards_journal() { 1 } else { PIECES_AT_ONCE };
         let mut batches = self.accepted_batches().await?;
+        // In a spike, the journal can grow faster than it is written. Later files wait, so that others get the lock.
+        let mut due = self.journal.pieces()?;
         loop {
             let mut pieces = self.journal.pieces()?;
+            pieces.retain(|piece| due.contains(piece));
             pieces.truncate(at_once);
             if pieces.is_empty() {
                 if batches.is_empty() {
@@ -71,13 +70,13 @@ impl InferenceLogInner {
                 }
                 // A few files at a time, because a full journal would refuse the predictions of requests.
                 self.journal.adopt(batches.split_off(batches.len().saturating_sub(PIECES_AT_ONCE))).await?;
+                due = self.journal.pieces()?;
                 continue;
             }
-            let written = match self.forwards_journal() {
-                true => self.forward(&pieces[0]).await,
-                false => {
-                    self.append(self.consensus.node_id(), pieces.clone(), occasion == Occasion::Urgent).await
-                }
+            let written = if self.forwards_journal() {
+                self.forward(&pieces[0]).await
+            } else {
+                self.append(self.consensus.node_id(), pieces.clone(), occasion.priority()).await
             };
             match (written, &pieces[..]) {
                 (Ok(()), _) => {
@@ -103,7 +102,7 @@ impl InferenceLogInner {
         let mut writing = self.writing.lock().await;
         self.check_not_sealed()?;
         writing.commits += 1;
-        self.append(node, vec![piece], false).await
+        self.append(node, vec![piece], Priority::Background).await
     }
 
     /// The tables remember the last file of each node, and skip those that they have.
@@ -111,12 +110,12 @@ impl InferenceLogInner {
         &self,
         node: NodeId,
         pieces: Vec<PathBuf>,
-        is_waited_for: bool,
+        priority: Priority,
     ) -> Result<(), InferenceLogError> {
         self.mark_change().await?;
         let cluster = self.consensus.cluster_id().uuid().simple().to_string();
         let writer = format!("starling-{}-{node}", &cluster[..8]);
-        work(&LogWork::Write { pieces, writer, place: self.place(), is_waited_for }).await.map(drop)
+        work(&LogWork::Write { pieces, writer, place: self.place(), priority }).await.map(drop)
     }
 }
 
@@ -125,9 +124,17 @@ impl InferenceLogInner {
 enum Occasion {
     /// Only these failures count as tries of a piece, because queries may repeat within seconds.
     Timer,
+    /// A query, an erasure or a handover needs the rows.
     Read,
-    /// An erasure or a handover.
-    Urgent,
+}
+
+impl Occasion {
+    fn priority(self) -> Priority {
+        match self {
+            Self::Timer => Priority::Background,
+            Self::Read => Priority::Normal,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -21,8 +21,6 @@ use crate::duration::Lasting;
 
 const TIDY_EVERY: Duration = Duration::from_hours(1);
 const RETRY_AFTER: Duration = Duration::from_mins(5);
-/// A round gets this long on idle cores. The next one then competes with requests, so that it finishes.
-const IDLE_TIME_MAX: Duration = Duration::from_hours(1);
 /// A prediction is in its journal at most this long after its response, also if a stream holds it back.
 const LOGGED_WITHIN: Duration = Duration::from_mins(2);
 /// After this many writes the tables are tidied, because each write adds a file to each table.
@@ -93,11 +91,7 @@ impl InferenceLogInner {
             distrusts_clock = now.is_none();
             let Some(now) = now else { continue };
             self.writing.lock().await.commits = 0;
-            let limit = if has_failed { Duration::MAX } else { IDLE_TIME_MAX };
-            let late =
-                |_| Err(InferenceLogError::Failed("the cores were not idle for long enough".to_owned()));
-            let outcome =
-                tokio::time::timeout(limit, self.tidy(&state, now, has_failed)).await.unwrap_or_else(late);
+            let outcome = self.tidy(&state, now).await;
             ended = Some(Instant::now());
             let mut failures = self.upkeep.failures.lock();
             *failures = match outcome {
@@ -111,14 +105,13 @@ impl InferenceLogInner {
     }
 
     /// Goes on after a failure, and returns the first error.
-    async fn tidy(&self, state: &State, now: WallTime, is_overdue: bool) -> Result<(), InferenceLogError> {
+    async fn tidy(&self, state: &State, now: WallTime) -> Result<(), InferenceLogError> {
         let cutoffs = cutoffs(state, now);
         let tables = self.expire(&cutoffs);
         let order = |place: &str, tables: &[(String, Option<ExpiredRows>)], outcomes| LogWork::Tidy {
             place: place.to_owned(),
             tables: tables.to_vec(),
             outcomes,
-            is_overdue,
         };
         let mut stay = self.watch_copies().await;
         let mut outcomes = self.outcome_retention(&cutoffs, now).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use starling_domain::models::TensorSpec;
+use starling_engine::thread_priority::Priority;
 use starling_proto::admin::AnswerFormat;
 
 use super::quality::QualityWork;
@@ -21,8 +22,7 @@ pub enum LogWork {
         writer: String,
         /// Folder with a table for each model.
         place: String,
-        #[serde(default)]
-        is_waited_for: bool,
+        priority: Priority,
     },
     /// Merge small files, and delete old rows.
     Tidy {
@@ -31,9 +31,6 @@ pub enum LogWork {
         /// The tables, each with its expired rows; `None` if its rows are kept for ever.
         tables: Vec<(String, Option<ExpiredRows>)>,
         outcomes: OutcomeRetention,
-        /// Whether idle cores were not enough for the last attempt.
-        #[serde(default)]
-        is_overdue: bool,
     },
     /// Answer a query.
     Query {
@@ -123,20 +120,18 @@ impl LogWork {
             .find_map(|remote| remote.secret_file.as_deref())
     }
 
-    /// Whether somebody waits for the result. Otherwise the process runs only on idle cores.
-    pub fn is_waited_for(&self) -> bool {
+    /// None of this work is idle, because all of it must finish on a busy node, and much of it holds a lock.
+    pub fn priority(&self) -> Priority {
         match self {
-            Self::Quality(task) => task.request.is_waited_for,
-            Self::Write { is_waited_for, .. } | Self::Tidy { is_overdue: is_waited_for, .. } => {
-                *is_waited_for
-            }
+            Self::Write { priority, .. } => *priority,
+            Self::Quality(task) if task.request.is_waited_for => Priority::Normal,
+            Self::Quality(_) | Self::Drift { .. } | Self::Tidy { .. } => Priority::Background,
             Self::Query { .. }
             | Self::Find { .. }
             | Self::Forget { .. }
             | Self::ForgetPiece { .. }
             | Self::TakeCases { .. }
-            | Self::CompareDrift { .. } => true,
-            _ => false,
+            | Self::CompareDrift { .. } => Priority::Normal,
         }
     }
 
@@ -144,12 +139,14 @@ impl LogWork {
     pub fn may_quote(&self) -> bool {
         match self {
             Self::Query { may_quote, .. } => *may_quote,
+            Self::Quality(task) => task.request.is_waited_for,
+            Self::Find { .. } | Self::CompareDrift { .. } => true,
             Self::Write { .. }
+            | Self::Drift { .. }
             | Self::Tidy { .. }
             | Self::Forget { .. }
             | Self::ForgetPiece { .. }
             | Self::TakeCases { .. } => false,
-            _ => self.is_waited_for(),
         }
     }
 }

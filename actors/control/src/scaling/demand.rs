@@ -26,7 +26,7 @@ type VersionKey = (u64, u64);
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Demand {
     pub serving: f64,
-    /// Also the work that runs at idle priority, which takes whatever CPU time is left.
+    /// Also the work that runs at a lower priority, which takes whatever CPU time is left.
     pub with_batch: f64,
 }
 

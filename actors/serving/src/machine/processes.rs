@@ -18,7 +18,7 @@ const GENERATIONS_MAX: usize = 16;
 pub(super) struct CpuTime {
     /// This process, and the living children that run at normal priority.
     pub serving: f64,
-    /// Also the children that run at idle priority, and those that have ended.
+    /// Also the children that run at a lower priority, and those that have ended.
     pub total: f64,
 }
 
@@ -47,6 +47,7 @@ struct Process {
     /// The time of its children that have ended.
     reaped_ticks: u64,
     has_idle_priority: bool,
+    niceness: i8,
 }
 
 impl ProcessTree {
@@ -79,7 +80,7 @@ impl Reading {
             };
             let ticks = process.ticks + process.reaped_ticks;
             reading.total += ticks;
-            if !child.has_idle_priority {
+            if !child.has_idle_priority && child.niceness <= own.niceness {
                 *reading.serving_children.entry(child_id).or_default() += ticks;
             }
         }
@@ -107,12 +108,14 @@ impl Process {
         // The second field is the name, which may contain spaces and parentheses.
         let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
         // The numbers are those of proc_pid_stat(5).
-        let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+        let text = |number: usize| fields.get(number - 3);
+        let field = |number: usize| text(number)?.parse::<u64>().ok();
         Some(Self {
             parent: u32::try_from(field(4)?).ok()?,
             ticks: field(14)? + field(15)?,
             reaped_ticks: field(16)? + field(17)?,
             has_idle_priority: i32::try_from(field(41)?) == Ok(libc::SCHED_IDLE),
+            niceness: text(19)?.parse().ok()?,
         })
     }
 }
@@ -138,7 +141,7 @@ mod tests {
     const NODE: u32 = 10;
 
     fn process(parent: u32, ticks: u64, reaped_ticks: u64) -> Process {
-        Process { parent, ticks, reaped_ticks, has_idle_priority: false }
+        Process { parent, ticks, reaped_ticks, has_idle_priority: false, niceness: 0 }
     }
 
     fn worker(ticks: u64) -> Process {
@@ -169,10 +172,20 @@ mod tests {
     }
 
     #[test]
+    fn a_child_that_is_nicer_than_its_node_counts_only_in_the_total() {
+        let node = Process { niceness: 5, ..process(1, 0, 0) };
+        let model = Process { niceness: 5, ..process(NODE, 100, 0) };
+        let upkeep = Process { niceness: 15, ..process(NODE, 200, 0) };
+        let time = reading(node, &[(11, model), (12, upkeep)]).since(&reading(node, &[]));
+        assert_eq!(time, CpuTime { serving: 1.0, total: 3.0 });
+    }
+
+    #[test]
     fn a_name_with_parentheses_does_not_shift_the_fields() {
-        let stat = "42 (a) b (c) S 7 42 42 0 -1 4194304 90 0 0 0 11 22 33 44 20 0 1 0 500 1000 100 \
+        let stat = "42 (a) b (c) S 7 42 42 0 -1 4194304 90 0 0 0 11 22 33 44 15 -5 1 0 500 1000 100 \
                     18446744073709551615 1 1 1 0 0 0 0 0 0 0 0 0 17 1 0 5 0 0 0\n";
-        let expected = Process { parent: 7, ticks: 33, reaped_ticks: 77, has_idle_priority: true };
+        let expected =
+            Process { parent: 7, ticks: 33, reaped_ticks: 77, has_idle_priority: true, niceness: -5 };
         assert_eq!(Process::parse(stat), Some(expected));
         assert_eq!(Process::parse(""), None);
     }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use starling_domain::NodeId;
 use starling_engine::InferError;
-use starling_engine::thread_priority::set_idle_priority;
+use starling_engine::thread_priority::Priority;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_reason::Reason;
 use tokio::sync::Notify;
@@ -72,7 +72,7 @@ impl Copier {
     pub(super) fn start(self, stop: CancellationToken) -> std::io::Result<()> {
         thread::Builder::new().name("shadow copies".to_owned()).spawn(move || {
             // If the system refuses this, copies run with normal priority.
-            if let Err(error) = set_idle_priority() {
+            if let Err(error) = Priority::Idle.apply() {
                 tracing::warn!(%error, "the copies for shadows cannot give way to requests");
             }
             core::enter(self.cores);

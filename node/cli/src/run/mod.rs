@@ -19,9 +19,10 @@ use std::sync::{Arc, OnceLock};
 use starling_api::process::scratch;
 use starling_engine::bundle;
 use starling_engine::onnx::text_locale;
+use starling_engine::thread_priority::Priority;
 use starling_rows::{RowsError, database};
+use starling_worker::ScoringError;
 use starling_worker::scoring::local_scorer::LocalScorer;
-use starling_worker::{ScoringError, idle_priority};
 
 pub use self::args::RunArgs;
 pub(crate) use self::args::{map_of, pair};
@@ -64,8 +65,12 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     if args.on_cluster {
         return super::on_runtime(on_cluster::run(server, args));
     }
-    if !args.is_of_topic() {
-        idle_priority::enter();
+    if !args.is_of_topic()
+        && let Err(error) = Priority::Idle.apply()
+    {
+        output::remark(&format!(
+            "this run competes with requests, because it cannot lower its priority: {error}"
+        ));
     }
     // `ensure` must be called while the process has a single thread.
     let scratch = scratch::of_command().map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
