@@ -9,6 +9,7 @@ use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{QualityGroup, QualityRequest, RolloutGate, RolloutSpec};
 use starling_statistics::Alpha;
 use starling_statistics::verdict::{labels_needed, standard_error_of};
+use tonic::Code;
 
 use super::super::CliError;
 
@@ -25,10 +26,15 @@ pub async fn label_advice(server: &str, spec: &RolloutSpec) -> Result<Vec<String
     let (model, versions) = (spec.model.clone(), vec![spec.from.clone()]);
     let mut request = tonic::Request::new(QualityRequest { model, versions, ..QualityRequest::default() });
     request.set_timeout(MEASURING_TIME_MAX);
+    let no_advice = |reason: &str| Ok(vec![format!("no `minLabels` can be recommended: {reason}")]);
     let stable = match admin(server).await?.quality(request).await {
         Ok(response) => response.into_inner().versions.pop().unwrap_or_default(),
-        Err(status) if status.code() == tonic::Code::FailedPrecondition => return Err(status.into()),
-        Err(status) => return Ok(vec![format!("no `minLabels` can be recommended: {}", status.message())]),
+        Err(status) if status.code() == Code::FailedPrecondition => return Err(status.into()),
+        // tonic reports its own timeout as a cancellation.
+        Err(status) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {
+            return no_advice(&format!("measuring took more than {} seconds", MEASURING_TIME_MAX.as_secs()));
+        }
+        Err(status) => return no_advice(status.message()),
     };
     Ok(gates.into_iter().filter_map(|gate| line(gate, &stable, &spec.from)).collect())
 }
