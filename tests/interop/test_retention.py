@@ -163,6 +163,30 @@ class Retention(unittest.TestCase):
         eventually("it ends", lambda: "nothing is wrong" in node.attempt("status").stdout, 60)
         self.assertEqual(count(), 0)
 
+    def test_queries_of_one_table_do_not_interrupt_the_expiry_of_another_in_a_copy(self):
+        first = self.start(variables={"STARLING_TEST_SPEEDUP": "720"})
+        second = self.start("--join", first.peer)
+        for name in ("watched", "unread"):
+            self.serve(first, name, capture={"retention": "30d"})
+            second.run("get", "captures")
+            self.predict(second, name, f"customer=of-{name}")
+        self.assertEqual(len(first.query("SELECT decision FROM predictions")), 2)
+        table = first.data / "record/copies" / str(second.node_id()) / "unread"
+        self.assertTrue(places_with("of-unread", files(table)))
+        # The lock makes the expiry slower than any query.
+        lock = os.open(table, os.O_RDONLY)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        first.apply("Capture", "unread", {"retention": "1s"})
+        waiting = lambda: re.findall(rf"-> FLOCK .*:{table.stat().st_ino} ", Path("/proc/locks").read_text())
+
+        def outlasts_a_query():
+            before = waiting()
+            return before and len(first.query("SELECT decision FROM watched")) == 1 and waiting() == before
+
+        eventually("the expiry outlasts a query", outlasts_a_query)
+        os.close(lock)
+        eventually("the copy has no expired row", lambda: not places_with("of-unread", files(table)))
+
     def test_nothing_is_left_of_a_removed_node_once_its_rows_have_expired(self):
         often = {"STARLING_TEST_SPEEDUP": "20000"}
         first = self.start(variables=often)

@@ -148,8 +148,7 @@ async fn expire_outcomes(place: &str, retention: OutcomeRetention) -> Result<(),
         logs.insert(model, RetainedLog { tables, before });
     }
     let mut outcome = Ok(());
-    let shared = (!logs.is_empty()).then(|| REWARDS.to_owned());
-    for name in logs.keys().map(|model| labels_table(model)).chain(shared) {
+    for name in retention.tables {
         let table = table(place, &name)?.with_progress(report_progress);
         outcome = outcome.and(table.remove_expired_outcomes(&logs, retention.complete_until).await);
     }

@@ -26,7 +26,7 @@ use super::worker_protocol::labels_table;
 /// Subfolders of the inference log: a copy for each node, and copies that are still being fetched.
 const COPIES: &str = "copies";
 const INCOMING: &str = "incoming";
-/// File that marks a copy as different from the tables of its node. It lists the tables that were fetched again since.
+/// File that marks a copy as different from the tables of its node. It lists the tables that do not differ.
 const CHANGED: &str = "_changed";
 /// File with a copy's [`TableStamps`].
 const STAMP: &str = "_stamp";
@@ -103,16 +103,13 @@ impl InferenceLogInner {
         choice: &TableChoice,
     ) -> Result<RecordFilesResponse, CopyError> {
         let (copy, mut stamps) = (self.copy_of(node), self.stamps_of(node).unwrap_or_default());
-        let listing = if let Some(fetched_again) = changed_among(&copy, choice) {
+        let listing = if let Some(unchanged) = changed_among(&copy, choice)? {
             self.upkeep.release_copies().await;
             let (incoming, listing) = self.fetch_aside(node, node, &copy, choice).await?;
             replace_tables(&copy, &incoming, choice, |_| true)?;
             match choice {
                 TableChoice::All => fs::remove_file(copy.join(CHANGED))?,
-                TableChoice::Only(tables) => {
-                    let all = Vec::from_iter(fetched_again.union(tables).map(String::as_str));
-                    write_whole(&copy.join(CHANGED), &all.join("\n"))?;
-                }
+                TableChoice::Only(tables) => mark_changed_except(&copy, unchanged.union(tables))?,
             }
             listing
         } else {
@@ -285,18 +282,17 @@ impl InferenceLogInner {
         }
     }
 
-    /// Returns the copies that no query keeps current: those of removed nodes, and those with a table that was last
-    /// updated longer ago than `age`.
-    pub(super) fn unused_copies(&self, age: Duration) -> io::Result<Vec<PathBuf>> {
-        let state = &self.consensus.applied().state;
-        let is_member = |copy: &Path| node_of(copy).is_some_and(|node| state.members.get(node).is_some());
-        let (now, age) = (starling_timing::unix_micros(), starling_timing::as_micros(age));
-        let is_recent = |copy: &Path| {
+    /// Returns the tables of a copy that no query keeps current: all those of a removed node, and otherwise those that
+    /// were last updated longer ago than `age`.
+    pub(super) fn stale_tables(&self, copy: &Path, age: Duration) -> io::Result<BTreeSet<String>> {
+        let mut tables = tables_in(copy, &TableChoice::All)?;
+        if node_of(copy).is_some_and(|node| self.consensus.applied().state.members.get(node).is_some()) {
             let stamps = read_stamps(copy);
-            let is_recent = |table: &String| stamps.of(table).at.as_unix_micros().abs_diff(now) < age;
-            tables_in(copy, &TableChoice::All).is_ok_and(|tables| tables.iter().all(is_recent))
-        };
-        Ok(self.copies()?.into_iter().filter(|copy| !(is_member(copy) && is_recent(copy))).collect())
+            let now = starling_timing::unix_micros();
+            let age = starling_timing::as_micros(age);
+            tables.retain(|table| stamps.of(table).at.as_unix_micros().abs_diff(now) >= age);
+        }
+        Ok(tables)
     }
 
     /// Returns the copies that may be, or may soon be, all that is left of their nodes.
@@ -343,13 +339,30 @@ pub(super) fn mark_changed(copy: &Path) -> io::Result<()> {
     fs::write(copy.join(CHANGED), [])
 }
 
+/// Marks only these tables, so that a query of the others has nothing to replace.
+pub(super) fn mark_tables_changed(copy: &Path, tables: &BTreeSet<String>) -> io::Result<()> {
+    let unchanged = match changed_among(copy, &TableChoice::All)? {
+        Some(unchanged) => unchanged,
+        None => tables_in(copy, &TableChoice::All)?,
+    };
+    mark_changed_except(copy, unchanged.difference(tables))
+}
+
+fn mark_changed_except<'a>(copy: &Path, unchanged: impl Iterator<Item = &'a String>) -> io::Result<()> {
+    write_whole(&copy.join(CHANGED), &Vec::from_iter(unchanged.map(String::as_str)).join("\n"))
+}
+
 /// `None` unless a chosen table may differ from that of the copy's node. Otherwise returns the tables that do not.
-fn changed_among(copy: &Path, choice: &TableChoice) -> Option<BTreeSet<String>> {
+fn changed_among(copy: &Path, choice: &TableChoice) -> io::Result<Option<BTreeSet<String>>> {
     let marker = copy.join(CHANGED);
-    let text = marker.exists().then(|| fs::read_to_string(marker).unwrap_or_default())?;
-    let fetched_again = BTreeSet::from_iter(text.lines().map(str::to_owned));
-    let is_unchanged = matches!(choice, TableChoice::Only(tables) if tables.is_subset(&fetched_again));
-    (!is_unchanged).then_some(fetched_again)
+    if !marker.exists() {
+        return Ok(None);
+    }
+    let text = fs::read_to_string(marker).unwrap_or_default();
+    let unchanged = BTreeSet::from_iter(text.lines().map(str::to_owned));
+    // A table that the copy does not have yet replaces nothing.
+    let is_unchanged = *choice != TableChoice::All && tables_in(copy, choice)?.is_subset(&unchanged);
+    Ok((!is_unchanged).then_some(unchanged))
 }
 
 fn unless_missing(removed: io::Result<()>) -> io::Result<()> {

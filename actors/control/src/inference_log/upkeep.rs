@@ -11,7 +11,7 @@ use starling_proto::record::entry::Entry;
 use starling_raft::test_speedup::shortened;
 use tokio_util::sync::CancellationToken;
 
-use super::copies::mark_changed;
+use super::copies::mark_tables_changed;
 use super::journal;
 use super::node_log::{InferenceLogError, InferenceLogInner, captures, table, work};
 use super::stores::Cutoffs;
@@ -108,11 +108,7 @@ impl InferenceLogInner {
     async fn tidy(&self, state: &State, now: WallTime) -> Result<(), InferenceLogError> {
         let cutoffs = cutoffs(state, now);
         let tables = self.expire(&cutoffs);
-        let order = |place: &str, tables: &[(String, Option<ExpiredRows>)], outcomes| LogWork::Tidy {
-            place: place.to_owned(),
-            tables: tables.to_vec(),
-            outcomes,
-        };
+        let own = |tables, outcomes| LogWork::Tidy { place: self.place(), tables, outcomes };
         let mut stay = self.watch_copies().await;
         let mut outcomes = self.outcome_retention(&cutoffs, now).await;
         if stay.is_cancelled() {
@@ -121,23 +117,18 @@ impl InferenceLogInner {
             outcomes = self.outcome_retention(&cutoffs, now).await;
         }
         let mut done = self.delete_leftovers(&cutoffs).await;
-        let copies = self.unused_copies(shortened(TIDY_EVERY))?;
+        let copies = self.copies()?;
         // Feedback and labels go first, while their predictions still show that they have expired.
         if !outcomes.logs.is_empty() {
-            done = done.and(
-                self.upkeep.while_copies_stay(&stay, &order(&self.place(), &[], outcomes.clone())).await,
-            );
-            for copy in copies.iter().filter(|copy| has_outcomes(copy, &cutoffs)) {
-                done = done.and(
-                    self.change_copy(copy, &stay, &order(&copy.display().to_string(), &[], outcomes.clone()))
-                        .await,
-                );
+            done = done.and(self.upkeep.while_copies_stay(&stay, &own(Vec::new(), outcomes.clone())).await);
+            for copy in &copies {
+                done = done.and(self.tidy_copy(copy, &stay, Vec::new(), outcomes.clone()).await);
             }
         }
-        done = done.and(work(&order(&self.place(), &tables, OutcomeRetention::default())).await.map(drop));
+        done = done.and(work(&own(tables.clone(), OutcomeRetention::default())).await.map(drop));
         for copy in &copies {
-            let of_rows = order(&copy.display().to_string(), &tables, OutcomeRetention::default());
-            done = done.and(self.change_copy(copy, &self.watch_copies().await, &of_rows).await);
+            let stay = self.watch_copies().await;
+            done = done.and(self.tidy_copy(copy, &stay, tables.clone(), OutcomeRetention::default()).await);
         }
         let _copying = self.copying.lock().await;
         self.retire_empty_copies()?;
@@ -154,20 +145,27 @@ impl InferenceLogInner {
         stay.clone()
     }
 
-    async fn change_copy(
+    /// Leaves out the tables that queries keep current. The next query would replace them and so interrupt the work, in
+    /// every round.
+    async fn tidy_copy(
         &self,
         copy: &Path,
         stay: &CancellationToken,
-        order: &LogWork,
+        mut tables: Vec<(String, Option<ExpiredRows>)>,
+        mut outcomes: OutcomeRetention,
     ) -> Result<(), InferenceLogError> {
         let copying = self.copying.lock().await;
-        if !copy.exists() {
+        let stale = self.stale_tables(copy, shortened(TIDY_EVERY))?;
+        tables.retain(|(name, _)| stale.contains(name));
+        outcomes.tables.retain(|name| stale.contains(name));
+        if tables.is_empty() && outcomes.tables.is_empty() {
             return Ok(());
         }
-        // From now on, an update replaces each table as a whole.
-        mark_changed(copy)?;
+        // From now on, an update replaces each of these tables as a whole.
+        mark_tables_changed(copy, &stale)?;
         drop(copying);
-        self.upkeep.while_copies_stay(stay, order).await
+        let place = copy.display().to_string();
+        self.upkeep.while_copies_stay(stay, &LogWork::Tidy { place, tables, outcomes }).await
     }
 
     /// Deletes the files of interrupted transfers, and the expired entries of the journal's files that were put aside.
@@ -210,15 +208,15 @@ impl InferenceLogInner {
         let settled =
             now.as_unix_micros().saturating_sub(starling_timing::as_micros(shortened(LOGGED_WITHIN)));
         OutcomeRetention {
+            tables: retained
+                .iter()
+                .map(|(model, _)| labels_table(model))
+                .chain([REWARDS.to_owned()])
+                .collect(),
             logs: retained.into_iter().map(log).collect(),
             complete_until: notes.is_empty().then_some(settled.cast_signed()),
         }
     }
-}
-
-fn has_outcomes(place: &Path, cutoffs: &Cutoffs) -> bool {
-    let mut tables = cutoffs.keys().map(|model| labels_table(model)).chain([REWARDS.to_owned()]);
-    tables.any(|name| place.join(name).join("_delta_log").exists())
 }
 
 /// No entry is later than its file, whose time is therefore kept.

@@ -164,6 +164,8 @@ pub struct ExpiredRows {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OutcomeRetention {
+    /// The tables of feedback and labels to delete from.
+    pub tables: Vec<String>,
     /// For each model with a retention, its tables of predictions on all nodes, and the time before which they have expired.
     pub logs: BTreeMap<String, (Vec<String>, i64)>,
     /// The tables have all predictions from before this time; `None` if those of some node may be missing.
