@@ -33,6 +33,8 @@ export ORT_DYLIB_PATH
 runtime_in = $(if $(filter $(ONNXRUNTIME),$(ORT_DYLIB_PATH)),target/$(1)/libonnxruntime.so,$(ORT_DYLIB_PATH))
 # Switches off the telemetry of the Python package `onnxruntime`. Starling does that by itself.
 export ORT_DISABLE_TELEMETRY ?= 1
+# Property tests try the same cases in every run. `make stress` and `make test-outside` look for new ones.
+export PROPTEST_RNG_SEED ?= 1
 # uv installs packages without bytecode. With this variable, which many images set, every process would compile them again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -225,6 +227,7 @@ OUTSIDE_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/intero
 # Not part of `make test`: what it needs takes long to build or to fetch, and stays in the cache.
 .PHONY: test-outside
 test-outside: test-outside-setup test-deploy ## Test with real third-party programs: a Collector, a schema registry, MLflow, Triton, Cohere's client, PyTorch
+	$(MAKE) test-quick PROPTEST_RNG_SEED=$(shell echo $$RANDOM$$RANDOM)
 	STARLING_TEST_ALL_CASES=1 $(MAKE) check P=statistics T=simulations_power
 	@$(OUTSIDE_ENVIRONMENT) python3 tools/testing/run_tests.py --outside
 

@@ -52,9 +52,18 @@ def has_room(running: int, running_max: int, idle_share: float) -> bool:
     return running < min(CORES, running_max) or (running < running_max and idle_share >= IDLE_SHARE_MIN)
 
 
+def next_suite(waiting: list[Suite], clusters_running: int) -> Suite | None:
+    """Each core takes one cluster test. They mostly wait, so they go first, while other suites can fill the CPUs."""
+    clusters = [suite for suite in waiting if suite.is_cluster]
+    if clusters and clusters_running < CORES:
+        return clusters[0]
+    return next((suite for suite in waiting if not suite.is_cluster), None)
+
+
 class Running:
     def __init__(self, suite: Suite, logs: Path) -> None:
         self.name = suite.name
+        self.is_cluster = suite.is_cluster
         self.limit_seconds = suite.limit_seconds
         self.log = logs / f"{suite.name.replace('/', '-').replace(' ', '-')[:200]}.log"
         self.started = time.monotonic()
@@ -94,7 +103,7 @@ class Running:
 
 
 def run(suites: list[Suite], logs: Path, running_max: int = RUNNING_MAX) -> Iterator[Result]:
-    """Start the suites in their order, and yield each result when its suite ends."""
+    """Start the suites in the order of `next_suite`, and yield each result when its suite ends."""
     waiting = list(suites)
     running: list[Running] = []
     window_start, cpu_before = time.monotonic(), CpuTime.now()
@@ -104,8 +113,10 @@ def run(suites: list[Suite], logs: Path, running_max: int = RUNNING_MAX) -> Iter
             if time.monotonic() - window_start >= LOAD_WINDOW_SECONDS:
                 window_start, cpu = time.monotonic(), CpuTime.now()
                 idle_share, cpu_before = cpu.idle_share_since(cpu_before), cpu
-            if waiting and has_room(len(running), running_max, idle_share):
-                running.append(Running(waiting.pop(0), logs))
+            suite = next_suite(waiting, sum(one.is_cluster for one in running))
+            if suite and has_room(len(running), running_max, idle_share):
+                waiting.remove(suite)
+                running.append(Running(suite, logs))
             time.sleep(POLL_SECONDS)
             for one in list(running):
                 if result := one.result():

@@ -57,6 +57,7 @@ class Suite:
     folder: Path = ROOT
     environment: dict[str, str] = field(default_factory=dict)
     limit_seconds: int = 900
+    is_cluster: bool = False
 
 
 class Executable(NamedTuple):
@@ -88,12 +89,14 @@ def rust_suites(executable: Executable, wanted: str, alone: list[str]) -> list[S
     """Return the tests whose names contain `wanted`. A test that is named in `alone` is a suite of its own."""
     listing = subprocess.run([executable.path, "--list", wanted], check=True, capture_output=True, text=True)
     tests = re.findall(r"^(\S+): test$", listing.stdout, re.MULTILINE)
+    is_cluster = executable.name == CLUSTER_TESTS
 
     def suite(name: str, names: list[str]) -> Suite:
         environment = {"CARGO_MANIFEST_DIR": str(executable.crate_folder)}
-        return Suite(name, [executable.path, "--exact", *names], executable.crate_folder, environment)
+        command = [executable.path, "--exact", *names]
+        return Suite(name, command, executable.crate_folder, environment, is_cluster=is_cluster)
 
-    single = [test for test in tests if executable.name == CLUSTER_TESTS or f"{executable.name} {test}" in alone]
+    single = [test for test in tests if is_cluster or f"{executable.name} {test}" in alone]
     rest = [test for test in tests if test not in single]
     suites = [suite(f"{executable.name} {test}", [test]) for test in single]
     return [*suites, suite(executable.name, rest)] if rest else suites

@@ -66,3 +66,10 @@ class Runner(unittest.TestCase):
 
     def test_a_suite_that_runs_alone_gets_no_company_on_an_idle_machine(self):
         self.assertFalse(scheduler.has_room(running=1, running_max=1, idle_share=1.0))
+
+    def test_at_most_one_cluster_test_runs_per_core(self):
+        other = Suite("other", [])
+        cluster = Suite("cluster", [], is_cluster=True)
+        self.assertEqual(scheduler.next_suite([other, cluster], scheduler.CORES - 1), cluster)
+        self.assertEqual(scheduler.next_suite([cluster, other], scheduler.CORES), other)
+        self.assertIsNone(scheduler.next_suite([cluster], scheduler.CORES))

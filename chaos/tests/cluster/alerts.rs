@@ -9,13 +9,12 @@ use starling_chaos::rollouts::starling;
 use starling_chaos::scenarios::{SETTLE_LIMIT, alerts};
 use starling_chaos::wait;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const TOLD_WITHIN: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn a_failing_model_is_told_once_though_the_leader_dies_while_pending_and_while_firing() -> Result<()> {
-    let _turn = my_turn().await;
     let report = alerts::run(&site()?).await?;
     assert!(report.passed(), "{}", report.table());
     Ok(())
@@ -23,7 +22,6 @@ async fn a_failing_model_is_told_once_though_the_leader_dies_while_pending_and_w
 
 #[tokio::test]
 async fn a_paused_node_is_told_and_its_return_and_both_stand_in_the_history() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     let (receiver, port) = WebhookReceiver::start(None).await?;
     let manifest = cluster.folder().join("alerts.yaml");

@@ -12,13 +12,12 @@ use starling_chaos::process::run_to_end;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v2()).await?;
@@ -72,7 +71,6 @@ async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()>
 
 #[tokio::test]
 async fn ctrl_c_shows_what_was_measured() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v2()).await?;

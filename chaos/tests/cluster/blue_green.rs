@@ -11,7 +11,7 @@ use starling_chaos::rollouts::{apply, history, manifest, over, starling};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const LOAD: LoadConfig =
     LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: Draw::WithReplacement };
@@ -19,7 +19,6 @@ const NODES: usize = 3;
 
 #[tokio::test]
 async fn blue_is_freed_everywhere_when_its_time_is_over_and_undo_brings_it_back_unnoticed() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), NODES).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;

@@ -11,7 +11,7 @@ use starling_chaos::rollouts::{apply, each_step_once, happened, manifest, over};
 use starling_chaos::scenarios::FAILOVER_LIMIT;
 use tempfile::TempDir;
 
-use crate::{my_turn, shared_library, site};
+use crate::{shared_library, site};
 
 const LOAD: LoadConfig =
     LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: Draw::InTurn };
@@ -59,7 +59,6 @@ fn set(file: &Path, seconds: i64) -> Result<()> {
 
 #[tokio::test]
 async fn steps_are_neither_hurried_nor_delayed_when_clocks_jump_by_hours() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let clocks = Clocks::new()?;
     let mut cluster = TestCluster::empty(&site, ClusterConfig::patient())?;

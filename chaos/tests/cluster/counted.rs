@@ -15,7 +15,7 @@ use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
 use starling_chaos::{feedback, wait};
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const LOAD: LoadConfig =
     LoadConfig { workers_per_node: 2, pause: Duration::from_millis(2), draw: Draw::WithReplacement };
@@ -60,7 +60,6 @@ async fn dry_run(cluster: &mut TestCluster, plan: &[&str]) -> Result<(String, St
 
 #[tokio::test]
 async fn a_dry_run_says_what_would_happen_by_what_each_version_has_shown_so_far() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = serving(&[("v2", site.digits_v2()), ("broken", site.digits("broken"))]).await?;
     let spec = |to: &str| {
@@ -136,7 +135,6 @@ async fn slices_pass(slices: u32) -> Result<()> {
 
 #[tokio::test]
 async fn rewards_of_a_window_of_time_are_forgotten_and_those_after_it_are_kept() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = serving(&[("v2", site.digits_v2())]).await?;
     let spec = "strategy: { bandit: { arms: { v1: 50%, v2: 50% }, halfLife: 8s } }";

@@ -12,14 +12,13 @@ use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use tonic::{Code, Status};
 
-use crate::{my_turn, shared_library, site};
+use crate::{shared_library, site};
 
 /// A node waits for a while before it reports that no node has a version.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn a_version_that_ends_the_process_again_rests_and_the_others_are_served() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let folder = tempfile::tempdir()?;
     let operators = shared_library::build("crash_on_light", folder.path())?;

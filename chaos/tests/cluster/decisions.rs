@@ -11,13 +11,12 @@ use starling_chaos::process::run_to_end;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn a_decision_is_found_from_any_node_with_the_variables_of_its_request() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 2).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;

@@ -8,53 +8,46 @@ use starling_chaos::digits::MODEL;
 use starling_chaos::run::FaultKind;
 use starling_chaos::scenarios::{self, kill_all, leader_fault, locking, partition, rolling_restart};
 
-use crate::{assert_held, my_turn, site};
+use crate::{assert_held, site};
 
 #[tokio::test]
 async fn a_killed_leader_is_replaced_and_fails_only_what_was_in_flight_on_it() -> Result<()> {
-    let _turn = my_turn().await;
     assert_held(&leader_fault::run(&site()?, FaultKind::Kill).await?);
     Ok(())
 }
 
 #[tokio::test]
 async fn acknowledged_writes_survive_the_death_of_all_three_at_once() -> Result<()> {
-    let _turn = my_turn().await;
     assert_held(&kill_all::run(&site()?).await?);
     Ok(())
 }
 
 #[tokio::test]
 async fn a_leader_that_was_paused_follows_when_it_goes_on() -> Result<()> {
-    let _turn = my_turn().await;
     assert_held(&leader_fault::run(&site()?, FaultKind::Pause).await?);
     Ok(())
 }
 
 #[tokio::test]
 async fn a_minority_predicts_with_its_last_epoch_and_refuses_writes() -> Result<()> {
-    let _turn = my_turn().await;
     assert_held(&partition::run(&site()?).await?);
     Ok(())
 }
 
 #[tokio::test]
 async fn nobody_notices_a_rolling_restart() -> Result<()> {
-    let _turn = my_turn().await;
     assert_held(&rolling_restart::run(&site()?).await?);
     Ok(())
 }
 
 #[tokio::test]
 async fn nobody_notices_that_a_cluster_gets_a_secret_and_then_another_one() -> Result<()> {
-    let _turn = my_turn().await;
     assert_held(&locking::run(&site()?).await?);
     Ok(())
 }
 
 #[tokio::test]
 async fn a_node_whose_log_fails_exits_and_recovers_when_it_is_started_again() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;

@@ -7,7 +7,7 @@ use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::scenarios::{SETTLE_LIMIT, STOP_LIMIT};
 use starling_chaos::wait;
 
-use crate::{my_turn, site};
+use crate::site;
 
 /// Feature level of this binary.
 const LEVEL: u32 = 18;
@@ -18,7 +18,6 @@ const WATCHED: Duration = Duration::from_secs(3);
 
 #[tokio::test]
 async fn the_feature_level_rises_only_once_every_voter_has_it() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
     let next = NEXT_LEVEL.to_string();
     let announcing = ["--announce-feature-level", &next];

@@ -19,7 +19,7 @@ use starling_proto::feedback::{FeedbackItem, FeedbackResult, FeedbackVerdict, Re
 use tokio::sync::watch;
 use tonic::transport::Endpoint;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const CALL_LIMIT: Duration = Duration::from_secs(10);
 pub(crate) const COUNT_LIMIT: Duration = Duration::from_secs(60);
@@ -135,7 +135,6 @@ pub(crate) async fn counted(cluster: &mut TestCluster, count: i64) -> Result<()>
 
 #[tokio::test]
 async fn the_same_feedback_to_all_three_nodes_counts_once() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = experiment().await?;
     let mut decisions = decide(&cluster, 0, 40).await?;
     decisions.extend(decide(&cluster, 1, 40).await?);
@@ -160,7 +159,6 @@ async fn the_same_feedback_to_all_three_nodes_counts_once() -> Result<()> {
 
 #[tokio::test]
 async fn nonsense_is_refused_with_the_reason_and_leaves_the_log_alone() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = experiment().await?;
     let decision = decide(&cluster, 0, 1).await?.remove(0);
     let mut torn = decision.clone();
@@ -194,7 +192,6 @@ async fn nonsense_is_refused_with_the_reason_and_leaves_the_log_alone() -> Resul
 
 #[tokio::test]
 async fn a_home_that_is_killed_at_any_moment_loses_and_doubles_nothing() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = experiment().await?;
     let home = 2;
     let mut all = 0;
@@ -245,7 +242,6 @@ async fn a_home_that_is_killed_at_any_moment_loses_and_doubles_nothing() -> Resu
 
 #[tokio::test]
 async fn an_outbox_outlives_its_node_and_is_delivered_when_the_home_is_back() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = experiment().await?;
     let decisions = decide(&cluster, 2, 100).await?;
     cluster.node(2).kill().await?;
@@ -263,7 +259,6 @@ async fn an_outbox_outlives_its_node_and_is_delivered_when_the_home_is_back() ->
 #[tokio::test]
 async fn a_minority_keeps_its_weights_says_its_epoch_and_its_rewards_arrive_once_when_it_is_back()
 -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = experiment_on(ClusterConfig::patient().with_partitions()).await?;
     let leader = cluster.leader(COUNT_LIMIT).await?;
     let alone = (leader + 1) % 3;
@@ -309,7 +304,6 @@ async fn decided_at(cluster: &TestCluster, node: usize) -> Result<u64> {
 
 #[tokio::test]
 async fn files_and_json_are_taken_and_a_file_sent_twice_counts_once() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = experiment().await?;
     let decisions = decide(&cluster, 1, 30).await?;
     let mut lines: String = decisions

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-use crate::{my_turn, site};
+use crate::site;
 
 const CALL_LIMIT: Duration = Duration::from_secs(10);
 const WHOLE: u32 = 1_000_000;
@@ -72,7 +72,6 @@ async fn ask(
 
 #[tokio::test]
 async fn once_a_switch_is_said_to_be_done_no_node_answers_by_older_weights() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = with_two_versions(ClusterConfig::patient(), &[MODEL]).await?;
     let admin = cluster.admin()?;
     admin.set_fence(MODEL, WhenCutOff::Freeze).await?;
@@ -136,7 +135,6 @@ async fn follower(cluster: &mut TestCluster) -> Result<usize> {
 
 #[tokio::test]
 async fn a_node_that_is_cut_off_does_as_each_fence_says_and_then_follows() -> Result<()> {
-    let _turn = my_turn().await;
     let policies = [
         ("frozen", WhenCutOff::Freeze),
         ("stable", WhenCutOff::StableOnly),
@@ -195,7 +193,6 @@ async fn a_node_that_is_cut_off_does_as_each_fence_says_and_then_follows() -> Re
 
 #[tokio::test]
 async fn a_node_that_was_paused_asks_before_it_answers() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = with_two_versions(ClusterConfig::patient(), &[MODEL]).await?;
     cluster.admin()?.set_fence(MODEL, WhenCutOff::Freeze).await?;
     let paused = follower(&mut cluster).await?;
@@ -217,7 +214,6 @@ async fn a_node_that_was_paused_asks_before_it_answers() -> Result<()> {
 
 #[tokio::test]
 async fn a_switch_goes_on_once_when_the_leader_dies_before_it_is_in_force() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = with_two_versions(ClusterConfig::patient(), &[MODEL]).await?;
     let admin = cluster.admin()?;
     admin.set_fence(MODEL, WhenCutOff::Refuse).await?;
@@ -244,7 +240,6 @@ async fn a_switch_goes_on_once_when_the_leader_dies_before_it_is_in_force() -> R
 
 #[tokio::test]
 async fn an_election_is_over_before_the_strictest_fence_refuses_anybody() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = with_two_versions(ClusterConfig::patient(), &[MODEL]).await?;
     cluster.admin()?.set_fence(MODEL, WhenCutOff::Refuse).await?;
     let leader = cluster.leader(FAILOVER_LIMIT).await?;
@@ -269,7 +264,6 @@ async fn an_election_is_over_before_the_strictest_fence_refuses_anybody() -> Res
 
 #[tokio::test]
 async fn to_go_back_waits_for_no_node_that_holds_a_switch_up() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = with_two_versions(ClusterConfig::patient(), &[MODEL]).await?;
     cluster.admin()?.set_fence(MODEL, WhenCutOff::Refuse).await?;
     let paused = follower(&mut cluster).await?;
@@ -307,7 +301,6 @@ async fn to_go_back_waits_for_no_node_that_holds_a_switch_up() -> Result<()> {
 
 #[tokio::test]
 async fn apply_returns_once_it_is_proven_and_says_for_whom_it_waits() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = with_two_versions(ClusterConfig::patient(), &[MODEL]).await?;
     let path = cluster.folder().join("model.yaml");
     let manifest = |cluster: &TestCluster, version: &str| {
@@ -338,7 +331,6 @@ async fn apply_returns_once_it_is_proven_and_says_for_whom_it_waits() -> Result<
 
 #[tokio::test]
 async fn each_stage_of_a_rollout_behind_a_fence_is_settled_before_the_next() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = with_two_versions(ClusterConfig::patient(), &[MODEL]).await?;
     let manifest = cluster.folder().join("rollout.yaml");
     std::fs::write(&manifest, CANARY)?;

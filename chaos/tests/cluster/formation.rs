@@ -4,11 +4,10 @@ use anyhow::Result;
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::scenarios::{SETTLE_LIMIT, bootstrap_race};
 
-use crate::{assert_held, my_turn, site};
+use crate::{assert_held, site};
 
 #[tokio::test]
 async fn a_node_alone_founds_a_cluster_of_one() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     let status = cluster.status_of(0).await?;
     assert_eq!(status.voters, vec![status.node_id]);
@@ -20,7 +19,6 @@ async fn a_node_alone_founds_a_cluster_of_one() -> Result<()> {
 
 #[tokio::test]
 async fn three_nodes_that_expect_three_found_one_cluster() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
     let ports = [cluster.free_ports(0)?, cluster.free_ports(1)?, cluster.free_ports(2)?];
     let seeds: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer)).collect();
@@ -45,7 +43,6 @@ async fn three_nodes_that_expect_three_found_one_cluster() -> Result<()> {
 
 #[tokio::test]
 async fn a_race_with_kills_ends_in_one_cluster() -> Result<()> {
-    let _turn = my_turn().await;
     for seed in 1..=3 {
         assert_held(&bootstrap_race::run(&site()?, seed).await?);
     }

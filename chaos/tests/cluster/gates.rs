@@ -10,7 +10,7 @@ use starling_chaos::rollouts::{apply, happened, manifest, over, starling};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const LOAD: LoadConfig =
     LoadConfig { workers_per_node: 4, pause: Duration::from_millis(2), draw: Draw::InTurn };
@@ -36,7 +36,6 @@ pub(crate) async fn begin(cluster: &mut TestCluster, name: &str, spec: &str) -> 
 #[tokio::test]
 async fn a_candidate_that_breaks_after_thousands_of_good_answers_is_judged_by_its_last_ones() -> Result<()> {
     const GOOD: u64 = 4_000;
-    let _turn = my_turn().await;
     // The model answers black images, and fails for all others.
     let mut cluster = serving(&[("late", "broken")]).await?;
     let load = Load::start(&cluster.targets(), vec![Digit::black()], LOAD, "black");
@@ -70,7 +69,6 @@ async fn a_candidate_that_breaks_after_thousands_of_good_answers_is_judged_by_it
 
 #[tokio::test]
 async fn one_broken_arm_is_taken_out_and_the_others_go_on() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(&[("v3", ""), ("bad", "broken")]).await?;
     let load = Load::start(&cluster.targets(), digits::read(&cluster.site().models)?, LOAD, "images");
     let gates = "retryOnStable: true, gates: [{ errorRate: { max: 5% } }]";

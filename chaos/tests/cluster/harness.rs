@@ -12,7 +12,7 @@ use starling_chaos::wait;
 use starling_jepsen::checks::Conclusion;
 use tokio::process::Command;
 
-use crate::{my_turn, site};
+use crate::site;
 
 /// A program beside the binary under test, with its configuration in `home`.
 fn program(name: &str, home: &Path) -> Result<Command> {
@@ -28,7 +28,6 @@ fn text(output: &Output) -> String {
 
 #[tokio::test]
 async fn a_short_seed_passes_and_its_history_can_be_judged_again() -> Result<()> {
-    let _turn = my_turn().await;
     let (site, report) = (site()?, tempfile::tempdir()?);
     let models = site.models.join("../testdata");
     let input = report.path().join("row.json");
@@ -70,7 +69,6 @@ async fn a_fault_that_cannot_be_caused_is_refused_by_name() -> Result<()> {
 
 #[tokio::test]
 async fn a_run_with_the_users_login_leaves_the_cluster_as_it_was_even_after_ctrl_c() -> Result<()> {
-    let _turn = my_turn().await;
     let (site, home) = (site()?, tempfile::tempdir()?);
     let (home, secret) = (home.path(), home.path().join("secret"));
     ensure!(program("starling", home)?.args(["secret", "new"]).arg(&secret).output().await?.status.success());

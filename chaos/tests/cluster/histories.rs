@@ -10,7 +10,7 @@ use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, time_without_leader};
 use tokio::process::Command;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const MODELS: [&str; 2] = ["digits", "numbers"];
 /// This is long enough for two failovers and two restarts on a slow machine.
@@ -18,7 +18,6 @@ const SECONDS: u64 = 20;
 
 #[tokio::test]
 async fn routes_are_linearizable_while_leaders_are_killed_and_paused() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     let files = [cluster.site().digits_v1(), cluster.site().digits_v2()];
     for model in MODELS {

@@ -15,7 +15,7 @@ use starling_proto::admin as wire;
 use tokio::sync::Mutex;
 
 use crate::serving::{serve, test_model};
-use crate::{my_turn, site};
+use crate::site;
 
 /// A model that creates 128 MiB of numbers while it is loaded.
 const SLOW_TO_LOAD: &str = "large";
@@ -31,7 +31,6 @@ fn assert_untroubled(ledger: &LoadStats) {
 
 #[tokio::test]
 async fn a_switch_and_the_deletion_of_the_old_version_right_after_it_fail_nothing() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
@@ -63,7 +62,6 @@ async fn a_switch_and_the_deletion_of_the_old_version_right_after_it_fail_nothin
 
 #[tokio::test]
 async fn a_further_version_is_loaded_by_one_node_before_the_others_begin() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     serve(&mut cluster, "waves", SLOW_TO_LOAD, wire::VersionSettings::default()).await?;
     let admin = cluster.admin()?;
@@ -86,7 +84,6 @@ async fn a_further_version_is_loaded_by_one_node_before_the_others_begin() -> Re
 
 #[tokio::test]
 async fn with_one_replica_the_deletion_right_after_a_switch_fails_nothing_that_was_forwarded() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
@@ -117,7 +114,6 @@ async fn with_one_replica_the_deletion_right_after_a_switch_fails_nothing_that_w
 
 #[tokio::test]
 async fn a_version_that_does_not_work_never_gets_traffic() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
@@ -182,7 +178,6 @@ fn has_thread(pid: u32, name: &str) -> Result<bool> {
 
 #[tokio::test]
 async fn a_deleted_version_gives_its_memory_and_its_threads_back() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     // This loads everything that the runtime needs for any model.

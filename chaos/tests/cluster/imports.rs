@@ -8,7 +8,7 @@ use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::process::run_to_end;
 use starling_chaos::site::TestPaths;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
@@ -33,7 +33,6 @@ fn write_repository(site: &TestPaths, root: &Path) -> Result<()> {
 
 #[tokio::test]
 async fn a_triton_repository_is_imported_and_answers_as_it_did() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let root = tempfile::tempdir()?;

@@ -3,11 +3,10 @@
 use anyhow::{Result, ensure};
 use starling_chaos::scenarios::jobs;
 
-use crate::{my_turn, site};
+use crate::site;
 
 #[tokio::test]
 async fn every_row_is_scored_once_whoever_dies_meanwhile() -> Result<()> {
-    let _turn = my_turn().await;
     let report = jobs::run(&site()?, 1).await?;
     ensure!(report.passed(), "{}", report.table());
     Ok(())

@@ -10,7 +10,6 @@ use starling_chaos::wait;
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 
 use crate::gates::{begin, serving};
-use crate::my_turn;
 
 /// A canary that fails every image, and never ends.
 const ENDLESS: &str = "to: broken, strategy: { canary: { steps: [{ weight: 50%, pause: 1h }, { weight: 100% }] } }, \
@@ -70,7 +69,6 @@ async fn add(cluster: &mut TestCluster, flags: &[&str]) -> Result<usize> {
 
 #[tokio::test]
 async fn the_last_requests_of_a_node_that_is_scaled_in_stay_counted_when_they_are_read() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(&[("broken", "broken")]).await?;
     begin(&mut cluster, "endless", ENDLESS).await?;
     // Only the report at its stop can have its counts.
@@ -84,7 +82,6 @@ async fn the_last_requests_of_a_node_that_is_scaled_in_stay_counted_when_they_ar
 
 #[tokio::test]
 async fn a_single_node_keeps_its_counts_through_a_restart_and_writes_nothing_while_idle() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(&[("broken", "broken")]).await?;
     begin(&mut cluster, "endless", ENDLESS).await?;
     let mut seen = (0, 0);
@@ -107,7 +104,6 @@ async fn a_single_node_keeps_its_counts_through_a_restart_and_writes_nothing_whi
 
 #[tokio::test]
 async fn counts_outlive_a_killed_leader_and_the_replacement_of_every_voter() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(&[("broken", "broken")]).await?;
     add(&mut cluster, &[]).await?;
     add(&mut cluster, &[]).await?;

@@ -11,7 +11,7 @@ use starling_chaos::wait;
 use starling_proto::feedback::FeedbackVerdict;
 
 use crate::feedback::{counted, counts, decide, experiment, successes, tell};
-use crate::{my_turn, site};
+use crate::site;
 
 /// Adds a node and waits until it is ready.
 async fn add(cluster: &mut TestCluster, flags: &[&str]) -> Result<usize> {
@@ -36,7 +36,6 @@ async fn stop(cluster: &mut TestCluster, node: usize) -> Result<()> {
 
 #[tokio::test]
 async fn the_newer_half_takes_writes_after_the_older_half_was_stopped_at_once() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 6).await?;
     for node in 0..3 {
         cluster.node(node).send_sigterm()?;
@@ -56,7 +55,6 @@ async fn the_newer_half_takes_writes_after_the_older_half_was_stopped_at_once() 
 
 #[tokio::test]
 async fn a_non_voting_node_leaves_when_it_stops_and_returns_as_a_new_member() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     // Two ordinary nodes would both get a vote.
     let (stopped, killed) =
@@ -92,7 +90,6 @@ async fn a_non_voting_node_leaves_when_it_stops_and_returns_as_a_new_member() ->
 
 #[tokio::test]
 async fn a_non_voting_node_does_not_stay_beside_a_member_of_an_older_release() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
     add(&mut cluster, &["--announce-feature-level", "11"]).await?;
     let refused = cluster.add(&["--non-voting"]).await?;
@@ -105,7 +102,6 @@ async fn a_non_voting_node_does_not_stay_beside_a_member_of_an_older_release() -
 
 #[tokio::test]
 async fn feedback_that_a_non_voting_node_has_acknowledged_counts_once_after_it_has_left() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = experiment().await?;
     let leader = cluster.leader(FAILOVER_LIMIT).await?;
     let down = (leader + 1) % 3;

@@ -1,4 +1,4 @@
-//! Tests clusters of real processes, two at a time. `make test` builds the binary first.
+//! Tests clusters of real processes. `make check P=chaos` builds the binary first, and runs one test per core.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -47,15 +47,6 @@ mod webhooks;
 use anyhow::Result;
 use starling_chaos::report::ChaosReport;
 use starling_chaos::site::TestPaths;
-use tokio::sync::{Semaphore, SemaphorePermit};
-
-/// With more clusters at the same time, two cores would not be enough to meet the time limits.
-static TURNS: Semaphore = Semaphore::const_new(2);
-
-/// Waits for permission to start, whatever the number of test threads.
-async fn my_turn() -> SemaphorePermit<'static> {
-    TURNS.acquire().await.expect("it is never closed")
-}
 
 fn site() -> Result<TestPaths> {
     TestPaths::find()

@@ -8,11 +8,10 @@ use starling_chaos::digits::MODEL;
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, STOP_LIMIT, join_snapshot, machines};
 use starling_chaos::wait;
 
-use crate::{assert_held, my_turn, site};
+use crate::{assert_held, site};
 
 #[tokio::test]
 async fn a_newcomer_joins_votes_and_gets_an_id_of_its_own() -> Result<()> {
-    let _turn = my_turn().await;
     let cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     let status = cluster.status_of(2).await?;
     assert_eq!(status.voters.len(), 3);
@@ -25,21 +24,18 @@ async fn a_newcomer_joins_votes_and_gets_an_id_of_its_own() -> Result<()> {
 
 #[tokio::test]
 async fn a_newcomer_to_a_purged_log_installs_a_snapshot() -> Result<()> {
-    let _turn = my_turn().await;
     assert_held(&join_snapshot::run(&site()?).await?);
     Ok(())
 }
 
 #[tokio::test]
 async fn machines_are_replaced_restored_copied_and_moved() -> Result<()> {
-    let _turn = my_turn().await;
     assert_held(&machines::run(&site()?, 1).await?);
     Ok(())
 }
 
 #[tokio::test]
 async fn a_drained_node_does_not_lead_keeps_its_seat_and_comes_back() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v2", &site.digits_v2()).await?;
@@ -72,7 +68,6 @@ async fn a_drained_node_does_not_lead_keeps_its_seat_and_comes_back() -> Result<
 
 #[tokio::test]
 async fn a_removed_node_loses_its_seat_and_the_others_go_on() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     let leader = cluster.leader(FAILOVER_LIMIT).await?;
@@ -96,7 +91,6 @@ async fn a_removed_node_loses_its_seat_and_the_others_go_on() -> Result<()> {
 
 #[tokio::test]
 async fn all_three_come_back_on_new_ports_told_to_each_other_by_join() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     let epoch = cluster.serve_digits("v2", &site.digits_v2()).await?;

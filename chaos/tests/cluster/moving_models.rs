@@ -9,7 +9,7 @@ use starling_chaos::wait;
 use starling_proto::admin as wire;
 
 use crate::serving::{HEALTHY, InferClient, LIMIT, get, healthy_request, serve};
-use crate::{my_turn, site};
+use crate::site;
 
 /// The only version of the model, as one node sees it.
 async fn version_at(cluster: &TestCluster, node: usize) -> Result<wire::Version> {
@@ -53,7 +53,6 @@ async fn wait_until_idle(cluster: &TestCluster) -> Result<()> {
 
 #[tokio::test]
 async fn an_idle_version_stays_ready_and_a_burst_at_both_nodes_loads_it_once() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 2).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
     cluster.admin()?.set_placement_with(HEALTHY, 1, Some(1_000)).await?;
@@ -78,7 +77,6 @@ async fn an_idle_version_stays_ready_and_a_burst_at_both_nodes_loads_it_once() -
 
 #[tokio::test]
 async fn a_model_with_one_replica_answers_while_its_node_stops_returns_and_freezes() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
     cluster.admin()?.set_placement(HEALTHY, 1).await?;

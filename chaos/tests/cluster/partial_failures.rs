@@ -13,7 +13,7 @@ use starling_chaos::wait;
 use starling_proto::admin::OverviewRequest;
 use starling_proto::admin::admin_client::AdminClient;
 
-use crate::{my_turn, site};
+use crate::site;
 
 fn id(cluster: &TestCluster, index: usize) -> u64 {
     cluster.nodes()[index].node_id().unwrap_or_default()
@@ -54,7 +54,6 @@ async fn another_leader(cluster: &TestCluster, asked: usize, former: usize) -> R
 
 #[tokio::test]
 async fn a_broken_link_is_named_and_a_leader_behind_a_firewall_hands_over() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient().with_partitions(), 3).await?;
     let leader = cluster.leader(START_LIMIT).await?;
     let (second, third) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -74,7 +73,6 @@ async fn a_broken_link_is_named_and_a_leader_behind_a_firewall_hands_over() -> R
 
 #[tokio::test]
 async fn a_leader_whose_disk_hangs_is_named_and_hands_over() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
     let preload = Preload::build(cluster.folder()).await?;
     for index in 0..3 {
@@ -98,7 +96,6 @@ async fn a_leader_whose_disk_hangs_is_named_and_hands_over() -> Result<()> {
 
 #[tokio::test]
 async fn the_command_line_moves_on_from_a_frozen_node() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 2).await?;
     cluster.node(1).pause()?;
     let (frozen, working) = (cluster.nodes()[1].grpc(), cluster.nodes()[0].grpc());

@@ -9,11 +9,10 @@ use starling_chaos::digits::{self, DigitPrediction, MODEL};
 use starling_chaos::scenarios::SETTLE_LIMIT;
 use starling_chaos::wait;
 
-use crate::{my_turn, site};
+use crate::site;
 
 #[tokio::test]
 async fn with_one_replica_on_three_nodes_every_node_answers() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     let epoch = cluster.serve_digits("v2", &site.digits_v2()).await?;

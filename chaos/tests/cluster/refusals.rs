@@ -10,7 +10,7 @@ use starling_chaos::process::run_to_end;
 use starling_chaos::scenarios::STOP_LIMIT;
 use starling_chaos::site::TestPaths;
 
-use crate::{my_turn, site};
+use crate::site;
 
 /// Exit code of a node that a service manager should restart, since the problem may pass.
 const TRY_AGAIN: i32 = 1;
@@ -29,7 +29,6 @@ async fn refused(site: &TestPaths, expected: i32, args: &[&str]) -> Result<Strin
 
 #[tokio::test]
 async fn an_unknown_key_is_refused_with_the_nearest_right_one() -> Result<()> {
-    let _turn = my_turn().await;
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("starling.toml");
     std::fs::write(&file, "grcp_port = 9001\n")?;
@@ -40,7 +39,6 @@ async fn an_unknown_key_is_refused_with_the_nearest_right_one() -> Result<()> {
 
 #[tokio::test]
 async fn a_port_in_use_is_named() -> Result<()> {
-    let _turn = my_turn().await;
     let folder = tempfile::tempdir()?;
     let taken = std::net::TcpListener::bind("127.0.0.1:0")?;
     let port = taken.local_addr()?.port().to_string();
@@ -55,7 +53,6 @@ async fn a_port_in_use_is_named() -> Result<()> {
 
 #[tokio::test]
 async fn a_second_process_on_one_data_directory_is_refused() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let data = cluster.node(0).spec().home.join("data");
@@ -70,7 +67,6 @@ async fn a_second_process_on_one_data_directory_is_refused() -> Result<()> {
 
 #[tokio::test]
 async fn a_data_directory_that_cannot_be_used_is_named() -> Result<()> {
-    let _turn = my_turn().await;
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("file");
     std::fs::write(&file, "in the way")?;
@@ -83,7 +79,6 @@ async fn a_data_directory_that_cannot_be_used_is_named() -> Result<()> {
 
 #[tokio::test]
 async fn without_onnx_runtime_it_lists_where_it_looked() -> Result<()> {
-    let _turn = my_turn().await;
     let folder = tempfile::tempdir()?;
     let nowhere = TestPaths { onnxruntime: Some(folder.path().join("missing.so")), ..site()? };
     let data = folder.path().join("data");
@@ -99,7 +94,6 @@ async fn without_onnx_runtime_it_lists_where_it_looked() -> Result<()> {
 
 #[tokio::test]
 async fn a_node_that_others_reach_joins_them_by_their_secret() -> Result<()> {
-    let _turn = my_turn().await;
     let folder = tempfile::tempdir()?;
     let data = folder.path().join("data");
     let here = ["--data-dir", data.to_str().unwrap(), "--host", "0.0.0.0", "--advertise", "192.0.2.1"];
@@ -111,7 +105,6 @@ async fn a_node_that_others_reach_joins_them_by_their_secret() -> Result<()> {
 
 #[tokio::test]
 async fn a_member_of_another_cluster_is_refused_and_changes_nothing() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut home = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let mut other = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;

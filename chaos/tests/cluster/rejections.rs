@@ -6,7 +6,7 @@ use starling_chaos::admin::Admin;
 use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use tonic::{Code, Status};
 
-use crate::{my_turn, site};
+use crate::site;
 
 async fn refusal(admin: &Admin, file: Bytes) -> Status {
     let error = admin.push_bytes("broken", "v1", file).await.expect_err("it was accepted");
@@ -15,7 +15,6 @@ async fn refusal(admin: &Admin, file: Bytes) -> Status {
 
 #[tokio::test]
 async fn a_file_that_is_no_whole_onnx_model_is_refused_with_the_runtimes_reason() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let admin = cluster.admin()?;

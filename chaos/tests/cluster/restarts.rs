@@ -13,14 +13,13 @@ use starling_proto::inference::ModelInferRequest;
 use tonic::Code;
 
 use crate::serving::{HEALTHY, InferClient, LIMIT, healthy_request, serve, test_model};
-use crate::{my_turn, site};
+use crate::site;
 
 /// A single restart may succeed by chance.
 const RESTARTS: usize = 3;
 
 #[tokio::test]
 async fn a_node_that_comes_or_comes_back_denies_no_model_that_was_there_before() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     let others = Admin::new(&[cluster.node(0).grpc(), cluster.node(1).grpc()])?;
     let file = Bytes::from(std::fs::read(test_model("matmul"))?);
@@ -54,7 +53,6 @@ async fn first_answer(node: SocketAddr, model: &str) -> Result<()> {
 
 #[tokio::test]
 async fn a_node_that_comes_back_alone_answers_for_what_it_knows_and_is_not_ready() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
     // The node must have learned that this is committed, and written it to disk.

@@ -16,7 +16,6 @@ use starling_proto::feedback::{FeedbackItem, FeedbackVerdict};
 
 use crate::feedback::tell;
 use crate::gates::{begin, serving};
-use crate::my_turn;
 
 const ROLLOUT_LIMIT: Duration = Duration::from_secs(90);
 const DECISIONS_PER_ROUND: usize = 50;
@@ -57,7 +56,6 @@ async fn end_of(cluster: &mut TestCluster, name: &str, opinion: Opinion) -> Resu
 
 #[tokio::test]
 async fn a_bandit_that_hears_of_clicks_alone_finds_the_arm_that_is_clicked_more() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(&[("v3", "")]).await?;
     let reward = "reward: { missing: { after: 4s } }";
     let bandit = format!("arms: {{ v2: 50%, v3: 50% }}, floor: 20%, {reward}, stop: {{ minRewards: 300 }}");
@@ -78,7 +76,6 @@ async fn a_bandit_that_hears_of_clicks_alone_finds_the_arm_that_is_clicked_more(
 
 #[tokio::test]
 async fn a_version_that_makes_people_wait_longer_is_taken_back_whatever_else_it_does() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(&[("v3", "")]).await?;
     let guardrails = "guardrails: [{ metric: wait, lowerIsBetter: true, maxDrop: 10% }]";
     let strategy = format!("strategy: {{ abTest: {{ arms: {{ v2: 50%, v3: 50% }}, {guardrails} }} }}");
@@ -110,7 +107,6 @@ async fn a_version_that_makes_people_wait_longer_is_taken_back_whatever_else_it_
 
 #[tokio::test]
 async fn a_bandit_takes_a_reward_however_often_its_route_has_changed_since() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(&[("v3", "")]).await?;
     begin(&mut cluster, "labels", "strategy: { bandit: { arms: { v2: 50%, v3: 50% } } }").await?;
     let image = digits::read(&cluster.site().models)?.remove(0);

@@ -14,7 +14,7 @@ use starling_proto::admin::rollouts_client::RolloutsClient;
 use starling_proto::admin::{GetRolloutRequest, RolloutPhase};
 use tempfile::TempDir;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -77,7 +77,6 @@ fn text(path: &Path) -> &str {
 
 #[tokio::test]
 async fn a_canary_is_steered_by_hand_from_its_start_to_its_undoing() -> Result<()> {
-    let _turn = my_turn().await;
     let mut scene = Scene::set().await?;
     let steps = "[{ weight: 10%, pause: untilApproved }, { weight: 100%, pause: 1h }]";
     let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, interval: 200ms");
@@ -163,7 +162,6 @@ async fn a_canary_is_steered_by_hand_from_its_start_to_its_undoing() -> Result<(
 
 #[tokio::test]
 async fn a_canary_without_gates_goes_to_its_end_by_itself_once_it_has_traffic() -> Result<()> {
-    let _turn = my_turn().await;
     let mut scene = Scene::set().await?;
     let steps = "[{ weight: 50%, pause: 1s }, { weight: 100%, pause: 1s }]";
     let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, interval: 200ms");
@@ -182,7 +180,6 @@ async fn a_canary_without_gates_goes_to_its_end_by_itself_once_it_has_traffic() 
 
 #[tokio::test]
 async fn a_rollout_that_is_asked_about_all_the_time_goes_on_and_answers() -> Result<()> {
-    let _turn = my_turn().await;
     let mut scene = Scene::set().await?;
     let steps = "[{ weight: 30%, pause: 2s }, { weight: 60%, pause: 2s }, { weight: 100%, pause: 2s }]";
     let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, interval: 100ms");
@@ -214,7 +211,6 @@ async fn a_rollout_that_is_asked_about_all_the_time_goes_on_and_answers() -> Res
 
 #[tokio::test]
 async fn arms_of_a_bandit_are_set_and_its_winner_is_named() -> Result<()> {
-    let _turn = my_turn().await;
     let mut scene = Scene::set().await?;
     let spec = "strategy: { bandit: { arms: { v1: 50%, v2: 50% }, policy: { thompson: {} } } }";
     let manifest = scene.manifest("arms", spec)?;
@@ -249,7 +245,6 @@ async fn arms_of_a_bandit_are_set_and_its_winner_is_named() -> Result<()> {
 
 #[tokio::test]
 async fn plans_that_cannot_be_carried_out_are_refused_with_the_fields_path() -> Result<()> {
-    let _turn = my_turn().await;
     let mut scene = Scene::set().await?;
     let cases = [
         ("to: v2, strategy: { canry: {} }", 2, "spec.strategy: 'canry' is not known"),
@@ -312,7 +307,6 @@ async fn plans_that_cannot_be_carried_out_are_refused_with_the_fields_path() -> 
 
 #[tokio::test]
 async fn a_folder_with_a_model_and_its_rollout_can_be_applied_again_and_again() -> Result<()> {
-    let _turn = my_turn().await;
     let mut scene = Scene::set().await?;
     let file = scene.cluster.site().digits_v1();
     let model = format!(
@@ -344,7 +338,6 @@ async fn a_folder_with_a_model_and_its_rollout_can_be_applied_again_and_again() 
 
 #[tokio::test]
 async fn versions_that_cannot_answer_the_same_requests_share_no_route() -> Result<()> {
-    let _turn = my_turn().await;
     let mut scene = Scene::set().await?;
     let other = scene.cluster.site().models.join("../testdata/matmul.onnx");
     scene.cluster.add_version(MODEL, "other", &other, 1).await?;

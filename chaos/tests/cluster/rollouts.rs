@@ -14,7 +14,7 @@ use starling_chaos::rollouts::{apply, each_step_once, happened, history, over, s
 use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more, time_without_leader};
 use starling_chaos::{feedback, wait};
 
-use crate::{my_turn, shared_library, site};
+use crate::{shared_library, site};
 
 const LOAD: LoadConfig =
     LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: Draw::WithReplacement };
@@ -83,7 +83,6 @@ async fn weights(cluster: &mut TestCluster) -> Result<Vec<(String, u32)>> {
 
 #[tokio::test]
 async fn a_candidate_that_fails_every_image_is_rolled_back_and_nobody_notices() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(3, "broken").await?;
     let load = load_of(&cluster, &cluster.targets())?;
     answers_more(&load, 200).await?;
@@ -112,7 +111,6 @@ async fn a_candidate_that_fails_every_image_is_rolled_back_and_nobody_notices() 
 
 #[tokio::test]
 async fn without_a_second_try_only_requests_of_the_failing_candidate_fail() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(3, "broken").await?;
     let load = load_of(&cluster, &cluster.targets())?;
     answers_more(&load, 200).await?;
@@ -147,7 +145,6 @@ async fn without_a_second_try_only_requests_of_the_failing_candidate_fail() -> R
 
 #[tokio::test]
 async fn a_candidate_that_is_much_slower_is_rolled_back() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(1, "slow").await?;
     let load = load_of(&cluster, &cluster.targets())?;
     answers_more(&load, 200).await?;
@@ -165,7 +162,6 @@ async fn a_candidate_that_is_much_slower_is_rolled_back() -> Result<()> {
 
 #[tokio::test]
 async fn a_green_whose_copies_give_way_is_validated_and_promoted() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(1, "v3").await?;
     // The load is so high that copies have to wait for requests, since they take far longer.
     let busy = LoadConfig { workers_per_node: 3, pause: Duration::ZERO, draw: Draw::WithReplacement };
@@ -185,7 +181,6 @@ async fn a_green_whose_copies_give_way_is_validated_and_promoted() -> Result<()>
 
 #[tokio::test]
 async fn rewards_take_a_worse_candidate_back_and_let_an_equal_one_go_on() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(3, "v3").await?;
     cluster.add_version(MODEL, "wrong", &cluster.site().digits("wrong"), 3).await?;
     let (rewards, received) = tokio::sync::mpsc::channel(10_000);
@@ -208,7 +203,6 @@ async fn rewards_take_a_worse_candidate_back_and_let_an_equal_one_go_on() -> Res
 
 #[tokio::test]
 async fn a_candidate_that_kills_the_node_it_runs_on_is_rolled_back_and_nobody_notices() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 2).await?;
     let folder = tempfile::tempdir()?;
@@ -255,7 +249,6 @@ async fn needing_an_operator(folder: &Path) -> Result<TestCluster> {
 
 #[tokio::test]
 async fn a_candidate_that_cannot_be_loaded_again_is_rolled_back_with_the_reason() -> Result<()> {
-    let _turn = my_turn().await;
     let folder = tempfile::tempdir()?;
     let mut cluster = needing_an_operator(folder.path()).await?;
     let mut spec = cluster.node(0).spec().clone();
@@ -273,7 +266,6 @@ async fn a_candidate_that_cannot_be_loaded_again_is_rolled_back_with_the_reason(
 
 #[tokio::test]
 async fn a_candidate_that_is_slow_to_load_again_is_waited_for() -> Result<()> {
-    let _turn = my_turn().await;
     let folder = tempfile::tempdir()?;
     let mut cluster = needing_an_operator(folder.path()).await?;
     let mut spec = cluster.node(0).spec().clone();
@@ -290,7 +282,6 @@ async fn a_candidate_that_is_slow_to_load_again_is_waited_for() -> Result<()> {
 
 #[tokio::test]
 async fn without_traffic_a_rollout_waits_says_what_for_and_goes_on_once_there_is_some() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(1, "v3").await?;
     let steps = "{ weight: 50%, pause: 500ms }, { weight: 100%, pause: 500ms }";
     let rest = "  gates: [{ errorRate: { max: 5%, minSamples: 100 } }]\n  inconclusiveAfter: 1h\n";
@@ -336,7 +327,6 @@ async fn without_traffic_a_rollout_waits_says_what_for_and_goes_on_once_there_is
 
 #[tokio::test]
 async fn a_leader_that_is_killed_again_and_again_takes_each_step_once_and_none_too_early() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(3, "v3").await?;
     let load = load_of(&cluster, &cluster.targets())?;
     let weights_percent = [5, 10, 20, 40, 60, 80, 100];
@@ -370,7 +360,6 @@ async fn a_leader_that_is_killed_again_and_again_takes_each_step_once_and_none_t
 
 #[tokio::test]
 async fn traffic_that_reaches_followers_only_decides_as_well() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(3, "broken").await?;
     let leader = cluster.leader(FAILOVER_LIMIT).await?;
     let followers = (0..3).filter(|index| *index != leader).map(|index| cluster.nodes()[index].grpc());
@@ -388,7 +377,6 @@ async fn traffic_that_reaches_followers_only_decides_as_well() -> Result<()> {
 
 #[tokio::test]
 async fn a_route_has_one_owner_and_goes_back_to_what_was_before() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = serving(1, "v3").await?;
     let steps = "{ weight: 50%, pause: untilApproved }, { weight: 100%, pause: 0s }";
     let manifest = canary(&cluster, "v3", steps, "")?;

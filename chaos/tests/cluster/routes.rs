@@ -18,7 +18,7 @@ use starling_proto::inference::{InferParameter, ModelInferRequest};
 use tonic::Request;
 use tonic::transport::Endpoint;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const CALL_LIMIT: Duration = Duration::from_secs(10);
 /// The versions are in the cluster already, so the manifest contains none.
@@ -104,7 +104,6 @@ async fn post(node: SocketAddr, parameters: &Value, country: Option<&str>) -> Re
 
 #[tokio::test]
 async fn what_a_request_says_of_itself_chooses_its_version_on_every_node_and_port() -> Result<()> {
-    let _turn = my_turn().await;
     let cluster = with_rules().await?;
     let text = |text: &str| ParameterChoice::StringParam(text.to_owned());
     for node in cluster.nodes() {
@@ -139,7 +138,6 @@ async fn what_a_request_says_of_itself_chooses_its_version_on_every_node_and_por
 
 #[tokio::test]
 async fn any_node_explains_a_decision_also_after_the_route_has_moved_on() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = with_rules().await?;
     let text = |text: &str| ParameterChoice::StringParam(text.to_owned());
     let home = cluster.nodes()[1].grpc();
@@ -198,7 +196,6 @@ fn long_rule(number: usize) -> wire::RouteRule {
 
 #[tokio::test]
 async fn a_history_of_many_megabytes_is_read_to_its_end() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;

@@ -18,7 +18,7 @@ use starling_proto::admin::rollouts_client::RolloutsClient;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const HOLD_LIMIT: Duration = Duration::from_secs(60);
 const ASKED_AT_ONCE: usize = 16;
@@ -87,7 +87,6 @@ async fn status(cluster: &TestCluster) -> Result<wire::Rollout> {
 
 #[tokio::test]
 async fn an_arm_that_loses_units_holds_the_test_and_before_that_there_is_no_alarm() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v2()).await?;

@@ -22,7 +22,7 @@ use starling_proto::inference::{
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::{my_turn, site};
+use crate::site;
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 pub(crate) const HANGING: &str = "hanging";
@@ -154,7 +154,6 @@ pub(crate) fn get(address: SocketAddr, path: &str) -> Result<u16> {
 
 #[tokio::test]
 async fn a_run_that_hangs_is_ended_and_neither_its_model_nor_another_one_stops_answering() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
     serve(&mut cluster, HEALTHY, "matmul", wire::VersionSettings::default()).await?;
@@ -185,7 +184,6 @@ async fn a_run_that_hangs_is_ended_and_neither_its_model_nor_another_one_stops_a
 async fn a_loop_without_end_holds_up_nobody_else_on_its_core() -> Result<()> {
     const MAX_RUN_TIME: Duration = Duration::from_secs(8);
     const PROMPT: Duration = Duration::from_secs(3);
-    let _turn = my_turn().await;
     let config = ClusterConfig::patient().arg("--max-run-time", "8s").arg("--data-plane-threads", 2);
     let mut cluster = TestCluster::start(&site()?, config, 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", wire::VersionSettings::default()).await?;
@@ -224,7 +222,6 @@ async fn a_loop_without_end_holds_up_nobody_else_on_its_core() -> Result<()> {
 
 #[tokio::test]
 async fn a_push_says_why_requests_will_run_one_by_one_and_takes_the_word_of_who_knows_better() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     let (server, file) = (cluster.node(0).grpc().to_string(), test_model("offset_lookup"));
@@ -246,7 +243,6 @@ async fn a_push_says_why_requests_will_run_one_by_one_and_takes_the_word_of_who_
 
 #[tokio::test]
 async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_again() -> Result<()> {
-    let _turn = my_turn().await;
     let config = ClusterConfig::patient().arg("--health-probe-interval", "200ms");
     let mut cluster = TestCluster::start(&site()?, config, 2).await?;
     serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
@@ -287,7 +283,6 @@ async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_a
 
 #[tokio::test]
 async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() -> Result<()> {
-    let _turn = my_turn().await;
     let config = ClusterConfig::patient().arg("--health-probe-interval", "200ms");
     let mut cluster = TestCluster::start(&site()?, config, 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
@@ -323,7 +318,6 @@ async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() ->
 #[tokio::test]
 async fn more_than_can_be_done_is_refused_at_once_with_advice_and_the_rest_is_answered_in_time() -> Result<()>
 {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", wire::VersionSettings { max_run_time_ms: 0, ..settings() })
         .await?;

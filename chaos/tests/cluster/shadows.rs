@@ -15,7 +15,7 @@ use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
 use starling_chaos::wait;
 use starling_proto::admin as wire;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const LOAD: LoadConfig =
     LoadConfig { workers_per_node: 1, pause: Duration::from_millis(3), draw: Draw::InTurn };
@@ -82,7 +82,6 @@ async fn counts(
 
 #[tokio::test]
 async fn what_a_shadow_sees_on_all_nodes_is_compared_counted_and_shown() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
@@ -168,7 +167,6 @@ fn hanging() -> wire::VersionSettings {
 
 #[tokio::test]
 async fn a_shadow_that_fails_and_one_that_hangs_trouble_nobody_and_their_copies_are_counted() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let config = ClusterConfig::patient()
         .arg("--shadow-queue-max", 8)

@@ -8,7 +8,7 @@ use starling_chaos::wait;
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{Finding, OverviewRequest};
 
-use crate::{my_turn, site};
+use crate::site;
 
 /// Problems as the node with this index reports them.
 async fn findings(cluster: &TestCluster, index: usize) -> Result<Vec<Finding>> {
@@ -31,7 +31,6 @@ async fn found(cluster: &TestCluster, index: usize, expected: &[(&str, &str)]) -
 
 #[tokio::test]
 async fn every_node_names_what_is_wrong_and_one_without_a_quorum_shows_what_it_knows() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 3).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;

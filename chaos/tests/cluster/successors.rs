@@ -9,7 +9,6 @@ use starling_chaos::{rollouts, wait};
 use starling_proto::feedback::FeedbackVerdict;
 
 use crate::feedback::{COUNT_LIMIT, counted, counts, decide, experiment, in_the_log, successes, tell};
-use crate::my_turn;
 
 /// Kills a node, and removes it from the cluster.
 async fn lose(cluster: &mut TestCluster, node: usize) -> Result<()> {
@@ -39,7 +38,6 @@ async fn tell_all(cluster: &TestCluster, nodes: &[usize], decisions: &[String]) 
 
 #[tokio::test]
 async fn rewards_of_a_removed_node_count_once_also_after_its_successor_was_removed() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = experiment().await?;
     let fourth = cluster.add(&[]).await?;
     cluster.node(fourth).ready(START_LIMIT).await?;

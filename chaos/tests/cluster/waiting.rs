@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tonic::Code;
 
 use crate::serving::{HANGING, InferClient, LIMIT, http, loop_request, serve, settings, trips_for};
-use crate::{my_turn, site};
+use crate::site;
 
 /// Duration of one run, which gives other requests time to enter the queue.
 const RUN: Duration = Duration::from_millis(50);
@@ -57,7 +57,6 @@ fn node_of(response: &ModelInferResponse) -> Result<i64> {
 
 #[tokio::test]
 async fn who_gives_up_over_either_protocol_leaves_the_queue_and_is_not_run() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 1).await?;
     serve(&mut cluster, HANGING, "slow_loop", with_queue(100)).await?;
     let (rest, metrics) = (cluster.node(0).rest(), cluster.node(0).metrics());
@@ -98,7 +97,6 @@ async fn who_gives_up_over_either_protocol_leaves_the_queue_and_is_not_run() -> 
 
 #[tokio::test]
 async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 2).await?;
     let settings = wire::VersionSettings { priority_levels: 2, ..with_queue(100) };
     serve(&mut cluster, HANGING, "slow_loop", settings).await?;
@@ -147,7 +145,6 @@ async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
 
 #[tokio::test]
 async fn what_one_node_has_no_room_for_is_answered_by_those_that_are_idle() -> Result<()> {
-    let _turn = my_turn().await;
     let mut cluster = TestCluster::start(&site()?, ClusterConfig::patient(), 3).await?;
     serve(&mut cluster, HANGING, "slow_loop", with_queue(5)).await?;
     let client = InferClient::of(cluster.node(0).grpc())?;

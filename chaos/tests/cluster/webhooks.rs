@@ -16,7 +16,7 @@ use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, time_without_leade
 use starling_chaos::wait;
 use tokio_rustls::TlsAcceptor;
 
-use crate::{my_turn, site};
+use crate::site;
 
 const ROLLOUT_LIMIT: Duration = Duration::from_secs(60);
 
@@ -64,7 +64,6 @@ async fn place_of(cluster: &mut TestCluster, name: &str, event: &str) -> Result<
 
 #[tokio::test]
 async fn each_ending_is_told_once_though_the_leader_dies_while_it_tells() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let (tls, certificate) = certified()?;
     let trusted = tempfile::NamedTempFile::new()?;
@@ -112,7 +111,6 @@ async fn each_ending_is_told_once_though_the_leader_dies_while_it_tells() -> Res
 
 #[tokio::test]
 async fn an_ending_is_told_though_the_rollout_is_started_again_before_that() -> Result<()> {
-    let _turn = my_turn().await;
     let site = site()?;
     let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
     cluster.serve_digits("v1", &site.digits_v1()).await?;
