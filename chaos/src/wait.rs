@@ -6,6 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tokio::time::Instant;
 
+/// For waits that only catch a hang. A limit that checks a promise of the product has its own constant.
+pub const HANG_LIMIT: Duration = Duration::from_mins(2);
 const POLL_EVERY: Duration = Duration::from_millis(25);
 
 /// Calls `probe` until it returns `Ok`. After `limit`, returns an error with `what` and the last reason. A

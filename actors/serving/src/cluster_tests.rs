@@ -34,7 +34,7 @@ use crate::versions::testing::{
     fp32_bytes, fp32_values, inspect, model_file, raw_request, runtime as onnx_runtime,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 struct Node {
     runtime: Runtime,

@@ -1,7 +1,6 @@
 //! Tests `starling bench` on a real node: its output, its files and its exit code.
 
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::Result;
 use rustix::process::{Pid, Signal, kill_process};
@@ -9,12 +8,11 @@ use serde_json::Value;
 use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::MODEL;
 use starling_chaos::process::run_to_end;
+use starling_chaos::wait::HANG_LIMIT;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
 use crate::site;
-
-const LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()> {
@@ -28,7 +26,7 @@ async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()>
     let few = ["--requests", "40", "--warm-up", "10ms", "-o", "json"];
 
     let sweep = ["bench", MODEL, "--server", &grpc, "--clients", "1,3", "--plot", plot.to_str().unwrap()];
-    let (code, said) = run_to_end(&site, &[&sweep[..], &few].concat(), LIMIT).await?;
+    let (code, said) = run_to_end(&site, &[&sweep[..], &few].concat(), HANG_LIMIT).await?;
     assert_eq!(code, Some(0), "{said}");
     let report: Value = serde_json::from_str(&said)?;
     for (index, clients) in [(0, 1), (1, 3)] {
@@ -47,7 +45,7 @@ async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()>
     for protocol in ["rest", "rest-binary"] {
         let open =
             ["bench", MODEL, "--server", &rest, "--protocol", protocol, "--rate", "200", "--batch", "3"];
-        let (code, said) = run_to_end(&site, &[&open[..], &few].concat(), LIMIT).await?;
+        let (code, said) = run_to_end(&site, &[&open[..], &few].concat(), HANG_LIMIT).await?;
         assert_eq!(code, Some(0), "{said}");
         let report: Value = serde_json::from_str(&said)?;
         assert_eq!(report["rows_per_request"], 3);
@@ -62,7 +60,7 @@ async fn it_measures_over_each_protocol_and_names_what_it_cannot() -> Result<()>
         (vec!["bench", MODEL, "--server", &grpc, "--shape", "x=1"], 2, "no input 'x'"),
     ];
     for (args, expected, words) in cases {
-        let (code, said) = run_to_end(&site, &args, LIMIT).await?;
+        let (code, said) = run_to_end(&site, &args, HANG_LIMIT).await?;
         assert_eq!(code, Some(expected), "{args:?}: {said}");
         assert!(said.contains(words), "{args:?}: {said}");
     }
@@ -83,7 +81,7 @@ async fn ctrl_c_shows_what_was_measured() -> Result<()> {
         .kill_on_drop(true)
         .spawn()?;
     let served_before = served(&cluster).await?;
-    starling_chaos::wait::until("the load to be felt", LIMIT, || async {
+    starling_chaos::wait::until("the load to be felt", HANG_LIMIT, || async {
         let now = served(&cluster).await?;
         anyhow::ensure!(now > served_before + 20, "only {} answers", now - served_before);
         Ok(())
@@ -96,7 +94,7 @@ async fn ctrl_c_shows_what_was_measured() -> Result<()> {
     let only = lines.next_line().await?.unwrap();
     assert!(heading.starts_with("LOAD") && only.starts_with("2 clients"), "{heading}\n{only}");
     assert_eq!(lines.next_line().await?, None, "the second load must not have begun");
-    let status = tokio::time::timeout(LIMIT, bench.wait()).await??;
+    let status = tokio::time::timeout(HANG_LIMIT, bench.wait()).await??;
     assert_eq!(status.code(), Some(0));
     Ok(())
 }

@@ -9,13 +9,14 @@ use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
 use starling_chaos::rollouts::{apply, each_step_once, happened, manifest, over};
 use starling_chaos::scenarios::FAILOVER_LIMIT;
+use starling_chaos::wait::HANG_LIMIT;
 use tempfile::TempDir;
 
 use crate::{shared_library, site};
 
 const LOAD: LoadConfig =
     LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: Draw::InTurn };
-const ROLLOUT_LIMIT: Duration = Duration::from_secs(90);
+const STEP_MAX: Duration = Duration::from_secs(90);
 const HOUR_SECONDS: i64 = 3_600;
 const HOUR_US: u64 = 3_600_000_000;
 const STEP: Duration = Duration::from_secs(2);
@@ -77,12 +78,12 @@ async fn steps_are_neither_hurried_nor_delayed_when_clocks_jump_by_hours() -> Re
     let began = Instant::now();
     apply(&mut cluster, &manifest).await?;
     for (advanced, hours) in [(1, 1), (2, -1)] {
-        happened(&mut cluster, "try", "RolloutAdvanced", advanced, ROLLOUT_LIMIT).await?;
+        happened(&mut cluster, "try", "RolloutAdvanced", advanced, HANG_LIMIT).await?;
         let leader = cluster.leader(FAILOVER_LIMIT).await?;
         clocks.shift(leader, hours * HOUR_SECONDS)?;
         clocks.shift((leader + 1) % cluster.nodes().len(), -5 * hours * HOUR_SECONDS)?;
     }
-    let happenings = over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     let took = began.elapsed();
 
     each_step_once(&happenings)?;
@@ -92,7 +93,7 @@ async fn steps_are_neither_hurried_nor_delayed_when_clocks_jump_by_hours() -> Re
         .map(|pair| Duration::from_micros(pair[1].log_time_us - pair[0].log_time_us))
         .collect();
     assert_eq!(by_log.len(), 4, "{happenings:?}");
-    assert!(by_log.iter().all(|step| (STEP..ROLLOUT_LIMIT).contains(step)), "{by_log:?}");
+    assert!(by_log.iter().all(|step| (STEP..STEP_MAX).contains(step)), "{by_log:?}");
     assert!(took >= STEP * 4, "by a clock that did not jump it took {took:?}");
 
     // Checks that the clocks have really jumped.

@@ -1,19 +1,16 @@
 //! Tests that any node returns a decision and the data of its request.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 use starling_chaos::caller::{RetryingClient, Targets};
 use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::process::run_to_end;
+use starling_chaos::wait::HANG_LIMIT;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
 use crate::site;
-
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn a_decision_is_found_from_any_node_with_the_variables_of_its_request() -> Result<()> {
@@ -45,7 +42,7 @@ async fn a_decision_is_found_from_any_node_with_the_variables_of_its_request() -
     // The command asks the other node, which forwards the question to the node in the decision's id.
     let server = second.to_string();
     let asked = ["--server", &server, "get", "decisions", MODEL, "--decision", &decision, "-o", "json"];
-    let (code, text) = run_to_end(&site, &asked, COMMAND_LIMIT).await?;
+    let (code, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;
     assert_eq!(code, Some(0), "{text}");
     let records: Value = serde_json::from_str(&text)?;
     let record = &records[0];
@@ -62,7 +59,7 @@ async fn a_decision_is_found_from_any_node_with_the_variables_of_its_request() -
     assert!(record["latency_us"].as_u64().is_some_and(|micros| micros > 0), "{text}");
 
     let asked = ["--server", &server, "get", "decisions", "--decision", "AAAA"];
-    let (code, text) = run_to_end(&site, &asked, COMMAND_LIMIT).await?;
+    let (code, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains("'AAAA' is not a decision id"), "{text}");
     Ok(())

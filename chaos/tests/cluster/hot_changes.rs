@@ -10,7 +10,7 @@ use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig, LoadStats};
 use starling_chaos::process::run_to_end;
 use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
-use starling_chaos::wait;
+use starling_chaos::wait::{self, HANG_LIMIT};
 use starling_proto::admin as wire;
 use tokio::sync::Mutex;
 
@@ -21,7 +21,6 @@ use crate::site;
 const SLOW_TO_LOAD: &str = "large";
 const WHOLE_PPM: u32 = 1_000_000;
 const LOAD: LoadConfig = LoadConfig { workers_per_node: 3, pause: Duration::ZERO, draw: Draw::InTurn };
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
 fn assert_untroubled(ledger: &LoadStats) {
     assert_eq!(ledger.failures(), 0, "{:?}", ledger.failed);
@@ -136,7 +135,7 @@ async fn a_version_that_does_not_work_never_gets_traffic() -> Result<()> {
     let (golden, file) = (golden.to_string_lossy(), site.digits_v2());
     let file = file.to_string_lossy();
     let args = ["--server", &server, "model", "push", MODEL, &file, "--label", "v2", "--golden", &golden];
-    let (code, text) = run_to_end(&site, &args, COMMAND_LIMIT).await?;
+    let (code, text) = run_to_end(&site, &args, HANG_LIMIT).await?;
     assert_eq!(code, Some(5), "{text}");
     assert!(text.contains("77"), "the difference is shown: {text}");
 

@@ -1,16 +1,14 @@
 //! Tests the import of a Triton model repository.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::process::run_to_end;
 use starling_chaos::site::TestPaths;
+use starling_chaos::wait::HANG_LIMIT;
 
 use crate::site;
-
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 
 /// Writes two models: digits in two versions, and a matrix that is stored in a separate file.
 fn write_repository(site: &TestPaths, root: &Path) -> Result<()> {
@@ -41,7 +39,7 @@ async fn a_triton_repository_is_imported_and_answers_as_it_did() -> Result<()> {
     let folder = root.path().to_string_lossy().into_owned();
     let run = async |args: &[&str]| {
         let args: Vec<&str> = ["--server", &server].into_iter().chain(args.iter().copied()).collect();
-        run_to_end(&site, &args, COMMAND_LIMIT).await
+        run_to_end(&site, &args, HANG_LIMIT).await
     };
     let admin = cluster.admin()?;
 

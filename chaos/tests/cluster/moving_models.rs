@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
-use starling_chaos::wait;
+use starling_chaos::wait::{self, HANG_LIMIT};
 use starling_proto::admin as wire;
 
-use crate::serving::{HEALTHY, InferClient, LIMIT, get, healthy_request, serve};
+use crate::serving::{HEALTHY, InferClient, get, healthy_request, serve};
 use crate::site;
 
 /// The only version of the model, as one node sees it.
@@ -18,7 +18,7 @@ async fn version_at(cluster: &TestCluster, node: usize) -> Result<wire::Version>
 
 /// Waits until a node sees exactly one holder, and returns the index of that holder.
 async fn only_holder(cluster: &TestCluster, asked: usize) -> Result<usize> {
-    wait::until("one node to hold the version", LIMIT, || async {
+    wait::until("one node to hold the version", HANG_LIMIT, || async {
         let loaded_on = version_at(cluster, asked).await?.loaded_on;
         ensure!(loaded_on.len() == 1, "it is on {loaded_on:?}");
         cluster.nodes().iter().position(|node| node.node_id() == Some(loaded_on[0])).context("it is no node")
@@ -34,7 +34,7 @@ fn loads(cluster: &TestCluster) -> usize {
 async fn wait_until_idle(cluster: &TestCluster) -> Result<()> {
     for node in 0..cluster.nodes().len() {
         let rest = cluster.nodes()[node].rest();
-        wait::until("the version to be unloaded", LIMIT, || async {
+        wait::until("the version to be unloaded", HANG_LIMIT, || async {
             // These calls must not keep it loaded.
             for path in ["ready", "config", "versions/1"] {
                 assert_eq!(get(rest, &format!("/v2/models/{HEALTHY}/{path}"))?, 200, "{path}");
@@ -86,7 +86,7 @@ async fn a_model_with_one_replica_answers_while_its_node_stops_returns_and_freez
 
     // No request is sent during the stop, so only the hand-over can have had the version loaded.
     let before = loads(&cluster);
-    cluster.node(holder).terminate(LIMIT).await?;
+    cluster.node(holder).terminate(Duration::from_secs(30)).await?;
     assert!(loads(&cluster) > before, "another node has taken the version");
 
     cluster.restart(holder).await?;

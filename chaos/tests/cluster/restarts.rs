@@ -8,11 +8,12 @@ use bytes::Bytes;
 use starling_chaos::admin::Admin;
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::scenarios::STOP_LIMIT;
+use starling_chaos::wait::HANG_LIMIT;
 use starling_proto::admin as wire;
 use starling_proto::inference::ModelInferRequest;
 use tonic::Code;
 
-use crate::serving::{HEALTHY, InferClient, LIMIT, healthy_request, serve, test_model};
+use crate::serving::{HEALTHY, InferClient, healthy_request, serve, test_model};
 use crate::site;
 
 /// A single restart may succeed by chance.
@@ -66,7 +67,8 @@ async fn a_node_that_comes_back_alone_answers_for_what_it_knows_and_is_not_ready
     first_answer(cluster.node(2).grpc(), HEALTHY).await?;
     let client = InferClient::of(cluster.node(2).grpc())?;
     let unknown = ModelInferRequest { model_name: "unknown".to_owned(), ..healthy_request() };
-    let refused = tokio::time::timeout(LIMIT, client.infer(unknown)).await?.expect_err("nobody knows it");
+    let refused =
+        tokio::time::timeout(HANG_LIMIT, client.infer(unknown)).await?.expect_err("nobody knows it");
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     assert!(refused.message().contains("has not caught up"), "{refused}");
     assert!(!client.server_ready().await?);

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use starling_chaos::caller::{RetryingClient, Targets};
 use starling_chaos::cluster::TestCluster;
 use starling_chaos::digits::{self, Digit, DigitPrediction, MODEL};
 use starling_chaos::rollouts::{ObservedEvent, over, starling, starling_exit};
+use starling_chaos::wait::HANG_LIMIT;
 use starling_proto::admin::RouteRule;
 use starling_proto::feedback::feedback_item::Said;
 use starling_proto::feedback::{FeedbackItem, FeedbackVerdict};
@@ -17,7 +17,6 @@ use starling_proto::feedback::{FeedbackItem, FeedbackVerdict};
 use crate::feedback::tell;
 use crate::gates::{begin, serving};
 
-const ROLLOUT_LIMIT: Duration = Duration::from_secs(90);
 const DECISIONS_PER_ROUND: usize = 50;
 /// Number of a rollout's epochs whose weights the state keeps.
 const EPOCHS_KNOWN: usize = 256;
@@ -48,7 +47,7 @@ async fn end_of(cluster: &mut TestCluster, name: &str, opinion: Opinion) -> Resu
     let image = digits::read(&cluster.site().models)?.remove(0);
     let node = cluster.nodes()[0].grpc();
     let happenings = tokio::select! {
-        happenings = over(cluster, name, ROLLOUT_LIMIT) => happenings?,
+        happenings = over(cluster, name, HANG_LIMIT) => happenings?,
         stopped = ask_and_tell(node, image, opinion) => match stopped? {},
     };
     happenings.into_iter().last().context("an end")

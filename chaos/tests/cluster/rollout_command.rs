@@ -10,13 +10,12 @@ use starling_chaos::cluster::{ClusterConfig, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
 use starling_chaos::rollouts::{manifest, starling_exit};
+use starling_chaos::wait::HANG_LIMIT;
 use starling_proto::admin::rollouts_client::RolloutsClient;
 use starling_proto::admin::{GetRolloutRequest, RolloutPhase};
 use tempfile::TempDir;
 
 use crate::site;
-
-const LIMIT: Duration = Duration::from_secs(30);
 
 /// A node with two versions, the first of which has the whole route, and a folder for manifests.
 struct Scene {
@@ -59,7 +58,7 @@ impl Scene {
     }
 
     async fn stage(&mut self, name: &str, stage: u64) -> Result<Value> {
-        let deadline = tokio::time::Instant::now() + LIMIT;
+        let deadline = tokio::time::Instant::now() + HANG_LIMIT;
         loop {
             let status = self.status(name).await?;
             if status["stage"] == stage {
@@ -193,7 +192,7 @@ async fn a_rollout_that_is_asked_about_all_the_time_goes_on_and_answers() -> Res
             tokio::spawn(async move {
                 loop {
                     let request = GetRolloutRequest { name: "asked".to_owned(), stale: false };
-                    let answer = tokio::time::timeout(LIMIT, client.get_rollout(request)).await??;
+                    let answer = tokio::time::timeout(HANG_LIMIT, client.get_rollout(request)).await??;
                     if answer.into_inner().phase() == RolloutPhase::Finished {
                         return anyhow::Ok(());
                     }

@@ -12,14 +12,13 @@ use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig};
 use starling_chaos::rollouts::{apply, each_step_once, happened, history, over, starling, starling_exit};
 use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more, time_without_leader};
+use starling_chaos::wait::HANG_LIMIT;
 use starling_chaos::{feedback, wait};
 
 use crate::{shared_library, site};
 
 const LOAD: LoadConfig =
     LoadConfig { workers_per_node: 2, pause: Duration::from_millis(4), draw: Draw::WithReplacement };
-/// Far longer than any of these rollouts takes, even on a busy machine.
-const ROLLOUT_LIMIT: Duration = Duration::from_secs(90);
 /// The controller looks every 200 ms at counts that nodes report every second. The remaining 2 s are a
 /// reserve for busy machines.
 const ROLLED_BACK_WITHIN: Duration = Duration::from_millis(200 + 1_000 + 2_000);
@@ -90,7 +89,7 @@ async fn a_candidate_that_fails_every_image_is_rolled_back_and_nobody_notices() 
     let rest = "  retryOnStable: true\n  gates: [{ errorRate: { max: 2% } }]\n";
     let manifest = canary(&cluster, "broken", steps, rest)?;
     apply(&mut cluster, &manifest).await?;
-    let happenings = over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     let (first, last) = (happenings.first().context("a start")?, happenings.last().context("an end")?);
     assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
     let error_rate = last
@@ -117,7 +116,7 @@ async fn without_a_second_try_only_requests_of_the_failing_candidate_fail() -> R
     let steps = "{ weight: 20%, pause: 30s }, { weight: 100%, pause: 30s }";
     let manifest = canary(&cluster, "broken", steps, "  gates: [{ errorRate: { max: 2% } }]\n")?;
     apply(&mut cluster, &manifest).await?;
-    over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    over(&mut cluster, "try", HANG_LIMIT).await?;
     answers_more(&load, 200).await?;
     let ledger = load.stop().await?;
     let admin = cluster.admin()?;
@@ -151,7 +150,7 @@ async fn a_candidate_that_is_much_slower_is_rolled_back() -> Result<()> {
     let steps = "{ weight: 30%, pause: 60s }, { weight: 100%, pause: 60s }";
     let manifest = canary(&cluster, "slow", steps, "  gates: [{ latencyP99: { maxRatio: 1.5 } }]\n")?;
     apply(&mut cluster, &manifest).await?;
-    let happenings = over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
     assert!(last.said.evidence.iter().any(|measure| measure.what.starts_with("latency")), "{last:?}");
@@ -170,7 +169,7 @@ async fn a_green_whose_copies_give_way_is_validated_and_promoted() -> Result<()>
     let manifest = cluster.folder().join("rollout.yaml");
     std::fs::write(&manifest, BLUE_GREEN)?;
     apply(&mut cluster, &manifest).await?;
-    let happenings = over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     each_step_once(&happenings)?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.said.ending.as_deref(), Some("promoted"), "{last:?}");
@@ -192,7 +191,7 @@ async fn rewards_take_a_worse_candidate_back_and_let_an_equal_one_go_on() -> Res
     for (run, (candidate, ending)) in [("wrong", "rolledBack"), ("v3", "promoted")].into_iter().enumerate() {
         let manifest = canary(&cluster, candidate, steps, rest)?;
         starling(&mut cluster, &["rollout", "start", "--again", "-f", path_of(&manifest)?]).await?;
-        let happenings = happened(&mut cluster, "try", "RolloutFinished", run + 1, ROLLOUT_LIMIT).await?;
+        let happenings = happened(&mut cluster, "try", "RolloutFinished", run + 1, HANG_LIMIT).await?;
         let last = happenings.last().context("an end")?;
         assert_eq!(last.said.ending.as_deref(), Some(ending), "{last:?}");
     }
@@ -223,7 +222,7 @@ async fn a_candidate_that_kills_the_node_it_runs_on_is_rolled_back_and_nobody_no
     apply(&mut cluster, &manifest).await?;
     let status = cluster.node(victim).ended(SETTLE_LIMIT).await?;
     assert!(!status.success(), "the candidate has ended it");
-    let happenings = over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
     assert!(last.said.why.starts_with("no live node has crashing loaded any more"), "{}", last.said.why);
@@ -256,7 +255,7 @@ async fn a_candidate_that_cannot_be_loaded_again_is_rolled_back_with_the_reason(
     spec.args.drain(place..place + 2);
     cluster.node(0).terminate(SETTLE_LIMIT).await?;
     cluster.start_as(0, spec).await?;
-    let happenings = over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     let last = happenings.last().context("an end")?;
     assert_eq!(last.said.ending.as_deref(), Some("rolledBack"));
     assert!(last.said.why.contains("CrashOnLight"), "the operator is named: {}", last.said.why);
@@ -318,7 +317,7 @@ async fn without_traffic_a_rollout_waits_says_what_for_and_goes_on_once_there_is
     assert_eq!(happenings.len(), 1, "silence promotes nobody: {happenings:?}");
 
     let load = load_of(&cluster, &cluster.targets())?;
-    let happenings = over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     each_step_once(&happenings)?;
     assert_eq!(happenings.last().context("an end")?.said.ending.as_deref(), Some("promoted"));
     assert_eq!(load.stop().await?.failures(), 0);
@@ -336,7 +335,7 @@ async fn a_leader_that_is_killed_again_and_again_takes_each_step_once_and_none_t
     let manifest = canary(&cluster, "v3", &steps.join(", "), rest)?;
     apply(&mut cluster, &manifest).await?;
     for kill in 1..=3 {
-        happened(&mut cluster, "try", "RolloutAdvanced", kill, ROLLOUT_LIMIT).await?;
+        happened(&mut cluster, "try", "RolloutAdvanced", kill, HANG_LIMIT).await?;
         let leader = cluster.leader(FAILOVER_LIMIT).await?;
         let gone = cluster.node(leader).node_id().context("a leader without an id")?;
         cluster.node(leader).kill().await?;
@@ -344,7 +343,7 @@ async fn a_leader_that_is_killed_again_and_again_takes_each_step_once_and_none_t
         time_without_leader(&cluster, &others, gone, std::time::Instant::now()).await?;
         cluster.restart(leader).await?;
     }
-    let happenings = over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     each_step_once(&happenings)?;
     assert_eq!(happenings.last().context("an end")?.said.ending.as_deref(), Some("promoted"));
     let steps = happenings.iter().filter(|step| step.kind != "RolloutPaused");
@@ -369,7 +368,7 @@ async fn traffic_that_reaches_followers_only_decides_as_well() -> Result<()> {
     let rest = "  retryOnStable: true\n  gates: [{ errorRate: { max: 5% } }]\n";
     let manifest = canary(&cluster, "broken", steps, rest)?;
     apply(&mut cluster, &manifest).await?;
-    let happenings = over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    let happenings = over(&mut cluster, "try", HANG_LIMIT).await?;
     assert_eq!(happenings.last().context("an end")?.said.ending.as_deref(), Some("rolledBack"));
     assert_eq!(load.stop().await?.failures(), 0);
     Ok(())
@@ -387,7 +386,7 @@ async fn a_route_has_one_owner_and_goes_back_to_what_was_before() -> Result<()> 
 
     starling(&mut cluster, &["rollout", "promote", "try", "--full"]).await?;
     let load = load_of(&cluster, &cluster.targets())?;
-    over(&mut cluster, "try", ROLLOUT_LIMIT).await?;
+    over(&mut cluster, "try", HANG_LIMIT).await?;
     assert_eq!(load.stop().await?.failures(), 0);
     assert_eq!(weights(&mut cluster).await?, [("v3".to_owned(), 1_000_000)]);
     let again = apply(&mut cluster, &manifest).await?;

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use starling_chaos::admin::channel;
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::process::run_to_end;
-use starling_chaos::wait;
+use starling_chaos::wait::{self, HANG_LIMIT};
 use starling_proto::admin as wire;
 use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -24,7 +24,6 @@ use tonic::{Code, Status};
 
 use crate::site;
 
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 pub(crate) const HANGING: &str = "hanging";
 pub(crate) const HEALTHY: &str = "healthy";
 /// Number of iterations of `slow_loop` that never ends within the test.
@@ -58,7 +57,7 @@ pub(crate) async fn serve(
     // Each node uses the state that it has applied itself.
     for node in cluster.nodes() {
         let client = InferClient::of(node.grpc())?;
-        wait::until("the node to know its route", LIMIT, || async {
+        wait::until("the node to know its route", HANG_LIMIT, || async {
             ensure!(client.model_ready(model).await?, "{model} is not ready there");
             Ok(())
         })
@@ -120,7 +119,7 @@ impl InferClient {
 
     pub(crate) async fn infer(&self, request: ModelInferRequest) -> Result<ModelInferResponse, Status> {
         let mut client = self.0.clone();
-        let answer = tokio::time::timeout(LIMIT, client.model_infer(request)).await;
+        let answer = tokio::time::timeout(HANG_LIMIT, client.model_infer(request)).await;
         answer
             .map_err(|_| Status::unknown("no answer within the limit of the test"))?
             .map(tonic::Response::into_inner)
@@ -139,7 +138,7 @@ impl InferClient {
 /// Returns status and headers of an answer over HTTP/1.1.
 pub(crate) fn http(address: SocketAddr, request: &str) -> Result<(u16, String)> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(LIMIT))?;
+    stream.set_read_timeout(Some(HANG_LIMIT))?;
     stream.write_all(request.as_bytes())?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
@@ -234,7 +233,7 @@ async fn a_push_says_why_requests_will_run_one_by_one_and_takes_the_word_of_who_
         (&["--label", "v2", "--max-batch", "8"], "warning: lookup v2: requests share runs because max_batch"),
     ] {
         let args: Vec<&str> = push.iter().map(String::as_str).chain(further.iter().copied()).collect();
-        let (code, text) = run_to_end(&site, &args, LIMIT).await?;
+        let (code, text) = run_to_end(&site, &args, HANG_LIMIT).await?;
         assert_eq!(code, Some(0), "{text}");
         assert!(text.contains(said), "{text}");
     }
@@ -265,7 +264,7 @@ async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_a
         let code = outcome.expect_err("it cannot end").code();
         assert!(matches!(code, Code::Internal | Code::Unavailable | Code::ResourceExhausted), "{code:?}");
     }
-    wait::until("the other node to answer for it", LIMIT, || async {
+    wait::until("the other node to answer for it", HANG_LIMIT, || async {
         let answered_by = node_of(&client.infer(loop_request(1)).await?);
         ensure!(answered_by == others, "node {answered_by} answers");
         Ok(())
@@ -273,7 +272,7 @@ async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_a
     .await?;
     // While another node answers for this model, both the model and the node are ready.
     assert!(client.model_ready(HANGING).await? && client.server_ready().await?);
-    wait::until("it to answer itself again", LIMIT, || async {
+    wait::until("it to answer itself again", HANG_LIMIT, || async {
         let answered_by = node_of(&client.infer(loop_request(1)).await?);
         ensure!(answered_by == own, "node {answered_by} answers");
         Ok(())
@@ -294,7 +293,7 @@ async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() ->
         let client = client.clone();
         async move { join_all((0..5).map(|_| client.infer(loop_request(FOR_EVER)))).await }
     });
-    wait::until("it to say so everywhere", LIMIT, || async {
+    wait::until("it to say so everywhere", HANG_LIMIT, || async {
         let asked_at = Instant::now();
         // The node still answers for all its other models.
         let said = (client.model_ready(HANGING).await?, client.server_ready().await?);
@@ -305,7 +304,7 @@ async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() ->
     })
     .await?;
     hanging.await?;
-    wait::until("it to be ready again", LIMIT, || async {
+    wait::until("it to be ready again", HANG_LIMIT, || async {
         ensure!(client.model_ready(HANGING).await? && client.server_ready().await?, "not yet");
         ensure!(get(rest, "/v2/models/hanging/ready")? == 200 && get(metrics, "/readyz")? == 200);
         Ok(())
@@ -362,7 +361,7 @@ async fn more_than_can_be_done_is_refused_at_once_with_advice_and_the_rest_is_an
         "POST /v2/models/hanging/infer HTTP/1.1\r\nhost: node\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let refusal = wait::until("a refusal over REST", LIMIT, || async {
+    let refusal = wait::until("a refusal over REST", HANG_LIMIT, || async {
         let post = post.clone();
         let (status, answer) = tokio::task::spawn_blocking(move || http(rest, &post)).await??;
         ensure!(status == 429 && answer.contains("would wait "), "{answer}");

@@ -12,14 +12,13 @@ use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{Draw, Load, LoadConfig, LoadStats};
 use starling_chaos::process::run_to_end;
 use starling_chaos::scenarios::{SETTLE_LIMIT, answers_more};
-use starling_chaos::wait;
+use starling_chaos::wait::{self, HANG_LIMIT};
 use starling_proto::admin as wire;
 
 use crate::site;
 
 const LOAD: LoadConfig =
     LoadConfig { workers_per_node: 1, pause: Duration::from_millis(3), draw: Draw::InTurn };
-const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 /// Number of answers in each phase whose latencies are compared.
 const MEASURED: u64 = 500;
 /// Time after which a copy is abandoned. A request that waited for a copy would take this long.
@@ -108,7 +107,7 @@ async fn what_a_shadow_sees_on_all_nodes_is_compared_counted_and_shown() -> Resu
     // The command returns examples from all nodes, whichever node it asks.
     let server = cluster.nodes()[2].grpc().to_string();
     let asked = ["--server", &server, "rollout", "examples", MODEL, "--version", "wrong", "-o", "json"];
-    let (code, text) = run_to_end(&site, &asked, COMMAND_LIMIT).await?;
+    let (code, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;
     assert_eq!(code, Some(0), "{text}");
     let answer: Value = serde_json::from_str(&text)?;
     let examples = answer["examples"].as_array().context("examples")?;
@@ -124,10 +123,10 @@ async fn what_a_shadow_sees_on_all_nodes_is_compared_counted_and_shown() -> Resu
         assert!(example["inputs"][0]["values"].as_array().is_some_and(|values| !values.is_empty()));
     }
     let asked = ["--server", &server, "rollout", "examples", MODEL, "--version", "same", "-o", "json"];
-    let (_, text) = run_to_end(&site, &asked, COMMAND_LIMIT).await?;
+    let (_, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;
     assert_eq!(serde_json::from_str::<Value>(&text)?["examples"], Value::Array(Vec::new()));
     let asked = ["--server", &server, "rollout", "examples", "nobody"];
-    let (code, text) = run_to_end(&site, &asked, COMMAND_LIMIT).await?;
+    let (code, text) = run_to_end(&site, &asked, HANG_LIMIT).await?;
     assert_eq!(code, Some(4), "{text}");
 
     let metrics = metrics_of(&cluster.nodes()[0].metrics().to_string()).await?;
@@ -147,7 +146,7 @@ async fn metrics_of(address: &str) -> Result<String> {
     let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut answer = String::new();
-    tokio::time::timeout(COMMAND_LIMIT, stream.read_to_string(&mut answer)).await??;
+    tokio::time::timeout(HANG_LIMIT, stream.read_to_string(&mut answer)).await??;
     Ok(answer)
 }
 

@@ -11,14 +11,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
 use starling_chaos::cluster::{ClusterConfig, TestCluster};
-use starling_chaos::wait;
+use starling_chaos::wait::{self, HANG_LIMIT};
 use starling_proto::admin as wire;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferResponse};
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::serving::{HANGING, InferClient, LIMIT, http, loop_request, serve, settings, trips_for};
+use crate::serving::{HANGING, InferClient, http, loop_request, serve, settings, trips_for};
 use crate::site;
 
 /// Duration of one run, which gives other requests time to enter the queue.
@@ -40,7 +40,7 @@ async fn metric(node: SocketAddr, name: &str) -> Result<f64> {
 /// Waits until the number of requests that are queued or running on a node satisfies `is_meant`.
 async fn in_flight(metrics: SocketAddr, is_meant: impl Fn(f64) -> bool) -> Result<()> {
     let name = format!("starling_inference_in_flight{{model=\"{HANGING}\",version=\"1\"}}");
-    wait::until("the expected number of requests in flight", LIMIT, || async {
+    wait::until("the expected number of requests in flight", HANG_LIMIT, || async {
         let now = metric(metrics, &name).await?;
         ensure!(is_meant(now), "{now} are in flight");
         Ok(())
@@ -102,7 +102,7 @@ async fn the_urgent_go_first_also_where_another_node_runs_them() -> Result<()> {
     serve(&mut cluster, HANGING, "slow_loop", settings).await?;
     let admin = cluster.admin()?;
     admin.set_placement(HANGING, 1).await?;
-    let holder = wait::until("one node to hold it", LIMIT, || async {
+    let holder = wait::until("one node to hold it", HANG_LIMIT, || async {
         let versions = admin.versions(HANGING).await?;
         let loaded_on = versions.first().context("no version")?.loaded_on.clone();
         ensure!(loaded_on.len() == 1, "it is on {loaded_on:?}");

@@ -2,7 +2,6 @@
 //! and also if the leader dies while it sends.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
@@ -13,12 +12,10 @@ use starling_chaos::digits::MODEL;
 use starling_chaos::receiver::WebhookReceiver;
 use starling_chaos::rollouts::{apply, happened, manifest, starling};
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT, time_without_leader};
-use starling_chaos::wait;
+use starling_chaos::wait::{self, HANG_LIMIT};
 use tokio_rustls::TlsAcceptor;
 
 use crate::site;
-
-const ROLLOUT_LIMIT: Duration = Duration::from_secs(60);
 
 /// Waits for `count` notifications. Returns the rollout, event and id of each, in the order in which they
 /// first arrived.
@@ -58,7 +55,7 @@ async fn start(cluster: &mut TestCluster, name: &str, spec: &str, notify: &str) 
 
 /// Waits until a rollout has this event, and returns its log index.
 async fn place_of(cluster: &mut TestCluster, name: &str, event: &str) -> Result<u64> {
-    let happenings = happened(cluster, name, event, 1, ROLLOUT_LIMIT).await?;
+    let happenings = happened(cluster, name, event, 1, HANG_LIMIT).await?;
     Ok(happenings.last().context("it has happened")?.log_index)
 }
 
@@ -129,7 +126,7 @@ async fn an_ending_is_told_though_the_rollout_is_started_again_before_that() -> 
     starling(&mut cluster, &["rollout", "start", "again", "--again"]).await?;
     receiver.set_refusing(false);
 
-    let endings = happened(&mut cluster, "again", "RolloutFinished", 2, ROLLOUT_LIMIT).await?;
+    let endings = happened(&mut cluster, "again", "RolloutFinished", 2, HANG_LIMIT).await?;
     let endings = endings.iter().filter(|happening| happening.kind == "RolloutFinished");
     let expected: Vec<(String, String, u64)> =
         endings.map(|ending| ("again".to_owned(), "aborted".to_owned(), ending.log_index)).collect();

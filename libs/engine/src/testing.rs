@@ -94,7 +94,7 @@ pub(crate) fn int64_values(raw: &[u8]) -> Vec<i64> {
 }
 
 /// Longest time that a test waits for a condition.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
 
 /// Polls until the condition holds; fails after [`PATIENCE`].
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {

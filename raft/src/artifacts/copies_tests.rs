@@ -29,7 +29,7 @@ use crate::peers::tls::PeerTls;
 use crate::peers::{PeerIdentity, Peers};
 use starling_domain::{Addresses, ClusterId, LogIndex};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_mins(2);
 /// Five ranges, the last one short.
 const SIZE_BYTES: usize = 4 * 1024 * 1024 + 12_345;
 
@@ -345,7 +345,7 @@ async fn voters_that_are_silent_are_given_up_long_before_a_copy_that_takes_its_t
     alone.push().await;
     let begun = Instant::now();
     let refusal = alone.replicate(PATIENCE, silence_max).await.unwrap_err();
-    assert!(begun.elapsed() < PATIENCE / 2, "it took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(15), "it took {:?}", begun.elapsed());
     let ArtifactError::NoMajority { holders: 1, voters: 2, reason, .. } = refusal else {
         panic!("{refusal}");
     };

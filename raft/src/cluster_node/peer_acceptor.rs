@@ -108,7 +108,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const PATIENCE: Duration = Duration::from_mins(2);
 
     async fn dial(first: &[u8], forwarding: Option<ForwardingAcceptor>) -> (tokio::net::TcpStream, Accepted) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

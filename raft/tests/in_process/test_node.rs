@@ -18,7 +18,7 @@ use tonic::service::Routes;
 use uuid::Uuid;
 
 /// Long enough for elections on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = Duration::from_mins(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node with the data that it needs to restart.

@@ -34,7 +34,7 @@ use tempfile::TempDir;
 type Flushed = tokio::sync::oneshot::Receiver<io::Result<()>>;
 
 /// Long enough for a busy machine. A successful test never waits this long.
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 /// A disk that can be opened again.
 enum AnyDisk {
