@@ -154,7 +154,11 @@ IS_OUTSIDE := $(or $(filter outside/%,$(P)),$(if $(wildcard tests/interop/$(P:.p
 check: $(ORT_DYLIB_PATH) $(if $(IS_OUTSIDE),test-outside-setup) ## Test one crate or Python suite: P=serving, P=test_streams or P=outside/test_feast, and T=part_of_a_test_name
 	$(if $(P),,$(error name a crate or a Python suite, such as `make check P=serving T=batch`))
 	@$(if $(IS_OUTSIDE),$(OUTSIDE_ENVIRONMENT),$(TEST_ENVIRONMENT)) python3 tools/testing/run_tests.py \
-	    $(if $(IS_OUTSIDE),--outside) --part='$(P)' --filter='$(T)'
+	    $(if $(IS_OUTSIDE),--outside) --part='$(P)' --filter='$(T)' $(CHECK_FLAGS)
+
+.PHONY: stress
+stress: ## Run `make check P=… T=…` ten times on a busy machine, with new seeds, until the first failure
+	@$(MAKE) check CHECK_FLAGS=--stress
 
 .PHONY: test-setup
 test-setup: programs test-quick-setup packages-stored-mlflow $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(REDIS) $(CHROMIUM)

@@ -4,15 +4,17 @@ import argparse
 import contextlib
 import json
 import os
+import random
 import shutil
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import scheduler
+from processes import busy_loop, in_background
 from scheduler import CpuTime, Result
 from suites import (
     CLUSTER_TESTS,
@@ -39,10 +41,12 @@ LOGS = ROOT / "target" / "test-logs"
 # A `make check` during the long outside run must not delete its logs.
 OUTSIDE_LOGS = ROOT / "target" / "test-logs-outside"
 SLOWEST_SHOWN = 10
+STRESS_ROUNDS = 10
 
 
 class Run:
-    def __init__(self) -> None:
+    def __init__(self, is_stressed: bool = False) -> None:
+        self.is_stressed = is_stressed
         self.phases: dict[str, tuple[float, float]] = {}
         self.results: list[Result] = []
 
@@ -51,6 +55,19 @@ class Run:
         started, cpu = time.monotonic(), CpuTime.now()
         yield
         self.phases[name] = (time.monotonic() - started, CpuTime.now().busy - cpu.busy)
+
+    def repeat(self, test: Callable[[], None]) -> None:
+        """Test once. For `make stress`, test again and again on a busy machine, until the first failure."""
+        if not self.is_stressed:
+            test()
+            return
+        with in_background([busy_loop()] * scheduler.CORES):
+            for number in range(1, STRESS_ROUNDS + 1):
+                seed = os.environ["PROPTEST_RNG_SEED"] = str(random.getrandbits(32))
+                print(f"round {number} of {STRESS_ROUNDS}, with PROPTEST_RNG_SEED={seed}", flush=True)
+                test()
+                if any(result.counts.failed for result in self.results):
+                    return
 
     def test(self, suites: list[Suite]) -> None:
         shutil.rmtree(LOGS, ignore_errors=True)
@@ -166,7 +183,7 @@ def test_part(run: Run, part: str, wanted: str) -> None:
     else:
         executables, _ = build(["test", "--no-run", "--tests", "--package", crate])
         suites = [suite for executable in executables for suite in rust_suites(executable, wanted, ALONE)]
-    run.test(suites)
+    run.repeat(lambda: run.test(suites))
     run.print_failures()
 
 
@@ -181,7 +198,7 @@ def test_outside(run: Run, part: str | None, wanted: str) -> None:
     with run.phase("tests side by side"):
         suites = unsampled + [suite for path in files for suite in outside_suites(path, wanted)]
         # Third-party servers start slowly and use much memory, so each core gets only one suite.
-        run.collect(scheduler.run(suites, OUTSIDE_LOGS, running_max=scheduler.CORES))
+        run.repeat(lambda: run.collect(scheduler.run(suites, OUTSIDE_LOGS, running_max=scheduler.CORES)))
     run.print_failures()
     if not part:
         run.print_times()
@@ -193,6 +210,7 @@ def main() -> None:
     parser.add_argument(
         "--filter", default="", help="with --part or --runner: only tests whose names contain this text"
     )
+    parser.add_argument("--stress", action="store_true", help="with --part: repeat it beside busy loops")
     parser.add_argument("--record", action="store_true", help="write the suites' times to durations.json")
     parser.add_argument("--quick", action="store_true", help="only the lints and the Rust tests without a cluster")
     parser.add_argument("--runner", action="store_true", help="only the tests of the Python runner, without a build")
@@ -203,12 +221,14 @@ def main() -> None:
         parser.error("--quick cannot be combined with --part or --record")
     if arguments.outside and (arguments.quick or arguments.record):
         parser.error("--outside cannot be combined with --quick or --record")
+    if arguments.stress and not arguments.part:
+        parser.error("--stress needs --part")
     if arguments.build_only:
         build_without_warnings()
         return
     # An exception lets the scheduler end the suites that are running.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    run = Run()
+    run = Run(arguments.stress)
     if arguments.outside:
         test_outside(run, arguments.part, arguments.filter)
     elif arguments.runner:

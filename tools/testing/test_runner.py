@@ -1,5 +1,9 @@
 """The test runner never reports a failed, crashed or skipped test as passed."""
 
+import contextlib
+import io
+import os
+import subprocess
 import sys
 import tempfile
 import textwrap
@@ -7,6 +11,7 @@ import unittest
 from pathlib import Path
 
 import scheduler
+from run_tests import Run
 from suites import Counts, Suite, count_tests, outside_suites, python_suite
 
 MIXED = """
@@ -73,3 +78,21 @@ class Runner(unittest.TestCase):
         self.assertEqual(scheduler.next_suite([other, cluster], scheduler.CORES - 1), cluster)
         self.assertEqual(scheduler.next_suite([cluster, other], scheduler.CORES), other)
         self.assertIsNone(scheduler.next_suite([cluster], scheduler.CORES))
+
+    def test_stress_draws_new_seeds_stops_at_the_first_failure_and_ends_its_loops(self):
+        fails_third = Suite(
+            "third", ["sh", "-c", 'echo $PROPTEST_RNG_SEED >>seeds; [ "$(wc -l <seeds)" -lt 3 ]'], self.folder
+        )
+        children = lambda: subprocess.run(["pgrep", "-P", str(os.getpid())], capture_output=True, check=False).stdout
+        run = Run(is_stressed=True)
+
+        def test():
+            self.assertEqual(len(children().split()), scheduler.CORES)
+            run.collect(scheduler.run([fails_third], self.folder))
+
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            run.repeat(test)
+        seeds = set((self.folder / "seeds").read_text().split())
+        self.assertEqual([result.counts.failed for result in run.results], [0, 0, 1])
+        self.assertEqual([seed in output.getvalue() for seed in seeds], [True] * 3)
+        self.assertEqual(children(), b"")
