@@ -38,7 +38,7 @@ export PROPTEST_RNG_SEED ?= 1
 # uv installs packages without bytecode. With this variable, which many images set, every process would compile them again.
 unexport PYTHONDONTWRITEBYTECODE
 
-DAILY_TARGETS := build check test-quick test lint fmt demo release install
+DAILY_TARGETS := build check test-quick test test-long lint fmt demo release install
 # Prints the targets of the file $(2) that meet the awk condition $(1), each with its `##` comment.
 list_targets = awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# / && $(1) { printf "  make %-18s %s\n", $$1, $$2 }' $(2)
 
@@ -136,8 +136,13 @@ demo-record: build packages-interop ## Query the inference log of two nodes with
 include bench/targets.mk
 
 .PHONY: test
-test: ## Run every lint and test, and show where the time went (RECORD=1 saves the times that order the queue)
+test: ## Run the lints and test every feature (RECORD=1 saves the suites' times, and checks their budget)
 	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py $(if $(filter-out 0,$(RECORD)),--record)
+
+.PHONY: test-long
+test-long: test-setup build ## Run the longest stories and sweeps, which `make test` leaves out (RECORD=1 saves their times)
+	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py --long $(if $(filter-out 0,$(RECORD)),--record) \
+	    $(if $(TEST_DEADLINE),--deadline=$(TEST_DEADLINE))
 
 .PHONY: test-quick
 test-quick: ## Run the lints and the Rust tests that need no cluster, Java, Kafka or browser

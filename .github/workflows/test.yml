@@ -12,7 +12,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 180
     container:
       image: rust:1.95-bookworm
       # Some tests mount small disks and make network namespaces. Others wait for orphaned processes to end.
@@ -35,5 +35,7 @@ jobs:
           key: test-${{ hashFiles('Cargo.lock', 'Cargo.toml', '**/requirements.txt') }}
           restore-keys: test-
       - run: .ci/run
+        env:
+          CI_MINUTES: ""
       - name: Keep only dependencies in the cache
         run: make clean

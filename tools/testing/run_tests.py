@@ -1,8 +1,8 @@
-"""Run the suites of `make test`, `make test-quick` or `make test-outside`, or one crate or suite (`make check`)."""
+"""Run the suites of `make test`, `test-long`, `test-quick` or `test-outside`, or one crate or suite (`make check`)."""
 
 import argparse
 import contextlib
-import json
+import math
 import os
 import random
 import shutil
@@ -13,7 +13,9 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import durations
 import scheduler
+import tiers
 from processes import busy_loop, in_background
 from scheduler import CpuTime, Result
 from suites import (
@@ -35,13 +37,22 @@ from suites import (
 )
 
 HERE = Path(__file__).resolve().parent
-DURATIONS = HERE / "durations.json"
-ALONE = [line for line in (HERE / "alone.txt").read_text().splitlines() if line and not line.startswith("#")]
+PYTHON_FOLDERS = (INTEROP, RUNNER_TESTS, HERE)
+MAIN_TIER = "test"
+LONG_TIER = "test-long"
 LOGS = ROOT / "target" / "test-logs"
+LONG_LOGS = ROOT / "target" / "test-logs-long"
 # A `make check` during the long outside run must not delete its logs.
 OUTSIDE_LOGS = ROOT / "target" / "test-logs-outside"
 SLOWEST_SHOWN = 10
 STRESS_ROUNDS = 10
+
+
+def read_list(name: str) -> list[str]:
+    return [line for line in (HERE / name).read_text().splitlines() if line and not line.startswith("#")]
+
+
+ALONE = read_list("alone.txt")
 
 
 class Run:
@@ -49,6 +60,8 @@ class Run:
         self.is_stressed = is_stressed
         self.phases: dict[str, tuple[float, float]] = {}
         self.results: list[Result] = []
+        self.not_run: list[str] = []
+        self.is_over_budget = False
 
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
@@ -69,14 +82,20 @@ class Run:
                 if any(result.counts.failed for result in self.results):
                     return
 
-    def test(self, suites: list[Suite]) -> None:
-        shutil.rmtree(LOGS, ignore_errors=True)
-        LOGS.mkdir(parents=True)
-        suites = scheduler.longest_first(suites, json.loads(DURATIONS.read_text()))
+    def test(self, suites: list[Suite], tier: str = MAIN_TIER, deadline: float = math.inf) -> None:
+        logs = LONG_LOGS if tier == LONG_TIER else LOGS
+        shutil.rmtree(logs, ignore_errors=True)
+        logs.mkdir(parents=True)
+        suites = scheduler.longest_first(suites, {name: times.wall for name, times in durations.read(tier).items()})
+        if deadline < math.inf:
+            suites = tiers.rotated(suites, subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=ROOT, text=True))
+        together = [suite for suite in suites if suite.name not in ALONE]
+        alone = [suite for suite in suites if suite.name in ALONE]
         with self.phase("tests side by side"):
-            self.collect(scheduler.run([suite for suite in suites if suite.name not in ALONE], LOGS))
+            self.collect(scheduler.run(together, logs, deadline=deadline))
         with self.phase("tests that run alone"):
-            self.collect(scheduler.run([suite for suite in suites if suite.name in ALONE], LOGS, running_max=1))
+            self.collect(scheduler.run(alone, logs, running_max=1, deadline=deadline))
+        self.not_run = sorted({suite.name for suite in suites} - {result.name for result in self.results})
 
     def collect(self, results: Iterator[Result]) -> None:
         for result in results:
@@ -89,9 +108,21 @@ class Run:
         total = (sum(wall for wall, _ in self.phases.values()), sum(cpu for _, cpu in self.phases.values()))
         for name, (wall, cpu) in {**self.phases, "total": total}.items():
             print(f"{wall:8.0f} {cpu:8.0f}  {name}")
-        print(f"\n{'wall s':>8} {'CPU s':>8}  slowest suites (CPU time with their nodes)")
-        for result in sorted(self.results, key=lambda result: -result.wall_seconds)[:SLOWEST_SHOWN]:
+        print(f"\n{'wall s':>8} {'CPU s':>8}  most expensive suites (CPU time with their nodes)")
+        for result in sorted(self.results, key=lambda result: -result.cpu_seconds)[:SLOWEST_SHOWN]:
             print(f"{result.wall_seconds:8.0f} {result.cpu_seconds:8.0f}  {result.name}")
+
+    def report_tier(self, tier: str, record: bool) -> None:
+        self.print_failures()
+        self.print_times()
+        factor = durations.slowness(self.results, durations.read(tier))
+        seconds = sum(cpu for name, (_, cpu) in self.phases.items() if name.startswith("tests")) / factor
+        budget = f", and the budget is {durations.CPU_BUDGET_SECONDS}" if tier == MAIN_TIER else ""
+        print(f"\nThe median suite took {factor:.2f} times its recorded CPU time.")
+        print(f"Divided by that, the tests took {seconds:.0f} CPU seconds{budget}.")
+        if record:
+            durations.record(tier, self.results, factor)
+            self.is_over_budget = tier == MAIN_TIER and seconds > durations.CPU_BUDGET_SECONDS
 
     def print_failures(self) -> None:
         for result in self.results:
@@ -104,8 +135,12 @@ class Run:
         for result in self.results:
             if result.counts.failed or result.counts.skipped:
                 print(f"{result.name}: {summary(result.counts)}; see {result.log.relative_to(ROOT)}")
+        if self.not_run:
+            print(f"not run, because the time was up: {', '.join(self.not_run)}")
         print(summary(total))
-        if total.passed + total.failed == 0:
+        if self.is_over_budget:
+            sys.exit("the tests exceed their budget; make some cheaper, or list them in tools/testing/long.txt")
+        if total.passed + total.failed == 0 and not self.not_run:
             sys.exit("no test has run; check the filter")
         sys.exit(1 if total.failed else 0)
 
@@ -146,21 +181,26 @@ def test_quickly(run: Run) -> None:
     run.print_times()
 
 
-def test_everything(run: Run, record: bool) -> None:
+def python_tiers() -> tiers.Tiers:
+    files = [path for folder in PYTHON_FOLDERS for path in sorted(folder.glob("test_*.py"))]
+    return tiers.divide(files, read_list("long.txt"))
+
+
+def test_main(run: Run, record: bool) -> None:
+    python = python_tiers()
     executables = lint_and_build(run, "test-setup")
     suites = [suite for executable in executables for suite in rust_suites(executable, "", ALONE)]
-    suites += [
-        python_suite(path) for folder in (INTEROP, RUNNER_TESTS, HERE) for path in sorted(folder.glob("test_*.py"))
-    ]
-    suites += demo_suites()
-    if unknown := set(ALONE) - {suite.name for suite in suites}:
+    suites += python.main + demo_suites()
+    if unknown := set(ALONE) - {suite.name for suite in suites + python.long}:
         sys.exit(f"tools/testing/alone.txt names tests that do not exist: {', '.join(sorted(unknown))}")
     run.test(suites)
-    if record:
-        seconds = {result.name: round(result.wall_seconds) for result in run.results}
-        DURATIONS.write_text(json.dumps(seconds, indent=0, sort_keys=True) + "\n")
-    run.print_failures()
-    run.print_times()
+    run.report_tier(MAIN_TIER, record)
+
+
+def test_long(run: Run, record: bool, deadline: float) -> None:
+    """The Makefile has built the binary and fetched the other programs."""
+    run.test(python_tiers().long, LONG_TIER, deadline)
+    run.report_tier(LONG_TIER, record)
 
 
 def test_runner(run: Run, wanted: str) -> None:
@@ -170,7 +210,7 @@ def test_runner(run: Run, wanted: str) -> None:
 
 def test_part(run: Run, part: str, wanted: str) -> None:
     # Other Python files are no suites, and node.py has the name of a crate.
-    folders = (INTEROP, RUNNER_TESTS, HERE) if part.startswith("test_") else ()
+    folders = PYTHON_FOLDERS if part.startswith("test_") else ()
     files = [path for folder in folders for path in folder.glob(f"{part.removesuffix('.py')}.py")]
     crate = "starling-" + part.removeprefix("starling-")
     if part.startswith("test_") and not files:
@@ -185,6 +225,7 @@ def test_part(run: Run, part: str, wanted: str) -> None:
         suites = [suite for executable in executables for suite in rust_suites(executable, wanted, ALONE)]
     run.repeat(lambda: run.test(suites))
     run.print_failures()
+    run.print_times()
 
 
 def test_outside(run: Run, part: str | None, wanted: str) -> None:
@@ -200,8 +241,7 @@ def test_outside(run: Run, part: str | None, wanted: str) -> None:
         # Third-party servers start slowly and use much memory, so each core gets only one suite.
         run.repeat(lambda: run.collect(scheduler.run(suites, OUTSIDE_LOGS, running_max=scheduler.CORES)))
     run.print_failures()
-    if not part:
-        run.print_times()
+    run.print_times()
 
 
 def main() -> None:
@@ -212,6 +252,10 @@ def main() -> None:
     )
     parser.add_argument("--stress", action="store_true", help="with --part: repeat it beside busy loops")
     parser.add_argument("--record", action="store_true", help="write the suites' times to durations.json")
+    parser.add_argument("--long", action="store_true", help="the tests of long.txt")
+    parser.add_argument(
+        "--deadline", type=float, default=math.inf, help="with --long: start no suite after this Unix time"
+    )
     parser.add_argument("--quick", action="store_true", help="only the lints and the Rust tests without a cluster")
     parser.add_argument("--runner", action="store_true", help="only the tests of the Python runner, without a build")
     parser.add_argument("--outside", action="store_true", help="the suites of tests/outside, or the one in --part")
@@ -221,6 +265,8 @@ def main() -> None:
         parser.error("--quick cannot be combined with --part or --record")
     if arguments.outside and (arguments.quick or arguments.record):
         parser.error("--outside cannot be combined with --quick or --record")
+    if arguments.deadline < math.inf and (arguments.record or not arguments.long):
+        parser.error("--deadline needs --long, and cannot be combined with --record")
     if arguments.stress and not arguments.part:
         parser.error("--stress needs --part")
     if arguments.build_only:
@@ -237,8 +283,10 @@ def main() -> None:
         test_part(run, arguments.part, arguments.filter)
     elif arguments.quick:
         test_quickly(run)
+    elif arguments.long:
+        test_long(run, arguments.record, arguments.deadline)
     else:
-        test_everything(run, arguments.record)
+        test_main(run, arguments.record)
     run.finish()
 
 

@@ -1,6 +1,7 @@
 """Run suites from one queue. Many of them mostly wait, so another one starts whenever the CPUs have room."""
 
 import contextlib
+import math
 import os
 import signal
 import subprocess
@@ -102,13 +103,20 @@ class Running:
         return Result(self.name, counts, seconds, usage.ru_utime + usage.ru_stime, self.log)
 
 
-def run(suites: list[Suite], logs: Path, running_max: int = RUNNING_MAX) -> Iterator[Result]:
-    """Start the suites in the order of `next_suite`, and yield each result when its suite ends."""
+def run(
+    suites: list[Suite], logs: Path, running_max: int = RUNNING_MAX, deadline: float = math.inf
+) -> Iterator[Result]:
+    """Start the suites in the order of `next_suite`, and yield each result when its suite ends.
+
+    No suite starts after the deadline, which is in seconds since 1970.
+    """
     waiting = list(suites)
     running: list[Running] = []
     window_start, cpu_before = time.monotonic(), CpuTime.now()
     try:
         while waiting or running:
+            if time.time() >= deadline:
+                waiting.clear()
             idle_share = 0.0
             if time.monotonic() - window_start >= LOAD_WINDOW_SECONDS:
                 window_start, cpu = time.monotonic(), CpuTime.now()

@@ -102,10 +102,14 @@ def rust_suites(executable: Executable, wanted: str, alone: list[str]) -> list[S
     return [*suites, suite(executable.name, rest)] if rest else suites
 
 
+def discovery_arguments(path: Path) -> list[str]:
+    return ["discover", "--start-directory", str(path.parent), "--pattern", path.name]
+
+
 def python_suite(path: Path, *wanted: str) -> Suite:
     """Each file has its own process, because two clients of one gRPC protocol cannot share one."""
-    command = [sys.executable, "-m", "unittest", "discover", "--start-directory", str(path.parent)]
-    return Suite(path.stem, [*command, "--pattern", path.name, *(f"-k{part}" for part in wanted if part)])
+    command = [sys.executable, "-m", "unittest", *discovery_arguments(path)]
+    return Suite(path.stem, [*command, *(f"-k{part}" for part in wanted if part)])
 
 
 def python_tests(path: Path) -> list[str]:

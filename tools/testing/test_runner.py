@@ -9,9 +9,12 @@ import tempfile
 import textwrap
 import unittest
 from pathlib import Path
+from unittest import mock
 
+import durations
 import scheduler
-from run_tests import Run
+import tiers
+from run_tests import PYTHON_FOLDERS, Run, python_tiers
 from suites import Counts, Suite, count_tests, outside_suites, python_suite
 
 MIXED = """
@@ -96,3 +99,44 @@ class Runner(unittest.TestCase):
         self.assertEqual([result.counts.failed for result in run.results], [0, 0, 1])
         self.assertEqual([seed in output.getvalue() for seed in seeds], [True] * 3)
         self.assertEqual(children(), b"")
+
+    def test_the_two_tiers_together_are_all_suites(self):
+        main, long = python_tiers()
+        files = {path.stem for folder in PYTHON_FOLDERS for path in folder.glob("test_*.py")}
+        self.assertEqual({suite.name for suite in main + long}, files)
+
+    def test_each_test_of_a_divided_suite_runs_in_one_tier_and_an_unknown_name_is_a_failure(self):
+        path = self.folder / "test_mixed.py"
+        path.write_text(textwrap.dedent(MIXED) + "class Other(Mixed): test_bad = test_skipped = None")
+        for line, in_main, in_long in [
+            ("test_mixed", None, Counts(2, 1, 1)),
+            ("test_mixed Mixed", Counts(1, 0, 0), Counts(1, 1, 1)),
+            ("test_mixed Mixed.test_good", Counts(1, 1, 1), Counts(1, 0, 0)),
+            ("test_mixed Mixed.test_renamed", Counts(2, 1, 1), Counts(0, 1, 0)),
+        ]:
+            counts = [self.counts(*tier).get("test_mixed") for tier in tiers.divide([path], [line])]
+            self.assertEqual(counts, [in_main, in_long], line)
+        with self.assertRaisesRegex(SystemExit, "test_renamed"):
+            tiers.divide([path], ["test_renamed"])
+
+    def test_suites_that_miss_the_deadline_are_named_and_not_counted(self):
+        run = Run()
+        self.enterContext(mock.patch("run_tests.LONG_LOGS", self.folder / "logs"))
+        run.test([Suite("first", ["true"]), Suite("second", ["true"])], "test-long", deadline=0)
+        with contextlib.redirect_stdout(io.StringIO()) as output, self.assertRaisesRegex(SystemExit, "^0$"):
+            run.finish()
+        self.assertIn("the time was up: first, second\n0 passed, 0 failed", output.getvalue())
+
+    def test_a_slow_machine_keeps_the_budget_and_a_grown_suite_exceeds_it_only_when_recording(self):
+        file = self.enterContext(mock.patch("durations.FILE", self.folder / "durations.json"))
+        self.enterContext(mock.patch("durations.CPU_BUDGET_SECONDS", 33))
+        self.enterContext(contextlib.redirect_stdout(io.StringIO()))
+        file.write_text('{"test": {"a": [10, 10], "b": [10, 10], "c": [10, 10]}}')
+        for of_c, record, ending, saved in [(30, True, "^0$", 10), (60, False, "^0$", 10), (60, True, "budget", 20)]:
+            run = Run()
+            seconds = {"a": 30, "b": 30, "c": of_c}
+            run.results = [scheduler.Result(name, Counts(1), cpu, cpu, file) for name, cpu in seconds.items()]
+            run.phases = {"build": (500, 1000), "tests side by side": (60, sum(seconds.values()))}
+            run.report_tier("test", record)
+            self.assertRaisesRegex(SystemExit, ending, run.finish)
+            self.assertEqual(durations.read("test")["c"], (saved, saved))
