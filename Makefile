@@ -12,7 +12,7 @@ PROMETHEUS := $(or $(shell command -v prometheus),$(CACHE)/debian/usr/bin/promet
 ALERTMANAGER := $(or $(shell command -v prometheus-alertmanager),$(CACHE)/debian/usr/bin/prometheus-alertmanager)
 NGINX := $(or $(shell command -v nginx),$(CACHE)/debian/usr/sbin/nginx)
 REDIS := $(or $(shell command -v redis-server),$(CACHE)/debian/usr/bin/redis-server)
-CHROMIUM := $(or $(shell command -v chromium),$(SHARED)/chromium/chromium)
+CHROMIUM := $(SHARED)/chromium/chromium
 WRK := $(or $(shell command -v wrk),$(CACHE)/debian/usr/bin/wrk)
 OTELCOL := $(SHARED)/otelcol/otelcol
 # PostgreSQL refuses to run as root, and cannot be moved. The user that root's tests start it as cannot read root's home.
@@ -171,6 +171,9 @@ test-setup: programs test-quick-setup packages-stored-mlflow $(PROMETHEUS) $(ALE
 
 .PHONY: test-quick-setup
 test-quick-setup: build-programs $(call runtime_in,debug) packages-interop packages-uv
+
+.PHONY: prune-builds
+prune-builds:
 	@tools/prune-builds.sh
 
 .PHONY: programs
@@ -361,13 +364,13 @@ DEBIAN_NEEDS_wrk := libluajit-5.1-2 libluajit-5.1-common
 # Unpacked and not installed: that needs no root, and starts no service.
 $(CACHE)/debian/usr/%: | $(CACHE)/debian
 	@[ -e $@ ] || { cd $(CACHE)/debian \
-	    && { apt-get download $(DEBIAN_PACKAGES) || { apt-get update && apt-get download $(DEBIAN_PACKAGES); }; } >/dev/null 2>&1 \
-	    && $(foreach name,$(DEBIAN_PACKAGES),dpkg-deb --extract $(name)_*.deb . && rm $(name)_*.deb &&) true; } || \
-	    { echo "$(@F) cannot be fetched; put it on the PATH: apt-get install $(@F)"; exit 1; }
+	    && { apt-get download $(DEBIAN_PACKAGES) || { apt-get update && apt-get download $(DEBIAN_PACKAGES); }; } >/dev/null \
+	    && $(foreach name,$(DEBIAN_PACKAGES),dpkg-deb --extract $(name)_*.deb . && rm $(name)_*.deb &&) ls $@ >/dev/null; } || \
+	    { echo "$(@F) cannot be fetched; put it on the PATH: apt-get install $(@F)" >&2; exit 1; }
 
-$(SHARED)/chromium/chromium:
-	@tests/interop/fetch-chromium.sh $(@D) 2>/dev/null || \
-	    { echo "chromium cannot be fetched; put it on the PATH: apt-get install chromium"; exit 1; }
+# Always checked, because it may lead to a browser that has been uninstalled.
+$(SHARED)/chromium/chromium: FORCE
+	@tests/interop/fetch-chromium.sh $(@D)
 
 # Ten minutes on two cores the first time.
 $(OTELCOL): tests/outside/collector-builder.yaml

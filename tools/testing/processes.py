@@ -1,11 +1,14 @@
-"""Run programs beside the tests, and leave none of them behind."""
+"""Run programs in the background, and leave none of them behind."""
 
 import contextlib
 import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
+
+POLL_SECONDS = 0.05
 
 
 @contextlib.contextmanager
@@ -22,6 +25,19 @@ def in_background(commands: list[list[str]]) -> Iterator[list[subprocess.Popen[b
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGTERM)
                 process.wait()
+
+
+def side_by_side(commands: dict[str, list[str]]) -> None:
+    """Run the named commands at the same time. The first failure ends the others, and this program."""
+    with in_background(list(commands.values())) as processes:
+        while True:
+            codes = [process.poll() for process in processes]
+            for name, code in zip(commands, codes, strict=True):
+                if code:
+                    sys.exit(f"{name} failed; see above")
+            if None not in codes:
+                return
+            time.sleep(POLL_SECONDS)
 
 
 def busy_loop() -> list[str]:

@@ -16,7 +16,7 @@ from pathlib import Path
 import durations
 import scheduler
 import tiers
-from processes import busy_loop, in_background
+from processes import busy_loop, in_background, side_by_side
 from scheduler import CpuTime, Result
 from suites import (
     CLUSTER_TESTS,
@@ -164,18 +164,22 @@ def build_without_warnings() -> list[Executable]:
     return executables
 
 
-def lint_and_build(run: Run, setup_target: str) -> list[Executable]:
-    with run.phase("set-up"):
-        make(setup_target)
-    with run.phase("lints"):
-        make("lint-sources")
-    with run.phase("build and clippy"):
+def lint_and_build(run: Run, programs_target: str, setup_target: str) -> list[Executable]:
+    with run.phase("set-up, lints and build"):
+        # Both can delete compiled code, so they come before the build.
+        make(programs_target)
+        make("prune-builds")
+        setup = ["make", "--directory", str(ROOT), setup_target, "lint-sources"]
+        side_by_side({"the set-up or a lint": setup, "the build": [sys.executable, __file__, "--build-only"]})
+        # This compiles nothing, and lists the executables.
         return build_without_warnings()
 
 
 def test_quickly(run: Run) -> None:
     """The cluster tests are the only Rust tests that start nodes or Kafka."""
-    executables = [one for one in lint_and_build(run, "test-quick-setup") if one.name != CLUSTER_TESTS]
+    executables = [
+        one for one in lint_and_build(run, "build-programs", "test-quick-setup") if one.name != CLUSTER_TESTS
+    ]
     run.test([suite for executable in executables for suite in rust_suites(executable, "", ALONE)])
     run.print_failures()
     run.print_times()
@@ -188,7 +192,7 @@ def python_tiers() -> tiers.Tiers:
 
 def test_main(run: Run, record: bool) -> None:
     python = python_tiers()
-    executables = lint_and_build(run, "test-setup")
+    executables = lint_and_build(run, "programs", "test-setup")
     suites = [suite for executable in executables for suite in rust_suites(executable, "", ALONE)]
     suites += python.main + demo_suites()
     if unknown := set(ALONE) - {suite.name for suite in suites + python.long}:

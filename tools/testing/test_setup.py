@@ -1,0 +1,53 @@
+"""The set-up of the tests uses what is installed, and shows why it has failed."""
+
+import os
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+from processes import side_by_side
+from suites import ROOT
+
+
+class SetUp(unittest.TestCase):
+    def setUp(self):
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.chromium = self.folder / "shared/chromium/chromium"
+        self.nginx = self.folder / "cache/debian/usr/sbin/nginx"
+        self.install("apt-get", "echo E: the mirror is down >&2; exit 100")
+        self.install("stub", "exit 1")
+
+    def install(self, name, script):
+        (self.folder / name).write_text(f"#!/bin/sh\n{script}\n")
+        (self.folder / name).chmod(0o755)
+
+    def make(self, target):
+        command = ["make", f"SHARED={self.folder}/shared", f"CACHE={self.folder}/cache", target]
+        variables = {"PATH": f"{self.folder}:{os.environ['PATH']}", "BROWSERS": "absent stub working"}
+        return subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, check=False)
+
+    def assert_fails(self, target, message):
+        done = self.make(target)
+        self.assertNotEqual(done.returncode, 0)
+        self.assertRegex(done.stderr, f"(?s){message}")
+
+    def test_the_first_browser_that_works_is_used_for_as_long_as_it_is_installed(self):
+        self.install("working", 'echo "got $1"')
+        self.assertEqual(self.make(self.chromium).returncode, 0)
+        self.assertEqual(subprocess.check_output([self.chromium, "a page"]), b"got a page\n")
+        (self.folder / "working").unlink()
+        self.assert_fails(self.chromium, "the mirror is down.*snap install chromium")
+
+    def test_the_error_of_a_download_is_shown(self):
+        self.assert_fails(self.nginx, "the mirror is down.*apt-get install nginx")
+
+    def test_a_package_without_its_program_is_a_failure(self):
+        self.install("apt-get", "echo 'Inst stub (1)'; touch nginx_1.deb")
+        self.install("dpkg-deb", "mkdir -p usr/lib")
+        self.assert_fails(self.nginx, "apt-get install nginx")
+        self.assert_fails(self.chromium, "snap install chromium")
+
+    def test_a_failed_set_up_ends_the_build_beside_it(self):
+        with self.assertRaisesRegex(SystemExit, "the set-up failed"):
+            side_by_side({"the build": ["sleep", "infinity"], "the set-up": ["false"]})
