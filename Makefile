@@ -97,12 +97,12 @@ test-wheel: dist ## Install the wheel and unpack the tarball; score and serve wi
 
 DEMO := target/demo/debug
 
-# The quickest first build: without the crates for tables, which would double it, and without optimising Raft.
-# Only the binaries have a folder of their own, so `make test` reuses the dependencies.
+# The quickest first build: without the crates for tables, which would double it.
+# Only the binaries have a folder of their own, so `make test` reuses every crate below `cli`.
 .PHONY: build-demo
 build-demo: $(call runtime_in,demo/debug)
 	STARLING_FEW_CACHES=1 cargo build --locked --package starling-node --package starling-chaos --target-dir target/demo \
-	    --no-default-features --config profile.dev.package.starling-raft.opt-level=0
+	    --no-default-features
 
 .PHONY: demo
 demo: build-demo ## Start three nodes, then deploy, kill the leader and restart under traffic (KEEP=1 leaves them running)

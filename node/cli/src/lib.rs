@@ -10,6 +10,8 @@ mod artifact;
 mod automation;
 mod bars;
 mod bench;
+#[cfg(feature = "tables")]
+mod bucket_reader;
 mod captured_names;
 #[cfg(feature = "tables")]
 mod ci;
@@ -72,6 +74,7 @@ mod route;
 pub mod run;
 mod schema;
 mod secret;
+pub mod source_config;
 mod status;
 mod step_files;
 mod text_input;

@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 
 use super::progress::with_progress;
 use super::step_files::StepFiles;
-use super::{CliError, output};
+use super::{CliError, output, source_config};
 
 /// A model of several files in a bucket or on a web server must stay the same for this long.
 const QUIET: Duration = Duration::from_secs(5);
@@ -95,7 +95,7 @@ pub async fn local_model_or_steps(
 
 /// Asks what the source points to now.
 pub async fn resolve(source: &ModelSource) -> Result<ResolvedSource, CliError> {
-    let config = model_sources::config();
+    let config = source_config::from_environment();
     for warning in source.warnings(&config) {
         output::remark(&format!("warning: {warning}"));
     }
@@ -113,7 +113,7 @@ pub async fn fetch(
             CliError::Local(format!("the model cannot be stored in the temporary folder: {error}"))
         })
     };
-    let (config, folder, scratch) = (model_sources::config(), temporary()?, temporary()?);
+    let (config, folder, scratch) = (source_config::from_environment(), temporary()?, temporary()?);
     output::remark(&format!("fetching {}", first.source));
     let mut poller = Poller::default();
     let resolved = Box::pin(poller.stable(source, first, &config, folder.path(), ("", QUIET))).await?;

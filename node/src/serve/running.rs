@@ -269,7 +269,7 @@ async fn join(
         has_served: Arc::new(move |decision, item| listing.has_served(decision, item)),
     };
     let registry = &node.metrics.registry;
-    let deployer = Arc::new(Deployer::new(node));
+    let deployer = Arc::new(Deployer::new(node, starling_cli::source_config::buckets()));
     let url = node_url(&announcer.addresses.rest, node.settings.insecure);
     let resources = ResourceControllers::start(&cluster, &inference, registry, runner, deployer, url)
         .map_err(|error| error.to_string());

@@ -43,16 +43,19 @@ const CHUNKS_WAITING_MAX: usize = 4;
 
 type Sent = Result<PushVersionRequest, Status>;
 
-/// Holds no node, which holds the automations itself.
-pub struct Deployer(Weak<Node>);
+pub struct Deployer {
+    /// Weak, because the node holds the automations.
+    node: Weak<Node>,
+    buckets: Option<Arc<dyn Buckets>>,
+}
 
 impl Deployer {
-    pub fn new(node: &Arc<Node>) -> Self {
-        Self(Arc::downgrade(node))
+    pub fn new(node: &Arc<Node>, buckets: Option<Arc<dyn Buckets>>) -> Self {
+        Self { node: Arc::downgrade(node), buckets }
     }
 
     fn node(&self) -> Result<Arc<Node>, StepError> {
-        self.0.upgrade().ok_or_else(|| StepError::transient("this node is stopping"))
+        self.node.upgrade().ok_or_else(|| StepError::transient("this node is stopping"))
     }
 }
 
@@ -173,7 +176,7 @@ impl Deploy for Deployer {
     }
 
     fn buckets(&self) -> Option<Arc<dyn Buckets>> {
-        model_sources::buckets()
+        self.buckets.clone()
     }
 }
 
