@@ -3,14 +3,15 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::locking::lock;
 use super::{SETTLE_LIMIT, STOP_LIMIT, answers_more, digests_equal, only_refused, serving_three};
-use crate::cluster::ClusterConfig;
+use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use crate::digits::MODEL;
 use crate::report::ChaosReport;
 use crate::site::TestPaths;
+use crate::wait;
 
 /// Upgrades from the binary `older` to that of `site`.
 pub async fn run(site: &TestPaths, older: &Path) -> Result<ChaosReport> {
@@ -32,6 +33,16 @@ pub async fn run(site: &TestPaths, older: &Path) -> Result<ChaosReport> {
         cluster.admin()?.set_route(MODEL, &[("v2", 900_000), (&label, 100_000)]).await?;
         answers_more(&load, 50).await?;
         digests_equal(&mut cluster, &mut report).await?;
+        if index == 0 {
+            // Only the first node has the new build, and it has not led since its restart.
+            for (successor, build) in [(0, "new"), (1, "old")] {
+                hand_over(&mut cluster, successor, build, &mut report).await?;
+                add_and_remove_voters(&mut cluster).await?;
+                let kept = cluster.leader(SETTLE_LIMIT).await? == successor;
+                report.check(format!("the {build} build changes the voters"), "3, 5, 3".to_owned(), kept);
+                digests_equal(&mut cluster, &mut report).await?;
+            }
+        }
     }
     let versions = cluster.admin()?.versions(MODEL).await?;
     let labels: Vec<&str> = versions.iter().map(|version| version.label.as_str()).collect();
@@ -51,4 +62,58 @@ pub async fn run(site: &TestPaths, older: &Path) -> Result<ChaosReport> {
     let ledger = load.stop().await?;
     report.traffic(&ledger, &cluster.names(), only_refused);
     Ok(report)
+}
+
+/// Drains the third node and then the leader, which can therefore choose only `successor`.
+async fn hand_over(
+    cluster: &mut TestCluster,
+    successor: usize,
+    build: &str,
+    report: &mut ChaosReport,
+) -> Result<()> {
+    let before = cluster.status_of(successor).await?;
+    ensure!(before.leader_id != before.node_id, "node {} leads already", successor + 1);
+    let mut drained = before.voters.clone();
+    drained.retain(|node| *node != before.node_id);
+    drained.sort_by_key(|node| *node == before.leader_id);
+    let admin = cluster.admin()?;
+    for node in &drained {
+        admin.drain(*node).await?;
+    }
+    let after = wait::until("another leader", SETTLE_LIMIT, || async {
+        let status = cluster.status_of(successor).await?;
+        ensure!(![0, before.leader_id].contains(&status.leader_id), "the leader is {}", status.leader_id);
+        Ok(status)
+    })
+    .await?;
+    // If the voters refuse the successor, the ordinary election that follows has a later term.
+    report.check(
+        format!("a handover to the {build} build"),
+        format!(
+            "{} in term {}, then {} in term {}",
+            before.leader_id, before.term, after.leader_id, after.term
+        ),
+        after.leader_id == before.node_id && after.term == before.term + 1,
+    );
+    // These are the new leader's first writes.
+    for node in drained {
+        admin.undrain(node).await?;
+    }
+    cluster.settled(SETTLE_LIMIT).await
+}
+
+/// Two nodes join, because the number of voters stays odd. They lose their votes one at a time.
+async fn add_and_remove_voters(cluster: &mut TestCluster) -> Result<()> {
+    let admin = cluster.admin()?;
+    let added = [cluster.add(&[]).await?, cluster.add(&[]).await?];
+    for index in added {
+        cluster.node(index).ready(START_LIMIT).await?;
+    }
+    cluster.settled(SETTLE_LIMIT).await?;
+    for index in added {
+        admin.remove(cluster.node(index).node_id().context("a ready node has no id")?).await?;
+        cluster.node(index).ended(STOP_LIMIT).await?;
+        cluster.settled(SETTLE_LIMIT).await?;
+    }
+    Ok(())
 }
