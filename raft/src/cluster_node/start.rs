@@ -173,7 +173,7 @@ pub(super) async fn start(
     let checkpoints = snapshots.checkpoints.clone();
     let filler = GapFiller { consensus: consensus.clone(), history: history.clone(), snapshots };
     let tasks = vec![
-        watchdog.watch(watchdog::raft_has_died(raft)),
+        watchdog.watch(watchdog::raft_has_died(raft.metrics())),
         watchdog.watch(watchdog::log_has_failed(log.fatal)),
         watchdog.watch(gossip_has_ended(gossip.clone())),
         watchdog.watch(was_removed(consensus.clone(), condition.clone())),

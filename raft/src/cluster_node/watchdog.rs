@@ -2,7 +2,8 @@
 
 use std::future::Future;
 
-use openraft::Raft;
+use openraft::RaftMetrics;
+use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal as RaftFatal;
 use tokio::sync::watch;
@@ -10,7 +11,6 @@ use tokio::task::JoinHandle;
 
 use super::Fatal;
 use crate::consensus::raft_types::TypeConfig;
-use crate::consensus::state_machine::StateMachine;
 
 /// Marks a part that the node cannot do without. The task, thread or actor that does its work holds the
 /// value. If it panics, the node must end. Cheap to clone.
@@ -95,22 +95,18 @@ impl Watchdog {
 }
 
 /// Resolves when the Raft core has died, or with `None` if it was shut down.
-pub(super) async fn raft_has_died(raft: Raft<TypeConfig, StateMachine>) -> Option<Fatal> {
-    let mut metrics = raft.metrics();
-    loop {
-        match metrics.borrow_watched().running_state.clone() {
-            Ok(()) => {}
-            Err(RaftFatal::Stopped) => return None,
-            Err(fatal) => {
-                return Some(Fatal::transient(format!(
-                    "the Raft core has died: {fatal}; it recovers from disk when the node is started again"
-                )));
-            }
-        }
-        if metrics.changed().await.is_err() {
-            return None;
-        }
+pub(super) async fn raft_has_died(
+    mut metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
+) -> Option<Fatal> {
+    while metrics.borrow_watched().running_state.is_ok() && metrics.changed().await.is_ok() {}
+    // A panic closes the channel without a last report.
+    let cause = metrics.borrow_watched().running_state.clone().err().unwrap_or(RaftFatal::Panicked);
+    if cause == RaftFatal::Stopped {
+        return None;
     }
+    Some(Fatal::transient(format!(
+        "the Raft core has died: {cause}; it recovers from disk when the node is started again"
+    )))
 }
 
 /// Resolves when the log store has failed to write.
@@ -121,7 +117,24 @@ pub(super) async fn log_has_failed(mut fatal: watch::Receiver<Option<String>>) -
 
 #[cfg(test)]
 mod tests {
+    use openraft::async_runtime::watch::WatchSender;
+    use openraft::type_config::TypeConfigExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_raft_core_that_ends_without_an_orderly_stop_ends_the_node() {
+        for (running_state, is_fatal) in
+            [(Ok(()), true), (Err(RaftFatal::Panicked), true), (Err(RaftFatal::Stopped), false)]
+        {
+            let (core, metrics) = TypeConfig::watch_channel(RaftMetrics::new_initial(1000));
+            let end = async move {
+                core.send(RaftMetrics { running_state, ..RaftMetrics::new_initial(1000) }).unwrap()
+            };
+            let (fatal, ()) = tokio::join!(raft_has_died(metrics), end);
+            assert_eq!(fatal.is_some(), is_fatal);
+        }
+    }
 
     #[tokio::test]
     async fn a_part_that_panics_ends_the_node_and_one_that_is_done_or_stopped_does_not() {
