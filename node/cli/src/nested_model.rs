@@ -36,7 +36,7 @@ fn choose(project: &Path, found: &[NestedFile]) -> Result<Option<String>, CliErr
             let listed =
                 Vec::from_iter(listed.map(|file| format!("{} ({})", file.name, HumanBytes(file.size_bytes))));
             refuse(format!(
-                "the folder has {} files that may be the model: {}{}. Name one by `--steps PATH`, or the steps of a pipeline in their order, with commas between them{}",
+                "the folder has {} files that may be the model: {}{}. Name one by `--steps PATH`, or the steps of a pipeline in their order, with commas between them. A model.py at the top can combine them in other ways, or with a neural network{}",
                 found.len(),
                 listed.join(", "),
                 if found.len() > LISTED_MAX { ", …" } else { "" },

@@ -22,7 +22,7 @@ use crate::{
 /// Highest feature level that this binary can read and decide. Level 15 adds no command: it keeps out nodes that
 /// ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Level 18 also
 /// keeps out nodes that fetch history by the list in a snapshot, or forget finished rollouts too early.
-pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(18);
+pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(19);
 pub(super) const STATE_NEWEST: u16 = 23;
 
 /// For each number behind a step: the limit with which it was compared, and the probability that such a verdict

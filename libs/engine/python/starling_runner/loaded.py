@@ -18,6 +18,7 @@ MORE_STEPS_SINCE = 18
 OPTIONAL_KEYS_SINCE = 18
 TRAINING_PREDICTIONS_SINCE = 18
 TYPED_SAMPLES_SINCE = 18
+PICKLED_TENSORS_SINCE = 19
 # The node writes this file beside the model's folder.
 VERSION_FILE = "../version.json"
 SAMPLE_NEEDED = (

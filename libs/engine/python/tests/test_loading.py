@@ -1,5 +1,7 @@
 """The runner loads a model, describes it and answers rows, or says why it cannot."""
 
+import copy
+import pickle
 import unittest
 
 import numpy as np
@@ -33,6 +35,13 @@ class Loading(RunnerTest):
     def test_what_cannot_predict_is_refused(self):
         self.assertIn("no function `predict`", self.refusal({"model.py": "sample = [1]"}))
         self.assertIn("it holds a set", self.refusal({"model.pkl": {1}}, file="model.pkl"))
+
+    def test_a_pickle_with_a_tensor_needs_nodes_that_recognise_it(self):
+        model = copy.copy(MODEL)
+        model.tensor = pickle.dumps(0x1950A86A20F9469CFC6C, protocol=2)
+        files = {"model.pkl": model}
+        self.assertIn("upgrade all nodes", self.refusal(files, file="model.pkl", version={"lowest_level": 18}))
+        self.assertEqual(self.load(files, file="model.pkl").warnings, "")
 
 
 if __name__ == "__main__":

@@ -80,7 +80,7 @@ fn walk(file: &Path) -> Result<Walker<'_>, BundleError> {
     let opened = File::open(file).map_err(cannot_read)?;
     let end = opened.metadata().map_err(cannot_read)?.len();
     let mut input = BufReader::with_capacity(HEAD_BYTES, opened);
-    if let Some(what) = recognise(input.fill_buf().map_err(cannot_read)?) {
+    if let Some(what) = recognise(file, input.fill_buf().map_err(cannot_read)?) {
         return Err(BundleError::Foreign(what));
     }
     let found = BTreeMap::new();

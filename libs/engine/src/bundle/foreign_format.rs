@@ -1,7 +1,11 @@
 //! Recognises files of other formats by their first bytes, and says how to push or convert them. Doubtful files
 //! are left to the code that reads the whole file.
 
-/// Most bytes that [`recognise`] looks at.
+use std::path::Path;
+
+use super::zip_names::zip_names;
+
+/// Length of the head that [`recognise`] takes.
 pub const HEAD_BYTES: usize = 4_096;
 /// Most characters of a text file that a message shows.
 const TEXT_CHARS_SHOWN: usize = 60;
@@ -10,7 +14,10 @@ const TEXT_CHARS_SHOWN: usize = 60;
 macro_rules! pytorch {
     ($loading:literal) => {
         concat!(
-            "a PyTorch file; make ONNX of the model with `torch.onnx.export`, or push a folder with the file and this model.py:\n\n",
+            "a PyTorch file; load it in Python, and push the network with the client:\n\n",
+            $loading,
+            "\nstarling_client.connect().push(\"NAME\", net, sample=X)  # X has rows like those of the training\n\n",
+            "Or make ONNX of the model with `torch.onnx.export`, or push a folder with the file and this model.py:\n\n",
             "import torch\n",
             $loading,
             "\nsample = torch.zeros(2, 4).numpy()  # rows like real ones\n",
@@ -20,7 +27,7 @@ macro_rules! pytorch {
 }
 
 const PYTORCH: &str = pytorch!(
-    "net = torch.load(\"model.pt\", weights_only=False).eval()  # for a state dict: your class, and net.load_state_dict"
+    "net = torch.load(\"model.pt\", weights_only=False).eval()  # for a state dict: net = YourClass().eval(); net.load_state_dict(torch.load(\"model.pt\"))"
 );
 const TORCH_SCRIPT: &str = pytorch!("net = torch.jit.load(\"model.pt\").eval()");
 const TORCH_EXPORT: &str =
@@ -66,8 +73,8 @@ const PYTORCH_MAGIC: &[u8] = b"\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19";
 pub(super) const SAFETENSORS_HEADER_BYTES_MAX: u64 = 100_000_000;
 
 /// Describes the format and what to do, as a text that follows "is". Returns `None` if the file may be a
-/// model.
-pub fn recognise(head: &[u8]) -> Option<String> {
+/// model. Only a ZIP archive is read beyond its head. Blocking.
+pub fn recognise(file: &Path, head: &[u8]) -> Option<String> {
     let known = |what: &str| Some(what.to_owned());
     if head.is_empty() {
         return known("empty; copy or download it again");
@@ -81,7 +88,7 @@ pub fn recognise(head: &[u8]) -> Option<String> {
         return known(what);
     }
     match head {
-        [b'P', b'K', 3, 4, ..] => known(zip_archive(head)),
+        [b'P', b'K', 3, 4, ..] => known(zip_archive(&zip_names(file))),
         [0x80, 2..=5, ..] if is_pytorch(head) => known(PYTORCH),
         [0x80, 2..=5, ..] => known(PICKLE),
         _ if is_safetensors(head) => known(
@@ -93,21 +100,34 @@ pub fn recognise(head: &[u8]) -> Option<String> {
     }
 }
 
-/// Whether `torch.save` wrote this pickle.
-pub(super) fn is_pytorch(pickle: &[u8]) -> bool {
-    holds(pickle, PYTORCH_MAGIC)
+/// Like [`recognise`], but only for the files of PyTorch and Keras.
+pub(super) fn recognise_network(file: &Path, head: &[u8]) -> Option<String> {
+    recognise(file, head).filter(|what| [PYTORCH, TORCH_SCRIPT, TORCH_EXPORT, KERAS].contains(&what.as_str()))
 }
 
-fn zip_archive(head: &[u8]) -> &'static str {
-    let exported: [&[u8]; 4] =
-        [b"/archive_format", b"/data/weights/", b"/data/sample_inputs/", b"serialized_exported_program"];
-    if exported.iter().any(|name| holds(head, name)) {
+/// Whether `torch.save` wrote this pickle. From protocol 4 on, the length of a frame precedes the mark.
+pub(super) fn is_pytorch(pickle: &[u8]) -> bool {
+    let offset = if pickle.get(2) == Some(&0x95) { 11 } else { 2 };
+    pickle.get(offset..).is_some_and(|rest| rest.starts_with(PYTORCH_MAGIC))
+}
+
+/// Whether this is the head of an ordinary pickle with a tensor, which PyTorch stores with its mark.
+pub(super) fn is_pickle_with_tensor(head: &[u8]) -> bool {
+    matches!(head, [0x80, 2..=5, ..]) && !is_pytorch(head) && holds(head, PYTORCH_MAGIC)
+}
+
+fn zip_archive(names: &[String]) -> &'static str {
+    let has = |file: &str| names.iter().any(|name| name.rsplit('/').next() == Some(file));
+    if names.is_empty() {
+        return "a ZIP archive whose end is missing; copy or download it again";
+    }
+    if has("archive_format") || has("serialized_exported_program.json") {
         return TORCH_EXPORT;
     }
-    if holds(head, b"/data.pkl") {
-        return if holds(head, b"__torch__") { TORCH_SCRIPT } else { PYTORCH };
+    if has("data.pkl") && has("version") {
+        return if has("constants.pkl") { TORCH_SCRIPT } else { PYTORCH };
     }
-    if holds(head, b"metadata.json") || holds(head, b"model.weights.h5") {
+    if has("model.weights.h5") || has("model.weights.npz") {
         return KERAS;
     }
     "a ZIP archive; unpack it and push the .onnx file that is in it"
@@ -159,7 +179,6 @@ mod tests {
 
     #[test]
     fn files_of_other_kinds_are_named_with_the_way_to_onnx() {
-        let zip = |member: &str| [b"PK\x03\x04\x14\0\0\0\0\0", member.as_bytes()].concat();
         let cases: &[(&[u8], &str)] = &[
             (b"", "empty"),
             (&[0; 100], "full of zeros"),
@@ -167,9 +186,8 @@ mod tests {
             (b"\x80\x04\x95\xd2\x01\0\0\0\0\0\0\x8c\x18sklearn.linear_model", "push that file itself"),
             (b"\x78\x9c\x95\x55", "joblib"),
             (b"\x80\x02\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19.\x80\x02M", "the file and this model.py"),
-            (&zip("archive/data.pkl"), "torch.onnx.export"),
-            (&zip("metadata.json"), "a Keras file"),
-            (&zip("model.onnx"), "a ZIP archive"),
+            (b"\x80\x04\x95\x0d\0\0\0\0\0\0\0\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19.", "net.load_state_dict"),
+            (b"PK\x03\x04\x14\0\0\0\0\0archive/data.pkl", "a ZIP archive whose end is missing"),
             (b"\x89HDF\r\n\x1a\n\0", "a Keras file"),
             (b"\x60\0\0\0\0\0\0\0{\"weight\":{\"dtype\"", "a safetensors file"),
             (b"\x08\x01\x12\xf5\x9c\x04\x0a\x8e\x1c\x12", "a TensorFlow SavedModel"),
@@ -185,7 +203,7 @@ mod tests {
             (&"modè".as_bytes()[..4], "a text that begins with 'mod'"),
         ];
         for (head, expected) in cases {
-            let what = recognise(head).unwrap_or_default();
+            let what = recognise(Path::new(""), head).unwrap_or_default();
             assert!(what.contains(expected), "{head:?}: '{what}' should contain '{expected}'");
         }
     }
@@ -202,7 +220,7 @@ mod tests {
             b"\xde\xad\xbe\xef",
         ];
         for head in cases {
-            assert_eq!(recognise(head), None, "{head:?}");
+            assert_eq!(recognise(Path::new(""), head), None, "{head:?}");
         }
     }
 }

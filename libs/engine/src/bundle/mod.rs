@@ -27,13 +27,14 @@ mod safetensors;
 mod steps;
 mod text_files;
 pub mod unpack;
+mod zip_names;
 
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 
 pub(crate) use external_data::quantises_while_running;
 pub use external_data::{DataFile, external_data};
-use foreign_format::{LFS_POINTER, SAVED_MODEL};
+use foreign_format::{HEAD_BYTES, LFS_POINTER, SAVED_MODEL, recognise_network};
 pub use ignore_file::IGNORE_FILE;
 pub(crate) use ignore_file::IgnoreRules;
 pub use kind::ModelKind;
@@ -114,9 +115,9 @@ pub enum BundleError {
     /// No file can be identified as the model, or the bundle is damaged.
     #[error("{0}")]
     NoModel(String),
-    /// Nothing at the top of a folder looks like a model.
-    #[error("{NO_MODEL}")]
-    NothingAtTop,
+    /// Nothing at the top of a folder looks like a model. The text is empty, or has advice for a network's file.
+    #[error("{NO_MODEL}{0}")]
+    NothingAtTop(String),
     #[error("there are more than {limit} {what}; at most {limit} are allowed")]
     TooMany {
         /// Name of the counted objects, in the plural.
@@ -207,7 +208,9 @@ fn model_in(folder: &Path) -> Result<PathBuf, BundleError> {
             let ignored =
                 ignored.map(|name| format!("; the model needs {name}, and {IGNORE_FILE} leaves it out"));
             match ignored.unwrap_or_else(|| what_is_there(folder)) {
-                there if there.is_empty() => Err(BundleError::NothingAtTop),
+                there if there.is_empty() => {
+                    Err(BundleError::NothingAtTop(network_advice(folder).unwrap_or_default()))
+                }
                 there => Err(BundleError::NoModel(format!("{NO_MODEL}{there}"))),
             }
         }
@@ -238,6 +241,16 @@ fn what_is_there(folder: &Path) -> String {
         Some((file, Err(BundleError::Foreign(what)))) => format!("; {} is {what}", file.display()),
         _ => String::new(),
     }
+}
+
+/// Explains how to push the first file of PyTorch or Keras in a folder or its subfolders.
+fn network_advice(folder: &Path) -> Option<String> {
+    let ignored = IgnoreRules::of(folder).ok()?;
+    let files = python_files(folder, FolderKind::Project(&ignored)).ok()?.files;
+    files.into_iter().find_map(|(name, file)| {
+        let head = python_form::head(&file, HEAD_BYTES as u64).ok()?;
+        recognise_network(&file, &head).map(|what| format!("; {name} is {what}"))
+    })
 }
 
 /// Returns the golden samples of the model in this file or folder. A single file has none.

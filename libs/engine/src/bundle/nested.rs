@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::python_form::library_of_any;
+use super::python_form::{PythonForm, holds_tensors, library_of_any, saved_files};
 use super::{BundleError, FolderKind, IgnoreRules, ModelFiles, ModelKind, python_files};
 
 /// A file in a subfolder that may be the model.
@@ -19,9 +19,10 @@ pub struct NestedFile {
 /// Empty unless `path` is a folder without a model of any kind at its top. Hidden folders hold the copies that tools
 /// make, and are not searched. Blocking.
 pub fn nested_files(path: &Path) -> Result<Vec<NestedFile>, BundleError> {
+    let has_tensors_at_top = path.is_dir() && has_only_tensors(path);
     let has_none = path.is_dir()
-        && matches!(ModelKind::of(path), Ok(ModelKind::Onnx))
-        && matches!(ModelFiles::at(path), Err(BundleError::NothingAtTop));
+        && (has_tensors_at_top || matches!(ModelKind::of(path), Ok(ModelKind::Onnx)))
+        && matches!(ModelFiles::at(path), Err(BundleError::NothingAtTop(_)));
     if !has_none {
         return Ok(Vec::new());
     }
@@ -36,5 +37,16 @@ pub fn nested_files(path: &Path) -> Result<Vec<NestedFile>, BundleError> {
             });
         }
     }
+    let is_without_tensors = |file: &NestedFile| !holds_tensors(&path.join(&file.name));
+    if has_tensors_at_top || found.iter().any(is_without_tensors) {
+        found.retain(is_without_tensors);
+    }
     Ok(found)
+}
+
+/// Whether the only candidates at the top are pickles with tensors, over which a model in a subfolder has priority.
+fn has_only_tensors(folder: &Path) -> bool {
+    let saved = saved_files(folder).unwrap_or_default();
+    matches!(saved.first(), Some(PythonForm::File(_, file)) if holds_tensors(file))
+        && matches!(PythonForm::of(folder), Ok(Some(PythonForm::File(..))) | Err(_))
 }

@@ -1,12 +1,15 @@
 //! Recognises models of Python: folders with code, models of MLflow, and files of libraries.
 
 use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use super::foreign_format::{HEAD_BYTES, is_pytorch};
+use super::foreign_format::{HEAD_BYTES, is_pickle_with_tensor, is_pytorch};
 use super::steps::{self, Step};
-use super::{BundleError, CODE, IgnoreRules, MODEL, files_in, files_with_extension};
+use super::text_files::is_text_model;
+use super::zip_names::zip_names;
+use super::{BundleError, CODE, IgnoreRules, MODEL, compiled_file_at, files_in, files_with_extension};
+use crate::remote::REMOTE_FILE;
 
 /// Most bytes of `model.py` that are searched for its function.
 const CODE_BYTES_MAX: u64 = 1 << 20;
@@ -100,7 +103,9 @@ fn only_file(folder: &Path) -> Result<Option<PythonForm>, BundleError> {
 /// The files of a folder that may be its model.
 pub(super) fn saved_files(folder: &Path) -> Result<Vec<PythonForm>, BundleError> {
     let mut found = Vec::new();
-    for path in files_in(folder)? {
+    let (with_tensors, others): (Vec<_>, Vec<_>) =
+        files_in(folder)?.into_iter().partition(|file| holds_tensors(file));
+    for path in others {
         found.extend(library_of(&path)?.map(|library| PythonForm::File(library, path)));
     }
     if found.is_empty() {
@@ -110,7 +115,20 @@ pub(super) fn saved_files(folder: &Path) -> Result<Vec<PythonForm>, BundleError>
         let files = files_in(folder)?.into_iter().filter(|file| is_skops(file));
         found = files.map(|file| PythonForm::File(Library::Joblib, file)).collect();
     }
+    if found.is_empty() && !with_tensors.is_empty() && !has_model_without_python(folder)? {
+        found = with_tensors.into_iter().map(|file| PythonForm::File(Library::Joblib, file)).collect();
+    }
     Ok(found)
+}
+
+/// Whether the file is a pickle with tensors of PyTorch. It counts as the model only if there is no other, because
+/// stored versions may have one next to their model.
+pub(super) fn holds_tensors(file: &Path) -> bool {
+    head(file, HEAD_BYTES as u64).is_ok_and(|head| is_pickle_with_tensor(&head))
+}
+
+fn has_model_without_python(folder: &Path) -> Result<bool, BundleError> {
+    Ok(is_text_model(folder) || folder.join(REMOTE_FILE).is_file() || compiled_file_at(folder)?.is_some())
 }
 
 fn compressed_pickles(folder: &Path) -> Result<Vec<PythonForm>, BundleError> {
@@ -131,20 +149,8 @@ pub(super) fn is_compressed_pickle(file: &Path) -> bool {
     ends_in(file, &COMPRESSIONS) && ends_in(&file.with_extension(""), &["joblib", "pkl", "pickle"])
 }
 
-/// Whether the file is a ZIP archive whose directory, at its end, lists `schema.json`. skops writes that entry last.
 fn is_skops(file: &Path) -> bool {
-    const END_BYTES: u64 = 4_096;
-    let read = || -> std::io::Result<bool> {
-        let (mut file, mut magic, mut end) = (File::open(file)?, [0; 4], Vec::new());
-        file.read_exact(&mut magic)?;
-        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(END_BYTES)))?;
-        file.read_to_end(&mut end)?;
-        // An entry has 46 bytes before its name, and the length of the name at byte 28.
-        let is_schema =
-            |it: &[u8]| it.starts_with(b"PK\x01\x02") && it[28..30] == [11, 0] && it[46..] == *b"schema.json";
-        Ok(magic == *b"PK\x03\x04" && end.windows(57).any(is_schema))
-    };
-    read().unwrap_or(false)
+    zip_names(file).iter().any(|name| name == "schema.json")
 }
 
 /// Like [`library_of`], and also knows the pickles that their first bytes do not show.
@@ -187,7 +193,7 @@ fn has_onnx_flavor(description: &Path) -> Result<bool, BundleError> {
     Ok(text.split(|byte| *byte == b'\n').any(|line| line.trim_ascii_end() == b"  onnx:"))
 }
 
-fn head(file: &Path, bytes_max: u64) -> Result<Vec<u8>, BundleError> {
+pub(super) fn head(file: &Path, bytes_max: u64) -> Result<Vec<u8>, BundleError> {
     let mut head = Vec::new();
     let read = File::open(file).and_then(|file| file.take(bytes_max).read_to_end(&mut head));
     read.map_err(|error| BundleError::io(file, error))?;

@@ -444,3 +444,88 @@ proptest::proptest! {
         proptest::prop_assert_eq!(fs::read_dir(outer.path()).unwrap().count(), 1);
     }
 }
+
+const PICKLE: &[u8] = b"\x80\x04.";
+const PICKLE_WITH_TENSOR: &[u8] = b"\x80\x04\x8c\x0dtorch.storage\x80\x02\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19.";
+
+fn project_with(files: &[(&str, &[u8])]) -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    fs::create_dir(folder.path().join("models")).unwrap();
+    for (name, contents) in files {
+        fs::write(folder.path().join(name), contents).unwrap();
+    }
+    folder
+}
+
+/// A ZIP archive with only the fields that lead to its names.
+fn zip_with(contents: &[u8], names: &[&str]) -> Vec<u8> {
+    let mut bytes = b"PK\x03\x04".to_vec();
+    bytes.extend_from_slice(contents);
+    for name in names {
+        let mut entry = [0_u8; 46];
+        entry[..4].copy_from_slice(b"PK\x01\x02");
+        entry[28] = u8::try_from(name.len()).unwrap();
+        bytes.extend_from_slice(&entry);
+        bytes.extend_from_slice(name.as_bytes());
+    }
+    let mut end = [0_u8; 22];
+    end[..4].copy_from_slice(b"PK\x05\x06");
+    end[10] = u8::try_from(names.len()).unwrap();
+    bytes.extend_from_slice(&end);
+    bytes
+}
+
+#[test]
+fn an_archive_is_named_by_its_own_directory() {
+    let weights = [7_u8; 10_000];
+    let saved = zip_with(&weights, &["net/data.pkl", "net/version"]);
+    for (archive, expected) in [
+        (zip_with(&weights, &["net/data.pkl", "net/constants.pkl", "net/version"]), "torch.jit.load"),
+        (zip_with(&saved, &["net/archive_format"]), "torch.export.load"),
+        (zip_with(&weights, &["metadata.json", "model.weights.h5"]), "a Keras file"),
+        (zip_with(&saved, &["net.pt", "metadata.json"]), "a ZIP archive; unpack it"),
+        (saved, "net.load_state_dict"),
+    ] {
+        let folder = project_with(&[("net", archive.as_slice())]);
+        let reason = refusal(ModelFiles::at(&folder.path().join("net")));
+        assert!(reason.contains(expected), "{reason}");
+    }
+}
+
+#[test]
+fn a_folder_with_a_network_gets_advice_and_is_still_searched() {
+    let network = zip_with(b"", &["net/data.pkl", "net/version"]);
+    for name in ["net.pth", "models/net.pth"] {
+        let folder = project_with(&[(name, network.as_slice()), ("models/forest.pkl", PICKLE)]);
+        let reason = refusal(ModelFiles::at(folder.path()));
+        assert!(reason.contains(&format!("; {name} is a PyTorch file")), "{reason}");
+        assert_eq!(nested_files(folder.path()).unwrap().len(), 1);
+    }
+}
+
+#[test]
+fn a_pickle_with_a_tensor_is_the_model_only_if_there_is_no_other() {
+    let at_top = |other: (&str, &[u8])| {
+        let folder = project_with(&[("net.pkl", PICKLE_WITH_TENSOR), other]);
+        match PythonForm::of(folder.path()).unwrap() {
+            Some(PythonForm::File(_, file)) => file.file_name().unwrap().to_string_lossy().into_owned(),
+            _ => String::new(),
+        }
+    };
+    assert_eq!(at_top(("notes.txt", b"notes".as_slice())), "net.pkl");
+    assert_eq!(at_top(("forest.pkl", PICKLE)), "forest.pkl");
+    assert_eq!(at_top((crate::remote::REMOTE_FILE, b"{}".as_slice())), "");
+
+    let nested = |files: &[(&str, &[u8])]| -> Vec<String> {
+        let folder = project_with(files);
+        nested_files(folder.path()).unwrap().into_iter().map(|file| file.name).collect()
+    };
+    assert!(nested(&[("net.pkl", PICKLE_WITH_TENSOR)]).is_empty());
+    assert_eq!(nested(&[("models/net.pkl", PICKLE_WITH_TENSOR)]), ["models/net.pkl"]);
+    for name in ["net.pkl", "models/net.pkl"] {
+        assert_eq!(
+            nested(&[(name, PICKLE_WITH_TENSOR), ("models/forest.pkl", PICKLE)]),
+            ["models/forest.pkl"]
+        );
+    }
+}

@@ -19,6 +19,8 @@ SAVED = re.compile(
     rb"|\x93NUMPY|\x89HDF",
     re.DOTALL,
 )
+# Begins the older format of `torch.save`, and each tensor in an ordinary pickle.
+PYTORCH_MARK = b"\x8a\x0al\xfc\x9cF\xf9 j\xa8P\x19"
 # Entries of the archives of skops, PyTorch, Keras and numpy.
 IN_ARCHIVES = ("schema.json", "data.pkl", "model.weights.h5", ".npy")
 # The standard library cannot read these compressions.

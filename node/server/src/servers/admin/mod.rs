@@ -121,13 +121,26 @@ impl AdminService {
         let task = tokio_util::task::AbortOnDropHandle::new(self.node.control.spawn(call));
         match task.await {
             Ok(Ok(outcome)) => outcome,
-            Ok(Err(_)) => Err(Status::deadline_exceeded(format!("no answer within {timeout:?}"))),
+            Ok(Err(_)) => Err(Status::deadline_exceeded(format!("{TIMED_OUT} {timeout:?}"))),
             Err(failed) => {
                 tracing::error!(%failed, "an administrative call has panicked");
                 Err(Status::internal("the call has failed inside; see the log of this node"))
             }
         }
     }
+}
+
+const TIMED_OUT: &str = "no answer within";
+
+/// Adds the setting to the error of a call that has run out of time while it received or loaded a model.
+fn name_load_timeout(status: Status) -> Status {
+    if !status.message().starts_with(TIMED_OUT) {
+        return status;
+    }
+    Status::deadline_exceeded(format!(
+        "{}; if the model needs longer to upload, install its packages and load, raise the node's config key `load_timeout`",
+        status.message()
+    ))
 }
 
 /// Parses the client's id, so that a retry gets the first answer. Without one, makes a new id.
@@ -207,7 +220,7 @@ impl AdminService {
         // Uploads may be large, so they may take as long as loading.
         caller.timeout = caller.timeout.max(self.node.settings.load_timeout);
         let node = self.node.clone();
-        self.on_control(caller.timeout, push::push(node, caller, request)).await
+        self.on_control(caller.timeout, push::push(node, caller, request)).await.map_err(name_load_timeout)
     }
 
     async fn inspect_version(
@@ -216,7 +229,9 @@ impl AdminService {
         request: Streaming<PushVersionRequest>,
     ) -> Result<InspectVersionResponse> {
         caller.timeout = caller.timeout.max(self.node.settings.load_timeout);
-        self.on_control(caller.timeout, inspect::inspect(self.node.clone(), caller, request)).await
+        self.on_control(caller.timeout, inspect::inspect(self.node.clone(), caller, request))
+            .await
+            .map_err(name_load_timeout)
     }
 
     async fn inspect_classes(
@@ -225,7 +240,9 @@ impl AdminService {
         request: Streaming<PushVersionRequest>,
     ) -> Result<InspectClassesResponse> {
         caller.timeout = caller.timeout.max(self.node.settings.load_timeout);
-        self.on_control(caller.timeout, inspect::inspect_classes(self.node.clone(), caller, request)).await
+        self.on_control(caller.timeout, inspect::inspect_classes(self.node.clone(), caller, request))
+            .await
+            .map_err(name_load_timeout)
     }
 
     async fn pull_version(
