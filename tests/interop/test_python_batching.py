@@ -45,7 +45,7 @@ sample = pd.DataFrame({"hours": [1.0, 2.0], "wage": [10.0, 20.0]})
 def predict(rows):
     return {"pay": rows.hours * rows.wage}
 """
-# Like Prophet, it sorts its rows. No trial notices that, because the sample is sorted.
+# Like Prophet, it sorts its rows. Only the reversed sample shows that.
 SORTS = """
 import time
 sample = {"day": [1, 2, 3]}
@@ -202,6 +202,7 @@ class Batching(unittest.TestCase):
     def test_code_that_sorts_its_rows_gives_everybody_their_own_answer(self):
         model, expected = written("sales", SORTS), [100 * day for day in DAYS]
         _, pushed = starling("model", "push", "sales", model)
+        self.assertIn("in another order", pushed)
         for advice in (pushed, " ".join(node.run("describe", "model", "sales").split())):
             self.assertRegex(advice, "not batched.*independent_rows = True.*--max-batch")
         self.assertFalse(is_batched("sales"))

@@ -8,7 +8,7 @@ import sys
 
 from . import byte_code, errors, process, versions
 from .environments import packages, writers
-from .loaders import imports, misreads, models, outside_files, probabilities, trained, unused_files
+from .loaders import hints, imports, misreads, models, outside_files, probabilities, trained, unused_files
 from .fingerprint import fingerprint
 from .loaded import Version
 from .serving.runs import Runs
@@ -54,7 +54,7 @@ def main():
         probabilities.check(runs)
         own_code.report(Version.read())
         read_files.report()
-        has_unused = is_saved and unused_files.warn(order["file"], step_files)
+        has_unused = is_saved and unused_files.warn(order["file"], [*step_files, *read_files.read], runs.loaded.call)
         if order["kind"] != "code":
             trained.ask_for_them(has_unused or runs.loaded.is_joined, Version.read())
         plan = plan_of(runs, order)
@@ -118,6 +118,8 @@ def load(wire, order):
             if loaded and loaded.advice and not versions.advice(error):
                 advised = errors.NotServable(f"{loaded.advice} ({errors.words(error)})")
                 advised.__cause__, error = error, advised
+            elif loaded and loaded.call and order["kind"] != "mlflow" and not isinstance(error, errors.NotServable):
+                vars(error)[errors.CALL_ADVICE] = hints.for_failed_call(loaded.call, loaded.samples[0])
             first_error = first_error or error
     raise first_error
 

@@ -14,6 +14,8 @@ MODEL = os.path.join(os.path.dirname(RUNNER), "model", "")
 
 # Errors by which `predict` says that the request is wrong, and not the model.
 OF_THE_REQUEST = (ValueError, KeyError, IndexError)
+# The attribute of an error that describes the failed call, for the case that there is no better advice.
+CALL_ADVICE = "starling_advice"
 
 
 class NotServable(Exception):
@@ -114,7 +116,9 @@ def advice(error):
         return of_versions
     if isinstance(error, ModuleNotFoundError):
         return hints.for_missing_module(error, MODEL, versions.remedy())
-    return ""
+    if isinstance(error, FileNotFoundError):
+        return hints.OF_MISSING_FILE
+    return vars(error).get(CALL_ADVICE, "")
 
 
 def show(error):

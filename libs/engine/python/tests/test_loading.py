@@ -2,12 +2,14 @@
 
 import copy
 import pickle
+import types
 import unittest
 
 import numpy as np
 import pandas as pd
 from fake_node import Refused, RunnerTest
 from sklearn.linear_model import LogisticRegression
+from sklearn.preprocessing import StandardScaler
 
 ROWS = pd.DataFrame({"age": [20.0, 30.0, 50.0, 60.0], "calls": [4.0, 3.0, 1.0, 0.0]})
 MODEL = LogisticRegression().fit(ROWS, ["leaves", "leaves", "stays", "stays"])
@@ -42,6 +44,36 @@ class Loading(RunnerTest):
         files = {"model.pkl": model}
         self.assertIn("upgrade all nodes", self.refusal(files, file="model.pkl", version={"lowest_level": 18}))
         self.assertEqual(self.load(files, file="model.pkl").warnings, "")
+
+    def test_a_failed_call_and_a_missing_file_are_explained(self):
+        files = {"model.pkl": types.SimpleNamespace(predict=int), "sample.csv": ROWS}
+        expected = r"TypeError: .* called `predict` .* DataFrame of shape \(4, 2\).* model.py"
+        self.assertRegex(self.refusal(files, file="model.pkl"), expected)
+        self.assertRegex(self.refusal({"model.py": "open('a.pt')"}), "'a.pt'.* the version does not have this file")
+
+    def test_a_scaler_next_to_a_network_is_served_with_advice(self):
+        networks = {"a.h5": b"\x89HDF", "a.onnx": b"\x08", "a.pt": pickle.dumps(0x1950A86A20F9469CFC6C, protocol=2)}
+        for name, contents in networks.items():
+            warnings = self.load({"s.pkl": StandardScaler().fit(ROWS), name: contents}, file="s.pkl").warnings
+            self.assertRegex(warnings, f"not load {name}.* features, not predictions.* add a model.py")
+            self.assertNotIn("--steps", warnings)
+
+    def test_a_file_that_the_model_reads_is_not_called_unused(self):
+        code = "import joblib\nmodel = joblib.load('inner.pkl')\n"
+        files = {"model.pkl": b"\x80\x02cscoring\nmodel\n.", "scoring.py": code, "inner.pkl": MODEL}
+        self.assertEqual(self.load(files, steps=["model.pkl"]).warnings, "")
+
+    def test_a_model_that_sorts_its_rows_gets_a_warning(self):
+        table = "import pandas\nsample = pandas.DataFrame({'day': [1, 2, 3]})"
+        for start, result, expected in [
+            ("sample = [1.0, 3.0, 2.0]", "sorted(rows)", "sort the rows of each request"),
+            (table, "rows.sort_values('day', ignore_index=True)", "sort the rows of each request"),
+            (table, "rows.sort_values('day')", r"\.loc\[rows.index\]"),
+            ("sample = [1, 2, 3]", "{'same': rows, 'constant': [0] * len(rows)}", "^$"),
+            ("sample = [1, 2, 3]\nhealth_probes = False", "sorted(rows)", "^$"),
+        ]:
+            model = self.load({"model.py": f"{start}\ndef predict(rows):\n    return {result}\n"})
+            self.assertRegex(model.warnings, expected)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
-"""Says what to do about code that a model needs and does not find. A node cannot see the folder beside a single file, so
-it names both cures. The user's own code comes first, because a package of that name on an index may be a stranger's."""
+"""Says what to do about a failed call, and about code or files that a model does not find. A node cannot see the folder
+beside a single file, so it names both cures. The user's own code comes first, because a package of that name on an index
+may be a stranger's."""
 
 import itertools
 import os
+from typing import Any
 
 # Most folders in which a missing module is searched.
 FOLDERS_MAX = 10_000
@@ -11,6 +13,25 @@ OF_NOTEBOOK = (
     "module beside it, import them from there, save it again, and push the folder that has both; or save it with "
     "cloudpickle"
 )
+OF_MISSING_FILE = "; the version does not have this file: push it with the model, and open it by a relative path"
+
+
+def for_failed_call(call: Any, sample: Any) -> str:
+    """`call` is the `Call` of a saved object."""
+    from .estimators import METHODS
+
+    method = next((name for name in METHODS if hasattr(call.model, name)), call.method)
+    methods = "`predict_proba` and `predict`" if hasattr(call.model, "predict_proba") else f"`{method}`"
+    if call.takes_texts or call.takes_records:
+        rows = "strings" if call.takes_texts else "a list of dicts"
+    elif hasattr(sample, "columns"):
+        rows = f"a pandas DataFrame of shape {sample.shape}"
+    else:
+        rows = f"a {sample.dtype} array of shape {sample.shape}"
+    return (
+        f"; Starling called {methods} of the {type(call.model).__name__} with {rows}: if it takes something else, "
+        "correct the sample, or push a folder with a model.py that calls it differently"
+    )
 
 
 def for_missing_module(error: ModuleNotFoundError, model: str, remedy: str) -> str:
