@@ -47,6 +47,9 @@ impl From<ort::Error> for RunError {
 /// one after it.
 const OPERATOR_FAILED: &str = "Non-zero status code returned while running ";
 const ITS_REASON: &str = "Status Message: ";
+/// Precedes the reason in the name of a node that fails on purpose. The Python client adds such nodes to a graph, to
+/// refuse values that the model's library does not accept.
+const GUARD_NAME: &str = "Name:'starling: ";
 /// Causes that lie outside the request. If an operator fails for any other reason, its inputs caused the
 /// failure, because everything else in a model is the same in every run.
 const BEYOND_THE_REQUEST: [&str; 6] =
@@ -86,13 +89,14 @@ impl RunError {
                 _ => Self::Failed(reason(text)),
             };
         };
+        let guard = operator.split_once(GUARD_NAME).and_then(|(_, name)| name.trim_end().strip_suffix('\''));
         let operator = operator.split_whitespace().next().unwrap_or("?");
         let quoted = Reason::quoting("an operator has failed", readable(why));
         let quoted = quoted.map(|text| format!("{text} (operator {operator})"));
-        match BEYOND_THE_REQUEST.iter().any(|cause| why.contains(cause)) {
-            true => Self::Failed(quoted),
-            false => Self::Invalid(quoted),
+        if BEYOND_THE_REQUEST.iter().any(|cause| why.contains(cause)) {
+            return Self::Failed(quoted);
         }
+        Self::Invalid(guard.map_or(quoted, Reason::from))
     }
 }
 
@@ -168,6 +172,13 @@ mod tests {
             assert_eq!(reason.with_quotation(), expected);
             assert!(reason.has_quotation());
         }
+    }
+
+    #[test]
+    fn a_guard_reports_the_reason_in_its_name() {
+        let text = "Non-zero status code returned while running Reshape node. Name:'starling: no negative value in 'ids'' Status Message: A dimension cannot be less than -1, got -2";
+        let error = RunError::of_runtime(ErrorCode::GenericFailure, text);
+        assert_eq!(error, RunError::Invalid("no negative value in 'ids'".into()));
     }
 
     #[test]
