@@ -260,9 +260,9 @@ class WarmNode(unittest.TestCase):
     def setUpClass(cls):
         cls.folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-matrix-")))
         modules = [module for library in cls.libraries for module in MODULES.get(library, [library])]
-        python = cls.enterClassContext(warm_python.interpreter(cls.folder, ["pandas", "mlflow.pyfunc", *modules]))
+        cls.enterClassContext(warm_python.as_default("pandas", "mlflow.pyfunc", *modules))
         quiet = {"MLFLOW_DISABLE_TELEMETRY": "true", "MLFLOW_LOGGING_LEVEL": "ERROR"}
-        cls.enterClassContext(mock.patch.dict(os.environ, STARLING_PYTHON=str(python), **quiet))
+        cls.enterClassContext(mock.patch.dict(os.environ, quiet))
         cls.node = Node("--job-places", cls.folder)
         cls.addClassCleanup(cls.node.stop)
 

@@ -40,8 +40,8 @@ LABELS = {
 def setUpModule():
     global folder, node
     folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-classes-")))
-    python = unittest.enterModuleContext(warm_python.interpreter(folder, ("pandas", "sklearn.linear_model")))
-    with mock.patch.dict(os.environ, STARLING_PYTHON=str(python), STARLING_PYTHON_ENV="PYTHONPATH"):
+    unittest.enterModuleContext(warm_python.as_default("pandas", "sklearn.linear_model"))
+    with mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"):
         node = Node("--record-interval", "1s", "--job-places", folder)
     unittest.addModuleCleanup(node.stop)
     node.apply("Template", "at-once", AT_ONCE)

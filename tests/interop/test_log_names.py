@@ -12,6 +12,7 @@ import joblib
 import numpy as np
 import onnx_file
 import pandas as pd
+import warm_python
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LinearRegression
 from sklearn.pipeline import make_pipeline
@@ -64,6 +65,7 @@ class LogNames(unittest.TestCase):
         temporary = tempfile.TemporaryDirectory(prefix="starling-log-names-")
         cls.addClassCleanup(temporary.cleanup)
         cls.folder = Path(temporary.name)
+        cls.enterClassContext(warm_python.as_default("pandas", "sklearn.impute", "sklearn.linear_model"))
         cls.enterClassContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
         cls.node = Node()
         cls.addClassCleanup(cls.node.stop)

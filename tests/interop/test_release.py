@@ -30,21 +30,21 @@ HELD = {"strategy": {"canary": {"steps": [{"weight": "50%", "pause": "1h"}, {"we
 
 
 class ReleaseTest(unittest.TestCase):
-    python = sys.executable
     # The modules of an interpreter that stays warm.
     imported = ()
 
     @classmethod
     def setUpClass(cls):
         if cls.imported:
-            folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-warm-")))
-            cls.python = str(cls.enterClassContext(warm_python.interpreter(folder, cls.imported)))
+            cls.enterClassContext(warm_python.as_default(*cls.imported))
+        else:
+            cls.enterClassContext(mock.patch.dict(os.environ, STARLING_PYTHON=sys.executable))
 
     def setUp(self):
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-release-")))
 
     def start(self, *flags):
-        with mock.patch.dict(os.environ, STARLING_PYTHON=self.python, STARLING_PYTHON_ENV="PYTHONPATH"):
+        with mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"):
             node = Node("--record-interval", "1s", "--job-places", self.folder, *flags)
         self.addCleanup(node.stop)
         return node

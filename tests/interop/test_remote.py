@@ -11,6 +11,7 @@ from unittest import mock
 
 import joblib
 import pandas as pd
+import warm_python
 from scoring_service import ScoringService
 from sklearn.compose import make_column_transformer
 from sklearn.linear_model import LogisticRegression
@@ -45,6 +46,7 @@ class Remote(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         cls.folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-remote-")))
+        cls.enterClassContext(warm_python.as_default("pandas", "sklearn.compose", "sklearn.linear_model"))
         cls.enterClassContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH", FRAUD_KEY="open sesame"))
         cls.sample = cls.folder / "rows.csv"
         ROWS.to_csv(cls.sample, index=False)

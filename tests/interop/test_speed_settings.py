@@ -13,6 +13,7 @@ from unittest import mock
 
 import joblib
 import numpy as np
+import warm_python
 import xgboost
 from onnx import TensorProto, helper, numpy_helper
 from sklearn.ensemble import RandomForestRegressor
@@ -53,6 +54,10 @@ def code(folder, seconds):
 
 
 class Measured(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.enterClassContext(warm_python.as_default("pandas", "sklearn.ensemble", "sklearn.neighbors"))
+
     def setUp(self):
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.enterContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))

@@ -13,6 +13,7 @@ from unittest import mock
 import grpc
 import pyarrow as pa
 import pyarrow.parquet as pq
+import warm_python
 from redis_server import Redis
 from test_lookups import Feast
 from tritonclient.grpc import service_pb2, service_pb2_grpc
@@ -55,6 +56,7 @@ def predict(rows):
 def setUpModule():
     global folder, first, second, redis
     folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-values-")))
+    unittest.enterModuleContext(warm_python.as_default("pandas"))
     unittest.enterModuleContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
     redis, first = Redis(), Node("--job-places", folder)
     unittest.addModuleCleanup(redis.stop)

@@ -4,7 +4,6 @@ import functools
 import http.server
 import json
 import os
-import sys
 import tempfile
 import threading
 import unittest
@@ -15,6 +14,7 @@ import joblib
 import looks
 import numpy as np
 import pandas as pd
+import warm_python
 from sklearn.ensemble import RandomForestRegressor
 from sklearn.neural_network import MLPRegressor
 
@@ -45,7 +45,8 @@ def setUpModule():
     global browser, folder, listed, node
     folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-web-pages-")))
     browser, listed = unittest.enterModuleContext(looks.chromium()), site()
-    with mock.patch.dict(os.environ, STARLING_PYTHON=sys.executable, STARLING_PYTHON_ENV="PYTHONPATH"):
+    unittest.enterModuleContext(warm_python.as_default("pandas", "sklearn.ensemble", "sklearn.neural_network"))
+    with mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"):
         node = Node("--cors-origins", listed)
     unittest.addModuleCleanup(node.stop)
     joblib.dump(RandomForestRegressor(5, random_state=1).fit(ROWS, ROWS.age * ROWS.income), folder / "forest.joblib")

@@ -11,10 +11,12 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import traceback
 from contextlib import contextmanager
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from unittest import mock
 
 RUNNER = Path(__file__).resolve().parents[2] / "libs/engine/python/starling_runner"
 FRONT = """#!{python} -IS
@@ -49,6 +51,17 @@ def interpreter(folder, modules):
     finally:
         server.kill()
         server.wait()
+
+
+@contextmanager
+def as_default(*modules):
+    """Nodes and commands that start meanwhile use an interpreter that has imported these modules."""
+    with (
+        tempfile.TemporaryDirectory(prefix="starling-warm-") as folder,
+        interpreter(Path(folder), modules) as python,
+        mock.patch.dict(os.environ, STARLING_PYTHON=str(python)),
+    ):
+        yield
 
 
 def compile_runner():

@@ -131,8 +131,7 @@ class World:
         logs_of(plan).mkdir(parents=True)
         with ThreadPoolExecutor() as pool:
             broker = pool.submit(self._start, Kafka)
-            python = stack.enter_context(warm_python.interpreter(self.folder, LIBRARIES))
-            stack.enter_context(mock.patch.dict(os.environ, STARLING_PYTHON=str(python)))
+            stack.enter_context(warm_python.as_default(*LIBRARIES))
             self.index = stack.enter_context(Index(self.folder / "index")) if plan.has_index else None
             self._variables = dict(self.index.variables("uv") if self.index else os.environ)
             self._variables["XDG_CACHE_HOME"] = str(self.folder / "cache")
