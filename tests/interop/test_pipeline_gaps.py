@@ -31,7 +31,6 @@ def setUpModule():
     unittest.addModuleCleanup(temporary.cleanup)
     folder, kafka = Path(temporary.name), Kafka()
     unittest.addModuleCleanup(kafka.stop)
-    unittest.enterModuleContext()
     with unittest.mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"):
         node = Node("--job-places", f"kafka://{kafka.address}", "--job-places", folder)
     unittest.addModuleCleanup(node.stop)
