@@ -63,7 +63,7 @@ def _run(say, folder, moto, postgres, nodes):
     began = time.monotonic()
     for name in ("bucket", "database"):
         nodes[0].run("job", "run", name)
-    eventually("parts are being scored", lambda: "part " in nodes[0].run("get", "jobs", "bucket", "-o", "json"), 60)
+    eventually("parts are being scored", lambda: "part " in nodes[0].run("get", "jobs", "bucket", "-o", "json"))
     leader = next(line.split()[0] for line in nodes[0].run("get", "nodes").splitlines() if " leader " in line)
     for node in nodes[1:]:
         if node.node_id() != int(leader):

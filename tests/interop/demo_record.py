@@ -8,7 +8,7 @@ import subprocess
 import tempfile
 import threading
 
-from node import BINARY, Node, eventually
+from node import BINARY, HANG_SECONDS, Node, eventually
 from test_record import IMAGES, manifest
 
 REQUESTS = 300
@@ -23,7 +23,7 @@ def ask(node, number, decisions):
 
 def show(node, *words):
     print("\n$ starling", *(f'"{word}"' if " " in word else word for word in words), flush=True)
-    done = subprocess.run([BINARY, "--server", node.server, *words], capture_output=True, text=True, timeout=120)
+    done = subprocess.run([BINARY, "--server", node.server, *words], capture_output=True, text=True, timeout=HANG_SECONDS)
     print((done.stdout + done.stderr).strip()[:4_000], flush=True)
 
 

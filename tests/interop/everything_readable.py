@@ -9,7 +9,7 @@ from google.protobuf import descriptor_pool, message_factory, text_format
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 from pyarrow import parquet
 
-from node import paths_under
+from node import HANG_SECONDS, paths_under
 
 SERVICES = [f"starling.admin.v1.{name}" for name in ("Admin", "Resources", "Rollouts")]
 # Every other method is called, so a new one is searched without a change here.
@@ -58,7 +58,7 @@ def grpc_responses(node, token, values):
             known = method.input_type.fields_by_name
             always = {name: True for name in ("until_now", "all_nodes", "all_runs") if name in known}
             for fields in (fields for fields in [{}, *values] if set(fields) <= set(known)):
-                responses, texts = call(request_class(**fields, **always), timeout=60, metadata=metadata), []
+                responses, texts = call(request_class(**fields, **always), timeout=HANG_SECONDS, metadata=metadata), []
                 try:
                     for response in responses:
                         texts.append(text_format.MessageToString(response))

@@ -8,7 +8,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS
 
 RUNTIME = Path(os.environ.get("ORT_DYLIB_PATH") or FETCHED_RUNTIME)
 # The system's programs, further files and folders by path, and nothing else. Only what is mounted as a folder of its own
@@ -114,7 +114,7 @@ class Machine:
             stdin=subprocess.DEVNULL, stdout=self._log, stderr=self._log,
         )
 
-    def try_to(self, *words, limit_seconds=COMMAND_LIMIT_SECONDS):
+    def try_to(self, *words, limit_seconds=HANG_SECONDS):
         """A command of the CLI, typed on this machine by somebody who may write everywhere."""
         command = [*self._inside, BINARY, "--server", "127.0.0.1:8001", *words]
         return subprocess.run(command, capture_output=True, text=True, timeout=limit_seconds)

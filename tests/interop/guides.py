@@ -23,7 +23,7 @@ from pathlib import Path
 
 import numpy
 import pandas
-from manual import SETTLE_LIMIT_SECONDS, PageTest, Step, steps_of
+from manual import PageTest, Step, steps_of
 from skl2onnx import convert_sklearn
 from skl2onnx.common.data_types import FloatTensorType
 from sklearn.compose import make_column_transformer
@@ -31,7 +31,7 @@ from sklearn.ensemble import RandomForestRegressor
 from sklearn.pipeline import make_pipeline
 from xgboost import XGBRegressor
 
-from node import ROOT, eventually
+from node import HANG_SECONDS, ROOT, eventually
 
 GUIDES = ROOT / "docs/guides"
 BLOCK = re.compile(r"^( *)```(\w+)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
@@ -181,7 +181,7 @@ class GuideTest(PageTest):
         def succeeds() -> bool:
             return self.run_command(f"({command}) > /dev/null 2>&1; echo $?") == "0\n"
 
-        eventually(f"`{command}` succeeds", succeeds, SETTLE_LIMIT_SECONDS)
+        eventually(f"`{command}` succeeds", succeeds)
 
     def start(self, command: str, environment: dict[str, str]) -> subprocess.Popen[bytes]:
         self.running.append(super().start(command, environment))
@@ -192,7 +192,7 @@ class GuideTest(PageTest):
         while self.running and not joins:
             node = self.running.pop()
             node.terminate()
-            node.wait(SETTLE_LIMIT_SECONDS)
+            node.wait(HANG_SECONDS)
         ready_file = self.root / "ready.json"
         ready_file.unlink(missing_ok=True)
         environment = dict(self.environment)

@@ -28,10 +28,9 @@ import unittest
 from dataclasses import dataclass
 from pathlib import Path
 
-from node import BINARY, ROOT, eventually
+from node import BINARY, HANG_SECONDS, ROOT, eventually
 
 COMMAND_LIMIT_SECONDS = 300
-SETTLE_LIMIT_SECONDS = 120
 POLL_SECONDS = 0.25
 UPDATE = bool(os.environ.get("UPDATE_DOCS"))
 # These commands only read state that takes a moment to settle, so they are repeated until the output matches.
@@ -160,7 +159,7 @@ class PageTest(unittest.TestCase):
         if command.endswith(" &"):
             self.start(command.removesuffix(" &"), self.environment)
             return ""
-        deadline = time.monotonic() + SETTLE_LIMIT_SECONDS
+        deadline = time.monotonic() + HANG_SECONDS
         while True:
             output = self.with_default_addresses(self.shell(command))
             settled = not command.startswith(REPEATABLE) or not first_missing_line(step.shown, output)
@@ -193,7 +192,7 @@ class PageTest(unittest.TestCase):
         def stop() -> None:
             process.terminate()
             try:
-                process.wait(SETTLE_LIMIT_SECONDS)
+                process.wait(HANG_SECONDS)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
@@ -211,7 +210,7 @@ class PageTest(unittest.TestCase):
             self.assertIsNone(node.poll(), (self.root / "background.log").read_text())
             return ready_file.exists() and bool(json.loads(ready_file.read_text())["ready"])
 
-        eventually("the node is ready", is_ready, SETTLE_LIMIT_SECONDS)
+        eventually("the node is ready", is_ready)
         ports = json.loads(ready_file.read_text())
         self.addresses["localhost:8000"] = ports["rest"]
         self.environment |= {"STARLING_SERVER": ports["grpc"], "STARLING_URL": f"http://{ports['rest']}"}

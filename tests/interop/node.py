@@ -17,8 +17,9 @@ BINARY = Path(os.environ.get("STARLING_BIN", ROOT / "target/debug/starling"))
 MODELS = ROOT / "tests/models/digits"
 # What `make` has fetched, unless something else is named.
 FETCHED_RUNTIME = next(ROOT.glob(".cache/onnxruntime/*/libonnxruntime.so"), None)
-START_LIMIT_SECONDS = 60
-COMMAND_LIMIT_SECONDS = 60
+# The limit of every wait that only catches a hang. A test passes a shorter one only to check a promise.
+HANG_SECONDS = 120
+COMMAND_LIMIT_SECONDS = HANG_SECONDS
 # Local commands keep compiled models here, and not in the user's own cache.
 _CACHE = tempfile.TemporaryDirectory(prefix="starling-cache-")
 atexit.register(_CACHE.cleanup)
@@ -32,7 +33,7 @@ class Node:
     Its output goes to `log` if that is given.
     """
 
-    def __init__(self, *flags, data=None, starts_alone=True, log=None, start_seconds=START_LIMIT_SECONDS):
+    def __init__(self, *flags, data=None, starts_alone=True, log=None, start_seconds=HANG_SECONDS):
         self._folder = tempfile.TemporaryDirectory(prefix="starling-interop-")
         folder = Path(self._folder.name)
         self._log = log or open(folder / "node.log", "wb")
@@ -50,10 +51,10 @@ class Node:
         environment.setdefault("STARLING_SHUTDOWN_DELAY", "0s")
         self.start_again()
 
-    def start_again(self, has_quorum=True):
-        """On the same data, and on other ports."""
+    def start_again(self, *flags, has_quorum=True):
+        """On the same data, and on other ports. The flags apply to this start only."""
         self._ready_file.unlink(missing_ok=True)
-        self._process = subprocess.Popen(self._command, stdout=self._log, stderr=self._log, env=self._environment)
+        self._process = subprocess.Popen([*self._command, *flags], stdout=self._log, stderr=self._log, env=self._environment)
         try:
             addresses = self._wait_for_addresses(self._ready_file, self._starts_alone and has_quorum)
         except BaseException:
@@ -78,7 +79,7 @@ class Node:
             time.sleep(0.02)
         raise AssertionError(f"starling was not ready in time:\n{self.log()}")
 
-    def run(self, *arguments, limit_seconds=COMMAND_LIMIT_SECONDS):
+    def run(self, *arguments, limit_seconds=HANG_SECONDS):
         """Runs a command of the CLI against this node; returns what it prints."""
         command = [str(BINARY), "--server", self.server, *map(str, arguments)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=limit_seconds)
@@ -91,7 +92,7 @@ class Node:
         command = [str(BINARY), "--server", self.server, *map(str, arguments)]
         environment = {**os.environ, "STARLING_TOKEN": token} if token else None
         return subprocess.run(
-            command, input=text, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS, env=environment
+            command, input=text, capture_output=True, text=True, timeout=HANG_SECONDS, env=environment
         )
 
     def apply(self, kind, name, spec):
@@ -120,7 +121,7 @@ class Node:
         self.run("route", "set", model, f"{label}=100")
 
     def wait_until_ready(self, model, label):
-        deadline = time.monotonic() + COMMAND_LIMIT_SECONDS
+        deadline = time.monotonic() + HANG_SECONDS
         while True:
             versions = self.run("get", "versions", model, "-o", "json")
             version = next((v for v in listed(json.loads(versions)) if v["label"] == label), None)
@@ -130,7 +131,7 @@ class Node:
                 raise AssertionError(f"{model} {label} is not ready: {versions}\n{self.log()}")
             time.sleep(0.05)
 
-    def ask(self, method, path, body=None, headers=None, port="rest", timeout=60):
+    def ask(self, method, path, body=None, headers=None, port="rest", timeout=HANG_SECONDS):
         """One HTTP/1.1 request on a connection of its own: status, headers, body."""
         connection = http.client.HTTPConnection(getattr(self, port), timeout=timeout)
         try:
@@ -146,7 +147,7 @@ class Node:
         return status, json.loads(body)
 
     def connect(self, port="rest", timeout=60):
-        """A bare connection."""
+        """A bare connection. Its timeout is below the 90 seconds after which a node closes a stalled one anyway."""
         host, number = getattr(self, port).rsplit(":", 1)
         return socket.create_connection((host, int(number)), timeout=timeout)
 
@@ -259,7 +260,7 @@ def listed(answer):
     return next(value for value in answer.values() if isinstance(value, list))
 
 
-def eventually(what, condition, limit_seconds=30):
+def eventually(what, condition, limit_seconds=HANG_SECONDS):
     """Waits until a condition holds, and gives what it gave then."""
     began = asked = time.monotonic()
     while not (held := condition()):

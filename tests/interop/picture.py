@@ -12,7 +12,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import looks
-from node import MODELS, ROOT, Node, eventually
+from node import HANG_SECONDS, MODELS, ROOT, Node, eventually
 
 PICTURES = ROOT / "docs/pictures"
 MINUTES = 8
@@ -34,7 +34,7 @@ spec: {{ when: {{ signal: errorRatio, above: 1%, minRequests: 100, for: 30s }}, 
 
 def ask(node, is_over):
     """Some 30 requests per second. One in 40 has an image that is not black, on which version 5 fails."""
-    connection = HTTPConnection(node.rest, timeout=30)
+    connection = HTTPConnection(node.rest, timeout=HANG_SECONDS)
     while not is_over.wait(random.expovariate(30)):
         image = [16 * (random.random() < 1 / 40)] * 64
         request = {"inputs": [{"name": "pixels", "datatype": "FP32", "shape": [1, 64], "data": image}]}

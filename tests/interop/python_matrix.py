@@ -20,7 +20,7 @@ import numpy as np
 import pandas as pd
 import warm_python
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, Node, eventually
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, Node, eventually
 
 TRAINED_ROWS, SAMPLE_ROWS, TESTED_ROWS = 120, 4, 12
 # The space matters, because LightGBM replaces it.
@@ -300,7 +300,7 @@ class WarmNode(unittest.TestCase):
             [*command, "--keep", "", *options],
             capture_output=True,
             text=True,
-            timeout=COMMAND_LIMIT_SECONDS,
+            timeout=HANG_SECONDS,
             env=variables,
             check=False,
         )

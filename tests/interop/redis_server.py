@@ -93,9 +93,9 @@ class RedisCluster:
             self.nodes[0].call("CLUSTER", "MEET", "127.0.0.1", node.port, bus)
         for primary, replica in zip(self.nodes[:3], self.nodes[3:], strict=True):
             name = primary.call("CLUSTER", "MYID")
-            eventually("they have met", lambda name=name, it=replica: name in it.call("CLUSTER", "NODES"), 60)
+            eventually("they have met", lambda name=name, it=replica: name in it.call("CLUSTER", "NODES"))
             replica.call("CLUSTER", "REPLICATE", name)
-        eventually("it works", lambda: all("state:ok" in it.call("CLUSTER", "INFO") for it in self.nodes), 60)
+        eventually("it works", lambda: all("state:ok" in it.call("CLUSTER", "INFO") for it in self.nodes))
 
     def put(self, key, **fields):
         self.nodes[int(self.nodes[0].call("CLUSTER", "KEYSLOT", key)) // 5462].put(key, **fields)

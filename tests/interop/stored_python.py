@@ -91,7 +91,7 @@ def check(test, archive):
     test.addCleanup(node.stop)
     for name, stored in json.loads((folder / "expected.json").read_text()).items():
         with test.subTest(name):
-            eventually(f"{name} is loaded", lambda name=name: node.ask("GET", f"/v2/models/{name}/ready")[0] == 200, 60)
+            eventually(f"{name} is loaded", lambda name=name: node.ask("GET", f"/v2/models/{name}/ready")[0] == 200)
             test.assertEqual(json.loads(node.ask("GET", f"/v2/models/{name}")[2]), stored["metadata"])
             status, answer = node.infer(name, {"inputs": stored["inputs"]})
             test.assertEqual(status, 200, answer)

@@ -18,7 +18,7 @@ import adbc_driver_postgresql.dbapi
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from node import eventually
+from node import HANG_SECONDS, eventually
 from ports import free_port
 
 
@@ -235,7 +235,7 @@ auto.create.topics.enable=false
     def topic(self, name, partitions=1, **settings):
         """Makes one; gives its address."""
         settings = {key.replace("_", "."): str(value) for key, value in settings.items()}
-        self.admin.create_topics([NewTopic(name, partitions, 1, config=settings)])[name].result(30)
+        self.admin.create_topics([NewTopic(name, partitions, 1, config=settings)])[name].result(HANG_SECONDS)
         return f"kafka://{self.address}/{name}"
 
     def write(self, topic, messages):
@@ -247,7 +247,7 @@ auto.create.topics.enable=false
         for key, value, headers in messages:
             producer.produce(topic, value, key, headers=headers)
             producer.poll(0)
-        if producer.flush(60):
+        if producer.flush(HANG_SECONDS):
             raise AssertionError("the broker does not take them")
 
     def read(self, topic, count, limit_seconds=60):

@@ -121,7 +121,8 @@ class OneNode(unittest.TestCase):
         failed = eventually("the push is refused", lambda: [run for run in runs(self.node) if run["state"] == "failed"])
         self.assertEqual(failed[0]["version"], "mlflow-3")
         asked = len(registry.asked)
-        eventually("the registry is asked some more times", lambda: len(registry.asked) >= asked + 2)
+        # The default interval of a minute would also meet the condition.
+        eventually("the registry is asked some more times", lambda: len(registry.asked) >= asked + 2, 30)
         self.assertEqual(len(runs(self.node)), 2)
         eventually("the contact hears of it", lambda: any("Automation champion has failed" in text for text in told()))
         self.assertEqual(sum("Automation champion has failed" in text for text in told()), 1)
@@ -143,7 +144,8 @@ class OneNode(unittest.TestCase):
         self.assertIn("--allowed-hosts", failing["reason"])
         eventually("the contact hears of it", lambda: any("Automation refused has failed" in text for text in told()))
         asked = len(registry.asked)
-        eventually("the registry is asked some more times", lambda: len(registry.asked) >= asked + 2)
+        # The default interval of a minute would also meet the condition.
+        eventually("the registry is asked some more times", lambda: len(registry.asked) >= asked + 2, 30)
         self.assertEqual(sum("Automation refused has failed" in text for text in told()), 1)
         self.node.run("delete", "automation", "refused")
 

@@ -13,7 +13,6 @@ from node import Node, eventually
 MODEL = "import time\nsample = [1.0]\ndef predict(numbers):\n    time.sleep(0.2)\n    return numbers\n"
 REQUEST = {"inputs": [{"name": "input", "datatype": "FP64", "shape": [1], "data": [1]}]}
 CLIENTS = 6
-LIMIT_SECONDS = 120
 
 
 def scale(node):
@@ -35,7 +34,7 @@ class Autoscaling(unittest.TestCase):
         def slowly():
             return condition() or self.is_over.wait(0.5)
 
-        eventually(what, slowly, LIMIT_SECONDS)
+        eventually(what, slowly)
 
     def overload(self):
         def send(node):

@@ -7,7 +7,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from node import BINARY, MODELS, Node
+from node import BINARY, HANG_SECONDS, MODELS, Node
 
 IMAGE = {"inputs": [{"name": "pixels", "datatype": "FP32", "shape": [1, 64], "data": [8.0] * 64}]}
 
@@ -21,7 +21,7 @@ class Backup(unittest.TestCase):
     def refused(self, *flags):
         """What a node says that does not start."""
         ports = [flag for name in ("rest", "grpc", "metrics", "peer") for flag in (f"--{name}-port", "0")]
-        done = subprocess.run([BINARY, "serve", *ports, *map(str, flags)], capture_output=True, text=True, timeout=60)
+        done = subprocess.run([BINARY, "serve", *ports, *map(str, flags)], capture_output=True, text=True, timeout=HANG_SECONDS)
         self.assertEqual(done.returncode, 2, done.stderr)
         return done.stderr
 

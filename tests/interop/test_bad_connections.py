@@ -354,9 +354,10 @@ class Misbehaving(unittest.TestCase):
                 connection.shutdown(sockets.SHUT_WR)
         self.assertServed()
         for port in ("rest", "grpc"):
+            # The client timeout of 90 seconds would also close them.
             eventually(
                 f"connections to {port} that are half open are closed",
-                lambda: (node.metric(f'starling_connections{{port="{port}"}}') or 0) <= 1,
+                lambda: (node.metric(f'starling_connections{{port="{port}"}}') or 0) <= 1, 30,
             )
 
     def test_connections_that_are_reset_in_the_middle(self):

@@ -13,7 +13,7 @@ import numpy as np
 from tritonclient.grpc import service_pb2, service_pb2_grpc
 
 import onnx_file
-from node import Node, eventually
+from node import HANG_SECONDS, Node, eventually
 
 MIB = 1024 * 1024
 LIMIT_BYTES = 8 * MIB
@@ -69,7 +69,7 @@ class Bad(unittest.TestCase):
         call = self.channel.unary_unary("/inference.GRPCInferenceService/ModelInfer")
         message = request if isinstance(request, bytes) else request.SerializeToString()
         with self.assertRaises(grpc.RpcError) as raised:
-            call(message, timeout=60, compression=compression)
+            call(message, timeout=HANG_SECONDS, compression=compression)
         self.assertEqual(raised.exception.code().name, code, raised.exception.details())
         return raised.exception.details()
 
@@ -103,7 +103,7 @@ class Shapes(Bad):
         request.id = "i" * 6_000_000
         with grpc.insecure_channel(node.grpc, [("grpc.max_receive_message_length", -1)]) as channel:
             stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
-            answer = stub.ModelInfer(request, timeout=60)
+            answer = stub.ModelInfer(request, timeout=HANG_SECONDS)
         self.assertEqual((answer.id, list(answer.outputs[0].shape)), (request.id, [100_000, 4]))
 
     def test_rows_that_would_be_millions_of_runs(self):
@@ -191,7 +191,7 @@ class Names(Bad):
         failing.inputs.add(name="count", datatype="INT64", shape=[1])
         failing.raw_input_contents.append(MORE_THAN_THERE_IS.to_bytes(8, "little"))
         sent = [wrong.SerializeToString(), failing.SerializeToString()]
-        answers = stream(iter(sent), timeout=60, metadata=[("x-request-id", "stream-of-mine")])
+        answers = stream(iter(sent), timeout=HANG_SECONDS, metadata=[("x-request-id", "stream-of-mine")])
         first, second = map(service_pb2.ModelStreamInferResponse.FromString, answers)
         self.assertIn("(cut; ", first.error_message)
         self.assertLess(len(first.SerializeToString()), 8_192)
@@ -205,7 +205,7 @@ class Names(Bad):
         failing.raw_input_contents.append(MORE_THAN_THERE_IS.to_bytes(8, "little"))
         call = self.channel.unary_unary("/inference.GRPCInferenceService/ModelInfer")
         with self.assertRaises(grpc.RpcError) as raised:
-            call(failing.SerializeToString(), timeout=60, metadata=[("x-request-id", "call-of-mine")])
+            call(failing.SerializeToString(), timeout=HANG_SECONDS, metadata=[("x-request-id", "call-of-mine")])
         self.assertEqual(raised.exception.code(), grpc.StatusCode.INTERNAL)
         self.assertTrue(any("prediction failed" in line and "call-of-mine" in line for line in node.log().splitlines()))
 
@@ -284,7 +284,7 @@ class Bodies(Bad):
                 with grpc.insecure_channel(node.grpc, [("grpc.use_local_subchannel_pool", 1)]) as channel:
                     stream = channel.stream_stream("/inference.GRPCInferenceService/ModelStreamInfer")
                     sent = queue.SimpleQueue()
-                    answers = stream(iter(sent.get, None), timeout=60, compression=compression)
+                    answers = stream(iter(sent.get, None), timeout=HANG_SECONDS, compression=compression)
                     for _ in range(8):
                         sent.put(message)
                         answer = next(answers)
@@ -297,7 +297,7 @@ class Bodies(Bad):
         """Others are answered while six do what `send` does; gives what the first of them got."""
         refused = []
         # On connections to every core.
-        others = [http.client.HTTPConnection(node.rest, timeout=60) for _ in range(8)]
+        others = [http.client.HTTPConnection(node.rest, timeout=HANG_SECONDS) for _ in range(8)]
         for other in others:
             self.addCleanup(other.close)
             other.connect()

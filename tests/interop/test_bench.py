@@ -10,7 +10,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, START_LIMIT_SECONDS, eventually
+from node import BINARY, HANG_SECONDS, eventually
 from ports import free_port
 
 
@@ -31,7 +31,7 @@ def setUpModule():
     unittest.addModuleCleanup(kserve.wait)
     unittest.addModuleCleanup(kserve.kill)
     url = f"http://127.0.0.1:{rest}/v2/models/identity/ready"
-    eventually("KServe to be ready", lambda: answers(url), START_LIMIT_SECONDS)
+    eventually("KServe to be ready", lambda: answers(url))
     servers = {"grpc": f"127.0.0.1:{grpc}", "rest": f"127.0.0.1:{rest}", "rest-binary": f"127.0.0.1:{rest}"}
 
 
@@ -41,7 +41,7 @@ class Bench(unittest.TestCase):
             with self.subTest(protocol):
                 load = ["--clients", "2", "--requests", "20", "--warm-up", "10ms", "--batch", "3", "-o", "json"]
                 command = [BINARY, "bench", "identity", "--server", server, "--protocol", protocol, *load]
-                done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS)
+                done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
                 self.assertEqual(done.returncode, 0, done.stderr)
                 report = json.loads(done.stdout)
                 measured = report["measurements"][0]

@@ -19,7 +19,7 @@ import grpc
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from node import BINARY, COMMAND_LIMIT_SECONDS, eventually
+from node import BINARY, HANG_SECONDS, eventually
 from tritonclient.grpc import service_pb2, service_pb2_grpc
 
 WHOLE_REQUEST = {
@@ -145,7 +145,7 @@ class BenchRequests(unittest.TestCase):
     def run_bench(self, address, *arguments):
         """Exit code, output, errors."""
         bench = self.start(address, *arguments)
-        said, complained = bench.communicate(timeout=COMMAND_LIMIT_SECONDS)
+        said, complained = bench.communicate(timeout=HANG_SECONDS)
         return bench.returncode, said, complained
 
     def measure(self, address, *arguments):
@@ -231,9 +231,9 @@ class BenchRequests(unittest.TestCase):
         model = Model()
         server, address = self.serve(model)
         bench = self.start(address, "--clients", "1,2", "--duration", "2s")
-        eventually("answers", lambda: model.requests > 20, COMMAND_LIMIT_SECONDS)
+        eventually("answers", lambda: model.requests > 20)
         server.stop(None).wait()
-        said, complained = bench.communicate(timeout=COMMAND_LIMIT_SECONDS)
+        said, complained = bench.communicate(timeout=HANG_SECONDS)
         self.assertEqual(bench.returncode, 3)
         self.assertIn("cannot be reached", complained)
         lines = said.splitlines()
@@ -243,14 +243,14 @@ class BenchRequests(unittest.TestCase):
         model = Model()
         _, address = self.serve(model)
         bench = self.start(address, "--clients", "2", "--duration", "1min", "--timeout", "1min")
-        eventually("answers", lambda: model.requests > 20, COMMAND_LIMIT_SECONDS)
+        eventually("answers", lambda: model.requests > 20)
         model.goes_on.clear()
 
         def ended():
             bench.send_signal(signal.SIGINT)
             return bench.poll() is not None
 
-        eventually("the end", ended, COMMAND_LIMIT_SECONDS)
+        eventually("the end", ended)
         said, complained = bench.communicate()
         self.assertEqual(bench.returncode, 6, complained)
         self.assertIn("stopped before the requests in flight were answered", complained)
@@ -261,9 +261,9 @@ class BenchRequests(unittest.TestCase):
         _, address = self.serve(model)
         model.tells_statistics.clear()
         bench = self.start(address, "--clients", "1")
-        eventually("the question", lambda: model.statistics_asked > 0, COMMAND_LIMIT_SECONDS)
+        eventually("the question", lambda: model.statistics_asked > 0)
         bench.send_signal(signal.SIGINT)
-        _, complained = bench.communicate(timeout=COMMAND_LIMIT_SECONDS)
+        _, complained = bench.communicate(timeout=HANG_SECONDS)
         self.assertEqual((bench.returncode, model.requests), (1, 0))
         self.assertIn("stopped before anything was measured", complained)
 
@@ -279,7 +279,7 @@ class BenchRequests(unittest.TestCase):
             shown += os.read(ours, 4_096)
         self.assertIn(b"2 clients [", shown)
         bench.send_signal(signal.SIGINT)
-        said, _ = bench.communicate(timeout=COMMAND_LIMIT_SECONDS)
+        said, _ = bench.communicate(timeout=HANG_SECONDS)
         self.assertTrue(said.splitlines()[1].startswith("2 clients"), said)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from confluent_kafka.admin import AclBinding, AclBindingFilter, AclOperation, AclPermissionType, ResourcePatternType, ResourceType
 
-from node import MODELS, Node, eventually
+from node import HANG_SECONDS, MODELS, Node, eventually
 from stores import Kafka
 
 # Longer than two tries, of which each waits for the brokers for 15 s.
@@ -63,7 +63,7 @@ class OtherBrokers(unittest.TestCase):
         # Later answers arrive behind every earlier try.
         asking.write("away", images(10, 15))
         answered = lambda: Counter(json.loads(message.value())["id"] for message in answering.read("away", 15))
-        eventually("the later answers arrive", lambda: len(answered()) == 15, 90)
+        eventually("the later answers arrive", lambda: len(answered()) == 15)
         times = answered()
         self.assertEqual(sorted(times), list(range(15)))
         self.assertLessEqual(max(times.values()), 2, times)
@@ -74,7 +74,7 @@ class OtherBrokers(unittest.TestCase):
         properties.write_text(right.replace("plain-secret", "outdated"))
         self.answer("rotated")
         asking.write("rotated", images(0, 5))
-        eventually("it is said", lambda: "uthentication" in node.attempt("status").stdout, 60)
+        eventually("it is said", lambda: "uthentication" in node.attempt("status").stdout)
         properties.write_text(right)
         self.assertEqual(len(answering.read("rotated", 5)), 5)
 
@@ -84,12 +84,12 @@ class OtherBrokers(unittest.TestCase):
         of_topics = ResourceType.TOPIC, "*", ResourcePatternType.LITERAL, "User:plain", "*", AclOperation.WRITE
         rules = [(*rule, AclPermissionType.DENY) for rule in (of_cluster, of_topics)]
         for made in answering.admin.create_acls([AclBinding(*rule) for rule in rules]).values():
-            made.result(30)
+            made.result(HANG_SECONDS)
         self.answer("late")
         asking.write("late", images(0, 5))
-        eventually("it is said", lambda: "uthorization failed" in node.run("status"), 60)
+        eventually("it is said", lambda: "uthorization failed" in node.run("status"))
         for gone in answering.admin.delete_acls([AclBindingFilter(*rule) for rule in rules]).values():
-            gone.result(30)
+            gone.result(HANG_SECONDS)
         times = Counter(json.loads(message.value())["id"] for message in answering.read("late", 5, 90))
         self.assertEqual(times, Counter(range(5)))
 

@@ -11,7 +11,7 @@ import numpy as np
 import yaml
 
 import onnx_file
-from node import BINARY, FETCHED_RUNTIME, MODELS, ROOT, Node
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, MODELS, ROOT, Node
 from recorded_server import RecordedServer, recorded
 
 IMAGES = np.fromfile(MODELS / "held_back.bin", dtype=np.uint8).reshape(-1, 65)[:, :64].astype(np.float32)
@@ -48,7 +48,7 @@ def ci(*arguments, **variables):
     """The exit code, the checks by name, and all of the answer."""
     command = [BINARY, *map(str, ("ci", *arguments, "-o", "json"))]
     environment = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ, **variables}
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=120)
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
     report = json.loads(done.stdout or "{}")
     return done.returncode, {check["name"]: check for check in report.get("checks", [])}, report | {"stderr": done.stderr}
 
@@ -132,7 +132,7 @@ class Alone(unittest.TestCase):
         (folder / "starling/bin/starling").symlink_to(BINARY)
         files = {"RUNNER_TEMP": str(folder), "GITHUB_OUTPUT": str(folder / "step")}
         environment = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ, **variables, **files}
-        done = subprocess.run(["bash", "-e", "-c", step["run"]], env=environment, capture_output=True, text=True, timeout=120)
+        done = subprocess.run(["bash", "-e", "-c", step["run"]], env=environment, capture_output=True, text=True, timeout=HANG_SECONDS)
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertRegex(done.stdout, r"(?m)^accuracy +passed +0\.8333 +at least 0\.8$")
         self.assertRegex((folder / "step").read_text(), "^digest=[0-9a-f]{64}\n$")

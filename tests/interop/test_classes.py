@@ -92,7 +92,7 @@ def release(model, *arguments):
     """A stage ends only when the candidate has answered a request."""
     with ThreadPoolExecutor() as pool:
         done = pool.submit(node.attempt, "release", model, *arguments, "--template", "at-once", "--wait")
-        eventually("the release ends", lambda: predict(model) and done.done(), 120)
+        eventually("the release ends", lambda: predict(model) and done.done())
     return done.result().returncode, done.result().stdout + done.result().stderr
 
 

@@ -16,7 +16,7 @@ import pyarrow
 import pyarrow.ipc
 import pyarrow.parquet
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS
 
 ENVIRONMENT = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ}
 # They answer what they were given.
@@ -40,7 +40,7 @@ def run(model, content, *arguments, name="in.csv", to="scores.ndjson", code=0):
     (folder / name).write_bytes(content if isinstance(content, bytes) else content.encode())
     (folder / to).unlink(missing_ok=True)
     command = [BINARY, "run", f"{model}.onnx", "--from", name, "--to", to, *arguments]
-    done = subprocess.run(command, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS)
+    done = subprocess.run(command, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, timeout=HANG_SECONDS)
     if done.returncode != code:
         raise AssertionError(f"{arguments} ended with {done.returncode}: {done.stderr}")
     answers = folder / to

@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 
 import onnx_file
-from node import BINARY, COMMAND_LIMIT_SECONDS, ROOT, Node
+from node import BINARY, HANG_SECONDS, ROOT, Node
 
 IDENTITY = onnx_file.identity([("x", "y", "FP32", [-1, 2])])
 
@@ -30,7 +30,7 @@ def refused(*arguments, server=None, **streams):
     """Exit code and stderr."""
     command = [BINARY, "--server", server or node.grpc, *map(str, arguments)]
     streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **streams}
-    done = subprocess.run(command, text=True, timeout=COMMAND_LIMIT_SECONDS, **streams)
+    done = subprocess.run(command, text=True, timeout=HANG_SECONDS, **streams)
     return done.returncode, done.stderr
 
 

@@ -14,7 +14,7 @@ import unittest
 import unittest.mock
 from pathlib import Path
 
-from node import BINARY, MODELS, ROOT, Node, eventually
+from node import BINARY, HANG_SECONDS, MODELS, ROOT, Node, eventually
 from receivers import MailSink, StandIn
 from sampling import ALL_CASES
 
@@ -89,7 +89,7 @@ class Alertmanager:
         """Those that have this label."""
         import urllib.request
 
-        with urllib.request.urlopen(f"{self.url}/api/v2/alerts", timeout=10) as answer:
+        with urllib.request.urlopen(f"{self.url}/api/v2/alerts", timeout=HANG_SECONDS) as answer:
             return [alert for alert in json.load(answer) if label in alert["labels"]]
 
     def stop(self):
@@ -151,7 +151,7 @@ class ContactsTest(unittest.TestCase):
     def try_contact(self, name):
         """`starling contact test`: its exit code and what it says."""
         command = [BINARY, "--server", self.node.grpc, "contact", "test", name]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
         return done.returncode, done.stdout + done.stderr
 
     def state_of(self, name):
@@ -210,7 +210,8 @@ class ContactsTest(unittest.TestCase):
         [(_, incident)] = eventually("pagerduty is told", lambda: pager.of("/v2/enqueue"))
         self.assertEqual(incident["payload"]["severity"], "critical")
         self.assertEqual(incident["links"][0]["href"], "https://wiki.example/full")
-        [seen] = eventually("the alertmanager is told", lambda: self.alertmanager.alerts("node"))
+        # The reminder after a minute would also meet the condition.
+        [seen] = eventually("the alertmanager is told", lambda: self.alertmanager.alerts("node"), 30)
         self.assertRegex(seen["labels"].pop("cluster"), CLUSTER)
         self.assertEqual(seen["labels"], {"alertname": "full", "severity": "critical", "node": "1000"})
         self.assertEqual(seen["annotations"]["runbook_url"], "https://wiki.example/full")
@@ -222,7 +223,8 @@ class ContactsTest(unittest.TestCase):
 
         when["above"] = "100%"
         self.apply(alert | {"spec": {"when": when} | told})
-        [_, (_, resolved)] = eventually("it is over", lambda: pager.of("/v2/enqueue")[1:] and pager.of("/v2/enqueue"))
+        # The default of `clear.for`, a minute, would also meet the condition.
+        [_, (_, resolved)] = eventually("it is over", lambda: pager.of("/v2/enqueue")[1:] and pager.of("/v2/enqueue"), 30)
         self.assertEqual((resolved["event_action"], resolved["dedup_key"]), ("resolve", incident["dedup_key"]))
         eventually("the alertmanager knows", lambda: self.alertmanager.alerts("node") == [])
 
@@ -285,7 +287,7 @@ class ContactsTest(unittest.TestCase):
         leader.run("apply", "-f", self.folder / "either.yaml")
         for node, answer, expected in [(leader, 400, "failing"), (other, 200, "ready"), (other, 410, "failing"), (leader, 200, "ready")]:
             self.stand_in.answers["/either"] = [(answer, {}, "")]
-            subprocess.run([BINARY, "--server", node.grpc, "contact", "test", "either"], capture_output=True, timeout=60)
+            subprocess.run([BINARY, "--server", node.grpc, "contact", "test", "either"], capture_output=True, timeout=HANG_SECONDS)
             shown = lambda: json.loads(leader.run("get", "contact", "either", "-o", "json"))["status"].get("state")
             eventually(f"it is {expected}", lambda: shown() == expected)
 
@@ -320,7 +322,8 @@ class ContactsTest(unittest.TestCase):
         for number in (1, 2):
             self.rollout(f"busy-{number}", ["busy", "strict"])
             self.node.run("rollout", "abort", f"busy-{number}")
-        told = eventually("both are told", lambda: len(self.stand_in.of("/busy")) == 4 and self.stand_in.of("/busy"))
+        # A node that ignored Retry-After could also succeed, after a longer pause.
+        told = eventually("both are told", lambda: len(self.stand_in.of("/busy")) == 4 and self.stand_in.of("/busy"), 30)
         self.assertGreater(time.monotonic() - began, 1)
         names = [body["rollout"] for _, body in told]
         self.assertEqual(names, ["busy-1", "busy-1", "busy-1", "busy-2"])
@@ -344,7 +347,7 @@ class ContactsTest(unittest.TestCase):
         manifest.write_text("\n---\n".join(json.dumps(document) for document in (alert, beside)))
         for dry_run in (["--dry-run"], []):
             command = [BINARY, "--server", self.node.grpc, "apply", "-f", manifest, *dry_run]
-            done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
             said = "there is no contact 'nobody' yet; alert early-word will not reach it\n"
             self.assertEqual((done.returncode, done.stderr), (0, said))
 
@@ -390,7 +393,7 @@ class ContactsTest(unittest.TestCase):
             manifest = self.folder / "wrong.yaml"
             manifest.write_text("apiVersion: starling/v1\n" + document)
             command = [BINARY, "--server", self.node.grpc, "apply", "-f", manifest]
-            done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
             self.assertIn(done.returncode, (2, 5))
             self.assertIn(expected, done.stderr)
             self.assertNotIn("hush", done.stderr)

@@ -17,7 +17,7 @@ import onnxruntime_extensions
 import pyarrow.parquet
 import tritonclient.grpc as grpcclient
 
-from node import BINARY, FETCHED_RUNTIME, ROOT, Node
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, ROOT, Node
 
 TEXT_LABEL = ROOT / "tests/models/testdata/text_label.onnx"
 OPERATORS = onnxruntime_extensions.get_library_path()
@@ -113,7 +113,7 @@ class StartTest(unittest.TestCase):
             runtime = next(ROOT.glob(".cache/onnxruntime/*/libonnxruntime.so"), None)
             if runtime:
                 environment.setdefault("ORT_DYLIB_PATH", str(runtime))
-            done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment, check=False)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, env=environment, check=False)
             self.assertEqual(done.returncode, 2, done.stderr)
             return done.stderr
 

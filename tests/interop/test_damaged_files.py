@@ -4,7 +4,7 @@ import json
 import subprocess
 import unittest
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, MODELS, Node, eventually
+from node import BINARY, HANG_SECONDS, MODELS, Node, eventually
 
 MODEL = MODELS / "digits-v1.onnx"
 
@@ -21,7 +21,7 @@ def rot(node):
 def verify(node):
     """Exit code and what was said."""
     command = [BINARY, "--server", node.grpc, "cluster", "verify", "--deep"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
     return done.returncode, done.stdout + done.stderr
 
 

@@ -14,7 +14,7 @@ import unittest
 import urllib.parse
 from pathlib import Path
 
-from node import MODELS, ROOT, Node, eventually
+from node import HANG_SECONDS, MODELS, ROOT, Node, eventually
 
 DASHBOARD = json.loads((ROOT / "deploy/grafana/rollouts.json").read_text())
 # `make` fetches it where the system has none.
@@ -56,7 +56,7 @@ class Prometheus:
         """The data of an answer; None while it does not listen yet."""
         if self._process.poll() is not None:
             raise AssertionError(f"prometheus has ended: {Path(self._log.name).read_text()[-2000:]}")
-        connection = http.client.HTTPConnection(self._address, timeout=10)
+        connection = http.client.HTTPConnection(self._address, timeout=HANG_SECONDS)
         try:
             connection.request("GET", f"/api/v1/{path}?{urllib.parse.urlencode(parameters)}")
             answer = connection.getresponse()

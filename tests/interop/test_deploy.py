@@ -10,7 +10,7 @@ from pathlib import Path
 
 import yaml
 
-from node import BINARY, FETCHED_RUNTIME, ROOT, START_LIMIT_SECONDS, Node, eventually
+from node import BINARY, FETCHED_RUNTIME, ROOT, Node, eventually
 
 DEPLOY = ROOT / "deploy"
 # With its own loopback interface, so that the usual ports are free.
@@ -49,7 +49,7 @@ class Deploy(unittest.TestCase):
                     ready = ready_file.exists() and json.loads(ready_file.read_text())["ready"]
                     return ready or node.poll() is not None
 
-                eventually("the node is ready", is_ready_or_over, START_LIMIT_SECONDS)
+                eventually("the node is ready", is_ready_or_over)
                 self.assertIsNone(node.poll(), node.poll() is not None and node.stderr.read())
             finally:
                 node.kill()

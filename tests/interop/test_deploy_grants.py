@@ -10,7 +10,7 @@ from pathlib import Path
 import yaml
 
 from granted import RUNTIME, Machine, Network
-from node import BINARY, MODELS, ROOT, START_LIMIT_SECONDS, eventually
+from node import BINARY, MODELS, ROOT, eventually
 
 DEPLOY = ROOT / "deploy"
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
@@ -59,7 +59,7 @@ class Granted(unittest.TestCase):
 
     def does_its_work(self, node, folder=None, inside=None):
         """A model, a backup, a query, and a job into a folder."""
-        eventually("the node answers", lambda: node.try_to("get", "models").returncode == 0, START_LIMIT_SECONDS)
+        eventually("the node answers", lambda: node.try_to("get", "models").returncode == 0)
         with tempfile.TemporaryDirectory() as home:
             versions = {"v1": {"artefact": str(MODELS / "digits-v1.onnx")}}
             spec = {"versions": versions, "route": {"v1": "100%"}, "capture": {}}

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from locked import ADDRESS, LockedNode
-from node import BINARY, MODELS, Node, eventually
+from node import BINARY, HANG_SECONDS, MODELS, Node, eventually
 
 IMAGE = json.dumps([[8.0] * 64])
 
@@ -55,7 +55,7 @@ class User:
 
     def run(self, *words, given=""):
         command = [BINARY, *map(str, words)]
-        return subprocess.run(command, capture_output=True, text=True, timeout=60, cwd=self.home, env=self.variables, input=given)
+        return subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, cwd=self.home, env=self.variables, input=given)
 
     def login(self, server, token):
         return self.run("login", server, "--ca", node.authority, given=token)

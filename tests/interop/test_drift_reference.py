@@ -13,7 +13,7 @@ import onnx_file
 import pandas as pd
 from scipy import spatial, stats
 
-from node import BINARY, Node, eventually
+from node import BINARY, HANG_SECONDS, Node, eventually
 
 # The inference log replaces the space in a name.
 INPUTS = {"income": "FP32", "support calls": "INT64", "country": "BYTES", "is_new": "BOOL"}
@@ -79,7 +79,7 @@ def drifted(found):
 def attempt(*arguments, token=None):
     environment = os.environ | ({"STARLING_TOKEN": token} if token else {})
     command = [BINARY, "--server", node.server, *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, env=environment, timeout=120, check=False)
+    return subprocess.run(command, capture_output=True, text=True, env=environment, timeout=HANG_SECONDS, check=False)
 
 
 class DriftReferenceTest(unittest.TestCase):
@@ -105,7 +105,7 @@ class DriftReferenceTest(unittest.TestCase):
         self.assertAlmostEqual(scores["country"], spatial.distance.jensenshannon(*shares.T), places=9)
 
         apply("Alert", "moved", {"when": {"signal": "drift", "only": "churn", "above": "20%"}})
-        status = eventually("the alert fires", lambda: "drift is" in (said := node.run("status")) and said, 120)
+        status = eventually("the alert fires", lambda: "drift is" in (said := node.run("status")) and said)
         self.assertIn("drift is 50%, of 800 rows: country, income", " ".join(status.split()))
         self.assertEqual(found["alert"], {"columns": 4, "drifted": ["country", "income"]})
         self.assertIn("0 logged rows between 30d and 1d ago", found["other_columns_problem"])
@@ -237,7 +237,7 @@ class DriftReferenceTest(unittest.TestCase):
             self.assertIn(message, refused.stderr)
 
         node.run("model", "delete", "team", "--version", "v2")
-        eventually("the reference is deleted", lambda: "team.v2" not in node.run("get", "driftreferences"), 120)
+        eventually("the reference is deleted", lambda: "team.v2" not in node.run("get", "driftreferences"))
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from unittest import mock
 
 from collector import LOGS, Collector
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, MODELS, Node, eventually
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, MODELS, Node, eventually
 
 DIGITS = MODELS / "digits-v1.onnx"
 # A library of custom operators. While the file `hold` exists, a model stays in its registration and reads a static
@@ -60,7 +60,7 @@ class ExitCodes(unittest.TestCase):
         (self.folder / "hold").touch()
 
     def wait_for_a_load(self):
-        eventually("a model is loading", (self.folder / "loading").exists, COMMAND_LIMIT_SECONDS)
+        eventually("a model is loading", (self.folder / "loading").exists)
 
     def test_starling_run_is_interrupted(self):
         self.hold_loads()
@@ -70,7 +70,7 @@ class ExitCodes(unittest.TestCase):
             self.addCleanup(process.kill)
             self.wait_for_a_load()
             process.send_signal(signal.SIGINT)
-            self.assertEqual(process.wait(COMMAND_LIMIT_SECONDS), 130, process.stderr.read())
+            self.assertEqual(process.wait(HANG_SECONDS), 130, process.stderr.read())
         self.assertEqual(list(self.temporary.iterdir()), [])
 
     def test_a_node_is_stopped(self):
@@ -96,7 +96,7 @@ class ExitCodes(unittest.TestCase):
         first.run("model", "push", "digits", DIGITS, "--no-wait")
         self.wait_for_a_load()
         first.run("node", "remove", third.node_id())
-        eventually("the removed node ends", lambda: not third.is_running(), COMMAND_LIMIT_SECONDS)
+        eventually("the removed node ends", lambda: not third.is_running())
         self.assertEqual(third.exit_code(), 2, third.log())
         self.assertEqual(list(self.temporary.iterdir()), [])
         exported = "".join(str(message) for path, _, message in collector.took if path == LOGS)

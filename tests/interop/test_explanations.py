@@ -9,7 +9,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from node import BINARY, FETCHED_RUNTIME, Node, eventually
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, Node, eventually
 
 PYTHON = {"STARLING_PYTHON": sys.executable, "STARLING_PYTHON_ENV": "PYTHONPATH"}
 HEAD = "import numpy as np\n"
@@ -64,7 +64,7 @@ class ExplanationsTest(unittest.TestCase):
             env={"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ},
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=HANG_SECONDS,
             check=False,
         )
         self.assertEqual(done.returncode, 0, done.stderr)

@@ -8,7 +8,7 @@ import unittest
 from pathlib import Path
 
 import onnx_file
-from node import BINARY, COMMAND_LIMIT_SECONDS, Node, eventually
+from node import BINARY, HANG_SECONDS, Node, eventually
 
 DISK_BYTES = 64 << 20
 DESCRIPTION_FIELD = 6
@@ -42,7 +42,7 @@ class FullDisk(unittest.TestCase):
         with tempfile.NamedTemporaryFile(suffix=".onnx") as file:
             Path(file.name).write_bytes(large_model(number))
             command = [BINARY, "--server", node.grpc, "model", "push", model, file.name]
-            return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS)
+            return subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
 
     def test_models_are_refused_before_the_disk_is_full_and_taken_again_once_others_are_deleted(self):
         node, disk = self.node_on_a_small_disk()
@@ -95,7 +95,7 @@ class FullDisk(unittest.TestCase):
         filling.unlink()
         self.assertEqual(node.infer("audited", ask)[0], 200)
         command = [BINARY, "--server", node.server, "query", "SELECT model, count(*) AS count FROM predictions GROUP BY model ORDER BY model", "-o", "csv"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
         self.assertEqual(done.stdout, "model,count\naudited,2\nother,1\n", done.stderr)
         self.assertIn("2 predictions could not be recorded", done.stderr)
 

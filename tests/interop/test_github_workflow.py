@@ -16,7 +16,7 @@ import pyarrow
 import pyarrow.parquet
 import yaml
 
-from node import BINARY, FETCHED_RUNTIME, ROOT, Node, eventually
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, ROOT, Node, eventually
 
 GITHUB = ROOT / "deploy/github"
 EXAMPLE_SERVER = "https://starling.example.com:8001"
@@ -76,7 +76,13 @@ class WorkflowTest(unittest.TestCase):
                 environment |= {name: evaluate(value) for name, value in step.get("env", {}).items()}
                 command = ["bash", "-e", "-o", "pipefail", "-c", step["run"]]
                 done = subprocess.run(
-                    command, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=120, check=False
+                    command,
+                    cwd=self.folder,
+                    env=environment,
+                    capture_output=True,
+                    text=True,
+                    timeout=HANG_SECONDS,
+                    check=False,
                 )
                 code, printed = done.returncode, done.stdout + done.stderr
             output += printed
@@ -92,14 +98,12 @@ class WorkflowTest(unittest.TestCase):
         with ThreadPoolExecutor() as threads:
             job = threads.submit(self.run_steps, self.jobs["rollout"]["steps"], {})
             if decisions:
-                eventually(
-                    "it has started", lambda: job.done() or f"churn-{label}" in self.node.run("get", "rollouts"), 120
-                )
+                eventually("it has started", lambda: job.done() or f"churn-{label}" in self.node.run("get", "rollouts"))
                 self.assertFalse(job.done() and job.result())
                 self.node.run("rollout", decisions[0], f"churn-{label}", *decisions[1:])
                 # The last stage ends once the candidate has served enough requests.
                 request = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 1], "data": [0.5]}]}
-                eventually("the job has ended", lambda: self.node.infer("churn", request) and job.done(), 120)
+                eventually("the job has ended", lambda: self.node.infer("churn", request) and job.done())
             return job.result()
 
     def test_a_model_is_judged_and_rolled_out_from_its_first_version_on(self):

@@ -25,16 +25,18 @@ LOGGED = {"capture": {}, "passThrough": ["who"], "quality": {"labels": "feedback
 
 
 class Cluster(unittest.TestCase):
-    def begin(self, count, *flags, interval="1h"):
+    def begin(self, count, *flags, interval="1h", founder_flags=()):
         self.flags, self.nodes, self.logged = ["--record-interval", interval, *flags], [], []
-        for _ in range(count):
+        self.join(*founder_flags)
+        for _ in range(count - 1):
             self.join()
-        self.nodes[0].serve("m", "v1", MODEL)
-        self.nodes[0].apply("Model", "m", LOGGED)
+        deployer = self.nodes[-1 if founder_flags else 0]
+        deployer.serve("m", "v1", MODEL)
+        deployer.apply("Model", "m", LOGGED)
         return list(self.nodes)
 
-    def join(self):
-        node = Node(*self.flags, *(["--join", self.nodes[-1].peer] if self.nodes else []))
+    def join(self, *flags):
+        node = Node(*self.flags, *flags, *(["--join", self.nodes[-1].peer] if self.nodes else []))
         self.addCleanup(node.stop)
         self.nodes.append(node)
         return node
@@ -116,7 +118,7 @@ class Replacements(Cluster):
 
     @not_in_sample
     def test_a_long_handover_outlasts_the_call_and_a_node_that_is_not_removed_serves_again(self):
-        first, old = self.begin(2, "--admin-timeout", "2s")
+        first, old = self.begin(2, founder_flags=("--admin-timeout", "2s"))
         self.log_on(old)
         # Each transfer fetches a file of this name again, and waits for the pipe.
         pipe = old.data / "record/tables/_slow/_last_checkpoint"
@@ -135,8 +137,8 @@ class Replacements(Cluster):
             refused = removal.result()
         self.assertIn("has predictions that fit into no table", refused.stderr)
         aside.unlink()
-        eventually("it has started again", lambda: "it restarts" in old.log(), 60)
-        eventually("it is back", lambda: self.ask(first) == (self.logged, ""), 60)
+        eventually("it has started again", lambda: "it restarts" in old.log())
+        eventually("it is back", lambda: self.ask(first) == (self.logged, ""))
         self.assert_removed_without_loss(self.remove(old, "--if-safe"))
 
 
@@ -205,12 +207,12 @@ class Losses(Cluster):
         is_alone = lambda: len(json.loads(first.run("get", "nodes", "-o", "json"))) == 1
         self.log_on(stopped)
         stopped.end()
-        eventually("it is removed", is_alone, 60)
+        eventually("it is removed", is_alone)
         self.assertEqual(self.ask(first), (self.logged, ""))
         self.nodes = [first]
         self.log_on(killed := self.join())
         killed.kill()
-        eventually("it is removed", is_alone, 60)
+        eventually("it is removed", is_alone)
         rows, notes = self.ask(first)
         self.assertEqual(rows, self.logged[:1])
         self.assertTrue(

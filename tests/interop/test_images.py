@@ -11,7 +11,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from node import BINARY, FETCHED_RUNTIME, MODELS, Node
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, MODELS, Node
 
 MODEL = """
 import hashlib
@@ -66,7 +66,7 @@ class ImagesTest(unittest.TestCase):
         command = [BINARY, "run", "model", "--from", "photos/", "--to", "scores.csv"]
         environment = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ}
         done = subprocess.run(
-            command, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=120, check=False
+            command, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=HANG_SECONDS, check=False
         )
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertIn("files that are not images are skipped: 1, such as photos/notes.txt", done.stderr)

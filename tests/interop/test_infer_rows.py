@@ -20,7 +20,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from redis_server import Redis
 from sum_model import sum_of
 
-from node import Node, eventually, listed
+from node import HANG_SECONDS, Node, eventually, listed
 
 ROWS = 300
 SERVICE = "starling.messages.v1.Messages"
@@ -60,7 +60,7 @@ def call(node, name, fill, service_name=SERVICE):
         request, response = map(message_factory.GetMessageClass, (method.input_type, method.output_type))
         fill(message := request())
         stub = channel.unary_stream(f"/{service_name}/{name}", request.SerializeToString, response.FromString)
-        return list(stub(message, timeout=120))
+        return list(stub(message, timeout=HANG_SECONDS))
 
 
 class InternalParameters(unittest.TestCase):
@@ -93,7 +93,7 @@ class InternalParameters(unittest.TestCase):
             call(node, "InferRows", lambda it, own=own: (request_of(it.request, rows, own), it.keys.extend([""] * 7)))
             self.assertEqual(counted() - before, 2 + 7)
         sql = "SELECT inputs.age AS age, parameters FROM m"
-        logged = eventually("all rows are logged", lambda: len(it := nodes[0].query(sql)) == 4 * 3 * 7 and it, 120)
+        logged = eventually("all rows are logged", lambda: len(it := nodes[0].query(sql)) == 4 * 3 * 7 and it)
         self.assertEqual(collections.Counter(row["age"] for row in logged), dict.fromkeys(range(7), 4 * 3))
         self.assertEqual({json.dumps(row["parameters"]) for row in logged}, {'{"channel": "web"}'})
 
@@ -123,7 +123,7 @@ class LatencyGate(unittest.TestCase):
             steps = [{"weight": weight, "pause": "untilApproved"}, {"weight": "100%"}]
             spec = {"model": "m", "to": name, "strategy": {"canary": {"steps": steps}}, "interval": "500ms"}
             node.apply("Rollout", name, spec | {"gates": [{"latencyP50": {"maxRatio": 1.5, "minSamples": 30}}]})
-            self.assertEqual(eventually("the gate decides", lambda it=name: verdict(it), 120)[1], expected)
+            self.assertEqual(eventually("the gate decides", lambda it=name: verdict(it))[1], expected)
             if expected == "failed":
                 # The verdict shows before the rollback, and the next rollout needs the model for itself.
                 self.assertEqual(node.attempt("rollout", "status", name, "--wait").returncode, 7)
@@ -194,7 +194,7 @@ class InferRows(unittest.TestCase):
             found = {row["decision"]: row for row in self.first.query(sql) if row["decision"] in answered}
             return found if len(found) == len(answered) else None
 
-        for decision, found in eventually("all rows are logged", logged, 120).items():
+        for decision, found in eventually("all rows are logged", logged).items():
             (score, version, *_), row = answered[decision]
             self.assertEqual(
                 [found[it] for it in ("score", "version", "age", "id")], [score, version, row["age"], row["id"]]
@@ -220,7 +220,7 @@ class InferRows(unittest.TestCase):
         counted = sum(map(int, re.findall(r'(?m)^starling_inference_requests_total.*code="OK".* (\d+)$', metrics)))
         self.assertEqual(counted, 2 * len(pairs))
         sql = "SELECT decision, version, arm, propensity, parameters, inputs, outputs, kept FROM m WHERE outcome = 'OK'"
-        found = eventually("all rows are logged", lambda: len(it := self.first.query(sql)) == counted and it, 120)
+        found = eventually("all rows are logged", lambda: len(it := self.first.query(sql)) == counted and it)
         logged = {row.pop("decision"): row for row in found}
         self.assertEqual([logged[one] for one, _ in pairs], [logged[other] for _, other in pairs])
 

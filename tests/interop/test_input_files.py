@@ -8,7 +8,7 @@ from pathlib import Path
 
 import onnx_file
 import pyarrow.feather
-from node import BINARY, COMMAND_LIMIT_SECONDS, Node
+from node import BINARY, HANG_SECONDS, Node
 
 LOGARITHM = onnx_file.identity([("x", "y", "FP32", [-1, -1])], operator="Log")
 CHURN = onnx_file.identity([("tenure", "months", "FP32", [-1, 1]), ("Contract", "kind", "BYTES", [-1, 1])])
@@ -93,7 +93,7 @@ class InputFiles(unittest.TestCase):
 
     def test_the_rest_port_is_recognised(self):
         command = [BINARY, "--server", node.rest, "predict", "log", "--input", written("one.json", [[1]])]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
         self.assertEqual(done.returncode, 2, done.stderr)
         self.assertIn("is --server the REST port?", done.stderr)
 

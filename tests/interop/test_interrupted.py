@@ -8,7 +8,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, MODELS, Node, eventually, paths_under
+from node import BINARY, HANG_SECONDS, MODELS, Node, eventually, paths_under
 
 INTERRUPTED = 130
 # More than a command reads at once, so that it writes before it has all.
@@ -48,7 +48,7 @@ class Interrupted(unittest.TestCase):
             eventually(f"{words} writes", lambda: process.poll() is not None or any(map(Path.is_file, self.lying_about())))
             process.send_signal(end)
             # Before its input ends, which may be what it waits for.
-            code = process.wait(COMMAND_LIMIT_SECONDS)
+            code = process.wait(HANG_SECONDS)
             return code, process.stderr.read().decode()
         finally:
             process.kill()
@@ -80,7 +80,7 @@ class Interrupted(unittest.TestCase):
     def test_nothing_is_left_of_a_command_that_fails(self):
         command = [BINARY, "--server", self.node.server, "model", "pull", "nobody", "--to", "nobody.onnx"]
         environment = {**os.environ, "TMPDIR": str(self.temporary)}
-        done = subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, timeout=COMMAND_LIMIT_SECONDS)
+        done = subprocess.run(command, cwd=self.folder, env=environment, capture_output=True, timeout=HANG_SECONDS)
         self.assertEqual((done.returncode, self.lying_about()), (4, []))
 
 

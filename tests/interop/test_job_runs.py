@@ -56,7 +56,7 @@ class JobRuns(unittest.TestCase):
             self.assertEqual(status, 200, shown)
             return shown["ended"] and shown
 
-        return eventually("the run has ended", look, 120)
+        return eventually("the run has ended", look)
 
     def test_a_repeated_request_joins_its_run_and_a_failed_run_is_tried_again(self):
         self.declare("daily")

@@ -158,7 +158,7 @@ class Buckets(unittest.TestCase):
             declare(f"both-{name}", node, model="digits", **{"from": f"s3://lake/both/{name}.parquet"}, **spec)
             node.run("job", "run", f"both-{name}")
         for node, name in ((first, "a"), (alone, "b")):
-            eventually("it is done", lambda: " done " in node.run("get", "jobs", f"both-{name}"), 90)
+            eventually("it is done", lambda: " done " in node.run("get", "jobs", f"both-{name}"))
         options = {"AWS_ENDPOINT_URL": os.environ["AWS_ENDPOINT_URL"], "AWS_ALLOW_HTTP": "true"}
         table = deltalake.DeltaTable("s3://lake/shared", storage_options=options)
         self.assertEqual(sorted(table.to_pyarrow_table(engine="datafusion")["id"].to_pylist()), list(range(600)))
@@ -287,7 +287,7 @@ class Databases(unittest.TestCase):
         first.run("job", "run", "shaky")
         eventually("it is said what is wrong", lambda: "db://warehouse" in json.dumps(details("shaky")))
         postgres.start()
-        eventually("it is done", lambda: "done" in first.run("get", "jobs", "shaky"), 60)
+        eventually("it is done", lambda: "done" in first.run("get", "jobs", "shaky"))
         self.assertEqual(postgres.ask("SELECT count(*), count(DISTINCT id) FROM shaky"), [(3000, 3000)])
 
 
@@ -378,9 +378,9 @@ class BadDays(unittest.TestCase):
             self.addCleanup(subprocess.run, ["umount", "--lazy", small], check=True)
             declare("full", model="digits", **{"from": f"{folder}/long.parquet"}, to=f"{small}/", keep=["id"])
             first.run("job", "run", "full")
-            eventually("it says why", lambda: "No space left" in json.dumps(details("full")), 60)
+            eventually("it says why", lambda: "No space left" in json.dumps(details("full")))
             subprocess.run(["mount", "-o", "remount,size=16m", small], check=True)
-            eventually("it goes on by itself", lambda: " done " in first.run("get", "jobs", "full"), 90)
+            eventually("it goes on by itself", lambda: " done " in first.run("get", "jobs", "full"))
             self.assertEqual(self.answers("small"), list(range(3_000)))
 
 

@@ -44,7 +44,8 @@ class Join(unittest.TestCase):
             node.metrics: "a server that takes no peers answers there: name the peer port of that node",
         }
         said = lambda address: re.findall(f"--join {re.escape(address)}: (.*)", log())
-        eventually("all are named", lambda: all(said(address) for address in expected))
+        # The node promises to report this soon, and not only when it gives up.
+        eventually("all are named", lambda: all(said(address) for address in expected), 30)
         for address, what in expected.items():
             self.assertEqual(len(said(address)), 1, log())
             self.assertIn(what, said(address)[0])

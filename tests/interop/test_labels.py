@@ -13,7 +13,7 @@ import pyarrow
 import pyarrow.parquet
 from onnx_file import identity
 
-from node import BINARY, Node, contents_under, eventually, paths_under
+from node import BINARY, HANG_SECONDS, Node, contents_under, eventually, paths_under
 
 INPUTS = [("x", "y", "INT64", [-1])]
 CAPTURE_OF_LABELS = "{apiVersion: starling/v1, kind: Capture, metadata: {name: labels}, spec: {}}"
@@ -32,7 +32,7 @@ def attempt(*arguments, token=None, stdin=None):
     environment = os.environ | ({"STARLING_TOKEN": token} if token else {})
     command = [BINARY, "--server", node.server, *map(str, arguments)]
     return subprocess.run(
-        command, capture_output=True, text=True, input=stdin, env=environment, timeout=120, check=False
+        command, capture_output=True, text=True, input=stdin, env=environment, timeout=HANG_SECONDS, check=False
     )
 
 
@@ -275,7 +275,7 @@ class LabelsTest(unittest.TestCase):
         own.end()
         own.start_again()
         log = own.data / "record/tables/_labels/labels/_delta_log"
-        eventually("they expire", lambda: any('"remove"' in commit.read_text() for commit in log.glob("*.json")), 60)
+        eventually("they expire", lambda: any('"remove"' in commit.read_text() for commit in log.glob("*.json")))
         self.assertEqual(query("SELECT count(*) FROM _labels"), ["0"])
 
 

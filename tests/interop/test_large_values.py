@@ -8,7 +8,7 @@ from pathlib import Path
 
 from sum_model import sum_of
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, Node
+from node import BINARY, HANG_SECONDS, Node
 
 DURATIONS = ["99999999999999999999d", f"{2**64 - 1}s", f"{2**63}s", "1e400s"]
 # It fits into 64 bits, so only the arithmetic that follows can overflow.
@@ -86,9 +86,7 @@ class LargeValues(unittest.TestCase):
         for key, value in cases + [(key, value) for key in sizes for value in [*NUMBERS, "99999999999GiB"]]:
             with self.subTest(f"{key} {value}"):
                 command = [BINARY, "serve", "--data-dir", data, *ports, f"--{key}", value]
-                done = subprocess.run(
-                    command, check=False, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS
-                )
+                done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=HANG_SECONDS)
                 self.assert_refused(done, key)
                 self.assertFalse(data.exists())
 

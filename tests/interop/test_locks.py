@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from locked import ADDRESS, ROLES, LockedNode
-from node import BINARY, MODELS, Node, eventually
+from node import BINARY, HANG_SECONDS, MODELS, Node, eventually
 from test_dashboard import PROMETHEUS
 
 NGINX = os.environ.get("NGINX", "nginx")
@@ -95,7 +95,7 @@ def ask(request, headers=None, body=b"", port="rest", scheme="https"):
     url = f"{scheme}://{getattr(node, port)}{path}"
     request = urllib.request.Request(url, body if method == "POST" else None, headers or {}, method=method)
     try:
-        with urllib.request.urlopen(request, timeout=20, context=context if scheme == "https" else None) as answer:
+        with urllib.request.urlopen(request, timeout=HANG_SECONDS, context=context if scheme == "https" else None) as answer:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as error:
         return error.code, error.read().decode()
@@ -107,7 +107,7 @@ def starling(*words, token=None):
         environment = {"HOME": home, "PATH": "/usr/bin:/bin", "STARLING_CA": str(node.authority), "STARLING_SERVER": node.server}
         if token:
             environment["STARLING_TOKEN"] = token
-        done = subprocess.run([BINARY, *map(str, words)], capture_output=True, text=True, timeout=60, cwd=home, env=environment)
+        done = subprocess.run([BINARY, *map(str, words)], capture_output=True, text=True, timeout=HANG_SECONDS, cwd=home, env=environment)
         return done.returncode, done.stdout + done.stderr
 
 
@@ -127,13 +127,14 @@ class Streams(unittest.TestCase):
             def ask(count):
                 for _ in range(count):
                     client.async_stream_infer("digits", [pixels])
-                return [answers.get(timeout=20) for _ in range(count)]
+                return [answers.get(timeout=HANG_SECONDS) for _ in range(count)]
 
             said = ask(20)
             self.assertLess(said.count("answered"), 10)
             self.assertTrue(any("requestsPerSecond" in one for one in said), said)
             self.assertEqual(starling("delete", "token", "slow", token=node.tokens["admin"])[0], 0)
-            eventually("the token is gone", lambda: "not known" in ask(1)[0])
+            # A token must stop working promptly.
+            eventually("the token is gone", lambda: "not known" in ask(1)[0], 30)
 
 
 class Roles(unittest.TestCase):
@@ -287,7 +288,8 @@ class Tokens(unittest.TestCase):
             bearer = {"authorization": "Bearer " + node.token(name, "--role", "viewer", *flags)}
             self.assertEqual(ask("GET /v2/models", bearer)[0], 200)
             end()
-            status, body = eventually(f"{name} ends", lambda: (lambda answer: answer if answer[0] == 401 else None)(ask("GET /v2/models", bearer)))
+            # A token must stop working promptly.
+            status, body = eventually(f"{name} ends", lambda: (lambda answer: answer if answer[0] == 401 else None)(ask("GET /v2/models", bearer)), 30)
             self.assertIn(said, body)
 
     def test_one_that_asks_too_often_is_told_when_to_come_again(self):
@@ -342,7 +344,7 @@ class Proxy(unittest.TestCase):
 
     def status(self, url, body=None):
         try:
-            with urllib.request.urlopen(url, body, timeout=20) as answer:
+            with urllib.request.urlopen(url, body, timeout=HANG_SECONDS) as answer:
                 return answer.status
         except urllib.error.HTTPError as error:
             return error.code
@@ -389,7 +391,7 @@ class IdentityProvider(unittest.TestCase):
     def asked(self, token, node=None):
         request = urllib.request.Request(f"https://{(node or self.node).rest}/v2/models", headers={"authorization": f"Bearer {token}"})
         try:
-            with urllib.request.urlopen(request, timeout=20, context=context) as answer:
+            with urllib.request.urlopen(request, timeout=HANG_SECONDS, context=context) as answer:
                 return answer.status, answer.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()
@@ -478,7 +480,7 @@ class Clients(unittest.TestCase):
         python = described.split("# or from Python")[1].split("\n\n")[0]
         environment = {**os.environ, "STARLING_TOKEN": node.tokens["predictor"], "STARLING_CA": str(node.authority)}
         for line in (["sh", "-c", shell], ["python3", "-c", python]):
-            done = subprocess.run(line, capture_output=True, text=True, env=environment, timeout=60)
+            done = subprocess.run(line, capture_output=True, text=True, env=environment, timeout=HANG_SECONDS)
             self.assertIn("output_label", done.stdout, done.stderr)
 
     def test_only_predictors_see_the_sample_in_a_models_openapi_document(self):
@@ -543,7 +545,7 @@ class Clients(unittest.TestCase):
             environment = {"HOME": home, "PATH": "/usr/bin:/bin"}
             secret = {"STARLING_SECRET_FILE": os.environ["STARLING_SECRET_FILE"]}
             for more, words in ((secret, ("login", f"https://{other.grpc}", "--ca", f"{home}/tls.crt")), ({}, ("get", "nodes"))):
-                done = subprocess.run([BINARY, *words], capture_output=True, text=True, timeout=60, env={**environment, **more}, stdin=subprocess.DEVNULL)
+                done = subprocess.run([BINARY, *words], capture_output=True, text=True, timeout=HANG_SECONDS, env={**environment, **more}, stdin=subprocess.DEVNULL)
                 self.assertEqual(done.returncode, 0, done.stderr)
 
     def test_a_user_logs_in_once(self):
@@ -551,7 +553,7 @@ class Clients(unittest.TestCase):
             environment = {"HOME": home, "PATH": "/usr/bin:/bin"}
 
             def run(*words, **given):
-                return subprocess.run([BINARY, *map(str, words)], capture_output=True, text=True, timeout=60, cwd=home, env=environment, **given)
+                return subprocess.run([BINARY, *map(str, words)], capture_output=True, text=True, timeout=HANG_SECONDS, cwd=home, env=environment, **given)
 
             refused = run("login", node.server, input=node.tokens["viewer"])
             self.assertEqual(refused.returncode, 2)

@@ -100,7 +100,7 @@ class Streams(unittest.TestCase):
             shown = " ".join(node.run("status").split())
             return "job waiting" in shown and "lookup 'outage'" in shown
 
-        eventually("the status shows why the stream waits", shows_the_reason, 90)
+        eventually("the status shows why the stream waits", shows_the_reason)
         store.start()
         self.assertEqual(scores("waiting", 3), [501, 1, 501], "only an id that the store lacks gets the default")
 

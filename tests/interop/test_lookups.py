@@ -21,7 +21,7 @@ from ports import free_port
 from redis_server import Redis
 from sum_model import sum_of
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, Node, eventually, listed
+from node import BINARY, HANG_SECONDS, Node, eventually, listed
 
 PASSWORD = "correct-horse"
 PIPE = ("--from", "-", "--to", "-", "--format", "ndjson")
@@ -61,7 +61,7 @@ def command(*arguments, token=None, text=None):
     line = [BINARY, "--server", first.grpc, *map(str, arguments)]
     environment = {**os.environ, "STARLING_TOKEN": token} if token else None
     done = subprocess.run(
-        line, input=text, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS, check=False, env=environment
+        line, input=text, capture_output=True, text=True, timeout=HANG_SECONDS, check=False, env=environment
     )
     return done.returncode, done.stdout + done.stderr
 
@@ -336,7 +336,7 @@ class Bindings(LookupTest):
         said = succeed(command("run", "moving", *PIPE, text=json.dumps(sent)))
         self.assertIn('"score":3', said)
         self.assertEqual(predict("moving", "c-17", income=1), (42, None))
-        eventually("callers have stopped", lambda: apply(manifest("Model", "moving", inputs=BINDINGS))[0] == 0, 90)
+        eventually("callers have stopped", lambda: apply(manifest("Model", "moving", inputs=BINDINGS))[0] == 0)
         eventually("the input is refused", lambda: predict("moving", "c-17", income=1)[0] == 400)
 
     def test_a_value_without_a_name_is_an_input_with_override_and_otherwise_the_key(self):
@@ -623,7 +623,7 @@ class Outages(LookupTest):
         eventually("the status names the lookup", finding)
         store.start()
         eventually("the candidate answers again", lambda: predict("canary", "c-17")[0] == 3541)
-        eventually("the status no longer names it", lambda: predict("canary", "c-17") and not finding(), 90)
+        eventually("the status no longer names it", lambda: predict("canary", "c-17") and not finding())
         [route] = listed(json.loads(first.run("get", "routes", "canary", "-o", "json")))
         self.assertEqual({row["errors"] + row["refused"] + row["turned_away"] for row in route["traffic"]}, {0})
         first.run("rollout", "promote", "canary", "--full")
@@ -652,7 +652,7 @@ class Outages(LookupTest):
 
         eventually("the gates have passed", waits_only_for_the_store)
         store.start()
-        eventually("v2 is promoted", lambda: ", promoted," in rollout_after_requests("waiting", "c-17"), 90)
+        eventually("v2 is promoted", lambda: ", promoted," in rollout_after_requests("waiting", "c-17"))
         self.assertEqual(predict("waiting", "c-17"), (3541, None))
 
     def test_defaults_answer_for_a_store_that_hangs_and_shadows_are_spared(self):

@@ -4,7 +4,7 @@ import json
 import subprocess
 import unittest
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, MODELS, Node
+from node import BINARY, HANG_SECONDS, MODELS, Node
 
 
 def manifest(kind, name, spec):
@@ -20,9 +20,7 @@ class Manifests(unittest.TestCase):
     def starling(self, *arguments, text=None):
         """Returns the exit code and all output."""
         command = [BINARY, "--server", self.node.server, *arguments]
-        done = subprocess.run(
-            command, check=False, input=text, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS
-        )
+        done = subprocess.run(command, check=False, input=text, capture_output=True, text=True, timeout=HANG_SECONDS)
         return done.returncode, done.stdout + done.stderr
 
     def apply(self, *documents, flags=(), code=0):

@@ -150,7 +150,7 @@ class MemoryBudget(unittest.TestCase):
                 self.assert_answers(node, name)
             return "does not hold those in use, so it reloaded them" in " ".join(node.attempt("status").stdout.split())
 
-        eventually("the status names the reloads", is_reloading, 60)
+        eventually("the status names the reloads", is_reloading)
 
     def test_growth_and_workers_count_and_a_node_beyond_its_budget_is_reported(self):
         grows = self.code(
@@ -167,7 +167,7 @@ class MemoryBudget(unittest.TestCase):
         self.assert_answers(node, "idle")
         self.assert_answers(node, "grows")
         eventually("the idle model has made room", lambda: self.holders(node, "idle") == 0)
-        eventually("the status says so", lambda: "MiB more than its memory" in node.attempt("status").stdout, 30)
+        eventually("the status says so", lambda: "MiB more than its memory" in node.attempt("status").stdout)
         self.assertEqual(self.holders(node, "grows"), 1)
 
     def test_versions_without_traffic_give_way_and_come_back_for_a_request_or_a_rollback(self):
@@ -214,7 +214,7 @@ class MemoryBudget(unittest.TestCase):
         total = sum(int(one.get("memory_bytes") or one["size_bytes"]) for one in versions)
         flags = "--model-memory", str(total * 5 // 4)
         nodes += [self.node("--join", nodes[0].peer, *flags) for _ in range(2)]
-        eventually("all have all", lambda: all(self.holders(nodes[0], name) == 3 for name in models), 60)
+        eventually("all have all", lambda: all(self.holders(nodes[0], name) == 3 for name in models))
 
         for place in range(3):
             other, stopping = nodes[place - 1], threading.Event()
@@ -231,7 +231,7 @@ class MemoryBudget(unittest.TestCase):
                     nodes[place].end()
                     nodes[place] = Node("--join", other.peer, *flags, data=nodes[place].data)
                     self.addCleanup(nodes[place].stop)
-                    eventually("it has all", lambda: all(self.holders(nodes[0], name) == 3 for name in models), 60)
+                    eventually("it has all", lambda: all(self.holders(nodes[0], name) == 3 for name in models))
                 finally:
                     stopping.set()
                 asking.result()

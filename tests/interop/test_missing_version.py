@@ -11,8 +11,7 @@ from node import Node, eventually, paths_under
 
 class MissingVersion(unittest.TestCase):
     def test_a_node_without_the_file_of_one_model_is_ready_and_names_what_is_missing(self):
-        # So long it asks other nodes for a file before it gives up.
-        node = Node("--load-timeout", "3s")
+        node = Node()
         self.addCleanup(node.stop)
         node.serve("churn", "v1", onnx_file.identity([("x", "y", "FP32", [-1, 2])]))
         kept = self.files(node)
@@ -22,7 +21,8 @@ class MissingVersion(unittest.TestCase):
         for file in self.files(node) - kept:
             file.unlink()
 
-        node.start_again()
+        # So long it asks other nodes for a file before it gives up.
+        node.start_again("--load-timeout", "3s")
         eventually("churn is loaded", lambda: node.ask("GET", "/v2/models/churn/ready")[0] == 200)
         status, _, body = node.ask("GET", "/readyz", port="metrics")
         self.assertEqual(status, 200, body)

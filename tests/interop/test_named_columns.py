@@ -16,7 +16,7 @@ from onnx_file import identity, message, text
 from skl2onnx import to_onnx
 from sklearn import ensemble, linear_model, pipeline, preprocessing
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, Node, eventually
+from node import BINARY, HANG_SECONDS, Node, eventually
 
 NAMES = ["age", "income", "tenure"]
 COLUMNS = ["--columns", ",".join(NAMES)]
@@ -46,7 +46,7 @@ def with_metadata(model, names):
 
 def command(*arguments):
     line = [BINARY, "--server", node.server, *map(str, arguments)]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS, check=False)
+    done = subprocess.run(line, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
     return done.returncode, " ".join((done.stdout + done.stderr).split())
 
 
@@ -266,7 +266,7 @@ class NamedColumns(unittest.TestCase):
 class Examples(unittest.TestCase):
     def run_pasted(self, shell, python):
         """Returns the answers that both snippets print."""
-        options = {"cwd": folder, "capture_output": True, "text": True, "timeout": COMMAND_LIMIT_SECONDS}
+        options = {"cwd": folder, "capture_output": True, "text": True, "timeout": HANG_SECONDS}
         lines = (["sh", "-c", shell], [sys.executable, "-c", python])
         return [subprocess.run(line, check=True, **options).stdout for line in lines]
 

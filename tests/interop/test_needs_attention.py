@@ -10,7 +10,7 @@ from pathlib import Path
 import onnx_file
 from receivers import StandIn
 
-from node import BINARY, Node, eventually
+from node import BINARY, HANG_SECONDS, Node, eventually
 
 MODEL = onnx_file.identity([("x", "y", "FP32", [-1])])
 OTHER_MODEL = onnx_file.identity([("x", "y", "FP32", [-1])], operator="Neg")
@@ -28,7 +28,7 @@ class NeedsAttention(unittest.TestCase):
     def cli(self, *words):
         """Returns stdout and stderr, where the warnings are."""
         command = [BINARY, "--server", self.node.grpc, *map(str, words)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stdout + done.stderr
 
@@ -123,7 +123,9 @@ class NeedsAttention(unittest.TestCase):
         def count(sql):
             self.predict("feedback")
             command = [BINARY, "--server", self.node.grpc, "query", sql, "-o", "csv"]
-            return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout.split()
+            return subprocess.run(
+                command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False
+            ).stdout.split()
 
         both = 'SELECT DISTINCT "feedback".inputs.x, f.label FROM "feedback" LEFT JOIN feedback f USING (decision)'
         self.assertEqual(eventually("it is logged", lambda: count(both)[1:]), ["7.0,"])

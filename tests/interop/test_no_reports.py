@@ -6,9 +6,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from node import BINARY, ROOT
+from node import BINARY, HANG_SECONDS, ROOT
 
-LIMIT_SECONDS = 60
 SWITCH = "ORT_DISABLE_TELEMETRY"
 # Has no runtime in it: writes down what it finds in the environment, and ends the process.
 STAND_IN = """
@@ -41,7 +40,7 @@ class NoReports(unittest.TestCase):
         found.unlink(missing_ok=True)
         environment = {name: value for name, value in os.environ.items() if name != SWITCH}
         environment.update(given, ORT_DYLIB_PATH=str(self.library), FOUND=str(found))
-        subprocess.run([BINARY, *command], env=environment, capture_output=True, timeout=LIMIT_SECONDS)
+        subprocess.run([BINARY, *command], env=environment, capture_output=True, timeout=HANG_SECONDS)
         return found.read_text()
 
     def commands(self):

@@ -18,7 +18,7 @@ from playwright.sync_api import expect
 
 import looks
 import onnx_file
-from node import BINARY, MODELS, Node, eventually
+from node import BINARY, HANG_SECONDS, MODELS, Node, eventually
 from sampling import sampled
 
 NGINX = os.environ.get("NGINX", "nginx")
@@ -71,6 +71,7 @@ spec:
 def setUpModule():
     global browser, nodes, tokens, pages, url
     browser = unittest.enterModuleContext(looks.chromium())
+    # The UI caches results for 30 seconds or more, so a longer wait would let a stale page pass.
     expect.set_options(timeout=20_000)
     folder = unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-page-"))
     nodes = []
@@ -107,7 +108,7 @@ def try_to(*arguments):
 def ask(model, count, shade=0):
     """Requests with an image of this shade; version 5 of `eta` fails on every image that is not black."""
     image = {"inputs": [{"name": "pixels", "datatype": "FP32", "shape": [1, 64], "data": [shade] * 64}]}
-    connection = http.client.HTTPConnection(nodes[0].rest, timeout=30)
+    connection = http.client.HTTPConnection(nodes[0].rest, timeout=HANG_SECONDS)
     for _ in range(count):
         connection.request("POST", f"/v2/models/{model}/infer", json.dumps(image))
         connection.getresponse().read()

@@ -104,6 +104,7 @@ spec:
 def setUpModule():
     global browser, folder, crowded, versions
     browser = unittest.enterModuleContext(looks.chromium())
+    # The UI caches results for 30 seconds or more, so a longer wait would let a stale page pass.
     expect.set_options(timeout=20_000)
     folder = unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-bad-days-"))
     crowded = Node("--job-places", folder)
@@ -320,6 +321,7 @@ class DyingLeadersAndWrongClocks(unittest.TestCase):
             _, _, numbers = asked.ask("GET", "/ui/models/eta/numbers.csv?span=15m")
             return any(float(line.split(",")[1] or 0) > 0 for line in numbers.decode().splitlines()[1:])
 
+        # After 15 seconds, these clocks would move the request out of the plot.
         eventually("the request is plotted", lambda: all(map(is_plotted, self.nodes)), 10)
 
     def test_a_node_with_a_wrong_clock_knows_for_how_long_an_alert_has_fired(self):

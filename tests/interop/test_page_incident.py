@@ -42,6 +42,7 @@ OVERLAPS = """() => [...document.querySelectorAll("svg.area")].flatMap((area) =>
 def setUpModule():
     global browser, folder, node
     browser = unittest.enterModuleContext(looks.chromium())
+    # The UI caches results for 30 seconds or more, so a longer wait would let a stale page pass.
     expect.set_options(timeout=20_000)
     folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-incident-")))
     unittest.enterModuleContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
@@ -201,7 +202,7 @@ class Incident(unittest.TestCase):
             text = text_of("rollouts/ranker-ab")
             return "Winner" in text and 'class="band c1"' in text
 
-        eventually("the test has a winner and a plot", has_a_winner, 60)
+        eventually("the test has a winner and a plot", has_a_winner)
         page = self.visit("rollouts/ranker-ab", viewport={"width": 320, "height": 900})
         expect(page.locator("#result")).to_contain_text("Lift +")
         expect(page.locator("#version-v2 th")).to_contain_text("winner")
@@ -221,6 +222,7 @@ class Incident(unittest.TestCase):
 
         eventually("the canary is rolled back", is_rolled_back)
         kept = node.data / "gate-history"
+        # The periodic save would also meet the condition, but later.
         eventually("the result is on disk", lambda: kept.exists() and b"failed" in kept.read_bytes(), 10)
         node.kill()
         node.start_again()

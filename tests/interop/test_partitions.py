@@ -74,7 +74,7 @@ def call(method, path, body=None):
 
 
 def ended(job, run):
-    return eventually("the run ends", lambda: (it := call("GET", f"{job}/runs/{run}")[1])["state"] in OVER and it, 120)
+    return eventually("the run ends", lambda: (it := call("GET", f"{job}/runs/{run}")[1])["state"] in OVER and it)
 
 
 def score(source, to, *flags):
@@ -130,7 +130,7 @@ class Seeded(unittest.TestCase):
     def wait_until(self, job, run, stage):
         """The stage may pass unseen."""
         stages = ["waiting", "planning", "scoring", "committing", *OVER]
-        eventually(stage, lambda: call("GET", f"{job}/runs/{run}")[1]["state"] in stages[stages.index(stage) :], 120)
+        eventually(stage, lambda: call("GET", f"{job}/runs/{run}")[1]["state"] in stages[stages.index(stage) :])
 
 
 def table(name):
@@ -197,7 +197,7 @@ class Destinations(unittest.TestCase):
         fcntl.flock(lock, fcntl.LOCK_EX)
         with ThreadPoolExecutor() as pool:
             runs = [pool.submit(score, rows, f"{folder}/", "--write", "replace") for _ in range(2)]
-            eventually("both have written", lambda: len(list(folder.glob(".*"))) == 2, 60)
+            eventually("both have written", lambda: len(list(folder.glob(".*"))) == 2)
             os.close(lock)
             self.assertEqual([run.result().returncode for run in runs], [0, 0])
         self.assertEqual(len(pd.read_parquet(folder)), 1)
@@ -308,7 +308,7 @@ class Runs(unittest.TestCase):
         )
         self.addCleanup(node.run, "delete", "job", "stuck")
         node.attempt("job", "run", "stuck")
-        eventually("the finding", lambda: "jobRetrying" in node.attempt("status").stdout, 60)
+        eventually("the finding", lambda: "jobRetrying" in node.attempt("status").stdout)
 
     def test_a_date_filter_that_selects_nothing_removes_no_rows(self):
         root, rows = table("filtered"), rows_file("filtered.csv", f"id,a,dt\nc,3.5,{DAYS[0]}\n")

@@ -18,7 +18,7 @@ from stores import Kafka
 from sum_model import sum_of
 from tritonclient.utils import InferenceServerException
 
-from node import Node, eventually, listed
+from node import HANG_SECONDS, Node, eventually, listed
 
 # Every marked value begins with this, and goes on with its field and its person.
 MARK = "zq7"
@@ -134,7 +134,7 @@ def predict(rows):
         self.second.end()
         self.second.start_again()
         state = lambda: self.first.run("get", "versions", "fragile", "-o", "json")
-        eventually("the failure is in the version's state", lambda: "ValueError" in state(), 60)
+        eventually("the failure is in the version's state", lambda: "ValueError" in state())
         self.assertIn(marked("ssn", "load"), self.second.run("logs", "--model", "fragile"))
         self.first.run("cluster", "backup", self.folder / "backup.tar")
         stored = files(*(node.data for node in self.nodes))
@@ -161,7 +161,7 @@ def predict(rows):
         self.apply("Model", "risk", versions=versions, route={"v1": "100%"}, keep=["customer", "ward"], capture={})
         self.apply("Model", "shop", versions={"v1": {"artifact": onnx}}, capture={})
         stored = lambda: listed(json.loads(self.first.run("get", "versions", "-o", "json")))
-        eventually("both nodes have every version", lambda: all(len(one["loaded_on"]) == 2 for one in stored()), 60)
+        eventually("both nodes have every version", lambda: all(len(one["loaded_on"]) == 2 for one in stored()))
         self.own_team = self.first.run(
             "token", "create", "own", "--role", "deployer", "--models", "clinic,risk"
         ).strip()
@@ -190,7 +190,7 @@ def predict(rows):
                 decision = self.predict("clinic", rows, person)
                 return self.first.query(shadowed.format(decision))[0]["n"] and decision
 
-            return eventually("the shadow has answered", attempt, 60)
+            return eventually("the shadow has answered", attempt)
 
         self.shared = with_shadow([row(person) for person in people], "group")
         self.send_feedback(
@@ -230,7 +230,7 @@ def predict(rows):
             responses = queue.Queue()
             client.start_stream(lambda result, error: responses.put(str(error or result.get_response())))
             client.async_stream_infer("clinic", inputs)
-            found["gRPC stream"] = responses.get(timeout=60)
+            found["gRPC stream"] = responses.get(timeout=HANG_SECONDS)
         return found
 
     def provoke_failures(self):
@@ -252,9 +252,7 @@ def predict(rows):
             status, _, self.to_callers[failure] = self.first.post(path, body)
             self.assertTrue(status != 200 or "invalid" in self.to_callers[failure], failure)
         self.to_callers["syntax"] = self.first.ask("POST", "/v1/models/clinic:predict", f'{{"ssn": {wrong}')[2].decode()
-        eventually(
-            "the model serves again", lambda: self.first.post("/v1/models/clinic:predict", row("bob"))[0] == 200, 60
-        )
+        eventually("the model serves again", lambda: self.first.post("/v1/models/clinic:predict", row("bob"))[0] == 200)
 
     def run_jobs(self):
         def table(name, rows):
@@ -317,9 +315,9 @@ def predict(rows):
             do={"push": {"model": "risk", "from": f"https://127.0.0.1:{free_port()}/{MARK}-ward.onnx"}},
         )
         shown = lambda *words: self.first.run("describe", *words)
-        eventually("the alert names a segment", lambda: marked("ward", "north") in shown("alert", "coverage"), 90)
-        eventually("the alert names the jobs", lambda: "bad-cells" in shown("alert", "jobs"), 60)
-        eventually("the background is drawn", lambda: "ready" in self.first.run("get", "factors"), 60)
+        eventually("the alert names a segment", lambda: marked("ward", "north") in shown("alert", "coverage"))
+        eventually("the alert names the jobs", lambda: "bad-cells" in shown("alert", "jobs"))
+        eventually("the background is drawn", lambda: "ready" in self.first.run("get", "factors"))
         self.apply("Rollout", "risk-v2", model="risk", **{"from": "v1", "to": "v2"}, strategy={"canary": canary})
 
     def search_disks(self):

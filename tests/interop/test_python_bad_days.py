@@ -104,7 +104,8 @@ class BadDays(unittest.TestCase):
         os.kill(process, signal.SIGKILL)
         eventually("it is not ready", lambda: status_of() == 503, limit_seconds=1)
         hold.unlink()
-        eventually("another process answers", lambda: status_of() == 200)
+        # One crash must not cause the pause of 30 seconds that follows repeated crashes.
+        eventually("another process answers", lambda: status_of() == 200, 30)
         self.assert_twice("steady")
 
     def test_a_killed_node_leaves_no_process_and_no_files(self):

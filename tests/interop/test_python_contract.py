@@ -252,7 +252,7 @@ class Failures(unittest.TestCase):
         def pages():
             return [first.ask("GET", f"/ui/models/secret{rest}")[2].decode() for rest in ("", "/versions/v1")]
 
-        eventually("the request is logged", is_logged, 120)
+        eventually("the request is logged", is_logged)
         self.assertTrue(all("Traceback" in page and "000-11-2222" in page for page in pages()))
         first.run("forget", "secret", "--where", "request_id = 'r1'")
         self.assertFalse(any("Traceback" in page or "000-11-2222" in page for page in pages()))

@@ -33,7 +33,7 @@ from starling_runner.environments.packages import Choice
 from starling_runner.errors import NotServable
 from starling_runner.loaded import Version
 
-from node import BINARY, Node, eventually
+from node import BINARY, HANG_SECONDS, Node, eventually
 
 WAIT_SECONDS = 180
 PYTHON = platform.python_version()
@@ -222,7 +222,7 @@ class Install(Case):
         model = with_wheel(written({"model.py": code, **files}), 2)
         command = [BINARY, "run", model, "--from", model / "rows.csv", "--to", "-"]
         variables = {**os.environ, "STARLING_PYTHON_PACKAGES": "install"}
-        done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False, timeout=120)
+        done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False, timeout=HANG_SECONDS)
         # The warning arises before the process becomes the environment's interpreter.
         self.assertIn("The packages come from requirements.txt, because uv.lock cannot", self.warnings_of(done))
         self.assertIn("42", done.stdout)

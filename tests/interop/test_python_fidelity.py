@@ -216,7 +216,7 @@ class Fidelity(python_matrix.WarmNode):
         self.push_logged("explained")
         self.predicted("explained", [{"plan": "pro", "age": age, "member": True} for age in range(20)])
         self.node.apply("Model", "explained", {"factors": {"background": "SELECT * FROM explained"}})
-        eventually("the background is drawn", lambda: "ready" in self.node.run("get", "factors"), 90)
+        eventually("the background is drawn", lambda: "ready" in self.node.run("get", "factors"))
         for row, output in zip(GAP_ROWS, GAP_OUTPUTS, strict=True):
             with self.subTest(row):
                 decision = self.node.post("/v1/models/explained:predict", row)[1]["x-starling-decision"]

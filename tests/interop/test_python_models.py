@@ -21,7 +21,7 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, Node
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, Node
 
 # A class of the pipeline's own, in a file beside it.
 FEATURES = """
@@ -72,7 +72,7 @@ def setUpModule():
 def run(*arguments, text=""):
     command = [BINARY, "--server", node.grpc, "run", *arguments, "--keep", ""]
     environment = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ}
-    options = {"capture_output": True, "text": True, "timeout": COMMAND_LIMIT_SECONDS, "env": environment}
+    options = {"capture_output": True, "text": True, "timeout": HANG_SECONDS, "env": environment}
     done = subprocess.run(command, input=text, **options)
     if done.returncode != 0:
         raise AssertionError(done.stderr)

@@ -9,7 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 from locked import ADDRESS, LockedNode
-from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, MODELS, Node
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, MODELS, Node
 
 MODEL = """
 import numpy as np
@@ -58,7 +58,7 @@ def starling(server, *words, token=None, user=0):
     shown = {"STARLING_TOKEN": token, "STARLING_CA": str(folder / "cluster.pem")} if token else {}
     command = [BINARY, "--server", server, *map(str, words)]
     options = {"user": user, "group": user, "extra_groups": [], "cwd": folder, "env": environment() | shown}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS, **options)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, **options)
     return done.returncode, done.stdout, done.stderr
 
 

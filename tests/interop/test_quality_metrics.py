@@ -17,7 +17,7 @@ from sklearn import metrics
 from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.svm import LinearSVC
 
-from node import BINARY, Node, eventually
+from node import BINARY, HANG_SECONDS, Node, eventually
 
 ROWS = 600
 SPECIES = np.array(["setosa", "versicolor", "virginica"])
@@ -118,7 +118,7 @@ class QualityMetrics(unittest.TestCase):
 
     def refusal(self, *arguments):
         command = [BINARY, "--server", self.node.server, "quality", *(arguments or ["churn"])]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
         self.assertNotEqual(done.returncode, 0, done.stdout)
         return done.stderr
 

@@ -249,7 +249,7 @@ class Ranking(unittest.TestCase):
             counts = [int(count) for count in re.findall(r"^v[12] .*? (\d+) +[\d.]+ +[\d.]+ to", status, re.MULTILINE)]
             return "--winner v2" in status and sum(counts) > 300 and status
 
-        status = eventually("the better arm is recommended", recommendation, 60)
+        status = eventually("the better arm is recommended", recommendation)
         means = [float(mean) for mean in re.findall(r"^v[12] .* ([\d.]+) +[\d.]+ to [\d.]+", status, re.MULTILINE)]
         np.testing.assert_allclose(means, [np.mean(clicks["v1"]), np.mean(clicks["v2"])], atol=0.03)
         self.assertIn("late", self.node.post("/v1/feedback", {"decision": unclicked, "flag": True})[2])

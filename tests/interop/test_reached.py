@@ -10,7 +10,7 @@ import unittest
 import unittest.mock
 from pathlib import Path
 
-from node import BINARY, Node, eventually
+from node import BINARY, HANG_SECONDS, Node, eventually
 from receivers import MailSink, StandIn
 
 PASSWORD = "p@ss:w/rd"
@@ -43,7 +43,7 @@ class ReachedTest(unittest.TestCase):
     def tell(self, node, name):
         """`starling contact test`: its exit code and what it says."""
         command = [BINARY, "--server", node.grpc, "contact", "test", name]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
         return done.returncode, done.stdout + done.stderr
 
     def status(self, node, name):
@@ -146,7 +146,7 @@ class ReachedTest(unittest.TestCase):
             eventually("it has looked", lambda: self.status(leader, f"beside-{state}").get("state"))
             self.assertEqual(self.status(leader, "ops")["state"], state)
 
-        missed = eventually("it is missed", lambda: self.status(leader, "half").get("reason"), 60)
+        missed = eventually("it is missed", lambda: self.status(leader, "half").get("reason"))
         self.assertRegex(missed, r"^node \d+, which may become the leader: the variable OTHER is not set")
         self.assertEqual(self.status(leader, "half")["state"], "secretMissing")
 

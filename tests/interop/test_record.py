@@ -22,7 +22,7 @@ import pyarrow.parquet
 import tritonclient.grpc
 
 import onnx_file
-from node import BINARY, MODELS, Node, eventually
+from node import BINARY, HANG_SECONDS, MODELS, Node, contents_under, eventually
 from stores import Moto
 
 IMAGES = np.fromfile(MODELS / "held_back.bin", dtype=np.uint8).reshape(-1, 65)[:, :64].astype(np.float32)
@@ -62,8 +62,8 @@ def repeat_three_days_earlier(table):
 def customers(*nodes):
     """Of all Parquet files below the records of these nodes, whether a table has them or not."""
     found = set()
-    for file in (file for node in nodes for file in (node.data / "record").rglob("*.parquet*")):
-        rows = pyarrow.parquet.read_table(file)
+    for content in (content for node in nodes for content in contents_under(node.data / "record", "*.parquet*").values()):
+        rows = pyarrow.parquet.read_table(pyarrow.BufferReader(content))
         if "parameters" in rows.column_names:
             found |= {(row or {}).get("customer") for row in rows["parameters"].to_pylist()}
     return found
@@ -125,11 +125,9 @@ class Record(unittest.TestCase):
         self.assertEqual(len({(row["key"], row["customer"]) for row in rows}), 1)
         self.assertRegex(rows[0]["customer"], "^[A-Za-z0-9_-]{22}$")
         self.assertNotIn("output_label", json.dumps(self.query("SELECT * FROM digits LIMIT 1")))
-        for file in (self.node.data / "record").rglob("*"):
-            if file.is_file():
-                content = file.read_bytes()
-                for secret in (b"078-05-1120", b"Grace Hopper", b"ada@example.com"):
-                    self.assertNotIn(secret, content, file)
+        for file, content in contents_under(self.node.data / "record").items():
+            for secret in (b"078-05-1120", b"Grace Hopper", b"ada@example.com"):
+                self.assertNotIn(secret, content, file)
 
     def test_errors_are_recorded_and_a_mistake_in_sql_is_named(self):
         self.declare("{ sample: 100% }")
@@ -146,7 +144,7 @@ class Record(unittest.TestCase):
             ("DROP TABLE digits", "not supported"),
             ("SELECT 1; SELECT 2", "single SQL statement"),
         ):
-            done = subprocess.run([BINARY, "--server", self.node.server, "query", sql], capture_output=True, text=True, timeout=60)
+            done = subprocess.run([BINARY, "--server", self.node.server, "query", sql], capture_output=True, text=True, timeout=HANG_SECONDS)
             self.assertNotEqual(done.returncode, 0)
             self.assertIn(said, done.stderr, sql)
 
@@ -190,9 +188,9 @@ class Record(unittest.TestCase):
         self.assertEqual(self.query("SELECT label FROM feedback"), [{"label": "of bob"}])
         self.assertEqual(self.query("SELECT DISTINCT parameters.customer AS customer FROM digits"), [{"customer": "bob"}])
         command = [BINARY, "--server", self.node.server, "forget", "digit", "--where", "parameters.customer = 'bob'"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
         self.assertIn("no model 'digit' is known or was recorded", done.stderr)
-        left = [file for file in (self.node.data / "record").rglob("*") if file.is_file() and b"grace" in file.read_bytes()]
+        left = [file for file, content in contents_under(self.node.data / "record").items() if b"grace" in content]
         self.assertEqual(left, [])
 
     def worker_priorities(self):
@@ -248,7 +246,7 @@ class Record(unittest.TestCase):
 
         def ask(**body):
             request = urllib.request.Request(f"http://{self.node.rest}/v1/query", json.dumps(body).encode())
-            with urllib.request.urlopen(request, timeout=60) as answer:
+            with urllib.request.urlopen(request, timeout=HANG_SECONDS) as answer:
                 return answer.headers["content-type"], answer.read()
 
         sql = "SELECT count(*) AS count FROM digits"
@@ -266,6 +264,7 @@ class Record(unittest.TestCase):
         self.ask(2)
         endless = "SELECT count(*) FROM generate_series(1, 1000000) a, generate_series(1, 1000000) b"
         command = [BINARY, "--server", self.node.server, "query", endless, "--timeout", "3s"]
+        # A query's default timeout of a minute would also end it.
         done = subprocess.run(command, capture_output=True, text=True, timeout=60)
         self.assertNotEqual(done.returncode, 0)
         at_work = subprocess.run(["pgrep", "-P", str(self.node._process.pid), "-f", "record-work"], capture_output=True, text=True)
@@ -343,7 +342,7 @@ spec: {{ versions: {{ v1: {{ artefact: {MODELS.parent}/testdata/identity_bytes.o
         self.declare("{}")
         self.ask(2)
         greedy = "SELECT array_agg(repeat('x', 1000) || value) AS all FROM generate_series(1, 100000000) a(value)"
-        done = subprocess.run([BINARY, "--server", self.node.server, "query", greedy], capture_output=True, text=True, timeout=120)
+        done = subprocess.run([BINARY, "--server", self.node.server, "query", greedy], capture_output=True, text=True, timeout=HANG_SECONDS)
         self.assertNotEqual(done.returncode, 0)
         self.assertIn("memory", done.stderr)
         self.assertEqual(len(self.query("SELECT decision FROM digits")), 2)
@@ -421,13 +420,13 @@ class Cluster(unittest.TestCase):
             def asked():
                 sql = "SELECT parameters.customer AS customer FROM digits ORDER BY customer"
                 command = [BINARY, "--server", first.server, "query", sql, "-o", "json"]
-                done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+                done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
                 self.assertEqual(done.returncode, 0, done.stderr)
                 return [row["customer"] for row in json.loads(done.stdout)], done.stderr
 
             def forget():
                 command = [BINARY, "--server", first.server, "forget", "digits", "--where", "parameters.customer = 'bob'"]
-                return subprocess.run(command, capture_output=True, text=True, timeout=60)
+                return subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
 
             ask(first, "ada")
             ask(lost, "bob")
@@ -477,15 +476,15 @@ class Cluster(unittest.TestCase):
             self.assertEqual(customers(*nodes), {"grace", "bob", "ada"})
 
             forget = [BINARY, "--server", nodes[1].server, "forget", "digits", "--where"]
-            refused = subprocess.run([*forget, "parameters.account LIKE 'a-%'"], capture_output=True, text=True, timeout=60)
+            refused = subprocess.run([*forget, "parameters.account LIKE 'a-%'"], capture_output=True, text=True, timeout=HANG_SECONDS)
             self.assertEqual((refused.returncode, "parameters.account has hashed values" in refused.stderr), (5, True), refused.stderr)
             condition = "parameters.customer = 'grace' OR parameters.account = 'a-1'"
-            done = subprocess.run([*forget, condition], capture_output=True, text=True, timeout=60)
+            done = subprocess.run([*forget, condition], capture_output=True, text=True, timeout=HANG_SECONDS)
             self.assertIn("6 rows were erased", done.stdout, done.stderr)
             self.assertIn("disks of removed nodes", done.stderr)
             self.assertEqual(customers(*nodes), {"ada"})
-            files = [file for node in nodes for file in (node.data / "record").rglob("*") if file.is_file()]
-            self.assertEqual([file for file in files if b"grace" in file.read_bytes()], [])
+            files = [file for node in nodes for file in contents_under(node.data / "record").items()]
+            self.assertEqual([file for file, content in files if b"grace" in content], [])
 
     def test_a_node_that_was_silent_forgets_once_it_is_back(self):
         with tempfile.TemporaryDirectory() as folder:
@@ -508,7 +507,7 @@ class Cluster(unittest.TestCase):
 
             def forget():
                 command = [BINARY, "--server", nodes[0].server, "forget", "digits", "--where", "parameters.customer = 'bob'"]
-                return subprocess.run(command, capture_output=True, text=True, timeout=60)
+                return subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
 
             named = f"node {silent.node_id()} is not heard"
             partly = eventually("its silence is noticed", lambda: (said := forget()) and named in said.stderr and said)
@@ -532,7 +531,7 @@ class TypesAndNames(unittest.TestCase):
         """Declares what is recorded of a model; returns what is said beside the answer."""
         path = Path(self.folder.name) / "capture.json"
         path.write_text(json.dumps({"apiVersion": "starling/v1", "kind": "Capture", "metadata": {"name": model}, "spec": spec}))
-        done = subprocess.run([BINARY, "--server", self.node.server, "apply", "-f", path, *flags], capture_output=True, text=True, timeout=60)
+        done = subprocess.run([BINARY, "--server", self.node.server, "apply", "-f", path, *flags], capture_output=True, text=True, timeout=HANG_SECONDS)
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stderr
 

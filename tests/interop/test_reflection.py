@@ -11,7 +11,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 from tritonclient.grpc import service_pb2
 
-from node import MODELS, Node
+from node import HANG_SECONDS, MODELS, Node
 
 SERVICE = "inference.GRPCInferenceService"
 
@@ -39,7 +39,7 @@ class Reflection(unittest.TestCase):
             request_serializer=request_class.SerializeToString,
             response_deserializer=answer_class.FromString,
         )
-        return unary(request_class(**fields), timeout=30)
+        return unary(request_class(**fields), timeout=HANG_SECONDS)
 
     def test_every_service_is_listed_in_both_versions_of_reflection(self):
         expected = {
@@ -60,13 +60,13 @@ class Reflection(unittest.TestCase):
             request_serializer=reflection_pb2.ServerReflectionRequest.SerializeToString,
             response_deserializer=reflection_pb2.ServerReflectionResponse.FromString,
         )
-        answer = next(reflect(iter([reflection_pb2.ServerReflectionRequest(list_services="")]), timeout=30))
+        answer = next(reflect(iter([reflection_pb2.ServerReflectionRequest(list_services="")]), timeout=HANG_SECONDS))
         self.assertEqual(expected, {service.name for service in answer.list_services_response.service})
 
     def test_what_is_not_there_is_refused_with_the_way_to_what_is(self):
         for path in (f"/{SERVICE}/Nope", "/starling.peer.v1.Raft/Vote"):
             with self.assertRaises(grpc.RpcError) as raised:
-                self.channel.unary_unary(path)(b"", timeout=30)
+                self.channel.unary_unary(path)(b"", timeout=HANG_SECONDS)
             self.assertEqual(raised.exception.code(), grpc.StatusCode.UNIMPLEMENTED)
             self.assertIn("reflection lists those that are", raised.exception.details())
 
@@ -94,7 +94,7 @@ class Reflection(unittest.TestCase):
             one = request.requests.add(id=str(number), model_name="nope" if number == 100 else "plain")
             one.inputs.add(name="pixels", datatype="FP32", shape=[1, 3 if number == 200 else 64])
             one.raw_input_contents.append(pixels.tobytes())
-        answers = [answer for ready in infer_all(request, timeout=30) for answer in ready.answers]
+        answers = [answer for ready in infer_all(request, timeout=HANG_SECONDS) for answer in ready.answers]
         self.assertEqual([answer.infer_response.id for answer in answers], [str(number) for number in range(300)])
         refused = {number: answer.error_message for number, answer in enumerate(answers) if answer.error_message}
         self.assertEqual(sorted(refused), [100, 200])
@@ -108,7 +108,7 @@ class Reflection(unittest.TestCase):
         self.assertEqual(len({answer.parameters["starling_decision"].string_param for answer in answered}), 298)
 
         with self.assertRaises(grpc.RpcError) as raised:
-            list(infer_all(request_class(requests=[{}] * 1_001), timeout=30))
+            list(infer_all(request_class(requests=[{}] * 1_001), timeout=HANG_SECONDS))
         self.assertEqual(raised.exception.code(), grpc.StatusCode.INVALID_ARGUMENT)
         self.assertIn("at most 1000 are allowed", raised.exception.details())
 
@@ -132,7 +132,7 @@ class Reflection(unittest.TestCase):
             response_deserializer=message_factory.GetMessageClass(method.output_type).FromString,
         )
         serving, not_serving = 1, 2
-        states = watch(request_class(service=SERVICE), timeout=30)
+        states = watch(request_class(service=SERVICE), timeout=HANG_SECONDS)
         self.assertEqual(next(states).status, serving)
         other.begin_to_stop()
         self.assertEqual(next(states).status, not_serving)

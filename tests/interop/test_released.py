@@ -95,7 +95,7 @@ class Released(unittest.TestCase):
 
         node = nodes[1]
         versions = lambda: listed(json.loads(node.run("get", "versions", "-o", "json")))
-        eventually("every node has loaded its versions", lambda: not any(one["missing_on"] for one in versions()), 60)
+        eventually("every node has loaded its versions", lambda: not any(one["missing_on"] for one in versions()))
         for kind in ("models", "versions", "routes"):
             answer = lasting(listed(json.loads(node.run("get", kind, "-o", "json"))))
             then = lasting(expected[kind])
@@ -151,7 +151,7 @@ class Released(unittest.TestCase):
             [version] = (one for one in expected["versions"] if one["model"] == model)
             tensor = {"datatype": datatype, "shape": [len(data)], "data": data}
             request = {"inputs": [{"name": one["name"], **tensor} for one in version["inputs"]]}
-            eventually(f"{model} is loaded", lambda: node.ask("GET", f"/v2/models/{model}/ready")[0] == 200, 60)
+            eventually(f"{model} is loaded", lambda: node.ask("GET", f"/v2/models/{model}/ready")[0] == 200)
             status, answer = node.infer(model, request)
             self.assertEqual(status, 200, answer)
             return answer["outputs"][0]

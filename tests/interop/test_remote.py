@@ -280,7 +280,7 @@ class Remote(unittest.TestCase):
             )
         self.node.serve("probed", "v1", self.folder / "probed")
         loaded = marker.stat().st_size
-        eventually("the other model is probed twice", lambda: marker.stat().st_size >= loaded + 2, 60)
+        eventually("the other model is probed twice", lambda: marker.stat().st_size >= loaded + 2)
         self.assert_answers("unprobed", {"x": 1}, {"calls": before + 1})
 
 

@@ -17,7 +17,7 @@ import tritonclient.grpc
 from onnx_file import identity
 from sum_model import sum_of
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, Node, eventually, listed
+from node import BINARY, HANG_SECONDS, Node, eventually, listed
 
 OLD = {"age": 1, "income": 2}
 NEW = {**OLD, "tenure": 4}
@@ -39,7 +39,7 @@ def setUpModule():
 def command(*arguments):
     """Returns the exit code, and stdout and stderr together."""
     line = [BINARY, "--server", first.grpc, *map(str, arguments)]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS, check=False)
+    done = subprocess.run(line, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
     return done.returncode, done.stdout + done.stderr
 
 
@@ -68,7 +68,7 @@ def wait_for_both_nodes():
 
 def slowly(what, condition):
     """Like `eventually`, for a condition that costs the nodes much work or waits for spare CPU time."""
-    return eventually(what, lambda: condition() or time.sleep(0.5), 120)
+    return eventually(what, lambda: condition() or time.sleep(0.5))
 
 
 def tensor(name, values):

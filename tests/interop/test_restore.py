@@ -80,7 +80,7 @@ class Restore(unittest.TestCase):
         places, self.flags = self.flags[-1], []
         staging = self.start("--restore", self.backup)
         staging.run("delete", "job", "stream")
-        eventually("the job is gone", lambda: "stream" not in staging.run("get", "jobs"), 60)
+        eventually("the job is gone", lambda: "stream" not in staging.run("get", "jobs"))
         staging.end()
         staging = Node("--job-places", places, data=staging.data)
         self.addCleanup(staging.stop)

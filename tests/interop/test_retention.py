@@ -67,7 +67,7 @@ class Retention(unittest.TestCase):
         ahead = self.start("--join", first.peer, data=third.data, variables=self.clock_ahead(60 * 24))
         self.predict(ahead)
         warned = lambda: "does not confirm this node's clock" in ahead.run("logs", "--level", "warn")
-        eventually("it has tried to delete", warned, 60)
+        eventually("it has tried to delete", warned)
         self.assertIn({"decision": decision}, ahead.query("SELECT decision FROM sum"))
 
     def test_shared_tables_have_the_retention_of_each_model(self):
@@ -81,14 +81,14 @@ class Retention(unittest.TestCase):
                 node.post("/v1/feedback", {"decision": self.predict(node, name), "value": 1})
             return len(node.query(per_model)) == 2
 
-        eventually("both models have shadow predictions and feedback", both_are_logged, 60)
+        eventually("both models have shadow predictions and feedback", both_are_logged)
         node.apply("Capture", "brief", {"retention": "1s"})
         node.end()
         node = self.start(data=node.data, variables={"STARLING_TEST_SPEEDUP": "100"})
         tables = " UNION ".join(
             f"SELECT model FROM {table}" for table in ("predictions", "shadows", "feedback", "labels")
         )
-        eventually("only one model is left", lambda: node.query(tables) == [{"model": "lasting"}], 60)
+        eventually("only one model is left", lambda: node.query(tables) == [{"model": "lasting"}])
         self.assertEqual(node.query(per_model), [{"model": "lasting"}])
 
     def send_labels(self, node, decision, name, **fields):
@@ -120,9 +120,9 @@ class Retention(unittest.TestCase):
         node.end()
 
         node = self.start(data=node.data, variables={**two_hours_later, "STARLING_TEST_SPEEDUP": "1000"})
-        eventually("the old predictions have expired", lambda: len(node.query("SELECT decision FROM ads")) == 1, 60)
+        eventually("the old predictions have expired", lambda: len(node.query("SELECT decision FROM ads")) == 1)
         self.assert_labels(node, "kept-unlogged", "kept-backdated")
-        eventually("no file has their labels", lambda: not places_with("gone-", files(node.data / "record")), 60)
+        eventually("no file has their labels", lambda: not places_with("gone-", files(node.data / "record")))
 
     def test_labels_follow_a_prediction_that_another_node_has(self):
         often = {"STARLING_TEST_SPEEDUP": "1000"}
@@ -135,7 +135,7 @@ class Retention(unittest.TestCase):
         eventually("the labels are stored", lambda: places_with("of-brief", files(second.data / "record/tables")))
         first.apply("Capture", "brief", {"retention": "1s"})
         stored = lambda: files(first.data / "record", second.data / "record")
-        eventually("no file has the expired labels", lambda: not places_with("of-brief", stored()), 60)
+        eventually("no file has the expired labels", lambda: not places_with("of-brief", stored()))
         self.assert_labels(first, "of-lasting")
 
     def test_queries_go_on_during_a_slow_expiry_and_a_failing_one_is_reported(self):
@@ -149,7 +149,7 @@ class Retention(unittest.TestCase):
         fcntl.flock(lock, fcntl.LOCK_EX)
         node.apply("Capture", "sum", {"retention": "1s"})
         waiting = rf"-> FLOCK .*:{table.stat().st_ino} "
-        eventually("the expiry waits", lambda: re.search(waiting, Path("/proc/locks").read_text()), 60)
+        eventually("the expiry waits", lambda: re.search(waiting, Path("/proc/locks").read_text()))
         self.predict(node)
         self.assertEqual(count(), 2)
 
@@ -157,10 +157,10 @@ class Retention(unittest.TestCase):
         for file in whole:
             file.write_bytes(b"damaged")
         os.close(lock)
-        eventually("the failure is shown", lambda: "retentionFailing" in node.attempt("status").stdout, 60)
+        eventually("the failure is shown", lambda: "retentionFailing" in node.attempt("status").stdout)
         for file, content in whole.items():
             file.write_bytes(content)
-        eventually("it ends", lambda: "nothing is wrong" in node.attempt("status").stdout, 60)
+        eventually("it ends", lambda: "nothing is wrong" in node.attempt("status").stdout)
         self.assertEqual(count(), 0)
 
     def test_queries_of_one_table_do_not_interrupt_the_expiry_of_another_in_a_copy(self):
@@ -199,7 +199,7 @@ class Retention(unittest.TestCase):
         self.assertEqual((len(first.query("SELECT decision FROM sum")), copy.exists()), (1, True))
         self.predict(first)
         first.apply("Capture", "sum", {"retention": "1s"})
-        eventually("the copy is deleted", lambda: not copy.exists(), 60)
+        eventually("the copy is deleted", lambda: not copy.exists())
         self.assertEqual(first.query("SELECT decision FROM sum"), [])
 
     def test_forget_erases_feedback_that_waits_for_a_node(self):
@@ -242,7 +242,7 @@ class Retention(unittest.TestCase):
         # A node merges small files soon after it starts.
         node.end()
         node.start_again()
-        eventually("they are merged", lambda: places_with("OPTIMIZE", files(table / "_delta_log")), 60)
+        eventually("they are merged", lambda: places_with("OPTIMIZE", files(table / "_delta_log")))
         node.end()
         self.assertGreater(len(places_with("customer-ada", files(table))), 1)
         node = self.start(data=node.data)

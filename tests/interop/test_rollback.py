@@ -13,7 +13,7 @@ from unittest import mock
 
 from package_index import Index, uninstall
 
-from node import Node, eventually
+from node import HANG_SECONDS, Node, eventually
 
 AT_ONCE = {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "interval": "100ms"}
 REJECTED = 5
@@ -97,7 +97,7 @@ class Rollback(unittest.TestCase):
 
         eventually("the loss is a finding", lambda: "rollbackUnavailable version m v1" in self.status())
         index.is_open.clear()
-        self.assertTrue(index.is_awaited.wait(60))
+        self.assertTrue(index.is_awaited.wait(HANG_SECONDS))
         self.assertIn("cannot be installed", self.status(), "the failure stays during the next attempt")
         self.assertRegex(self.target(), "v1 is lost: node .* cannot be installed.*starling rollout undo m-v2")
         index.is_open.set()

@@ -24,7 +24,7 @@ import pandas
 import pyarrow
 import pyarrow.parquet
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, MODELS, Node
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, MODELS, Node
 
 TESTDATA = MODELS.parent / "testdata"
 ENVIRONMENT = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ}
@@ -53,7 +53,7 @@ def start(*arguments, **options):
 def run(*arguments, code=0, text=None):
     """Returns what it prints and what it remarks."""
     process = start(*arguments, stdin=subprocess.PIPE)
-    output, remarks = process.communicate(text, timeout=COMMAND_LIMIT_SECONDS)
+    output, remarks = process.communicate(text, timeout=HANG_SECONDS)
     if process.returncode != code:
         raise AssertionError(f"{arguments} ended with {process.returncode}: {remarks.decode()}")
     return output.decode(), remarks.decode()
@@ -312,7 +312,7 @@ class Ending(unittest.TestCase):
         names_and_rows = (folder / "customers.csv").read_bytes()
         process.stdin.write(names_and_rows + names_and_rows.split(b"\n", 1)[1] * 40)
         process.stdin.flush()
-        deadline = time.monotonic() + COMMAND_LIMIT_SECONDS
+        deadline = time.monotonic() + HANG_SECONDS
         while not any(name.endswith(".partial") for name in names()):
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.01)
@@ -322,7 +322,7 @@ class Ending(unittest.TestCase):
         before = names()
         process = self.half_way("interrupted.parquet")
         process.send_signal(signal.SIGINT)
-        self.assertEqual(process.wait(COMMAND_LIMIT_SECONDS), 130)
+        self.assertEqual(process.wait(HANG_SECONDS), 130)
         self.assertIn(b"interrupted; nothing was written", process.stderr.read())
         self.assertEqual(names(), before)
 
@@ -332,18 +332,18 @@ class Ending(unittest.TestCase):
             self.addCleanup(end)
         process.stdin.write(b"customer_id,")
         process.stdin.flush()
-        deadline = time.monotonic() + COMMAND_LIMIT_SECONDS
+        deadline = time.monotonic() + HANG_SECONDS
         # The pipe is empty once the process has read these bytes, and waits for others.
         while any(fcntl.ioctl(process.stdin, termios.FIONREAD, bytes(4))):
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.01)
         process.send_signal(signal.SIGINT)
-        self.assertEqual(process.wait(COMMAND_LIMIT_SECONDS), 130)
+        self.assertEqual(process.wait(HANG_SECONDS), 130)
 
     def test_what_was_killed_does_not_look_finished(self):
         process = self.half_way("killed.parquet")
         process.kill()
-        process.wait(COMMAND_LIMIT_SECONDS)
+        process.wait(HANG_SECONDS)
         left = [name for name in names() if "killed" in name]
         self.assertTrue(left and all(name.startswith(".") and name.endswith(".partial") for name in left), left)
 
@@ -351,7 +351,7 @@ class Ending(unittest.TestCase):
         process = start("churn.onnx", "--from", "customers.csv", "--to", "-")
         self.assertTrue(process.stdout.readline().startswith(b"customer_id,tenure,"))
         process.stdout.close()
-        self.assertIn(process.wait(COMMAND_LIMIT_SECONDS), (0, 141))
+        self.assertIn(process.wait(HANG_SECONDS), (0, 141))
         self.assertNotIn(b"error", process.stderr.read())
         process.stderr.close()
 

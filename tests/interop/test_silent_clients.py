@@ -15,6 +15,8 @@ from node import Node, eventually
 
 MIB = 1024 * 1024
 CLIENT_TIMEOUT_SECONDS = 6
+# With a longer wait, the default client timeout of 90 seconds would also pass.
+GIVE_UP_SECONDS = 30
 ROOM_BYTES = 128 * MIB
 # Of linux/filter.h: a program that keeps nothing of what comes.
 SO_ATTACH_FILTER = 26
@@ -77,7 +79,7 @@ class NeverReading(unittest.TestCase):
         refused = lambda: node.metric("starling_unsent_answers_refused_total")
         while unsent_bytes() > 0:
             so_far = refused()
-            eventually("progress, or what they held to be given back", lambda: refused() > so_far or unsent_bytes() == 0)
+            eventually("progress, or what they held to be given back", lambda: refused() > so_far or unsent_bytes() == 0, GIVE_UP_SECONDS)
 
     def test_unread_answers_over_rest_are_bounded_as_well(self):
         before_bytes = node.resident_bytes()
@@ -96,7 +98,7 @@ class NeverReading(unittest.TestCase):
         self.assertLessEqual(unsent_bytes(), ROOM_BYTES)
         grown = node.resident_bytes() - before_bytes
         self.assertLess(grown, ROOM_BYTES + 128 * MIB, f"grew by {grown / MIB:.0f} MiB")
-        eventually("what they held to be given back", lambda: unsent_bytes() == 0)
+        eventually("what they held to be given back", lambda: unsent_bytes() == 0, GIVE_UP_SECONDS)
 
     def test_many_such_clients_are_given_up_so_that_others_have_room_again(self):
         for _ in range(8):
@@ -104,7 +106,7 @@ class NeverReading(unittest.TestCase):
         eventually("the room to be taken", lambda: unsent_bytes() > ROOM_BYTES / 2)
         status, answer = infer(4)
         self.assertEqual((status, answer["outputs"][0]["data"]), (200, [0.0] * 4), "small answers always pass")
-        eventually("room for a large answer", lambda: infer(MIB)[0] == 200)
+        eventually("room for a large answer", lambda: infer(MIB)[0] == 200, GIVE_UP_SECONDS)
 
     def test_a_client_that_answers_probes_and_takes_nothing_is_given_up_as_well(self):
         connection = self.open()
@@ -121,7 +123,7 @@ class NeverReading(unittest.TestCase):
 
         reading = threading.Thread(target=read_until_closed, daemon=True)
         reading.start()
-        reading.join(timeout=30)
+        reading.join(timeout=GIVE_UP_SECONDS)
         self.assertFalse(reading.is_alive(), "the connection is still open")
         self.assertIn(h2.PING, seen)
         given_up = 'starling_connections_given_up_total{port="grpc",reason="nothing_taken"}'
@@ -169,7 +171,7 @@ class Vanished(unittest.TestCase):
         program = struct.pack("HP", 1, ctypes.addressof(nothing))
         connection.setsockopt(sockets.SOL_SOCKET, SO_ATTACH_FILTER, program)
         # Asked over the port of the metrics, so that nobody else is connected here.
-        eventually("the connection to be given up", lambda: node.metric(f'starling_connections{{port="{port}"}}') == 0)
+        eventually("the connection to be given up", lambda: node.metric(f'starling_connections{{port="{port}"}}') == 0, GIVE_UP_SECONDS)
 
     def open(self, port):
         connection = node.connect(port)

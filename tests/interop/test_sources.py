@@ -9,7 +9,7 @@ from unittest import mock
 import boto3
 
 import onnx_file
-from node import BINARY, ROOT, Node
+from node import BINARY, HANG_SECONDS, ROOT, Node
 from ports import free_port
 from recorded_server import JSON, RecordedServer, recorded
 from stores import Moto
@@ -47,7 +47,7 @@ class Sources(unittest.TestCase):
 
     def refusal(self, source, server=None):
         command = [BINARY, "--server", server or self.node.server, "model", "push", "churn", "--from", source]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
         return done.returncode, done.stderr
 
     def test_the_champion_of_mlflow_answers_and_pushing_it_again_changes_nothing(self):

@@ -118,7 +118,7 @@ class Measured(unittest.TestCase):
         self.node.serve("near", "v1", self.folder / "near.joblib", *flags)
 
         with self.callers("near", NUMBERS[:50], model.predict(NUMBERS[:50])):
-            changes = eventually("an instance is added", lambda: self.logged("instances changes", "near"), 120)
+            changes = eventually("an instance is added", lambda: self.logged("instances changes", "near"))
             self.assertEqual(changes[0]["instances"], 2)
 
 

@@ -35,7 +35,8 @@ class Stop(unittest.TestCase):
 
         node.begin_to_stop()
         eventually("the port is closed", lambda: self.is_refused(node))
-        eventually("it has ended", lambda: not node.is_running())
+        # `shutdown_grace` promises an end within 20 seconds.
+        eventually("it has ended", lambda: not node.is_running(), 30)
 
     def is_refused(self, node):
         try:

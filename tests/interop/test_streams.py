@@ -32,7 +32,7 @@ from confluent_kafka.admin import (
     UserScramCredentialUpsertion,
 )
 
-from node import BINARY, FETCHED_RUNTIME, MODELS, Node, eventually
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, MODELS, Node, eventually
 from onnx_file import identity
 from sampling import not_in_sample
 from stores import Kafka
@@ -206,7 +206,7 @@ class Streams(unittest.TestCase):
                 waiting = join()
                 self.assertTrue(any(b"an earlier transaction is still open" in line for line in waiting.stderr))
                 join()
-                described = lambda: kafka.admin.describe_consumer_groups([ending])[ending].result(30)
+                described = lambda: kafka.admin.describe_consumer_groups([ending])[ending].result(HANG_SECONDS)
                 eventually("the second member has joined", lambda: len(described().members) == 2)
                 getattr(killed, f"{ending}_transaction")(30)
                 numbers = [json.loads(one.value())["id"] for one in kafka.read(f"{ending}-scores", 120 - 4 * first_scored)]
@@ -237,7 +237,7 @@ class Streams(unittest.TestCase):
         with here("--from", topic, "--to", answers, "--keep", "id") as process:
             self.once_and_in_order(kafka.read("local-scores", 200), 200)
             process.send_signal(signal.SIGINT)
-            _, remarks = process.communicate(timeout=30)
+            _, remarks = process.communicate(timeout=HANG_SECONDS)
             self.assertEqual(process.returncode, 130, remarks)
 
     def test_lines_are_answered_as_they_come(self):
@@ -246,7 +246,7 @@ class Streams(unittest.TestCase):
                 process.stdin.write(json.dumps({"id": number, "pixels": [0] * 64}).encode() + b"\n")
                 process.stdin.flush()
                 self.assertEqual(json.loads(process.stdout.readline())["id"], number)
-            said, remarks = process.communicate(b"nonsense\n", timeout=30)
+            said, remarks = process.communicate(b"nonsense\n", timeout=HANG_SECONDS)
             self.assertEqual((process.returncode, said), (0, b""))
             self.assertIn(b"line 4: it is no JSON object", remarks)
 
@@ -292,7 +292,7 @@ class Streams(unittest.TestCase):
         topic, answers = kafka.topic("news"), kafka.topic("news-scores")
         kafka.write("news", messages(3))
         declare("news", topic, answers, start="latest")
-        eventually("a node reads the partition", lambda: is_idle_on_partition_0("news"), 60)
+        eventually("a node reads the partition", lambda: is_idle_on_partition_0("news"))
         end_workers()
         kafka.write("news", messages(3, 3))
         self.assertEqual([json.loads(message.value())["id"] for message in kafka.read("news-scores", 3, 60)], [3, 4, 5])
@@ -317,10 +317,10 @@ class Streams(unittest.TestCase):
         topic, answers = kafka.topic("old", retention_ms=-1), kafka.topic("old-scores", retention_ms=7 * DAY_MS)
         producer = Producer({"bootstrap.servers": kafka.address})
         producer.produce("old", image(0), "a", timestamp=int(time.time() * 1000) - 30 * DAY_MS)
-        self.assertEqual(producer.flush(30), 0)
+        self.assertEqual(producer.flush(HANG_SECONDS), 0)
         start("old", topic, answers)
         warned = "up to 30 days ago, and the topic old-scores keeps 7 days"
-        eventually("it is said", lambda: warned in first.run("describe", "job", "old"), 60)
+        eventually("it is said", lambda: warned in first.run("describe", "job", "old"))
 
     def test_messages_that_were_deleted_unread_are_reported(self):
         topic, answers = kafka.topic("expired"), kafka.topic("expired-scores")
@@ -330,10 +330,10 @@ class Streams(unittest.TestCase):
         pause("expired")
         kafka.write("expired", messages(7))
         for deleted in kafka.admin.delete_records([TopicPartition("expired", 0, 8)]).values():
-            deleted.result(30)
+            deleted.result(HANG_SECONDS)
         first.run("job", "resume", "expired")
         warned = "messages were skipped, because the topic had deleted them before they were read: partition 0 from offset 3"
-        eventually("it is said", lambda: warned in " ".join(first.run("describe", "job", "expired").split()), 60)
+        eventually("it is said", lambda: warned in " ".join(first.run("describe", "job", "expired").split()))
         eventually("it is logged", lambda: warned in first.log() + second.log())
 
     def test_a_stream_whose_offsets_are_gone_skips_nothing_and_says_what_it_did(self):
@@ -341,34 +341,34 @@ class Streams(unittest.TestCase):
         numbers = lambda count: [json.loads(message.value())["id"] for message in kafka.read("lapsed-scores", count)]
         is_said = lambda words: words in " ".join(first.attempt("status").stdout.split())
         declare("lapsed", topic, answers, start="latest")
-        eventually("a node reads the partition", lambda: is_idle_on_partition_0("lapsed"), 60)
+        eventually("a node reads the partition", lambda: is_idle_on_partition_0("lapsed"))
         kafka.write("lapsed", messages(1))
         self.assertEqual(numbers(1), [0])
         group = pause("lapsed")
         kafka.write("lapsed", messages(1, 1))
-        kafka.admin.delete_consumer_groups([group])[group].result(30)
+        kafka.admin.delete_consumer_groups([group])[group].result(HANG_SECONDS)
         first.run("job", "resume", "lapsed")
         self.assertEqual(numbers(3), [0, 0, 1])
-        eventually("it is said", lambda: is_said(f"the offsets of group {group} have expired or were deleted"), 60)
+        eventually("it is said", lambda: is_said(f"the offsets of group {group} have expired or were deleted"))
 
         pause("lapsed")
         with reader(group) as member:
             member.commit(offsets=[TopicPartition("lapsed", 0, 900)], asynchronous=False)
         first.run("job", "resume", "lapsed")
-        eventually("it is said", lambda: is_said("created again or has lost messages: partition 0 at offset 900"), 60)
+        eventually("it is said", lambda: is_said("created again or has lost messages: partition 0 at offset 900"))
 
     def test_a_stream_that_begins_again_is_not_behind_by_what_it_has_answered(self):
         start("rested", kafka.topic("rested"), kafka.topic("rested-scores"))
         kafka.write("rested", messages(300))
         self.once_and_in_order(kafka.read("rested-scores", 300), 300)
         end_workers()
-        eventually("it reads again, and nothing waits", lambda: is_idle_on_partition_0("rested"), 60)
+        eventually("it reads again, and nothing waits", lambda: is_idle_on_partition_0("rested"))
 
     def test_partitions_that_come_later_are_read_within_seconds(self):
         start("grown", kafka.topic("grown"), kafka.topic("grown-scores"))
         kafka.write("grown", messages(1))
         kafka.read("grown-scores", 1)
-        kafka.admin.create_partitions([NewPartitions("grown", 4)])["grown"].result(30)
+        kafka.admin.create_partitions([NewPartitions("grown", 4)])["grown"].result(HANG_SECONDS)
         kafka.write("grown", messages(100, 1))
         numbers = [json.loads(message.value())["id"] for message in kafka.read("grown-scores", 101, 45)]
         self.assertEqual(sorted(numbers), list(range(101)))
@@ -421,7 +421,7 @@ class Streams(unittest.TestCase):
     def test_brokers_that_want_a_password_or_a_token_get_it(self):
         credentials = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_512, 4096)
         upsertion = UserScramCredentialUpsertion("scram", credentials, b"scram-secret")
-        kafka.admin.alter_user_scram_credentials([upsertion])["scram"].result(30)
+        kafka.admin.alter_user_scram_credentials([upsertion])["scram"].result(HANG_SECONDS)
         provider = ThreadingHTTPServer(("127.0.0.1", 0), IdentityProvider)
         self.addCleanup(provider.server_close)
         self.addCleanup(provider.shutdown)
@@ -490,6 +490,7 @@ class Streams(unittest.TestCase):
         start("picky", kafka.topic("picky"), kafka.topic("picky-scores"))
         kafka.write("picky", [("a", "no JSON", {}), ("a", image(1), {})])
         missing = "the brokers have no topic picky-scores.dead-letters"
+        # Kafka's client gives up on a missing topic after 30 seconds, and the stream must name it sooner.
         eventually("it is said", lambda: missing in first.run("status"), 25)
         kafka.topic("picky-scores.dead-letters")
         self.assertEqual(len(kafka.read("picky-scores", 1)), 1)
@@ -497,7 +498,7 @@ class Streams(unittest.TestCase):
 
     def test_nothing_lies_about_after_a_stream(self):
         start("brief", kafka.topic("brief"), kafka.topic("brief-scores"))
-        eventually("somebody reads", lambda: seen("brief"), 60)
+        eventually("somebody reads", lambda: seen("brief"))
         # What ONNX Runtime writes beside them is the node's.
         folders = Path(lying_about.name).glob
         self.assertTrue(list(folders("*/.tmp*")))
@@ -506,7 +507,7 @@ class Streams(unittest.TestCase):
 
     def test_what_keeps_a_stream_is_said(self):
         start("lost", f"kafka://{kafka.address}/nowhere", kafka.topic("found"))
-        said = eventually("it is said", lambda: "nknown topic" in first.run("status") and first.run("status"), 60)
+        said = eventually("it is said", lambda: "nknown topic" in first.run("status") and first.run("status"))
         self.assertIn("streamErrors", said)
 
     def test_a_stream_that_cannot_begin_stands_in_status(self):
@@ -517,7 +518,7 @@ class Streams(unittest.TestCase):
         topic, answers = kafka.topic("misspelt"), kafka.topic("misspelt-scores")
         first.run("run", "digitz", "--from", topic, "--to", answers, "--on-cluster", "--name", "misspelt")
         for name, why in ("afar", f"no node that is there may use {afar}/in"), ("misspelt", "digitz"):
-            said = eventually("it is said", lambda: f"job {name}" in first.run("status") and first.run("status"), 60)
+            said = eventually("it is said", lambda: f"job {name}" in first.run("status") and first.run("status"))
             self.assertIn(why, said)
 
     def test_names_that_no_topic_can_have_are_refused(self):
@@ -526,7 +527,7 @@ class Streams(unittest.TestCase):
             declare("named", topic, answers, deadLetters=f"kafka://{kafka.address}/dlq")
         started.remove("named")
         with here("--from", f"{topic},old", "--to", answers) as process:
-            _, remarks = process.communicate(timeout=30)
+            _, remarks = process.communicate(timeout=HANG_SECONDS)
             self.assertNotEqual(process.returncode, 0)
             self.assertIn(b"no topic is called 'named,old'", remarks)
 
@@ -552,11 +553,12 @@ class Streams(unittest.TestCase):
         start("patient", kafka.topic("patient"), f"kafka://{kafka.address}/patient-scores")
         kafka.write("patient", messages(1))
         missing = "the brokers have no topic patient-scores"
+        # Kafka's client gives up on a missing topic after 30 seconds, and the stream must name it sooner.
         eventually("it is said", lambda: missing in first.run("status"), 25)
         kafka.topic("patient-scores")
         self.assertEqual(len(kafka.read("patient-scores", 1)), 1)
         count = lambda: json.loads(first.run("query", "SELECT count(*) AS count FROM digits", "-o", "json"))
-        eventually("the answer is recorded, and no other", lambda: count() == [{"count": 1}], 30)
+        eventually("the answer is recorded, and no other", lambda: count() == [{"count": 1}])
 
 
 def asked():
@@ -582,13 +584,13 @@ def declare(name, topic, answers, **spec):
 def pause(name):
     """Cancels the stream that reads the topic of the same name, and returns its group once that is empty."""
     def described():
-        names = [one.group_id for one in kafka.admin.list_consumer_groups().result(30).valid]
-        return [one.result(30) for one in kafka.admin.describe_consumer_groups(names).values()]
+        names = [one.group_id for one in kafka.admin.list_consumer_groups().result(HANG_SECONDS).valid]
+        return [one.result(HANG_SECONDS) for one in kafka.admin.describe_consumer_groups(names).values()]
 
     reads_it = lambda member: any(one.topic == name for one in member.assignment.topic_partitions)
     (group,) = eventually("it reads", lambda: [one.group_id for one in described() if any(map(reads_it, one.members))])
     first.run("job", "cancel", name)
-    eventually("it has stopped reading", lambda: not any(one.members for one in described() if one.group_id == group), 60)
+    eventually("it has stopped reading", lambda: not any(one.members for one in described() if one.group_id == group))
     return group
 
 

@@ -132,7 +132,8 @@ class TelemetryTest(unittest.TestCase):
             ]
             return points and points[-1]
 
-        self.assertGreaterEqual(eventually("requests are counted", requests), 1)
+        # The default interval of a minute would also meet the condition.
+        self.assertGreaterEqual(eventually("requests are counted", requests, 30), 1)
         joined = "this node is part of a cluster"
         line, service = eventually(
             "the log arrives", lambda: next((one for one in self.collector.lines() if one[0].body.string_value == joined), None)

@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 
 import pyarrow.parquet
-from text_cells import RUN_LIMIT_SECONDS, assert_cells, infer, scored, served, starling_run
+from text_cells import assert_cells, infer, scored, served, starling_run
 
-from node import BINARY, ROOT, Node
+from node import BINARY, HANG_SECONDS, ROOT, Node
 
 # One archive for each release of sentence-transformers that saved the folders and gave the answers.
 ARCHIVES = sorted((ROOT / "tests/models/testdata/text_matrix").glob("*.tar.xz"))
@@ -34,7 +34,7 @@ def setUpModule():
 def messages(*arguments):
     """Runs a command that must succeed, and returns its output with its warnings."""
     command = [BINARY, "--server", node.server, *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=RUN_LIMIT_SECONDS)
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=HANG_SECONDS)
     assert done.returncode == 0, done.stderr
     return done.stdout + done.stderr
 

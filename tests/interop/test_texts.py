@@ -11,9 +11,8 @@ import numpy as np
 import pyarrow.parquet
 from huggingface_hub import snapshot_download
 
-from node import BINARY, FETCHED_RUNTIME, Node
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, Node
 
-RUN_LIMIT_SECONDS = 120
 LONG = "The parcel is late again. " * 200
 # The first numbers of each vector, by ONNX Runtime and the official tokenizer.
 VECTORS = {
@@ -108,7 +107,7 @@ class TableTest(unittest.TestCase):
             pyarrow.parquet.write_table(table, Path(folder) / "reviews.parquet")
             command = [BINARY, "run", model, "--from", "reviews.parquet", "--to", "vectors.parquet"]
             environment = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ}
-            subprocess.run(command, cwd=folder, env=environment, check=True, timeout=RUN_LIMIT_SECONDS)
+            subprocess.run(command, cwd=folder, env=environment, check=True, timeout=HANG_SECONDS)
             answers = pyarrow.parquet.read_table(Path(folder) / "vectors.parquet")
         self.assertEqual(answers.column_names, ["id", "review", "embedding"])
         self.assertEqual(answers["id"].to_pylist(), list(range(len(rows))))

@@ -13,7 +13,7 @@ from tritonclient.utils import InferenceServerException
 
 import http2_frames as h2
 import onnx_file
-from node import ROOT, Node, eventually
+from node import HANG_SECONDS, ROOT, Node, eventually
 
 SIXTEEN = np.arange(16, dtype=np.float32).reshape(1, 16)
 
@@ -271,7 +271,7 @@ class Traps(unittest.TestCase):
     def test_s_the_path_of_the_service_is_what_clients_dial(self):
         with grpc.insecure_channel(node.grpc) as channel:
             live = channel.unary_unary("/inference.GRPCInferenceService/ServerLive")
-            self.assertEqual(live(b"", timeout=30), b"\x08\x01")
+            self.assertEqual(live(b"", timeout=HANG_SECONDS), b"\x08\x01")
 
 
 if __name__ == "__main__":

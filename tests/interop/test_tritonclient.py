@@ -10,7 +10,7 @@ import tritonclient.grpc as grpcclient
 import tritonclient.http as httpclient
 from tritonclient.utils import InferenceServerException
 
-from node import MODELS, Node
+from node import HANG_SECONDS, MODELS, Node
 
 HELD_BACK = np.fromfile(MODELS / "held_back.bin", dtype=np.uint8).reshape(-1, 65)
 PIXELS = HELD_BACK[:, :64].astype(np.float32)
@@ -216,7 +216,7 @@ class PlainHttp(unittest.TestCase):
         data = None if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
         request = urllib.request.Request(f"http://{url or node.rest}{path}", data=data)
         try:
-            with urllib.request.urlopen(request, timeout=30) as answer:
+            with urllib.request.urlopen(request, timeout=HANG_SECONDS) as answer:
                 return answer.status, answer.read()
         except urllib.error.HTTPError as error:
             with error:

@@ -131,7 +131,7 @@ class AllWays(unittest.TestCase):
             with self.subTest(seed=seed, way="replay"):
                 # Eight ways have sent all rows through a node.
                 count = f"SELECT count(*) AS n FROM {model}"
-                eventually("all are logged", lambda count=count: first.query(count) == [{"n": 8 * ROWS}], 60)
+                eventually("all are logged", lambda count=count: first.query(count) == [{"n": 8 * ROWS}])
                 query = f"SELECT inputs.*, outputs.got AS served FROM {model}"
                 printed = first.run("run", folder / model, "--query", query, "--to", "-", "--format", "ndjson")
                 replayed = [json.loads(line) for line in printed.splitlines()]
@@ -208,7 +208,7 @@ class Lookups(unittest.TestCase):
         got = [row["got"] for row in posted(second, "orders", rows)]
         self.assertEqual(got, ["2023-11-14 22:13:20 1700000000", "NaT nan"])
         query = "SELECT DISTINCT inputs.last FROM orders WHERE inputs.last IS NOT NULL"
-        eventually("it is logged", lambda: first.query(query) == [{"last": "2023-11-14T22:13:20Z"}], 60)
+        eventually("it is logged", lambda: first.query(query) == [{"last": "2023-11-14T22:13:20Z"}])
 
 
 class MlflowForms(unittest.TestCase):
@@ -233,7 +233,7 @@ class MlflowForms(unittest.TestCase):
         expected = [repr([b"PNG", row["tags"], {"timeout": 5}]) for row in rows]
         self.assertEqual(json.loads(text), {"predictions": expected})
         logged = [{"image": "PNG", "tags": row["tags"]} for row in rows]
-        eventually("it is logged", lambda: node.query("SELECT inputs.* FROM m ORDER BY row") == logged, 60)
+        eventually("it is logged", lambda: node.query("SELECT inputs.* FROM m ORDER BY row") == logged)
 
 
 if __name__ == "__main__":

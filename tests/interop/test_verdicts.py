@@ -197,5 +197,5 @@ class Rankers(unittest.TestCase):
             clicks = itertools.cycle([1, None, None])
             self.serve(model, users, lambda *_, clicks=clicks: next(clicks))
         for model, reason in ("few", "users, and 20 are needed"), ("partly", "60 labels cannot be used"):
-            eventually(reason, lambda model=model, reason=reason: reason in node.run("rollout", "status", model), 60)
+            eventually(reason, lambda model=model, reason=reason: reason in node.run("rollout", "status", model))
         self.assertIn("set `missing: 0`", node.run("rollout", "status", "partly"))

@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 
 import onnx_file
-from node import BINARY, COMMAND_LIMIT_SECONDS, ROOT, Node, eventually, listed
+from node import BINARY, HANG_SECONDS, ROOT, Node, eventually, listed
 
 TESTDATA = ROOT / "tests/models/testdata"
 
@@ -27,7 +27,7 @@ def setUpModule():
 def command(*arguments):
     """Exit code, and stdout and stderr together."""
     line = [BINARY, "--server", node.grpc, *map(str, arguments)]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS)
+    done = subprocess.run(line, capture_output=True, text=True, timeout=HANG_SECONDS)
     return done.returncode, done.stdout + done.stderr
 
 

@@ -11,10 +11,9 @@ from pathlib import Path
 import numpy as np
 import pyarrow.parquet
 
-from node import BINARY, FETCHED_RUNTIME
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS
 
 TOLERANCE = 2e-4
-RUN_LIMIT_SECONDS = 120
 
 
 def infer(node, model, inputs):
@@ -38,9 +37,7 @@ def served(node, folder, cell):
 def starling_run(*arguments):
     environment = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ}
     command = [BINARY, "run", *arguments]
-    return subprocess.run(
-        command, env=environment, capture_output=True, text=True, check=False, timeout=RUN_LIMIT_SECONDS
-    )
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=HANG_SECONDS)
 
 
 def scored(folder, cell):

@@ -77,7 +77,8 @@ class CollectorTest(unittest.TestCase):
                 eventually("the trace arrives", lambda: names() >= {"POST /v2/models/{model}/infer", "queue", "run"})
                 durations = "starling_inference_request_duration_seconds"
                 metrics = lambda: collector.items("resourceMetrics", "scopeMetrics", "metrics")
-                eventually("a histogram arrives", lambda: any(one["name"] == durations and one["histogram"] for one in metrics()))
+                # The default interval of a minute would also meet the condition.
+                eventually("a histogram arrives", lambda: any(one["name"] == durations and one["histogram"] for one in metrics()), 30)
                 eventually("the log arrives", lambda: collector.items("resourceLogs", "scopeLogs", "logRecords"))
                 self.assertNotIn("not all telemetry arrives", node.run("logs", "--lines", "0"))
 

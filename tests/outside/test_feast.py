@@ -96,7 +96,7 @@ class Feast(unittest.TestCase):
 
     def test_features_are_read_by_name_until_the_server_ends(self):
         known, stale = {"customer_id": "c-1"}, {"customer_id": "c-2"}
-        eventually("the server has started its worker", lambda: self.predict("churn", known)[0] != 503, 120)
+        eventually("the server has started its worker", lambda: self.predict("churn", known)[0] != 503)
         values = [41, 500.5, "gold", [0.5, -1]]
         self.assertEqual(self.predict("churn", known), ([values], None))
         self.assertEqual(self.predict("churn", stale, known), ([[40, 0, "none", [0, 1]], values], "age,income,tier"))

@@ -10,6 +10,8 @@ from manual import PageTest
 from PIL import Image
 from transformers import pipeline
 
+from node import HANG_SECONDS
+
 
 class ImageClassifierExampleTest(PageTest):
     def prepare(self, start_in, broker):
@@ -34,7 +36,9 @@ class ImageClassifierExampleTest(PageTest):
             [expected] = classifier(str(path), top_k=1)
             printed = json.loads(self.shell(f"starling predict classifier --image {row['path']}"))["outputs"]
             request = urllib.request.Request(url, path.read_bytes(), {"Content-Type": "image/jpeg"})
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=120) as response:
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+                request, timeout=HANG_SECONDS
+            ) as response:
                 posted = {output["name"]: output["data"] for output in json.load(response)["outputs"]}
             for found in {name: [row[name]] for name in ("label", "score")}, printed, posted:
                 self.assertEqual(found["label"], [expected["label"]], path.name)

@@ -18,7 +18,7 @@ from mlflow.models import infer_signature
 from ports import free_port
 from sklearn.linear_model import LinearRegression, LogisticRegression
 
-from node import Node, eventually
+from node import HANG_SECONDS, Node, eventually
 
 TABLE = pd.DataFrame({"age": [23, 41, 58, 35], "income": [1.5, 5.25, 3.0, 9.75]})
 PEOPLE = TABLE.assign(plan=["free", "pro", "pro", "free"], paid=[False, True, True, False])
@@ -81,7 +81,7 @@ class SameAnswers(unittest.TestCase):
         def is_ready():
             self.assertIsNone(server.poll(), Path(f"{path}.log").read_text())
             try:
-                return requests.get(f"{url}/ping", timeout=60).ok
+                return requests.get(f"{url}/ping", timeout=HANG_SECONDS).ok
             except requests.ConnectionError:
                 return False
 
@@ -92,10 +92,10 @@ class SameAnswers(unittest.TestCase):
         """The model was saved in a folder with this name."""
         urls = [self.serve_with_mlflow(folder / name), f"http://{node.rest}/v1/models/{name}"]
         node.run("model", "push", name, folder / name, limit_seconds=300)
-        self.assertTrue(requests.get(f"{urls[1]}/ping", timeout=60).ok)
+        self.assertTrue(requests.get(f"{urls[1]}/ping", timeout=HANG_SECONDS).ok)
         for body in [*bodies, *bad_bodies]:
             with self.subTest(json.dumps(body)):
-                theirs, ours = (requests.post(f"{url}/invocations", json=body, timeout=60) for url in urls)
+                theirs, ours = (requests.post(f"{url}/invocations", json=body, timeout=HANG_SECONDS) for url in urls)
                 status = 400 if body in bad_bodies else 200
                 self.assertEqual((theirs.status_code, ours.status_code), (status, status), theirs.text + ours.text)
                 if status == 200:

@@ -129,7 +129,7 @@ class OpenApi(unittest.TestCase):
                     self.fuzz(f"/v1/models/{model}/openapi.json", EXAMPLES["model"], mode=mode)
 
     def test_no_request_to_the_server_causes_a_server_error(self):
-        eventually("the load is known", lambda: node.ask("GET", "/v1/cluster/scale")[0] == 200, limit_seconds=120)
+        eventually("the load is known", lambda: node.ask("GET", "/v1/cluster/scale")[0] == 200)
         self.fuzz("/openapi.json", EXAMPLES["server"], '[parameters]\n"path.model" = "churn"\n"path.version" = "v1"\n')
 
 

@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from test_remote_bodies import any_json
 from werkzeug.serving import make_server
 
-from node import Node, eventually
+from node import HANG_SECONDS, Node, eventually
 
 BODIES = 150
 QUERIES = ["", "", "?threshold=0.25", "?threshold=high", "?tag=a+b&tag=%C3%A4&flag"]
@@ -139,7 +139,7 @@ def setUpModule():
 
 def post(url, body):
     arrived.clear()
-    response = requests.post(url, data=body, headers={"content-type": "application/json"}, timeout=60)
+    response = requests.post(url, data=body, headers={"content-type": "application/json"}, timeout=HANG_SECONDS)
     return list(arrived), response
 
 

@@ -21,7 +21,7 @@ from ports import free_port
 from sklearn.linear_model import LogisticRegression
 from sum_model import sum_of
 
-from node import ROOT, Node, eventually
+from node import HANG_SECONDS, ROOT, Node, eventually
 
 TRITON = Path(os.environ.get("TRITON_PACKAGES", ROOT / ".cache/triton"))
 TABLE = pd.DataFrame({"age": [23, 41, 58, 35], "income": [1.5, 5.25, 3.0, 9.75]})
@@ -114,7 +114,7 @@ class ServerTest(unittest.TestCase):
         def is_ready():
             assert server.poll() is None, path.read_text()
             try:
-                return requests.get(ready_url, timeout=60).ok
+                return requests.get(ready_url, timeout=HANG_SECONDS).ok
             except requests.ConnectionError:
                 return False
 
@@ -177,7 +177,7 @@ class Mlflow(ServerTest):
 
     def both(self, model, rows):
         urls = (self.remote["url"], f"http://{node.rest}/v1/models/{model}/invocations")
-        return [requests.post(url, json={"dataframe_records": rows}, timeout=60) for url in urls]
+        return [requests.post(url, json={"dataframe_records": rows}, timeout=HANG_SECONDS) for url in urls]
 
     def test_callers_get_the_servers_answers_and_refusals(self):
         declare("mlflow", self.remote, sample=folder / "rows.csv")
@@ -233,8 +233,8 @@ class Triton(ServerTest):
     def test_without_a_sample_the_signature_and_the_answers_are_tritons(self):
         inputs = [{"name": name, "datatype": "FP32", "shape": [4, 1], "data": list(TABLE[name])} for name in TABLE]
         url = self.remote("v2")["url"]
-        metadata = requests.get(url, timeout=60).json()
-        theirs = requests.post(f"{url}/infer", json={"inputs": inputs}, timeout=60).json()
+        metadata = requests.get(url, timeout=HANG_SECONDS).json()
+        theirs = requests.post(f"{url}/infer", json={"inputs": inputs}, timeout=HANG_SECONDS).json()
         for format in self.urls:
             with self.subTest(format):
                 declare(model := f"triton-{format.lower()}", self.remote(format))
@@ -288,7 +288,9 @@ class Triton(ServerTest):
             with self.assertRaisesRegex(AssertionError, "metadata cannot be read"):
                 declare(model, self.remote(format, "unknown"))
             declare(f"unloaded-{format.lower()}", self.remote(format, "unloaded"))
-        requests.post(f"{self.urls['v2']}/v2/repository/models/unloaded/unload", timeout=60).raise_for_status()
+        requests.post(
+            f"{self.urls['v2']}/v2/repository/models/unloaded/unload", timeout=HANG_SECONDS
+        ).raise_for_status()
         for format in self.urls:
             with self.subTest(format):
                 model = f"unloaded-{format.lower()}"
@@ -305,7 +307,7 @@ class Kserve(ServerTest):
         options = [f"--http_port={ports['v2']}", f"--grpc_port={ports['v2Grpc']}"]
         self.start([sys.executable, "-c", KSERVE_ON_LOOPBACK, *options], f"{urls['v2']}/ready")
         request = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [2, 4], "data": [n / 4 for n in range(8)]}]}
-        theirs = requests.post(f"{urls['v2']}/infer", json=request, timeout=60).json()
+        theirs = requests.post(f"{urls['v2']}/infer", json=request, timeout=HANG_SECONDS).json()
         for format, url in urls.items():
             with self.subTest(format):
                 declare(model := f"kserve-{format.lower()}", {"url": url, "format": format})

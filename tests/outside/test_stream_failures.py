@@ -28,10 +28,10 @@ class StreamFailures(unittest.TestCase):
         places = ["--job-places", f"kafka://{kafka.address}"]
         nodes = [self.started(Node(*places))]
         nodes += [self.started(Node(*places, "--join", nodes[0].peer)) for _ in range(2)]
-        eventually("all vote", lambda: "learner" not in nodes[0].run("get", "nodes"), 120)
+        eventually("all vote", lambda: "learner" not in nodes[0].run("get", "nodes"))
         for customer in range(CUSTOMERS):
             redis.put(f"customer:{customer}", income=customer + 1)
-        eventually("the replicas have everything", redis.is_replicated, 60)
+        eventually("the replicas have everything", redis.is_replicated)
         model = Path(self.enterContext(tempfile.TemporaryDirectory()), "m.onnx")
         model.write_bytes(sum_of("age", "income"))
         nodes[0].apply("Lookup", "store", {"redis": {"url": redis.url, "key": "customer:{customer}"}})
@@ -70,7 +70,7 @@ class StreamFailures(unittest.TestCase):
         node.apply("Job", "scores", {"model": "m", **topics})
         for _ in range(2):
             counted = lambda: node.metric('starling_inference_requests_total{code="OK",model="m",version="v1"}') or 0
-            eventually("it has scored some", lambda counted=counted: counted() > BURST, 120)
+            eventually("it has scored some", lambda counted=counted: counted() > BURST)
             node.kill()
             node.start_again()
         committed = {dict(it.headers())["starling-decision"].decode() for it in kafka.read("out", total, 400)}
@@ -94,7 +94,7 @@ class StreamFailures(unittest.TestCase):
         watcher = self.enterContext(closing(Consumer({"bootstrap.servers": kafka.address, "group.id": "watcher"})))
         written = lambda: watcher.get_watermark_offsets(TopicPartition("out", 0))[1]
         first = consumer()
-        eventually("it has begun", written, 120)
+        eventually("it has begun", written)
         consumer()
         eventually("a third is scored", lambda: written() > total // 3, 400)
         consumer()

@@ -46,6 +46,6 @@ class Growth:
             }
 
         try:
-            eventually("the nodes have tidied up", lambda: not grown(), 90)
+            eventually("the nodes have tidied up", lambda: not grown())
         except AssertionError:
             raise AssertionError(f"these have grown since month {FIRST_MONTHS}: {grown()}") from None

@@ -119,9 +119,7 @@ class Years:
         command = ("release", "daily", self.file(label), "--label", label, "--template", "at-once", "--wait")
         with ThreadPoolExecutor() as pool:
             released = pool.submit(self.cluster.run, *command)
-            eventually(
-                "the release ends", lambda: self.predict("daily", self.cluster.nodes[-1]) and released.done(), 90
-            )
+            eventually("the release ends", lambda: self.predict("daily", self.cluster.nodes[-1]) and released.done())
             released.result()
 
     def live(self, day):
@@ -149,7 +147,7 @@ class Years:
         cluster, oldest = self.cluster, self.cluster.nodes[0]
         # Nothing may change between the backup and the comparison.
         cluster.run("rollout", "pause", "permanent")
-        eventually("old versions are deleted", lambda: len(cluster.get("versions", "daily")) == KEEP_VERSIONS, 60)
+        eventually("old versions are deleted", lambda: len(cluster.get("versions", "daily")) == KEEP_VERSIONS)
         events = events_of(oldest, "audit")
         assert not any(kind == "HistoryLost" for _, _, kind, _ in events), "no history is lost"
         self.first_rewards = self.first_rewards or events_of(oldest, "telemetry")

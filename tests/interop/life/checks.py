@@ -32,7 +32,7 @@ def complete_query(world, node, sql):
         require(losses == world.has_lost_node, "a query names a loss, and only a loss", sql, done.stderr)
         return None if "missing" in notes else [json.loads(done.stdout or "[]")]
 
-    return eventually("a query reaches all nodes", attempt, 60)[0]
+    return eventually("a query reaches all nodes", attempt)[0]
 
 
 def logged_value(logged, field):

@@ -228,7 +228,7 @@ def forget(world, model, draw):
         require(done.returncode in (0, 3), "`forget` works", condition, done.stderr)
         return done.returncode == 0
 
-    eventually("`forget` reaches all nodes", is_done, 60)
+    eventually("`forget` reaches all nodes", is_done)
     erased = [ref for ref, answered in model.answered.items() if answered.row[field] == chosen[field]]
     for ref in erased:
         del model.answered[ref]
@@ -281,7 +281,7 @@ def remove(world, node, draw):
     """Returns the warnings."""
     done = draw.choice(world.nodes).attempt("node", "remove", node.node_id())
     require(done.returncode == 0, "`node remove` works", done.stderr)
-    eventually("a removed node ends", lambda: not node.is_running(), 60)
+    eventually("a removed node ends", lambda: not node.is_running())
     world.directories.remove(node.data)
     return done.stderr
 

@@ -16,6 +16,7 @@ from tritonclient.grpc import service_pb2, service_pb2_grpc
 
 from life.models import NUMPY_TYPES, PLANS, SPELLINGS, column
 from life.world import ACCOUNTS, PASS_THROUGH, Answered, income_of, require
+from node import HANG_SECONDS
 
 # FP32 holds these exactly. `forget` selects rows by one of them.
 FEES = [number * 2.625 for number in range(1, 13)]
@@ -190,7 +191,9 @@ class Stream:
         The stream then waits for the node to log the batch, and reading its offsets times out.
         """
         kafka = self._world.kafka
-        (group,) = (it.group_id for it in kafka.admin.list_consumer_groups().result(30).valid if it.group_id != "life")
+        (group,) = (
+            it.group_id for it in kafka.admin.list_consumer_groups().result(HANG_SECONDS).valid if it.group_id != "life"
+        )
         settings = {"bootstrap.servers": kafka.address, "group.id": group, "enable.auto.commit": False}
         partitions = [TopicPartition("rows", number) for number in range(PARTITIONS)]
         early = settings | {"isolation.level": "read_uncommitted", "fetch.wait.max.ms": 50, "log_level": 0}

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from ports import free_port
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS
 
 PORTS = {"REST": 8000, "GRPC": 8001, "METRICS": 8002, "PEER": 8003}
 LOOPBACK = "127.0.0.1"
@@ -79,7 +79,7 @@ class Container:
 
     def attempt(self, *command):
         words = [self.local(word) for word in command]
-        options = {"env": self.environment, "stdin": subprocess.DEVNULL, "timeout": 2 * COMMAND_LIMIT_SECONDS}
+        options = {"env": self.environment, "stdin": subprocess.DEVNULL, "timeout": 2 * HANG_SECONDS}
         return subprocess.run(words, capture_output=True, text=True, check=False, **options)
 
     def get(self, port, path, name="localhost", ca=None, token=None):
@@ -89,7 +89,7 @@ class Container:
         if ca is None:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         try:
-            plain = socket.create_connection((LOOPBACK, self.ports[port]), COMMAND_LIMIT_SECONDS)
+            plain = socket.create_connection((LOOPBACK, self.ports[port]), HANG_SECONDS)
         except ConnectionRefusedError:
             return None, ""
         connection = http.client.HTTPConnection(name, port)

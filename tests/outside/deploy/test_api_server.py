@@ -132,7 +132,7 @@ class ApiServerTest(unittest.TestCase):
 
     def test_all_pods_are_admitted_and_only_the_non_voting_ones_ask_for_gpus(self):
         self.upgrade({"nonVoting": GPU_NODES, "serviceMonitor": {"enabled": True}})
-        eventually("three voters, two other nodes and the Job have pods", lambda: len(self.containers()) == 6, 120)
+        eventually("three voters, two other nodes and the Job have pods", lambda: len(self.containers()) == 6)
         with_gpus = [name for name, one in self.containers().items() if "nvidia.com/gpu" in one["resources"]["limits"]]
         self.assertEqual([name.startswith("starling-non-voting-") for name in with_gpus], [True, True])
 
@@ -156,7 +156,7 @@ class ApiServerTest(unittest.TestCase):
 
     def test_the_pods_of_the_plain_manifest_are_admitted(self):
         self.command("kubectl", "apply", "--filename", ROOT / "deploy/kubernetes/statefulset.yaml", self.namespace)
-        eventually("three nodes have pods", lambda: len(self.containers()) == 3, 120)
+        eventually("three nodes have pods", lambda: len(self.containers()) == 3)
 
 
 if __name__ == "__main__":

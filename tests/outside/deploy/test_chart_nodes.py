@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from chart import Release, passes, the
 from containers import LOOPBACK, self_signed_certificate, temporary_folder
 
-from node import BINARY, START_LIMIT_SECONDS, eventually, listed
+from node import BINARY, eventually, listed
 
 VALUES = {
     "nonVoting": {"autoscaler": "keda"},
@@ -25,7 +25,7 @@ def members(node):
 
 
 def wait_until_ready(*nodes):
-    eventually("ready", lambda: all(passes(node, "readinessProbe") for node in nodes), START_LIMIT_SECONDS)
+    eventually("ready", lambda: all(passes(node, "readinessProbe") for node in nodes))
 
 
 class ChartNodesTest(unittest.TestCase):
@@ -51,7 +51,7 @@ class ChartNodesTest(unittest.TestCase):
 
         for other in others:
             other.process.kill()
-        eventually("no quorum", lambda: "quorum" in first.attempt("starling", "status").stdout.lower(), 90)
+        eventually("no quorum", lambda: "quorum" in first.attempt("starling", "status").stdout.lower())
         self.assertTrue(passes(first, "livenessProbe"))
         self.assertTrue(passes(first, "readinessProbe"))
 

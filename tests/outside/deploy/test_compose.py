@@ -7,7 +7,7 @@ import unittest
 
 from containers import Container, free_ports, temporary_folder
 
-from node import ROOT, START_LIMIT_SECONDS, eventually, listed
+from node import ROOT, eventually, listed
 
 
 class ComposeTest(unittest.TestCase):
@@ -36,7 +36,7 @@ class ComposeTest(unittest.TestCase):
             checks = (node.attempt(*services[name]["healthcheck"]["test"][1:]) for name, node in containers.items())
             return all(check.returncode == 0 for check in checks)
 
-        eventually("all nodes are healthy", are_healthy, START_LIMIT_SECONDS)
+        eventually("all nodes are healthy", are_healthy)
         node = containers["node1"]
         token = node.execute("starling", "token", "create", "admin", "--role", "admin").strip()
         ca = node.execute("starling", "secret", "certificate")

@@ -7,7 +7,7 @@ import unittest
 
 from containers import Container, temporary_folder
 
-from node import ROOT, START_LIMIT_SECONDS, eventually
+from node import ROOT, eventually
 
 MODEL = "sample = [[1.0]]\npredict = lambda rows: rows\n"
 
@@ -22,7 +22,7 @@ class PythonImageTest(unittest.TestCase):
         # The first stage sets this variable. Without it, a node on loopback would trust this test.
         node = Container(self, "node", {}, mounts, {**environment, "STARLING_TRUST_LOOPBACK": "false"})
         node.start(["starling", *json.loads(re.search(r"^CMD (.*)$", stage, re.MULTILINE)[1])])
-        eventually("the node is ready", lambda: node.get(8002, "/readyz")[0] == 200, START_LIMIT_SECONDS)
+        eventually("the node is ready", lambda: node.get(8002, "/readyz")[0] == 200)
 
         ca = node.execute("starling", "secret", "certificate")
         self.assertEqual(node.get(8000, "/v2/models", ca=ca)[0], 401)
