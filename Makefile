@@ -33,6 +33,9 @@ export ORT_DYLIB_PATH
 runtime_in = $(if $(filter $(ONNXRUNTIME),$(ORT_DYLIB_PATH)),target/$(1)/libonnxruntime.so,$(ORT_DYLIB_PATH))
 # Switches off the telemetry of the Python package `onnxruntime`. Starling does that by itself.
 export ORT_DISABLE_TELEMETRY ?= 1
+# See .cargo/config.toml.
+HAS_OPENSSL := $(shell pkg-config --atleast-version=3 openssl 2>/dev/null && echo 1 || echo 0)
+export OPENSSL_NO_VENDOR ?= $(HAS_OPENSSL)
 # Property tests try the same cases in every run. `make stress` and `make test-outside` look for new ones.
 export PROPTEST_RNG_SEED ?= 1
 # uv installs packages without bytecode. With this variable, which many images set, every process would compile them again.
@@ -83,7 +86,7 @@ WHEEL_BYTES_MAX := 81000000
 wheel: packages-maturin ## Build the package for pip: .cache/wheels/starling_serve-….whl
 	python3 tools/third_party_notices.py >NOTICE-THIRD-PARTY.txt
 	rm -rf $(CACHE)/wheels
-	PYTHONPATH=$(CACHE)/maturin PATH=$(CACHE)/maturin/bin:$$PATH maturin build $(WHEEL_FLAGS) --out $(CACHE)/wheels
+	OPENSSL_NO_VENDOR=0 PYTHONPATH=$(CACHE)/maturin PATH=$(CACHE)/maturin/bin:$$PATH maturin build $(WHEEL_FLAGS) --out $(CACHE)/wheels
 	@bytes=$$(cat $(CACHE)/wheels/*.whl | wc -c) && [ $$bytes -le $(WHEEL_BYTES_MAX) ] || \
 	    { echo "The wheel has $$bytes bytes, which is more than WHEEL_BYTES_MAX ($(WHEEL_BYTES_MAX))." >&2; exit 1; }
 
@@ -92,7 +95,8 @@ dist: wheel $(ONNXRUNTIME) packages-onnxruntime-wheel ## Build a release into di
 	tools/dist.sh $(CACHE)/wheels/*.whl $(ONNXRUNTIME) $(CACHE)/onnxruntime-wheel/onnxruntime
 
 .PHONY: test-wheel
-test-wheel: dist ## Install the wheel and unpack the tarball; score and serve with them
+test-wheel: dist packages-interop ## Install the wheel and unpack the tarball; score and serve with them
+	tests/interop/kafka.sh fetch
 	python3 -m unittest discover --start-directory tests/wheel
 
 DEMO := target/demo/debug

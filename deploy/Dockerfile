@@ -11,7 +11,7 @@ WORKDIR /src
 COPY . .
 RUN deploy/fetch-onnxruntime.sh /onnxruntime \
     && cp /onnxruntime/*/libonnxruntime.so /usr/lib/libonnxruntime.so
-RUN cargo build --profile dist --locked --package starling-node
+RUN OPENSSL_NO_VENDOR=0 cargo build --profile dist --locked --package starling-node
 
 FROM debian:bookworm-slim AS base
 # The Compose file's health check and the Helm chart's token Job need curl and openssl.

@@ -66,6 +66,13 @@ class Wheel(unittest.TestCase):
             node.send_signal(signal.SIGINT)
             self.assertEqual(node.wait(timeout=60), 0)
 
+    def test_it_reaches_secured_brokers_with_its_own_openssl(self):
+        self.assertNotRegex(subprocess.check_output(["ldd", self.starling], text=True), "libssl|libcrypto")
+        variables = {**os.environ, "STARLING_BIN": str(self.starling), "PYTHONPATH": str(CHECKOUT / ".cache/interop")}
+        command = [sys.executable, "-m", "unittest", "test_streams", "-k", "test_brokers_"]
+        done = subprocess.run(command, env=variables, cwd=CHECKOUT / "tests/interop", capture_output=True, text=True)
+        self.assertRegex(done.stderr, r"Ran 2 tests in \S+\n\nOK\n")
+
     def wait_until_ready(self, node, ready_file):
         give_up_at = time.monotonic() + READY_WITHIN_SECONDS
         while time.monotonic() < give_up_at:
