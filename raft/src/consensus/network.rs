@@ -9,7 +9,7 @@ use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, RPCTypes, RaftLogReader, RaftNetworkFactory, RaftNetworkV2};
@@ -139,8 +139,8 @@ fn malformed(error: wire::WireError) -> RpcError {
     RPCError::Network(NetworkError::new(&error))
 }
 
-/// Drops entries from the end until the rest fits into one message. The first entry always stays. If any
-/// entry was dropped, returns the id of the last one that is sent.
+/// Drops entries from the end until the rest fits into one message. The first entry always stays. Returns the
+/// id up to which a follower that accepts the request has the log.
 fn cut_to_size(request: &mut AppendEntriesRequest<TypeConfig>, bytes_max: usize) -> Option<wire::LogId> {
     let mut bytes = 0;
     let mut fitting = 0;
@@ -153,11 +153,8 @@ fn cut_to_size(request: &mut AppendEntriesRequest<TypeConfig>, bytes_max: usize)
         }
         fitting += 1;
     }
-    if fitting == request.entries.len() {
-        return None;
-    }
     request.entries.truncate(fitting);
-    request.entries.last().map(|entry| entry.log_id)
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
 impl RaftNetworkV2<TypeConfig> for RaftPeer {
@@ -167,17 +164,16 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         &mut self,
         mut request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         // openraft checks its leadership before it reads the commit index, so an append of a former term can carry
         // the commit index of a later one (openraft #2245). The later vote is saved before that index exists.
         // Checking again here, after the index was read, therefore rules the race out.
         if self.log.read_vote().await.map_err(|error| NetworkError::new(&error))? > Some(request.vote) {
             return Err(RPCError::Unreachable(Unreachable::new(&FormerTerm)));
         }
-        let cut_at = cut_to_size(&mut request, APPEND_BYTES_MAX);
+        let last_sent = cut_to_size(&mut request, APPEND_BYTES_MAX);
         let limit = if request.entries.is_empty() { option.hard_ttl() } else { APPEND_TIMEOUT };
         let (vote, previous) = (request.vote, request.prev_log_id);
-        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let before = self.acknowledged.before(self.target, &vote);
         let mut client = self.client()?;
         let answer = client.append_entries(peer::AppendEntriesRequest {
@@ -186,27 +182,18 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             ..wire::append_request_to_wire(request)
         });
         let answer = self.call(RPCTypes::AppendEntries, limit, answer).await?;
-        let answer = wire::append_response_from_wire(answer).map_err(malformed)?;
-        let followed_to = match &answer {
-            AppendEntriesResponse::Success => last,
-            AppendEntriesResponse::PartialSuccess(last) => *last,
+        let answer = wire::append_response_from_wire(answer, previous, last_sent).map_err(malformed)?;
+        match &answer {
+            Ok(Some(last)) => self.acknowledged.record(self.target, &vote, *last),
             // After this answer openraft would send the node nothing more. So openraft gets it only once the
             // node has lost its vote.
-            AppendEntriesResponse::Conflict if previous <= before => {
+            Err(AppendError::Conflict { .. }) if previous <= before => {
                 self.acknowledged.mark_lost(self.target);
                 return Err(RPCError::Unreachable(Unreachable::new(&LostEntries)));
             }
-            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
-        };
-        if let Some(last) = followed_to {
-            self.acknowledged.record(self.target, &vote, last);
+            Ok(None) | Err(_) => {}
         }
-        match (answer, cut_at) {
-            (AppendEntriesResponse::Success, Some(last)) => {
-                Ok(AppendEntriesResponse::PartialSuccess(Some(last)))
-            }
-            (answer, _) => Ok(answer),
-        }
+        Ok(answer)
     }
 
     async fn vote(
@@ -227,7 +214,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let mut client = self.client()?;
         let answer = client.pre_vote(wire::vote_request_to_wire(&request));
-        let answer = self.call(RPCTypes::Vote, option.hard_ttl(), answer).await?;
+        let answer = self.call(RPCTypes::PreVote, option.hard_ttl(), answer).await?;
         wire::vote_response_from_wire(&answer).map_err(malformed)
     }
 
@@ -346,7 +333,7 @@ mod tests {
     #[test]
     fn an_append_that_fits_goes_whole() {
         let mut append = request(&[10, 10, 10]);
-        assert_eq!(cut_to_size(&mut append, 30), None);
+        assert_eq!(cut_to_size(&mut append, 30).unwrap().index, 3);
         assert_eq!(append.entries.len(), 3);
     }
 

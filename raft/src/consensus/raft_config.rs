@@ -76,9 +76,7 @@ pub fn openraft_config(timing: &RaftTiming) -> Result<Arc<Config>, openraft::Con
         max_append_entries: Some(ENTRIES_PER_LOG_WRITE_MAX),
         // A log that has shrunk has lost acknowledged entries. Its node must not go on.
         allow_log_reversion: Some(false),
-        // A restarted leader would continue in its old term, without an entry of its own to confirm by. It
-        // would answer reads from a commit index that is written lazily, and could miss writes that it had
-        // acknowledged. An election brings a new term with an opening entry.
+        // A restarted leader would start an election at once, without the pre-vote that protects its successor.
         enable_leader_restore: Some(false),
         ..Config::default()
     };

@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::Stream;
 use openraft::alias::SnapshotOf;
-use openraft::raft::{AppendEntriesResponse, VoteRequest};
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::{AppendError, VoteRequest};
 use starling_proto::peer;
 use starling_proto::peer::raft_server::{Raft, RaftServer};
 use starling_proto::peer::read_index_response::Result as WireReadIndex;
@@ -74,7 +75,8 @@ impl RaftService {
     /// candidate lacks entries that this node had.
     #[allow(clippy::result_large_err)]
     fn electable(&self, request: &peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
-        let request = wire::vote_request_from_wire(request).map_err(malformed)?;
+        let own_vote = self.served()?.consensus.raft().metrics().borrow_watched().vote;
+        let request = wire::vote_request_from_wire(request, own_vote).map_err(malformed)?;
         match self.served()?.stale_disk.may_vote_for(request.last_log_id) {
             true => Ok(request),
             false => Err(Status::unavailable(
@@ -98,14 +100,13 @@ impl Raft for RaftService {
         let lost_up_to = request.lost_up_to.as_ref().map(wire::log_id_from_wire);
         let leader_has_quorum = !request.has_lost_quorum;
         let request = wire::append_request_from_wire(request).map_err(malformed)?;
-        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let raft = served.consensus.raft();
         let answer = raft.append_entries(request).await.map_err(stopped)?;
-        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(answer, Err(AppendError::HigherVote(_))) {
             if leader_has_quorum {
                 served.contact.record();
             }
-            let followed_to = last.filter(|_| matches!(answer, AppendEntriesResponse::Success));
+            let followed_to = answer.as_ref().ok().copied().flatten();
             if let Some(may_stand) = served.stale_disk.on_leader_call(lost_up_to, followed_to) {
                 raft.runtime_config().elect(may_stand);
             }

@@ -121,7 +121,7 @@ fn status_of(
         snapshot_index: index(&metrics.snapshot),
         purged_index: index(&metrics.purged),
         voters,
-        learners: membership.learner_ids().map(NodeId::new).collect(),
+        learners: membership.non_write_voter_ids().map(NodeId::new).collect(),
         has_quorum: has_quorum && metrics.running_state.is_ok(),
         snapshots_installed: applied.snapshots_installed(),
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::entry::RaftEntry;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, EntryPayload, Membership, alias};
 use starling_proto::peer;
@@ -26,6 +26,8 @@ pub enum WireError {
     Missing(&'static str),
     #[error("a peer's message has an impossible membership: {0}")]
     Membership(String),
+    #[error("a peer reports a conflict with an append that begins at the start of the log")]
+    ConflictAtStart,
 }
 
 pub fn vote_to_wire(vote: &Vote) -> peer::Vote {
@@ -117,30 +119,32 @@ pub fn append_request_from_wire(
     })
 }
 
-pub fn append_response_to_wire(response: &AppendEntriesResponse<TypeConfig>) -> peer::AppendEntriesResponse {
+/// A follower accepts all entries of a request, or none. Without a conflict's hint, the leader searches for the last
+/// common entry.
+pub fn append_response_to_wire(response: &AppendResult<TypeConfig>) -> peer::AppendEntriesResponse {
     use peer::append_entries_response::Result as Wire;
     let result = match response {
-        AppendEntriesResponse::Success => Wire::Success(true),
-        AppendEntriesResponse::PartialSuccess(matching) => {
-            Wire::PartialSuccess(peer::PartialSuccess { matching: matching.as_ref().map(log_id_to_wire) })
-        }
-        AppendEntriesResponse::Conflict => Wire::Conflict(true),
-        AppendEntriesResponse::HigherVote(vote) => Wire::HigherVote(vote_to_wire(vote)),
+        Ok(_) => Wire::Success(true),
+        Err(AppendError::Conflict { log_id: _, hint: _ }) => Wire::Conflict(true),
+        Err(AppendError::HigherVote(vote)) => Wire::HigherVote(vote_to_wire(vote)),
     };
     peer::AppendEntriesResponse { result: Some(result) }
 }
 
+/// `previous` is the id before the request's entries. `last_sent` is that of its last entry, or else `previous`.
 pub fn append_response_from_wire(
     response: peer::AppendEntriesResponse,
-) -> Result<AppendEntriesResponse<TypeConfig>, WireError> {
+    previous: Option<LogId>,
+    last_sent: Option<LogId>,
+) -> Result<AppendResult<TypeConfig>, WireError> {
     use peer::append_entries_response::Result as Wire;
     Ok(match response.result.ok_or(WireError::Missing("result of an append"))? {
-        Wire::Success(_) => AppendEntriesResponse::Success,
-        Wire::PartialSuccess(partial) => {
-            AppendEntriesResponse::PartialSuccess(partial.matching.as_ref().map(log_id_from_wire))
+        Wire::Success(_) => Ok(last_sent),
+        Wire::PartialSuccess(partial) => Ok(partial.matching.as_ref().map(log_id_from_wire)),
+        Wire::Conflict(_) => {
+            Err(AppendError::Conflict { log_id: previous.ok_or(WireError::ConflictAtStart)?, hint: None })
         }
-        Wire::Conflict(_) => AppendEntriesResponse::Conflict,
-        Wire::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote_from_wire(Some(&vote))?),
+        Wire::HigherVote(vote) => Err(AppendError::HigherVote(vote_from_wire(Some(&vote))?)),
     })
 }
 
@@ -148,15 +152,22 @@ pub fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> peer::VoteRequ
     peer::VoteRequest {
         vote: Some(vote_to_wire(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_to_wire),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
-pub fn vote_request_from_wire(request: &peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, WireError> {
+/// The message does not name the leader that hands over. It counts as the leader of `own_vote` only if the candidate's
+/// term is the next one, so a delayed handover cannot unseat a later leader.
+pub fn vote_request_from_wire(
+    request: &peer::VoteRequest,
+    own_vote: Vote,
+) -> Result<VoteRequest<TypeConfig>, WireError> {
+    let vote = vote_from_wire(request.vote.as_ref())?;
+    let is_next_term = own_vote.leader_id.term.checked_add(1) == Some(vote.leader_id.term);
     Ok(VoteRequest {
-        vote: vote_from_wire(request.vote.as_ref())?,
+        vote,
         last_log_id: request.last_log_id.as_ref().map(log_id_from_wire),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer_from: (request.leadership_transfer && is_next_term).then_some(own_vote),
     })
 }
 
@@ -218,6 +229,7 @@ pub fn snapshot_meta_from_wire(meta: peer::SnapshotMeta) -> Result<SnapshotMeta,
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use openraft::raft::ConflictHint;
 
     use super::*;
 
@@ -257,21 +269,45 @@ mod tests {
 
     #[test]
     fn every_answer_to_an_append_survives_the_wire() {
-        let answers = [
-            AppendEntriesResponse::Success,
-            AppendEntriesResponse::PartialSuccess(None),
-            AppendEntriesResponse::PartialSuccess(Some(log_id(1, 2, 3))),
-            AppendEntriesResponse::Conflict,
-            AppendEntriesResponse::HigherVote(Vote::new(9, 8)),
-        ];
-        for answer in answers {
-            assert_eq!(append_response_from_wire(append_response_to_wire(&answer)).unwrap(), answer);
+        let previous = log_id(1, 2, 3);
+        let last = Some(log_id(1, 2, 9));
+        let received = |wire| append_response_from_wire(wire, Some(previous), last).unwrap();
+        let conflict = |hint| Err(AppendError::Conflict { log_id: previous, hint });
+        for answer in [Ok(last), conflict(None), Err(AppendError::HigherVote(Vote::new(9, 8)))] {
+            assert_eq!(received(append_response_to_wire(&answer)), answer);
+        }
+        for matching in [None, Some(log_id(1, 2, 5))] {
+            let partial = peer::PartialSuccess { matching: matching.as_ref().map(log_id_to_wire) };
+            let result = Some(peer::append_entries_response::Result::PartialSuccess(partial));
+            assert_eq!(received(peer::AppendEntriesResponse { result }), Ok(matching));
+        }
+        let with_hint = append_response_to_wire(&conflict(Some(ConflictHint::new(vec![log_id(1, 2, 1)]))));
+        assert_eq!(received(with_hint), conflict(None));
+        assert_eq!(append_response_from_wire(with_hint, None, last), Err(WireError::ConflictAtStart));
+    }
+
+    #[test]
+    fn only_a_handover_to_the_next_term_ends_the_lease_of_the_leader() {
+        let leader = Vote::new_committed(5, 1000);
+        for (term, sent, received) in [
+            (5, Some(leader), None),
+            (6, Some(leader), Some(leader)),
+            (7, Some(leader), None),
+            (6, None, None),
+        ] {
+            let request = VoteRequest {
+                vote: Vote::new(term, 1001),
+                last_log_id: None,
+                leadership_transfer_from: sent,
+            };
+            let request = vote_request_from_wire(&vote_request_to_wire(&request), leader).unwrap();
+            assert_eq!(request.leadership_transfer_from, received, "term {term}");
         }
     }
 
     #[test]
     fn a_message_without_a_vote_is_an_error_that_says_so() {
-        let error = vote_request_from_wire(&peer::VoteRequest::default()).unwrap_err();
+        let error = vote_request_from_wire(&peer::VoteRequest::default(), Vote::new(1, 1)).unwrap_err();
         assert_eq!(error, WireError::Missing("vote"));
     }
 

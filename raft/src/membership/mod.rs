@@ -32,6 +32,7 @@ use self::plan::{MemberView, MembershipView, VoterChange, may_stop, plan};
 use crate::consensus::raft_types::TypeConfig;
 use crate::consensus::stale_disk::Acknowledgements;
 use crate::consensus::{AppliedState, Consensus};
+use crate::health::NodeProblem;
 use crate::health::monitor::HealthMonitor;
 use crate::peers::Peers;
 use starling_domain::handover::HANDOVER_SINCE;
@@ -194,17 +195,23 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
     fn look(&mut self, metrics: &RaftMetrics<TypeConfig>, applied: &AppliedState) -> MembershipView {
         let membership = metrics.membership_config.membership();
         let ids = |ids: &mut dyn Iterator<Item = u64>| ids.map(NodeId::new).collect::<BTreeSet<_>>();
-        let learners = ids(&mut membership.learner_ids());
+        let learners = ids(&mut membership.non_write_voter_ids());
         let voter_sets = membership.get_joint_config().iter();
         let stale_nodes = self.acknowledged.stale_nodes();
-        let reached = reached(metrics).difference(&stale_nodes).copied().collect();
+        let health = self.consensus.core().peers.health().borrow().clone();
+        // A node whose disk hangs still answers heartbeats, but cannot store a change.
+        let disk_hangs = |node: &NodeId| health.problems.get(node) == Some(&NodeProblem::DiskHangs);
+        let mut reached = reached(metrics);
+        reached.retain(|node| !stale_nodes.contains(node) && !disk_hangs(node));
         let known = ids(&mut membership.nodes().map(|(node, _)| *node));
         // A node that Raft knows has joined in an earlier entry. Until that entry is applied here, a new
         // leader would take members for strangers.
         let is_applied =
             metrics.membership_config.log_id().is_some_and(|log_id| applied.index.get() >= log_id.index);
         let is_committed = metrics.membership_config.log_id() == metrics.committed_membership_config.log_id();
-        let health = self.consensus.core().peers.health().borrow().clone();
+        // openraft refuses a change until the leader has committed an entry of its own.
+        let has_own_entry =
+            metrics.last_applied.is_some_and(|log_id| log_id.leader_id == metrics.vote.leader_id);
         let mut gone = self.absences.of_at_least(NON_VOTING_FORGET_AFTER);
         gone.retain(|node| applied.state.members.get(*node).is_some_and(|member| is_non_voting(member)));
         gone.extend(self.absences.of_at_least(self.config.forget_after));
@@ -214,7 +221,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
             feature_level: applied.state.cluster.feature_level,
             voter_sets: voter_sets.map(|voters| ids(&mut voters.iter().copied())).collect(),
             learners,
-            settled: is_committed && is_applied,
+            settled: is_committed && is_applied && has_own_entry,
             caught_up: caught_up(metrics),
             unhealthy_for: self.unhealthy_for(&known, &health.healthy),
             stopping: health.stopping,

@@ -25,7 +25,7 @@ pub struct MembershipView {
     /// Raft's voters; two sets while a joint configuration is in force.
     pub voter_sets: Vec<BTreeSet<NodeId>>,
     pub learners: BTreeSet<NodeId>,
-    /// The last change of Raft's membership is committed, and `members` is at least as new.
+    /// The last change of Raft's membership and an entry of this leader are committed, and `members` is at least as new.
     pub settled: bool,
     /// Nodes that have answered Raft recently. This node need not be among them.
     pub reached: BTreeSet<NodeId>,

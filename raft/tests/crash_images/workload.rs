@@ -7,10 +7,11 @@ use std::path::Path;
 use std::pin::Pin;
 
 use bytes::Bytes;
+use openraft::alias::EntryPayloadOf;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
-use openraft::{BasicNode, Entry, EntryPayload, LogId, Vote};
+use openraft::{Entry, EntryPayload, LogId, Vote};
 use starling_domain::ClusterId;
 use starling_raft::consensus::raft_types::{EnvelopeBytes, TypeConfig};
 use starling_raft::log::log_store;
@@ -64,7 +65,7 @@ impl LogRequest {
 }
 
 /// The content of an entry, different for every term and index.
-pub(crate) fn content(term: u64, index: u64, bytes: usize) -> EntryPayload<EnvelopeBytes, u64, BasicNode> {
+pub(crate) fn content(term: u64, index: u64, bytes: usize) -> EntryPayloadOf<TypeConfig> {
     let mut dice = Dice(term << 32 | (index + 1));
     let bytes: Vec<u8> = (0..bytes).map(|_| dice.roll(256) as u8).collect();
     EntryPayload::Normal(EnvelopeBytes(Bytes::from(bytes)))

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use openraft::alias::{EntryOf, LogIdOf, VoteOf};
+use openraft::alias::{EntryOf, EntryPayloadOf, LogIdOf, VoteOf};
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::{BasicNode, Entry, EntryPayload, LogId, Membership, Vote};
 
@@ -266,7 +266,7 @@ pub(super) fn join_chunks(chunks: &[Chunk]) -> Result<LogEntry, FormatError> {
     Ok(Entry { log_id: first.log_id, payload: decode_payload(body)? })
 }
 
-fn encode_payload(payload: &EntryPayload<EnvelopeBytes, u64, BasicNode>) -> Vec<u8> {
+fn encode_payload(payload: &EntryPayloadOf<TypeConfig>) -> Vec<u8> {
     match payload {
         EntryPayload::Blank => vec![PAYLOAD_BLANK],
         EntryPayload::Normal(envelope) => {
@@ -283,7 +283,7 @@ fn encode_payload(payload: &EntryPayload<EnvelopeBytes, u64, BasicNode>) -> Vec<
     }
 }
 
-fn decode_payload(body: Vec<u8>) -> Result<EntryPayload<EnvelopeBytes, u64, BasicNode>, FormatError> {
+fn decode_payload(body: Vec<u8>) -> Result<EntryPayloadOf<TypeConfig>, FormatError> {
     let body = Bytes::from(body);
     let mut reader = ByteReader::new("the payload of an entry", &body);
     match reader.u8()? {
