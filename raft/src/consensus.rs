@@ -1,6 +1,5 @@
 //! The handle through which the rest of the system uses the replicated log: propose, read, watch.
 
-pub(crate) mod heartbeats;
 pub(crate) mod log_clock;
 pub mod network;
 pub(crate) mod proposals;

@@ -29,7 +29,7 @@ use crate::consensus::raft_status::{self, LeaderContact, LostQuorum};
 use crate::consensus::raft_types::TypeConfig;
 use crate::consensus::stale_disk::{Acknowledgements, StaleDiskState};
 use crate::consensus::state_machine::{Applied, StateMachine};
-use crate::consensus::{Consensus, Core, heartbeats};
+use crate::consensus::{Consensus, Core};
 use crate::gossip::{COMPRESSED_SINCE, Gossip, GossipConfig, GossipEnd};
 use crate::health::monitor::HealthMonitor;
 use crate::log::log_store::LogStoreOptions;
@@ -115,7 +115,7 @@ pub(super) async fn start(
         peers: peers.clone(),
         acknowledged: acknowledged.clone(),
         lost_quorum: lost_quorum.clone(),
-        log: log.store.clone(),
+        heartbeat_timeout: timing.heartbeat_timeout(),
     };
     let raft =
         Raft::new(seat.node_id.get(), raft_config, network, log.store.clone(), state_machine).await.map_err(
@@ -177,7 +177,6 @@ pub(super) async fn start(
         watchdog.watch(watchdog::log_has_failed(log.fatal)),
         watchdog.watch(gossip_has_ended(gossip.clone())),
         watchdog.watch(was_removed(consensus.clone(), condition.clone())),
-        watchdog.spawn("the leader's heartbeats", heartbeats::send(consensus.clone())),
         tokio::spawn(model_files::fetch_while_voting(consensus.clone(), artifacts.clone())),
         watchdog.spawn("the health checks", health.clone().run()),
         announce(&config, &identity_store, &consensus, seat.entry, &watchdog),

@@ -12,7 +12,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{BasicNode, RPCTypes, RaftLogReader, RaftNetworkFactory, RaftNetworkV2};
+use openraft::{BasicNode, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use starling_proto::peer;
 use starling_proto::peer::raft_client::RaftClient;
 use tokio::sync::watch;
@@ -22,7 +22,6 @@ use super::raft_status::LostQuorum;
 use super::raft_types::{SnapshotFile, TypeConfig};
 use super::stale_disk::Acknowledgements;
 use super::wire;
-use crate::log::log_store::LogStore;
 use crate::log::snapshot_stream;
 use crate::peers::{PEER_MESSAGE_BYTES_MAX, PeerChannel, Peers};
 use starling_domain::NodeId;
@@ -54,8 +53,8 @@ pub struct RaftNetwork {
     /// Records the answers.
     pub(crate) acknowledged: Acknowledgements,
     pub(crate) lost_quorum: LostQuorum,
-    /// Holds this node's newest vote.
-    pub(crate) log: LogStore,
+    /// Limit for an append without entries. openraft's own is one heartbeat interval, which distant nodes exceed.
+    pub(crate) heartbeat_timeout: Duration,
 }
 
 impl RaftNetworkFactory<TypeConfig> for RaftNetwork {
@@ -64,8 +63,8 @@ impl RaftNetworkFactory<TypeConfig> for RaftNetwork {
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> RaftPeer {
         let target = NodeId::new(target);
         self.peers.learn_address(target, &node.addr);
-        let Self { peers, acknowledged, lost_quorum, log } = self.clone();
-        RaftPeer { peers, acknowledged, lost_quorum, log, target }
+        let Self { peers, acknowledged, lost_quorum, heartbeat_timeout } = self.clone();
+        RaftPeer { peers, acknowledged, lost_quorum, heartbeat_timeout, target }
     }
 }
 
@@ -74,7 +73,7 @@ pub struct RaftPeer {
     peers: Peers,
     acknowledged: Acknowledgements,
     lost_quorum: LostQuorum,
-    log: LogStore,
+    heartbeat_timeout: Duration,
     target: NodeId,
 }
 
@@ -130,11 +129,6 @@ pub(crate) fn sized(client: RaftClient<PeerChannel>) -> RaftClient<PeerChannel> 
 #[error("its disk is an older copy of itself: it lacks entries that it had acknowledged")]
 struct LostEntries;
 
-/// Reason why an append is not sent.
-#[derive(Debug, thiserror::Error)]
-#[error("the append belongs to a term in which this node no longer leads")]
-struct FormerTerm;
-
 fn malformed(error: wire::WireError) -> RpcError {
     RPCError::Network(NetworkError::new(&error))
 }
@@ -163,16 +157,10 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
     async fn append_entries(
         &mut self,
         mut request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RpcError> {
-        // openraft checks its leadership before it reads the commit index, so an append of a former term can carry
-        // the commit index of a later one (openraft #2245). The later vote is saved before that index exists.
-        // Checking again here, after the index was read, therefore rules the race out.
-        if self.log.read_vote().await.map_err(|error| NetworkError::new(&error))? > Some(request.vote) {
-            return Err(RPCError::Unreachable(Unreachable::new(&FormerTerm)));
-        }
         let last_sent = cut_to_size(&mut request, APPEND_BYTES_MAX);
-        let limit = if request.entries.is_empty() { option.hard_ttl() } else { APPEND_TIMEOUT };
+        let limit = if request.entries.is_empty() { self.heartbeat_timeout } else { APPEND_TIMEOUT };
         let (vote, previous) = (request.vote, request.prev_log_id);
         let before = self.acknowledged.before(self.target, &vote);
         let mut client = self.client()?;
@@ -300,22 +288,12 @@ fn watch_progress<T>(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use bytes::Bytes;
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
-    use openraft::storage::RaftLogStorage;
-    use uuid::Uuid;
 
     use super::*;
-    use crate::consensus::AppliedState;
     use crate::consensus::raft_types::EnvelopeBytes;
-    use crate::gossip::LivePeers;
-    use crate::log::log_store::{self, LogStoreOptions};
-    use crate::peers::PeerIdentity;
-    use crate::peers::tls::PeerTls;
-    use starling_domain::{ClusterId, LogIndex};
 
     fn request(sizes: &[usize]) -> AppendEntriesRequest<TypeConfig> {
         let entries = sizes.iter().zip(1..).map(|(size, index)| {
@@ -349,27 +327,6 @@ mod tests {
         let mut append = request(&[100, 10]);
         let last = cut_to_size(&mut append, 29).unwrap();
         assert_eq!((last.index, append.entries.len()), (1, 1));
-    }
-
-    #[tokio::test]
-    async fn an_append_of_a_former_term_is_not_sent() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut log = log_store::open(dir.path(), LogStoreOptions::default()).unwrap().store;
-        let identity = PeerIdentity { cluster_id: ClusterId::new(Uuid::nil()), node_id: NodeId::new(1000) };
-        let nothing = AppliedState { index: LogIndex::new(0), state: Arc::default() };
-        let (live, applied) = (watch::channel(LivePeers::new()).1, watch::channel(nothing).1);
-        let mut peer = RaftPeer {
-            peers: Peers::new(identity, PeerTls::default(), live, applied),
-            acknowledged: Acknowledgements::default(),
-            lost_quorum: LostQuorum::default(),
-            log: log.clone(),
-            target: NodeId::new(1001),
-        };
-        for (term, expected) in [(1, "knows its address"), (3, "no longer leads")] {
-            log.save_vote(&wire::Vote::new_committed(term, 1000)).await.unwrap();
-            let error = peer.append_entries(request(&[1]), RPCOption::new(APPEND_TIMEOUT)).await.unwrap_err();
-            assert!(error.to_string().contains(expected), "{error}");
-        }
     }
 
     #[tokio::test]

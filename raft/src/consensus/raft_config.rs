@@ -38,7 +38,7 @@ impl RaftTiming {
     }
 
     /// An answer to a heartbeat counts if it comes before the follower could start an election.
-    fn heartbeat_timeout(&self) -> Duration {
+    pub(crate) fn heartbeat_timeout(&self) -> Duration {
         let before_election = self.election_timeout_min.saturating_sub(Duration::from_millis(1));
         before_election.min(HEARTBEAT_TIMEOUT_MAX).max(self.heartbeat_interval)
     }
@@ -57,10 +57,7 @@ pub fn openraft_config(timing: &RaftTiming) -> Result<Arc<Config>, openraft::Con
     let lease = millis(timing.lease());
     let config = Config {
         cluster_name: "starling".to_owned(),
-        // openraft discards an answer that takes longer than its heartbeat interval. So it gets the timeout as
-        // its interval, and `heartbeats::send` triggers the heartbeats.
-        heartbeat_interval: millis(timing.heartbeat_timeout()),
-        enable_heartbeat: false,
+        heartbeat_interval: millis(timing.heartbeat_interval),
         election_timeout_min: millis(timing.election_timeout_min),
         election_timeout_max,
         // A node that returns must not unseat a leader that works well.
@@ -101,7 +98,7 @@ mod tests {
     fn the_settings_that_correctness_hangs_on_are_made() {
         let config = openraft_config(&timing()).unwrap();
         assert_eq!(config.enable_pre_vote, Some(true));
-        assert_eq!(config.heartbeat_interval, 299);
+        assert_eq!(config.heartbeat_interval, 100);
         assert_eq!(config.quorum_loss_probe_interval, Some(2_400));
         assert_eq!(config.max_in_snapshot_log_to_keep, 100_000);
         assert_eq!(config.allow_log_reversion, Some(false));
