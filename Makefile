@@ -292,6 +292,10 @@ lint-sources: build-programs deny
 deny: packages-linters ## Check licences, sources and bans of all dependencies
 	$(CACHE)/linters/bin/cargo-deny --locked check bans licenses sources
 
+.PHONY: advisories
+advisories: packages-linters ## Check all dependencies against RustSec's advisories, which it fetches from GitHub
+	$(CACHE)/linters/bin/cargo-deny --locked check advisories
+
 .PHONY: models
 models: packages-models ## Train the committed models again and write the bench's
 	PYTHONPATH=$(CACHE)/models python3 tests/models/digits/train.py

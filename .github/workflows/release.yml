@@ -21,8 +21,11 @@ jobs:
     needs: version
     uses: ./.github/workflows/test.yml
 
+  advisories:
+    uses: ./.github/workflows/advisories.yml
+
   dist:
-    needs: test
+    needs: [test, advisories]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     permissions:
@@ -42,7 +45,7 @@ jobs:
           GH_TOKEN: ${{ github.token }}
 
   image:
-    needs: test
+    needs: [test, advisories]
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     permissions:
