@@ -1,5 +1,7 @@
 """The Python client, from an object in a notebook to labels for its predictions."""
 
+import ast
+import contextlib
 import datetime
 import decimal
 import importlib
@@ -11,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import textwrap
+import threading
 import unittest
 import warnings
 from pathlib import Path
@@ -252,6 +255,48 @@ class Client(unittest.TestCase):
             version = cluster.push("uses", cell["use"], sample=ROWS[["age"]].dropna())
         self.assertEqual(set(re.findall(r"uses `(\w+)`", str([it.message for it in warned]))), {"fixed", "splits"})
         self.assertIn(f"The model reads {rate}, which", str(version.warnings))
+
+    def test_a_function_brings_its_saved_models_and_other_files_only_by_name(self):
+        (project := folder / "scoring/models").mkdir(parents=True)
+        self.enterContext(contextlib.chdir(project.parent))
+        self.enterContext(mock.patch("sys.path", [os.getcwd(), *sys.path]))
+        for name in ("model.pkl", "models/b.pkl", "models/private.pkl", ".hidden.pkl", "../above.pkl", "unread.pkl"):
+            Path(name).write_bytes(pickle.dumps(2))
+        Path("models/rate.txt").write_text("5")
+        Path(".starlingignore").write_text("models/private.*")
+        code = """
+            import pathlib, pickle
+            load = lambda path: pickle.loads(pathlib.Path(path).read_bytes())
+            factor = load("model.pkl") * load(pathlib.Path(__file__).parent / "models/b.pkl")
+            for name in ("models/private.pkl", ".hidden.pkl", "../above.pkl"):
+                pathlib.Path(name).exists() and load(name)
+            def score(rows): return rows[:, 0] * factor
+            def with_rate(rows): return score(rows) * int(pathlib.Path("models/rate.txt").read_text())
+        """
+        Path("own_scoring.py").write_text(textwrap.dedent(code))
+        scoring = importlib.import_module("own_scoring")
+        rows = np.array([[1.0], [2.0]])
+        version = cluster.push("brings", scoring.score, sample=rows)
+        self.assertEqual(version.warnings[0], "The push uploads models/b.pkl (5 bytes), model.pkl (5 bytes).")
+        self.assertEqual(cluster.predict("brings", rows).output.tolist(), [4, 8])
+        listed = subprocess.check_output(["tar", "tf", pulled("brings")], text=True)
+        self.assertNotRegex(listed, "private|hidden|above|unread|rate")
+
+        with self.assertRaisesRegex(starling.InvalidRequest, "reads models/rate.txt") as raised:
+            cluster.push("named", scoring.with_rate, sample=rows)
+        code = ast.literal_eval(re.search(r"code=(\[.*\])", str(raised.exception))[1])
+        cluster.push("named", scoring.with_rate, sample=rows, code=code)
+        self.assertEqual(cluster.predict("named", rows).output.tolist(), [20, 40])
+        Path("sample.csv").touch()
+        with self.assertRaisesRegex(starling.InvalidRequest, "uses the name sample.csv"):
+            cluster.push("named", scoring.score, sample=rows, code=["sample.csv"])
+
+    def test_an_object_that_cannot_be_called_or_pickled_is_refused_with_advice(self):
+        for model, expected in [
+            (Ridge(), r"calling `predict` of the Ridge with .*\(DataFrame\) failed: NotFittedError.* a function"),
+            (SimpleNamespace(predict=threading.Lock()), "pickling the SimpleNamespace failed: .* a function"),
+        ]:
+            self.assertRaisesRegex(starling.InvalidRequest, expected, cluster.push, "broken", model, sample=ROWS)
 
     def test_a_release_of_a_folder_inherits_the_example_rows(self):
         (project := folder / "inherits").mkdir()

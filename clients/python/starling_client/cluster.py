@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import sys
 import tempfile
 import warnings
 from collections.abc import Iterable, Sequence
@@ -18,6 +19,8 @@ from .transport import Transport, check_url
 
 if TYPE_CHECKING:
     import pandas
+
+    from .saving import Saved
 
 ROWS_MAX = 1000
 REJECTED = {"invalid": InvalidRequest, "out_of_range": InvalidRequest, "unknown": NotFound}
@@ -89,7 +92,7 @@ class Cluster:
 
         An object needs `sample`, such as its training rows, of which 100 are uploaded. `monitor=True` turns on the
         inference log, and sets the drift reference from `sample`; it may also be another table. `requirements` and
-        `code` replace the packages and the modules that are found. Further keywords are flags of the command.
+        `code` replace the packages and the files that are found. Further keywords are flags of the command.
         """
         return self._upload(["model", "push"], name, model, sample, monitor, requirements, code, options)
 
@@ -224,8 +227,9 @@ class Cluster:
         with tempfile.TemporaryDirectory(prefix="starling-") as temporary:
             folder, table = Path(temporary, "model"), sample if monitor is True else monitor
             folder.mkdir()
+            saved = None
             if not is_path(model):
-                saving.save(model, sample, folder, requirements, code)
+                saved = saving.save(model, sample, folder, requirements, code)
                 model = folder
             elif requirements is not None or code is not None:
                 raise InvalidRequest(
@@ -237,8 +241,22 @@ class Cluster:
                     saving.write_sample(sample, folder / "sample.json")
             if table is not False and table is not None and not is_path(table):
                 saving.write_reference(table, table := Path(temporary, "training-rows.jsonl"))
-            said = json.loads(self.command(*command, name, os.fspath(model), monitor=table, output="json", **options))
-        return Version(name, said["label"], said["engine"], said["warnings"], said["rollout"])
+            return self._send(command, name, model, {"monitor": table, **options}, saved)
+
+    def _send(
+        self, command: list[str], name: str, path: Any, options: dict[str, Any], saved: "Saved | None"
+    ) -> Version:
+        notes = saved.warnings if saved else []
+        for note in notes:
+            # Notebooks often silence the module `warnings`.
+            print(f"warning: {note}", file=sys.stderr, flush=True)
+        try:
+            result = json.loads(self.command(*command, name, os.fspath(path), output="json", **options))
+        except InvalidRequest as error:
+            if saved and (advice := saved.advice_for(str(error))):
+                raise InvalidRequest(f"{error}\n{advice}") from None
+            raise
+        return Version(name, result["label"], result["engine"], notes + result["warnings"], result["rollout"])
 
 
 def aligned(values: Any, index: Any) -> list[Any]:

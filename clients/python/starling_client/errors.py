@@ -1,5 +1,8 @@
 """The text of each error is the reason that the server or the command line has given."""
 
+import contextlib
+from collections.abc import Iterator
+
 
 class StarlingError(Exception):
     """The base class. It is raised itself if a model has failed, or a rollout is held."""
@@ -27,3 +30,14 @@ class RolledBack(StarlingError):
 
 class BinaryNotFound(StarlingError):
     """The call needs the program `starling`."""
+
+
+@contextlib.contextmanager
+def explained(failure: str, advice: str) -> Iterator[None]:
+    """Turns an error of a library or of the user's code into one that says what has failed, and what to do."""
+    try:
+        yield
+    except StarlingError:
+        raise
+    except Exception as error:
+        raise InvalidRequest(f"{failure}: {type(error).__name__}: {str(error).rstrip('. ')}. {advice}") from error

@@ -15,6 +15,10 @@ from typing import Any
 METHODS = ("predict", "transform", "decision_function", "score_samples")
 
 
+def method_of(model: Any) -> str | None:
+    return next((name for name in METHODS if hasattr(model, name)), None)
+
+
 def answers_of(model: Any, rows: Any) -> dict[str, Any]:
     """The object's results by the columns of the training predictions. Each call gets its own copy of the rows."""
 
@@ -23,7 +27,7 @@ def answers_of(model: Any, rows: Any) -> dict[str, Any]:
             return sys.modules["xgboost"].DMatrix(rows, enable_categorical=True)
         return pickle.loads(pickle.dumps(rows))
 
-    method = next((name for name in METHODS if hasattr(model, name)), None)
+    method = method_of(model)
     if method is None:
         raise TypeError(f"a {type(model).__name__} has no `predict` or `transform`")
     found = getattr(model, method)(copied())
@@ -52,6 +56,9 @@ def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
     # The file of each module that has imported others, or "" for the pickle, with their top-level names.
     imported: dict[str, set[str]] = {"": set()}
     opened: set[str] = set()
+    # A path stays relative if the model has opened it so.
+    read: set[str] = set()
+    start_folder = os.getcwd()
     plain_import = builtins.__import__
 
     def noting(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
@@ -67,7 +74,10 @@ def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
 
     def note_file(event: str, given: tuple[Any, ...]) -> None:
         if event in ("open", "sqlite3.connect") and isinstance(given[0], (str, bytes, os.PathLike)):
-            opened.add(os.fsdecode(given[0]))
+            name = os.fsdecode(given[0])
+            opened.add(name)
+            if event != "open" or not given[2] & (os.O_WRONLY | os.O_RDWR):
+                read.add(name if os.getcwd() == start_folder else os.path.abspath(name))
 
     class Noting(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
@@ -90,7 +100,13 @@ def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
         if "." not in name and name != "__main__" and ("__path__" in known or known.get("__file__")):
             places[name] = list(map(os.path.abspath, known["__path__"] if "__path__" in known else [known["__file__"]]))
     files = list(map(os.path.abspath, list(opened)))
-    result = {"places": places, "imported": imported, "opened": files, "settings": settings}
+    result = {
+        "places": places,
+        "imported": imported,
+        "opened": files,
+        "read": read - {model_file},
+        "settings": settings,
+    }
     with open(result_file, "w", encoding="utf-8") as written:
         json.dump(result, written, default=sorted)
 

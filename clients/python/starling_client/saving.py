@@ -3,41 +3,63 @@ its own predictions for them."""
 
 import contextlib
 import dis
-import fnmatch
 import functools
 import importlib.metadata
 import itertools
 import json
 import numbers
 import pickle
-import shutil
+import re
 import subprocess
 import sys
 import tempfile
 import types
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import cloudpickle
 
 from . import frames, inspection
-from .errors import InvalidRequest
+from .errors import InvalidRequest, explained
+from .project_files import NAMED_MAX, ProjectFiles
 
 SAMPLE_ROWS = 100
 REFERENCE_ROWS = 100_000
 PICKLE = "model.pkl"
-IGNORE_FILE = ".starlingignore"
-WRITTEN = (PICKLE, "sample.json", "sample-predictions.jsonl", "requirements.txt", ".python-version", "starling.json")
-# Files of a package that no prediction needs.
-NO_DATA = (".pyc", ".pyi", ".typed", ".md", ".rst", ".ipynb")
-NAMED_MAX = 5
+OPTIONS = "starling.json"
+WRITTEN = ("sample.json", "sample-predictions.jsonl", "requirements.txt", ".python-version")
+# A node would read these instead.
+RESERVED = ("sample.csv", "sample-predictions.csv")
 # The node loads a pickle with these.
 FOR_LOADING = ("joblib", "pandas")
 STANDARD_LIBRARY = Path(types.__file__).parent
 # A global with fewer values is taken for constants, such as weights.
 DATA_VALUES_MIN = 100
+MISSING_FILE = re.compile(r"no.such.?file|file.?not.?found|n.t exist|(not|unable to|failed to) open", re.IGNORECASE)
+USE_FUNCTION = (
+    "Check that `sample` has the rows that the model takes, or push a function of the rows that calls the model, "
+    "such as `lambda rows: model.forecast(rows.to_numpy())`"
+)
+
+
+@dataclass
+class Saved:
+    """What the user needs to know about a saved object."""
+
+    warnings: list[str]
+    # Names the files that the object reads and that are left out.
+    file_advice: str = ""
+
+    def advice_for(self, refusal: str) -> str:
+        if self.file_advice or not MISSING_FILE.search(refusal):
+            return self.file_advice
+        return (
+            "The push does not find hidden files, files outside the project, or files that a library opens in C. Name "
+            "them in `code=`, together with your modules, and check that .starlingignore does not list them."
+        )
 
 
 class Saver(cloudpickle.Pickler):  # type: ignore[misc]
@@ -85,32 +107,70 @@ def is_data(value: Any) -> bool:
     return False
 
 
-def save(model: Any, sample: Any, folder: Path, requirements: Iterable[str] | None, code: Iterable[Any] | None) -> None:
-    if callable(model) and not any(hasattr(model, name) for name in inspection.METHODS):
+def save(
+    model: Any, sample: Any, folder: Path, requirements: Iterable[str] | None, code: Iterable[Any] | None
+) -> Saved:
+    if is_state_dict(model):
+        raise InvalidRequest(
+            "this is a state_dict or a checkpoint, which has only the weights of a network; create the network, call "
+            "`net.load_state_dict(weights)`, and push `net`"
+        )
+    title = f"`{model.__name__}`" if hasattr(model, "__name__") else f"the {type(model).__name__}"
+    method = inspection.method_of(model)
+    called = f"`{method}` of {title}" if method else title
+    failure = f"calling {called} with rows of the sample ({type(sample).__name__}) failed"
+    if callable(model) and not method:
         if isinstance(model, functools.partial) and is_data(model):
             warnings.warn("all of the data in the function's arguments is uploaded", stacklevel=1)
         model, sample = frames.for_tables(model, checked(sample))
         model = types.SimpleNamespace(predict=model)
     rows = write_sample(sample, folder / "sample.json")
-    with open(folder / PICKLE, "wb") as file:
-        Saver(file).dump(model)
-    write_predictions(model, rows, folder / "sample-predictions.jsonl")
+    write_pickle(model, folder / PICKLE, title)
+    with explained(failure, USE_FUNCTION):
+        write_predictions(model, rows, folder / "sample-predictions.jsonl")
     found = needs_of(folder / PICKLE, rows)
     releases, own_places, named = follow(found["places"], found["imported"])
     warn_of_changed_settings(found["settings"], own_places)
-    places = own_places if code is None else [Path(one).absolute() for one in code]
-    for place in places:
-        copy(place, folder, None if code is not None else set(map(Path, found["opened"])))
-    rules = [rule for place in places for rule in ignore_rules(place)]
-    (folder / IGNORE_FILE).write_text("\n".join([*rules, *(f"!/{name}" for name in WRITTEN)]), "utf-8")
+    files = ProjectFiles(found, own_places, code)
+    add_files(files, folder)
     if requirements is None:
         pins = sorted({f"{one.name}=={one.version}" for one in releases}, key=str.lower)
         requirements = [*pins, *(name for name in FOR_LOADING if name not in named)]
     (folder / "requirements.txt").write_text("".join(f"{line}\n" for line in requirements), "utf-8")
     (folder / ".python-version").write_text("{}.{}\n".format(*sys.version_info))
-    if (folder / "model.py").exists():
-        # Otherwise that module would be taken for the model.
-        (folder / "starling.json").write_text(json.dumps({"steps": [PICKLE]}))
+    return Saved([note for note in (files.listing(), files.advice()) if note], files.advice())
+
+
+def is_state_dict(value: Any) -> bool:
+    return isinstance(value, dict) and any(hasattr(one, "detach") or is_state_dict(one) for one in value.values())
+
+
+def write_pickle(model: Any, path: Path, title: str) -> None:
+    advice = "Push a function of the rows from a module of your project, and let that module load or create the object"
+    with open(path, "wb") as file, explained(f"pickling {title} failed", advice):
+        Saver(file).dump(model)
+
+
+def add_files(files: ProjectFiles, folder: Path) -> None:
+    for name in (*WRITTEN, *RESERVED):
+        if file := files.sent.get(Path(name)):
+            raise InvalidRequest(f"Starling uses the name {name} itself; rename {file}, or leave it out of `code=`")
+    pickle_name = PICKLE
+    while Path(pickle_name) in files.sent | files.read:
+        pickle_name = f"pushed-{pickle_name}"
+    (folder / PICKLE).rename(folder / pickle_name)
+    files.copy_to(folder, [pickle_name, *WRITTEN, OPTIONS])
+    if files.data() or Path("model.py") in files.sent:
+        # Otherwise one of those files could be taken for the model.
+        add_options(folder, {"steps": [pickle_name]})
+
+
+def add_options(folder: Path, options: dict[str, Any]) -> None:
+    """The options of a file that `code=` has named have priority."""
+    file = folder / OPTIONS
+    with explained(f"reading {OPTIONS} failed", "It must hold a JSON object"):
+        merged = options | (json.loads(file.read_text("utf-8-sig")) if file.exists() else {})
+    file.write_text(json.dumps(merged))
 
 
 def warn_of_changed_settings(fresh: dict[str, dict[str, str]], own_places: list[Path]) -> None:
@@ -233,54 +293,3 @@ def is_release(distribution: Any) -> bool:
     if '"dir_info"' in (distribution.read_text("direct_url.json") or ""):
         return bool(installer and installer.startswith("conda"))
     return installer is not None or str(distribution.locate_file("")).endswith("-packages")
-
-
-def copy(place: Path, folder: Path, opened: set[Path] | None) -> None:
-    """Copies a module or a package to the top. Of a package that was found, only code and the files that it has opened."""
-    if place.is_file():
-        shutil.copy(place, folder)
-        return
-    if not place.is_dir() and opened is None:
-        raise InvalidRequest(f"`code` names {place}, which does not exist")
-    left_out = []
-    for file in sorted(file for file in place.rglob("*") if file.is_file()):
-        name = file.relative_to(place.parent)
-        if "__pycache__" in name.parts:
-            continue
-        if opened is None or file.suffix in (".py", ".so") or file in opened:
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(file, folder / name)
-        elif file.suffix not in NO_DATA and not any(part.startswith(".") for part in name.parts):
-            left_out.append(str(name))
-    if left_out:
-        more = f" and {len(left_out) - NAMED_MAX} more" if len(left_out) > NAMED_MAX else ""
-        warnings.warn(
-            f"the sample's predictions did not open {', '.join(left_out[:NAMED_MAX])}{more}, so the push leaves that "
-            f"out; if other rows need it, name the package in `code=`",
-            stacklevel=1,
-        )
-
-
-def ignore_rules(place: Path) -> Iterator[str]:
-    """The rules of the nearest `.starlingignore` above a module or a package, for its copy at the top of a folder."""
-    project = next((folder for folder in place.parents if (folder / IGNORE_FILE).is_file()), None)
-    if project is None:
-        return
-    between = place.parent.relative_to(project).parts
-    for rule in (project / IGNORE_FILE).read_text("utf-8-sig").splitlines():
-        sign, pattern = ("!", rule[1:]) if rule.startswith("!") else ("", rule)
-        if rule.startswith("#") or "/" not in pattern.rstrip("/ "):
-            yield rule
-            if any(fnmatch.fnmatchcase(name, pattern.rstrip("/ ")) for name in between if not sign):
-                yield f"/{place.name}"
-            continue
-        parts = pattern.removeprefix("/").split("/")
-        for name in between:
-            if parts[:1] != ["**"]:
-                # A rule for a folder above the place covers the place.
-                parts = (
-                    (parts[1:] if any(parts[1:]) else ["**"]) if parts and fnmatch.fnmatchcase(name, parts[0]) else []
-                )
-        parts = [place.name] if parts == ["**"] else parts
-        if any(parts):
-            yield f"{sign}/{'/'.join(parts)}"
