@@ -23,6 +23,7 @@ from unittest import mock
 import cloudpickle
 import numpy as np
 import pandas as pd
+import pyarrow as pa
 import warm_python
 from native_cases import MIXED, NAMES, NUMBER
 from sampling import sampled
@@ -207,6 +208,14 @@ class Client(unittest.TestCase):
                 cluster.push(name, notebook["function"], sample=sample)
                 rows = pd.DataFrame(sample) if name == "gaps" else sample
                 self.assertEqual(cluster.predict(name, rows).output.tolist(), list(notebook["function"](sample)))
+
+    def test_an_arrow_table_works_like_a_dataframe(self):
+        table = pa.table({"a": [1, None, 3] * 20, "b": ["x", "y", None] * 20})
+        exec("function = lambda rows: rows.rename_columns(['c', 'd'])", notebook)  # noqa: S102
+        cluster.push("arrow", notebook["function"], sample=table, monitor=True)
+        found = cluster.predict("arrow", table)
+        np.testing.assert_array_equal(found.c, table["a"].to_numpy())
+        self.assertEqual(cluster.feedback(found[3:6], labels=table["b"][:3]), 2)
 
     def test_own_code_gets_the_categories_that_a_request_lacks_if_it_uses_them(self):
         rows = pd.DataFrame({"plan": pd.Categorical(list("abc"))})

@@ -119,7 +119,7 @@ class Cluster:
         key: str | None = None,
         params: dict[str, Any] | None = None,
     ) -> "pandas.DataFrame":
-        """`rows` are a DataFrame, a Series, an array, a list of rows, or a dict as in a request of plain JSON.
+        """`rows` are a DataFrame, a Series, an array, a tensor, a list of rows, or a dict as in plain JSON.
 
         Returns the outputs with the index of `rows`, and the columns that `feedback` needs. `key` is the routing key.
         """
@@ -134,6 +134,7 @@ class Cluster:
         path += f":predict?{query}" if query else ":predict"
         if isinstance(rows, dict):
             return self._predict(path, rows, None)
+        rows = frames.converted(rows)
         count = frames.count(rows)
         index = rows.index if hasattr(rows, "iloc") else pandas.RangeIndex(count)
         spans = (range(start, min(start + ROWS_MAX, count)) for start in range(0, count, ROWS_MAX))
@@ -145,8 +146,9 @@ class Cluster:
     ) -> int:
         """Sends the true outcomes or the rewards for rows that `predict` has returned, and returns their number.
 
-        A Series is matched by its index. Rows without a value are left for later. Further keywords are fields of each
-        item, such as `metric`. A reward belongs to a whole request, so predict each unit's rows in a call of their own.
+        A Series of pandas is matched by its index, and other values by position. Rows without a value are left for
+        later. Further keywords are fields of each item, such as `metric`. A reward belongs to a whole request, so
+        predict each unit's rows in a call of their own.
         """
         if (labels is None) == (rewards is None):
             raise InvalidRequest("give either `labels` or `rewards`")

@@ -7,7 +7,30 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
+from .errors import InvalidRequest, explained
+
 SEED = 0
+
+
+def library_of(value: Any) -> str:
+    return type(value).__module__.partition(".")[0]
+
+
+def converted(rows: Any) -> Any:
+    """Converts tables and columns of polars or Arrow to pandas, and tensors to numpy. Returns other values as they are."""
+    kind = type(rows)
+    if kind.__name__ == "LazyFrame":
+        raise InvalidRequest("a LazyFrame has no rows yet; call `.collect()` on it")
+    if hasattr(kind, "detach"):
+        tensor = rows.detach().cpu().to_dense()
+        return (tensor.float() if str(tensor.dtype) == "torch.bfloat16" else tensor).numpy()
+    if not hasattr(kind, "to_pandas"):
+        return rows.numpy() if hasattr(kind, "numpy") else rows
+    with explained(f"`to_pandas` of the {kind.__name__} failed", "It needs `pip install pandas pyarrow`"):
+        table = rows.to_pandas()
+    # Integers with missing values have become floats, which round large ones.
+    floats = (table if is_frame(table) else table.to_frame()).select_dtypes("float64")
+    return rows.to_pandas(integer_object_nulls=True) if (floats.abs() >= 2**53).any(axis=None) else table
 
 
 def is_frame(rows: Any) -> bool:
@@ -42,6 +65,10 @@ def plain(value: Any) -> Any:
         return plain(value.tolist() if hasattr(value, "tolist") else value.toarray())
     if isinstance(value, (int, str)):
         return value
+    if hasattr(value, "to_list"):
+        return plain(value.to_list())
+    if (convertible := converted(value)) is not value:
+        return plain(convertible)
     raise TypeError(f"a {type(value).__name__} cannot be sent; convert it to a number, a text or a date")
 
 
@@ -146,13 +173,17 @@ def taken(rows: Any, places: Sequence[int]) -> Any:
 
 
 def drawn(rows: Any, most: int, with_gaps: bool = False) -> Any:
+    return taken(rows, drawn_indexes(rows, most, with_gaps))
+
+
+def drawn_indexes(rows: Any, most: int, with_gaps: bool = False) -> list[int]:
     """The same rows give the same draw. `with_gaps` adds a gap and a value of each column that has some."""
     places = random.Random(SEED).sample(range(count(rows)), min(most, count(rows)))
     if with_gaps and is_frame(rows):
         kinds = (found for column in rows.isna().to_numpy().T for found in (column, ~column) if found.any())
         needed = [next((place for place in places if found[place]), int(found.argmax())) for found in kinds]
         places = list(dict.fromkeys([*needed, *places]))[:most]
-    return taken(rows, sorted(places))
+    return sorted(places)
 
 
 def dtypes(frame: Any) -> dict[str, Any]:

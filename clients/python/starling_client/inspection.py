@@ -33,6 +33,8 @@ def answers_of(model: Any, rows: Any) -> dict[str, Any]:
     found = getattr(model, method)(copied())
     if isinstance(found, list) and found and all(isinstance(row, dict) for row in found):
         found = {name: [row.get(name) for row in found] for name in found[0]}
+    if hasattr(found, "to_pandas") and hasattr(found, "columns"):
+        found = {name: found[name] for name in found.to_pandas()}
     is_named = isinstance(found, dict) or hasattr(found, "columns")
     answers = {str(name): values for name, values in found.items()} if is_named else {"prediction": found}
     if method == "predict" and hasattr(model, "predict_proba"):

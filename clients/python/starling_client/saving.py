@@ -22,7 +22,7 @@ from typing import Any
 
 import cloudpickle
 
-from . import frames, inspection
+from . import adapters, frames, inspection
 from .errors import InvalidRequest, explained
 from .project_files import NAMED_MAX, ProjectFiles
 
@@ -72,7 +72,7 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
         if is_table and all(saved is not one for one in self.named):
             warnings.warn(f"the model holds a table of {len(saved)} rows, so all of them are uploaded", stacklevel=1)
         reduced = super().reducer_override(saved)
-        if isinstance(saved, types.FunctionType) and reduced is not NotImplemented:
+        if isinstance(saved, types.FunctionType) and reduced is not NotImplemented and not is_of_client(saved):
             code = saved.__code__
             used = {name: saved.__globals__.get(name) for name in globals_in(code)}
             used |= zip(code.co_varnames[: code.co_argcount][::-1], (saved.__defaults__ or ())[::-1], strict=False)
@@ -84,6 +84,10 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
                 warnings.warn(f"`{saved.__name__}` uses `{name}`, so all of its data is uploaded", stacklevel=1)
                 self.named += (used[name],)
         return reduced
+
+
+def is_of_client(function: types.FunctionType) -> bool:
+    return function.__globals__.get("__package__") == __package__
 
 
 def globals_in(code: types.CodeType) -> Iterator[str]:
@@ -119,15 +123,25 @@ def save(
     method = inspection.method_of(model)
     called = f"`{method}` of {title}" if method else title
     failure = f"calling {called} with rows of the sample ({type(sample).__name__}) failed"
+    table = checked(sample)
+    notes = []
     if callable(model) and not method:
         if isinstance(model, functools.partial) and is_data(model):
             warnings.warn("all of the data in the function's arguments is uploaded", stacklevel=1)
-        model, sample = frames.for_tables(model, checked(sample))
-        model = types.SimpleNamespace(predict=model)
-    rows = write_sample(sample, folder / "sample.json")
+        function = model if table is sample else adapters.converting(model, adapters.restorer(sample))
+        function, table = frames.for_tables(function, table)
+        model = types.SimpleNamespace(predict=function)
+    elif needs_adapter(model, sample):
+        model, table = adapters.adapted(model, sample)
+        notes.append(f"The model needs its rows in the types of {frames.library_of(sample)}, so it runs in Python.")
+    rows = write_sample(table, folder / "sample.json")
     write_pickle(model, folder / PICKLE, title)
     with explained(failure, USE_FUNCTION):
-        write_predictions(model, rows, folder / "sample-predictions.jsonl")
+        answers = inspection.answers_of(model, rows)
+        if any(frames.library_of(values) == "polars" for values in answers.values()):
+            model = adapters.with_methods(model, lambda one: adapters.converting(one, lambda rows: rows))
+            write_pickle(model, folder / PICKLE, title)
+        write_predictions(frames.plain(answers), plain_answers(model, rows), folder / "sample-predictions.jsonl")
     found = needs_of(folder / PICKLE, rows)
     releases, own_places, named = follow(found["places"], found["imported"])
     warn_of_changed_settings(found["settings"], own_places)
@@ -138,7 +152,24 @@ def save(
         requirements = [*pins, *(name for name in FOR_LOADING if name not in named)]
     (folder / "requirements.txt").write_text("".join(f"{line}\n" for line in requirements), "utf-8")
     (folder / ".python-version").write_text("{}.{}\n".format(*sys.version_info))
-    return Saved([note for note in (files.listing(), files.advice()) if note], files.advice())
+    return Saved([note for note in (*notes, files.listing(), files.advice()) if note], files.advice())
+
+
+def needs_adapter(model: Any, sample: Any) -> bool:
+    """Whether the model works with the sample, and fails or differs with its conversion to pandas or numpy."""
+    if not hasattr(type(sample), "to_pandas") and not hasattr(type(sample), "detach"):
+        return False
+    indexes = frames.drawn_indexes(frames.converted(sample), SAMPLE_ROWS, with_gaps=True)
+    rows = sample.take(indexes) if frames.library_of(sample) == "pyarrow" else sample[indexes]
+    expected = None
+    with contextlib.suppress(Exception):
+        expected = plain_answers(model, rows)
+        return not is_close(expected, plain_answers(model, frames.converted(rows)))
+    return expected is not None
+
+
+def plain_answers(model: Any, rows: Any) -> Any:
+    return frames.plain(inspection.answers_of(model, rows))
 
 
 def is_state_dict(value: Any) -> bool:
@@ -190,8 +221,10 @@ def warn_of_changed_settings(fresh: dict[str, dict[str, str]], own_places: list[
 
 
 def checked(sample: Any) -> Any:
-    if isinstance(sample, (str, Path, dict)) or not frames.count(sample):
-        raise InvalidRequest("`sample` must have rows: a DataFrame, a Series, an array or a list")
+    sample = frames.converted(sample)
+    is_indexed = hasattr(sample, "__getitem__") and getattr(sample, "ndim", 1) > 0
+    if isinstance(sample, (str, dict)) or not is_indexed or not frames.count(sample):
+        raise InvalidRequest("`sample` must have rows: a DataFrame, a Series, an array, a tensor or a list")
     return sample
 
 
@@ -212,6 +245,7 @@ def write_sample(sample: Any, file: Path) -> Any:
 
 def write_reference(sample: Any, file: Path) -> None:
     """The binary reads this file on this machine, and sends only a summary."""
+    sample = frames.converted(sample)
     rows = frames.encoded(table := frames.as_table(frames.drawn(sample, REFERENCE_ROWS)))
     if frames.is_frame(table):
         rows = [dict(zip(rows["columns"], row, strict=True)) for row in rows["data"]]
@@ -219,10 +253,7 @@ def write_reference(sample: Any, file: Path) -> None:
     write_lines((row if isinstance(row, dict) else {name: row} for row in rows), file)
 
 
-def write_predictions(model: Any, rows: Any, file: Path) -> None:
-    first, second = (
-        {name: frames.plain(values) for name, values in inspection.answers_of(model, rows).items()} for _ in range(2)
-    )
+def write_predictions(first: dict[str, Any], second: dict[str, Any], file: Path) -> None:
     if not is_close(first, second):
         warnings.warn("two calls give different predictions, so the nodes cannot be compared with them", stacklevel=1)
         return
