@@ -1,5 +1,6 @@
 """The Python client pushes neural networks and tables of polars. The libraries themselves give the expected answers."""
 
+import copy
 import datetime
 import importlib
 import itertools
@@ -12,13 +13,16 @@ from unittest import mock
 
 import cloudpickle
 import numpy as np
+import pandas as pd
 import polars as pl
 import torch
 import warm_python
+from sklearn.compose import make_column_transformer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import FunctionTransformer
+from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, StandardScaler
 from torch import nn
+from torch.jit._script import script
 
 from node import BINARY, ROOT, Node, eventually
 
@@ -115,6 +119,113 @@ class PolarsAndTensors(PushTest):
             self.push(function, rows)
             expected = function(rows)
             self.assert_close(self.predict(rows).output, expected if torch.is_tensor(expected) else expected.to_numpy())
+
+
+class Net(nn.Module):
+    """Its `forward` is a function of the module and the inputs."""
+
+    def __init__(self, function, **layers):
+        super().__init__()
+        self.function = function
+        for name, layer in layers.items():
+            self.add_module(name, layer)
+
+    def forward(self, *inputs, **named):
+        return self.function(self, *inputs, **named)
+
+
+class Branches(nn.Module):
+    def forward(self, x):
+        return x * 2 if x.max() < 50 else x * 0
+
+
+def embeddings():
+    function = lambda net, ids, x: net.head(net.table(ids).sum(1) + x)
+    return Net(function, table=nn.Embedding(20, 4), head=mlp())
+
+
+def ids_and_numbers(count):
+    return {"x": matrix(count), "ids": torch.randint(20, (count, 3))}
+
+
+def exported():
+    return torch.export.export(mlp().eval(), (matrix(4),), dynamic_shapes=[{0: torch.export.Dim("batch")}])
+
+
+class NetworkTest(PushTest):
+    def assert_equals_library(self, net, rows):
+        net = net.module() if isinstance(net, torch.export.ExportedProgram) else copy.deepcopy(net).eval()
+        with torch.no_grad():
+            expected = net(**rows) if isinstance(rows, dict) else net(rows)
+        if isinstance(expected, tuple):
+            expected = {f"output_{index}": values for index, values in enumerate(expected)}
+        found = self.predict(rows)
+        for name, values in (expected if isinstance(expected, dict) else {"output": expected}).items():
+            self.assert_close(found[name], torch.atleast_1d(values))
+
+    def check(self, net, make_rows, **options):
+        version = self.push(net, make_rows(120), **options)
+        for count in 1, 7, 64:
+            self.assert_equals_library(net, make_rows(count))
+        return version
+
+
+class InPython(NetworkTest):
+    def test_modules_scripts_and_programs(self):
+        for kind, net, make_rows in [
+            ("two inputs", embeddings(), ids_and_numbers),
+            ("tuple", Net(lambda net, x: (net.transform(x).squeeze(), x), transform=nn.Linear(4, 1)), matrix),
+            ("script", script(Branches()), matrix),
+            ("program", exported(), matrix),
+        ]:
+            with self.subTest(kind):
+                self.assertIn("training predictions", self.check(net, make_rows, engine="python", monitor=True).engine)
+
+    def test_transformers_before_a_network_with_classes(self):
+        rows = pd.DataFrame({"a": range(60), "plan": list("xyz") * 20})
+        encoder = make_column_transformer((StandardScaler(), ["a"]), (OneHotEncoder(), ["plan"])).fit(rows)
+        net = mlp().eval()
+        classes = np.array(["<=5", "some", "many"])
+        self.push([encoder, net], rows, classes=classes)
+        scores = net(torch.tensor(encoder.transform(rows), dtype=torch.float32))
+        self.assertEqual(self.predict(rows).label.tolist(), classes[scores.argmax(1)].tolist())
+        self.assert_refused("no label", self.predict, rows.assign(a=np.nan))
+
+    def test_a_module_that_takes_no_tensors_is_a_function(self):
+        version = self.push(Net(lambda _, texts: [len(text) for text in texts]), ["a", "bb"])
+        self.assertIn("as a function", str(version.warnings))
+        self.assertEqual(self.predict(["ccc"]).output.tolist(), [3])
+
+    def test_errors_say_what_to_do(self):
+        for expected, net, sample, options in [
+            ("load_state_dict", {"epoch": 1, "weights": mlp().state_dict()}, matrix(5), {}),
+            (r"Sequential with 'input' of shape \(5, 2\).* a function", mlp(), matrix(5)[:, :2], {}),
+            (r"\['plan'\] are not numeric.* Encode", mlp(), pd.DataFrame({"plan": pd.Categorical([1, 2])}), {}),
+            ("give a dict", embeddings(), (matrix(5), matrix(5)), {}),
+            ("rows on its first axis", nn.LSTM(4, 2), matrix(5), {}),
+            ("dynamic batch size", torch.export.export(mlp().eval(), (matrix(5),)), matrix(5), {}),
+            ("one output with 2 columns", mlp(), matrix(5), {"classes": ["a", "b"]}),
+            ("transformers and then a network", [mlp(), StandardScaler()], matrix(5), {}),
+            ("`engine` is 'torch'", mlp(), matrix(5), {"engine": "torch"}),
+        ]:
+            with self.subTest(expected):
+                self.assert_refused(expected, self.push, net, sample, **options)
+
+    def test_the_files_of_pytorch_get_their_own_recipes(self):
+        net = nn.Linear(100, 100)
+        for expected, save in [
+            ("load_state_dict", lambda file: torch.save(net.state_dict(), file)),
+            (
+                "load_state_dict",
+                lambda file: torch.save(net, file, pickle_protocol=4, _use_new_zipfile_serialization=False),
+            ),
+            ("torch.jit.load", script(net).save),
+            ("torch.export.load", lambda file: torch.export.save(exported(), file)),
+        ]:
+            project = Path(tempfile.mkdtemp(dir=folder))
+            save(str(project / "net.pt2"))
+            for path in project, project / "net.pt2":
+                self.assert_refused(expected, cluster.push, "file", path)
 
 
 if __name__ == "__main__":

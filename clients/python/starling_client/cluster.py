@@ -6,13 +6,13 @@ import os
 import sys
 import tempfile
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
-from . import frames
+from . import frames, inspection
 from .binary import Binary, flags
 from .errors import InvalidRequest, NotFound
 from .transport import Transport, check_url
@@ -93,6 +93,8 @@ class Cluster:
         An object needs `sample`, such as its training rows, of which 100 are uploaded. `monitor=True` turns on the
         inference log, and sets the drift reference from `sample`; it may also be another table. `requirements` and
         `code` replace the packages and the files that are found. Further keywords are flags of the command.
+
+        For a PyTorch network, a list in `classes` adds the output `label`.
         """
         return self._upload(["model", "push"], name, model, sample, monitor, requirements, code, options)
 
@@ -132,8 +134,8 @@ class Cluster:
         }
         query = urlencode(written | ({} if key is None else {"routing_key": key}))
         path += f":predict?{query}" if query else ":predict"
-        if isinstance(rows, dict):
-            return self._predict(path, rows, None)
+        if isinstance(rows, Mapping):
+            return self._predict(path, dict(rows), None)
         rows = frames.converted(rows)
         count = frames.count(rows)
         index = rows.index if hasattr(rows, "iloc") else pandas.RangeIndex(count)
@@ -230,9 +232,12 @@ class Cluster:
             folder, table = Path(temporary, "model"), sample if monitor is True else monitor
             folder.mkdir()
             saved = None
-            if not is_path(model):
+            if type(model) is list or inspection.is_network(model):
+                from . import networks
+
+                saved = networks.save(model, sample, folder, requirements, code, options)
+            elif not is_path(model):
                 saved = saving.save(model, sample, folder, requirements, code)
-                model = folder
             elif requirements is not None or code is not None:
                 raise InvalidRequest(
                     "`requirements` and `code` are for an object; put such files into the model's folder"
@@ -242,8 +247,10 @@ class Cluster:
                 if not is_path(sample):
                     saving.write_sample(sample, folder / "sample.json")
             if table is not False and table is not None and not is_path(table):
-                saving.write_reference(table, table := Path(temporary, "training-rows.jsonl"))
-            return self._send(command, name, model, {"monitor": table, **options}, saved)
+                reference = Path(temporary, "training-rows.jsonl")
+                saving.write_reference(table, reference, saved.input_name if saved else None)
+                table = reference
+            return self._send(command, name, folder if saved else model, {"monitor": table, **options}, saved)
 
     def _send(
         self, command: list[str], name: str, path: Any, options: dict[str, Any], saved: "Saved | None"
@@ -258,7 +265,10 @@ class Cluster:
             if saved and (advice := saved.advice_for(str(error))):
                 raise InvalidRequest(f"{error}\n{advice}") from None
             raise
-        return Version(name, result["label"], result["engine"], notes + result["warnings"], result["rollout"])
+        engine = result["engine"]
+        if saved and saved.comparison:
+            engine = f"{engine or 'ONNX Runtime'}; {saved.comparison}"
+        return Version(name, result["label"], engine, notes + result["warnings"], result["rollout"])
 
 
 def aligned(values: Any, index: Any) -> list[Any]:

@@ -86,6 +86,14 @@ def as_table(rows: Any) -> Any:
     return pandas.DataFrame(rows).infer_objects().rename(columns=str)
 
 
+def with_list_cells(arrays: dict[str, Any]) -> Any:
+    """A DataFrame with a column for each array."""
+    import numpy
+    import pandas
+
+    return pandas.DataFrame({name: numpy.asarray(values).tolist() for name, values in arrays.items()})
+
+
 def encoded(rows: Any) -> Any:
     """A table goes by columns, because a matrix of all would turn large integers into floats."""
     if not is_frame(rows):

@@ -15,8 +15,20 @@ from typing import Any
 METHODS = ("predict", "transform", "decision_function", "score_samples")
 
 
+def is_a(value: Any, library: str, *names: str) -> bool:
+    """Like `isinstance`, without importing the library."""
+    return any(kind.__name__ in names and kind.__module__.startswith(f"{library}.") for kind in type(value).__mro__)
+
+
 def method_of(model: Any) -> str | None:
-    return next((name for name in METHODS if hasattr(model, name)), None)
+    # A module's attribute `transform` is usually one of its layers.
+    owner = type(model) if is_a(model, "torch", "Module") else model
+    return next((name for name in METHODS if hasattr(owner, name)), None)
+
+
+def is_network(model: Any) -> bool:
+    """A class with its own method, such as `predict`, may do more in it than its network does."""
+    return is_a(model, "torch", "Module", "ExportedProgram") and not method_of(model)
 
 
 def answers_of(model: Any, rows: Any) -> dict[str, Any]:

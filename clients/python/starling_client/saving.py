@@ -5,6 +5,7 @@ import contextlib
 import dis
 import functools
 import importlib.metadata
+import io
 import itertools
 import json
 import numbers
@@ -15,7 +16,7 @@ import sys
 import tempfile
 import types
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -52,8 +53,14 @@ class Saved:
     warnings: list[str]
     # Names the files that the object reads and that are left out.
     file_advice: str = ""
+    # The input that takes rows without names, if the default does not apply.
+    input_name: str | None = None
+    # What the client has compared a converted network with.
+    comparison: str = ""
 
     def advice_for(self, refusal: str) -> str:
+        if "this model runs only in" in refusal:
+            return "If a release has inherited that engine from the live version, pass default_settings=True."
         if self.file_advice or not MISSING_FILE.search(refusal):
             return self.file_advice
         return (
@@ -68,6 +75,14 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
     named: tuple[Any, ...] = ()
 
     def reducer_override(self, saved: Any) -> Any:
+        if inspection.is_a(saved, "torch", "ScriptModule", "ExportedProgram"):
+            torch = sys.modules["torch"]
+            # PyTorch 2.16 has no `torch.jit.save`.
+            library = torch.jit._serialization if isinstance(saved, torch.jit.ScriptModule) else torch.export
+            file = io.BytesIO()
+            library.save(saved, file)
+            file.seek(0)
+            return library.load, (file,)
         is_table = type(saved).__name__ in ("DataFrame", "Series") and is_data(saved)
         if is_table and all(saved is not one for one in self.named):
             warnings.warn(f"the model holds a table of {len(saved)} rows, so all of them are uploaded", stacklevel=1)
@@ -243,13 +258,16 @@ def write_sample(sample: Any, file: Path) -> Any:
     return rows
 
 
-def write_reference(sample: Any, file: Path) -> None:
+def write_reference(sample: Any, file: Path, input_name: str | None = None) -> None:
     """The binary reads this file on this machine, and sends only a summary."""
+    if isinstance(sample, Mapping):
+        drawn = {name: frames.drawn(checked(values), REFERENCE_ROWS) for name, values in sample.items()}
+        sample = frames.with_list_cells(drawn)
     sample = frames.converted(sample)
     rows = frames.encoded(table := frames.as_table(frames.drawn(sample, REFERENCE_ROWS)))
     if frames.is_frame(table):
         rows = [dict(zip(rows["columns"], row, strict=True)) for row in rows["data"]]
-    name = "input" if rows and isinstance(rows[0], list) else frames.name_of(sample)
+    name = "input" if rows and isinstance(rows[0], list) else input_name or frames.name_of(sample)
     write_lines((row if isinstance(row, dict) else {name: row} for row in rows), file)
 
 

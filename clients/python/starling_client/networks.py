@@ -1,0 +1,172 @@
+"""Saves a neural network as a model's folder."""
+
+import contextlib
+import copy
+import itertools
+import pickle
+import re
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import numpy
+
+from . import frames, network_call, saving
+from .errors import InvalidRequest, explained
+from .inspection import is_a, is_network
+from .network_call import LABEL, Arrays, NetworkCall, Program, nan_rows, row_count, take
+from .network_rows import NetworkRows
+from .saving import Saved
+
+cloudpickle.register_pickle_by_value(network_call)
+
+TYPE_TRIALS_MAX = 256
+# A value of the flag `--classes`.
+CLASSES_FLAG = re.compile(r"\w+=.+,.+")
+CHECK_SAMPLE = (
+    "`sample` must be a batch as the network takes it, or a dict with an array for each argument of `forward`. An "
+    "exported program needs a dynamic batch size. For other calls, push a function of the rows that calls the network"
+)
+
+
+def save(model: Any, sample: Any, folder: Path, requirements: Any, code: Any, options: dict[str, Any]) -> Saved:
+    """`model` is a network, or a list that ends with one. Removes the keywords from `options` that are not flags here."""
+    *steps, net = model if isinstance(model, list) and model else [model]
+    if not is_network(net):
+        raise InvalidRequest(
+            "a list must have transformers and then a network; join other steps, and models with a method such as "
+            "`predict`, by scikit-learn's `make_pipeline`, or push a function of the rows"
+        )
+    engine = options.pop("engine", None)
+    if engine not in (None, "python"):
+        raise InvalidRequest(f'`engine` is {engine!r}, and must be "python"')
+    classes = listed_classes(options.get("classes"))
+    if classes:
+        del options["classes"]
+    save_object = partial(saving.save, folder=folder, requirements=requirements, code=code)
+    saved = save_network(net, steps, sample, folder, engine, classes, save_object)
+    return saved
+
+
+def save_network(
+    net: Any,
+    steps: list[Any],
+    sample: Any,
+    folder: Path,
+    engine: str | None,
+    classes: list[Any],
+    save_object: Callable[[Any, Any], Saved],
+) -> Saved:
+    needs_tensors = steps or classes or isinstance(sample, Mapping)
+    net = evaluation_copy(net)
+    try:
+        rows = NetworkRows(sample, steps)
+        call = NetworkCall(net, rows.is_keyed)
+        outputs = fit(call, rows.inputs)
+    except InvalidRequest as error:
+        if needs_tensors or not takes_sample(net, sample):
+            raise
+        saved = save_object(net, sample)
+        saved.warnings.append(f"The module runs in Python as a function of the rows ({error.__cause__ or error}).")
+        return saved
+    notes = rows.drop(nan_rows(outputs))
+    rows.widen(call.dtypes)
+    if classes:
+        call.classes = {class_output(call, classes): classes}
+    if is_a(net, "torch", "GraphModule"):
+        call.net = program_of(call, rows.inputs)
+    saved = save_object(*rows.as_function(call))
+    if classes:
+        saving.add_options(folder, {"classes": call.classes})
+    saved.warnings += notes
+    saved.input_name = None if steps else next(iter(rows.inputs))
+    return saved
+
+
+def evaluation_copy(net: Any) -> Any:
+    """Exporters and `eval()` change a module, so they never get the user's own."""
+    with explained(f"copying the {type(net).__name__} failed", "Remove the attributes that cannot be pickled"):
+        if is_a(net, "torch", "ExportedProgram"):
+            net = net.module()
+        # The result of `torch.compile`.
+        net = getattr(net, "_orig_mod", net)
+        try:
+            net = copy.deepcopy(net).cpu()
+        except RuntimeError:
+            # It holds a computed tensor, such as the last attention weights.
+            net = pickle.loads(cloudpickle.dumps(net)).cpu()
+    # An exported program keeps the mode of its export.
+    with contextlib.suppress(NotImplementedError):
+        net.eval()
+    return net
+
+
+def program_of(call: NetworkCall, inputs: Arrays) -> Program:
+    """Exports the module of a program again, because the user may have pushed only that module."""
+    import torch
+
+    tensors = call.tensors(take(inputs, [0, 1]))
+    arguments = ((), dict(zip(inputs, tensors, strict=True))) if call.by_keyword else (tuple(tensors), {})
+    with explained("saving the exported program failed", "Push the module from which it was exported"):
+        return Program(
+            torch.export.export(call.net, *arguments, dynamic_shapes=[{0: torch.export.Dim.AUTO}] * len(tensors))
+        )
+
+
+def takes_sample(net: Any, sample: Any) -> bool:
+    """Whether the module converts its rows or its results itself."""
+    with contextlib.suppress(Exception):
+        result = net(copy.deepcopy(sample[:2]))
+        return not hasattr(sample, "detach") or not all(hasattr(one, "detach") for _, one in network_call.named(result))
+    return False
+
+
+def fit(call: NetworkCall, inputs: Arrays) -> Arrays:
+    """Finds the types of the inputs and the shapes of the outputs. Returns the outputs."""
+    title = f"the {type(call.net).__name__}"
+    shapes = ", ".join(f"'{name}' of shape {values.shape}" for name, values in inputs.items())
+    with explained(f"calling {title} with {shapes} failed", CHECK_SAMPLE):
+        outputs = run_with_accepted_types(call, inputs)
+        if not outputs or any(values.shape[:1] != (row_count(inputs),) for values in outputs.values()):
+            found = {name: values.shape for name, values in outputs.items()}
+            raise ValueError(f"each output needs the rows on its first axis, but their shapes are {found}")
+    call.shapes = {name: values.shape[1:] for name, values in outputs.items()}
+    with explained(f"calling {title} with a single row failed", CHECK_SAMPLE):
+        call.run(take(inputs, [0]))
+    return outputs
+
+
+def run_with_accepted_types(call: NetworkCall, inputs: Arrays) -> Arrays:
+    """Integers and booleans keep their type if the network accepts it, because they may be ids or masks."""
+    choices = []
+    for values in inputs.values():
+        exact = {"f": [], "b": ["bool"]}.get(values.dtype.kind, [values.dtype.name, "int64"])
+        choices.append(dict.fromkeys([*exact, call.float_type()]))
+    errors = []
+    for dtypes in itertools.islice(itertools.product(*choices), TYPE_TRIALS_MAX):
+        call.dtypes = dict(zip(inputs, dtypes, strict=True))
+        try:
+            return call.run(inputs)
+        except Exception as error:  # noqa: BLE001 - the user's code may raise anything
+            errors.append(error)
+    raise errors[0]
+
+
+def listed_classes(option: Any) -> list[Any]:
+    """Empty unless the keyword lists the classes themselves."""
+    classes = frames.plain(list(option) if isinstance(option, range) else option)
+    if not isinstance(classes, list) or all(CLASSES_FLAG.fullmatch(str(one)) for one in classes):
+        return []
+    return list(numpy.array(classes).tolist())
+
+
+def class_output(call: NetworkCall, classes: list[Any]) -> str:
+    names = [name for name, shape in call.shapes.items() if shape == (len(classes),)]
+    if len(names) != 1 or LABEL in call.shapes:
+        raise InvalidRequest(
+            f"`classes` needs exactly one output with {len(classes)} columns and none called '{LABEL}', but the outputs "
+            f"for one row have the shapes {call.shapes}; correct the list, or push a function that computes the label"
+        )
+    return names[0]
