@@ -22,6 +22,7 @@ from unittest import mock
 
 import cloudpickle
 import numpy as np
+import onnx
 import pandas as pd
 import pyarrow as pa
 import warm_python
@@ -419,6 +420,41 @@ class Client(unittest.TestCase):
         self.assertRaises(starling.PermissionDenied, viewer.command, "model", "delete", "sums")
         sealed.stop()
         self.assertRaises(starling.Unavailable, own.predict, "sums", np.ones((2, 2)))
+
+
+class Graphs(unittest.TestCase):
+    """An exported graph is finished and compared with its library, which is numpy here."""
+
+    def push(self, name, graph, library, rows, columns=(), classes=None):
+        exported = onnx.parser.parse_model(f'<ir_version: 9, opset_import: ["": 18]> g {graph}')
+        target = Path(tempfile.mkdtemp(dir=folder))
+        run = lambda inputs: {"output": library(inputs["input"])}
+        write = importlib.import_module("starling_client.graph_check").write
+        write(exported, run, {"input": rows}, dict.fromkeys(columns, rows.dtype), classes or {}, target)
+        cluster.push(name, target)
+
+    def test_a_graph_gets_names_and_labels_unless_it_differs(self):
+        graph = "(float[n, 2] starling_input_0) => (float[n, 2] output) { output = Neg(starling_input_0) }"
+        rows = np.array([[1.0, 2.0], [4.0, 3.0]])
+        self.push("negates", graph, np.negative, rows, ["a", "b"], {"output": ["first", "second"]})
+        found = cluster.predict("negates", {"b": 5, "a": 7})
+        self.assertEqual((found.output[0], found.label[0]), ([-7, -5], "second"))
+        self.assertRaisesRegex(starling.InvalidRequest, "no label", cluster.predict, "negates", {"a": 1, "b": None})
+        for expected, library in [
+            ("a batch of size 2", lambda x: x * -1.001),
+            ("a batch of size 1", lambda x: -x * (len(x) > 1)),
+            ("the value -1", lambda x: -abs(x)),
+        ]:
+            self.assertRaisesRegex(Exception, expected, self.push, "differs", graph, library, rows)
+
+    def test_a_graph_refuses_the_ids_that_its_library_refuses(self):
+        graph = """(int64[n, 2] starling_input_0) => (float[n, 2] y) <float[3] table = {5, 6, 7}>
+            { y = Gather(table, starling_input_0) }"""
+        library = lambda ids: np.choose(ids, np.float32([5, 6, 7]))
+        self.push("embeds", graph, library, np.array([[0, 1], [2, 0]]), ["user", "item"])
+        self.assertEqual(cluster.predict("embeds", {"user": 2, "item": 1}).output[0], [7, 6])
+        with self.assertRaisesRegex(starling.InvalidRequest, "no negative values in 'user', 'item'$"):
+            cluster.predict("embeds", {"user": 2, "item": -1})
 
 
 if __name__ == "__main__":
