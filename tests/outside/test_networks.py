@@ -12,6 +12,7 @@ from pathlib import Path
 from unittest import mock
 
 import cloudpickle
+import lightning
 import numpy as np
 import pandas as pd
 import polars as pl
@@ -226,6 +227,133 @@ class InPython(NetworkTest):
             save(str(project / "net.pt2"))
             for path in project, project / "net.pt2":
                 self.assert_refused(expected, cluster.push, "file", path)
+
+
+class Lit(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layers = mlp()
+
+    def forward(self, x):
+        return self.layers(x)
+
+
+def lstm():
+    return Net(lambda net, x: net.lstm(x)[0][:, -1], lstm=nn.LSTM(4, 8, 2, batch_first=True))
+
+
+def sequences(count):
+    return torch.randn(count, 6, 4)
+
+
+def transformer(pool):
+    encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(4, 2, 8, batch_first=True), 1)
+    return Net(lambda net, x, padding: pool(net.encoder(x, src_key_padding_mask=padding)), encoder=encoder)
+
+
+def padded(count):
+    return {"x": sequences(count), "padding": torch.arange(6) >= torch.randint(1, 7, (count, 1))}
+
+
+def cnn():
+    return nn.Sequential(nn.Conv2d(1, 2, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(18, 3))
+
+
+def images(count):
+    return torch.randn(count, 1, 8, 8)
+
+
+class Converted(NetworkTest):
+    def test_the_usual_kinds_convert(self):
+        for kind, net, make_rows in [
+            ("in training mode", mlp(), matrix),
+            ("embeddings", embeddings(), ids_and_numbers),
+            ("LSTM", lstm(), sequences),
+            ("masked transformer", transformer(lambda states: states[:, 0]), padded),
+            ("CNN", cnn(), images),
+            ("dict", Net(lambda net, x: {"linear": net.head(x), "relu": x.argmax(1)}, head=mlp()), matrix),
+            ("squeeze", Net(lambda net, x: net.head(x).squeeze(), head=nn.Linear(4, 1)), matrix),
+            ("Lightning", Lit(), matrix),
+            ("TorchScript", script(mlp()), matrix),
+            ("exported", exported(), matrix),
+        ]:
+            with self.subTest(kind):
+                version = self.check(net, make_rows)
+                self.assertEqual(version.warnings, [])
+                self.assertIn("equal to PyTorch on 100 rows", version.engine)
+                self.assertTrue(getattr(net, "training", True))
+                node.run("model", "pull", self.name, "--to", folder / self.name)
+                self.assertNotIn(b"test_networks", (folder / self.name).read_bytes())
+
+    def test_code_that_exporters_get_wrong_gives_the_librarys_answers(self):
+        def packed(net, x, padding):
+            return net.lstm(nn.utils.rnn.pack_padded_sequence(x, (~padding).sum(1), True, False))[1][0][-1]
+
+        for kind, net, make_rows, unusual in [
+            ("if on values", Branches(), matrix, matrix(3) + 100),
+            ("if in TorchScript", script(Branches()), matrix, matrix(3) + 100),
+            ("if on one row", Net(lambda _, x: x if x.shape[0] == 1 else -x), matrix, matrix(2)),
+            ("if on many rows", Net(lambda _, x: x if x.shape[0] > 200 else -x), matrix, matrix(300)),
+            ("item", Net(lambda _, x: x / max(x.max().item(), 10)), matrix, matrix(3) + 100),
+            ("packed", Net(packed, lstm=nn.LSTM(4, 3)), padded, padded(2)),
+            ("mean of padding", transformer(lambda states: states.mean(1)), padded, padded(2)),
+        ]:
+            with self.subTest(kind):
+                version = self.check(net, make_rows)
+                self.assert_equals_library(net, unusual)
+                self.assertNotEqual("equal to PyTorch" in version.engine, "runs in Python" in str(version.warnings))
+
+    def test_no_number_replaces_a_refusal_or_nan(self):
+        ids = torch.randint(1, 5, (9, 2))
+        table = nn.Embedding(5, 2)
+        for expected, net, sample, value in [
+            ("no negative values in 'input'", table, ids, -1),
+            ("negative id from 'input'", Net(lambda net, x: net.table(x - 1), table=table), ids, 0),
+            ("smaller than num_classes", Net(lambda _, x: nn.functional.one_hot(x, 5)), ids, 5),
+            ("gets NaN from 'input'", lstm(), sequences(9), np.nan),
+            ("no missing values in 'input'", cnn(), images(9), np.nan),
+        ]:
+            with self.subTest(expected):
+                self.push(net, sample)
+                row = sample[:1].numpy().copy()
+                row.flat[1] = value
+                self.assertRaisesRegex(starling.StarlingError, expected, self.predict, row)
+
+    def test_a_release_changes_the_engine_in_both_directions(self):
+        table = pd.DataFrame(matrix(60).numpy(), columns=list("dcba")).astype({"c": int})
+        for net, rows in [
+            (mlp(), table),
+            (mlp(), matrix(60)),
+            (embeddings(), ids_and_numbers(60)),
+            (nn.Embedding(60, 3), np.arange(60)),
+        ]:
+            with self.subTest(type(rows).__name__):
+                options = {"classes": ["x", "y", "z"], "monitor": True}
+                self.push(net, rows, **options)
+                expected = self.predict(rows).filter(regex="^(?!starling)")
+                for engine, settings in ("python", {}), ("onnxruntime", {"again": True}):
+                    version = cluster.release(self.name, net, sample=rows, engine=engine, **options, **settings)
+                    self.assertEqual("equal to PyTorch" in version.engine, engine != "python")
+                    found = self.predict(rows, version=version.label).filter(regex="^(?!starling)")
+                    pd.testing.assert_frame_equal(found, expected, atol=1e-4)
+                    node.run("rollout", "abort", version.rollout)
+                    node.run("route", "set", self.name, f"{version.label}=100")
+
+    def test_padding_that_the_sample_lacks_is_compared_too(self):
+        net = transformer(lambda states: states.mean(1))
+        self.push(net, {"x": sequences(9), "padding": torch.zeros(9, 6, dtype=torch.bool)})
+        self.assert_equals_library(net, padded(7))
+
+    def test_a_release_says_how_to_drop_an_inherited_engine(self):
+        self.push(lambda rows: rows[:, :3], matrix(9).numpy(), engine="python")
+        self.assert_refused("default_settings=True", cluster.release, self.name, mlp(), sample=matrix(9))
+        options = {"default_settings": True, "max_batch": 2, "oversize": "refuse"}
+        self.assertIn("equal to PyTorch", cluster.release(self.name, mlp(), sample=matrix(9), **options).engine)
+
+    def test_a_required_conversion_and_a_missing_exporter_are_errors(self):
+        self.assert_refused('export failed.* engine="python"', self.push, Branches(), matrix(5), engine="onnxruntime")
+        with mock.patch.dict(sys.modules, onnxscript=None):
+            self.assert_refused("pip install onnxscript", self.push, mlp(), matrix(5))
 
 
 if __name__ == "__main__":

@@ -94,7 +94,7 @@ class Cluster:
         inference log, and sets the drift reference from `sample`; it may also be another table. `requirements` and
         `code` replace the packages and the files that are found. Further keywords are flags of the command.
 
-        For a PyTorch network, a list in `classes` adds the output `label`.
+        A PyTorch network is converted to ONNX unless `engine="python"`. A list in `classes` adds the output `label`.
         """
         return self._upload(["model", "push"], name, model, sample, monitor, requirements, code, options)
 

@@ -1,4 +1,4 @@
-"""Saves a neural network as a model's folder."""
+"""Saves a neural network as a model's folder: as an ONNX graph if that gives the library's answers, and else as a pickle."""
 
 import contextlib
 import copy
@@ -13,7 +13,7 @@ from typing import Any
 import cloudpickle
 import numpy
 
-from . import frames, network_call, saving
+from . import exporters, frames, network_call, saving
 from .errors import InvalidRequest, explained
 from .inspection import is_a, is_network
 from .network_call import LABEL, Arrays, NetworkCall, Program, nan_rows, row_count, take
@@ -40,13 +40,15 @@ def save(model: Any, sample: Any, folder: Path, requirements: Any, code: Any, op
             "`predict`, by scikit-learn's `make_pipeline`, or push a function of the rows"
         )
     engine = options.pop("engine", None)
-    if engine not in (None, "python"):
-        raise InvalidRequest(f'`engine` is {engine!r}, and must be "python"')
+    if engine not in (None, "python", "onnxruntime"):
+        raise InvalidRequest(f'`engine` is {engine!r}, and must be "onnxruntime" or "python"')
     classes = listed_classes(options.get("classes"))
     if classes:
         del options["classes"]
     save_object = partial(saving.save, folder=folder, requirements=requirements, code=code)
     saved = save_network(net, steps, sample, folder, engine, classes, save_object)
+    if saved.comparison and (requirements is not None or code is not None):
+        saved.warnings.append('An ONNX graph does not use `requirements` and `code`; they apply with engine="python".')
     return saved
 
 
@@ -59,7 +61,7 @@ def save_network(
     classes: list[Any],
     save_object: Callable[[Any, Any], Saved],
 ) -> Saved:
-    needs_tensors = steps or classes or isinstance(sample, Mapping)
+    needs_tensors = steps or classes or engine == "onnxruntime" or isinstance(sample, Mapping)
     net = evaluation_copy(net)
     try:
         rows = NetworkRows(sample, steps)
@@ -75,9 +77,20 @@ def save_network(
     rows.widen(call.dtypes)
     if classes:
         call.classes = {class_output(call, classes): classes}
-    if is_a(net, "torch", "GraphModule"):
-        call.net = program_of(call, rows.inputs)
-    saved = save_object(*rows.as_function(call))
+    comparison = ""
+    if engine != "python":
+        try:
+            comparison = exporters.convert(call, rows, folder)
+        except exporters.NotConverted as error:
+            if engine:
+                raise InvalidRequest(f'the network is not converted, because {error}; pass engine="python"') from error
+            notes.append(f"The network runs in Python, and needs {call.library} on the nodes, because {error}.")
+    if comparison:
+        saved = Saved([], comparison=comparison)
+    else:
+        if is_a(net, "torch", "GraphModule"):
+            call.net = program_of(call, rows.inputs)
+        saved = save_object(*rows.as_function(call))
     if classes:
         saving.add_options(folder, {"classes": call.classes})
     saved.warnings += notes
