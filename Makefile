@@ -238,7 +238,7 @@ interop: ## Run only the Python suites: official clients, browsers, brokers, bad
 OUTSIDE_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:tests/interop STARLING_BIN=$(CURDIR)/target/debug/starling \
     OTELCOL=$(OTELCOL) ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) REDIS=$(REDIS) CHROMIUM=$(CHROMIUM) OPENAPI_PACKAGES=$(CACHE)/openapi \
     GPU_WHEEL=$(CACHE)/gpu-wheel PANDAS_3=$(CACHE)/pandas3 TRITON_PACKAGES=$(CACHE)/triton AIRFLOW_PACKAGES=$(CACHE)/airflow \
-    NOTEBOOK_PACKAGES=$(CACHE)/notebook
+    NOTEBOOK_PACKAGES=$(CACHE)/notebook KERAS_PACKAGES=$(CACHE)/keras
 
 # Not part of `make test`: what it needs takes long to build or to fetch, and stays in the cache.
 .PHONY: test-outside
@@ -249,7 +249,7 @@ test-outside: test-outside-setup test-deploy ## Test with real third-party progr
 
 .PHONY: test-outside-setup
 test-outside-setup: build test-setup packages-outside packages-feast packages-openapi packages-gpu-wheel packages-pandas3 \
-    packages-triton packages-airflow packages-notebook $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres
+    packages-triton packages-airflow packages-notebook packages-keras $(OTELCOL) $(ACTIONLINT) $(REDIS) $(PGVECTOR)/bin/postgres
 
 .PHONY: test-gpu
 test-gpu: ## Test on this machine's first NVIDIA GPU; fails if there is none. TENSORRT=1 tests TensorRT, which must be installed
@@ -323,6 +323,7 @@ PACKAGES_outside := --requirement tests/outside/requirements.txt
 PACKAGES_openapi := openapi-spec-validator==0.9.0 schemathesis==4.32.5 openapi-generator-cli==7.26.0 pydantic==2.14.4 python-dateutil==4.0.0 urllib3==2.8.1
 PACKAGES_airflow := --requirement tests/outside/requirements-airflow.txt
 PACKAGES_notebook := nbclient==0.11.0 ipykernel==7.4.0
+PACKAGES_keras := keras==3.16.0 tensorflow-cpu==2.22.1 tf2onnx==1.17.0 numpy==2.4.6
 PACKAGES_feast := feast==0.68.0
 PACKAGES_kubernetes := kubernetes-validate==1.37.0
 PACKAGES_linters := --requirement tools/requirements.txt

@@ -115,6 +115,7 @@ GUIDES_NOT_RUN = {
     "deploy/images": "shows a model.py without commands, which needs Pillow and a photo",
     "deploy/kafka": "needs Kafka and its command-line tools",
     "deploy/mlflow": "needs an MLflow server",
+    "deploy/networks": "needs PyTorch; tests/outside/test_networks.py runs its recipes",
     "deploy/pgvector": "needs PostgreSQL and the Hugging Face Hub; tests/outside/test_pgvector.py follows it",
     "deploy/plain-json": "PlainJsonGuideTest follows the whole page",
     "deploy/python-client": "shows Python without commands; test_client.py makes its calls",

@@ -1,10 +1,12 @@
 """The Python client pushes neural networks and tables of polars. The libraries themselves give the expected answers."""
 
+import contextlib
 import copy
 import datetime
 import importlib
 import itertools
 import os
+import re
 import sys
 import tempfile
 import unittest
@@ -354,6 +356,27 @@ class Converted(NetworkTest):
         self.assert_refused('export failed.* engine="python"', self.push, Branches(), matrix(5), engine="onnxruntime")
         with mock.patch.dict(sys.modules, onnxscript=None):
             self.assert_refused("pip install onnxscript", self.push, mlp(), matrix(5))
+
+
+class Guide(NetworkTest):
+    def test_its_recipes_work(self):
+        self.enterContext(contextlib.chdir(folder))
+        self.enterContext(mock.patch.dict(os.environ, STARLING_SERVER=node.grpc, MLFLOW_DISABLE_TELEMETRY="true"))
+        os.environ["PATH"] = f"{Path(BINARY).parent}:{os.environ['PATH']}"
+        mlflow = importlib.import_module("mlflow")
+        net = mlp().eval()
+        rows = matrix(30).numpy()
+        torch.save(net.state_dict(), "weights.pth")
+        torch.export.save(exported(), "net.pt2")
+        mlflow.pytorch.save_model(net, "logged", input_example=rows, pip_requirements=[])
+        variables = {"torch": torch, "mlflow": mlflow, "net": net, "ranker": embeddings(), "model_uri": "logged"}
+        variables |= {"X_train": rows, "X_new": rows, "ids_train": ids_and_numbers(30)["ids"]}
+        variables["scaler"] = StandardScaler().fit(rows)
+        page = (ROOT / "docs/guides/deploy/networks.md").read_text()
+        exec("".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), variables)  # noqa: S102
+        for name in "risk", "from-weights", "from-mlflow":
+            self.name = name
+            self.assert_equals_library(net, matrix(7))
 
 
 if __name__ == "__main__":

@@ -5,11 +5,13 @@ import copy
 import importlib.util
 import io
 import logging
+import tempfile
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from . import frames
 from .errors import InvalidRequest
 from .network_call import INPUT, NetworkCall, row_count, take
 from .network_rows import NetworkRows
@@ -34,17 +36,21 @@ def convert(call: NetworkCall, rows: NetworkRows, folder: Path) -> str:
         raise NotConverted("a list of steps cannot be exported")
     if INPUT in rows.columns:
         raise NotConverted(f"a column has the name '{INPUT}', which its graph needs for the matrix of all columns")
-    if missing := [name for name in ("onnx", "onnxscript", "onnxruntime") if not importlib.util.find_spec(name)]:
+    export, package = (export_keras, "tf2onnx") if call.library == "Keras" else (export_pytorch, "onnxscript")
+    if missing := [name for name in ("onnx", package, "onnxruntime") if not importlib.util.find_spec(name)]:
         raise InvalidRequest(f'converting the network needs `pip install {" ".join(missing)}`; or pass engine="python"')
     from . import graph_check, graphs
 
     count = row_count(rows.inputs)
     tensors = call.tensors(take(rows.inputs, [index % count for index in range(EXPORTED_ROWS)]))
     columns = {name: rows.inputs[INPUT].dtype for name in rows.columns}
+    if columns and call.library == "Keras" and not call.classes:
+        # In Python, such a model has the types of its sample.
+        columns = {str(label): values.to_numpy().dtype for label, values in rows.sample.items()}
     stage = "its export"
     try:
         with quiet():
-            exported = export_pytorch(call, tensors, [graphs.exported_input(index) for index in range(len(tensors))])
+            exported = export(call, tensors, [graphs.exported_input(index) for index in range(len(tensors))])
             stage = "the check of its graph"
             graph_check.write(exported, call.run, rows.inputs, columns, call.classes, folder)
     except graph_check.Mismatch as error:
@@ -78,6 +84,24 @@ def export_pytorch(call: NetworkCall, tensors: list[Any], names: list[str]) -> A
     shapes = (({0: torch.export.Dim("rows")},) * len(tensors),)
     program = torch.export.export(Flat(), tuple(tensors), dynamic_shapes=shapes, strict=False)
     return torch.onnx.export(program, dynamo=True, input_names=names, verbose=False).model_proto
+
+
+def export_keras(call: NetworkCall, tensors: list[Any], names: list[str]) -> Any:
+    import keras
+    import onnx
+
+    for layer in call.net._flatten_layers():
+        if frames.library_of(layer) != "keras" or isinstance(layer, keras.layers.Lambda):
+            raise ValueError(f"the layer '{layer.name}' has custom code, whose branches the exporter may freeze")
+    inputs = [
+        keras.Input(one.shape[1:], dtype=one.dtype.name, name=name) for one, name in zip(tensors, names, strict=True)
+    ]
+    flat = keras.Model(inputs, list(call.apply(call.net, inputs).values()))
+    flat(tensors)
+    with tempfile.TemporaryDirectory() as folder:
+        file = str(Path(folder, "model.onnx"))
+        flat.export(file, format="onnx", verbose=False)
+        return onnx.load(file)
 
 
 @contextlib.contextmanager

@@ -28,6 +28,8 @@ def method_of(model: Any) -> str | None:
 
 def is_network(model: Any) -> bool:
     """A class with its own method, such as `predict`, may do more in it than its network does."""
+    if is_a(model, "keras", "Model"):
+        return bool(type(model).predict.__module__.startswith("keras."))
     return is_a(model, "torch", "Module", "ExportedProgram") and not method_of(model)
 
 

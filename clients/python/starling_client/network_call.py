@@ -87,6 +87,22 @@ class Program:
         return Program, (self.program,)
 
 
+class KerasCall(NetworkCall):
+    library = "Keras"
+
+    def forward(self, inputs: Arrays) -> Arrays:
+        return self.apply(self.net.predict_on_batch, self.tensors(inputs))
+
+    def tensors(self, inputs: Arrays) -> list[Any]:
+        return [inputs[name].astype(dtype) for name, dtype in self.dtypes.items()]
+
+    def apply(self, net: Any, tensors: Any) -> Arrays:
+        return dict(named(net(dict(zip(self.dtypes, tensors, strict=True)) if self.by_keyword else tensors[0])))
+
+    def float_type(self) -> str:
+        return str(self.net.dtype)
+
+
 def named(result: Any, name: str = "") -> Iterator[tuple[str, Any]]:
     if isinstance(result, Mapping):
         for key, values in result.items():

@@ -16,7 +16,7 @@ import numpy
 from . import exporters, frames, network_call, saving
 from .errors import InvalidRequest, explained
 from .inspection import is_a, is_network
-from .network_call import LABEL, Arrays, NetworkCall, Program, nan_rows, row_count, take
+from .network_call import LABEL, Arrays, KerasCall, NetworkCall, Program, nan_rows, row_count, take
 from .network_rows import NetworkRows
 from .saving import Saved
 
@@ -62,10 +62,17 @@ def save_network(
     save_object: Callable[[Any, Any], Saved],
 ) -> Saved:
     needs_tensors = steps or classes or engine == "onnxruntime" or isinstance(sample, Mapping)
-    net = evaluation_copy(net)
+    is_keras = is_a(net, "keras", "Model")
+    if is_keras and not needs_tensors:
+        saved = save_object(net, sample)
+        if engine is None:
+            saved.warnings.append('The Keras model runs in Python; engine="onnxruntime" converts it to ONNX.')
+        return saved
+    if not is_keras:
+        net = evaluation_copy(net)
     try:
         rows = NetworkRows(sample, steps)
-        call = NetworkCall(net, rows.is_keyed)
+        call = (KerasCall if is_keras else NetworkCall)(net, rows.is_keyed)
         outputs = fit(call, rows.inputs)
     except InvalidRequest as error:
         if needs_tensors or not takes_sample(net, sample):
@@ -78,7 +85,7 @@ def save_network(
     if classes:
         call.classes = {class_output(call, classes): classes}
     comparison = ""
-    if engine != "python":
+    if engine == "onnxruntime" or engine is None and not is_keras:
         try:
             comparison = exporters.convert(call, rows, folder)
         except exporters.NotConverted as error:
