@@ -29,7 +29,8 @@ macro_rules! pytorch {
 const PYTORCH: &str = pytorch!(
     "net = torch.load(\"model.pt\", weights_only=False).eval()  # for a state dict: net = YourClass().eval(); net.load_state_dict(torch.load(\"model.pt\"))"
 );
-const TORCH_SCRIPT: &str = pytorch!("net = torch.jit.load(\"model.pt\").eval()");
+const TORCH_SCRIPT: &str =
+    pytorch!("net = torch.jit.load(\"model.pt\").eval()  # in PyTorch 2.16: torch.jit._serialization.load");
 const TORCH_EXPORT: &str =
     pytorch!("net = torch.export.load(\"model.pt2\").module()  # exported with a dynamic batch size");
 const KERAS: &str = "a Keras file; make ONNX of it with `model.export(\"model.onnx\", format=\"onnx\")`, or push a folder with the file and this model.py:
