@@ -19,7 +19,6 @@ MODELS = ROOT / "tests/models/digits"
 FETCHED_RUNTIME = next(ROOT.glob(".cache/onnxruntime/*/libonnxruntime.so"), None)
 # The limit of every wait that only catches a hang. A test passes a shorter one only to check a promise.
 HANG_SECONDS = 120
-COMMAND_LIMIT_SECONDS = HANG_SECONDS
 # Local commands keep compiled models here, and not in the user's own cache.
 _CACHE = tempfile.TemporaryDirectory(prefix="starling-cache-")
 atexit.register(_CACHE.cleanup)

@@ -110,11 +110,9 @@ def drawn_frame(seed, count=400):
 def setUpModule():
     global node, cluster, folder
     folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-client-")))
-    python = unittest.enterModuleContext(
-        warm_python.interpreter(folder, ["pandas", "sklearn.ensemble", "sklearn.compose"])
-    )
+    unittest.enterModuleContext(warm_python.as_default("pandas", "sklearn.ensemble", "sklearn.compose"))
     # The node finds the versions of the tests' packages there.
-    variables = {"STARLING_PYTHON": str(python), "STARLING_PYTHON_ENV": "PYTHONPATH", "XDG_CONFIG_HOME": str(folder)}
+    variables = {"STARLING_PYTHON_ENV": "PYTHONPATH", "XDG_CONFIG_HOME": str(folder)}
     unittest.enterModuleContext(mock.patch.dict(os.environ, variables))
     node = Node()
     unittest.addModuleCleanup(node.stop)

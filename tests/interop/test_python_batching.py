@@ -35,7 +35,7 @@ from sklearn.pipeline import make_pipeline, make_union
 from sklearn.preprocessing import FunctionTransformer, OneHotEncoder, StandardScaler
 from sklearn.svm import SVC
 
-from node import BINARY, COMMAND_LIMIT_SECONDS, FETCHED_RUNTIME, Node, eventually
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, Node, eventually
 
 importlib.import_module("runner_package")
 INDEPENDENCE = importlib.import_module("starling_runner.loaders.independence")
@@ -86,7 +86,7 @@ def starling(*arguments, text=""):
     command = [BINARY, "--server", node.grpc, *arguments]
     environment = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ}
     done = subprocess.run(
-        command, input=text, capture_output=True, text=True, timeout=COMMAND_LIMIT_SECONDS, env=environment, check=False
+        command, input=text, capture_output=True, text=True, timeout=HANG_SECONDS, env=environment, check=False
     )
     if done.returncode != 0:
         raise AssertionError(done.stderr)
