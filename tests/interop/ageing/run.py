@@ -18,6 +18,9 @@ from node import ROOT, eventually, listed
 KEEP_VERSIONS = 3
 REWARD_HISTORY_DAYS = 30
 RETENTION_DAYS = 20
+# A new node expires the rows of all its copies, in about 25 CPU seconds of a development build. On a busy machine, that
+# work gets less than a tenth of a core.
+EXPIRY_SECONDS_MAX = 900
 # Sixteen small files are merged into one.
 AUDIT_FILES_MAX = 40
 ARMS = {"v1": "50%", "v2": "50%"}
@@ -195,7 +198,7 @@ class Years:
             return not logged & expired
 
         for table in ("bandit", "feedback"):
-            eventually(f"old rows of {table} expire", lambda table=table: has_no_expired_row(table), 90)
+            eventually(f"old rows of {table} expire", lambda table=table: has_no_expired_row(table), EXPIRY_SECONDS_MAX)
 
     def check_past(self, node, events, what):
         require_equal(events_of(node, "audit")[: len(events)], events, f"the events of {what}")
