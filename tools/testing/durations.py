@@ -9,7 +9,7 @@ from scheduler import Result
 
 FILE = Path(__file__).resolve().with_name("durations.json")
 # For the test phases of `make test`, in the seconds of the recorded times. Only `RECORD=1` enforces it.
-CPU_BUDGET_SECONDS = 3700
+CPU_BUDGET_SECONDS = 2480
 # Shorter times say little about a machine's speed.
 COMPARED_SECONDS_MIN = 1.0
 
