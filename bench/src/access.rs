@@ -64,8 +64,10 @@ fn parse_header(text: &str) -> Result<(HeaderName, HeaderValue), BenchError> {
         Some((HeaderName::try_from(name.trim()).ok()?, HeaderValue::try_from(value).ok()?))
     });
     parsed.ok_or_else(|| {
+        // The value may be a token.
+        let name = text.split_once(['=', ':']).map_or("", |(name, _)| name);
         BenchError::Asked(format!(
-            "'{text}' is no header; write NAME=VALUE, such as authorization='Bearer …'"
+            "'{name}…' is no header; write NAME=VALUE, such as authorization='Bearer …'"
         ))
     })
 }

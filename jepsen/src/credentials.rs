@@ -39,7 +39,8 @@ impl ClientCredentials {
             Some(config) => Self::of_login(&config, server)?,
             None => Self::default(),
         };
-        credentials.token = variable("STARLING_TOKEN").or(credentials.token);
+        credentials.token =
+            variable("STARLING_TOKEN").map(|token| token.trim().to_owned()).or(credentials.token);
         if let Some(file) = variable("STARLING_CA") {
             let pem = std::fs::read_to_string(&file).with_context(|| format!("STARLING_CA: {file}"))?;
             let authorities = certificates(&pem).with_context(|| format!("STARLING_CA: {file}"))?;

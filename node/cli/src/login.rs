@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use starling_api::client::connection::connect_with;
 use starling_api::client::credentials::{
-    KnownSecrets, Login, UserAuth, authorities, read_authorities, secrets,
+    KnownSecrets, Login, UserAuth, authorities, read_authorities, secrets, token_from_environment,
 };
 use starling_api::client::known_nodes;
 use starling_proto::admin::ClusterStatusRequest;
@@ -82,7 +82,7 @@ fn kept_token(server: &str) -> Option<String> {
 /// Reads the token from the environment, or from a file or pipe on standard input. A typed token would be
 /// visible on the terminal.
 fn token() -> Result<Option<String>, CliError> {
-    let given = std::env::var("STARLING_TOKEN").ok().filter(|token| !token.is_empty());
+    let given = token_from_environment();
     if given.is_some() || std::io::stdin().is_terminal() {
         return Ok(given);
     }

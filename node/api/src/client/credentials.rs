@@ -61,7 +61,7 @@ impl UserAuth {
     pub fn of(server: &str) -> Result<Self, ClientError> {
         let login = Login::read()?.filter(|login| login.holds_for(server));
         let of_login = login.map(Login::credentials).transpose()?;
-        let mut credentials = match (variable("STARLING_TOKEN"), of_login, secrets()?) {
+        let mut credentials = match (token_from_environment(), of_login, secrets()?) {
             (Some(token), of_login, _) => {
                 // The login still says which authorities to trust.
                 let authorities = of_login.unwrap_or_default().authorities;
@@ -173,6 +173,11 @@ pub fn secrets() -> Result<Option<KnownSecrets>, ClientError> {
     let secrets = ClusterSecret::read_all(&text);
     let secrets = secrets.map_err(|error| ClientError::Local(format!("{}: {error}", file.display())))?;
     Ok((!secrets.is_empty()).then_some(KnownSecrets { secrets, file, is_explicit }))
+}
+
+/// Returns `STARLING_TOKEN` without white space around it, such as the line break of the file that it came from.
+pub fn token_from_environment() -> Option<String> {
+    variable("STARLING_TOKEN").map(|token| token.trim().to_owned())
 }
 
 /// Returns a variable that is set and not empty.

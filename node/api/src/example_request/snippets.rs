@@ -146,9 +146,9 @@ impl SnippetTarget<'_> {
             format!("request = urllib.request.Request({}, {data})", string(url)),
         ];
         if self.needs_token {
-            lines.push(
-                r#"request.add_header("Authorization", "Bearer " + os.environ["STARLING_TOKEN"])"#.to_owned(),
-            );
+            // Python's error for a header with a line break quotes the header.
+            lines.push(r#"token = "".join(os.environ["STARLING_TOKEN"].split())"#.to_owned());
+            lines.push(r#"request.add_header("Authorization", "Bearer " + token)"#.to_owned());
         }
         if self.has_tls() {
             lines
