@@ -2,7 +2,11 @@
 //! for the categories that it was trained on.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use starling_control::inference_log::names::is_match;
+use starling_control::inference_log::redacted_names;
+use starling_control::tokens::Role;
 use starling_domain::Ordinal;
 use starling_proto::admin::{ModelCategoriesResponse, ModelSampleRequest, ModelSampleResponse};
 use tonic::Status;
@@ -16,12 +20,26 @@ use crate::servers::node::RunningNode;
 pub(super) async fn get(
     node: Arc<Node>,
     request: ModelSampleRequest,
-    Caller { timeout, models, .. }: Caller,
+    Caller { timeout, models, role, .. }: Caller,
 ) -> Result<ModelSampleResponse, Status> {
     let running = node.running()?;
     models.check(&request.model)?;
-    let here = own(running, &request);
-    let Some(holder) = holder(running, &request).filter(|_| here.is_err()) else { return here };
+    let mut sample = from_holder(running, &request, timeout).await?;
+    // A predictor's token may be published in a web page. The holder may be an older node, so this one redacts.
+    if role < Role::Deployer {
+        let redacted = redacted_names(&running.consensus.applied().state, &request.model);
+        sample.inputs.retain(|input| !is_match(&redacted, &input.name));
+    }
+    Ok(sample)
+}
+
+async fn from_holder(
+    running: &RunningNode,
+    request: &ModelSampleRequest,
+    timeout: Duration,
+) -> Result<ModelSampleResponse, Status> {
+    let here = own(running, request);
+    let Some(holder) = holder(running, request).filter(|_| here.is_err()) else { return here };
     let ask = |mut other: OtherNode| {
         let request = request.clone();
         async move { other.model_sample(request).await }
