@@ -55,9 +55,9 @@ fn address(place: &Destination, view: &PageContext) -> String {
 /// Places with the text in their names. A single one is where the text leads, and so is the only one that is
 /// called exactly so, or with its kind, such as `model/eta`.
 fn found(mut places: Vec<Destination>, text: &str) -> Vec<Destination> {
-    let of_kind =
-        || text.split_once(['/', ' ']).and_then(|(kind, name)| Some((find_kind(kind)?.plural, name)));
-    let named = subject::place(text).or_else(of_kind).map(|(section, name)| (section, name.to_owned()));
+    let named = text.parse().ok().and_then(|object| {
+        subject::page_of(&object).or_else(|| Some((find_kind(object.kind())?.plural, object.name())))
+    });
     if let Some(place) = named.filter(|place| places.contains(place)) {
         return vec![place];
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
-use starling_control::alerts::version_of;
+use starling_control::alerts::ObjectRef;
 use starling_proto::admin::Finding;
 
 use super::documents;
@@ -41,7 +41,7 @@ pub(super) fn subjects(finding: &Finding) -> Vec<String> {
 
 /// The labels of the model's versions that a finding is about.
 pub(super) fn versions(finding: &Finding, model: &str) -> BTreeSet<String> {
-    let label = |subject: &String| Some(version_of(subject).filter(|(of, _)| *of == model)?.1.to_owned());
+    let label = |subject: &String| subject.parse::<ObjectRef>().ok()?.label_in(model).map(str::to_owned);
     subjects(finding).iter().filter_map(label).collect()
 }
 
@@ -62,29 +62,27 @@ pub(super) fn warning(findings: &[Finding], model: &str, offered: &[&str]) -> Op
 
 /// Address of the page about a thing.
 pub(super) fn address(thing: &str, view: &PageContext) -> Option<String> {
-    let named = |plural| Some(documents::address(plural, thing.split_once(['/', ' '])?.1, view));
-    match thing.split(['/', ' ']).next()? {
-        "contact" => named("contacts"),
-        "lookup" => named("lookups"),
-        "inputs" => named("inputs"),
-        "token" => named("tokens"),
-        _ => place(thing).map(|(section, name)| view.link(&[section, name])),
-    }
+    let object: ObjectRef = thing.parse().ok()?;
+    let plural = match object.kind() {
+        "contact" => "contacts",
+        "lookup" => "lookups",
+        "inputs" => "inputs",
+        "token" => "tokens",
+        _ => return page_of(&object).map(|(section, name)| view.link(&[section, &name])),
+    };
+    Some(documents::address(plural, &object.name(), view))
 }
 
-/// Section and name of the page about a thing.
-pub(super) fn place(thing: &str) -> Option<(&'static str, &str)> {
-    let (kind, name) = thing.split_once(['/', ' '])?;
-    let section = match kind {
-        "model" | "version" | "segment" => "models",
+/// Section and name of the page about an object.
+pub(super) fn page_of(object: &ObjectRef) -> Option<(&'static str, String)> {
+    let section = match object.kind() {
         "rollout" => "rollouts",
         "job" => "jobs",
         "alert" => "alerts",
         "node" => "nodes",
-        _ => return None,
+        _ => return Some(("models", object.model_name()?.to_owned())),
     };
-    // A version follows the name of its model.
-    Some((section, name.split(' ').next()?))
+    Some((section, object.name()))
 }
 
 #[cfg(test)]

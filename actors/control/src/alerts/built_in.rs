@@ -13,11 +13,11 @@ use super::episode::{AlertState, Episode};
 use super::evaluator::{ConditionReadings, short_list};
 use super::readings::EvaluationContext;
 use super::status::AlertStatus;
-use super::{Alert, Signal, limits, memory, of_nodes, of_versions, unreachable};
+use super::{Alert, Problem, Signal, limits, memory, of_nodes, of_versions, unreachable};
 use crate::contacts::message::Severity;
 use crate::resources::all_of;
 use crate::scaling::advice::Advisor;
-use crate::signals::{ClusterView, Monitored, Probe, Reading, Unit, name_of};
+use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Unit};
 
 /// Most subjects that the finding of an alert lists.
 const SUBJECTS_MAX: usize = 1_000;
@@ -41,8 +41,9 @@ fn built_in() -> Vec<AlertCondition> {
     whens.into_iter().chain(facts).filter_map(read).collect()
 }
 
-/// Returns the declared alerts that are pending or firing, then the built-in conditions that hold.
-pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
+/// Returns the declared alerts that are pending or firing, then the built-in conditions that hold. The caller
+/// must remove those whose subject its user may not see.
+pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
     let mut findings = declared(context);
     for condition in built_in() {
         let (seen, first) = (ConditionReadings::through(&condition, context), findings.len());
@@ -51,16 +52,12 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
                 let (signal, reading) = (condition.signal, &seen.first.all[place]);
                 // Scripts read this field, so it keeps the former name. People are shown the present one.
                 let name = signal.former_name().unwrap_or_else(|| signal.name());
-                let (why, command) = (seen.describe(&condition, place), command_for(signal, &reading.about));
-                findings.push(Finding {
-                    since_unix_us: reading.since.and_then(unix_micros),
-                    severity: severity(context.state, signal, reading.name()).name().to_owned(),
-                    ..with_numbers(
-                        found(name, reading.about.to_string(), why, command),
-                        &condition,
-                        reading.value,
-                    )
-                });
+                let command = command_for(signal, &reading.subject);
+                let mut problem =
+                    Problem::new(name, reading.subject.clone(), seen.describe(&condition, place), command);
+                problem.finding.since_unix_us = reading.since.and_then(unix_micros);
+                add_numbers(&mut problem.finding, &condition, reading.value);
+                findings.push(problem.with_severity(severity(context.state, signal, reading.name())));
             }
         }
         if condition.signal == Signal::TurnedAwayRatio {
@@ -71,27 +68,26 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
         }
     }
     for (name, probe) in context.kinds.iter().flat_map(|kind| kind.findings) {
-        for Reading { about, why, since, .. } in probe(&context.cluster()) {
-            let finding = found(name, about.to_string(), why, format!("starling describe {about}"));
-            findings.push(Finding { since_unix_us: since.and_then(unix_micros), ..finding });
+        for Reading { subject, about, why, since, .. } in probe(&context.cluster()) {
+            let mut problem = Problem::new(name, subject, why, format!("starling describe {about}"));
+            problem.finding.since_unix_us = since.and_then(unix_micros);
+            findings.push(problem);
         }
     }
     findings.extend(memory::findings(context));
-    let of_versions = of_versions::findings(context.state, &Vec::from_iter(context.live_reports()));
-    let of_nodes = context.live_reports().flat_map(of_nodes::findings);
-    let others =
-        of_versions.into_iter().chain(of_nodes).chain(limits::findings(context.state, context.live.len()));
-    findings.extend(others.filter(|finding| (context.is_wanted)(&finding.about)));
+    findings.extend(of_versions::findings(context.state, &Vec::from_iter(context.live_reports())));
+    findings.extend(context.live_reports().flat_map(of_nodes::findings));
+    findings.extend(limits::findings(context.state, context.live.len()));
     findings
 }
 
 /// Adds to the findings about rejected requests how many more nodes or replicas their models need.
-fn add_scaling_advice(rejections: &mut [Finding], context: &EvaluationContext<'_>) {
+fn add_scaling_advice(rejections: &mut [Problem], context: &EvaluationContext<'_>) {
     if rejections.is_empty() {
         return;
     }
     let Some(advisor) = Advisor::new(context.state, &Vec::from_iter(context.live_reports())) else { return };
-    for finding in rejections {
+    for Problem { finding, .. } in rejections {
         if let Some(advice) = context.state.models.get(&finding.name).and_then(|model| advisor.advice(model))
         {
             finding.why = format!("{}; {advice}", finding.why);
@@ -114,7 +110,7 @@ impl Monitored for Alert {
 fn misconfigured_alerts(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reading = |alert: &std::sync::Arc<starling_domain::Resource>| {
         let AlertStatus { problem, .. } = AlertStatus::of(alert);
-        (!problem.is_empty()).then(|| Reading::fact(format!("alert {}", alert.key.name), problem))
+        (!problem.is_empty()).then(|| Reading::fact(ObjectRef::from(&alert.key), problem))
     };
     all_of::<Alert>(cluster.state).filter_map(reading).collect()
 }
@@ -123,47 +119,34 @@ fn unix_micros(time: Timestamp) -> Option<u64> {
     u64::try_from(time.as_microsecond()).ok()
 }
 
-/// Builds a finding that is no alert. `about` is such as `model digits`.
-pub fn found(signal: &str, about: String, why: String, command: String) -> Finding {
-    let (kind, name) = about.split_once(' ').unwrap_or((about.as_str(), ""));
-    Finding {
-        signal: signal.to_owned(),
-        kind: kind.to_owned(),
-        name: name.to_owned(),
-        severity: Severity::default().name().to_owned(),
-        about,
-        why,
-        command,
-        ..Finding::default()
-    }
-}
-
-fn with_numbers(finding: Finding, condition: &AlertCondition, value: Option<f64>) -> Finding {
+fn add_numbers(finding: &mut Finding, condition: &AlertCondition, value: Option<f64>) {
     let unit = condition.signal.unit();
-    let value = value.filter(|_| unit != Unit::Fact);
-    Finding { value, limit: condition.limit(), unit: unit.name().to_owned(), ..finding }
+    finding.value = value.filter(|_| unit != Unit::Fact);
+    finding.limit = condition.limit();
+    unit.name().clone_into(&mut finding.unit);
 }
 
 /// Returns the command that shows more about a finding.
-fn command_for(signal: Signal, about: &str) -> String {
-    let (kind, name) = (about.split(' ').next().unwrap_or_default(), name_of(about));
-    match kind {
+fn command_for(signal: Signal, subject: &ObjectRef) -> String {
+    let name = subject.name();
+    match subject {
         _ if matches!(signal, Signal::QualityFailing | Signal::NonFiniteRatio) => {
             format!("starling quality {name}")
         }
-        "rollout" => format!("starling rollout status {name}"),
-        "node" if signal != Signal::NodeDown => format!("starling logs --node {name}"),
-        _ => format!("starling describe {about}"),
+        ObjectRef::Rollout(_) => format!("starling rollout status {name}"),
+        ObjectRef::Node(_) if signal != Signal::NodeDown => format!("starling logs --node {name}"),
+        _ => format!("starling describe {subject}"),
     }
 }
 
 /// Returns one finding for each alert, however many subjects it fires for.
-fn declared(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
+fn declared(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
     let (state, is_wanted) = (context.state, context.is_wanted);
     let finding = |alert: &std::sync::Arc<starling_domain::Resource>| {
         let of_detail =
             |(about, detail): (&std::sync::Arc<str>, _)| Some((about.to_string(), Episode::read(detail)?));
-        let details = alert.details.iter().filter(|(about, _)| is_wanted(about));
+        let details =
+            alert.details.iter().filter(|(about, _)| about.parse().is_ok_and(|subject| is_wanted(&subject)));
         let episodes: Vec<(String, Episode)> = details.filter_map(of_detail).collect();
         let is_pending = |episode: &Episode| episode.state == AlertState::Pending;
         let fires = episodes.iter().any(|(_, episode)| !is_pending(episode));
@@ -178,7 +161,8 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
         let resolving = if first.state == AlertState::Clearing { "; resolving" } else { "" };
         let why = format!("{word} since {} for {}: {now}{resolving}", first.since, short_list(&about));
         let command = format!("starling describe alert {}", alert.key.name);
-        let finding = Finding {
+        let Problem { subject, finding } = Problem::new("alert", thing.parse().ok()?, why, command);
+        let mut finding = Finding {
             about: format!("alert {}", alert.key.name),
             since_unix_us: shown
                 .iter()
@@ -189,10 +173,12 @@ fn declared(context: &mut EvaluationContext<'_>) -> Vec<Finding> {
             is_pending: !fires,
             subjects: about.iter().take(SUBJECTS_MAX).map(|it| (*it).to_owned()).collect(),
             reason: if about.len() == 1 { format!("{now}{resolving}") } else { String::new() },
-            ..found("alert", thing.clone(), why, command)
+            ..finding
         };
-        let Some(current) = current else { return Some(finding) };
-        Some(with_numbers(finding, &current.condition, current.value(thing)))
+        if let Some(current) = current {
+            add_numbers(&mut finding, &current.condition, current.value(thing));
+        }
+        Some(Problem { subject, finding })
     };
     all_of::<Alert>(state).filter_map(finding).collect()
 }
@@ -226,7 +212,7 @@ mod tests {
         let id = cluster.state.models.get("digits").unwrap().id;
         let (live, reports) = (live(&[here]), [report(here, &[(id, 98, 2)])]);
         let mut context = EvaluationContext::new(&[], &cluster.state, &live, &reports, &no_absences);
-        let found = findings(&mut context);
+        let found = Vec::from_iter(findings(&mut context).into_iter().map(|problem| problem.finding));
         let lines: Vec<_> = found
             .iter()
             .map(|found| [&found.signal, &found.about, &found.command].map(String::as_str))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use starling_domain::{NodeId, State};
 use starling_proto::peer::NodeReport;
 
-use crate::signals::Reading;
+use crate::signals::{ObjectRef, Reading};
 
 /// Seconds left for the certificate of each node. Nodes that make their certificates themselves have no
 /// value.
@@ -16,7 +16,7 @@ pub(super) fn certificates_left<'a>(
     let left = |report: &NodeReport| Some((report.node_id, report.certificate.as_ref()?.seconds_left?));
     let left: BTreeMap<u64, i64> = heard.filter_map(left).collect();
     let reading =
-        |node_id: NodeId| Reading::time_left(format!("node {node_id}"), left.get(&node_id.get()).copied());
+        |node_id: NodeId| Reading::time_left(ObjectRef::Node(node_id), left.get(&node_id.get()).copied());
     state.members.iter().map(|member| reading(member.node_id)).collect()
 }
 
@@ -24,7 +24,8 @@ pub(super) fn certificates_left<'a>(
 pub(super) fn failing_certificates<'a>(heard: impl Iterator<Item = &'a NodeReport>) -> Vec<Reading> {
     let problem = |report: &NodeReport| {
         let problem = &report.certificate.as_ref()?.problem;
-        (!problem.is_empty()).then(|| Reading::fact(format!("node {}", report.node_id), problem.clone()))
+        (!problem.is_empty())
+            .then(|| Reading::fact(ObjectRef::Node(NodeId::new(report.node_id)), problem.clone()))
     };
     heard.filter_map(problem).collect()
 }
@@ -45,6 +46,6 @@ mod tests {
         let left = certificates_left(&cluster.state, reports.iter());
         assert_eq!(left.iter().map(|reading| reading.value).collect::<Vec<_>>(), [Some(-90_000.0), None]);
         let failing = failing_certificates(reports.iter());
-        assert_eq!(failing, [Reading::fact(format!("node {}", ids[0]), "it expired".to_owned())]);
+        assert_eq!(failing, [Reading::fact(ObjectRef::Node(ids[0]), "it expired".to_owned())]);
     }
 }

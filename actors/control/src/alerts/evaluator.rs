@@ -284,8 +284,7 @@ impl ConditionReadings {
             // The binary search keeps ten thousand alerts fast if each of them names one of a thousand
             // models.
             Some(only) if !only.contains('*') && !matches!(condition.per, Per::Version | Per::Segment) => {
-                let kind =
-                    all.first().and_then(|reading| reading.about.split(' ').next()).unwrap_or_default();
+                let kind = all.first().map(|reading| reading.subject.kind()).unwrap_or_default();
                 let about = format!("{kind} {only}");
                 all.binary_search_by(|reading| (*reading.about).cmp(&about)).into_iter().collect()
             }

@@ -4,10 +4,10 @@ use starling_domain::State;
 use starling_domain::members::MEMBERS_MAX;
 use starling_domain::models::{MODELS_MAX, VERSIONS_PER_MODEL_MAX};
 use starling_domain::resources::{DETAILS_FOR_STARTS_MAX, DOCUMENTS_BYTES_MAX, RESOURCES_MAX};
-use starling_proto::admin::Finding;
 use starling_raft::gossip::RUNNING_NODES_DESIGNED_FOR;
 
-use super::found;
+use super::Problem;
+use crate::signals::ObjectRef;
 
 const NEAR_PERCENT: usize = 80;
 
@@ -20,17 +20,17 @@ struct Limit {
 }
 
 impl Limit {
-    fn finding(&self, about: &str, command: &str) -> Option<Finding> {
+    fn finding(&self, subject: ObjectRef, command: &str) -> Option<Problem> {
         let Self { used, max, what, advice } = *self;
         (used * 100 >= max * NEAR_PERCENT).then(|| {
             let why = format!("it has {used} of at most {max} {what}; {advice}");
-            found("limitNear", about.to_owned(), why, command.to_owned())
+            Problem::new("limitNear", subject, why, command.to_owned())
         })
     }
 }
 
 /// `running` is the number of members that are not down.
-pub(super) fn findings(state: &State, running: usize) -> Vec<Finding> {
+pub(super) fn findings(state: &State, running: usize) -> Vec<Problem> {
     let resources = &state.resources;
     let of_cluster = [
         (
@@ -92,11 +92,11 @@ pub(super) fn findings(state: &State, running: usize) -> Vec<Finding> {
         let advice = "more are refused, so set `keepVersions` in its manifest, or delete old ones";
         let limit =
             Limit { used: model.versions.len(), max: VERSIONS_PER_MODEL_MAX, what: "versions", advice };
-        limit.finding(&format!("model {}", model.name), &format!("starling get versions {}", model.name))
+        limit.finding(ObjectRef::model(model.name.as_str()), &format!("starling get versions {}", model.name))
     });
     of_cluster
         .iter()
-        .filter_map(|(limit, command)| limit.finding("cluster", command))
+        .filter_map(|(limit, command)| limit.finding(ObjectRef::Cluster, command))
         .chain(of_models)
         .collect()
 }
@@ -110,7 +110,7 @@ mod tests {
     fn running_nodes_have_a_limit_of_their_own() {
         assert_eq!(findings(&State::default(), 204), []);
         let found = findings(&State::default(), 205);
-        assert!(found[0].why.starts_with("it has 205 of at most 256 running nodes"), "{found:?}");
+        assert!(found[0].finding.why.starts_with("it has 205 of at most 256 running nodes"), "{found:?}");
     }
 
     #[test]
@@ -126,7 +126,7 @@ mod tests {
         let found = Vec::from_iter(
             findings(&cluster.state, 3)
                 .into_iter()
-                .map(|it| format!("{} {}: {}", it.signal, it.about, it.why)),
+                .map(|it| format!("{} {}: {}", it.finding.signal, it.subject, it.finding.why)),
         );
         let [members, versions] = &found[..] else { panic!("{found:?}") };
         assert!(members.starts_with("limitNear cluster: it has 800 of at most 1000 members;"), "{members}");

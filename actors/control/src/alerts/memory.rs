@@ -2,35 +2,41 @@
 
 use std::collections::BTreeMap;
 
-use starling_proto::admin::Finding;
+use starling_domain::NodeId;
 use starling_proto::peer::node_report::Machine;
 use starling_serving::placement::assignment::Assignments;
 use starling_serving::placement::nodes::candidates;
 
-use super::built_in::found;
+use super::Problem;
 use super::readings::EvaluationContext;
+use crate::signals::ObjectRef;
 
 const SIGNAL: &str = "memoryShort";
 /// Fewer reloads in a minute are the ordinary turnover of idle models.
 const RELOADS_MIN: u32 = 5;
 
 /// One finding for each model with versions that do not fit on their nodes, and for each node that lacks memory.
-pub(super) fn findings(context: &EvaluationContext<'_>) -> Vec<Finding> {
+pub(super) fn findings(context: &EvaluationContext<'_>) -> Vec<Problem> {
     let assignments = Assignments::new(context.state, &candidates(context.state, context.cluster().live));
     let by_model: BTreeMap<_, _> = assignments.shortages().iter().map(|it| (&it.model, it)).collect();
     let of_models = by_model.into_iter().map(|(model, shortage)| {
-        found(
+        Problem::new(
             SIGNAL,
-            format!("model {model}"),
+            ObjectRef::model(model.as_str()),
             shortage.to_string(),
             format!("starling describe model {model}"),
         )
     });
     let of_nodes = context.live_reports().filter_map(|report| {
         let why = pressure(&report.machine?)?;
-        Some(found(SIGNAL, format!("node {}", report.node_id), why, "starling get versions".to_owned()))
+        Some(Problem::new(
+            SIGNAL,
+            ObjectRef::Node(NodeId::new(report.node_id)),
+            why,
+            "starling get versions".to_owned(),
+        ))
     });
-    of_models.chain(of_nodes).filter(|finding| (context.is_wanted)(&finding.about)).collect()
+    of_models.chain(of_nodes).collect()
 }
 
 fn pressure(machine: &Machine) -> Option<String> {

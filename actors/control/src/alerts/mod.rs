@@ -14,6 +14,7 @@ mod metrics;
 pub mod notifications;
 mod of_nodes;
 mod of_versions;
+mod problem;
 mod quality;
 pub mod readings;
 mod request_windows;
@@ -32,13 +33,14 @@ use serde::Deserialize;
 use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::{FeatureLevel, Resource, ResourceName, State};
 
-pub use built_in::{findings, found};
+pub use built_in::findings;
 pub use condition::{AlertCondition, When};
 pub use controller::AlertController;
 pub use coverage::cannot_fire;
 pub(crate) use coverage::matches_nothing;
 pub use current::CurrentValues;
 pub(crate) use evaluator::short_list;
+pub use problem::Problem;
 pub use silence::Silence;
 pub use values::values;
 
@@ -47,7 +49,7 @@ use crate::contacts::message::Severity;
 use crate::duration::Lasting;
 use crate::resources::{FieldError, Kind, Subject};
 use crate::signals::Per;
-pub use crate::signals::{Signal, Unit};
+pub use crate::signals::{ObjectRef, Signal, Unit};
 
 /// Older nodes know neither `quality` nor its signals.
 pub(crate) const QUALITY_SINCE: FeatureLevel = FeatureLevel::new(14);
@@ -178,18 +180,15 @@ pub fn test(
 
 /// Returns the names of the alerts that fire for a version, or for a segment of it.
 pub fn firing_for_version(state: &State, model: &str, label: &str) -> Vec<String> {
-    let fires =
-        |alert: &Resource| firing(alert).any(|(subject, _)| version_of(subject) == Some((model, label)));
+    let fires = |alert: &Resource| {
+        firing(alert).any(|(about, _)| {
+            about.parse().is_ok_and(|subject: ObjectRef| subject.label_in(model) == Some(label))
+        })
+    };
     crate::resources::all_of::<Alert>(state)
         .filter(|alert| fires(alert))
         .map(|alert| alert.key.name.to_string())
         .collect()
-}
-
-/// Returns the model and the label that a subject such as `version eta v5` or `segment eta v5 city=Rome` names.
-pub fn version_of(subject: &str) -> Option<(&str, &str)> {
-    let mut words = subject.strip_prefix("version ").or_else(|| subject.strip_prefix("segment "))?.split(' ');
-    words.next().zip(words.next())
 }
 
 /// Returns the subjects for which an alert fires, each with the time since which its condition holds.

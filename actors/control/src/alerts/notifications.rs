@@ -15,7 +15,7 @@ use super::{Alert, CurrentValues};
 use crate::contacts::message::{Message, MessageAlert, SubjectState};
 use crate::contacts::outbox::CONTACT;
 use crate::resources::{Kind, all_of};
-use crate::signals::name_of;
+use crate::signals::ObjectRef;
 
 /// Number of reasons that one message spells out.
 const REASONS_MAX: usize = 10;
@@ -181,23 +181,21 @@ fn message(
 
 /// Returns the labels of a subject: `model: digits` for `model digits`, and also the label of a version.
 fn subject(about: &str) -> BTreeMap<&'static str, String> {
-    let name = name_of(about).to_owned();
-    match about.split(' ').next().unwrap_or_default() {
-        "node" => BTreeMap::from([("node", name)]),
-        "model" => BTreeMap::from([("model", name)]),
-        "rollout" => BTreeMap::from([("rollout", name)]),
-        "contact" => BTreeMap::from([("contact", name)]),
-        "job" => BTreeMap::from([("job", name)]),
-        "lookup" => BTreeMap::from([("lookup", name)]),
-        "token" => BTreeMap::from([("token", name)]),
-        "version" => {
-            let (model, version) = name.split_once(' ').unwrap_or((&name, ""));
-            BTreeMap::from([("model", model.to_owned()), ("version", version.to_owned())])
+    const LABELED_KINDS: [&str; 7] = ["node", "model", "rollout", "contact", "job", "lookup", "token"];
+    match about.parse() {
+        Ok(ObjectRef::Version { model, label }) => {
+            BTreeMap::from([("model", model.to_string()), ("version", label.to_string())])
         }
-        "segment" => {
-            let parts = name.splitn(3, ' ').map(str::to_owned);
-            ["model", "version", "segment"].into_iter().zip(parts).collect()
-        }
-        _ => BTreeMap::new(),
+        Ok(ObjectRef::Segment { model, label, segment }) => BTreeMap::from([
+            ("model", model.to_string()),
+            ("version", label.to_string()),
+            ("segment", segment.to_string()),
+        ]),
+        Ok(other) => LABELED_KINDS
+            .into_iter()
+            .filter(|kind| *kind == other.kind())
+            .map(|kind| (kind, other.name()))
+            .collect(),
+        Err(_) => BTreeMap::new(),
     }
 }

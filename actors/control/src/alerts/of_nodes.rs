@@ -1,17 +1,20 @@
 //! Finds the problems that a node reports about its own data: its history, its inference log and its counts.
 
-use starling_proto::admin::Finding;
+use starling_domain::NodeId;
 use starling_proto::peer::NodeReport;
 
-use super::found;
+use super::Problem;
+use crate::signals::ObjectRef;
 
 /// A drop of counts is shown for this long.
 const SHOWN_FOR_MS: u64 = 600_000;
 
-pub(super) fn findings(report: &NodeReport) -> Vec<Finding> {
+pub(super) fn findings(report: &NodeReport) -> Vec<Problem> {
     let NodeReport { node_id, missing_history, failing_retention, dropped, unsaved_counts, .. } = report;
     let mut findings = Vec::new();
-    let mut add = |name, why, command| findings.push(found(name, format!("node {node_id}"), why, command));
+    let mut add = |name, why, command| {
+        findings.push(Problem::new(name, ObjectRef::Node(NodeId::new(*node_id)), why, command))
+    };
     let logs = || format!("starling logs --node {node_id}");
     if !missing_history.is_empty() {
         let why = format!(

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_domain::{ModelName, Ordinal, State, VersionLabel};
-use starling_proto::admin::Finding;
 use starling_proto::peer::NodeReport;
 
-use super::built_in::found;
+use super::Problem;
 use crate::contacts::message::Severity;
+use crate::signals::ObjectRef;
 
 /// Half of the minute that nodes report on.
 const LACKED_MILLIS_MIN: u64 = 30_000;
 
-pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Finding> {
+pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
     let (mut fallen, mut lacking) = (BTreeMap::<_, Vec<String>>::new(), BTreeMap::new());
     for report in reports {
         for version in report.fallbacks.iter().filter_map(|it| named(state, it.model_id, it.ordinal)) {
@@ -23,7 +23,12 @@ pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Finding> {
         lacking.extend(short.filter_map(|version| named(state, version.model_id, version.ordinal)));
     }
     let finding = |signal, model: &ModelName, why| {
-        found(signal, format!("model {model}"), why, format!("starling describe model {model}"))
+        Problem::new(
+            signal,
+            ObjectRef::model(model.as_str()),
+            why,
+            format!("starling describe model {model}"),
+        )
     };
     let of_fallbacks = fallen.into_iter().map(|((model, label), nodes)| {
         let nodes = nodes.join(" and node ");
@@ -36,7 +41,7 @@ pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Finding> {
         let why = format!(
             "requests to version {label} keep queueing while cores are idle; push it with a higher `--instances`, unless its code keeps state between calls"
         );
-        Finding { severity: Severity::Info.name().to_owned(), ..finding("instancesShort", model, why) }
+        finding("instancesShort", model, why).with_severity(Severity::Info)
     });
     let unlogged = reports.iter().flat_map(|report| &report.unlogged_fields);
     let unlogged = BTreeSet::from_iter(
@@ -78,7 +83,7 @@ mod tests {
         let found =
             findings(&cluster.state, &[&report(1, 30_000, fallen.clone()), &report(2, 60_000, fallen)]);
         let [fallback, instances] = &found[..] else { panic!("{found:?}") };
-        assert!(fallback.why.contains("on node 1 and node 2,"), "{}", fallback.why);
-        assert!(instances.why.contains("`--instances`") && instances.about == "model churn");
+        assert!(fallback.finding.why.contains("on node 1 and node 2,"), "{}", fallback.finding.why);
+        assert!(instances.finding.why.contains("`--instances`") && instances.finding.about == "model churn");
     }
 }

@@ -1,6 +1,6 @@
 //! Readings of the signals of model quality, from the measurements in the leader's report.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use starling_domain::{Model, State};
@@ -10,7 +10,7 @@ use starling_proto::peer::node_report::MeasuredQuality;
 use super::Alert;
 use super::readings::Readings;
 use crate::resources::{all_named, all_of};
-use crate::signals::{ClusterView, Per, Reading, Signal};
+use crate::signals::{ClusterView, ObjectRef, Per, Reading, Signal};
 
 /// The kind of resource that says how the quality of a model is measured.
 pub(super) const KIND: &str = "Quality";
@@ -56,15 +56,16 @@ pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over
         };
         // The subjects stay listed, or their alerts would resolve with every new leader and every outage.
         let unknown =
-            |about: String| Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
-        let versions =
-            model.versions.values().map(|version| format!("version {} {}", model.name, version.label));
+            |about: ObjectRef| Reading { why: why.to_owned(), is_incomplete, ..Reading::amount(about, None) };
+        let versions = model
+            .versions
+            .values()
+            .map(|version| ObjectRef::version(model.name.as_str(), version.label.as_str()));
         readings.all.extend(versions.map(unknown));
         if per == Per::Segment {
-            let prefix = format!("segment {} ", model.name);
             let open = open_segments.get_or_insert_with(|| segments_with_episodes(state)).iter();
             readings.all.extend(
-                open.filter(|about| about.starts_with(&prefix)).map(|about| unknown((*about).to_owned())),
+                open.filter(|about| about.model_name() == Some(model.name.as_str())).cloned().map(unknown),
             );
         }
     }
@@ -74,18 +75,25 @@ pub(super) fn readings(cluster: &ClusterView<'_>, signal: Signal, per: Per, over
     readings
 }
 
-fn segments_with_episodes(state: &State) -> BTreeSet<&str> {
+fn segments_with_episodes(state: &State) -> Vec<ObjectRef> {
     let subjects = all_of::<Alert>(state).flat_map(|alert| alert.details.keys());
-    subjects.map(|about| &**about).filter(|about| about.starts_with("segment ")).collect()
+    subjects
+        .filter_map(|about| about.parse().ok())
+        .filter(|about| matches!(about, ObjectRef::Segment { .. }))
+        .collect()
 }
 
 fn reading(model: &Model, group: &QualityGroup, signal: Signal) -> Reading {
     let about = if group.segment.is_empty() {
-        format!("version {} {}", model.name, group.version)
+        ObjectRef::version(model.name.as_str(), group.version.as_str())
     } else {
         let printable = group.segment_value.chars().filter(|letter| !letter.is_control());
         let value: String = printable.take(VALUE_CHARACTERS_MAX).collect();
-        format!("segment {} {} {}={value}", model.name, group.version, group.segment)
+        ObjectRef::Segment {
+            model: model.name.as_str().into(),
+            label: group.version.as_str().into(),
+            segment: format!("{}={value}", group.segment).into(),
+        }
     };
     let metric = group.metrics.iter().find(|metric| metric.name == signal.name());
     let interval = metric.and_then(|metric| metric.low.zip(metric.high));

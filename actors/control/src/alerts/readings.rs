@@ -14,7 +14,7 @@ use super::request_windows::{Counted, count};
 use super::{certificates, quality};
 use crate::resources::KindInfo;
 use crate::rollout::approvals;
-use crate::signals::{ClusterView, Per, Reading, Signal, window_in_words};
+use crate::signals::{ClusterView, ObjectRef, Per, Reading, Signal, window_in_words};
 use starling_raft::health::{ClusterHealth, NodeProblem};
 use starling_serving::placement::absence::Absence;
 use starling_serving::traffic::windows::WindowCounts;
@@ -35,7 +35,7 @@ pub struct EvaluationContext<'a> {
     pub reports: &'a [NodeReport],
     pub absences: &'a dyn Fn(&Model) -> VersionAbsences,
     /// Chooses the subjects, such as `model digits`, that there are readings of.
-    pub(super) is_wanted: &'a dyn Fn(&str) -> bool,
+    pub(super) is_wanted: &'a dyn Fn(&ObjectRef) -> bool,
     only_model: Option<&'a Model>,
     seen: HashMap<(Signal, Per, Duration), Rc<Readings>>,
     counted: HashMap<(Per, Duration), Rc<Counted>>,
@@ -88,7 +88,7 @@ impl<'a> EvaluationContext<'a> {
 
     /// Leaves out all other subjects.
     #[must_use]
-    pub fn only(self, is_wanted: &'a dyn Fn(&str) -> bool) -> Self {
+    pub fn only(self, is_wanted: &'a dyn Fn(&ObjectRef) -> bool) -> Self {
         Self { is_wanted, ..self }
     }
 
@@ -110,7 +110,7 @@ impl<'a> EvaluationContext<'a> {
         } else {
             Readings { all: self.measure(signal), is_complete: true }
         };
-        readings.all.retain(|reading| (self.is_wanted)(&reading.about));
+        readings.all.retain(|reading| (self.is_wanted)(&reading.subject));
         readings.all.sort_by(|one, other| one.about.cmp(&other.about));
         let readings = Rc::new(readings);
         self.seen.insert((signal, per, over), Rc::clone(&readings));
@@ -126,7 +126,7 @@ impl<'a> EvaluationContext<'a> {
                 counted
             }
         };
-        let reading = |(about, recent, rate): &(Rc<str>, WindowCounts, f64)| {
+        let reading = |(empty, recent, rate): &(Reading, WindowCounts, f64)| {
             let judged = recent.answered.saturating_add(recent.errors);
             let part = |part: u64, of: u64| (of > 0).then(|| part as f64 / of as f64);
             let quantile = |quantile| recent.latency.quantile_micros(quantile).map(|micros| micros / 1e6);
@@ -148,7 +148,7 @@ impl<'a> EvaluationContext<'a> {
                 _ => (counted.is_known.then_some(*rate), recent.requests),
             };
             let (why, is_incomplete) = (counted.missing.clone(), !counted.missing.is_empty());
-            Reading { requests, why, is_incomplete, ..Reading::amount(Rc::clone(about), value) }
+            Reading { value, requests, why, is_incomplete, ..empty.clone() }
         };
         let all = counted.by_subject.iter().map(reading).collect();
         Readings { all, is_complete: counted.is_complete }
@@ -180,7 +180,7 @@ impl<'a> EvaluationContext<'a> {
                 Signal::ClockSkew => Some(machine.clock_ahead_us.abs_diff(clock) as f64 / 1e6),
                 _ => signal.of_machine(machine),
             });
-            Reading::amount(format!("node {node_id}"), value)
+            Reading::amount(ObjectRef::Node(node_id), value)
         };
         self.state.members.iter().map(|member| reading(member.node_id)).collect()
     }
@@ -216,7 +216,7 @@ fn unhealthy_nodes(context: &EvaluationContext<'_>) -> Vec<Reading> {
             problem => problem.to_string(),
         };
         let since = unreachable_since(context, member.node_id);
-        Some(Reading { since, ..Reading::fact(format!("node {}", member.node_id), why) })
+        Some(Reading { since, ..Reading::fact(ObjectRef::Node(member.node_id), why) })
     });
     unhealthy.collect()
 }
@@ -244,7 +244,10 @@ fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: VersionAbs
             by_reason.iter().map(|(reason, nodes)| format!("not on node {}: {reason}", nodes.join(", ")));
         let reasons: Vec<String> = reasons.collect();
         if !reasons.is_empty() {
-            said.push(Reading::fact(format!("version {} {}", model.name, version.label), reasons.join("; ")));
+            said.push(Reading::fact(
+                ObjectRef::version(model.name.as_str(), version.label.as_str()),
+                reasons.join("; "),
+            ));
         }
     }
     said
@@ -254,7 +257,7 @@ fn missing_versions(model: &Model, live: &BTreeSet<NodeId>, absences: VersionAbs
 fn nodes_wanted<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Reading {
     let scale = reports.filter_map(|report| report.scale).max_by_key(|scale| scale.term);
     let value = scale.map(|scale| f64::from(scale.nodes_wanted));
-    Reading::amount("cluster all", value)
+    Reading::amount(ObjectRef::ClusterTotal, value)
 }
 
 fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
@@ -265,7 +268,7 @@ fn waiting_rollouts(state: &State, reports: &[NodeReport]) -> Vec<Reading> {
             RolloutPhase::Paused { by, .. } => format!("paused by {}", by.as_str()),
             _ => running.get(rollout.name.as_str())?.why.clone(),
         };
-        Some(Reading::fact(format!("rollout {}", rollout.name), why))
+        Some(Reading::fact(ObjectRef::rollout(rollout.name.as_str()), why))
     });
     said.collect()
 }

@@ -1,7 +1,6 @@
 //! Sums up the requests of a window for each subject, such as a model or a node. Pure.
 
 use std::collections::HashMap;
-use std::rc::Rc;
 use std::time::Duration;
 
 use starling_proto::peer::NodeReport;
@@ -9,12 +8,12 @@ use starling_proto::peer::node_report::Window;
 use starling_proto::peer::node_report::window::Counts;
 use starling_serving::traffic::windows::{WindowCounts, from_wire};
 
-use crate::signals::{ClusterView, Per};
+use crate::signals::{ClusterView, ObjectRef, Per, Reading};
 
 #[derive(Default)]
 pub(super) struct Counted {
-    /// The counts and the requests per second, including subjects without any.
-    pub by_subject: Vec<(Rc<str>, WindowCounts, f64)>,
+    /// An empty reading of each subject, with its counts and its requests per second.
+    pub by_subject: Vec<(Reading, WindowCounts, f64)>,
     /// The window has been counted at all.
     pub is_known: bool,
     /// Every member is live and has reported, and nothing is missing.
@@ -32,24 +31,27 @@ struct Places {
 impl Counted {
     fn of_subjects(cluster: &ClusterView<'_>, per: Per) -> (Self, Places) {
         let (mut counted, mut by_id) = (Self::default(), HashMap::new());
-        let mut add = |id: (u64, u64), about: String| {
+        let mut add = |id: (u64, u64), about: ObjectRef| {
             by_id.insert(id, counted.by_subject.len());
-            counted.by_subject.push((about.into(), WindowCounts::default(), 0.0));
+            counted.by_subject.push((Reading::amount(about, None), WindowCounts::default(), 0.0));
         };
         let (members, models) = (cluster.state.members.iter(), cluster.models());
         match per {
             Per::Node => {
-                members.for_each(|member| add((member.node_id.get(), 0), format!("node {}", member.node_id)))
+                members.for_each(|member| add((member.node_id.get(), 0), ObjectRef::Node(member.node_id)))
             }
-            Per::Model => models.for_each(|model| add((model.id, 0), format!("model {}", model.name))),
+            Per::Model => models.for_each(|model| add((model.id, 0), ObjectRef::model(model.name.as_str()))),
             Per::Version => {
                 for model in models {
                     for (ordinal, version) in &model.versions {
-                        add((model.id, ordinal.get()), format!("version {} {}", model.name, version.label));
+                        add(
+                            (model.id, ordinal.get()),
+                            ObjectRef::version(model.name.as_str(), version.label.as_str()),
+                        );
                     }
                 }
             }
-            _ => add((0, 0), "cluster all".to_owned()),
+            _ => add((0, 0), ObjectRef::ClusterTotal),
         }
         (counted, Places { per, by_id })
     }

@@ -134,7 +134,12 @@ impl World {
         let live = self.nodes.iter().copied().collect();
         let found =
             findings(&mut EvaluationContext::new(KINDS, &self.cluster.state, &live, reports, &no_absences));
-        found.into_iter().filter(|found| found.signal == signal).map(|found| found.why).collect()
+        found
+            .into_iter()
+            .map(|problem| problem.finding)
+            .filter(|found| found.signal == signal)
+            .map(|found| found.why)
+            .collect()
     }
 
     fn take_told(&mut self) -> Vec<String> {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use starling_domain::State;
-use starling_proto::admin::Finding;
 
-use super::{Alert, Signal, found};
+use super::{Alert, Problem, Signal};
 use crate::contacts::outbox::CONTACT;
 use crate::contacts::{Contact, contact_status};
 use crate::resources::all_of;
+use crate::signals::ObjectRef;
 
 /// The only part of an alert's document that is needed here. There may be ten thousand alerts to parse.
 #[derive(Deserialize)]
@@ -33,23 +33,23 @@ pub(super) fn contacts(state: &State) -> Contacts<'_> {
 }
 
 /// Returns at most one finding for each alert and rollout.
-pub(super) fn findings(state: &State) -> Vec<Finding> {
+pub(super) fn findings(state: &State) -> Vec<Problem> {
     let contacts = contacts(state);
-    let finding = |about: String, command: String, names: &[&str], others: usize| {
+    let finding = |about: ObjectRef, command: String, names: &[&str], others: usize| {
         let why = problem(&contacts, names, others)?;
-        Some(found(Signal::ContactFailing.name(), about, why, command))
+        Some(Problem::new(Signal::ContactFailing.name(), about, why, command))
     };
     let of_alerts = all_of::<Alert>(state).filter_map(|alert| {
         let Document { spec } = serde_json::from_str(&alert.document).ok()?;
         let names: Vec<&str> = spec.notify.iter().map(String::as_str).collect();
-        let about = format!("alert {}", alert.key.name);
+        let about = ObjectRef::from(&alert.key);
         finding(about.clone(), format!("starling describe {about}"), &names, 0)
     });
     let of_rollouts = state.rollouts.active().filter_map(|rollout| {
         let told = &rollout.spec.webhooks;
         let names: Vec<&str> = told.iter().filter_map(|to| to.strip_prefix(CONTACT)).collect();
         let command = format!("starling rollout status {}", rollout.name);
-        finding(format!("rollout {}", rollout.name), command, &names, told.len() - names.len())
+        finding(ObjectRef::rollout(rollout.name.as_str()), command, &names, told.len() - names.len())
     });
     of_alerts.chain(of_rollouts).collect()
 }

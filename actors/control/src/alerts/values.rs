@@ -18,7 +18,7 @@ pub fn values(context: &mut EvaluationContext<'_>, wanted: &str) -> Vec<SignalVa
             // A model has only the quality metrics of its task.
             let known =
                 readings.all.iter().filter(|reading| reading.value.is_some() || !signal.is_of_labels());
-            let wanted = known.filter(|reading| is_wanted(wanted, &reading.about));
+            let wanted = known.filter(|reading| is_wanted(wanted, reading));
             values.extend(wanted.map(|reading| value(signal, reading)));
         }
     }
@@ -28,7 +28,7 @@ pub fn values(context: &mut EvaluationContext<'_>, wanted: &str) -> Vec<SignalVa
 fn value(signal: Signal, reading: &Reading) -> SignalValue {
     SignalValue {
         signal: signal.name().to_owned(),
-        kind: reading.about.split(' ').next().unwrap_or_default().to_owned(),
+        kind: reading.subject.kind().to_owned(),
         name: reading.name().to_owned(),
         value: reading.value,
         unit: signal.unit().name().to_owned(),
@@ -43,13 +43,12 @@ fn may_be_wanted(wanted: &str, per: Per) -> bool {
     wanted != "model" || per == Per::Model
 }
 
-/// `about` is such as `version digits v1`.
-fn is_wanted(wanted: &str, about: &str) -> bool {
-    let (kind, name) = about.split_once(' ').unwrap_or((about, ""));
+fn is_wanted(wanted: &str, reading: &Reading) -> bool {
+    let kind = reading.subject.kind();
     match wanted.split_once('/') {
         None => wanted.is_empty() || wanted == kind,
-        Some(("model", model)) if kind == "version" => name.split(' ').next() == Some(model),
-        Some(wanted) => wanted == (kind, name),
+        Some(("model", model)) if kind == "version" => reading.subject.model_name() == Some(model),
+        Some(wanted) => wanted == (kind, reading.name()),
     }
 }
 

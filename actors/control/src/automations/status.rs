@@ -11,7 +11,7 @@ use super::{Automation, Template};
 use crate::alerts::Alert;
 use crate::resources::controller::status_update;
 use crate::resources::{Kind, all_of};
-use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
 impl Monitored for Automation {
     const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::AutomationFailing, failing_automations)];
@@ -28,7 +28,7 @@ fn failing_automations(cluster: &ClusterView<'_>) -> Vec<Reading> {
         };
         let why = format!("{problem}: {}", status["reason"].as_str().unwrap_or_default());
         let since = status["since"].as_str().and_then(|since| since.parse().ok());
-        Some(Reading { since, ..Reading::fact(format!("automation {}", automation.key.name), why) })
+        Some(Reading { since, ..Reading::fact(ObjectRef::from(&automation.key), why) })
     });
     readings.collect()
 }

@@ -11,7 +11,7 @@ use starling_domain::{LogIndex, Resource};
 use super::Contact;
 use super::last_delivery::{self, LastDelivery};
 use crate::resources::all_of;
-use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
 /// Number of working contacts whose last message the log keeps. It has room for 20,000 details, and alerts
 /// need it.
@@ -72,7 +72,7 @@ impl Monitored for Contact {
 
 fn failing_contacts(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reading = |contact: &Arc<Resource>| {
-        let fact = Reading::fact(format!("contact {}", contact.key.name), problem(contact)?);
+        let fact = Reading::fact(ObjectRef::from(&contact.key), problem(contact)?);
         Some(Reading { since: ContactStatus::of(contact)?.since.parse().ok(), ..fact })
     };
     all_of::<Contact>(cluster.state).filter_map(reading).collect()

@@ -23,7 +23,7 @@ use crate::alerts::Alert;
 use crate::resources::all_of;
 use crate::resources::controller::propose;
 use crate::resources::document::spec_of;
-use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 use starling_serving::node_reports::NodeReports;
 use starling_serving::task_supervisor::TaskSupervisor;
 
@@ -106,7 +106,7 @@ fn readings(cluster: &ClusterView<'_>) -> Vec<Reading> {
         reports.flat_map(|report| &report.drifts).map(|drift| (drift.model_id, drift)).collect();
     let logged: BTreeSet<&str> = all_of::<Capture>(state).map(|capture| capture.key.name.as_str()).collect();
     let reading = |model: &Model| {
-        let about = format!("model {}", model.name);
+        let about = ObjectRef::model(model.name.as_str());
         let is_incomplete = known.get(&model.id).is_some_and(|drift| drift.incomplete);
         let Some(drift) = known.get(&model.id).filter(|drift| drift.rows > 0 && drift.columns > 0) else {
             let why = match logged.contains(model.name.as_str()) {

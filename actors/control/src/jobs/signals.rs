@@ -14,7 +14,7 @@ use super::scheduler::{WorkerNode, access_problem};
 use super::{Job, cron, periods, progress};
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
-use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
 /// A stream or a run is blocked after this many failures. The first one is often that of a node.
 const FAILURES_MIN: u32 = 2;
@@ -31,8 +31,8 @@ impl Monitored for Job {
     const FINDINGS: &'static [(&'static str, Probe)] = &[("jobRetrying", retrying_jobs)];
 }
 
-fn subject(job: &Resource) -> String {
-    format!("job {}", job.key.name)
+fn subject(job: &Resource) -> ObjectRef {
+    ObjectRef::from(&job.key)
 }
 
 fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {

@@ -17,7 +17,7 @@ use super::spec::LOOKUPS_SINCE;
 use crate::duration::Lasting;
 use crate::resources::document::spec_of;
 use crate::resources::{FieldError, Kind, Subject, all_of, shown};
-use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 use crate::suggestions::did_you_mean;
 
 const BINDINGS_MAX: usize = 1_000;
@@ -148,7 +148,7 @@ fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let (first, others) = (found.next()?, found.count());
         let others =
             if others > 0 { format!(" ({others} more inputs are like this)") } else { String::new() };
-        Some(Reading::fact(format!("inputs {}", model.name), first + &others))
+        Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), first + &others))
     };
     all_of::<Inputs>(cluster.state).filter(|_| !reports.is_empty()).filter_map(reading).collect()
 }
@@ -162,7 +162,7 @@ fn unusable_bindings(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let absent = inputs.lookups().into_iter().find(|name| !exists(name));
         let why = absent.map(|name| format!("lookup '{name}' does not exist"));
         let why = why.or_else(|| inputs.unfit_default(&RequestSchema::of(state, model, None)))?;
-        Some(Reading::fact(format!("inputs {}", model.name), why))
+        Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), why))
     };
     all_of::<Inputs>(state).filter_map(reading).collect()
 }

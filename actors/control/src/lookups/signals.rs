@@ -11,7 +11,7 @@ use starling_raft::test_speedup::shortened;
 use super::Lookup;
 use super::metrics::BUCKETS;
 use crate::resources::all_of;
-use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
 const WINDOW: Duration = Duration::from_mins(1);
 /// Shortest time between two marks, which bounds their number.
@@ -63,13 +63,13 @@ type Reports<'a> = [(u64, &'a LookupReport)];
 
 fn for_each_lookup<'a>(
     cluster: &ClusterView<'a>,
-    read: impl Fn(String, &Reports<'a>) -> Option<Reading>,
+    read: impl Fn(ObjectRef, &Reports<'a>) -> Option<Reading>,
 ) -> Vec<Reading> {
     let reading = |lookup: &Arc<Resource>| {
         let name = lookup.key.name.as_str();
         let of_node =
             |node: &'a NodeReport| Some((node.node_id, node.lookups.iter().find(|one| one.name == name)?));
-        read(format!("lookup {name}"), &cluster.live_reports().filter_map(of_node).collect::<Vec<_>>())
+        read(ObjectRef::from(&lookup.key), &cluster.live_reports().filter_map(of_node).collect::<Vec<_>>())
     };
     all_of::<Lookup>(cluster.state).filter_map(reading).collect()
 }

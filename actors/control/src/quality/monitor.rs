@@ -19,7 +19,7 @@ use crate::alerts::{Alert, AlertCondition};
 use crate::inference_log::{Capture, INTERVALS_AFTER_FAILURE};
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
-use crate::signals::{ClusterView, Monitored, Per, Probe, QUALITY_WINDOW, Reading, Signal};
+use crate::signals::{ClusterView, Monitored, ObjectRef, Per, Probe, QUALITY_WINDOW, Reading, Signal};
 
 /// A measurement reads the whole label table, so it is repeated only after this many intervals of the journal.
 const INTERVALS_BETWEEN: u32 = 60;
@@ -208,7 +208,7 @@ fn non_finite(cluster: &ClusterView<'_>) -> Vec<Reading> {
             // A version without predictions has no bad ones, so that its alert resolves after a rollback.
             let (rows, non_finite) = recent.map_or((0, 0), |recent| (recent.rows, recent.non_finite));
             let value = (rows > 0 || !is_incomplete).then(|| non_finite as f64 / rows.max(1) as f64);
-            let about = format!("version {} {}", model.name, version.label);
+            let about = ObjectRef::version(model.name.as_str(), version.label.as_str());
             readings.push(Reading { requests: rows, is_incomplete, ..Reading::amount(about, value) });
         }
     }
@@ -225,7 +225,7 @@ fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reading = |quality: &Arc<Resource>| {
         let model = cluster.state.models.get(quality.key.name.as_str())?;
         let why = format!("its quality cannot be measured: {}", failures.get(&model.id)?);
-        Some(Reading::fact(format!("model {}", model.name), why))
+        Some(Reading::fact(ObjectRef::model(model.name.as_str()), why))
     };
     all_of::<Quality>(cluster.state).filter_map(reading).collect()
 }

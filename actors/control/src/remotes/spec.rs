@@ -16,7 +16,7 @@ use crate::http::HeaderName;
 use crate::resources::connection::{Address, Tls};
 use crate::resources::document::spec_of;
 use crate::resources::{FieldError, Kind, Secret, Subject, all_of};
-use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
 /// A version has at most so many instances, each of which waits for one call.
 const CONCURRENCY_MAX: u32 = 64;
@@ -186,7 +186,7 @@ fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let name = remote.key.name.as_str();
         let (node, why) =
             cluster.live_reports().find_map(|node| Some((node.node_id, node.failing_remotes.get(name)?)))?;
-        Some(Reading::fact(format!("remote {name}"), format!("on node {node}: {why}")))
+        Some(Reading::fact(ObjectRef::resource(Remote::NAME, name), format!("on node {node}: {why}")))
     };
     all_of::<Remote>(cluster.state).filter_map(reading).collect()
 }

@@ -1,6 +1,7 @@
 //! Signals: the numbers and facts that alerts, `starling status` and `/metrics` use, each under one name.
 
 mod monitored;
+mod object_ref;
 
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use starling_proto::peer::node_report::Machine;
 
 pub(crate) use self::monitored::name_of;
 pub use self::monitored::{ClusterView, Monitored, Probe, Reading};
+pub use self::object_ref::{InvalidObjectRef, ObjectRef};
 use crate::duration::rounded;
 
 const HOUR_SECONDS: f64 = 3_600.0;

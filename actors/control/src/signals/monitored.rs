@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use starling_domain::{Model, NodeId, State};
 use starling_proto::peer::NodeReport;
 
-use super::{Signal, Unit};
+use super::{ObjectRef, Signal, Unit};
 use crate::duration::rounded;
 
 /// Every kind of resource must implement this, so none can fail unnoticed by oversight.
@@ -51,7 +51,8 @@ impl<'a> ClusterView<'a> {
 /// The value of a signal for one subject.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Reading {
-    /// The subject with its kind, such as `model digits`.
+    pub subject: ObjectRef,
+    /// The subject's text, by which readings are sorted and episodes are stored.
     pub about: Rc<str>,
     /// `None` if there is no data.
     pub value: Option<f64>,
@@ -68,19 +69,19 @@ pub struct Reading {
 }
 
 impl Reading {
-    pub fn amount(about: impl Into<Rc<str>>, value: Option<f64>) -> Self {
-        Self { about: about.into(), value, ..Self::default() }
+    pub fn amount(subject: ObjectRef, value: Option<f64>) -> Self {
+        Self { about: subject.to_string().into(), subject, value, ..Self::default() }
     }
 
     /// A fact that is true of the subject.
-    pub fn fact(about: String, why: String) -> Self {
-        Self { why, ..Self::amount(about, Some(1.0)) }
+    pub fn fact(subject: ObjectRef, why: String) -> Self {
+        Self { why, ..Self::amount(subject, Some(1.0)) }
     }
 
     /// The seconds until the subject expires, which are negative afterwards.
-    pub fn time_left(about: String, seconds: Option<i64>) -> Self {
+    pub fn time_left(subject: ObjectRef, seconds: Option<i64>) -> Self {
         let why = seconds.filter(|left| *left <= 0).map(|left| format!("it expired {} ago", rounded(left)));
-        Self { why: why.unwrap_or_default(), ..Self::amount(about, seconds.map(|left| left as f64)) }
+        Self { why: why.unwrap_or_default(), ..Self::amount(subject, seconds.map(|left| left as f64)) }
     }
 
     /// Name of the subject, without its kind.

@@ -8,7 +8,7 @@ use super::Token;
 use crate::duration::rounded;
 use crate::resources::all_of;
 use crate::resources::document::spec_of;
-use crate::signals::{ClusterView, Monitored, Probe, Reading, Signal};
+use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
 /// `starling status` mentions a token for this long before and after it expires.
 const WARNING_SECONDS: i64 = 3 * 86_400;
@@ -24,7 +24,7 @@ fn time_left(cluster: &ClusterView<'_>) -> Vec<Reading> {
 }
 
 fn expiring(cluster: &ClusterView<'_>) -> Vec<Reading> {
-    let reading = |(about, at): (String, Timestamp)| {
+    let reading = |(about, at): (ObjectRef, Timestamp)| {
         let left = at.as_second() - cluster.now.as_second();
         let time = rounded(left);
         let why = match left {
@@ -50,8 +50,8 @@ pub fn token_status(resource: &Resource, now: Timestamp) -> Option<String> {
     Some(status.to_string())
 }
 
-fn expiries(state: &State) -> impl Iterator<Item = (String, Timestamp)> {
-    all_of::<Token>(state).filter_map(|token| Some((format!("token {}", token.key.name), expiry(token)?)))
+fn expiries(state: &State) -> impl Iterator<Item = (ObjectRef, Timestamp)> {
+    all_of::<Token>(state).filter_map(|token| Some((ObjectRef::from(&token.key), expiry(token)?)))
 }
 
 fn expiry(resource: &Resource) -> Option<Timestamp> {
@@ -113,7 +113,10 @@ mod tests {
                 only_model: None,
             };
             let since = (now >= expiry(ci).unwrap()).then(|| "2026-12-24T08:00:00Z".parse().unwrap());
-            let fact = |why: &str| Reading { since, ..Reading::fact("token ci".to_owned(), why.to_owned()) };
+            let fact = |why: &str| Reading {
+                since,
+                ..Reading::fact(ObjectRef::resource("token", "ci"), why.to_owned())
+            };
             assert_eq!(expiring(&view), Vec::from_iter(why.map(fact)), "{now}");
             let shown = token_status(ci, now).map(|text| serde_json::from_str(&text).unwrap());
             assert_eq!(shown, status, "{now}");

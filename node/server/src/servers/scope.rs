@@ -3,7 +3,7 @@
 
 use prometheus::proto::LabelPair;
 use serde_json::Value;
-use starling_control::alerts::{self, Alert};
+use starling_control::alerts::{self, Alert, ObjectRef};
 use starling_control::catalog::{find_kind, subject_of};
 use starling_control::resources::{Kind, Subject};
 use starling_domain::{LogIndex, ResourceKey, State};
@@ -100,32 +100,33 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// `thing` is such as `version eta v5` or `job/nightly`.
-    pub(super) fn of_thing(self, thing: &str) -> Access {
-        self.access(|| {
-            let (kind, name) = thing.split_once(['/', ' ']).unwrap_or((thing, ""));
-            let first = name.split(' ').next().unwrap_or_default();
-            match kind {
-                "cluster" | "node" => Some(Subject::Cluster),
-                // The value of a segment comes from the requests of its model.
-                "segment" if name.contains('=') => Some(Subject::DataOf(Some(first.to_owned()))),
-                "model" | "version" | "segment" => Some(Subject::model(first)),
-                "rollout" => {
-                    let model = self.state.rollouts.get(name).map(|rollout| rollout.spec.model.to_string());
-                    Some(Subject::Models(Vec::from_iter(model)))
-                }
-                _ => {
-                    let key = ResourceKey { kind: find_kind(kind)?.key().ok()?, name: name.parse().ok()? };
-                    let document = self.state.resources.get(&key).map(|resource| &*resource.document);
-                    subject_of(kind, name, document, self.state)
-                }
+    fn subject_of(self, object: &ObjectRef) -> Option<Subject> {
+        match object {
+            ObjectRef::Cluster | ObjectRef::ClusterTotal | ObjectRef::Traffic | ObjectRef::Node(_) => {
+                Some(Subject::Cluster)
             }
-        })
+            ObjectRef::Model(model) | ObjectRef::Version { model, .. } => Some(Subject::model(&**model)),
+            ObjectRef::Segment { model, .. } => Some(Subject::DataOf(Some(model.to_string()))),
+            ObjectRef::Rollout(name) => {
+                let model = self.state.rollouts.get(name).map(|rollout| rollout.spec.model.to_string());
+                Some(Subject::Models(Vec::from_iter(model)))
+            }
+            ObjectRef::Resource { kind, name } => {
+                let key = ResourceKey { kind: find_kind(kind)?.key().ok()?, name: name.parse().ok()? };
+                let document = self.state.resources.get(&key).map(|resource| &*resource.document);
+                subject_of(kind, name, document, self.state)
+            }
+        }
     }
 
-    /// Whether findings and events about the thing are shown.
-    pub(super) fn shows(self, thing: &str) -> bool {
-        self.of_thing(thing) >= Access::Document
+    /// `thing` is the text of an [`ObjectRef`].
+    fn of_thing(self, thing: &str) -> Access {
+        self.access(|| self.subject_of(&thing.parse().ok()?))
+    }
+
+    /// Whether findings and readings about the object are shown.
+    pub(super) fn shows(self, object: &ObjectRef) -> bool {
+        self.access(|| self.subject_of(object)) >= Access::Document
     }
 
     /// `document` is `None` if it is not known any more.
@@ -210,6 +211,8 @@ mod tests {
             ("capture/eta", Access::All),
             ("node 1003", Access::All),
             ("cluster", Access::All),
+            ("cluster all", Access::All),
+            ("traffic", Access::All),
             ("alert/errors", Access::Document),
             ("model fraud", Access::NamesAndNumbers),
             ("version fraud v5", Access::NamesAndNumbers),
@@ -236,5 +239,34 @@ mod tests {
         let left: Value = serde_json::from_str(&names_and_numbers(run)).unwrap();
         assert_eq!(left, serde_json::from_str::<Value>(&run.replace("ada", HIDDEN)).unwrap());
         assert_eq!(names_and_numbers("ada"), "");
+    }
+
+    /// A new kind fails here until it has an example.
+    #[test]
+    fn a_resource_of_one_model_is_hidden_from_the_token_of_another() {
+        let state = State::default();
+        let own = ModelPatterns::of(vec!["fraud".to_owned()]);
+        let other = ModelPatterns::of(vec!["eta".to_owned()]);
+        for kind in starling_control::catalog::KINDS {
+            let spec = match kind.name {
+                "Alert" => r#"{"when": {"signal": "errorRatio", "only": "fraud", "above": "1%"}}"#,
+                "Silence" => r#"{"alert": "errors", "only": "model fraud", "until": "2030-01-01T00:00:00Z"}"#,
+                "Job" => r#"{"model": "fraud", "from": "/rows/", "to": "/scores/"}"#,
+                "Remote" => r#"{"model": "fraud", "url": "http://fraud.test/", "format": "row"}"#,
+                "Automation" => r#"{"when": {"every": "1h"}, "do": {"push": {"model": "fraud"}}}"#,
+                "DriftReference" => {
+                    r#"{"model": "fraud", "version": "v1", "sha256": "", "from": "", "rows": 1, "columns": {}}"#
+                }
+                _ => "{}",
+            };
+            let key = ResourceKey { kind: kind.key().unwrap(), name: "fraud".parse().unwrap() };
+            let document = format!(r#"{{"spec": {spec}}}"#);
+            let sees = |models| {
+                Scope { state: &state, models }.of_document(&key, Some(&document)).access >= Access::Document
+            };
+            // A lookup belongs to the models that use it, and here none does.
+            assert_eq!(sees(&own), kind.name != "Lookup", "{}", kind.name);
+            assert_eq!(sees(&other), ["Contact", "Token", "Template"].contains(&kind.name), "{}", kind.name);
+        }
     }
 }

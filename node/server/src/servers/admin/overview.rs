@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_control::alerts::readings::EvaluationContext;
-use starling_control::alerts::{Signal, findings, found, version_of};
+use starling_control::alerts::{ObjectRef, Problem, Signal, findings};
 use starling_control::catalog::KINDS;
+use starling_control::contacts::message::Severity;
 use starling_domain::{Model, NodeId, State};
 use starling_engine::InferError;
-use starling_proto::admin::{Finding, OverviewRequest, OverviewResponse, SignalsRequest, SignalsResponse};
+use starling_proto::admin::{OverviewRequest, OverviewResponse, SignalsRequest, SignalsResponse};
 use starling_proto::peer::NodeReport;
 use starling_serving::placement::absence::absences;
 use starling_serving::placement::availability::Outlook;
@@ -37,32 +38,46 @@ pub(super) async fn overview(
     Caller { timeout, models, .. }: Caller,
 ) -> Result<OverviewResponse, Status> {
     let only = Some(request.model.as_str()).filter(|name| !name.is_empty());
-    let mut overview = look(&node, only, &models, timeout).await?;
-    if let Some(model) = only {
-        overview.findings.retain(|finding| {
-            let own = format!("{} {}", finding.kind, finding.name);
-            finding.subjects.iter().chain([&own]).any(|subject| is_of_model(subject, model))
-        });
+    let running = node.running()?;
+    let Survey { state, mut problems, totals, has_quorum } = survey(running, only, &models, timeout).await?;
+    problems.retain(|problem| is_wanted(&problem.subject, Scope { state: &state, models: &models }, only));
+    if has_quorum {
+        recent_changes::add(&node.change_cache, running, &state, &mut problems).await;
     }
-    Ok(overview)
+    Ok(OverviewResponse { findings: problems.into_iter().map(|problem| problem.finding).collect(), ..totals })
+}
+
+/// Whether the caller may see the subject, and has asked about it.
+fn is_wanted(subject: &ObjectRef, scope: Scope<'_>, only: Option<&str>) -> bool {
+    only.is_none_or(|model| subject.model_name() == Some(model)) && scope.shows(subject)
+}
+
+struct Survey {
+    state: Arc<State>,
+    /// Includes problems that the caller may not see.
+    problems: Vec<Problem>,
+    /// The response without its findings.
+    totals: OverviewResponse,
+    has_quorum: bool,
 }
 
 /// With `only`, findings about other things than this model may be missing or wrong.
-async fn look(
-    node: &Node,
+async fn survey(
+    running: &RunningNode,
     only: Option<&str>,
     models: &ModelPatterns,
     timeout: Duration,
-) -> Result<OverviewResponse, Status> {
-    let running = node.running()?;
+) -> Result<Survey, Status> {
     let raft = running.consensus.status();
     if !raft.has_quorum || raft.leader.is_none() {
         let way_out = missing_voters(running.consensus.node_id(), &raft, &live(running));
-        return Ok(without_quorum(running, models, &way_out));
+        return Ok(without_quorum(running, models, only, &way_out));
     }
     let state = match running.consensus.linearize(READ_TIMEOUT.min(timeout / 2)).await {
         Ok(applied) => applied.state,
-        Err(error) => return Ok(without_quorum(running, models, &format!("The last read failed: {error}"))),
+        Err(error) => {
+            return Ok(without_quorum(running, models, only, &format!("The last read failed: {error}")));
+        }
     };
     hear_everybody(running, &state).await;
     let only = only
@@ -76,7 +91,7 @@ async fn look(
     let mut reports = reports_for(running, only, timeout).await;
     let mut findings = evaluate(reports.as_ref().map_or(&[], |reports| reports));
     // The advice on rejected requests depends on the load of all models.
-    let is_rejection = |it: &Finding| Signal::TurnedAwayRatio.former_name() == Some(&it.signal);
+    let is_rejection = |it: &Problem| Signal::TurnedAwayRatio.former_name() == Some(&it.finding.signal);
     if only.is_some() && findings.iter().any(is_rejection) {
         reports = reports_for(running, None, timeout).await;
         findings = evaluate(reports.as_ref().map_or(&[], |reports| reports));
@@ -85,14 +100,13 @@ async fn look(
     let heard = known.unwrap_or_default();
     findings.extend(lost_targets(running, &state, heard, (models, only)));
     findings.extend(broken_links(running));
-    recent_changes::add(&node.change_cache, running, &state, &mut findings).await;
     if let Err(error) = &reports {
         let (why, command) = (format!("no data: {error}"), "starling cluster status".to_owned());
-        findings.push(found("requestRate", "traffic".to_owned(), why, command));
+        findings.push(Problem::new("requestRate", ObjectRef::Traffic, why, command));
     }
     let leader_unix_us = running.consensus.status().leader.and_then(|leader| clock_of(leader, heard));
-    let counted = counted(&state, &live, known, (models, only));
-    Ok(OverviewResponse { findings, leader_unix_us, ..counted })
+    let totals = OverviewResponse { leader_unix_us, ..counted(&state, &live, known, (models, only)) };
+    Ok(Survey { state, problems: findings, totals, has_quorum: true })
 }
 
 /// The models that a caller may see, and the one that it asks about, if any.
@@ -102,10 +116,6 @@ fn wanted_models<'a>(state: &'a State, (theirs, only): Wanted<'a>) -> Vec<&'a Mo
     let all =
         || state.models.iter().map(|model| &**model).filter(|it| theirs.have(it.name.as_str())).collect();
     only.map_or_else(all, |model| vec![model])
-}
-
-fn is_of_model(subject: &str, model: &str) -> bool {
-    subject.strip_prefix("model ").or_else(|| Some(version_of(subject)?.0)) == Some(model)
 }
 
 async fn reports_for(
@@ -121,11 +131,21 @@ async fn reports_for(
 }
 
 /// Shows what this node knows by itself, which may be out of date.
-fn without_quorum(running: &RunningNode, models: &ModelPatterns, way_out: &str) -> OverviewResponse {
-    let (state, live) = (running.consensus.applied().state, live(running));
-    let mut all = vec![cut_off(way_out)];
-    all.extend(with_context(running, &state, &live, &[], models, |mut context| findings(&mut context)));
-    OverviewResponse { findings: all, ..counted(&state, &live, None, (models, None)) }
+fn without_quorum(
+    running: &RunningNode,
+    models: &ModelPatterns,
+    only: Option<&str>,
+    way_out: &str,
+) -> Survey {
+    let state = running.consensus.applied().state;
+    let live = live(running);
+    let only = only.and_then(|name| state.models.get(name)).map(|model| &**model);
+    let mut problems = vec![cut_off(way_out)];
+    problems.extend(with_context_of(running, &state, &live, &[], (models, only), |mut context| {
+        findings(&mut context)
+    }));
+    let totals = counted(&state, &live, None, (models, None));
+    Survey { state, problems, totals, has_quorum: false }
 }
 
 fn lost_targets(
@@ -133,19 +153,19 @@ fn lost_targets(
     state: &State,
     reports: &[NodeReport],
     wanted: Wanted<'_>,
-) -> Vec<Finding> {
+) -> Vec<Problem> {
     let (live, view) = (rollback::live_nodes(running), running.inference.readiness_view());
     let outlook = Outlook::new(state, &live, &view).with_reports(reports);
     wanted_models(state, wanted).into_iter().filter_map(|model| rollback::finding(&outlook, model)).collect()
 }
 
-fn broken_links(running: &RunningNode) -> Vec<Finding> {
+fn broken_links(running: &RunningNode) -> Vec<Problem> {
     let finding = |(from, to): &(NodeId, NodeId)| {
         let address = running.peers.address(*to).map(|address| format!(" at {address}")).unwrap_or_default();
         let why = format!(
             "it cannot connect to node {to}{address}; both are healthy, so check the network between them"
         );
-        found("linkDown", format!("node {from}"), why, format!("starling describe node {from}"))
+        Problem::new("linkDown", ObjectRef::Node(*from), why, format!("starling describe node {from}"))
     };
     let links = running.peers.health().borrow().broken_links.clone();
     links.iter().map(finding).collect()
@@ -213,19 +233,18 @@ fn with_context_of<T>(
     let health = running.peers.health().borrow().clone();
     let view = running.inference.readiness_view();
     let absences = absences(state, &health.healthy, &view);
-    let is_wanted = |thing: &str| {
-        only.is_none_or(|model| is_of_model(thing, model.name.as_str()))
-            && Scope { state, models }.shows(thing)
+    let is_wanted = |subject: &ObjectRef| {
+        is_wanted(subject, Scope { state, models }, only.map(|model| model.name.as_str()))
     };
     let context = EvaluationContext::new(KINDS, state, live, reports, &absences);
     look(context.with_health(&health).only(&is_wanted).for_model(only))
 }
 
 /// Finding for a node without a quorum.
-fn cut_off(way_out: &str) -> Finding {
+fn cut_off(way_out: &str) -> Problem {
     let why = format!("writes are refused, but predictions are still served. {way_out}");
     let command = "starling cluster status".to_owned();
-    Finding { severity: "critical".to_owned(), ..found("quorumLost", "cluster".to_owned(), why, command) }
+    Problem::new("quorumLost", ObjectRef::Cluster, why, command).with_severity(Severity::Critical)
 }
 
 /// Requests of the last minute to one node, for the models that are meant.

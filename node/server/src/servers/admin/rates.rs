@@ -47,7 +47,7 @@ pub(super) fn found(
                 )));
             }
         };
-        let id = id.filter(|_| Scope { state, models }.shows(thing));
+        let id = id.filter(|_| thing.parse().is_ok_and(|object| Scope { state, models }.shows(&object)));
         found.extend(id.map(|id| (thing.clone(), id)));
     }
     Ok(found)

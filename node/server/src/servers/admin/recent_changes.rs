@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use starling_control::alerts::{ObjectRef, Problem};
 use starling_domain::rollouts::RolloutPhase;
 use starling_domain::{Event, LogIndex, ResourceEvent, RolloutEvent, State, WallTime};
-use starling_proto::admin::{Change, Finding};
+use starling_proto::admin::Change;
 use starling_raft::log::history::HistoryRecord;
 use tonic::{Code, Status};
 
@@ -35,10 +36,10 @@ pub(super) async fn add(
     known: &ChangeCache,
     running: &RunningNode,
     state: &Arc<State>,
-    findings: &mut [Finding],
+    problems: &mut [Problem],
 ) {
     let began = Instant::now();
-    for finding in findings {
+    for Problem { subject, finding } in problems {
         if began.elapsed() > SEARCH_MAX {
             return;
         }
@@ -46,7 +47,7 @@ pub(super) async fn add(
             finding.since_unix_us = held_since(running, state, &finding.name).await;
         }
         let Some(since) = finding.since_unix_us else { continue };
-        let key = (thing(&finding.kind, &finding.name), since);
+        let key = (thing(subject), since);
         let found = known.0.lock().get(&key).cloned();
         finding.change = match found {
             Some(change) => change,
@@ -81,10 +82,10 @@ async fn held_since(running: &RunningNode, state: &State, rollout: &str) -> Opti
 }
 
 /// Names the thing whose changes matter. Changes of a version are those of its model.
-fn thing(kind: &str, name: &str) -> String {
-    match kind {
-        "version" => format!("model/{}", name.split(' ').next().unwrap_or_default()),
-        _ => format!("{kind}/{name}"),
+fn thing(subject: &ObjectRef) -> String {
+    match subject.model_name() {
+        Some(model) => format!("model/{model}"),
+        None => format!("{}/{}", subject.kind(), subject.name()),
     }
 }
 

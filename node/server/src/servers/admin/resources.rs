@@ -293,7 +293,8 @@ async fn add_current_values(
     let Some(current) = overview::with_context(running, state, &live, &reports, models, current) else {
         return;
     };
-    for detail in details.iter_mut().filter(|detail| Scope { state, models }.shows(&detail.about)) {
+    let is_visible = |about: &str| about.parse().is_ok_and(|object| Scope { state, models }.shows(&object));
+    for detail in details.iter_mut().filter(|detail| is_visible(&detail.about)) {
         let Ok(serde_json::Value::Object(mut fields)) = serde_json::from_str(&detail.json) else { continue };
         let Some(recorded) = fields.remove("why") else { continue };
         let why = current.describe(&detail.about, recorded.as_str().unwrap_or_default());

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use starling_api::rollback::{IN_PLACE, LOADABLE, LOADED, LOST};
-use starling_control::alerts::{self, found};
+use starling_control::alerts::{self, ObjectRef, Problem};
 use starling_domain::{Model, NodeId, State};
-use starling_proto::admin::{Finding, Rollback};
+use starling_proto::admin::Rollback;
 use starling_proto::peer::NodeReport;
 use starling_serving::placement::availability::{Availability, Outlook, TrafficChange};
 use starling_serving::routing::routing_table::VersionId;
@@ -63,13 +63,13 @@ pub(super) fn describe(outlook: &Outlook<'_>, model: &Model) -> Option<Rollback>
 }
 
 /// The finding for a model whose rollback would be refused.
-pub(super) fn finding(outlook: &Outlook<'_>, model: &Model) -> Option<Finding> {
+pub(super) fn finding(outlook: &Outlook<'_>, model: &Model) -> Option<Problem> {
     let Rollback { version, reason, .. } = describe(outlook, model).filter(|it| it.availability == LOST)?;
     let name = &model.name;
     let why = format!("a rollback to {version} would be refused: {reason}");
-    Some(found(
+    Some(Problem::new(
         "rollbackUnavailable",
-        format!("version {name} {version}"),
+        ObjectRef::version(name.as_str(), &version),
         why,
         format!("starling describe model {name}"),
     ))
