@@ -63,7 +63,7 @@ pub async fn warn_of_lost_reference(
 }
 
 /// An older node does not know every kind.
-async fn exists(server: &str, kind: &str, name: &str) -> Result<bool, CliError> {
+pub async fn exists(server: &str, kind: &str, name: &str) -> Result<bool, CliError> {
     let request = GetResourceRequest { kind: kind.to_owned(), name: name.to_owned(), stale: false };
     match resources(server).await?.get_resource(request).await {
         Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => Ok(false),

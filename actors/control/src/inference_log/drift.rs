@@ -1,5 +1,5 @@
 //! Runs drift comparisons in the worker process: on request, and on the leader at intervals for the models that
-//! alerts watch.
+//! alerts watch or that have a drift reference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
@@ -36,6 +36,8 @@ struct Check {
     at: Instant,
     /// The revision of the reference that was used. A model is checked again at once if it changes.
     reference: Option<LogIndex>,
+    /// Intervals until the next check. After a new reference they double from one, so the first result comes soon.
+    pause: u32,
     found: DriftResult,
     /// The check failed, or the predictions of a node could not be read.
     is_incomplete: bool,
@@ -140,12 +142,21 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
             let (key, uid) = (orphan.key.clone(), Some(orphan.uid));
             propose(&record.consensus, ResourceCommand::Delete { key, uid, at_once: true }).await;
         }
-        for (model_id, model) in watched {
+        let mut watched = Vec::from_iter(watched);
+        watched.sort_by_key(|(id, watch)| (!watch.has_alert, looks.change(|looks| Some(looks.get(id)?.at))));
+        let started = Instant::now();
+        let mut has_checked_without_alert = false;
+        for (model_id, Watch { model, has_alert }) in watched {
+            // Many models without an alert must not delay the next checks for alerts.
+            if has_checked_without_alert && started.elapsed() > record.config.interval {
+                break;
+            }
             let stored = main_reference(&state, &model);
             let (reference, spec) =
                 stored.map(|(revision, spec)| (revision, json!(spec).to_string())).unzip();
             let is_recent = |check: &Check| {
-                let intervals = if check.is_incomplete { INTERVALS_AFTER_FAILURE } else { INTERVALS_BETWEEN };
+                let intervals =
+                    if check.is_incomplete { check.pause.min(INTERVALS_AFTER_FAILURE) } else { check.pause };
                 check.reference == reference && check.at.elapsed() < record.config.interval * intervals
             };
             if looks.change(|looks| looks.get(&model_id).is_some_and(is_recent)) {
@@ -163,7 +174,13 @@ async fn keep_looking(record: Arc<InferenceLogInner>, looks: Arc<DriftResults>) 
                     DriftResult::default()
                 }
             };
-            let check = Check { at: Instant::now(), reference, found, is_incomplete };
+            has_checked_without_alert |= !has_alert;
+            let pause = looks.change(|looks| match looks.get(&model_id) {
+                _ if reference.is_none() => INTERVALS_BETWEEN,
+                Some(last) if last.reference == reference => (last.pause * 2).min(INTERVALS_BETWEEN),
+                _ => 1,
+            });
+            let check = Check { at: Instant::now(), reference, pause, found, is_incomplete };
             looks.change(|looks| looks.insert(model_id, check));
         }
     }
@@ -177,11 +194,19 @@ fn main_reference(state: &State, model: &str) -> Option<(LogIndex, DriftReferenc
     Some((revision, reference.without_redacted(state, &version)))
 }
 
-/// Returns the recorded models that an alert on drift covers, by their ids.
-fn watched(state: &State) -> BTreeMap<u64, String> {
+struct Watch {
+    model: String,
+    has_alert: bool,
+}
+
+/// Returns the logged models that have an alert on drift or a reference, by their ids.
+fn watched(state: &State) -> BTreeMap<u64, Watch> {
     let conditions = all_of::<Alert>(state).filter_map(|alert| spec_of::<Alert>(alert)?.when.read().ok());
     let conditions: Vec<_> = conditions.filter(|condition| condition.signal == Signal::Drift).collect();
-    let is_watched = |model: &str| conditions.iter().any(|condition| condition.applies_to(model));
-    let recorded = captures(state).filter(|(model, _)| is_watched(model));
-    recorded.filter_map(|(model, _)| Some((state.models.get(&model)?.id, model))).collect()
+    let watch = |(model, _): (String, _)| {
+        let id = state.models.get(&model)?.id;
+        let has_alert = conditions.iter().any(|condition| condition.applies_to(&model));
+        (has_alert || main_reference(state, &model).is_some()).then_some((id, Watch { model, has_alert }))
+    };
+    captures(state).filter_map(watch).collect()
 }

@@ -21,7 +21,7 @@ use crate::inference_log::node_log::{InferenceLog, InferenceLogError};
 use crate::inference_log::quality::{ComparisonRequest, QualityRequest as WorkerRequest};
 use crate::periods::{self, Every, PeriodError};
 use crate::ranking::Ranking;
-use crate::resources::FieldError;
+use crate::resources::{FieldError, all_of};
 
 const PERIODS_MAX: usize = 1_000;
 const LAST_DEFAULT: Duration = Duration::from_hours(30 * 24);
@@ -111,6 +111,13 @@ impl Quality {
             Self::of_model(state, model).ok_or_else(|| QualityError::NotDeclared(model.to_owned()))?;
         quality.check_logging(state, model).map_err(QualityError::NotLogged)?;
         Ok(quality)
+    }
+
+    /// The settings for a report on a logged model that has no `quality`. Gates and alerts get no default, because they act on
+    /// its positive class.
+    pub fn default_for_report(state: &State, model: &str) -> Option<Self> {
+        let is_declared = all_of::<Self>(state).any(|quality| quality.key.name.as_str() == model);
+        Some(Self::default()).filter(|default| !is_declared && default.check_logging(state, model).is_ok())
     }
 
     pub async fn measure(

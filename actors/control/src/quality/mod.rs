@@ -40,7 +40,7 @@ const KEY_FIELDS_MAX: usize = 8;
 const FEEDBACK: &str = "feedback";
 
 /// How the quality of a model is measured. The resource has the name of its model.
-#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Quality {
     /// A table with the true outcomes, or `feedback` for labels that are sent to the feedback API.
@@ -108,11 +108,12 @@ pub enum QualityTask {
 }
 
 /// Where the labels come from.
-#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, JsonSchema)]
 #[schemars(untagged)]
 pub enum Labels {
     /// Labels that are sent to the feedback API.
     #[schemars(with = "String", extend("enum" = ["feedback"]))]
+    #[default]
     Feedback,
     /// Labels that are read from a table.
     Table(Box<LabelSource>),

@@ -29,7 +29,7 @@ const UNKNOWN: &str = "unknown";
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Joins the inference log with the labels that the model's `quality` names. Every
+Joins the inference log with feedback, or the labels that `quality` names. Every
 metric has a 95% confidence interval. With two versions, both are measured on
 the same labeled rows, also if one of them has never served a request.
 
@@ -38,7 +38,7 @@ Examples:
   starling quality churn --until 2026-12-01 --every day -o csv
   starling quality churn v2 v3")]
 pub struct QualityArgs {
-    /// A model with `capture` and `quality`
+    /// A model with an inference log
     model: String,
     /// One version, or two to compare [default: all versions that served requests]
     #[arg(num_args = 0..=2)]

@@ -4,14 +4,18 @@ use std::time::Duration;
 
 use starling_api::client::connection::admin;
 use starling_api::rollout_text::gate_metric;
+use starling_control::quality::Quality;
+use starling_control::quality::measure::QualityError;
+use starling_control::resources::Kind;
 use starling_proto::admin::rollout_gate::Test;
 use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{QualityGroup, QualityRequest, RolloutGate, RolloutSpec};
 use starling_statistics::Alpha;
 use starling_statistics::verdict::{labels_needed, standard_error_of};
-use tonic::Code;
+use tonic::{Code, Status};
 
 use super::super::CliError;
+use super::super::monitor::exists;
 
 const MEASURING_TIME_MAX: Duration = Duration::from_secs(30);
 
@@ -22,6 +26,12 @@ pub async fn label_advice(server: &str, spec: &RolloutSpec) -> Result<Vec<String
     let gates: Vec<&RolloutGate> = gates.filter(|gate| matches!(gate.test, Some(Test::Quality(_)))).collect();
     if gates.is_empty() {
         return Ok(Vec::new());
+    }
+    // A report would take its labels from feedback.
+    if !exists(server, Quality::NAME, &spec.model).await? {
+        return Err(
+            Status::failed_precondition(QualityError::NotDeclared(spec.model.clone()).to_string()).into()
+        );
     }
     let (model, versions) = (spec.model.clone(), vec![spec.from.clone()]);
     let mut request = tonic::Request::new(QualityRequest { model, versions, ..QualityRequest::default() });

@@ -53,7 +53,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_control::quality::response::Confidence;
 use starling_control::tokens::Role;
 use starling_domain::{Principal, RequestId};
 use starling_proto::admin::admin_server::Admin;
@@ -463,7 +462,7 @@ impl AdminService {
             .map_err(|error| infer_status(&error))?;
         let timeout = asked.map_or(quality::TIMEOUT_MAX, |asked| asked.min(quality::TIMEOUT_MAX));
         let (node, request) = (self.node.clone(), request.into_inner());
-        let measure = async move { quality::measure(&node, request, Confidence::Report).await };
+        let measure = async move { quality::report(&node, request).await };
         self.on_control(timeout, measure).await.map(Response::new)
     }
 

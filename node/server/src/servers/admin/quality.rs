@@ -32,6 +32,8 @@ pub(super) const TIMEOUT_MAX: Duration = Duration::from_mins(10);
 /// Longest wait for this node to catch up with the Raft log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLAY_ROWS_MAX: usize = starling_domain::rollouts::QUALITY_LABELS_MAX as usize;
+const NO_LABELS: &str = "No prediction has a label yet. Send labels with `cluster.feedback` in Python or with `starling feedback`, \
+                         or name their table in the model's setting `quality.labels`.";
 
 /// Starts the tasks that measure for alerts and for gates while this node leads.
 pub fn start_quality_monitor(node: &Arc<Node>, running: &RunningNode) {
@@ -64,7 +66,8 @@ async fn measure_in_time(
     confidence: Confidence,
 ) -> Result<QualityResponse, String> {
     let advice = if confidence == Confidence::Alerts { "; use a shorter `over`" } else { "" };
-    match tokio::time::timeout(TIMEOUT_MAX, measure(node, request, confidence)).await {
+    let measured = async { measure(node, &*recent_state(node.running()?).await, request, confidence).await };
+    match tokio::time::timeout(TIMEOUT_MAX, measured).await {
         Ok(measured) => measured.map_err(|status| status.message().to_owned()),
         Err(_) => Err(format!("the measurement took more than {TIMEOUT_MAX:?}{advice}")),
     }
@@ -96,17 +99,30 @@ pub(super) async fn measure_for_test(
     Ok(())
 }
 
+/// Measures for a user.
+pub(super) async fn report(node: &Node, request: QualityRequest) -> Result<QualityResponse, Status> {
+    let state = recent_state(node.running()?).await;
+    let Some(default) = Quality::default_for_report(&state, &request.model) else {
+        return measure(node, &state, request, Confidence::Report).await;
+    };
+    let mut response = Box::pin(measure_with(node, &state, &default, request, Confidence::Report)).await?;
+    if response.comparison.is_none() && response.versions.iter().all(|version| version.labeled == 0) {
+        response.notes.push(NO_LABELS.to_owned());
+    }
+    Ok(response)
+}
+
 /// Measures on this node if it may read the label table, and otherwise on the first other node that may.
-pub(super) async fn measure(
+async fn measure(
     node: &Node,
+    state: &State,
     request: QualityRequest,
     confidence: Confidence,
 ) -> Result<QualityResponse, Status> {
     let running = node.running()?;
-    let state = recent_state(running).await;
-    let quality = quality_of(&state, &request.model)?;
+    let quality = quality_of(state, &request.model)?;
     let Some(address) = quality.unreadable_address(&places(node)) else {
-        return Box::pin(measure_with(node, &state, &quality, request, confidence)).await;
+        return Box::pin(measure_with(node, state, &quality, request, confidence)).await;
     };
     let request =
         MeasureQualityRequest { request: Some(request), for_alerts: confidence == Confidence::Alerts };

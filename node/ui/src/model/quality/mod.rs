@@ -31,7 +31,7 @@ use super::super::parts::command;
 use super::super::view::PageContext;
 use super::super::{layout, query};
 use super::report::{self, TimeAxis, flag_value, short};
-use super::{find, history};
+use super::{find, history, is_recorded};
 
 const LAST_DEFAULT: Duration = Duration::from_hours(30 * 24);
 const POINTS_MAX: usize = 2_000;
@@ -328,14 +328,15 @@ fn by_version(versions: &[QualityGroup], metrics: &[(&str, &str)]) -> Markup {
 pub(crate) async fn page(visit: PageRequest, Path(name): Path<String>, headers: HeaderMap) -> Page {
     let PageRequest { api, view } = &visit;
     let (model, title) = (find(api, &name).await?, format!("Quality of {name}"));
-    let Some(revision) = declared(api, &name).await else {
+    let revision = declared(api, &name).await;
+    if revision.is_none() && !is_recorded(api, &name).await {
         return Ok(layout::page(view, &title, false, &set_up(&name, view)));
-    };
+    }
     let range = Range::of(view);
     let found = match &range {
         // A link from another site reads nothing by itself.
         Ok(range) if query::is_own(&headers) => {
-            let key = format!("{name} {revision} {range:?}");
+            let key = format!("{name} {revision:?} {range:?}");
             api.leader.qualities.renew_on_reload(&key, &headers);
             api.leader.qualities.progress(key, gather(api.clone(), model, range.clone())).await
         }
