@@ -260,9 +260,16 @@ pub async fn print_result(
         return Ok(());
     }
     let versions = versions(&mut admin(server).await?, model).await?;
-    let Version { engine, warnings, .. } =
+    let Version { engine, warnings, batching_notice, .. } =
         versions.into_iter().find(|it| Some(&*it.label) == label).unwrap_or_default();
-    let result = serde_json::json!({ "model": model, "label": label, "engine": engine, "warnings": warnings, "rollout": rollout });
+    let result = serde_json::json!({
+        "model": model,
+        "label": label,
+        "engine": engine,
+        "warnings": warnings,
+        "batching_notice": batching_notice,
+        "rollout": rollout,
+    });
     output::print_document(OutputFormat::Json, &result)
 }
 

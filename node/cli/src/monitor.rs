@@ -39,7 +39,7 @@ pub async fn begin(server: &str, model: &str, label: &str, table: Option<&str>) 
     if !exists(server, Capture::NAME, model).await? {
         add_capture(server, model, false).await?;
         output::remark(&format!(
-            "the requests of {model} are now stored in the inference log, until you delete them; `capture.retention` in its manifest limits that"
+            "note: the requests of {model} are now stored in the inference log, until you delete them; the model's setting `capture.retention` limits that"
         ));
     }
     Ok(())

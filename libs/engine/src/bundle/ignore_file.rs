@@ -22,9 +22,10 @@ impl IgnoreRules {
         if !file.is_file() {
             return Ok(Self::default());
         }
-        let text = text_file::read_file(&file, BYTES_MAX).map_err(|error| format!("cannot be read: {error}"));
+        let text =
+            text_file::read_file(&file, BYTES_MAX).map_err(|error| format!("it cannot be read: {error}"));
         let rules = text.and_then(|text| Self::parse(&text));
-        rules.map_err(|reason| BundleError::Member { name: IGNORE_FILE.to_owned(), reason })
+        rules.map_err(BundleError::IgnoreFile)
     }
 
     fn parse(text: &str) -> Result<Self, String> {

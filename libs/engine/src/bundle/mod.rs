@@ -105,6 +105,8 @@ pub enum BundleError {
         location: String,
         reason: String,
     },
+    #[error(".starlingignore has an error: {0}")]
+    IgnoreFile(String),
     /// A file that a bundle must not contain.
     #[error("'{name}' may not be in a bundle: {reason}")]
     Member {

@@ -1,5 +1,6 @@
 //! The destination of a run, as its user has written it.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -116,6 +117,10 @@ impl SinkTarget {
 
     /// Makes the target a Delta table with these partition columns, unless there are none.
     pub fn partitioned_by(self, partition_by: Vec<String>) -> Result<Self, RowsError> {
+        let mut seen = BTreeSet::new();
+        if let Some(repeated) = partition_by.iter().find(|column| !seen.insert(*column)) {
+            return Err(RowsError::Refused(format!("the partition column '{repeated}' is named twice")));
+        }
         match (&self.destination, self.format) {
             _ if partition_by.is_empty() => Ok(self),
             (Destination::Folder(_), None | Some(SinkFormat::Delta)) => {

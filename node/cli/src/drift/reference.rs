@@ -155,7 +155,22 @@ pub(super) async fn store(server: &str, reference: &DriftReference) -> Result<()
     };
     let stored = resources(server).await?.put_resource(request).await?.into_inner();
     let happened = if stored.changed { "stored" } else { "unchanged" };
-    output::remark(&format!("driftreference {}: {happened} ({})", stored.name, reference.summary()));
+    output::remark(&format!(
+        "drift reference of {} {}: {happened} ({})",
+        reference.model,
+        reference.version,
+        reference.summary()
+    ));
+    let mut by_reason = BTreeMap::<&str, Vec<&str>>::new();
+    for (name, reason) in &reference.left_out {
+        by_reason.entry(reason).or_default().push(name);
+    }
+    for (reason, names) in by_reason {
+        output::remark(&format!(
+            "note: drift is not measured for {}: {reason}",
+            plan::listed(names.into_iter())
+        ));
+    }
     Ok(())
 }
 
