@@ -4,6 +4,7 @@
 use jiff::Timestamp;
 use maud::{Markup, html};
 use starling_api::deliveries::event_text;
+use starling_control::alerts::Signal;
 use starling_proto::admin::{Change, EventRecord, Finding};
 use tonic::Status;
 
@@ -26,6 +27,8 @@ const FINDINGS_MAX: usize = 20;
 #[derive(Debug, Default)]
 struct Overview {
     findings: Vec<Finding>,
+    /// The models with a column that has drifted. Without an alert that is no finding, because a date always drifts.
+    drifted: Vec<String>,
     /// Present time by the leader's clock, as the times of findings are.
     leaders_time: Option<Timestamp>,
     models_count: usize,
@@ -62,7 +65,11 @@ async fn gather(api: &AdminApi) -> Result<Overview, Status> {
     let rollouts = or_missing(&mut missing, "rollouts", rollouts);
     let jobs = or_missing(&mut missing, "jobs", jobs);
     let mut models: Vec<ModelRow> = routes.routes.iter().map(ModelRow::from).collect();
+    let mut drifted = Vec::new();
     if let Ok(signals) = signals {
+        let drifts =
+            signals.signals.iter().filter(|it| it.signal == Signal::Drift.name() && it.value > Some(0.0));
+        drifted.extend(drifts.map(|drift| drift.name.clone()));
         models::add_signals(&mut models, &signals);
     }
     models.sort_by(|one, other| {
@@ -78,6 +85,7 @@ async fn gather(api: &AdminApi) -> Result<Overview, Status> {
         changes: events.iter().filter(|event| is_news(event)).take(SHOWN_MAX).cloned().collect(),
         rollouts: rollouts.into_iter().filter(|rollout| !rollout.is_over()).collect(),
         jobs: jobs.into_iter().filter(|job| ["running", "waiting"].contains(&&*job.status.state)).collect(),
+        drifted,
         models,
         nodes,
         problem: overview.as_ref().err().map(|status| status.message().to_owned()),
@@ -102,7 +110,11 @@ fn verdict(overview: &Overview) -> String {
     match (overview.findings.len(), overview.models_count) {
         _ if overview.problem.is_some() => "The state of the cluster is unknown".to_owned(),
         (0, 0) => "Nothing is wrong, and there are no models yet".to_owned(),
-        (0, _) => "Nothing is wrong".to_owned(),
+        (0, _) => match overview.drifted.len() {
+            0 => "Nothing is wrong".to_owned(),
+            1 => "Nothing is failing, but 1 model has drifted".to_owned(),
+            count => format!("Nothing is failing, but {count} models have drifted"),
+        },
         (1, _) => "1 item needs attention".to_owned(),
         (several, _) => format!("{several} items need attention"),
     }
@@ -121,6 +133,7 @@ fn show(overview: &Overview, view: &PageContext) -> Markup {
                     (alive) " of " (nodes) " alive, " (models)
                     @if let Some(rate) = overview.per_second { ", " (number(rate)) " requests per second" }
                 }
+                @if !overview.drifted.is_empty() { (drift_links(&overview.drifted, view)) }
                 @if let Some(problem) = &overview.problem { p.long { (problem) } }
                 @for missing in &overview.missing { p.long { "Could not load " (missing) } }
             }
@@ -140,6 +153,22 @@ fn show(overview: &Overview, view: &PageContext) -> Markup {
             (first_steps(overview.nodes.len()))
         } @else {
             (parts(overview, view))
+        }
+    }
+}
+
+fn drift_links(models: &[String], view: &PageContext) -> Markup {
+    let address = |model: &str| {
+        if view.may("Query") { view.link(&["models", model, "drift"]) } else { view.link(&["models", model]) }
+    };
+    html! {
+        p.long {
+            "Drift in "
+            @for (index, model) in models.iter().take(SHOWN_MAX).enumerate() {
+                @if index > 0 { ", " }
+                a href=(address(model)) { (model) }
+            }
+            @if models.len() > SHOWN_MAX { " and " (models.len() - SHOWN_MAX) " more" }
         }
     }
 }
@@ -428,5 +457,13 @@ mod tests {
         let page = shown(&overview);
         assert!(page.contains("no models yet") && page.contains("Add more nodes"), "{page}");
         assert!(!shown(&Overview { models_count: 1, ..overview }).contains("Push a model"));
+    }
+
+    #[test]
+    fn drift_is_named_although_nothing_fails() {
+        let overview = Overview { models_count: 2, drifted: vec!["eta".to_owned()], ..Overview::default() };
+        let page = show(&overview, &PageContext::of_test("/ui/", Role::Admin)).into_string();
+        assert!(page.contains("Nothing is failing, but 1 model has drifted"), "{page}");
+        assert!(page.contains("models/eta/drift\">eta</a>"), "{page}");
     }
 }

@@ -113,6 +113,10 @@ impl PageContext {
         self.time_in(at, ["%H:%M:%S", "%-d %b %H:%M:%S", "%-d %b %Y %H:%M:%S"])
     }
 
+    pub(crate) fn time_with_zone(&self, at: Timestamp) -> Markup {
+        self.time_in(at, ["%H:%M %Z", "%-d %b %H:%M %Z", "%-d %b %Y"])
+    }
+
     /// The formats are for today, for this year and for others.
     fn time_in(&self, at: Timestamp, [today, this_year, other]: [&str; 3]) -> Markup {
         let (then, now) = (at.to_zoned(self.zone.clone()), self.now.to_zoned(self.zone.clone()));

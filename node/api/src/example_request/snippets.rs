@@ -27,6 +27,8 @@ pub struct Snippets {
     pub commands: Vec<String>,
     /// Uses only the standard library. `None` if the request cannot be sent as JSON.
     pub python: Option<String>,
+    /// Uses the package `starling_client`. `None` unless the request is a plain row.
+    pub client: Option<String>,
     /// Sentences about the things to set or replace first.
     pub notes: Vec<String>,
 }
@@ -49,6 +51,7 @@ impl Snippets {
         }
         let is_small = example.size() <= INLINE_BYTES_MAX as i64 / 2;
         let row = (is_small && target.takes_rows).then(|| example.row()).flatten();
+        let is_row = row.is_some();
         let (url, body) = match row {
             Some(row) => (target.url("v1", ":predict"), row),
             None if is_small && example.fits_protocol_json() => {
@@ -61,8 +64,9 @@ impl Snippets {
         if json.len() > INLINE_BYTES_MAX {
             return Self { notes, ..Self::with_file(example, target) };
         }
+        let client = is_row.then(|| target.client(&written(Language::Python)));
         let python = target.python(&url, &written(Language::Python));
-        Self { commands: vec![target.curl(&url, &format!("'{json}'"))], python: Some(python), notes }
+        Self { commands: vec![target.curl(&url, &format!("'{json}'"))], python: Some(python), client, notes }
     }
 
     fn with_upload(target: &SnippetTarget<'_>) -> Self {
@@ -75,6 +79,7 @@ impl Snippets {
                 target.bare_curl(&url)
             )],
             python: Some(target.python_sending(&url, "open(\"FILE\", \"rb\").read()", &data)),
+            client: None,
             notes: vec!["Replace FILE with the path of your file.".to_owned()],
         }
     }
@@ -95,7 +100,7 @@ impl Snippets {
         Self {
             commands: vec![format!("{describe} > request.json"), target.curl(&url, "@request.json")],
             python: Some(target.python(&url, "json.load(open(\"request.json\"))")),
-            notes: Vec::new(),
+            ..Self::default()
         }
     }
 }
@@ -129,6 +134,16 @@ impl SnippetTarget<'_> {
         let authority = if self.has_tls() { "CURL_CA_BUNDLE=\"$STARLING_CA\" " } else { "" };
         let token = if self.needs_token { " -H \"Authorization: Bearer $STARLING_TOKEN\"" } else { "" };
         format!("{authority}curl {}{token}", word(url))
+    }
+
+    fn client(&self, row: &str) -> String {
+        let version =
+            self.version.map(|version| format!(", version={}", string(version))).unwrap_or_default();
+        format!(
+            "import starling_client\ncluster = starling_client.connect(url={})\nprint(cluster.predict({}, [{row}]{version}))",
+            string(self.origin),
+            string(self.model)
+        )
     }
 
     fn python(&self, url: &str, body: &str) -> String {

@@ -91,7 +91,8 @@ pub async fn describe(
             || UserAuth::of(server).is_ok_and(|auth| auth.token.is_some() && !auth.is_for_any_server),
         takes_rows,
     };
-    let Snippets { commands, python, notes } = Snippets::new(&Example::of_response(&schema, sample), &target);
+    let Snippets { commands, python, notes, .. } =
+        Snippets::new(&Example::of_response(&schema, sample), &target);
     lines.extend(section("example request", notes.into_iter().chain(commands)));
     // Python refuses pasted lines that are indented.
     lines.extend(python.map(|code| format!("\n# or from Python\n{code}")));

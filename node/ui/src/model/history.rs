@@ -8,6 +8,7 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use serde::Deserialize;
 use starling_api::route_text;
+use starling_domain::Principal;
 use starling_proto::admin::admin_server::Admin;
 use starling_proto::admin::{EventRecord, EventsRequest, Model, Version, WeightedVersion};
 use tonic::{Code, Status};
@@ -50,6 +51,12 @@ pub(super) struct RouteChange {
 pub(super) struct PushEvent {
     pub(super) at: Timestamp,
     pub(super) by: String,
+}
+
+impl PushEvent {
+    pub(super) fn user(&self) -> &str {
+        if self.by == Principal::local().as_str() { "a local user" } else { &self.by }
+    }
 }
 
 #[derive(Deserialize)]

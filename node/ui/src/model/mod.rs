@@ -142,9 +142,16 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
             div {
                 p.way { a href=(view.link(&["models"])) { "Models" } " /" }
                 h1 { (name) }
+                @if let Some(route) = model.route.as_ref().filter(|route| !route.owner.is_empty()) {
+                    p.long {
+                        (state(Tone::Waits, "in progress")) " Rollout "
+                        a href=(view.link(&["rollouts", &route.owner])) { (route.owner) }
+                    }
+                }
                 @for finding in &page.findings { (found(finding, name, now, view)) }
                 @if let Some(since) = route::since(model, past, view) { p { (since) } }
                 @if let Some(target) = &model.rollback { p.long { "Rollback target: " (starling_api::rollback::summary(target)) "." } }
+                div.after { (latest::show(&page.signals, name, None)) }
             }
             div.actions {
                 @if let Some(back) = route::back(model, past, &failing, &page.findings, view) { (back) }
@@ -180,7 +187,6 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
         }
         section {
             (heading("Quality and drift", &format!("starling quality {name}")))
-            (latest::show(&page.signals, name, None))
             @if view.may("Query") {
                 p { a href=(view.link(&["models", name, "quality"])) { "Model quality" } ": metrics from labels over time, by version and by segment" }
                 p { a href=(view.link(&["models", name, "drift"])) { "Drift" } ": each input compared with the training data or with an earlier period" }

@@ -192,3 +192,10 @@ pub(super) fn short(number: f64, digits: i32) -> String {
     let text = format!("{number:.*}", (digits - 1 - magnitude).max(0) as usize);
     if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.').to_owned() } else { text }
 }
+
+pub(super) fn how_to_monitor() -> Markup {
+    html! {
+        "Push the model with " code { "monitor=True" } " in Python or with " code { "--monitor TABLE" } ", or add "
+        code { "capture: {}" } " to its settings."
+    }
+}

@@ -130,7 +130,7 @@ pub(super) fn back(
         class: if warning.is_some() { "" } else { "main" },
         question: format!("Roll back from {} to {who}?", self::who(&route.weights)),
         follows: &follows,
-        command: change_command(name, &before, route.epoch),
+        command: change_command(name, &before),
         seen: Some(("epoch", route.epoch)),
     };
     Some(action.offer(view))
@@ -147,8 +147,8 @@ fn is_lost(model: &Model, version: &Version) -> bool {
     }
 }
 
-fn change_command(model: &str, weights: &[WeightedVersion], epoch: u64) -> String {
-    format!("starling route set {model} {} --expected-epoch {epoch}", route_text::weights(weights))
+fn change_command(model: &str, weights: &[WeightedVersion]) -> String {
+    format!("starling route set {model} {}", route_text::weights(weights))
 }
 
 /// Weights, rules and shadows, and the form for other weights. `copies` is what became of the copies that
@@ -190,7 +190,7 @@ pub(super) fn show(model: &Model, copies: &[ShadowTraffic], view: &PageContext) 
         } @else {
             p.soft.small { "Changing the traffic split requires the role deployer." }
         }
-        (command(&change_command(&model.name, &route.weights, route.epoch)))
+        (command(&change_command(&model.name, &route.weights)))
     }
 }
 
@@ -371,7 +371,7 @@ mod tests {
             ">Roll back to v4</button>",
             "action=\"../models/%3Cb%3E%26%22/route?weight.v4=100%25\"",
             "<input type=\"hidden\" name=\"epoch\" value=\"1842\">",
-            "starling route set &lt;b&gt;&amp;&quot; v4=100% --expected-epoch 1842",
+            "starling route set &lt;b&gt;&amp;&quot; v4=100%",
             "still loaded on 2 nodes",
         ] {
             assert!(offered.contains(part), "{part}: {offered}");

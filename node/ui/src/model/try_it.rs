@@ -90,7 +90,7 @@ fn is_float(tensor: &Tensor) -> bool {
     ["FP16", "BF16", "FP32", "FP64"].contains(&tensor.datatype.as_str())
 }
 
-fn type_in_words(tensor: &Tensor) -> &str {
+pub(super) fn type_in_words(tensor: &Tensor) -> &str {
     match tensor.datatype.as_str() {
         FILE => FILE,
         "BYTES" => "text",
@@ -157,6 +157,7 @@ pub(super) fn code(snippets: &Snippets, model: &str, view: &PageContext) -> Mark
     html! {
         @if !snippets.commands.is_empty() {
             (block("Shell", &snippets.commands.join("\n")))
+            @if let Some(client) = &snippets.client { (block("Python client", client)) }
             @if let Some(python) = &snippets.python { (block("Python", python)) }
             @for note in &snippets.notes { p.more.soft { (note) } }
             p.more { a href=(format!("{}../v1/models/{}/openapi.json", view.link(&[]), encoded(model))) { "OpenAPI document" } }
@@ -178,7 +179,7 @@ fn input(tensor: &Tensor, fields: &Fields) -> Markup {
     };
     html! {
         label {
-            (tensor.name) " " span.small title=(tensor.datatype) { (type_in_words(tensor)) @if !is_single { " " (format!("{:?}", tensor.shape)) } }
+            (tensor.name) " " span.small.soft title=(tensor.datatype) { "(" (type_in_words(tensor)) @if !is_single { " " (format!("{:?}", tensor.shape)) } ")" }
             @if tensor.datatype == FILE {
                 input type="file" name=(name) multiple[!is_single];
                 span.small { "Up to " (FORM_BYTES_MAX >> 20) " MiB. Without a file, the model's sample is sent." }

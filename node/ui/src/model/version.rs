@@ -14,6 +14,7 @@ use super::super::parts::{self, Tone, command, state};
 use super::super::section::or_error;
 use super::super::view::PageContext;
 use super::history::{self, PushEvent};
+use super::try_it::type_in_words;
 use super::{ERRORS_MAX, find, is_recorded, latest, reasons};
 
 pub(crate) async fn page(visit: PageRequest, Path((name, label)): Path<(String, String)>) -> Page {
@@ -97,7 +98,7 @@ fn facts(
                     None => "an upload",
                 }
             }))
-            @if let Some(PushEvent { at, by }) = pushed { (row("Pushed", html! { (view.time(*at)) " by " (by) })) }
+            @if let Some(push) = pushed { (row("Pushed", html! { (view.time_with_zone(push.at)) " by " (push.user()) })) }
             (row("Size", html! { (format_bytes(version.size_bytes)) }))
             (row("SHA-256", html! { code.long { (version.sha256) } }))
             (row("Engine", html! { (engine) }))
@@ -117,7 +118,7 @@ fn tensors(title: &str, tensors: &[Tensor]) -> Markup {
                 @for tensor in tensors {
                     tr {
                         th scope="row" { (parts::name(&tensor.name)) }
-                        td { (tensor.datatype) }
+                        td { (type_in_words(tensor)) " (" (tensor.datatype) ")" }
                         td { "[" (tensor.shape.iter().map(axis).collect::<Vec<_>>().join(", ")) "]" }
                     }
                 }

@@ -60,8 +60,10 @@ const COLUMNS: [ColumnDef<VersionRow>; 7] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |version, view| {
-            let PushEvent { at, by } = version.pushed.as_ref()?;
-            Some(html! { (view.time(*at)) " " span.soft.wide { (parts::name(by)) } })
+            let push = version.pushed.as_ref()?;
+            Some(
+                html! { (view.time_with_zone(push.at)) " " span.soft.wide { "by " (parts::name(push.user())) } },
+            )
         },
     },
     ColumnDef {

@@ -200,7 +200,7 @@ pub(super) fn show(tables: &Result<QueryTables, Status>, view: &PageContext) -> 
 fn list(QueryTables { shown, others }: &QueryTables) -> Markup {
     html! {
         @if shown.is_empty() {
-            (nothing("Inference logging is off. Add “capture: {}” to a model's manifest to turn it on.", "starling apply -f model.yaml"))
+            (nothing("Inference logging is off. Push a model with “monitor=True” in Python or with “--monitor”, or add “capture: {}” to its settings.", "starling model push churn model.pkl --monitor training.csv"))
         }
         @for (place, table) in shown.iter().enumerate() {
             details open[place == 0] {

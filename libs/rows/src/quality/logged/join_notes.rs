@@ -115,7 +115,7 @@ pub(super) fn uneven_coverage(joined: &JoinedRows) -> Vec<String> {
         let squares = units.chunk_by(|one, other| one == other).map(|unit| (unit.len() as f64).powi(2));
         let how = coverage.unevenness(squares.sum::<f64>() / rows.len() as f64)?;
         Some(format!(
-            "Label coverage differs with the answer of version {name}, so the metrics may be biased: {how}. If only one class is reported, set `missing`."
+            "Label coverage differs with the answer of version {name}, so the metrics may be biased: {how}. If only one class is reported, set `missing`: the label of predictions that get none."
         ))
     };
     joined.versions.texts().zip(0..).filter_map(note).collect()

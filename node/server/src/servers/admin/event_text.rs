@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 
 use serde_json::Value;
+use starling_control::inference_log::drift_reference::DriftReference;
+use starling_control::resources::Kind;
 use starling_control::rollout::plan::outcome_name;
 use starling_control::rollout::quality_gate::verdict_text;
 use starling_domain::resources::{DetailUpdate, StatusUpdate};
@@ -281,9 +283,22 @@ fn of_rollout(event: &RolloutEvent, label: &dyn Fn(Ordinal) -> String) -> String
     format!("rollout {name}: {happened}{weights}{}", after_colon(why))
 }
 
+/// The name of such a resource is generated, and means little to users.
+fn drift_reference_name(key: &ResourceKey, document: &str) -> Option<String> {
+    if key.kind.as_str() != DriftReference::NAME {
+        return None;
+    }
+    let document: serde_json::Value = serde_json::from_str(document).ok()?;
+    let spec = &document["spec"];
+    Some(format!("the drift reference of {} {}", spec["model"].as_str()?, spec["version"].as_str()?))
+}
+
 fn of_resource(event: &ResourceEvent) -> String {
     match event {
-        ResourceEvent::ResourcePut { key, .. } => format!("{} was applied", named(key, ' ')),
+        ResourceEvent::ResourcePut { key, document, .. } => {
+            let name = drift_reference_name(key, document).unwrap_or_else(|| named(key, ' '));
+            format!("{name} was applied")
+        }
         ResourceEvent::ResourceStatusesSet { statuses } => {
             let status =
                 |update: &StatusUpdate| format!("{}: {}", named(&update.key, ' '), state(&update.status));

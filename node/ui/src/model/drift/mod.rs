@@ -125,7 +125,7 @@ fn show(
     let advice = |status: &Status| {
         html! {
             @if !is_recorded {
-                p { "Inference logging is off. Add " code { "capture: {}" } " to the model's manifest and apply it." }
+                p { "Inference logging is off. " (report::how_to_monitor()) }
             } @else if status.code() == Code::FailedPrecondition {
                 p { "Choose a time range with more requests above, or wait for more traffic." }
             }

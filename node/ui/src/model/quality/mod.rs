@@ -183,7 +183,7 @@ fn show(
         html! {
             @match status.code() {
                 Code::InvalidArgument | Code::FailedPrecondition => {
-                    p { "Check the time range above, and the settings under " code { "quality" } " in the model's manifest:" }
+                    p { "Check the time range above, and the model's settings under " code { "quality" } ":" }
                     (command(&format!("starling get quality {model} -o yaml")))
                 }
                 Code::DeadlineExceeded | Code::ResourceExhausted => { p { "Choose a shorter time range above." } }
@@ -204,7 +204,8 @@ fn show(
 fn set_up(model: &str, view: &PageContext) -> Markup {
     html! {
         (report::lead(model, "Model quality", None, view))
-        p { "Quality is not measured for this model yet. Add these settings to its manifest, with the names of your own columns:" }
+        p { "Quality is not measured for this model yet. " (report::how_to_monitor()) " Then send labels as feedback." }
+        p { "If the labels are in a table, use these settings, with the names of your own columns:" }
         pre.after {
             "spec:\n  capture: { retention: 180d }\n  passThrough: [customer_id]\n  quality:\n"
             "    labels: { from: s3://lake/outcomes/, column: churned, by: customer_id }\n"
@@ -231,6 +232,8 @@ fn results(found: &QualityPanel, every: Every, view: &PageContext) -> Markup {
     let is_known = |name: &&str| versions.iter().any(|group| estimate(group, name).is_some());
     let chosen = names().find(|name| *name == view.parameter("metric"));
     let metric = chosen.or_else(|| names().find(is_known)).unwrap_or(COVERAGE);
+    let periods_with_rows: BTreeSet<_> =
+        measured.periods.iter().filter(|group| group.rows > 0).map(|group| group.from_unix_us).collect();
     let has_metrics = names().filter(|name| *name != COVERAGE).any(|name| is_known(&name));
     html! {
         p.soft.after {
@@ -256,7 +259,11 @@ fn results(found: &QualityPanel, every: Every, view: &PageContext) -> Markup {
                     h2 { "Over time" }
                     (report::choice("Metric", "metric", metric, metrics.iter().copied(), view))
                 }
-                (over_time::show(found, metric, axis, view))
+                @if periods_with_rows.len() > 1 {
+                    (over_time::show(found, metric, axis, view))
+                } @else {
+                    p.soft { "Plots appear once two periods have predictions." }
+                }
             }
             (segments::show(measured, metric, axis, view))
             section {

@@ -91,7 +91,7 @@ pub(super) fn show(measured: &QualityResponse, metric: &str, axis: &TimeAxis, vi
         section {
             header { h2 { "Worst segments" } }
             @if measured.segments.is_empty() {
-                p.soft { "To see quality by segment, name fields such as a country under " code { "quality.segments" } " in the model's manifest." }
+                p.soft { "To see quality by segment, name fields such as a country under " code { "quality.segments" } " in the model's settings." }
             } @else if !worst.is_empty() {
                 table.estimates {
                     thead { tr {
