@@ -7,6 +7,7 @@ extern crate self as starling_engine;
 
 pub mod batching;
 pub mod bundle;
+mod chain;
 pub mod devices;
 pub mod error;
 pub mod explanations;
@@ -50,6 +51,7 @@ pub mod version_key;
 #[cfg(test)]
 mod testing;
 
+pub use chain::CHAIN_NOTE;
 pub use error::{InferError, LoadError};
 pub use python::EQUALS_TRAINING;
 pub use python::model_log::ExceptionLog;

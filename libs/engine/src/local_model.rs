@@ -64,6 +64,7 @@ pub struct LocalModel {
     trees: Option<TreeSession>,
     /// Whether the version has the option `outputs`, of which `trees` knows nothing.
     pub maps_outputs: bool,
+    keeps_lists: bool,
     engine_note: Option<String>,
     warnings: Vec<String>,
     /// See [`Self::left_out_notice`].
@@ -111,9 +112,12 @@ impl LocalModel {
         max_batch: Option<u32>,
     ) -> Result<Self, LoadError> {
         let begun = Instant::now();
-        let python = runtime.python().filter(|_| matches!(ModelKind::of(path), Ok(ModelKind::Python)));
+        let kind = ModelKind::of(path).ok();
+        let is_chain = kind.is_some_and(ModelKind::is_chain);
+        let python = runtime.python().filter(|_| kind.is_some_and(ModelKind::needs_python));
         let declared = max_batch.or_else(|| python?.declared_rows);
         let is_saved = python.is_some()
+            && !is_chain
             && matches!(PythonForm::of(path), Ok(Some(PythonForm::File(..) | PythonForm::Steps(_))));
         let threads = if is_saved { runs.clamp(1, SAVED_MODEL_THREADS_MAX) } else { 1 };
         let settings = VersionSettings {
@@ -133,8 +137,15 @@ impl LocalModel {
             Some(process_bytes) => {
                 // Threads need not import the library again, which takes seconds.
                 let threads = if inspected.has_own_threads() { threads } else { 1 };
-                let options =
+                let mut options =
                     SessionOptions { threads, ..signature::inspection_options(runtime, path, &settings) };
+                let first = if is_chain && device.is_gpu() {
+                    drop(inspected);
+                    options.device = device;
+                    ModelSession::open(runtime, path, &options)?
+                } else {
+                    inspected
+                };
                 let processes = Processes {
                     runtime: runtime.clone(),
                     path: path.to_owned(),
@@ -146,7 +157,7 @@ impl LocalModel {
                     ),
                     one_until: Instant::now() + begun.elapsed(),
                 };
-                (options, inspected, Some(processes))
+                (options, first, Some(processes))
             }
             None => {
                 let device = if inspected.is_compiled() { Device::Cpu } else { device };
@@ -160,11 +171,8 @@ impl LocalModel {
             && signature::declares_one_answer(&first)
             && trial::run(&mut first, &[], false).influence == RowInfluence::Absent;
         let mut idle: Vec<ModelSession> = (1..runs).filter_map(|_| first.another()).collect();
-        let sessions_per_batch = if first.is_fully_declared() && first.remote().is_none() {
-            SESSIONS_PER_BATCH_MAX.min(idle.len() + 1)
-        } else {
-            1
-        };
+        let sessions_per_batch =
+            if first.reads_texts() { SESSIONS_PER_BATCH_MAX.min(idle.len() + 1) } else { 1 };
         let run_bytes = match options.device {
             Device::Cpu if is_saved && processes.is_some() => SAVED_MODEL_RUN_BYTES,
             Device::Cpu if sessions_per_batch == 1 => CPU_RUN_BYTES,
@@ -177,6 +185,7 @@ impl LocalModel {
         if !options.device.is_gpu() && GpuOptions::read(path).is_ok_and(|options| !options.is_empty()) {
             warnings.push(WITHOUT_EFFECT.to_owned());
         }
+        let keeps_lists = first.keeps_lists();
         idle.push(first);
         Ok(Self {
             name: path.display().to_string(),
@@ -193,6 +202,7 @@ impl LocalModel {
             sessions_per_batch,
             trees,
             maps_outputs,
+            keeps_lists,
             engine_note,
             warnings,
             left_out: Mutex::default(),
@@ -242,9 +252,9 @@ impl LocalModel {
         self.input_rules.is_table
     }
 
-    /// Whether a table has an output with several values as a list, also if it has a column for each class.
+    /// See [`ModelSession::keeps_lists`].
     pub fn keeps_lists(&self) -> bool {
-        self.input_rules.accepts_null
+        self.keeps_lists
     }
 
     /// Whether the rows of a table may run together. Requests share runs by the signature alone, as in a

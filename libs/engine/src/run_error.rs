@@ -68,13 +68,18 @@ impl RunError {
         }
     }
 
-    pub(crate) fn with_traceback(mut self, traceback: &str) -> Self {
+    pub(crate) fn with_traceback(self, traceback: &str) -> Self {
+        self.map_reason(|reason| reason.with_traceback(traceback))
+    }
+
+    /// Leaves the errors of a remote service as they are.
+    pub(crate) fn map_reason(mut self, change: impl FnOnce(Reason) -> Reason) -> Self {
         if let Self::Invalid(reason)
         | Self::WrongInput(reason)
         | Self::Declined(_, reason)
         | Self::Failed(reason) = &mut self
         {
-            *reason = reason.clone().with_traceback(traceback);
+            *reason = change(reason.clone());
         }
         self
     }

@@ -25,12 +25,14 @@ use super::python::settings::PythonSettings;
 use super::session::{Compilation, ModelSession};
 use super::session_options;
 use super::signature::{self, Inspection};
+use crate::chain::PicklesInChain;
 use crate::gpu::gpu_options::GpuOptions;
 use crate::gpu::tensorrt::{EnginePlan, RunRows};
 use crate::process_groups::ProcessGroups;
 use crate::python::{OpenError, Starting};
 use crate::remote::RemoteServices;
 use crate::session_options::SessionOptions;
+use crate::text::StepOptions;
 use crate::{LoadError, VersionKey};
 use starling_reason::Reason;
 
@@ -63,6 +65,10 @@ pub struct EngineContext {
     pub(super) remote_services: Arc<OnceLock<Arc<dyn RemoteServices>>>,
     /// The name of the model that a node opens. It decides which remote services the model may call.
     pub(super) model: Option<String>,
+    /// Set while the pickles of a chain are opened.
+    pub(super) in_chain: Option<Arc<PicklesInChain>>,
+    /// Set while another part of a chain is opened.
+    pub(super) text_options: Option<Arc<StepOptions>>,
 }
 
 /// Devices and libraries that the sessions of a node may use.
@@ -196,6 +202,17 @@ impl EngineContext {
         Self { compilation: first.compilation().map(Arc::new), ..self.clone() }
     }
 
+    pub(super) fn for_pickles(self, pickles: PicklesInChain) -> Self {
+        Self { in_chain: Some(Arc::new(pickles)), ..self }
+    }
+
+    /// For a part of a chain other than the pickles. An ONNX file's external data is in the version's folder.
+    pub(super) fn for_step(self, text_options: Arc<StepOptions>) -> Self {
+        let runtime_options =
+            Arc::new(EngineOptions { has_data_beside: true, ..(*self.runtime_options).clone() });
+        Self { runtime_options, compilation: None, text_options: Some(text_options), ..self }
+    }
+
     pub(super) fn with_engine_plan(&self, plan: &Arc<EnginePlan>) -> Self {
         Self { engine_plan: Some(Arc::clone(plan)), ..self.clone() }
     }
@@ -237,7 +254,7 @@ impl EngineContext {
 
     /// Installs or checks the packages of a Python model, without running its code. Other models need nothing. Blocking.
     pub fn prepare_packages(&self, path: &Path) -> Result<(), Reason> {
-        if !matches!(self.kind_of(path), Ok(ModelKind::Python)) {
+        if !self.kind_of(path).is_ok_and(ModelKind::needs_python) {
             return Ok(());
         }
         // Before an export, the process stops in the model's environment until it is told to load.
@@ -366,6 +383,8 @@ fn load(path: &Path) -> Result<EngineContext, String> {
         engine_plan: None,
         remote_services: Arc::default(),
         model: None,
+        in_chain: None,
+        text_options: None,
     })
 }
 

@@ -9,6 +9,7 @@ use starling_domain::models::{CLASSES_SINCE, OutputClasses};
 use starling_trees::TreeError;
 
 use super::bundle::ModelKind;
+use super::chain::ChainSession;
 use super::devices::Device;
 use super::gpu::gpu_context::GpuContext;
 use super::gpu::gpu_options::GpuOptions;
@@ -77,6 +78,7 @@ pub(crate) struct Compilation {
 }
 
 enum Engine {
+    Chain(Box<ChainSession>),
     Onnx(OnnxSession),
     Python(Box<PythonSession>),
     Remote(RemoteSession),
@@ -173,7 +175,24 @@ impl ModelSession {
         let gpu_options =
             if options.device.is_gpu() { GpuOptions::read(path)? } else { GpuOptions::default() };
         gpu_options.allows(options.device)?;
-        if let Some(Compilation { compiled, engine_note }) = runtime.compilation.as_deref() {
+        let kind = ModelKind::of(path).map_err(|error| without_path(&error.to_string(), path))?;
+        if runtime.registered().is_none() {
+            native::check_requested_engine(path, if kind.needs_python() { ModelKind::Python } else { kind })?;
+        }
+        Self::open_kind(runtime, path, kind, options, &gpu_options)
+    }
+
+    /// Opens the files with this engine, whatever else they look like. Blocking.
+    pub(crate) fn open_kind(
+        runtime: &EngineContext,
+        path: &Path,
+        kind: ModelKind,
+        options: &SessionOptions,
+        gpu_options: &GpuOptions,
+    ) -> Result<Self, LoadError> {
+        if let Some(Compilation { compiled, engine_note }) =
+            runtime.compilation.as_deref().filter(|_| !kind.is_chain())
+        {
             let engine = match compiled {
                 Some(session) => Engine::Trees(session.with_threads(options.threads)),
                 None => {
@@ -189,10 +208,6 @@ impl ModelSession {
                 first_run: Arc::default(),
             });
         }
-        let kind = ModelKind::of(path).map_err(|error| without_path(&error.to_string(), path))?;
-        if runtime.registered().is_none() {
-            native::check_requested_engine(path, kind)?;
-        }
         let with = |engine, engine_note| {
             let is_on_gpu = options.device.is_gpu() && matches!(engine, Engine::Onnx(_) | Engine::Text(_));
             let gpu =
@@ -204,17 +219,23 @@ impl ModelSession {
         let instead =
             |engine: &str, reason: TreeError| format!("{engine} and not the native engine, because {reason}");
         // The probe of `GpuContext` has no limit on its memory.
+        let unlimited = runtime;
         let runtime = &runtime.with_gpu_options(gpu_options.clone());
         if let (Device::TensorRt(number), Some(rows), Some(signature), ModelKind::Onnx | ModelKind::Text) =
             (options.device, runtime.run_rows, runtime.registered(), kind)
         {
             let plan = match kind {
-                ModelKind::Onnx => EnginePlan::new(runtime, path, signature, &gpu_options, rows),
+                ModelKind::Onnx => EnginePlan::new(runtime, path, signature, gpu_options, rows),
                 _ => Err("the length of texts varies".to_owned()),
             };
-            return Self::open_with_tensorrt(runtime, path, options, &gpu_options, number, plan);
+            return Self::open_with_tensorrt(runtime, path, options, gpu_options, number, plan);
         }
         match kind {
+            ModelKind::Chain { .. } => {
+                let chain = ChainSession::open(unlimited, path, options, gpu_options)?;
+                let note = chain.engine_note();
+                Ok(with(Engine::Chain(Box::new(chain)), Some(note)))
+            }
             ModelKind::Remote => Self::open(runtime, path, options),
             ModelKind::Text => Ok(with(Engine::Text(TextSession::open(runtime, path, options)?), None)),
             ModelKind::Onnx => {
@@ -261,6 +282,43 @@ impl ModelSession {
         }
     }
 
+    /// The engine that gets the requests.
+    fn first_engine(&self) -> &Engine {
+        if let Engine::Chain(chain) = &self.engine { &chain.first().session.engine } else { &self.engine }
+    }
+
+    /// The pickles of a chain, or else this session.
+    fn python_part(&self) -> &Self {
+        if let Engine::Chain(chain) = &self.engine { chain.pickles().unwrap_or(self) } else { self }
+    }
+
+    fn process(&self) -> Option<&PythonSession> {
+        if let Engine::Python(session) = &self.python_part().engine { Some(session) } else { None }
+    }
+
+    pub(crate) fn chain_mut(&mut self) -> Option<&mut ChainSession> {
+        if let Engine::Chain(chain) = &mut self.engine { Some(chain) } else { None }
+    }
+
+    /// The size of all parts of a chain that run in this process; `None` for other models.
+    pub fn chain_bytes(&self) -> Option<u64> {
+        let Engine::Chain(chain) = &self.engine else { return None };
+        Some(chain.file_bytes + chain.pickles().and_then(Self::native_bytes).unwrap_or(0))
+    }
+
+    /// Whether the requests go to a tokenizer.
+    pub(crate) fn reads_texts(&self) -> bool {
+        matches!(self.first_engine(), Engine::Text(_))
+    }
+
+    /// Whether a table has an output with several values as a list, also if it has a column for each class.
+    pub fn keeps_lists(&self) -> bool {
+        match &self.engine {
+            Engine::Chain(chain) => chain.last().session.keeps_lists(),
+            _ => self.input_rules().accepts_null,
+        }
+    }
+
     /// The most rows that one run can have, if the engine has a limit.
     pub fn rows_max(&self) -> Option<usize> {
         if let Engine::Onnx(session) = &self.engine { session.rows_max() } else { None }
@@ -273,9 +331,10 @@ impl ModelSession {
 
     /// Returns what further sessions of a Python model need in order to get the same engine.
     pub(crate) fn compilation(&self) -> Option<Compilation> {
-        let compiled = self.trees().filter(|_| self.is_compiled()).cloned();
-        let is_of_python = compiled.is_some() || matches!(self.engine, Engine::Python(_));
-        is_of_python.then(|| Compilation { compiled, engine_note: self.engine_note.clone() })
+        let part = self.python_part();
+        let compiled = part.trees().filter(|_| part.is_compiled()).cloned();
+        let is_of_python = compiled.is_some() || part.has_process();
+        is_of_python.then(|| Compilation { compiled, engine_note: part.engine_note.clone() })
     }
 
     /// For a tree model or a saved Python model: the engine that runs it and, if that is not the native one, the reason.
@@ -291,6 +350,7 @@ impl ModelSession {
     /// session cannot be shared.
     pub fn another(&self) -> Option<Self> {
         let another = match &self.engine {
+            Engine::Chain(chain) => chain.another().map(|chain| Engine::Chain(Box::new(chain))),
             Engine::Onnx(session) => session.another().map(Engine::Onnx),
             Engine::Text(session) => session.another().map(Engine::Text),
             Engine::Trees(session) => session.runs_on_one_thread().then(|| Engine::Trees(session.clone())),
@@ -310,8 +370,20 @@ impl ModelSession {
     /// The classes and the width of each matrix and each picked element. An open width is known after a run. Fails if the
     /// option `classes` does not fit the model at `path`. Blocking.
     pub fn classes(&self, path: &Path) -> Result<Vec<OutputClasses>, LoadError> {
+        let mut own = self.own_classes(path);
+        if self.remote().is_none() {
+            output_classes::add_declared(&mut own, path)?;
+        }
+        Ok(match &self.mapped {
+            Some(mapped) => mapped.map.classes(&own),
+            None => own,
+        })
+    }
+
+    fn own_classes(&self, path: &Path) -> Vec<OutputClasses> {
         let described = match &self.engine {
-            Engine::Remote(session) => return Ok(session.classes().to_vec()),
+            Engine::Chain(chain) => return chain.last().session.own_classes(&chain.last().part.path),
+            Engine::Remote(session) => return session.classes().to_vec(),
             Engine::Onnx(_) => Vec::new(),
             Engine::Python(session) => session.description.classes.clone(),
             Engine::Text(session) => session.classes(),
@@ -323,17 +395,13 @@ impl ModelSession {
             let classes = described.get(place).cloned().flatten().or_else(|| seen?.classes.clone());
             OwnOutput { spec, kind: *kind, width: seen.and_then(|seen| seen.width), classes }
         });
-        let mut own = output_classes::of_model(outputs, path);
-        output_classes::add_declared(&mut own, path)?;
-        Ok(match &self.mapped {
-            Some(mapped) => mapped.map.classes(&own),
-            None => own,
-        })
+        output_classes::of_model(outputs, path)
     }
 
     /// Whether a run uses only the thread that calls it.
     pub fn runs_on_one_thread(&self) -> bool {
         match &self.engine {
+            Engine::Chain(chain) => chain.sessions().all(Self::runs_on_one_thread),
             Engine::Onnx(session) => session.runs_on_one_thread(),
             Engine::Text(session) => session.runs_on_one_thread(),
             Engine::Trees(session) => session.runs_on_one_thread(),
@@ -360,11 +428,7 @@ impl ModelSession {
 
     /// Whether a node may run the model on rows of its own choice, to check that it still works.
     pub fn takes_probes(&self) -> bool {
-        match &self.engine {
-            Engine::Python(session) => !session.description.refuses_probes,
-            Engine::Remote(_) => false,
-            Engine::Onnx(_) | Engine::Text(_) | Engine::Trees(_) => true,
-        }
+        self.remote().is_none() && self.process().is_none_or(|session| !session.description.refuses_probes)
     }
 
     pub fn declared(&self) -> &Signature {
@@ -373,6 +437,7 @@ impl ModelSession {
 
     fn own_signature(&self) -> &Signature {
         match &self.engine {
+            Engine::Chain(chain) => &chain.declared,
             Engine::Remote(session) => session.declared(),
             Engine::Onnx(session) => session.declared(),
             Engine::Python(session) => &session.description.declared,
@@ -384,6 +449,7 @@ impl ModelSession {
     /// The names that the model's file gives its features, in the order of its training data; empty if it has none.
     pub(crate) fn feature_names(&self) -> Vec<String> {
         match &self.engine {
+            Engine::Chain(chain) => chain.first().session.feature_names(),
             Engine::Onnx(session) => session.feature_names(),
             Engine::Python(session) => session.description.feature_names.clone(),
             Engine::Trees(session) => session.feature_names().to_vec(),
@@ -393,26 +459,17 @@ impl ModelSession {
 
     /// Whether the declaration says everything, so that no trial has to show what it leaves open.
     pub(crate) fn is_fully_declared(&self) -> bool {
-        match &self.engine {
-            Engine::Onnx(_) | Engine::Python(_) | Engine::Trees(_) => false,
-            Engine::Text(_) | Engine::Remote(_) => true,
-        }
+        matches!(self.engine, Engine::Text(_) | Engine::Remote(_))
     }
 
     /// Whether the first axis of all inputs is the rows, and their number is open.
     pub(crate) fn takes_any_number_of_rows(&self) -> bool {
-        match &self.engine {
-            Engine::Onnx(session) => session.takes_any_number_of_rows(),
-            Engine::Text(_) | Engine::Python(_) | Engine::Remote(_) | Engine::Trees(_) => true,
-        }
+        if let Engine::Onnx(session) = &self.engine { session.takes_any_number_of_rows() } else { true }
     }
 
     /// Reason why rows may change each other's answers whatever a trial shows, as in arbitrary code.
     pub fn may_mix_rows(&self) -> Option<&str> {
-        match &self.engine {
-            Engine::Onnx(_) | Engine::Remote(_) | Engine::Text(_) | Engine::Trees(_) => None,
-            Engine::Python(session) => session.description.may_mix_rows.as_deref(),
-        }
+        self.process()?.description.may_mix_rows.as_deref()
     }
 
     /// Whether one call of a Python model keeps all the threads of its process busy.
@@ -440,6 +497,7 @@ impl ModelSession {
     /// Golden samples that such a release recorded must not keep a registered version from loading.
     pub fn correction(&self) -> Option<&str> {
         match &self.engine {
+            Engine::Chain(chain) => chain.pickles()?.correction(),
             Engine::Python(session) => session.description.correction.as_deref(),
             Engine::Trees(session) => session.correction(),
             Engine::Text(session) => session.correction(),
@@ -450,6 +508,7 @@ impl ModelSession {
     /// Doubts about a Python model that do not keep it from loading, such as another version of its library.
     pub fn warnings(&self) -> &[String] {
         match &self.engine {
+            Engine::Chain(chain) => chain.pickles().map_or(&[], Self::warnings),
             Engine::Python(session) => &session.description.warnings,
             Engine::Trees(session) => session.warnings(),
             Engine::Remote(session) => session.warnings(),
@@ -459,13 +518,13 @@ impl ModelSession {
 
     /// Python and the packages that a Python model has imported, with their versions.
     pub fn packages(&self) -> Option<&str> {
-        let Engine::Python(session) = &self.engine else { return None };
-        Some(&session.description.packages)
+        Some(&self.process()?.description.packages)
     }
 
     /// All packages with which Python has loaded the model, one on each line; `None` unless Starling installed them.
     pub(crate) fn environment(&self) -> Option<&str> {
         match &self.engine {
+            Engine::Chain(chain) => chain.pickles()?.environment(),
             Engine::Python(session) => session.description.environment.as_deref(),
             Engine::Trees(session) => session.environment(),
             Engine::Onnx(_) | Engine::Remote(_) | Engine::Text(_) => None,
@@ -475,6 +534,7 @@ impl ModelSession {
     /// The forms of input that the model accepts besides those of its signature.
     pub fn input_rules(&self) -> InputRules {
         match &self.engine {
+            Engine::Chain(chain) => chain.input_rules(chain.first().session.input_rules()),
             Engine::Python(session) => session.description.input_rules.clone(),
             Engine::Trees(session) => session.input_rules().clone(),
             Engine::Remote(session) => session.input_rules(),
@@ -493,13 +553,17 @@ impl ModelSession {
 
     /// Like [`Self::input_rules`], and also reads the categories in the graph of an ONNX model at `path`. Blocking.
     pub fn input_rules_with_categories(&self, path: &Path) -> InputRules {
+        if let Engine::Chain(chain) = &self.engine {
+            return chain
+                .input_rules(chain.first().session.input_rules_with_categories(&chain.first().part.path));
+        }
         let Engine::Onnx(session) = &self.engine else { return self.input_rules() };
         InputRules { categories: category_rows::known_texts(path, session.declared()), ..self.input_rules() }
     }
 
     /// Most bytes of requests that run together; `None` if only their rows count.
     pub fn shared_bytes_max(&self) -> Option<usize> {
-        matches!(self.engine, Engine::Text(_)).then_some(TextSession::SHARED_BYTES_MAX)
+        self.reads_texts().then_some(TextSession::SHARED_BYTES_MAX)
     }
 
     /// Kinds of the outputs, in the model's order.
@@ -509,6 +573,7 @@ impl ModelSession {
 
     fn own_kinds(&self) -> &[OutputKind] {
         match &self.engine {
+            Engine::Chain(chain) => chain.last().session.own_kinds(),
             Engine::Remote(session) => session.output_kinds(),
             Engine::Onnx(session) => session.output_kinds(),
             Engine::Text(session) => session.output_kinds(),
@@ -521,6 +586,7 @@ impl ModelSession {
     /// `None` if the names show no contradiction.
     pub fn disagreement(&self, request: &CheckedRequest) -> Option<String> {
         match &self.engine {
+            Engine::Chain(chain) => chain.first().session.disagreement(request),
             Engine::Onnx(session) => session.disagreement(request),
             Engine::Text(_) | Engine::Python(_) | Engine::Remote(_) | Engine::Trees(_) => None,
         }
@@ -529,6 +595,7 @@ impl ModelSession {
     /// Fills the buffers for the next run with the contents of the requests.
     pub fn fill(&mut self, requests: &[Arc<CheckedRequest>]) {
         match &mut self.engine {
+            Engine::Chain(chain) => chain.fill(requests),
             Engine::Onnx(session) => session.fill(requests),
             Engine::Text(session) => session.fill(requests),
             Engine::Python(session) => session.fill(requests),
@@ -536,10 +603,17 @@ impl ModelSession {
             Engine::Trees(session) => session.fill(requests),
         }
         // The indexes of further scores follow those of the mapped outputs.
-        let scores = self.mapped.as_ref().map(|mapped| scores::wanted_by_any(&mapped.declared, requests));
-        match (&mut self.engine, scores) {
-            (Engine::Python(session), Some(scores)) => session.want_scores(scores),
-            (Engine::Trees(session), Some(scores)) => session.scores = scores,
+        if let Some(mapped) = &self.mapped {
+            self.want_scores(scores::wanted_by_any(&mapped.declared, requests));
+        }
+    }
+
+    /// Replaces the further scores that [`Self::fill`] has found in the requests.
+    pub(crate) fn want_scores(&mut self, scores: Vec<&'static str>) {
+        match &mut self.engine {
+            Engine::Chain(chain) => chain.scores = scores,
+            Engine::Python(session) => session.want_scores(scores),
+            Engine::Trees(session) => session.scores = scores,
             _ => {}
         }
     }
@@ -547,6 +621,7 @@ impl ModelSession {
     /// A request that the model itself gives as an example; `None` if it has none.
     pub fn sample(&self) -> Option<CheckedRequest> {
         match &self.engine {
+            Engine::Chain(chain) => chain.first().session.sample(),
             Engine::Onnx(_) | Engine::Text(_) => None,
             Engine::Python(session) => Some(session.sample()),
             Engine::Remote(session) => session.sample(),
@@ -556,27 +631,22 @@ impl ModelSession {
 
     /// Reason why the session can run no more, because its process has ended; `None` while it can.
     pub fn loss(&self) -> Option<String> {
-        match &self.engine {
-            Engine::Onnx(_) | Engine::Remote(_) | Engine::Text(_) | Engine::Trees(_) => None,
-            Engine::Python(session) => session.loss(),
-        }
+        self.process()?.loss()
     }
 
     pub fn has_process(&self) -> bool {
-        matches!(self.engine, Engine::Python(_))
+        self.process().is_some()
     }
 
     /// Whether it is the process of a saved model without the user's code, which keeps nothing between calls.
     pub fn is_stateless_process(&self) -> bool {
-        matches!(&self.engine, Engine::Python(session) if session.description.is_stateless)
+        self.process().is_some_and(|session| session.description.is_stateless)
     }
 
     /// Memory that the session's own processes take; `None` if it runs in this process.
     pub fn process_bytes(&self) -> Option<u64> {
-        match &self.engine {
-            Engine::Onnx(_) | Engine::Remote(_) | Engine::Text(_) | Engine::Trees(_) => None,
-            Engine::Python(session) => Some(session.process_bytes()),
-        }
+        // Each session of such a chain has its own copy of the other parts.
+        Some(self.process()?.process_bytes() + self.chain_bytes().unwrap_or(0))
     }
 
     /// Memory that all sessions of the model share; `None` unless the native engine runs it.
@@ -586,9 +656,8 @@ impl ModelSession {
 
     /// Has `act` called with the reason if the session is lost before it is dropped.
     pub fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
-        match &self.engine {
-            Engine::Onnx(_) | Engine::Remote(_) | Engine::Text(_) | Engine::Trees(_) => {}
-            Engine::Python(session) => session.when_lost(act),
+        if let Some(session) = self.process() {
+            session.when_lost(act);
         }
     }
 
@@ -600,6 +669,7 @@ impl ModelSession {
         kinds: impl ExactSizeIterator<Item = R> + Clone,
     ) {
         match &mut self.engine {
+            Engine::Chain(chain) => chain.fill_with_samples(kinds),
             Engine::Onnx(session) => session.fill_with_samples(kinds),
             Engine::Text(session) => session.fill_with_samples(kinds.len()),
             Engine::Python(session) => session.fill_with_samples(kinds),
@@ -611,6 +681,7 @@ impl ModelSession {
     /// Runs the model on the filled buffers. Blocking; `stop` ends the run early with an error.
     pub fn run(&mut self, stop: &RunStop) -> Result<RunOutput, RunError> {
         let ran = match &mut self.engine {
+            Engine::Chain(chain) => chain.run(stop),
             Engine::Onnx(session) => session.run(stop),
             Engine::Text(session) => session.run(stop),
             Engine::Python(session) => session.run(stop),

@@ -107,6 +107,10 @@ pub(crate) fn read(
             finding = trial::run(&mut session, &rows, false);
         }
     }
+    if let Some(chain) = session.chain_mut().filter(|_| finding.influence != RowInfluence::Gross) {
+        finding.influence = chain.row_influence(runtime.custom_op_libraries().is_empty());
+    }
+    let needs_python = ModelKind::of(path).is_ok_and(ModelKind::needs_python);
     if session.loss().is_some() {
         // The trial took too long, and has ended the process.
         session = ModelSession::open(&runtime.like(&session), path, &options)?;
@@ -116,8 +120,7 @@ pub(crate) fn read(
     let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_code, unused_names];
     notices.extend(session.warnings().iter().cloned().map(Some));
     if settings.max_memory_bytes.is_some() && !session.has_process() {
-        let is_loaded_by_python =
-            session.is_compiled() && matches!(ModelKind::of(path), Ok(ModelKind::Python));
+        let is_loaded_by_python = needs_python && session.compilation().is_some();
         notices.push(Some(match is_loaded_by_python {
             true => "maxMemory limits only the Python process that loads the model for the native engine"
                 .to_owned(),
@@ -140,14 +143,14 @@ pub(crate) fn read(
         }
         let gpu_options = GpuOptions::read(path)?;
         gpu_options.check_shapes(&signature, settings)?;
-        let is_on_cpu = session.is_compiled() && matches!(ModelKind::of(path), Ok(ModelKind::Python));
+        let is_on_cpu = session.is_compiled() && needs_python;
         notices.push((is_on_cpu && !gpu_options.is_empty()).then(|| WITHOUT_EFFECT.to_owned()));
     }
     let notices: Vec<String> = notices.into_iter().flatten().collect();
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
     let (process_bytes, native_bytes) = (session.process_bytes(), session.native_bytes());
     // A compiled file names the packages of the machine that compiled it, and needs none.
-    let packages = session.environment().filter(|_| matches!(ModelKind::of(path), Ok(ModelKind::Python)));
+    let packages = session.environment().filter(|_| needs_python);
     let packages = packages.map(str::to_owned);
     Ok((
         Inspection {
@@ -226,8 +229,15 @@ pub(crate) fn inspection_options(
     path: &Path,
     settings: &VersionSettings,
 ) -> SessionOptions {
-    if !matches!(ModelKind::of(path), Ok(ModelKind::Python)) {
-        return SessionOptions::INSPECTION;
+    match ModelKind::of(path) {
+        Ok(ModelKind::Python) => {}
+        Ok(ModelKind::Chain { .. }) => {
+            return SessionOptions {
+                max_memory_bytes: settings.max_memory_bytes,
+                ..SessionOptions::INSPECTION
+            };
+        }
+        _ => return SessionOptions::INSPECTION,
     }
     let devices =
         devices::choose(runtime.devices_for(ModelKind::Python), settings.device).unwrap_or_default();

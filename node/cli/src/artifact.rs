@@ -161,7 +161,10 @@ impl LocalArtifact {
             Source::File(path) => Contents::of(&path, &[])
                 .map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?,
         };
-        if options.has_text_options() && contents.file(MODEL_CONFIG).is_none() {
+        if options.has_text_options()
+            && contents.file(MODEL_CONFIG).is_none()
+            && !has_text_step(&contents, options)
+        {
             let reason = "--pooling and --prompt are for models that read texts, in folders as Hugging Face has them; so are --task and --max-tokens";
             return Err(CliError::Local(reason.to_owned()));
         }
@@ -305,6 +308,24 @@ impl Source {
     }
 }
 
+/// Only a text model's folder can be a step that is no file.
+fn has_text_step(contents: &Contents, options: &ModelOptions) -> bool {
+    let own = contents
+        .file(bundle::OPTIONS_FILE)
+        .and_then(|file| serde_json::from_slice(&std::fs::read(file).ok()?).ok());
+    let options = options.added_to(own.unwrap_or_default());
+    let is_folder = |name: &str| {
+        let prefix = format!("{}/", name.trim_start_matches("./").trim_end_matches('/'));
+        contents.files().keys().any(|file| file.starts_with(&prefix))
+    };
+    let steps = options.get(bundle::STEPS_OPTION).and_then(|steps| steps.as_array());
+    steps
+        .into_iter()
+        .flatten()
+        .filter_map(|step| step.as_str())
+        .any(|step| bundle::split_step(step, is_folder).is_some())
+}
+
 fn source_of(
     path: &Path,
     golden: &[PathBuf],
@@ -330,8 +351,11 @@ fn source_of(
         Err(error) => return Err(wrong(error)),
     };
     if let Some(sample) = sample {
-        let takes_one =
-            has_steps || matches!(ModelKind::of(path).map_err(wrong)?, ModelKind::Python | ModelKind::Remote);
+        let takes_one = has_steps
+            || matches!(
+                ModelKind::of(path).map_err(wrong)?,
+                ModelKind::Python | ModelKind::Remote | ModelKind::Chain { needs_python: true }
+            );
         // The code of an MLflow model is called like that too.
         let has_own = !has_steps && path.join("model.py").is_file() && !path.join("MLmodel").is_file();
         if !takes_one || has_own {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use starling_api::version_settings::ModelOptions;
+use starling_engine::CHAIN_NOTE;
 use starling_engine::devices::Device;
 use starling_worker::scoring::local_scorer::ModelFile;
 
@@ -76,6 +77,9 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
     let engine = model.engine_note().unwrap_or_default();
     let Some(contents) = model.compiled_file() else {
         return Err(match engine.split_once("because ") {
+            _ if engine.starts_with(CHAIN_NOTE) => {
+                cannot("only pickles compile; compile them alone, and use that file as a step")
+            }
             Some((_, reason)) if engine.starts_with("Python") => cannot(reason),
             _ if model.runs_in_python() => cannot("it is a model.py, whose code only Python runs"),
             _ => cannot("it needs no Python; push it as it is"),

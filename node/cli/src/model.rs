@@ -16,7 +16,7 @@ use starling_domain::models::CLASSES_SINCE;
 use starling_domain::models::NAMED_COLUMNS_SINCE;
 use starling_engine::output_map::OUTPUT_MAP_SINCE;
 use starling_engine::remote::RAW_BODIES_SINCE;
-use starling_engine::{EQUALS_TRAINING, SAMPLE_PREDICTIONS_SINCE};
+use starling_engine::{CHAIN_NOTE, EQUALS_TRAINING, SAMPLE_PREDICTIONS_SINCE};
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::push_version_request::{self, Part};
 use starling_proto::admin::{
@@ -275,7 +275,8 @@ pub async fn print_result(
 
 pub fn print_ready(Version { model, label, engine, .. }: &Version) -> Result<(), CliError> {
     // Only for a model that Python loads is the engine a surprise, and a matter of speed.
-    let is_of_python = engine.starts_with("native") || engine.starts_with("Python");
+    let is_of_python =
+        engine.starts_with("native") || engine.starts_with("Python") || engine.starts_with(CHAIN_NOTE);
     let shown = if is_of_python { format!(": {engine}") } else { String::new() };
     output::print_done(&format!("{model} {label} is ready{shown}"))?;
     if engine.starts_with("native engine (equal to") && !engine.contains(EQUALS_TRAINING) {

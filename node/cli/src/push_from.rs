@@ -136,7 +136,7 @@ fn bytes_in(folder: &Path) -> u64 {
 fn require_trust(source: &ModelSource, model: &Path, is_trusted: bool) -> Result<(), CliError> {
     let is_public = matches!(source, ModelSource::HuggingFace(_) | ModelSource::Web(_));
     // The kind of a packed model is not known yet.
-    let has_no_code = ModelKind::running(model, None, true).is_ok_and(|kind| kind != ModelKind::Python);
+    let has_no_code = ModelKind::running(model, None, true).is_ok_and(|kind| !kind.needs_python());
     if is_trusted || !is_public || has_no_code {
         return Ok(());
     }

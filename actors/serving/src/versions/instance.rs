@@ -9,7 +9,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_engine::InferError;
-use starling_engine::bundle::ModelKind;
 use starling_engine::devices::Device;
 use starling_engine::session::ModelSession;
 
@@ -180,8 +179,8 @@ impl Drop for InstanceState {
         }
         let (again, lost): (Vec<QueuedRequest>, Vec<QueuedRequest>) =
             jobs.into_iter().partition(|job| job.lost_instances < LOST_INSTANCES_MAX);
-        let why = match (version.plan.kind, life.ending()) {
-            (ModelKind::Python, InstanceExit::Died(reason)) => format!(": {reason}"),
+        let why = match life.ending() {
+            InstanceExit::Died(reason) if version.plan.kind.needs_python() => format!(": {reason}"),
             _ => String::new(),
         };
         for job in lost {

@@ -75,6 +75,11 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     if session.is_compiled() {
         plan.kind = ModelKind::Trees;
     }
+    plan.keeps_lists = matches!(plan.kind, ModelKind::Python | ModelKind::Trees);
+    if plan.kind.is_chain() {
+        plan.kind = ModelKind::Chain { needs_python: session.has_process() };
+        plan.keeps_lists = session.keeps_lists();
+    }
     let device = if session.is_compiled() { Device::Cpu } else { device };
     plan.input_rules = session.input_rules_with_categories(&plan.file);
     plan.mlflow_form = session.mlflow_form().map(str::to_owned);
@@ -106,15 +111,15 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<Opened, String
     let facts = ModeInput {
         one_row: times.one_row(),
         full_batch: times.of(local_rows).filter(|_| short.is_some()),
-        model_bytes: session.native_bytes().unwrap_or_else(file_bytes),
+        model_bytes: session.native_bytes().or_else(|| session.chain_bytes()).unwrap_or_else(file_bytes),
         shared: on_a_core.is_some(),
         // A core would only wait for the process of a Python model, or for a service.
-        cores: if matches!(plan.kind, ModelKind::Python | ModelKind::Remote) { 0 } else { plan.cores },
+        cores: if plan.kind.needs_python() || plan.kind == ModelKind::Remote { 0 } else { plan.cores },
         on_gpu: device.is_gpu(),
     };
     let mode = choose(&plan.settings, facts);
     (plan.process_bytes, plan.native_bytes) = (session.process_bytes().unwrap_or(0), session.native_bytes());
-    if on_a_core.is_none() && (!device.is_gpu() || plan.kind == ModelKind::Python) {
+    if on_a_core.is_none() && (!device.is_gpu() || plan.kind.needs_python()) {
         plan.copies = plan.instances_in_all() + if matches!(mode, Mode::Local) { plan.cores } else { 0 };
     }
     let (max_batch, lanes) = match mode {

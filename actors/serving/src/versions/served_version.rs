@@ -81,6 +81,8 @@ pub(crate) struct VersionPlan {
     pub unbatched: Option<Unbatched>,
     /// Set by the actor of the version, for a tree model.
     pub engine_note: Option<String>,
+    /// Whether a Python model or its compiled form gives the outputs. Set by the actor of the version.
+    pub keeps_lists: bool,
     /// Those of the first session.
     pub warnings: Vec<String>,
     /// The packages that the first session of a Python model has loaded.
@@ -178,7 +180,7 @@ impl VersionPlan {
 
     /// Whether several threads may run one session. A process runs for one of them.
     pub(crate) fn may_share_sessions(&self, device: Device) -> bool {
-        self.kind != ModelKind::Python && self.session_options(device).may_be_shared(&self.runtime)
+        !self.kind.needs_python() && self.session_options(device).may_be_shared(&self.runtime)
     }
 
     pub(crate) fn session_options(&self, device: Device) -> SessionOptions {
@@ -486,7 +488,9 @@ impl ServedVersion {
             true => Box::pin(self.answer_oversize(arrival, max_rows)).await,
             false => self.answer_whole(arrival).await,
         };
-        if let (Ok(answer), ModelKind::Python | ModelKind::Trees) = (&mut answer, self.plan.kind) {
+        if self.plan.keeps_lists
+            && let Ok(answer) = &mut answer
+        {
             keep_lists(&mut answer.response);
             note_binary_inputs(&self.plan.input_rules.binary, &mut answer.response);
             if let Some(form) = &self.plan.mlflow_form {
@@ -548,7 +552,7 @@ impl ServedVersion {
     /// Reason why requests wait longer than usual; `None` if they do not. A new process takes seconds to load a
     /// model, and other nodes can answer meanwhile.
     pub(crate) fn pause(&self) -> Option<String> {
-        let is_paused = self.plan.kind == ModelKind::Python && self.open_sessions.load(Relaxed) == 0;
+        let is_paused = self.plan.kind.needs_python() && self.open_sessions.load(Relaxed) == 0;
         is_paused.then(|| "its process has ended, and another one is loading".to_owned())
     }
 

@@ -40,6 +40,9 @@ class Version:
     packages: list[str] | None = None
     # False for local commands, which only warn if they cannot have those packages.
     is_node: bool = False
+    # Whether another part of a chain runs before or after the pickles.
+    follows_a_model: bool = False
+    precedes_a_model: bool = False
 
     @classmethod
     def read(cls) -> "Version":

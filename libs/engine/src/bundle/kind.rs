@@ -6,7 +6,7 @@ use starling_domain::Signature;
 use starling_trees::TreeError;
 
 use super::python_form::PythonForm;
-use super::{BundleError, files_in, files_with_extension, is_bundle, text_files};
+use super::{BundleError, ChainPart, chain_parts, files_in, files_with_extension, is_bundle, text_files};
 use crate::native::{self, compiled_file::is_compiled_file};
 use crate::remote::REMOTE_FILE;
 
@@ -22,9 +22,20 @@ pub enum ModelKind {
     Trees,
     /// Another service, which the folder names.
     Remote,
+    /// Steps that run on several engines. If any of them is for Python, the folder is code.
+    Chain { needs_python: bool },
 }
 
 impl ModelKind {
+    /// Whether loading the model runs code of its own.
+    pub fn needs_python(self) -> bool {
+        matches!(self, Self::Python | Self::Chain { needs_python: true })
+    }
+
+    pub fn is_chain(self) -> bool {
+        matches!(self, Self::Chain { .. })
+    }
+
     /// Looks at the names of a folder's files, or at the beginning of a single file. Blocking.
     ///
     /// # Errors
@@ -32,6 +43,10 @@ impl ModelKind {
     pub fn of(path: &Path) -> Result<Self, BundleError> {
         if path.is_file() && is_bundle(path)? {
             return Err(BundleError::NoModel("the model is packed; unpack it first".to_owned()));
+        }
+        let parts = chain_parts(path)?;
+        if !parts.is_empty() {
+            return Ok(Self::Chain { needs_python: parts.iter().any(ChainPart::is_pickles) });
         }
         // Folders for texts may also have pickles, with the settings of the training.
         Ok(match PythonForm::of(path)? {

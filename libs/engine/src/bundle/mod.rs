@@ -14,6 +14,7 @@
 //! folder; all other references are refused. If the model itself is a link, the folder of its target is
 //! allowed as well. A tar must not contain links.
 
+mod chain_parts;
 pub mod external_data;
 mod foreign_format;
 mod ignore_file;
@@ -32,6 +33,7 @@ mod zip_names;
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 
+pub(crate) use chain_parts::{ChainPart, chain_parts};
 pub(crate) use external_data::quantises_while_running;
 pub use external_data::{DataFile, external_data};
 use foreign_format::{HEAD_BYTES, LFS_POINTER, SAVED_MODEL, recognise_network};
@@ -46,7 +48,7 @@ pub(crate) use python_files::{FolderKind, python_files};
 pub(crate) use python_form::{Library, PythonForm};
 pub use python_form::{has_saved_model, unused_code};
 pub(crate) use safetensors::SafeTensors;
-pub use steps::{STEPS_OPTION, is_word_step, split_step};
+pub use steps::{STEPS_OPTION, is_word_step, split_step, step_kind};
 pub(crate) use text_files::{
     ADAPTER_CONFIG, ADDED_TOKENS, CONFIG, MODULES, OPTIONS, PIPELINE_CONFIG, SETFIT_FILES, SPECIAL_TOKENS,
     TOKENIZER, TOKENIZER_CONFIG, TRANSFORMER_CONFIG, TextFiles, VOCABULARY, WEIGHTS,
@@ -166,14 +168,18 @@ impl ModelFiles {
         folder_of(&self.model)
     }
 
+    /// The external data, and then the ONNX file.
+    pub fn paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.external.iter().map(|file| self.folder().join(file)).chain([self.model.clone()])
+    }
+
     /// Size of the model with its external data. Blocking.
     pub fn size_bytes(&self) -> Result<u64, BundleError> {
-        let external = self.external.iter().map(|file| self.folder().join(file));
         let size_of = |file: PathBuf| match file.metadata() {
             Ok(metadata) => Ok(metadata.len()),
             Err(error) => Err(BundleError::io(&file, error)),
         };
-        external.chain([self.model.clone()]).map(size_of).sum()
+        self.paths().map(size_of).sum()
     }
 
     /// Finds an ONNX file with the external data beside it. If the file is a link, the data may lie beside

@@ -49,6 +49,13 @@ impl Contents {
         Ok(Self { is_saved_by_python: true, ..Self::of_kind(ModelKind::Python, path, golden)? })
     }
 
+    /// The files of a text model that is a step, by their names in its folder. Code and golden samples are left out.
+    pub fn of_text_step(path: &Path) -> Result<BTreeMap<String, PathBuf>, BundleError> {
+        let mut files = Self::of_kind(ModelKind::Text, path, &[])?.members;
+        files.retain(|name, _| !Path::new(name).starts_with(GOLDEN_FOLDER));
+        Ok(files)
+    }
+
     fn of_kind(kind: ModelKind, path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
         let ignored = IgnoreRules::of(path)?;
         let mut left_out = BTreeMap::new();
@@ -74,7 +81,9 @@ impl Contents {
                 let golden = golden_in(&files.folder)?;
                 (files.folder, members, golden)
             }
-            ModelKind::Python | ModelKind::Trees | ModelKind::Remote if path.is_dir() => {
+            ModelKind::Python | ModelKind::Trees | ModelKind::Remote | ModelKind::Chain { .. }
+                if path.is_dir() =>
+            {
                 let own_golden = golden_samples(path)?;
                 let listing = python_files(path, FolderKind::Project(&ignored))?;
                 let mut members = listing.files;
@@ -82,7 +91,7 @@ impl Contents {
                 members.retain(|_, file| !own_golden.contains(file));
                 (path.join(CODE), members, own_golden)
             }
-            ModelKind::Python | ModelKind::Trees | ModelKind::Remote => {
+            ModelKind::Python | ModelKind::Trees | ModelKind::Remote | ModelKind::Chain { .. } => {
                 let name = utf8_name(path.file_name().map(Path::new).unwrap_or(path))?;
                 (path.to_owned(), BTreeMap::from([(name, path.to_owned())]), Vec::new())
             }
@@ -107,7 +116,7 @@ impl Contents {
             return Err(BundleError::TooMany { what: "golden samples", limit: GOLDEN_SAMPLES_MAX });
         }
         let is_saved_by_python =
-            kind == ModelKind::Python && !matches!(PythonForm::of(path), Ok(Some(PythonForm::Code)));
+            kind.needs_python() && !matches!(PythonForm::of(path), Ok(Some(PythonForm::Code)));
         Ok(Self { model, members, left_out, is_saved_by_python })
     }
 

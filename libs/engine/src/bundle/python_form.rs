@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use super::foreign_format::{HEAD_BYTES, is_pickle_with_tensor, is_pytorch};
-use super::steps::{self, Step};
+use super::steps::{self, ListedStep, Step};
 use super::text_files::is_text_model;
 use super::zip_names::zip_names;
 use super::{BundleError, CODE, IgnoreRules, MODEL, compiled_file_at, files_in, files_with_extension};
@@ -23,7 +23,7 @@ pub(crate) enum PythonForm {
     MlFlow,
     /// A file that one of these libraries has written.
     File(Library, PathBuf),
-    /// A folder whose options list the pickles of a pipeline.
+    /// A folder whose options list the pickles of a pipeline. The other steps of a chain are left out.
     Steps(Vec<Step>),
 }
 
@@ -57,7 +57,8 @@ impl PythonForm {
         }
         let ignored = IgnoreRules::of(path)?;
         if let Some(steps) = steps::of_folder(path, &ignored)? {
-            return Ok(Some(Self::Steps(steps)));
+            let saved = Vec::from_iter(steps.into_iter().filter_map(ListedStep::into_saved));
+            return Ok((!saved.is_empty()).then_some(Self::Steps(saved)));
         }
         // Folders with this name were pushed before any code was run. They stay what they were.
         if ignored.keeps(path, &path.join(MODEL)) {

@@ -1,4 +1,4 @@
-//! The option `steps`: saved objects, or entries of a pickled dict or tuple, that run one after the other as a pipeline.
+//! The option `steps`: saved objects, entries of a pickled dict or tuple, and other models, which run one after the other.
 
 use std::path::{Component, Path};
 
@@ -6,7 +6,9 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::python_form::{PythonForm, library_of_any, saved_files};
-use super::{BundleError, IgnoreRules, Library, OPTIONS_FILE};
+use super::text_files::has_text_config;
+use super::{BundleError, ChainPart, IgnoreRules, Library, ModelKind, OPTIONS_FILE};
+use crate::native::compiled_file::is_compiled_file;
 
 pub const STEPS_OPTION: &str = "steps";
 /// Steps without a file, which say in which form the next step was trained.
@@ -32,6 +34,31 @@ pub(crate) struct Step {
     library: Option<&'static str>,
 }
 
+pub(super) enum ListedStep {
+    /// A step for Python, with its text in the option.
+    Saved(String, Step),
+    Model(ChainPart),
+}
+
+impl ListedStep {
+    pub(super) fn into_saved(self) -> Option<Step> {
+        if let Self::Saved(_, step) = self { Some(step) } else { None }
+    }
+}
+
+/// The engine that runs this file or folder as a step; `None` if it cannot be one. Blocking.
+pub fn step_kind(path: &Path) -> Result<Option<ModelKind>, BundleError> {
+    Ok(if path.is_dir() {
+        has_text_config(path).then_some(ModelKind::Text)
+    } else if library_of_any(path)?.is_some() {
+        Some(ModelKind::Python)
+    } else if is_compiled_file(path) {
+        Some(ModelKind::Trees)
+    } else {
+        path.extension().filter(|extension| extension.eq_ignore_ascii_case("onnx")).map(|_| ModelKind::Onnx)
+    })
+}
+
 /// Whether the step needs no file.
 pub fn is_word_step(step: &str) -> bool {
     FORM_STEPS.contains(&step) || step.starts_with(THRESHOLD)
@@ -46,7 +73,10 @@ pub fn split_step(step: &str, is_file: impl Fn(&str) -> bool) -> Option<(&str, &
 }
 
 /// Returns the steps that the folder's options list, if they have any. Blocking.
-pub(super) fn of_folder(folder: &Path, ignored: &IgnoreRules) -> Result<Option<Vec<Step>>, BundleError> {
+pub(super) fn of_folder(
+    folder: &Path,
+    ignored: &IgnoreRules,
+) -> Result<Option<Vec<ListedStep>>, BundleError> {
     let text = std::fs::read_to_string(folder.join(OPTIONS_FILE)).unwrap_or_default();
     let mut options: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
     let Some(listed) = options.get_mut(STEPS_OPTION).map(Value::take) else { return Ok(None) };
@@ -59,14 +89,22 @@ pub(super) fn of_folder(folder: &Path, ignored: &IgnoreRules) -> Result<Option<V
     listed.iter().map(|step| read(step, folder, ignored)).collect::<Result<_, _>>().map(Some)
 }
 
-fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<Step, BundleError> {
+fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<ListedStep, BundleError> {
     let refuse = |problem: &str| BundleError::NoModel(format!("the step '{step}' {problem}"));
-    let is_inside = |file: &str| {
-        Path::new(file).components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
-            && folder.join(file).is_file()
-            && ignored.keeps(folder, &folder.join(file))
+    let is_inside = |name: &str| {
+        Path::new(name).components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
     };
-    let (file, rest) = match split_step(step, is_inside) {
+    let is_file = |name: &str| {
+        is_inside(name) && folder.join(name).is_file() && ignored.keeps(folder, &folder.join(name))
+    };
+    let is_subfolder = |name: &str| {
+        is_inside(name)
+            && Path::new(name).file_name().is_some()
+            && !is_word_step(name)
+            && folder.join(name).is_dir()
+            && !ignored.leaves_out(Path::new(name), true)
+    };
+    let (file, rest) = match split_step(step, is_file).or_else(|| split_step(step, is_subfolder)) {
         Some((file, rest)) => (file.to_owned(), rest),
         None if step.starts_with('#') => {
             match &names_of(&saved_files(folder)?, |it| it == Library::Joblib)[..] {
@@ -77,27 +115,27 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<Step, Bundle
             }
         }
         None if is_word_step(step) => {
-            return Ok(Step {
-                file: String::new(),
-                key: Some(step.to_owned()),
-                columns: None,
-                library: None,
-            });
+            let word = Step { file: String::new(), key: Some(step.to_owned()), columns: None, library: None };
+            return Ok(ListedStep::Saved(step.to_owned(), word));
         }
         None => return Err(refuse("names no file in the model's folder")),
     };
-    let library = match library_of_any(&folder.join(&file))? {
-        Some(Library::Joblib) => None,
-        Some(booster) if rest.is_empty() => Some(booster.name()),
-        Some(_) => return Err(refuse("is a booster's own file, which has no entries and takes all columns")),
-        None => {
-            return Err(refuse(
-                "is no pickle, joblib or skops file, and no booster's own file; a model.py can combine other files",
-            ));
-        }
-    };
+    let path = folder.join(&file);
     let after = |sign: char| rest.strip_prefix(sign).map(str::to_owned);
-    Ok(Step { file, key: after('#'), columns: after('@'), library })
+    let kind = step_kind(&path)?.ok_or_else(|| {
+        refuse("is no pickle, joblib or skops file, no booster's own file, no .onnx or compiled file, and no text model's folder; a model.py can combine other files")
+    })?;
+    if kind != ModelKind::Python {
+        if rest.starts_with('@') {
+            return Err(refuse("names columns, which only a pickle can do"));
+        }
+        return Ok(ListedStep::Model(ChainPart { name: step.to_owned(), kind, path, output: after('#') }));
+    }
+    let library = library_of_any(&path)?.filter(|library| *library != Library::Joblib).map(Library::name);
+    if library.is_some() && !rest.is_empty() {
+        return Err(refuse("is a booster's own file, which has no entries and takes all columns"));
+    }
+    Ok(ListedStep::Saved(step.to_owned(), Step { file, key: after('#'), columns: after('@'), library }))
 }
 
 fn names_of(found: &[PythonForm], is_wanted: impl Fn(Library) -> bool) -> Vec<String> {

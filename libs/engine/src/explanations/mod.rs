@@ -42,7 +42,7 @@ use target::default_output;
 use trees::PreparedTrees;
 
 use crate::batching::oversize::SplitRequest;
-use crate::bundle::ModelKind;
+use crate::bundle::{ModelKind, chain_parts};
 use crate::named_columns::checked;
 use crate::output_classes::{of_columns, of_output};
 use crate::output_ref::is_same_class;
@@ -202,7 +202,8 @@ impl Explainer {
         options: &FactorOptions,
     ) -> Result<Self, ExplainerError> {
         let kind = ModelKind::of(path).map_err(|error| ExplainerError::Model(error.to_string()))?;
-        if kind == ModelKind::Text {
+        let first_kind = chain_parts(path).unwrap_or_default().first().map_or(kind, |part| part.kind);
+        if first_kind == ModelKind::Text {
             return Err(ExplainerError::Texts);
         }
         if kind == ModelKind::Remote {
@@ -236,7 +237,11 @@ impl Explainer {
         let class = options.class.clone().filter(|_| choice.class.is_none());
         let Background(background) = background;
         let columns = Columns::of(signature, &background, &options.groups)?;
-        let trees = PreparedTrees::find(runtime, path, signature, &background, choice.output);
+        let trees = if kind.is_chain() {
+            None
+        } else {
+            PreparedTrees::find(runtime, path, signature, &background, choice.output)
+        };
         if trees.is_none() {
             mixtures::pairs(&columns, &background)?;
         }
@@ -249,7 +254,7 @@ impl Explainer {
             class,
             direction: options.direction,
             classes: classes.map(OnceLock::from).unwrap_or_default(),
-            batch_size: (kind == ModelKind::Python && runtime.plan_file().is_none())
+            batch_size: (kind.needs_python() && runtime.plan_file().is_none())
                 .then(|| Mutex::new(GrowingBatch::FIRST)),
             halted: Mutex::default(),
         })

@@ -52,6 +52,9 @@ pub(super) fn check_requested_engine(path: &Path, kind: ModelKind) -> Result<(),
         Some(engine) if kind == ModelKind::Trees => {
             Err(format!("engine is '{engine}', and a compiled model runs only in the native engine"))
         }
+        Some(engine) if kind.is_chain() => {
+            Err(format!("engine is '{engine}', which among steps applies only to pickles"))
+        }
         Some(engine) if kind == ModelKind::Remote => {
             Err(format!("engine is '{engine}', and a remote version has none"))
         }

@@ -37,7 +37,8 @@ impl PlanCache<'_> {
         read(self.entry(self.registered)).or_else(|| {
             let Signature { inputs, outputs, .. } = self.registered?;
             read(self.entry(None)).filter(|it| {
-                it.declared.inputs == *inputs && (outputs.is_empty() || it.declared.outputs == *outputs)
+                (inputs.is_empty() || it.declared.inputs == *inputs)
+                    && (outputs.is_empty() || it.declared.outputs == *outputs)
             })
         })
     }

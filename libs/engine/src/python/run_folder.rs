@@ -10,7 +10,9 @@ use starling_domain::{FeatureLevel, Signature};
 use tempfile::TempDir;
 
 use super::settings::PythonSettings;
-use crate::bundle::{FolderKind, IgnoreRules, python_files};
+use crate::SAMPLE_TABLES;
+use crate::bundle::{FolderKind, IgnoreRules, chain_parts, python_files};
+use crate::chain::PicklesInChain;
 
 /// Larger files need not be copied if they are the user's own.
 const COPIED_BYTES_MAX: u64 = 16 << 20;
@@ -56,7 +58,13 @@ impl RunFolder {
             let listing = ignored.and_then(|ignored| {
                 python_files(model, ignored.as_ref().map_or(FolderKind::Stored, FolderKind::Project))
             });
-            for (name, file) in listing.map_err(|error| error.to_string())?.files {
+            let mut files = listing.map_err(|error| error.to_string())?.files;
+            for part in chain_parts(model).map_err(|error| error.to_string())? {
+                // Other engines read these files, which may be large.
+                let of_part = part.files().map_err(|error| error.to_string())?;
+                files.retain(|_, file| !of_part.contains(file));
+            }
+            for (name, file) in files {
                 link_or_copy(&file, &folder.path().join(MODEL).join(name), may_link).map_err(cannot_fill)?;
             }
         }
@@ -73,13 +81,14 @@ impl RunFolder {
     }
 
     /// Says which signature and packages the model at `path` must have, if it is registered, and which nodes must be
-    /// able to load it.
+    /// able to load it. Behind another part of a chain, it also replaces the sample.
     pub(super) fn describe_version(
         &self,
         path: &Path,
         registered: Option<&Signature>,
         lowest_level: FeatureLevel,
         settings: &PythonSettings,
+        in_chain: Option<&PicklesInChain>,
     ) -> Result<(), String> {
         let stored_at = registered.and_then(|_| std::path::absolute(path).ok());
         let version = json!({
@@ -89,7 +98,16 @@ impl RunFolder {
             "may_fall_back": !settings.forbids_fallback,
             "stored_at": stored_at.as_deref().map(Path::to_string_lossy),
             "is_node": settings.is_node,
+            "follows_a_model": in_chain.is_some_and(|chain| chain.sample.is_some()),
+            "precedes_a_model": in_chain.is_some_and(|chain| !chain.is_last),
         });
+        if let Some(sample) = in_chain.and_then(|chain| chain.sample.as_ref()) {
+            // The file may be a link to the user's own, so it is not overwritten.
+            for name in SAMPLE_TABLES.into_iter().chain(["sample.json"]) {
+                let _ = fs::remove_file(self.model().join(name));
+            }
+            self.write(&format!("{MODEL}/sample.json"), sample)?;
+        }
         self.write(VERSION, &version)
     }
 

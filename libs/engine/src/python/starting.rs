@@ -85,7 +85,13 @@ impl Starting {
         let form = form.ok_or_else(|| "it is no Python model any more".to_owned())?;
         let folder = RunFolder::make(path, runtime.has_data_beside(), runtime.registered().is_some())?;
         let registered = runtime.registered().map(Signature::native);
-        folder.describe_version(path, registered.as_deref(), runtime.lowest_level, settings)?;
+        folder.describe_version(
+            path,
+            registered.as_deref(),
+            runtime.lowest_level,
+            settings,
+            runtime.in_chain.as_deref(),
+        )?;
         if form != PythonForm::Code {
             sample_file::convert(&folder)?;
         }

@@ -19,6 +19,7 @@ use starling_domain::FeatureLevel;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_proto::inference::ModelInferRequest;
 
+pub(crate) use self::sample::Sample;
 pub use caller_parts::{CallerParts, requested};
 pub(crate) use declared_inputs::DeclaredInputs;
 pub use declared_inputs::INPUTS_OPTION;

@@ -18,7 +18,7 @@ use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 const SENT_ROWS_MAX: usize = 8;
 const JSON_SAMPLE: &str = "sample.json";
 
-pub(super) struct Sample {
+pub(crate) struct Sample {
     pub inputs: Vec<TensorSpec>,
     columns: Vec<Vec<Value>>,
     /// The first rows of a JSON file, as they are written.
@@ -74,7 +74,7 @@ impl SampleBody {
 
 impl Sample {
     /// `None` if the folder has none. Blocking.
-    pub(super) fn read(folder: &Path) -> Result<Option<Self>, String> {
+    pub(crate) fn read(folder: &Path) -> Result<Option<Self>, String> {
         let (mut optional, mut written_rows, mut narrow) = (Vec::new(), Vec::new(), Vec::new());
         let named = match (sample_file::read_table(folder), std::fs::read(folder.join(JSON_SAMPLE))) {
             (Some((file, read)), _) => {
@@ -134,6 +134,31 @@ impl Sample {
         };
         let (inputs, columns) = wanted.iter().map(column).collect::<Result<_, String>>()?;
         Ok(Self { inputs, columns, written_rows: self.written_rows })
+    }
+
+    /// The first rows as a request for a local model; `None` if they do not fit. A single input that no column is named after
+    /// takes all columns.
+    pub(crate) fn into_request(mut self, inputs: &[TensorSpec], rows: usize) -> Option<CheckedRequest> {
+        let required = Vec::from_iter(inputs.iter().filter(|input| !input.optional));
+        if let [only] = required[..]
+            && self.inputs.iter().all(|column| column.name != only.name)
+        {
+            if self.columns.len() > 1 {
+                let row = |index: usize| {
+                    self.columns
+                        .iter()
+                        .map(|column: &Vec<Value>| column.get(index).cloned())
+                        .collect::<Option<Value>>()
+                };
+                self.columns = vec![(0..rows).map_while(row).collect()];
+            }
+            self.inputs = vec![input_of(&only.name, self.columns.first()?).ok()?];
+        }
+        let mut request = self.for_inputs(inputs).ok()?.first_rows(rows)?;
+        for (input, spec) in request.inputs.iter_mut().zip(inputs).filter(|(input, _)| !input.is_absent()) {
+            input.shape.resize(spec.shape.len(), 1);
+        }
+        Some(request)
     }
 
     /// The rows that the service gets at the push.

@@ -36,6 +36,7 @@ use folder::ModelFolder;
 pub use prompts::input_type_prompt;
 pub use session::PROMPT_NAME;
 pub(super) use session::TextSession;
+pub(crate) use settings::StepOptions;
 use starling_domain::models::TensorSpec;
 
 /// The Python program behind `starling model export-onnx`. It writes the ONNX graph of a folder.

@@ -84,7 +84,10 @@ impl TextSession {
         options: &SessionOptions,
     ) -> Result<Self, String> {
         let files = TextFiles::at(path).map_err(|error| error.to_string())?;
-        let folder = ModelFolder::read(&files, runtime.registered().is_some())?;
+        let mut folder = ModelFolder::read(&files, runtime.registered().is_some())?;
+        if let Some(options) = &runtime.text_options {
+            folder.settings = options.apply(&files).map_err(|error| error.to_string())?;
+        }
         if runtime.registered().is_none() {
             fields::check(&folder)?;
         }

@@ -1,11 +1,15 @@
 //! `starling.json`: the user's settings for a text model.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use serde::Deserialize;
+use serde_json::{Map, Value};
 
 use super::prompts::PromptsConfig;
 use super::task::TextTask;
+use crate::LoadError;
+use crate::bundle::{OPTIONS, TextFiles};
 
 /// The file may lie in the folder from the beginning; `starling model push` writes it from its flags.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -33,5 +37,36 @@ pub(super) struct TextSettings {
 impl TextSettings {
     pub(super) fn prompts(&self) -> PromptsConfig {
         PromptsConfig { prompts: self.prompts.clone(), default_prompt_name: self.default_prompt_name.clone() }
+    }
+}
+
+/// The options of a chain that are for its text model.
+pub(crate) struct StepOptions(Map<String, Value>);
+
+impl StepOptions {
+    const NAMES: [&str; 6] = ["task", "pooling", "prompts", "default_prompt_name", "max_tokens", "normalize"];
+
+    /// Reads them from the chain's folder. Blocking.
+    pub(crate) fn read(folder: &Path) -> Self {
+        let text = std::fs::read_to_string(folder.join(OPTIONS)).unwrap_or_default();
+        let mut options: Map<_, _> =
+            serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
+        options.retain(|name, _| Self::NAMES.contains(&name.as_str()));
+        Self(options)
+    }
+
+    pub(crate) fn first_name(&self) -> Option<&String> {
+        self.0.keys().next()
+    }
+
+    /// Puts them over the settings in the step's own folder. Blocking.
+    pub(super) fn apply(&self, files: &TextFiles) -> Result<TextSettings, LoadError> {
+        let mut options: Map<_, _> = files.json(OPTIONS)?.unwrap_or_default();
+        if let Some(name) = options.keys().find(|name| !Self::NAMES.contains(&name.as_str())) {
+            return Err(format!("its {OPTIONS} has {name}, which only the version's own file can set").into());
+        }
+        options.extend(self.0.clone());
+        serde_json::from_value(options.into())
+            .map_err(|error| format!("{OPTIONS} cannot be read: {error}").into())
     }
 }

@@ -69,6 +69,7 @@ pub struct ImportError {
 /// Name of a version's file if the configuration sets no other.
 pub const FILE_NAME: &str = "model.onnx";
 const BACKENDS: [&str; 2] = ["onnxruntime", "onnxruntime_onnx"];
+const ENSEMBLE: &str = "an ensemble is a pipeline of other models, which is not imported; push models that run in a line as one version with --steps, and any others with a model.py that calls them";
 
 pub fn map(fields: &[TextField]) -> Result<MappedConfig, ImportError> {
     let mut mapping = Mapping::default();
@@ -100,10 +101,7 @@ impl Mapping {
         match field.name.as_str() {
             "name" => self.name = text(field).filter(|name| !name.is_empty()),
             "platform" | "backend" => require_onnx(field)?,
-            "ensemble_scheduling" => {
-                let reason = "an ensemble is a pipeline of other models, which Starling does not run; call its models one after the other, or join their graphs into one ONNX file";
-                return Err(unfit(field, reason));
-            }
+            "ensemble_scheduling" => return Err(unfit(field, ENSEMBLE)),
             "sequence_batching" => {
                 let reason = "requests of a sequence would have to meet the same state; Starling keeps none between requests";
                 return Err(unfit(field, reason));
@@ -350,10 +348,7 @@ fn require_onnx(field: &TextField) -> Result<(), ImportError> {
     match name.as_str() {
         "" => Ok(()),
         name if BACKENDS.contains(&name) => Ok(()),
-        "ensemble" => Err(unfit(
-            field,
-            "an ensemble is a pipeline of other models, which Starling does not run; call its models one after the other, or join their graphs into one ONNX file",
-        )),
+        "ensemble" => Err(unfit(field, ENSEMBLE)),
         name => Err(unfit(
             field,
             &format!(

@@ -162,9 +162,10 @@ impl Maker<'_> {
         }
         let has_own_sample =
             || SAMPLE_TABLES.iter().chain(&["sample.json"]).any(|it| copy.path.join(it).exists());
-        let is_pickle = copy.steps.is_some()
-            || matches!(ModelKind::of(&copy.path), Ok(ModelKind::Python))
-                && (copy.path.is_file() || has_saved_model(&copy.path) && !has_own_sample());
+        let is_pickle = ModelKind::of(&copy.path).is_ok_and(ModelKind::needs_python)
+            && (copy.steps.is_some()
+                || copy.path.is_file()
+                || has_saved_model(&copy.path) && !has_own_sample());
         let sample =
             sample.filter(|_| is_pickle && args.version.sample.is_none()).map(|name| self.folder.join(name));
         let own_file_wins =

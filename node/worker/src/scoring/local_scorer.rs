@@ -291,7 +291,7 @@ fn open(
         };
     let kind = ModelKind::running(&path, runtime_options.registered.as_deref(), true)
         .map_err(|error| wrong(error.to_string()))?;
-    if matches!(kind, ModelKind::Python) && !may_be_code {
+    if kind.needs_python() && !may_be_code {
         return Err(ScoringError::Setup(format!(
             "{name} is a Python model: its code would run here, with all your rights. --trust-code lets it"
         )));

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use starling_engine::InferError;
-use starling_engine::bundle::ModelKind;
 use starling_engine::error::RunFault;
 use starling_engine::explanations::{
     Attribution, Background, Explainer, ExplainerError, FactorOptions, ModelRunner,
@@ -121,7 +120,7 @@ fn explain_here(
         .map_err(|error| InferError::Internal(format!("no answer can be explained: {error}")))?;
     let run_alone = |rows: CheckedRequest| runtime.block_on(run_last(version, rows, deadline));
     let mut run = |rows: CheckedRequest| match version.plan.kind {
-        ModelKind::Python => unless_halted(version, explainer, || run_alone(rows)),
+        kind if kind.needs_python() => unless_halted(version, explainer, || run_alone(rows)),
         _ => run_alone(rows),
     };
     let (rows_max, call_time_max) = (version.batch_limits().max_rows, version.plan.max_run_time());

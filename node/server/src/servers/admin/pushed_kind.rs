@@ -16,7 +16,7 @@ pub(super) fn check(
     code: CodePermission,
     readable: FeatureLevel,
 ) -> Result<(), Status> {
-    let (needed, is_code) = (OTHER_ENGINES_SINCE, matches!(kind, ModelKind::Python));
+    let (needed, is_code) = (OTHER_ENGINES_SINCE, kind.needs_python());
     if is_code {
         code.map_err(|reason| {
             let what = "cannot push a Python model, whose code can do whatever the node's user can:";
@@ -60,6 +60,14 @@ mod tests {
         for (kind, settings, code, readable, expected) in [
             (ModelKind::Onnx, plain, nobody, old, None),
             (ModelKind::Onnx, limited, Ok(()), new, Some((Code::InvalidArgument, "is for Python models"))),
+            (ModelKind::Chain { needs_python: false }, plain, nobody, new, None),
+            (
+                ModelKind::Chain { needs_python: true },
+                plain,
+                nobody,
+                new,
+                Some((Code::PermissionDenied, "the node's own user")),
+            ),
             (ModelKind::Python, limited, Ok(()), new, None),
             (
                 ModelKind::Remote,

@@ -1,0 +1,185 @@
+//! Opens the parts of a chain in their order, and refuses those that do not fit together.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_domain::models::TensorSpec;
+use starling_domain::{FeatureLevel, Signature};
+
+use super::link::{Link, LinkError};
+use super::{ChainSession, OpenPart, PicklesInChain, in_step, pickles};
+use crate::bundle::{BundleError, ChainPart, ModelKind, chain_parts};
+use crate::devices::Device;
+use crate::gpu::gpu_options::GpuOptions;
+use crate::onnx::onnx_session::without_path;
+use crate::run_error::RunError;
+use crate::session::{ModelSession, RunOutput};
+use crate::session_options::SessionOptions;
+use crate::tensor::check::CheckedRequest;
+use crate::text::StepOptions;
+use crate::time_limit::with_time_limit;
+use crate::{EngineContext, LoadError};
+
+const CHAINS_SINCE: FeatureLevel = FeatureLevel::new(19);
+const MADE_UP_ROWS: usize = 2;
+const TRIAL_TIME_MAX: Duration = Duration::from_mins(2);
+
+impl ChainSession {
+    /// Blocking.
+    pub(crate) fn open(
+        runtime: &EngineContext,
+        path: &Path,
+        options: &SessionOptions,
+        gpu_options: &GpuOptions,
+    ) -> Result<Self, LoadError> {
+        let invalid = |error: BundleError| LoadError::Invalid(without_path(&error.to_string(), path));
+        let parts = chain_parts(path).map_err(invalid)?;
+        let text_options = Arc::new(StepOptions::read(path));
+        let is_new = runtime.registered().is_none();
+        if is_new {
+            check_new(runtime, path, &parts, &text_options)?;
+        }
+        let mut files = BTreeSet::new();
+        for part in &parts {
+            files.extend(part.files().map_err(|error| name_step(part, invalid(error)))?);
+        }
+        let mut chain = Self {
+            parts: Vec::new(),
+            declared: Signature { inputs: Vec::new(), outputs: Vec::new(), batchable: true, matrix: None },
+            file_bytes: files
+                .iter()
+                .filter_map(|file| file.metadata().ok())
+                .map(|metadata| metadata.len())
+                .sum(),
+            scores: Vec::new(),
+            request_id: String::new(),
+        };
+        let count = parts.len();
+        for (index, part) in parts.into_iter().enumerate() {
+            let is_last = index + 1 == count;
+            let runtime = with_registered_ends(runtime, index == 0, is_last);
+            let runtime = if part.is_pickles() {
+                let sample = (index > 0).then(|| pickles::sample(&mut chain, &part, is_last)).transpose()?;
+                runtime.for_pickles(PicklesInChain { sample, is_last })
+            } else {
+                runtime.for_step(Arc::clone(&text_options))
+            };
+            let options = SessionOptions { device: device_of(&part, options.device), ..*options };
+            let session = ModelSession::open_kind(&runtime, &part.path, part.kind, &options, gpu_options);
+            let session = session.map_err(|error| name_step(&part, error))?;
+            chain.append(part, session, is_new)?;
+        }
+        if chain.parts.is_empty() { Err("it has no steps any more".to_owned().into()) } else { Ok(chain) }
+    }
+
+    fn append(&mut self, part: ChainPart, session: ModelSession, is_new: bool) -> Result<(), LoadError> {
+        let signature = session.declared();
+        if !session.takes_any_number_of_rows() {
+            let reason = format!(
+                "it takes {}, and a step must take any number of rows; export it with a dynamic first axis",
+                describe(&signature.inputs)
+            );
+            return Err(name_step(&part, reason.into()));
+        }
+        let mut link = Link::default();
+        if self.parts.is_empty() {
+            self.declared.inputs.clone_from(&signature.inputs);
+        } else {
+            let bound = self.link_to(&part, signature, is_new);
+            link = bound.map_err(|error| self.mismatch(&part, &describe(&signature.inputs), &error))?;
+        }
+        self.declared.outputs.clone_from(&signature.outputs);
+        self.declared.batchable &= signature.batchable;
+        self.parts.push(OpenPart { part, session, link });
+        Ok(())
+    }
+
+    fn link_to(&mut self, part: &ChainPart, signature: &Signature, is_new: bool) -> Result<Link, LinkError> {
+        let link = Link::new(&self.declared.outputs, self.last().part.output.as_deref(), &signature.inputs)?;
+        // A model may refuse made-up rows, and still be right.
+        if is_new && let Ok(output) = self.try_rows(None) {
+            link.request(&output.columns, &part.name, signature)?;
+        }
+        Ok(link)
+    }
+
+    /// Runs these rows, or made-up ones, through the parts that are open so far.
+    pub(super) fn try_rows(&mut self, rows: Option<CheckedRequest>) -> Result<RunOutput, RunError> {
+        match rows {
+            Some(rows) => self.fill(&[Arc::new(rows)]),
+            None => self.fill_with_samples(0..MADE_UP_ROWS),
+        }
+        with_time_limit(TRIAL_TIME_MAX, |stop| self.run(stop))
+            .unwrap_or_else(|| Err(RunError::Failed("no run can be started".into())))
+    }
+
+    /// `inputs` describes what the next part takes.
+    pub(super) fn mismatch(&self, next: &ChainPart, inputs: &str, error: &LinkError) -> LoadError {
+        let reason = format!(
+            "it takes {inputs}, and step '{}' gives {}: {error}",
+            self.last().part.name,
+            describe(&self.declared.outputs)
+        );
+        name_step(next, reason.into())
+    }
+}
+
+fn check_new(
+    runtime: &EngineContext,
+    path: &Path,
+    parts: &[ChainPart],
+    text_options: &StepOptions,
+) -> Result<(), LoadError> {
+    let problem = if runtime.lowest_level < CHAINS_SINCE {
+        "some nodes run a release in which all steps must be pickles; upgrade all nodes first, or write a model.py".to_owned()
+    } else if pickles::has_training_predictions(path) && !parts.last().is_some_and(ChainPart::is_pickles) {
+        "training predictions are compared only if the last step is a pickle; give these steps golden samples, by --golden".to_owned()
+    } else if let Some(name) =
+        text_options.first_name().filter(|_| parts.iter().all(|part| part.kind != ModelKind::Text))
+    {
+        format!("the option {name} is for a text model, and no step is one")
+    } else {
+        return Ok(());
+    };
+    Err(problem.into())
+}
+
+/// A stored version has registered only the inputs of its first part, and the outputs of its last.
+fn with_registered_ends(runtime: &EngineContext, is_first: bool, is_last: bool) -> EngineContext {
+    let Some(mut signature) = runtime.registered().cloned() else { return runtime.clone() };
+    if !is_first {
+        signature.inputs.clear();
+        signature.matrix = None;
+    }
+    if !is_last {
+        signature.outputs.clear();
+    }
+    runtime.clone().with_registered(Arc::new(signature))
+}
+
+/// TensorRT's profile would need registered shapes, so networks use CUDA.
+fn device_of(part: &ChainPart, of_version: Device) -> Device {
+    let is_network = matches!(part.kind, ModelKind::Onnx | ModelKind::Text);
+    of_version.gpu_number().filter(|_| is_network).map_or(Device::Cpu, Device::Cuda)
+}
+
+fn name_step(part: &ChainPart, error: LoadError) -> LoadError {
+    match error {
+        LoadError::Code(reason) => LoadError::Code(in_step(part, reason)),
+        other => LoadError::Invalid(in_step(part, other.to_string().into()).to_string()),
+    }
+}
+
+pub(super) fn describe(tensors: &[TensorSpec]) -> String {
+    const LISTED_MAX: usize = 8;
+    let describe =
+        |spec: &TensorSpec| format!("'{}' ({} {:?})", spec.name, spec.data_type.name(), spec.shape);
+    let listed = Vec::from_iter(tensors.iter().take(LISTED_MAX).map(describe)).join(", ");
+    if tensors.len() > LISTED_MAX {
+        format!("{listed} and {} more", tensors.len() - LISTED_MAX)
+    } else {
+        listed
+    }
+}
