@@ -36,7 +36,7 @@ use super::interruption::unless_interrupted;
 use super::output::{OutputFormat, ProgressFormat};
 use super::pull::{self, PullArgs};
 use super::push_from::{self, LocalCopy};
-use super::step_files::StepFiles;
+use super::step_files::StepArguments;
 use super::wait_ready::wait_until_ready;
 use super::{CliError, CompileArgs, duration, monitor, output};
 
@@ -82,7 +82,7 @@ pub struct PushArgs {
     /// Name of the model. It is created if it does not exist
     model: String,
     /// The model file or folder, or a source as for --from. In a folder, golden/*.json are golden samples. Several
-    /// pickles run in this order, as a pipeline
+    /// models run in this order, as steps
     #[arg(required_unless_present_any = ["from", "remote"])]
     file: Vec<PathBuf>,
     /// Fetch the model from MLflow, Hugging Face, object storage or a web server: mlflow:MODEL@ALIAS,
@@ -147,9 +147,14 @@ async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
     if args.remote.is_some() {
         return push_file(server, args, &LocalCopy::at(Path::new(""))).await;
     }
-    if let Some(steps) = StepFiles::of(&args.file, args.version.all_options().has_steps())? {
-        let copy = LocalCopy::of_steps(steps);
-        return push_file(server, args, &copy).await.map_err(|error| copy.name_source(error));
+    // Dropping the work deletes the fetched files.
+    let left = "it may be pushed all the same: `starling get versions` shows it";
+    if let Some(steps) = StepArguments::parse(&args.file, args.version.all_options().has_steps())? {
+        let push = async {
+            let copy = steps.gather(args.trust_code).await?;
+            push_file(server, args, &copy).await.map_err(|error| copy.name_source(error))
+        };
+        return unless_interrupted(left, Box::pin(push)).await;
     }
     let source = match (args.file.first(), &args.from) {
         (Some(file), _) => match push_from::source_in(file)? {
@@ -159,8 +164,6 @@ async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
         (None, Some(source)) => ModelSource::parse(source)?,
         (None, None) => return Err(CliError::Local("name a file, or a source with --from".to_owned())),
     };
-    // Dropping the work deletes the fetched files.
-    let left = "it may be pushed all the same: `starling get versions` shows it";
     unless_interrupted(left, Box::pin(push_source(server, args, &source))).await
 }
 

@@ -9,13 +9,13 @@ use indicatif::HumanBytes;
 use starling_api::version_settings::ModelOptions;
 use starling_api::{model_sources, version_settings};
 use starling_control::sources::{ModelSource, Poller, ResolvedSource, SourceError};
-use starling_engine::bundle::ModelKind;
+use starling_engine::bundle::{ModelKind, step_kind};
 use starling_proto::admin::{Version, VersionSettings};
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
 use super::progress::with_progress;
-use super::step_files::StepFiles;
+use super::step_files::{StepArguments, StepFiles};
 use super::{CliError, output, source_config};
 
 /// A model of several files in a bucket or on a web server must stay the same for this long.
@@ -87,8 +87,8 @@ pub async fn local_model_or_steps(
     options: &ModelOptions,
     trust_code: bool,
 ) -> Result<LocalCopy, CliError> {
-    match StepFiles::of(arguments, options.has_steps())? {
-        Some(steps) => Ok(LocalCopy::of_steps(steps)),
+    match StepArguments::parse(arguments, options.has_steps())? {
+        Some(steps) => steps.gather(trust_code).await,
         None => local_model(&arguments[0], trust_code).await,
     }
 }
@@ -120,8 +120,16 @@ pub async fn fetch(
     let so_far = || format!("fetching {}: {} so far", resolved.source, HumanBytes(bytes_in(folder.path())));
     let fetched = with_progress(source.fetch(&resolved, &config, folder.path()), so_far).await?;
     let path = model_sources::unpack_compressed(&fetched, scratch.path())?;
-    require_trust(source, &path, trust_code)?;
+    // The kind of a packed model is not known yet.
+    require_trust(source, ModelKind::running(&path, None, true).ok(), trust_code)?;
     Ok(LocalCopy { path, source: Some(resolved), steps: None, _folders: vec![folder, scratch] })
+}
+
+/// Python loads every booster that is a step, although the native engine would run it alone.
+pub async fn fetch_step(source: &ModelSource, trust_code: bool) -> Result<LocalCopy, CliError> {
+    let copy = fetch(source, resolve(source).await?, trust_code).await?;
+    require_trust(source, step_kind(&copy.path).ok().flatten(), trust_code)?;
+    Ok(copy)
 }
 
 fn bytes_in(folder: &Path) -> u64 {
@@ -133,10 +141,9 @@ fn bytes_in(folder: &Path) -> u64 {
 }
 
 /// Refuses code from places where anybody publishes, unless the user trusts it.
-fn require_trust(source: &ModelSource, model: &Path, is_trusted: bool) -> Result<(), CliError> {
+fn require_trust(source: &ModelSource, kind: Option<ModelKind>, is_trusted: bool) -> Result<(), CliError> {
     let is_public = matches!(source, ModelSource::HuggingFace(_) | ModelSource::Web(_));
-    // The kind of a packed model is not known yet.
-    let has_no_code = ModelKind::running(model, None, true).is_ok_and(|kind| !kind.needs_python());
+    let has_no_code = kind.is_some_and(|kind| !kind.needs_python());
     if is_trusted || !is_public || has_no_code {
         return Ok(());
     }

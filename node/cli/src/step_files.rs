@@ -1,71 +1,188 @@
 //! Turns the arguments `scaler.pkl model.pkl` or `all.pkl#scaler all.pkl#model` into a folder with the option `steps`.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use starling_engine::bundle::{OPTIONS_FILE, STEPS_OPTION, is_word_step, split_step};
+use starling_control::sources::ModelSource;
+use starling_engine::bundle::{
+    BundleError, Contents, ModelFiles, ModelKind, OPTIONS_FILE, STEPS_OPTION, is_word_step, split_step,
+    step_kind,
+};
 use tempfile::TempDir;
 
 use super::CliError;
+use super::push_from::{self, LocalCopy};
+
+/// Arguments that are steps, before anything is fetched.
+pub struct StepArguments(Vec<Argument>);
+
+struct Argument {
+    /// The file, folder or source, as the user has named it. Empty for a word such as `dense`.
+    location: String,
+    /// The text after the location, such as `#scaler`.
+    suffix: String,
+    source: Option<ModelSource>,
+}
 
 pub struct StepFiles {
     /// It has links to the files.
     pub folder: TempDir,
     /// The file of each step, as the user has named it.
-    #[cfg_attr(not(feature = "tables"), expect(dead_code, reason = "only `starling run` reads it"))]
+    #[cfg_attr(
+        not(feature = "tables"),
+        expect(dead_code, reason = "only `starling model compile` reads it")
+    )]
     pub files: Vec<String>,
     /// The arguments.
     pub name: String,
+    _fetched: Vec<LocalCopy>,
 }
 
-impl StepFiles {
+impl Argument {
+    fn parse(text: &str) -> Result<Self, CliError> {
+        let word = || is_word_step(text).then_some(("", text));
+        let folder = || split_step(text, |name| Path::new(name).is_dir());
+        if let Some((location, suffix)) = split_file(text).or_else(word).or_else(folder) {
+            return Ok(Self { location: location.to_owned(), suffix: suffix.to_owned(), source: None });
+        }
+        let (location, suffix) = text.split_at(text.find('#').unwrap_or(text.len()));
+        let source = push_from::source_in(Path::new(location))?.ok_or_else(|| {
+            CliError::Local(format!("{text} is no file; several arguments are the steps of a pipeline"))
+        })?;
+        Ok(Self { location: location.to_owned(), suffix: suffix.to_owned(), source: Some(source) })
+    }
+
+    /// Does not depend on temporary folders, so equal pushes have equal digests.
+    fn file_name(&self) -> String {
+        let mut location = self.location.as_str();
+        if self.source.is_some() {
+            let path = location.split('?').next().unwrap_or_default().trim_end_matches('/');
+            location =
+                path.rsplit(['/', ':']).next().and_then(|last| last.split('@').next()).unwrap_or_default();
+        }
+        Path::new(location)
+            .file_name()
+            .map_or_else(|| "model".to_owned(), |name| name.to_string_lossy().into_owned())
+    }
+}
+
+fn split_file(text: &str) -> Option<(&str, &str)> {
+    split_step(text, |file| Path::new(file).is_file())
+}
+
+impl StepArguments {
     /// `None` if the only argument is no entry of a file. `has_option` says whether `--steps` is given too.
-    pub fn of(arguments: &[PathBuf], has_option: bool) -> Result<Option<Self>, CliError> {
-        let texts: Vec<_> = arguments.iter().map(|argument| argument.to_string_lossy()).collect();
-        let split: Vec<_> =
-            texts.iter().map(|text| split_step(text, |file| Path::new(file).is_file())).collect();
-        if matches!(split[..], [] | [None | Some((_, ""))]) || matches!(arguments, [only] if only.exists()) {
-            return Ok(None);
+    pub fn parse(arguments: &[PathBuf], has_option: bool) -> Result<Option<Self>, CliError> {
+        match arguments {
+            [] => Ok(None),
+            [only] if only.exists() || split_file(&only.to_string_lossy()).is_none() => Ok(None),
+            _ if has_option => {
+                Err(CliError::Local("the arguments name the steps already; leave --steps out".to_owned()))
+            }
+            _ => {
+                let parsed = arguments.iter().map(|argument| Argument::parse(&argument.to_string_lossy()));
+                Ok(Some(Self(parsed.collect::<Result<_, _>>()?)))
+            }
         }
-        if has_option {
-            return Err(CliError::Local(
-                "the arguments name the steps already; leave --steps out".to_owned(),
-            ));
-        }
-        let cannot =
-            |error: std::io::Error| CliError::Local(format!("the steps cannot be put together: {error}"));
-        let (mut by_name, mut steps, mut files) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for (text, split) in texts.iter().zip(split) {
-            if split.is_none() && is_word_step(text) {
-                steps.push(text.to_string());
+    }
+
+    /// The file, folder or source of each step that has one.
+    pub fn locations(&self) -> Vec<String> {
+        self.0
+            .iter()
+            .map(|argument| argument.location.clone())
+            .filter(|location| !location.is_empty())
+            .collect()
+    }
+
+    /// Fetches the sources, and links all files into one folder.
+    pub async fn gather(&self, trust_code: bool) -> Result<LocalCopy, CliError> {
+        let mut links = BTreeMap::new();
+        let mut steps = Vec::new();
+        let mut names = Vec::new();
+        let mut fetched = Vec::new();
+        for argument in &self.0 {
+            let Argument { location, suffix, source } = argument;
+            if location.is_empty() {
+                steps.push(suffix.clone());
+                names.push(suffix.clone());
                 continue;
             }
-            let (file, rest) = split.ok_or_else(|| {
-                CliError::Local(format!(
-                    "{text} is no file; several arguments are the pickles of a pipeline's steps"
-                ))
-            })?;
-            let own = Path::new(file).file_name().unwrap_or_default().to_string_lossy();
-            let path = Path::new(file).canonicalize().map_err(cannot)?;
-            // Files of one name get numbered folders.
-            let (mut name, mut number) = (own.to_string(), 1);
-            while name == OPTIONS_FILE || *by_name.entry(name.clone()).or_insert_with(|| path.clone()) != path
-            {
-                number += 1;
-                name = format!("{number}/{own}");
-            }
-            steps.push(format!("{name}{rest}"));
-            files.push(file.to_owned());
+            let copy = match source {
+                Some(source) => Box::pin(push_from::fetch_step(source, trust_code)).await?,
+                None => LocalCopy::at(Path::new(location)),
+            };
+            let name = argument.file_name();
+            let files =
+                files_of(&copy.path, &name).map_err(|error| CliError::Local(format!("{copy}: {error}")))?;
+            let prefix = add_links(&mut links, &files).map_err(cannot_gather)?;
+            steps.push(format!("{}{suffix}", prefix.join(name).display()));
+            names.push(format!("{copy}{suffix}"));
+            fetched.push(copy);
         }
-        let folder = tempfile::tempdir().map_err(cannot)?;
-        for (name, path) in by_name {
-            let link = folder.path().join(name);
-            link.parent().map(std::fs::create_dir_all).transpose().map_err(cannot)?;
-            std::os::unix::fs::symlink(path, link).map_err(cannot)?;
-        }
-        let options = json!({ STEPS_OPTION: steps }).to_string();
-        std::fs::write(folder.path().join(OPTIONS_FILE), options).map_err(cannot)?;
-        Ok(Some(Self { folder, files, name: texts.join(" ") }))
+        let folder = write_folder(&links, &steps).map_err(cannot_gather)?;
+        Ok(LocalCopy::of_steps(StepFiles {
+            folder,
+            files: self.locations(),
+            name: names.join(" "),
+            _fetched: fetched,
+        }))
     }
+}
+
+fn cannot_gather(error: impl std::fmt::Display) -> CliError {
+    CliError::Local(format!("the steps cannot be put together: {error}"))
+}
+
+/// The files of the step at `path`, each after its name in the folder.
+fn files_of(path: &Path, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, BundleError> {
+    Ok(match step_kind(path)? {
+        Some(ModelKind::Text) => Contents::of_text_step(path)?
+            .into_iter()
+            .map(|(inner, file)| (Path::new(name).join(inner), file))
+            .collect(),
+        Some(ModelKind::Onnx) => {
+            let files = ModelFiles::beside(path)?;
+            files.external.iter().cloned().chain([name.into()]).zip(files.paths()).collect()
+        }
+        _ if path.is_dir() => {
+            return Err(BundleError::NoModel(
+                "it is no file, and only a text model's folder can be a step".to_owned(),
+            ));
+        }
+        _ => vec![(name.into(), path.to_owned())],
+    })
+}
+
+/// Returns the folder in which the files are linked. It has a number if other steps have taken their names.
+fn add_links(links: &mut BTreeMap<PathBuf, PathBuf>, files: &[(PathBuf, PathBuf)]) -> io::Result<PathBuf> {
+    let resolve = |(name, file): &(PathBuf, PathBuf)| Ok((name.clone(), file.canonicalize()?));
+    let files = files.iter().map(resolve).collect::<io::Result<Vec<_>>>()?;
+    let is_free = |prefix: &Path| {
+        files.iter().all(|(name, file)| {
+            let link = prefix.join(name);
+            link != Path::new(OPTIONS_FILE) && links.get(&link).is_none_or(|known| known == file)
+        })
+    };
+    let mut prefix = PathBuf::new();
+    let mut number = 1;
+    while !is_free(&prefix) {
+        number += 1;
+        prefix = number.to_string().into();
+    }
+    links.extend(files.into_iter().map(|(name, file)| (prefix.join(name), file)));
+    Ok(prefix)
+}
+
+fn write_folder(links: &BTreeMap<PathBuf, PathBuf>, steps: &[String]) -> io::Result<TempDir> {
+    let folder = tempfile::tempdir()?;
+    std::fs::write(folder.path().join(OPTIONS_FILE), json!({ STEPS_OPTION: steps }).to_string())?;
+    for (name, file) in links {
+        let link = folder.path().join(name);
+        link.parent().map(std::fs::create_dir_all).transpose()?;
+        std::os::unix::fs::symlink(file, link)?;
+    }
+    Ok(folder)
 }

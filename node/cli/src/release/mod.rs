@@ -47,7 +47,7 @@ Examples:
 pub struct ReleaseArgs {
     /// Name of the model. It is created if it does not exist
     model: String,
-    /// The model file or folder, or a source such as mlflow:MODEL@ALIAS, hf:OWNER/NAME or s3://…. Several pickles run
+    /// The model file or folder, or a source such as mlflow:MODEL@ALIAS, hf:OWNER/NAME or s3://…. Several models run
     /// in this order, as a pipeline
     #[arg(required = true)]
     source: Vec<PathBuf>,

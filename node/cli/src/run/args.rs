@@ -35,7 +35,7 @@ Examples:
 pub struct RunArgs {
     /// A model file or folder, or the name of a deployed model
     pub(super) model: String,
-    /// Further pickles, which run after the first in this order, as a pipeline
+    /// Further steps, which run after the first in this order, as a pipeline
     #[arg(value_name = "FILE")]
     pub(super) later_steps: Vec<String>,
     /// Input files, patterns or folders (Parquet, Avro, CSV, JSON Lines or images); - reads standard input
@@ -170,7 +170,9 @@ impl RunArgs {
     /// Whether the model is a file, and not a model of the cluster.
     pub(super) fn is_of_file(&self) -> bool {
         let path = Path::new(&self.model);
-        path.exists() || path.extension().is_some_and(|ending| ending == "onnx")
+        !self.later_steps.is_empty()
+            || path.exists()
+            || path.extension().is_some_and(|ending| ending == "onnx")
     }
 
     pub(super) fn is_of_topic(&self) -> bool {

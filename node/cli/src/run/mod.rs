@@ -31,16 +31,15 @@ use self::table::{quarantine, run_to_the_end, target};
 use crate::artifact::LocalArtifact;
 use crate::interruption::unless_interrupted;
 use crate::push_from::LocalCopy;
-use crate::step_files::StepFiles;
+use crate::step_files::StepArguments;
 use crate::{CliError, output};
 
 /// Scores rows. If it is interrupted, it leaves no files behind.
 pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     let arguments: Vec<PathBuf> =
         [&args.model].into_iter().chain(&args.later_steps).map(PathBuf::from).collect();
-    let steps = StepFiles::of(&arguments, args.options.has_steps())?.map(LocalCopy::of_steps);
-    if let Some([earlier @ .., last]) = steps.as_ref().and_then(|copy| Some(&copy.steps.as_ref()?.files[..]))
-    {
+    let steps = StepArguments::parse(&arguments, args.options.has_steps())?;
+    if let Some([earlier @ .., last]) = steps.as_ref().map(StepArguments::locations).as_deref() {
         if args.on_cluster {
             return Err(CliError::Local(
                 "--on-cluster needs a deployed model; push the steps first".to_owned(),
@@ -82,8 +81,16 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     if let Some(unused) = bundle::unused_code(Path::new(&args.model)) {
         output::remark(&format!("{}: {unused}", args.model));
     }
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
     if !args.options.is_empty() || steps.is_some() {
-        let model = steps.unwrap_or_else(|| LocalCopy::at(Path::new(&args.model)));
+        let model = match steps {
+            Some(steps) => runtime.block_on(steps.gather(args.trust_code))?,
+            None => LocalCopy::at(Path::new(&args.model)),
+        };
         let bundle = scratch.join("model.tar");
         let artifact = LocalArtifact::read_with_options(&model.path, &[], None, &args.options);
         artifact.map_err(|error| model.name_source(error))?.save(&bundle)?;
@@ -91,11 +98,6 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     }
     let target = target(&args)?;
     let quarantine = Arc::new(quarantine(&args, target.as_ref())?);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
     let loaded = OnceLock::new();
     let is_endless = args.is_of_topic() || args.is_of_lines();
     let left = if is_endless { "what was answered stays" } else { "nothing was written" };
